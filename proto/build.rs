@@ -5,8 +5,8 @@ use std::{env, error::Error, fs, path::Path};
 use prost::Message;
 use prost_build::{Service, ServiceGenerator};
 
-/// The roots; what they import is compiled with them.
-const FILES: &[&str] = &[
+/// etcd's top-level .proto files. The files that they import are compiled with them.
+const ETCD_FILES: &[&str] = &[
     "etcdserverpb/etcdserver.proto",
     "etcdserverpb/raft_internal.proto",
     "grpc/health/v1/health.proto",
@@ -18,11 +18,11 @@ const FILES: &[&str] = &[
 ];
 
 /// The files that are Cairn's own and not etcd's.
-const OWN: &[&str] = &["cairnpb/journal.proto", "cairnpb/usage.proto"];
+const CAIRN_FILES: &[&str] = &["cairnpb/journal.proto", "cairnpb/usage.proto"];
 
-/// Response types that servers use instead of the generated ones. The wire format is the same, but parts are already
-/// encoded.
-const FRAMED: &[(&str, &str)] = &[
+/// Response types that servers use instead of the generated ones, as (protobuf type, Rust type). The wire format is the
+/// same, but their repeated fields are already encoded.
+const PRE_ENCODED_RESPONSES: &[(&str, &str)] = &[
     (
         ".etcdserverpb.RangeResponse",
         "crate::framed::RangeResponse",
@@ -33,19 +33,22 @@ const FRAMED: &[(&str, &str)] = &[
     ),
 ];
 
-/// Generates clients and servers; these differ in the types of [`FRAMED`].
-struct Services {
+/// Generates gRPC clients and servers. Only servers use [`PRE_ENCODED_RESPONSES`], to send stored bytes as they are.
+struct GrpcGenerator {
     clients: Box<dyn ServiceGenerator>,
     servers: Box<dyn ServiceGenerator>,
 }
 
-impl ServiceGenerator for Services {
+impl ServiceGenerator for GrpcGenerator {
     fn generate(&mut self, mut service: Service, code: &mut String) {
         self.clients.generate(service.clone(), code);
         for method in &mut service.methods {
             let output = &method.output_proto_type;
-            if let Some((_, framed)) = FRAMED.iter().find(|(plain, _)| plain == output) {
-                method.output_type = (*framed).to_owned();
+            if let Some((_, rust_type)) = PRE_ENCODED_RESPONSES
+                .iter()
+                .find(|(proto_type, _)| proto_type == output)
+            {
+                method.output_type = (*rust_type).to_owned();
             }
         }
         self.servers.generate(service, code);
@@ -54,21 +57,22 @@ impl ServiceGenerator for Services {
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let descriptors = protox::compile(FILES, ["proto"])?;
-    let compiled = Path::new(&env::var("OUT_DIR")?).join("descriptors.bin");
-    fs::write(compiled, descriptors.encode_to_vec())?;
-    let all = protox::compile(FILES.iter().chain(OWN), ["proto"])?;
-    let mut messages = prost_build::Config::new();
+    // `proto::DESCRIPTORS` has only etcd's files, whereas code is generated for Cairn's too.
+    let descriptors = protox::compile(ETCD_FILES, ["proto"])?;
+    let descriptors_path = Path::new(&env::var("OUT_DIR")?).join("descriptors.bin");
+    fs::write(descriptors_path, descriptors.encode_to_vec())?;
+    let all_descriptors = protox::compile(ETCD_FILES.iter().chain(CAIRN_FILES), ["proto"])?;
+    let mut config = prost_build::Config::new();
     // Bytes fields share the receive buffer instead of copying out of it.
-    messages.bytes(["."]);
+    config.bytes(["."]);
     if env::var_os("CARGO_FEATURE_GRPC").is_some() {
         let clients = tonic_prost_build::configure().build_server(false);
         let servers = tonic_prost_build::configure().build_client(false);
-        messages.service_generator(Box::new(Services {
+        config.service_generator(Box::new(GrpcGenerator {
             clients: clients.service_generator(),
             servers: servers.service_generator(),
         }));
     }
-    messages.compile_fds(all)?;
+    config.compile_fds(all_descriptors)?;
     Ok(())
 }

@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 
 /// The name of the issuer that [`Auth::service_accounts`] configures.
 pub const KUBERNETES_ISSUER: &str = "kubernetes";
-/// A DNS label.
-pub(crate) const LABEL: &str = "^[a-z0-9]([-a-z0-9]*[a-z0-9])?$";
-/// A URL with TLS and without credentials.
-const HTTPS_URL: &str = r"^https://[^\s/?#@]+([/?][^\s#]*)?$";
+/// The pattern of a DNS label.
+pub(crate) const DNS_LABEL_PATTERN: &str = "^[a-z0-9]([-a-z0-9]*[a-z0-9])?$";
+/// The pattern of an HTTPS URL without credentials.
+const HTTPS_URL_PATTERN: &str = r"^https://[^\s/?#@]+([/?][^\s#]*)?$";
 
 /// Authentication of clients. If unset, the operator neither enables nor disables it.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
@@ -48,7 +48,7 @@ impl Auth {
         self.service_accounts.is_some() || !self.issuers.is_empty()
     }
 
-    /// What precedes a claim in the user names of an issuer; `None` if there is no such issuer.
+    /// The prefix of the etcd user names for tokens of this issuer; `None` if there is no such issuer.
     pub fn user_prefix(&self, issuer: &str) -> Option<String> {
         if issuer == KUBERNETES_ISSUER {
             return self.service_accounts.as_ref().map(|_| format!("{issuer}:"));
@@ -78,10 +78,10 @@ pub struct ServiceAccounts {
 )]
 pub struct Issuer {
     /// Its name, by which EtcdUsers refer to it.
-    #[schemars(length(max = 63), regex(pattern = LABEL))]
+    #[schemars(length(max = 63), regex(pattern = DNS_LABEL_PATTERN))]
     pub name: String,
     /// Its URL, exactly as in the claim iss of its tokens.
-    #[schemars(length(max = 512), regex(pattern = HTTPS_URL))]
+    #[schemars(length(max = 512), regex(pattern = HTTPS_URL_PATTERN))]
     pub url: String,
     /// A token needs one of these audiences.
     #[schemars(length(min = 1, max = 8), inner(length(min = 1, max = 253)))]
@@ -92,11 +92,11 @@ pub struct Issuer {
         skip_serializing_if = "Option::is_none",
         rename = "discoveryURL"
     )]
-    #[schemars(length(max = 512), regex(pattern = HTTPS_URL))]
+    #[schemars(length(max = 512), regex(pattern = HTTPS_URL_PATTERN))]
     pub discovery_url: Option<String>,
     /// URL of its key set, for an issuer without a discovery document.
     #[serde(default, skip_serializing_if = "Option::is_none", rename = "jwksURL")]
-    #[schemars(length(max = 512), regex(pattern = HTTPS_URL))]
+    #[schemars(length(max = 512), regex(pattern = HTTPS_URL_PATTERN))]
     pub jwks_url: Option<String>,
     /// Its key set as JSON, for an issuer that members cannot reach. Update it when the issuer rotates its keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -121,7 +121,7 @@ pub struct Issuer {
 }
 
 impl Issuer {
-    /// What precedes a claim in the names of its users.
+    /// The prefix that is put before a token's user claim to form the name of the etcd user.
     pub fn prefix(&self) -> String {
         let default = || format!("{}:", self.name);
         self.user_prefix.clone().unwrap_or_else(default)

@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{cpu_rule, memory_rule, size_rule};
 
-/// The name of an object.
-pub(crate) const NAME: &str = "^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$";
-/// What [`crate::duration`] reads.
-pub(crate) const DURATION: &str = "^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$";
+/// The pattern of the name of a Kubernetes object.
+pub(crate) const OBJECT_NAME_PATTERN: &str = "^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$";
+/// The pattern of a duration such as `1h30m`, which [`crate::duration`] parses.
+pub(crate) const DURATION_PATTERN: &str = "^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$";
 
 /// Continuous backups, from which the cluster can be restored to any moment.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
@@ -40,7 +40,7 @@ pub struct Backup {
     #[serde(default)]
     pub allow_unencrypted: bool,
     /// Time between two bases, which are copies of the whole database. Each one is verified by a test restore. 24h if unset.
-    #[schemars(regex(pattern = DURATION), length(min = 2, max = 21))]
+    #[schemars(regex(pattern = DURATION_PATTERN), length(min = 2, max = 21))]
     #[x_kube(validation = Rule::new("duration(self) >= duration('1m')").message("baseInterval is at least 1m"))]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub base_interval: Option<String>,
@@ -67,6 +67,7 @@ pub struct Backup {
     pub resources: Option<ResourceRequirements>,
 }
 
+/// The CEL rule that an archive is either in a bucket or on a volume.
 fn one_store_rule() -> Rule {
     Rule::new("has(self.s3) != has(self.volume)").message("set either s3 or volume")
 }
@@ -76,7 +77,7 @@ fn one_store_rule() -> Rule {
 #[serde(rename_all = "camelCase")]
 pub struct SecretRef {
     /// Name of the Secret.
-    #[schemars(length(max = 253), regex(pattern = NAME))]
+    #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]
     pub name: String,
 }
 
@@ -106,7 +107,7 @@ pub struct Bucket {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials_secret_ref: Option<SecretRef>,
     /// Service account of the pods that use the bucket, for a web identity such as IAM roles for service accounts.
-    #[schemars(length(max = 253), regex(pattern = NAME))]
+    #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_account_name: Option<String>,
     /// Secret whose ca.crt verifies the store, if it has a private CA.
@@ -152,11 +153,11 @@ pub struct ArchiveVolume {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<Quantity>,
     /// StorageClass with which that PVC is created.
-    #[schemars(length(max = 253), regex(pattern = NAME))]
+    #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage_class_name: Option<String>,
     /// An existing PVC. The archive is in a folder with the name of the cluster.
-    #[schemars(length(max = 253), regex(pattern = NAME))]
+    #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim_name: Option<String>,
 }
@@ -169,7 +170,7 @@ pub struct ScratchVolume {
     #[x_kube(validation = size_rule("size"))]
     pub size: Quantity,
     /// Its StorageClass.
-    #[schemars(length(max = 253), regex(pattern = NAME))]
+    #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage_class_name: Option<String>,
 }
@@ -179,7 +180,7 @@ pub struct ScratchVolume {
 #[serde(rename_all = "camelCase")]
 pub struct Keep {
     /// For how long every moment can be restored. 336h (14 days) if unset.
-    #[schemars(regex(pattern = DURATION), length(min = 2, max = 21))]
+    #[schemars(regex(pattern = DURATION_PATTERN), length(min = 2, max = 21))]
     #[x_kube(validation = Rule::new("duration(self) >= duration('1m')").message("within is at least 1m"))]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub within: Option<String>,
@@ -235,7 +236,7 @@ pub enum ExistingBackupPolicy {
 #[x_kube(validation = one_store_rule())]
 pub struct BootstrapRestore {
     /// Name of the cluster that was backed up. It is the folder on a volume, and part of the default prefix in a bucket. The name of this cluster if unset.
-    #[schemars(length(max = 253), regex(pattern = NAME))]
+    #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
     /// The bucket with the archive.
@@ -261,7 +262,7 @@ pub struct BootstrapRestore {
 #[serde(rename_all = "camelCase")]
 pub struct ExistingVolume {
     /// Name of the PVC.
-    #[schemars(length(max = 253), regex(pattern = NAME))]
+    #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]
     pub claim_name: String,
 }
 

@@ -1,4 +1,4 @@
-//! `EtcdCluster`: one etcd cluster as its user wants it.
+//! `EtcdCluster`: the spec of one etcd cluster, with its validation rules and defaults.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -25,23 +25,23 @@ use crate::{
     status::EtcdClusterStatus,
 };
 
-/// Longest name of a cluster, in bytes: the names of its pods and services stay labels of DNS.
+/// Maximum length of a cluster's name in bytes, so that the names of its pods and Services are valid DNS labels.
 pub const MAX_NAME_BYTES: usize = 42;
 
-/// More CPUs than any member uses. A user that writes as much means millicores.
+/// CPU requests and limits must be below this. No member uses that many, so a larger number was meant as millicores.
 const MAX_CPUS: u32 = 100;
 
-/// Values that a label may have.
-const LABEL_VALUE: &str = "^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$";
-/// Keys that a label or an annotation may have.
-const METADATA_KEY: &str = "^([a-z0-9]([-a-z0-9]*[a-z0-9])?([.][a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$";
+/// The pattern of a label value.
+const LABEL_VALUE_PATTERN: &str = "^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$";
+/// The pattern of a label or annotation key.
+const METADATA_KEY_PATTERN: &str = "^([a-z0-9]([-a-z0-9]*[a-z0-9])?([.][a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$";
 /// Maximum number of common labels, and of common annotations.
 const MAX_COMMON_KEYS: usize = 64;
-/// A network as Kubernetes writes it, of IPv4 or IPv6.
-const NETWORK: &str = r"^(((25[0-5]|2[0-4][0-9]|1?[0-9]?[0-9])\.){3}(25[0-5]|2[0-4][0-9]|1?[0-9]?[0-9])/(3[0-2]|[12]?[0-9])|[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*/(12[0-8]|1[01][0-9]|[1-9]?[0-9]))$";
+/// The pattern of an IPv4 or IPv6 network in CIDR notation.
+const CIDR_PATTERN: &str = r"^(((25[0-5]|2[0-4][0-9]|1?[0-9]?[0-9])\.){3}(25[0-5]|2[0-4][0-9]|1?[0-9]?[0-9])/(3[0-2]|[12]?[0-9])|[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*/(12[0-8]|1[01][0-9]|[1-9]?[0-9]))$";
 
-/// Flags that the operator sets itself or that would take a member out of its hands: `extraArgs`
-/// may not name them. The CEL rule of [`EtcdSettings::extra_args`] is made from this list.
+/// Server flags that `extraArgs` may not set: the operator sets them itself, or could not manage a member that has
+/// them. The CEL rule of [`EtcdSettings::extra_args`] is generated from this list.
 pub const OPERATOR_FLAGS: &[&str] = &[
     "advertise-client-urls",
     "auto-tls",
@@ -346,7 +346,7 @@ pub struct ExtraArg {
     pub value: String,
 }
 
-/// The list's schema with the one rule that is made from [`OPERATOR_FLAGS`].
+/// The schema of `extraArgs`. Its CEL rules refuse [`OPERATOR_FLAGS`] and duplicate flags.
 fn extra_args_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
     let item = <ExtraArg as JsonSchema>::json_schema(generator);
     let denied = OPERATOR_FLAGS
@@ -371,9 +371,9 @@ fn extra_args_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Sch
     })
 }
 
-/// Labels whose values Kubernetes takes.
+/// The schema of a map of labels, whose values must be valid for Kubernetes.
 fn labels_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
-    let value = json!({ "type": "string", "maxLength": 63, "pattern": LABEL_VALUE });
+    let value = json!({ "type": "string", "maxLength": 63, "pattern": LABEL_VALUE_PATTERN });
     schemars::json_schema!({ "type": "object", "additionalProperties": value })
 }
 
@@ -386,10 +386,11 @@ fn common_annotations_schema(_: &mut schemars::SchemaGenerator) -> schemars::Sch
     with_valid_keys(schemars::json_schema!({ "type": "object", "additionalProperties": value }))
 }
 
-/// With an invalid key on all objects, the operator could not create any, also not for a repair.
+/// Adds the rule that all keys of a map are valid label or annotation keys. Every object of the cluster gets these
+/// keys, so an invalid one would keep the operator from creating any object, even for a repair.
 fn with_valid_keys(mut map: schemars::Schema) -> schemars::Schema {
     let rule = json!({
-        "rule": format!("self.all(key, key.matches('{METADATA_KEY}'))"),
+        "rule": format!("self.all(key, key.matches('{METADATA_KEY_PATTERN}'))"),
         "message": "a key is a name of up to 63 letters, digits, '-', '_' and '.', with an optional prefix such as example.com/",
     });
     map.insert("maxProperties".to_owned(), MAX_COMMON_KEYS.into());
@@ -397,13 +398,14 @@ fn with_valid_keys(mut map: schemars::Schema) -> schemars::Schema {
     map
 }
 
-/// The schema of a type of Kubernetes without its pages of descriptions. With them the CRD would come close to the 256 KiB
-/// that `kubectl apply` can store.
+/// The schema of a Kubernetes type without its long descriptions. With them, the CRD would come close to the 256 KiB
+/// that `kubectl apply` can store in an annotation.
 fn undescribed_schema<T: JsonSchema>(
     generator: &mut schemars::SchemaGenerator,
 ) -> schemars::Schema {
     fn remove_descriptions(schema: &mut Value) {
         if let Some(fields) = schema.as_object_mut() {
+            // A property that is named `description` has a schema as its value, not a string, and is kept.
             fields.retain(|name, value| name != "description" || !value.is_string());
             fields.values_mut().for_each(remove_descriptions);
         }
@@ -415,8 +417,8 @@ fn undescribed_schema<T: JsonSchema>(
     schema
 }
 
-/// People forget the unit of a size, and a number without one counts bytes. The rules of a field hold only when it
-/// changes, so objects that were stored before stay usable.
+/// The CEL rule that a size is at least 1Mi. Users forget the unit, and a number without one counts bytes. Kubernetes
+/// enforces the rule only when the field changes, so objects that were stored before stay usable.
 pub(crate) fn size_rule(field: &str) -> Rule {
     let message =
         format!("{field} is at least 1Mi. Write 8Gi, not 8: a number without a unit counts bytes");
@@ -429,7 +431,8 @@ fn min_quantity_rule(min: &str) -> Rule {
     ))
 }
 
-/// The same of requests and limits: `512m` of memory is half a byte.
+/// The CEL rule that memory and ephemeral storage are at least 1Mi, because `512m` of memory is half a byte. `part` is
+/// `requests` or `limits`.
 pub(crate) fn memory_rule(part: &str) -> Rule {
     let rule = format!(
         "!has(self.{part}) || ['memory', 'ephemeral-storage'].all(name, !(name in self.{part}) || \
@@ -442,7 +445,7 @@ pub(crate) fn memory_rule(part: &str) -> Rule {
     Rule::new(rule).message(message.as_str())
 }
 
-/// The same of CPUs, of which `m` is the unit that people forget.
+/// The CEL rule that `cpu` is below [`MAX_CPUS`], because users forget the unit `m`. `part` is `requests` or `limits`.
 pub(crate) fn cpu_rule(part: &str) -> Rule {
     let rule = format!(
         "!has(self.{part}) || !('cpu' in self.{part}) || \
@@ -454,18 +457,18 @@ pub(crate) fn cpu_rule(part: &str) -> Rule {
     Rule::new(rule).message(message.as_str())
 }
 
-/// What Kubernetes asks of each peer of a NetworkPolicy, and its schema does not say.
+/// A NetworkPolicy peer has either an `ipBlock` or selectors. Kubernetes requires this, but its schema does not say so.
 const ONE_KIND_OF_PEER: &str =
     "has(self.ipBlock) != (has(self.podSelector) || has(self.namespaceSelector))";
 
-/// Peers of a NetworkPolicy, each with a selector or a valid network: Kubernetes' own schema takes an
-/// empty peer and any text.
+/// The schema of a list of NetworkPolicy peers, each with a selector or a valid network. Kubernetes' own schema accepts
+/// an empty peer, and any text as a network.
 fn peers_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
     let mut peer = <NetworkPolicyPeer as JsonSchema>::json_schema(generator);
-    for network in ["cidr", "except/items"] {
-        let path = format!("/properties/ipBlock/properties/{network}");
-        if let Some(network) = peer.pointer_mut(&path) {
-            network["pattern"] = NETWORK.into();
+    for cidr_field in ["cidr", "except/items"] {
+        let path = format!("/properties/ipBlock/properties/{cidr_field}");
+        if let Some(cidr_schema) = peer.pointer_mut(&path) {
+            cidr_schema["pattern"] = CIDR_PATTERN.into();
         }
     }
     let message = "a peer has either an ipBlock, or a podSelector, a namespaceSelector or both; {} as a selector \
@@ -482,7 +485,7 @@ fn peers_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
 #[serde(rename_all = "camelCase")]
 pub struct Storage {
     /// Size of each member's volume. If the StorageClass allows expansion, volumes are expanded while members run. Otherwise, and for a smaller size, members are replaced one by one.
-    #[serde(default = "default_size")]
+    #[serde(default = "default_storage_size")]
     #[schemars(extend("nullable" = false))]
     #[x_kube(validation = size_rule("size"))]
     pub size: Quantity,
@@ -526,7 +529,8 @@ fn default_wal_size() -> Quantity {
     Quantity("2Gi".to_owned())
 }
 
-/// The WAL that a member keeps for slow followers must fit, with the free space below which it refuses writes.
+/// The CEL rule that a WAL volume has at least 1Gi. It must hold the log that a member keeps for slow followers, plus
+/// the free space below which the member refuses writes.
 fn wal_size_rule() -> Rule {
     min_quantity_rule("1Gi")
         .message("the size of the WAL volume is at least 1Gi, written with its unit")
@@ -535,7 +539,7 @@ fn wal_size_rule() -> Rule {
 impl Default for Storage {
     fn default() -> Self {
         Self {
-            size: default_size(),
+            size: default_storage_size(),
             storage_class_name: None,
             wal: None,
             retain: Retain::default(),
@@ -554,7 +558,7 @@ pub struct Retain {
     #[serde(default = "default_on_scale_down")]
     pub on_scale_down: RetainPolicy,
     /// How long the volume of a replaced member is kept, for example 24h or 30m. You may need it to find the cause of the failure. Retain keeps it for ever, and Delete or 0s deletes it at once.
-    #[serde(default = "default_on_replace")]
+    #[serde(default = "default_retention_after_replace")]
     #[schemars(
         regex(pattern = r"^(Retain|Delete|([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?)$"),
         length(min = 2, max = 21)
@@ -578,7 +582,7 @@ impl Default for Retain {
         Self {
             on_delete: RetainPolicy::default(),
             on_scale_down: default_on_scale_down(),
-            on_replace: default_on_replace(),
+            on_replace: default_retention_after_replace(),
         }
     }
 }
@@ -646,7 +650,7 @@ pub struct PodSettings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_account_name: Option<String>,
     /// Seconds that a member has to transfer its leadership and stop.
-    #[serde(default = "default_grace")]
+    #[serde(default = "default_termination_grace_seconds")]
     #[schemars(range(min = 5, max = 600))]
     pub termination_grace_period_seconds: i64,
 }
@@ -654,12 +658,14 @@ pub struct PodSettings {
 impl PodSettings {
     /// Whether an anti-affinity can keep the pod of a member from being scheduled.
     pub fn has_required_anti_affinity(&self) -> bool {
-        let own = self.affinity.as_ref().and_then(|affinity| {
-            let anti = affinity.pod_anti_affinity.as_ref()?;
-            anti.required_during_scheduling_ignored_during_execution
+        let configured_terms = self.affinity.as_ref().and_then(|affinity| {
+            let anti_affinity = affinity.pod_anti_affinity.as_ref()?;
+            anti_affinity
+                .required_during_scheduling_ignored_during_execution
                 .as_ref()
         });
-        self.anti_affinity == AntiAffinity::Required || own.is_some_and(|terms| !terms.is_empty())
+        self.anti_affinity == AntiAffinity::Required
+            || configured_terms.is_some_and(|terms| !terms.is_empty())
     }
 }
 
@@ -678,7 +684,7 @@ impl Default for PodSettings {
             tolerations: Vec::new(),
             priority_class_name: None,
             service_account_name: None,
-            termination_grace_period_seconds: default_grace(),
+            termination_grace_period_seconds: default_termination_grace_seconds(),
         }
     }
 }
@@ -752,7 +758,7 @@ pub struct Canary {
 }
 
 impl Canary {
-    /// The time that `soak` or `soakSeconds` gives.
+    /// How long the first updated member must be ready: `soak`, or else the older field `soakSeconds`.
     pub fn soak_time(&self) -> Duration {
         let seconds = Duration::from_secs(self.soak_seconds.try_into().unwrap_or_default());
         self.soak
@@ -795,7 +801,7 @@ pub struct ClientService {
     pub load_balancer_class: Option<String>,
     /// Networks from which the load balancer accepts connections, for example 10.0.0.0/8. If empty, all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 128), inner(regex(pattern = NETWORK)))]
+    #[schemars(length(max = 128), inner(regex(pattern = CIDR_PATTERN)))]
     pub load_balancer_source_ranges: Vec<String>,
     /// Which nodes route external traffic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -824,7 +830,7 @@ pub enum ServiceType {
 }
 
 impl ServiceType {
-    /// The value that Kubernetes knows.
+    /// The value for the field `type` of a Service.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::ClusterIP => "ClusterIP",
@@ -947,7 +953,7 @@ pub struct Repair {
     )]
     pub learner_timeout: String,
     /// Maximum number of replacements that the operator starts within an hour. If volumes keep failing, the cause must be found first.
-    #[serde(default = "default_max_per_hour")]
+    #[serde(default = "default_max_repairs_per_hour")]
     #[schemars(range(min = 1, max = 20))]
     pub max_per_hour: u32,
 }
@@ -959,7 +965,7 @@ impl Default for Repair {
             disk_grace: default_disk_grace(),
             unreachable_timeout: default_unreachable_timeout(),
             learner_timeout: default_learner_timeout(),
-            max_per_hour: default_max_per_hour(),
+            max_per_hour: default_max_repairs_per_hour(),
         }
     }
 }
@@ -1018,7 +1024,7 @@ pub struct ClientTls {
     #[x_kube(validation = Rule::new("!self.exists(host, host.matches('^[^:]*:[^:]*$'))").message("extraSANs are host names and addresses without a port: write etcd.example.com, not etcd.example.com:2379"))]
     pub extra_sans: Vec<String>,
     /// How long clients have to load a new CA, for example 168h. For this time after ca.crt has the new CA, members use certificates that the old ca.crt verifies. For the same time after that, they accept client certificates of the old CA. 0s gives clients no time.
-    #[serde(default = "default_bundle_grace")]
+    #[serde(default = "default_ca_bundle_grace")]
     #[schemars(
         regex(pattern = r"^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$"),
         length(min = 2, max = 21)
@@ -1075,7 +1081,7 @@ impl Default for ClientTls {
     fn default() -> Self {
         Self {
             extra_sans: Vec::new(),
-            bundle_grace: default_bundle_grace(),
+            bundle_grace: default_ca_bundle_grace(),
             server_secret_ref: None,
             trusted_ca_secret_ref: None,
             operator_client_secret_ref: None,
@@ -1118,7 +1124,7 @@ fn default_replicas() -> i32 {
     3
 }
 
-fn default_size() -> Quantity {
+fn default_storage_size() -> Quantity {
     Quantity("8Gi".into())
 }
 
@@ -1134,7 +1140,7 @@ fn default_min_reclaim() -> Quantity {
     Quantity("32Mi".into())
 }
 
-fn default_on_replace() -> String {
+fn default_retention_after_replace() -> String {
     "24h".into()
 }
 
@@ -1150,14 +1156,15 @@ fn default_learner_timeout() -> String {
     "15m".to_owned()
 }
 
-fn default_max_per_hour() -> u32 {
+fn default_max_repairs_per_hour() -> u32 {
     3
 }
 
-fn default_bundle_grace() -> String {
+fn default_ca_bundle_grace() -> String {
     "168h".into()
 }
 
-fn default_grace() -> i64 {
+/// The default of `terminationGracePeriodSeconds`.
+fn default_termination_grace_seconds() -> i64 {
     30
 }

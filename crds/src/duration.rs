@@ -15,6 +15,7 @@ mod tests {
 
     #[test]
     fn parses_hours_minutes_and_seconds() {
+        // (text, expected seconds or `None` if it is invalid)
         for (text, seconds) in [
             ("24h", Some(86_400)),
             ("1h30m", Some(5400)),
@@ -22,6 +23,7 @@ mod tests {
             ("90s", Some(90)),
             ("0s", Some(0)),
             ("007m", Some(420)),
+            // The largest value that the CRDs admit. 3661 seconds are 1h1m1s.
             ("999999h999999m999999s", Some(999_999 * 3661)),
             ("", None),
             ("h", None),

@@ -1,11 +1,10 @@
-//! The Kubernetes kinds of `cairn.dev/v1alpha1`: what a user writes, what the operator answers.
+//! The Kubernetes kinds of `cairn.dev/v1alpha1`: the specs that users write, and the status that the operator reports.
 //!
-//! Owns: the schema with its CEL rules and defaults, the status with its conditions' names, the
-//! arithmetic of quantities and times, and the CRD files that the charts ship ([`manifests`]).
+//! Owns: the schema with its CEL rules and defaults, the status and the names of its conditions, the parsing of
+//! quantities and durations, and the CRD files that the charts ship ([`manifests`]).
 //!
-//! Must never know: how a cluster is brought to what the spec says, etcd's API, a Kubernetes
-//! client. A field is added when it works; nothing here is a promise for later, and a released
-//! field is never renamed, retyped or given another default.
+//! Must never know: how a cluster is reconciled, etcd's API, or a Kubernetes client. A field is added only once it is
+//! implemented. A released field never changes its name, its type or its default.
 //!
 //! Start reading in `cluster.rs`, then `status.rs`.
 

@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 
 use crate::{EtcdBackup, EtcdCluster, EtcdRestore, EtcdRole, EtcdUser};
 
-/// Annotation with the schema's generation, an integer that grows with each change. The operator
-/// does not start under a CRD with a lower one: fields that it relies on would be dropped.
+/// Annotation with the schema's generation, an integer that grows with each change. The operator refuses to start if
+/// the installed CRD has a lower one, because the API server would drop fields that the operator relies on.
 pub const SCHEMA_ANNOTATION: &str = "cairn.dev/schema";
 /// The generation of the schema in this crate.
 pub const SCHEMA: u32 = 11;
@@ -34,31 +34,33 @@ impl std::error::Error for Unwritable {}
 
 /// All CRDs of this crate.
 pub fn all() -> Result<Vec<Manifest>, Unwritable> {
-    // A client that waits for a cluster, as `helm install --wait` does, would take one that no operator has seen for ready.
-    let unseen = || json!({ "observedGeneration": -1 });
+    // The default status of new objects. Without it, a client such as `helm install --wait` would consider a cluster
+    // ready before the operator has seen it.
+    let not_observed = || json!({ "observedGeneration": -1 });
     let pending = || json!({ "phase": "Pending" });
     Ok(vec![
-        manifest::<EtcdCluster>("etcdclusters.yaml", unseen())?,
+        manifest::<EtcdCluster>("etcdclusters.yaml", not_observed())?,
         manifest::<EtcdBackup>("etcdbackups.yaml", pending())?,
         manifest::<EtcdRestore>("etcdrestores.yaml", pending())?,
-        manifest::<EtcdUser>("etcdusers.yaml", unseen())?,
-        manifest::<EtcdRole>("etcdroles.yaml", unseen())?,
+        manifest::<EtcdUser>("etcdusers.yaml", not_observed())?,
+        manifest::<EtcdRole>("etcdroles.yaml", not_observed())?,
     ])
 }
 
+/// Renders the CRD of the kind `K`. `default_status` is the status that new objects get.
 fn manifest<K: CustomResourceExt>(
     file: &'static str,
-    first_status: Value,
+    default_status: Value,
 ) -> Result<Manifest, Unwritable> {
     let mut crd = K::crd();
     let annotations = crd.metadata.annotations.get_or_insert_default();
     annotations.insert(SCHEMA_ANNOTATION.into(), SCHEMA.to_string());
-    // Through JSON, so that the order of keys is the alphabet's and does not depend on a library.
+    // Convert to JSON first, which sorts the keys. So their order does not depend on a library.
     let mut value = serde_json::to_value(&crd).map_err(|error| Unwritable(error.to_string()))?;
     let status = value
         .pointer_mut("/spec/versions/0/schema/openAPIV3Schema/properties/status")
         .ok_or_else(|| Unwritable("it has no status".into()))?;
-    status["default"] = first_status;
+    status["default"] = default_status;
     let body = serde_saphyr::to_string(&value).map_err(|error| Unwritable(error.to_string()))?;
     let yaml = format!("# Written by `cargo run -p crds --bin crdgen`; a test compares.\n{body}");
     Ok(Manifest { file, yaml })

@@ -1,4 +1,4 @@
-//! Kubernetes' quantities as whole bytes, as far as sizes of disks and quotas need them.
+//! Converts Kubernetes quantities to whole bytes and back, for the sizes of volumes and quotas.
 
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
@@ -19,30 +19,31 @@ const SUFFIXES: &[(&str, u128, u32)] = &[
     ("", 1, 0),
 ];
 
-/// Most digits that are read; more than any disk has, few enough that nothing overflows.
+/// Maximum number of digits in a quantity: more than any disk size needs, and few enough that nothing overflows.
 const MAX_DIGITS: usize = 18;
 
 /// The quantity in bytes, rounded up as Kubernetes does; `None` when it is not a size: negative,
 /// malformed or larger than `u64`.
 pub fn bytes(quantity: &Quantity) -> Option<u64> {
     let text = quantity.0.trim();
-    let end = text
+    let suffix_start = text
         .find(|c: char| !c.is_ascii_digit() && c != '.')
         .unwrap_or(text.len());
-    let (number, suffix) = text.split_at(end);
+    let (number, suffix) = text.split_at(suffix_start);
     let (numerator, denominator) = multiplier(suffix)?;
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let digits = format!("{whole}{fraction}");
     if digits.is_empty() || digits.len() > MAX_DIGITS || fraction.contains('.') {
         return None;
     }
-    let digits: u128 = digits.parse().ok()?;
-    let scale = 10u128.pow(u32::try_from(fraction.len()).ok()?);
-    let product = digits.checked_mul(numerator)?;
-    u64::try_from(product.div_ceil(scale.checked_mul(denominator)?)).ok()
+    // Use integers to stay exact: 1.5Gi is computed as 15 * 2^30 / 10.
+    let mantissa: u128 = digits.parse().ok()?;
+    let decimal_scale = 10u128.pow(u32::try_from(fraction.len()).ok()?);
+    let product = mantissa.checked_mul(numerator)?;
+    u64::try_from(product.div_ceil(decimal_scale.checked_mul(denominator)?)).ok()
 }
 
-/// What a suffix multiplies with and divides by.
+/// The factor of a suffix such as `Gi`, `m` or `e3`, as a fraction: (numerator, denominator).
 fn multiplier(suffix: &str) -> Option<(u128, u128)> {
     if suffix == "m" {
         return Some((1, 1000));
@@ -55,11 +56,11 @@ fn multiplier(suffix: &str) -> Option<(u128, u128)> {
     Some(if exponent < 0 { (1, power) } else { (power, 1) })
 }
 
-/// A size for people: rounded up to mebibytes, and above 32 MiB to a sixteenth of its magnitude,
-/// so that a status that shows it is not rewritten for every key.
+/// Formats a size for the status, rounded up to whole MiB, and from 32 MiB on to five significant bits. The coarse
+/// steps keep the status from being rewritten after every write to the database.
 pub fn format_rounded(bytes: u64) -> String {
     const MI: u64 = 1 << 20;
-    // Five significant bits, and at least whole MiB.
+    // The unit of rounding is 2^shift: four bits below the highest set bit, but at least 2^20, which is 1 MiB.
     let shift = (bytes.max(1).ilog2().saturating_sub(4)).max(20);
     let unit = 1u64 << shift;
     let rounded = bytes.div_ceil(unit).saturating_mul(unit);
@@ -80,6 +81,7 @@ mod tests {
             ("100k", Some(100_000)),
             ("1e3", Some(1000)),
             ("5E2", Some(500)),
+            // 1.5 bytes are rounded up.
             ("1500m", Some(2)),
             ("12", Some(12)),
             ("1Ei", Some(1 << 60)),
@@ -90,6 +92,7 @@ mod tests {
             ("1Zi", None),
             ("99999999Ei", None),
             ("1e999", None),
+            // One digit more than `MAX_DIGITS`.
             ("1234567890123456789", None),
         ];
         for (text, expected) in cases {
@@ -104,6 +107,7 @@ mod tests {
             (1, "1Mi"),
             (25 << 20, "25Mi"),
             ((25 << 20) + 1, "26Mi"),
+            // The steps are 4 MiB from 64 MiB on, and 64 MiB from 1 GiB on.
             ((100 << 20) + 1, "104Mi"),
             (1 << 30, "1024Mi"),
             ((1 << 30) + 1, "1088Mi"),

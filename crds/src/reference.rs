@@ -7,14 +7,14 @@ use kube::CustomResourceExt;
 
 use crate::{EtcdBackup, EtcdCluster, EtcdRestore, EtcdRole, EtcdUser};
 
-const HEAD: &str = "# API reference
+const INTRODUCTION: &str = "# API reference
 
 The kinds of `cairn.dev/v1alpha1`. [kubernetes/configuration.md](../kubernetes/configuration.md), [kubernetes/backups.md](../kubernetes/backups.md) and [kubernetes/users.md](../kubernetes/users.md) have examples.
 
 This page is generated from the CRDs by `crdgen`. To change it, change the comments in `crds/src`.
 ";
-/// Fields with a type of Kubernetes, which documents their parts itself.
-const KUBERNETES_TYPES: [&str; 7] = [
+/// Fields whose type is defined by Kubernetes. Their subfields get no rows, because Kubernetes documents them.
+const FIELDS_DOCUMENTED_BY_KUBERNETES: [&str; 7] = [
     "affinity",
     "conditions",
     "containerSecurityContext",
@@ -26,7 +26,7 @@ const KUBERNETES_TYPES: [&str; 7] = [
 
 /// The page, in Markdown.
 pub fn page() -> String {
-    let mut page = HEAD.to_owned();
+    let mut page = INTRODUCTION.to_owned();
     for crd in [
         EtcdCluster::crd(),
         EtcdBackup::crd(),
@@ -37,12 +37,13 @@ pub fn page() -> String {
         let versions = crd.spec.versions.iter();
         let schemas =
             versions.filter_map(|version| version.schema.as_ref()?.open_api_v3_schema.as_ref());
-        for (part, schema) in schemas
+        // Each kind has one table for `spec` and one for `status`.
+        for (section, schema) in schemas
             .flat_map(properties)
             .filter(|(name, _)| *name != "metadata")
         {
             page += &format!(
-                "\n## {} {part}\n\n| field | type | default | description |\n|---|---|---|---|\n",
+                "\n## {} {section}\n\n| field | type | default | description |\n|---|---|---|---|\n",
                 crd.spec.names.kind
             );
             write_rows(&mut page, "", schema);
@@ -55,6 +56,7 @@ fn properties(schema: &Schema) -> impl Iterator<Item = (&String, &Schema)> {
     schema.properties.iter().flatten()
 }
 
+/// The schema of a list's items; `None` if this is no list.
 fn items(schema: &Schema) -> Option<&Schema> {
     match &schema.items {
         Some(JSONSchemaPropsOrArray::Schema(item)) => Some(item),
@@ -62,11 +64,12 @@ fn items(schema: &Schema) -> Option<&Schema> {
     }
 }
 
+/// Appends a table row for each field of `parent`, recursively. `prefix` is the path of `parent`, such as `etcd.`.
 fn write_rows(page: &mut String, prefix: &str, parent: &Schema) {
     for (name, field) in properties(parent) {
         let is_required = parent.required.iter().flatten().any(|other| other == name);
         let default = match &field.default {
-            // The defaults of an object stand in the rows of its fields.
+            // The default of an object is not shown, because the rows of its fields have their own.
             Some(default) if !default.0.is_object() && !default.0.is_null() => {
                 format!("`{}`", default.0)
             }
@@ -84,7 +87,7 @@ fn write_rows(page: &mut String, prefix: &str, parent: &Schema) {
             type_name(field)
         );
 
-        if KUBERNETES_TYPES.contains(&name.as_str()) {
+        if FIELDS_DOCUMENTED_BY_KUBERNETES.contains(&name.as_str()) {
             continue;
         }
         match items(field) {
@@ -94,6 +97,7 @@ fn write_rows(page: &mut String, prefix: &str, parent: &Schema) {
     }
 }
 
+/// The text of the column "type": the values of an enum, or the name of the type.
 fn type_name(schema: &Schema) -> String {
     if let Some(values) = &schema.enum_ {
         let values: Vec<_> = values

@@ -5,7 +5,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::backup::{DURATION, Moment, NAME};
+use crate::backup::{DURATION_PATTERN, Moment, OBJECT_NAME_PATTERN};
 
 /// A base: a copy of the whole database in the archive of a cluster. Create one to take a base now.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
@@ -30,7 +30,7 @@ use crate::backup::{DURATION, Moment, NAME};
 #[serde(rename_all = "camelCase")]
 pub struct EtcdBackupSpec {
     /// Name of an EtcdCluster in this namespace. It must have spec.backup.
-    #[schemars(length(max = 253), regex(pattern = NAME))]
+    #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]
     pub cluster: String,
 }
 
@@ -87,7 +87,7 @@ pub enum BackupPhase {
 }
 
 impl EtcdBackup {
-    /// Its phase; pending without a status.
+    /// The phase of the backup; `Pending` if it has no status yet.
     pub fn phase(&self) -> BackupPhase {
         self.status
             .as_ref()
@@ -95,7 +95,7 @@ impl EtcdBackup {
             .unwrap_or_default()
     }
 
-    /// Whether its base has yet to be taken.
+    /// Whether the backup is still pending or running.
     pub fn is_open(&self) -> bool {
         matches!(self.phase(), BackupPhase::Pending | BackupPhase::Running)
     }
@@ -123,13 +123,13 @@ impl EtcdBackup {
 #[x_kube(validation = Rule::new("has(self.to) != has(self.backup)").message("set either to or backup. For the newest moment write to: {}"))]
 pub struct EtcdRestoreSpec {
     /// Name of an EtcdCluster in this namespace. It is restored from the archive in its spec.backup.
-    #[schemars(length(max = 253), regex(pattern = NAME))]
+    #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]
     pub cluster: String,
     /// The moment to restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<Moment>,
     /// Name of an EtcdBackup to restore, in place of a moment.
-    #[schemars(length(max = 253), regex(pattern = NAME))]
+    #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<String>,
     /// Keeps the current users, roles and passwords. Otherwise they are those of the moment, except for those that EtcdUsers and EtcdRoles manage or have deleted.
@@ -139,7 +139,7 @@ pub struct EtcdRestoreSpec {
     #[serde(default)]
     pub skip_safety_backup: bool,
     /// Maximum time for which the cluster is stopped. After it the restore fails, and the old members start again. 15m if unset.
-    #[schemars(regex(pattern = DURATION), length(min = 2, max = 21))]
+    #[schemars(regex(pattern = DURATION_PATTERN), length(min = 2, max = 21))]
     #[x_kube(validation = Rule::new("duration(self) >= duration('1m')").message("maxDowntime is at least 1m"))]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_downtime: Option<String>,
@@ -189,7 +189,7 @@ pub enum RestorePhase {
 }
 
 impl EtcdRestore {
-    /// Its phase; pending without a status.
+    /// The phase of the restore; `Pending` if it has no status yet.
     pub fn phase(&self) -> RestorePhase {
         self.status
             .as_ref()

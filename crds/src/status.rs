@@ -1,4 +1,4 @@
-//! What the operator answers in `EtcdCluster.status`. It is also the operator's only memory.
+//! `EtcdCluster.status`: what the operator reports. It is also the operator's only persistent state.
 
 use std::collections::BTreeMap;
 
@@ -412,7 +412,7 @@ pub struct Operation {
     pub partner: Option<i64>,
     /// The next step.
     pub step: String,
-    /// Generation of the spec at the start.
+    /// Hash of the spec at the start.
     pub spec_hash: String,
     /// Start time.
     pub started_at: Time,
@@ -426,21 +426,23 @@ pub struct Operation {
 }
 
 impl Operation {
-    /// The members that it is done to.
+    /// The numbers of the members that the operation affects.
     pub fn members(&self) -> impl Iterator<Item = i64> {
         std::iter::once(self.member).chain(self.partner)
     }
 
-    /// The member that is replaced because it cannot come back, or must not.
+    /// The member that is being replaced because it cannot or must not come back. Such a replacement has no partner,
+    /// because the member is removed before its successor joins.
     pub fn lost_member(&self) -> Option<i64> {
-        let replaced = self.r#type == OperationType::Replace && self.partner.is_none();
-        replaced.then_some(self.member)
+        let is_lost = self.r#type == OperationType::Replace && self.partner.is_none();
+        is_lost.then_some(self.member)
     }
 
-    /// Those of them that are to join.
+    /// The members that the operation adds to the cluster: the partner, and for `Bootstrap` and `Grow` also `member`.
     pub fn joining_members(&self) -> impl Iterator<Item = i64> {
-        let joins = matches!(self.r#type, OperationType::Bootstrap | OperationType::Grow);
-        let member = joins.then_some(self.member);
+        let is_member_joining =
+            matches!(self.r#type, OperationType::Bootstrap | OperationType::Grow);
+        let member = is_member_joining.then_some(self.member);
         member.into_iter().chain(self.partner)
     }
 }
@@ -578,7 +580,7 @@ pub struct Halted {
     pub restart: Option<String>,
 }
 
-/// Conditions are a map by type, so that others may add their own.
+/// The schema of conditions. The list is a map by type, so that other controllers may add their own.
 pub(crate) fn conditions_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
     let item = <Condition as JsonSchema>::json_schema(generator);
     schemars::json_schema!({

@@ -5,12 +5,12 @@ use kube::{CustomResource, KubeSchema, ResourceExt};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{auth::LABEL, backup::NAME, status::conditions_schema};
+use crate::{auth::DNS_LABEL_PATTERN, backup::OBJECT_NAME_PATTERN, status::conditions_schema};
 
 /// etcd's administrator, and the role that permits everything.
 pub const ROOT: &str = "root";
-/// The name of a user or a role in etcd: printable, without spaces.
-const ETCD_NAME: &str = r"^[^\x00-\x20\x7f]+$";
+/// The pattern of a user or role name in etcd: printable characters, without spaces.
+const ETCD_NAME_PATTERN: &str = r"^[^\x00-\x20\x7f]+$";
 
 /// A role of a cluster: permissions on keys.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
@@ -35,11 +35,11 @@ const ETCD_NAME: &str = r"^[^\x00-\x20\x7f]+$";
 #[serde(rename_all = "camelCase")]
 pub struct EtcdRoleSpec {
     /// Name of an EtcdCluster in this namespace.
-    #[schemars(length(max = 253), regex(pattern = NAME))]
+    #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]
     pub cluster: String,
     /// Name of the role in etcd. If unset, it is the name of this object.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 253), regex(pattern = ETCD_NAME))]
+    #[schemars(length(max = 253), regex(pattern = ETCD_NAME_PATTERN))]
     pub role_name: Option<String>,
     /// All permissions of the role. Others are revoked.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -56,8 +56,8 @@ pub struct EtcdRoleSpec {
 impl EtcdRole {
     /// The name of the role in etcd.
     pub fn role_name(&self) -> String {
-        let named = self.spec.role_name.clone();
-        named.unwrap_or_else(|| self.name_any())
+        let configured_name = self.spec.role_name.clone();
+        configured_name.unwrap_or_else(|| self.name_any())
     }
 }
 
@@ -168,15 +168,15 @@ pub struct ManagedStatus {
 )]
 pub struct EtcdUserSpec {
     /// Name of an EtcdCluster in this namespace.
-    #[schemars(length(max = 253), regex(pattern = NAME))]
+    #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]
     pub cluster: String,
     /// Name of the user in etcd, with a password or a certificate. If unset, it is the name of this object.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 253), regex(pattern = ETCD_NAME))]
+    #[schemars(length(max = 253), regex(pattern = ETCD_NAME_PATTERN))]
     pub username: Option<String>,
     /// All roles of the user, by their names in etcd. Others are revoked. The role root permits everything.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 64), inner(length(max = 253), regex(pattern = ETCD_NAME)))]
+    #[schemars(length(max = 64), inner(length(max = 253), regex(pattern = ETCD_NAME_PATTERN)))]
     pub roles: Vec<String>,
     /// The user logs in with a password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -223,7 +223,7 @@ pub struct PasswordLogin {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub struct SecretKeyRef {
     /// Name of the Secret.
-    #[schemars(length(max = 253), regex(pattern = NAME))]
+    #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]
     pub name: String,
     /// Key of the entry.
     #[serde(default = "default_password_key")]
@@ -241,7 +241,7 @@ fn default_password_key() -> String {
 pub struct CertificateLogin {
     /// The operator creates a Secret with this name, with ca.crt, tls.crt and tls.key, and renews the certificate. If unset, you provide the certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 253), regex(pattern = NAME))]
+    #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]
     pub secret_name: Option<String>,
 }
 
@@ -249,11 +249,11 @@ pub struct CertificateLogin {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub struct ServiceAccountLogin {
     /// Its name.
-    #[schemars(length(max = 253), regex(pattern = NAME))]
+    #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]
     pub name: String,
     /// Its namespace. If unset, it is that of this object.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 63), regex(pattern = LABEL))]
+    #[schemars(length(max = 63), regex(pattern = DNS_LABEL_PATTERN))]
     pub namespace: Option<String>,
 }
 
@@ -261,7 +261,7 @@ pub struct ServiceAccountLogin {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub struct TokenLogin {
     /// Name of the issuer.
-    #[schemars(length(max = 63), regex(pattern = LABEL))]
+    #[schemars(length(max = 63), regex(pattern = DNS_LABEL_PATTERN))]
     pub issuer: String,
     /// Value of the claim that the issuer's userClaim names.
     #[schemars(length(min = 1, max = 512))]

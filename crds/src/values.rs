@@ -1,13 +1,12 @@
-//! The values schema of the chart `cairn-cluster`, made from the CRD: the chart takes every field
-//! of the spec, and no field can be forgotten or be typed otherwise there.
+//! Generates the values schema of the chart `cairn-cluster` from the CRD. So the chart accepts every field of the spec,
+//! with the same type.
 
 use serde_json::{Map, Value, json};
 
 use crate::{EtcdCluster, manifests::Unwritable};
 
-/// The keywords that mean in JSON Schema what they mean in a CRD; what else a CRD has, the API
-/// server checks.
-const KEPT: &[&str] = &[
+/// The keywords that mean the same in JSON Schema as in a CRD. The others are left to the API server to check.
+const SHARED_KEYWORDS: &[&str] = &[
     "type",
     "enum",
     "pattern",
@@ -20,15 +19,15 @@ const KEPT: &[&str] = &[
     "required",
     "default",
 ];
-/// Sizes and amounts as Kubernetes writes them.
-const QUANTITY: &str = "^[0-9]+([.][0-9]+)?([numkMGTPE]|[KMGTPE]i|[eE][0-9]+)?$";
+/// The pattern of a Kubernetes quantity.
+const QUANTITY_PATTERN: &str = "^[0-9]+([.][0-9]+)?([numkMGTPE]|[KMGTPE]i|[eE][0-9]+)?$";
 
-/// The file's content.
+/// The content of the chart's `values.schema.json`.
 pub fn schema() -> Result<String, Unwritable> {
-    let mut spec = close_schema(&spec_of_the_crd()?);
-    // A rule of the CRD that JSON Schema can say too, and the one that is broken most.
-    let odd: Vec<i32> = (1..=9).step_by(2).collect();
-    spec["properties"]["replicas"]["enum"] = json!(odd);
+    let mut spec = to_strict_json_schema(&spec_of_the_crd()?);
+    // An even `replicas` is the most common mistake. JSON Schema has no CEL, so list the odd values up to the maximum.
+    let valid_replicas: Vec<i32> = (1..=9).step_by(2).collect();
+    spec["properties"]["replicas"]["enum"] = json!(valid_replicas);
     let mut text = serde_json::to_string_pretty(&values_schema(&spec))
         .map_err(|error| Unwritable(error.to_string()))?;
     text.push('\n');
@@ -45,9 +44,10 @@ fn spec_of_the_crd() -> Result<Value, Unwritable> {
     Ok(spec.take())
 }
 
+/// The schema of all values of the chart: `spec`, the object's metadata, and the settings of the chart's test.
 fn values_schema(spec: &Value) -> Value {
-    let strings = json!({ "type": "object", "additionalProperties": { "type": "string" } });
-    let tag = "^([A-Za-z0-9_][A-Za-z0-9_.-]{0,127})?$";
+    let string_map = json!({ "type": "object", "additionalProperties": { "type": "string" } });
+    let tag_pattern = "^([A-Za-z0-9_][A-Za-z0-9_.-]{0,127})?$";
     json!({
         "$schema": "http://json-schema.org/draft-07/schema#",
         "$comment": "Written by `cargo run -p crds --bin crdgen`; a test compares.",
@@ -66,8 +66,8 @@ fn values_schema(spec: &Value) -> Value {
                 "maxLength": crate::cluster::MAX_NAME_BYTES,
                 "pattern": "^([a-z]([-a-z0-9]*[a-z0-9])?)?$",
             },
-            "labels": strings,
-            "annotations": strings,
+            "labels": string_map,
+            "annotations": string_map,
             "spec": spec,
             "test": {
                 "type": "object",
@@ -89,7 +89,7 @@ fn values_schema(spec: &Value) -> Value {
                                 "maxLength": 255,
                                 "pattern": "^[a-z0-9][a-z0-9./_-]*$",
                             },
-                            "tag": { "type": "string", "pattern": tag },
+                            "tag": { "type": "string", "pattern": tag_pattern },
                             "digest": {
                                 "type": "string",
                                 "pattern": "^(sha256:[0-9a-f]{64})?$",
@@ -113,18 +113,17 @@ fn values_schema(spec: &Value) -> Value {
     })
 }
 
-/// A CRD's schema as JSON Schema, in which objects have no additional properties. So helm refuses a field
-/// that the API server would silently drop.
-fn close_schema(schema: &Value) -> Value {
+/// Converts a CRD's schema to JSON Schema in which objects allow no additional properties. So helm refuses a field that
+/// the API server would silently drop.
+fn to_strict_json_schema(schema: &Value) -> Value {
     let Value::Object(fields) = schema else {
         return schema.clone();
     };
 
-    let mut out = Map::new();
+    let mut converted = Map::new();
     if fields.contains_key("x-kubernetes-int-or-string") {
-        let forms =
-            json!([{ "type": "string", "pattern": QUANTITY }, { "type": "number", "minimum": 0 }]);
-        out.insert("anyOf".into(), forms);
+        let forms = json!([{ "type": "string", "pattern": QUANTITY_PATTERN }, { "type": "number", "minimum": 0 }]);
+        converted.insert("anyOf".into(), forms);
     }
 
     for (name, value) in fields {
@@ -132,31 +131,31 @@ fn close_schema(schema: &Value) -> Value {
             // Only the first paragraph: the descriptions of Kubernetes' own types are pages long.
             "description" => {
                 let text = value.as_str().unwrap_or_default();
-                let first = text.split("\n\n").next().unwrap_or_default();
-                out.insert(name.clone(), first.into());
+                let first_paragraph = text.split("\n\n").next().unwrap_or_default();
+                converted.insert(name.clone(), first_paragraph.into());
             }
             "properties" => {
                 let properties = value
                     .as_object()
                     .into_iter()
                     .flatten()
-                    .map(|(name, schema)| (name.clone(), close_schema(schema)));
-                out.insert(name.clone(), Value::Object(properties.collect()));
+                    .map(|(name, schema)| (name.clone(), to_strict_json_schema(schema)));
+                converted.insert(name.clone(), Value::Object(properties.collect()));
             }
             "items" | "additionalProperties" => {
-                out.insert(name.clone(), close_schema(value));
+                converted.insert(name.clone(), to_strict_json_schema(value));
             }
-            kept if KEPT.contains(&kept) => {
-                out.insert(name.clone(), value.clone());
+            keyword if SHARED_KEYWORDS.contains(&keyword) => {
+                converted.insert(name.clone(), value.clone());
             }
             _ => {}
         }
     }
 
-    if out.contains_key("properties") && !out.contains_key("additionalProperties") {
-        out.insert("additionalProperties".into(), false.into());
+    if converted.contains_key("properties") && !converted.contains_key("additionalProperties") {
+        converted.insert("additionalProperties".into(), false.into());
     }
-    Value::Object(out)
+    Value::Object(converted)
 }
 
 #[cfg(test)]
@@ -169,14 +168,14 @@ mod tests {
     fn the_chart_has_the_schema_of_this_crate() {
         let file = "../charts/cairn-cluster/values.schema.json";
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
-        let there = fs::read_to_string(file).unwrap();
-        let same = there == schema().unwrap();
-        assert!(same, "run `cargo run -p crds --bin crdgen`");
+        let on_disk = fs::read_to_string(file).unwrap();
+        let is_up_to_date = on_disk == schema().unwrap();
+        assert!(is_up_to_date, "run `cargo run -p crds --bin crdgen`");
     }
 
     #[test]
     fn schema_closes_objects_and_omits_server_rules() {
-        let closed = close_schema(&json!({
+        let strict_schema = to_strict_json_schema(&json!({
             "type": "object",
             "description": "First.\n\nSecond.",
             "nullable": true,
@@ -186,15 +185,15 @@ mod tests {
                 "labels": { "type": "object", "additionalProperties": { "type": "string" } },
             },
         }));
-        let size = &closed["properties"]["size"]["anyOf"];
-        assert_eq!(size[1]["type"], "number");
-        assert_eq!(closed["additionalProperties"], false);
+        let size_forms = &strict_schema["properties"]["size"]["anyOf"];
+        assert_eq!(size_forms[1]["type"], "number");
+        assert_eq!(strict_schema["additionalProperties"], false);
         assert_eq!(
-            closed["properties"]["labels"]["additionalProperties"]["type"],
+            strict_schema["properties"]["labels"]["additionalProperties"]["type"],
             "string"
         );
-        assert_eq!(closed["description"], "First.");
-        assert!(closed.get("nullable").is_none());
-        assert!(closed.get("x-kubernetes-validations").is_none());
+        assert_eq!(strict_schema["description"], "First.");
+        assert!(strict_schema.get("nullable").is_none());
+        assert!(strict_schema.get("x-kubernetes-validations").is_none());
     }
 }

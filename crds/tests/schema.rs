@@ -48,7 +48,8 @@ fn cluster(name: &str, spec: Value) -> EtcdCluster {
     EtcdCluster::new(name, spec)
 }
 
-fn refusals(cluster: &EtcdCluster) -> String {
+/// The errors of the CEL rules for a cluster; [`ACCEPTED`] if there are none.
+fn cel_errors(cluster: &EtcdCluster) -> String {
     match validate_cel(cluster) {
         Ok(()) => String::new(),
         Err(errors) => format!("{errors}"),
@@ -57,6 +58,7 @@ fn refusals(cluster: &EtcdCluster) -> String {
 
 #[test]
 fn valid_specs_are_accepted() {
+    // (name of the cluster, spec)
     for (name, spec) in [
         ("db", json!({})),
         ("db", json!({ "replicas": 1 })),
@@ -86,14 +88,18 @@ fn valid_specs_are_accepted() {
             ] } }),
         ),
     ] {
-        assert_eq!(refusals(&cluster(name, spec.clone())), "", "{name} {spec}");
+        assert_eq!(
+            cel_errors(&cluster(name, spec.clone())),
+            ACCEPTED,
+            "{name} {spec}"
+        );
     }
 }
 
 #[test]
 fn invalid_specs_are_refused() {
-    let argument = |name: &str| json!({ "name": name, "value": "x" });
-    // The cluster's name, its spec, and a part of the expected error.
+    let extra_arg = |name: &str| json!({ "name": name, "value": "x" });
+    // (name of the cluster, spec, part of the expected error). An error states the rule that the spec breaks.
     let mut cases = vec![
         ("db", json!({ "replicas": 2 }), "replicas is odd"),
         ("db", json!({ "replicas": 4 }), "replicas is odd"),
@@ -119,6 +125,7 @@ fn invalid_specs_are_refused() {
             json!({ "tls": { "client": { "extraSANs": ["10.0.0.9", "db.example.com:2379"] } } }),
             "not etcd.example.com:2379",
         ),
+        // The default electionTimeout is 1000, and the default heartbeatInterval is 100.
         (
             "db",
             json!({ "etcd": { "heartbeatInterval": 201 } }),
@@ -131,12 +138,12 @@ fn invalid_specs_are_refused() {
         ),
         (
             "db",
-            json!({ "etcd": { "extraArgs": [argument("pre-vote"), argument("pre-vote")] } }),
+            json!({ "etcd": { "extraArgs": [extra_arg("pre-vote"), extra_arg("pre-vote")] } }),
             "names a flag twice",
         ),
         (
             "db",
-            json!({ "etcd": { "extraArgs": [argument("cairn-pod-uid")] } }),
+            json!({ "etcd": { "extraArgs": [extra_arg("cairn-pod-uid")] } }),
             "may not name a flag that the operator sets",
         ),
         (
@@ -154,54 +161,61 @@ fn invalid_specs_are_refused() {
     for flag in OPERATOR_FLAGS {
         cases.push((
             "db",
-            json!({ "etcd": { "extraArgs": [argument(flag)] } }),
+            json!({ "etcd": { "extraArgs": [extra_arg(flag)] } }),
             "may not name a flag that the operator sets",
         ));
     }
 
-    for (name, spec, message) in cases {
-        let refusal = refusals(&cluster(name, spec.clone()));
-        assert!(refusal.contains(message), "{name} {spec}: {refusal}");
+    for (name, spec, expected_error) in cases {
+        let refusal = cel_errors(&cluster(name, spec.clone()));
+        assert!(refusal.contains(expected_error), "{name} {spec}: {refusal}");
     }
 }
 
-/// Values that users type and that would mean something else: 2 bytes, half a byte, 500 CPUs, an image with two tags.
+/// Some values do not mean what a user intends: a size of `2` is 2 bytes, memory of `512m` is half a byte, and a CPU of
+/// `500` is 500 cores. They are refused, like an image with two tags, and the error must show the correct form.
 #[test]
 fn misleading_values_are_refused_with_a_correction() {
-    let sizes: [fn(&str) -> Value; 4] = [
+    let specs_with_size: [fn(&str) -> Value; 4] = [
         |size| json!({ "storage": { "size": size } }),
         |size| json!({ "etcd": { "quotaBackendBytes": size } }),
         |size| json!({ "defrag": { "rule": { "freeSpaceAbove": size } } }),
         |size| json!({ "defrag": { "rule": { "quotaUsageAbove": 80, "minReclaim": size } } }),
     ];
-    for spec in sizes {
+    for spec_with_size in specs_with_size {
+        // A size must be a valid quantity of at least 1Mi.
         for invalid in ["0", "2", "8000", "1023Ki", "-8Gi", "8GB", "8g", "800m", ""] {
-            let refusal = refusals(&cluster("db", spec(invalid)));
+            let refusal = cel_errors(&cluster("db", spec_with_size(invalid)));
             assert!(
                 refusal.contains("Write 8Gi, not 8"),
                 "{}: {refusal}",
-                spec(invalid)
+                spec_with_size(invalid)
             );
         }
         for valid in ["1Mi", "1048576", "8589934592", "1.5Gi", "8G", "8e9"] {
-            assert_eq!(refusals(&cluster("db", spec(valid))), "", "{}", spec(valid));
+            assert_eq!(
+                cel_errors(&cluster("db", spec_with_size(valid))),
+                ACCEPTED,
+                "{}",
+                spec_with_size(valid)
+            );
         }
     }
 
-    let resources = |part: &str, name: &str, amount: &str| {
-        let resources = json!({ part: { name: amount } });
-        refusals(&cluster("db", json!({ "pod": { "resources": resources } })))
+    let resource_errors = |requests_or_limits: &str, name: &str, amount: &str| {
+        let resources = json!({ requests_or_limits: { name: amount } });
+        cel_errors(&cluster("db", json!({ "pod": { "resources": resources } })))
     };
-    for part in ["requests", "limits"] {
+    for requests_or_limits in ["requests", "limits"] {
         for (name, amount, expected_error) in [
             ("memory", "512", "Write 512Mi"),
             ("memory", "512m", "Write 512Mi"),
             ("ephemeral-storage", "2", "Write 512Mi"),
             ("cpu", "500", "Write 500m"),
         ] {
-            let refusal = resources(part, name, amount);
+            let refusal = resource_errors(requests_or_limits, name, amount);
             assert!(
-                refusal.contains(expected_error) && refusal.contains(part),
+                refusal.contains(expected_error) && refusal.contains(requests_or_limits),
                 "{refusal}"
             );
         }
@@ -213,23 +227,27 @@ fn misleading_values_are_refused_with_a_correction() {
             ("cpu", "64"),
             ("hugepages-2Mi", "0"),
         ] {
-            assert_eq!(resources(part, name, amount), "", "{part} {name} {amount}");
+            assert_eq!(
+                resource_errors(requests_or_limits, name, amount),
+                ACCEPTED,
+                "{requests_or_limits} {name} {amount}"
+            );
         }
     }
 
-    let image = |repository: &str| {
+    let repository_errors = |repository: &str| {
         let spec = json!({ "image": { "repository": repository } });
-        refusals(&cluster("db", spec))
+        cel_errors(&cluster("db", spec))
     };
     let digest = format!("registry.example/cairn@sha256:{}", "0".repeat(64));
     for invalid in ["cairn:0.1.0", "registry.example:5000/cairn:0.1.0", &digest] {
         assert!(
-            image(invalid).contains("spec.version is the tag"),
+            repository_errors(invalid).contains("spec.version is the tag"),
             "{invalid}"
         );
     }
     for valid in ["cairn", "registry.example:5000/a/cairn"] {
-        assert_eq!(image(valid), "", "{valid}");
+        assert_eq!(repository_errors(valid), ACCEPTED, "{valid}");
     }
 }
 
@@ -239,9 +257,10 @@ fn conflicting_or_incomplete_fields_are_refused() {
     let three_secrets = json!({ "serverSecretRef": secret, "trustedCASecretRef": secret, "operatorClientSecretRef": secret });
     let mut both_forms = three_secrets.clone();
     both_forms["secretRef"] = json!({ "server": "a", "trustedCA": "a", "operatorClient": "a" });
-    let flag = json!([{ "name": "auto-compaction-retention", "value": "1h" }]);
-    let client = |client: Value| json!({ "services": { "client": client } });
+    let compaction_args = json!([{ "name": "auto-compaction-retention", "value": "1h" }]);
+    let client_service = |client: Value| json!({ "services": { "client": client } });
 
+    // (spec, part of the expected error)
     for (spec, expected_error) in [
         (json!({ "tls": { "client": three_secrets } }), ACCEPTED),
         (
@@ -260,7 +279,10 @@ fn conflicting_or_incomplete_fields_are_refused() {
             json!({ "update": { "canary": { "soak": "10m", "soakSeconds": 5 } } }),
             "remove soakSeconds",
         ),
-        (json!({ "etcd": { "extraArgs": flag } }), ACCEPTED),
+        (
+            json!({ "etcd": { "extraArgs": compaction_args } }),
+            ACCEPTED,
+        ),
         (
             json!({ "etcd": { "autoCompaction": { "revisions": 1000 } } }),
             ACCEPTED,
@@ -269,24 +291,25 @@ fn conflicting_or_incomplete_fields_are_refused() {
             json!({ "etcd": { "autoCompaction": {} } }),
             "either retention",
         ),
+        // (spec, part of the expected error)
         (
             json!({ "etcd": { "autoCompaction": { "retention": "0s" } } }),
             "turns auto-compaction off",
         ),
         (
-            json!({ "etcd": { "autoCompaction": { "retention": "1h" }, "extraArgs": flag } }),
+            json!({ "etcd": { "autoCompaction": { "retention": "1h" }, "extraArgs": compaction_args } }),
             "remove them from extraArgs",
         ),
         (
-            client(json!({ "type": "LoadBalancer", "loadBalancerClass": "a" })),
+            client_service(json!({ "type": "LoadBalancer", "loadBalancerClass": "a" })),
             ACCEPTED,
         ),
         (
-            client(json!({ "loadBalancerSourceRanges": ["10.0.0.0/8"] })),
+            client_service(json!({ "loadBalancerSourceRanges": ["10.0.0.0/8"] })),
             "need type: LoadBalancer",
         ),
         (
-            client(json!({ "externalTrafficPolicy": "Local" })),
+            client_service(json!({ "externalTrafficPolicy": "Local" })),
             "LoadBalancer or NodePort",
         ),
         (
@@ -302,22 +325,22 @@ fn conflicting_or_incomplete_fields_are_refused() {
             "a key is a name",
         ),
     ] {
-        assert_rules(&cluster("db", spec), expected_error);
+        assert_cel_verdict(&cluster("db", spec), expected_error);
     }
 }
 
 #[test]
 fn newer_field_forms_equal_older_ones() {
     let spec = |spec: Value| cluster("db", spec).spec;
-    let soak = |canary: Value| {
+    let soak_time = |canary: Value| {
         spec(json!({ "update": { "canary": canary } }))
             .update
             .canary
             .soak_time()
     };
     assert_eq!(
-        soak(json!({ "soak": "10m" })),
-        soak(json!({ "soakSeconds": 600 }))
+        soak_time(json!({ "soak": "10m" })),
+        soak_time(json!({ "soakSeconds": 600 }))
     );
 
     let retention_seconds = |time: &str| {
@@ -357,10 +380,11 @@ fn the_crd_fits_into_an_annotation() {
 #[test]
 fn mistakes_in_backups_are_refused() {
     let restores = json!({ "bootstrap": { "onExistingBackup": "Restore" } });
-    assert!(refusals(&cluster("db", restores)).contains("set backup"));
+    assert!(cel_errors(&cluster("db", restores)).contains("set backup"));
 
-    let proxied = |url: &str| json!({ "s3": { "bucket": "b", "serviceAccountName": "a", "proxy": { "url": url } } });
+    let proxied_bucket = |url: &str| json!({ "s3": { "bucket": "b", "serviceAccountName": "a", "proxy": { "url": url } } });
     let bucket = |name: &str, endpoint: &str| json!({ "s3": { "bucket": name, "endpoint": endpoint, "serviceAccountName": "a" } });
+    // (`spec.backup` of a cluster, part of the expected error)
     for (backup, expected_error) in [
         (json!({ "volume": { "size": "8Gi" } }), ACCEPTED),
         (bucket("b", "https://s3.example.com"), ACCEPTED),
@@ -377,12 +401,13 @@ fn mistakes_in_backups_are_refused() {
         (json!({ "s3": { "bucket": "b" } }), "credentialsSecretRef"),
         (bucket("s3://b/c", "http://a"), "only the name"),
         (bucket("b", "minio:9000"), "is a URL"),
-        (proxied("http://proxy.example.com:3128"), ACCEPTED),
-        (proxied("proxy.example.com:3128"), "has a scheme"),
+        (proxied_bucket("http://proxy.example.com:3128"), ACCEPTED),
+        (proxied_bucket("proxy.example.com:3128"), "has a scheme"),
     ] {
-        assert_rules(&cluster("db", json!({ "backup": backup })), expected_error);
+        assert_cel_verdict(&cluster("db", json!({ "backup": backup })), expected_error);
     }
 
+    // (`spec.to` of an EtcdRestore, part of the expected error)
     for (to, expected_error) in [
         (json!({}), ACCEPTED),
         (json!({ "time": "2026-12-24T19:00:00.5+01:00" }), ACCEPTED),
@@ -391,11 +416,11 @@ fn mistakes_in_backups_are_refused() {
         (json!({ "revision": 1, "index": 1 }), "only one"),
     ] {
         let spec = serde_json::from_value(json!({ "cluster": "db", "to": to })).unwrap();
-        assert_rules(&crds::EtcdRestore::new("undo", spec), expected_error);
+        assert_cel_verdict(&crds::EtcdRestore::new("undo", spec), expected_error);
     }
 }
 
-/// The API server keeps a null where a field may be one, and would not put the default there.
+/// A nullable field must not have a default, because the API server would keep an explicit null instead of applying it.
 #[test]
 fn fields_with_a_default_are_never_null() {
     fn find_nullable_defaults(schema: &Value, path: &str, found: &mut Vec<String>) {
@@ -421,7 +446,8 @@ fn fields_with_a_default_are_never_null() {
 #[test]
 fn updates_follow_the_transition_rules() {
     let old = json!({ "storage": { "size": "8Gi", "storageClassName": "fast" } });
-    for (new, message) in [
+    // (new spec, part of the expected error or `None` if the update is accepted)
+    for (new, expected_error) in [
         (
             json!({ "storage": { "size": "16Gi", "storageClassName": "fast" } }),
             None,
@@ -430,7 +456,7 @@ fn updates_follow_the_transition_rules() {
             json!({ "replicas": 5, "storage": { "size": "8192Mi", "storageClassName": "fast" } }),
             None,
         ),
-        // Members are replaced for these.
+        // A smaller size or another StorageClass is accepted: the operator replaces the members.
         (
             json!({ "storage": { "size": "4Gi", "storageClassName": "slow" } }),
             None,
@@ -443,27 +469,28 @@ fn updates_follow_the_transition_rules() {
     ] {
         let result = validate_cel_update(&cluster("db", new.clone()), &cluster("db", old.clone()));
         let refusal = result.map_or_else(|errors| errors.to_string(), |()| String::new());
-        match message {
-            Some(message) => assert!(refusal.contains(message), "{new}: {refusal}"),
+        match expected_error {
+            Some(expected_error) => assert!(refusal.contains(expected_error), "{new}: {refusal}"),
             None => assert_eq!(refusal, "", "{new}"),
         }
     }
 }
 
-/// Otherwise the API server would refuse the objects that the operator creates from these fields.
+/// The CRD must validate labels and CIDRs. Otherwise the API server would accept the EtcdCluster, but refuse the
+/// objects that the operator creates from it.
 #[test]
 fn labels_and_cidrs_are_validated() {
     let crd = serde_json::to_value(EtcdCluster::crd()).unwrap();
-    let spec = "/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties";
-    let block = "items/properties/ipBlock/properties";
+    let spec_path = "/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties";
+    let ip_block_path = "items/properties/ipBlock/properties";
     for field in [
         "pod/properties/labels/additionalProperties".to_owned(),
         "services/properties/client/properties/labels/additionalProperties".to_owned(),
-        format!("networkPolicy/properties/clientFrom/{block}/cidr"),
-        format!("networkPolicy/properties/metricsFrom/{block}/cidr"),
-        format!("networkPolicy/properties/egressTo/{block}/except/items"),
+        format!("networkPolicy/properties/clientFrom/{ip_block_path}/cidr"),
+        format!("networkPolicy/properties/metricsFrom/{ip_block_path}/cidr"),
+        format!("networkPolicy/properties/egressTo/{ip_block_path}/except/items"),
     ] {
-        let schema = crd.pointer(&format!("{spec}/{field}"));
+        let schema = crd.pointer(&format!("{spec_path}/{field}"));
         assert!(schema.unwrap()["pattern"].is_string(), "{field}");
     }
 }
@@ -475,6 +502,7 @@ fn defaults_keep_within_bounds() {
     let schema = &crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
     let mut checked = 0;
     check_defaults(schema, None, "", &mut checked);
+    // Guard against a traversal that finds no defaults and so checks nothing.
     assert!(checked > 5, "only {checked} defaults were looked at");
 }
 
@@ -532,27 +560,32 @@ fn crd_has_scale_subresource_and_columns() {
     );
 }
 
-/// Asserts that the CEL rules refuse an object with an error that contains this text, or that it is [`ACCEPTED`].
-fn assert_rules<K: CustomResourceExt + Serialize>(object: &K, expected_error: &str) {
+/// Asserts that the CEL rules refuse `object` with an error that contains `expected_error`. If that is [`ACCEPTED`],
+/// asserts that they accept the object.
+fn assert_cel_verdict<K: CustomResourceExt + Serialize>(object: &K, expected_error: &str) {
     let refusal = validate_cel(object).map_or_else(|errors| errors.to_string(), |()| String::new());
-    let is_expected =
-        refusal.contains(expected_error) && refusal.is_empty() == expected_error.is_empty();
+    let is_expected = if expected_error == ACCEPTED {
+        refusal.is_empty()
+    } else {
+        refusal.contains(expected_error)
+    };
     assert!(is_expected, "{}: {refusal}", json!(object));
 }
 
 #[test]
 fn authentication_needs_tls_and_distinct_issuers() {
     let issuer = |name: &str, host: &str| json!({ "name": name, "url": format!("https://{host}"), "audiences": ["a"] });
-    let issuers = |issuers: Value| json!({ "auth": { "issuers": issuers } });
-    let issuer_with = |fields: [(&str, &str); 2]| {
+    let spec_with_issuers = |issuers: Value| json!({ "auth": { "issuers": issuers } });
+    let spec_with_issuer_fields = |fields: [(&str, &str); 2]| {
         let mut issuer = issuer("a", "a");
         for (field, value) in fields {
             issuer[field] = json!(value);
         }
-        issuers(json!([issuer]))
+        spec_with_issuers(json!([issuer]))
     };
     let url = "https://b";
 
+    // (spec, part of the expected error). The arguments of `issuer` are the issuer's name and its host.
     for (spec, expected_error) in [
         (json!({ "auth": { "serviceAccounts": {} } }), ACCEPTED),
         (
@@ -564,36 +597,40 @@ fn authentication_needs_tls_and_distinct_issuers() {
             "needs TLS",
         ),
         (
-            issuers(json!([issuer("a", "a"), issuer("b", "b")])),
+            spec_with_issuers(json!([issuer("a", "a"), issuer("b", "b")])),
             ACCEPTED,
         ),
         (
-            issuers(json!([issuer("a", "a"), issuer("a", "b")])),
+            spec_with_issuers(json!([issuer("a", "a"), issuer("a", "b")])),
             "same name",
         ),
         (
-            issuers(json!([issuer("a", "a"), issuer("b", "a")])),
+            spec_with_issuers(json!([issuer("a", "a"), issuer("b", "a")])),
             "same url",
         ),
-        (issuers(json!([issuer("kubernetes", "a")])), "reserved"),
         (
-            issuer_with([("jwksURL", url), ("certificateAuthority", "a")]),
+            spec_with_issuers(json!([issuer("kubernetes", "a")])),
+            "reserved",
+        ),
+        (
+            spec_with_issuer_fields([("jwksURL", url), ("certificateAuthority", "a")]),
             ACCEPTED,
         ),
         (
-            issuer_with([("jwksURL", url), ("discoveryURL", url)]),
+            spec_with_issuer_fields([("jwksURL", url), ("discoveryURL", url)]),
             "only one of",
         ),
         (
-            issuer_with([("jwks", "{}"), ("certificateAuthority", "a")]),
+            spec_with_issuer_fields([("jwks", "{}"), ("certificateAuthority", "a")]),
             "nothing is fetched",
         ),
     ] {
-        assert_rules(&cluster("db", spec), expected_error);
+        assert_cel_verdict(&cluster("db", spec), expected_error);
     }
 }
 
-fn spec_in<T: DeserializeOwned>(cluster: &str, mut spec: Value) -> T {
+/// Parses the spec of an EtcdUser or EtcdRole that belongs to this cluster.
+fn spec_for_cluster<T: DeserializeOwned>(cluster: &str, mut spec: Value) -> T {
     spec["cluster"] = json!(cluster);
     serde_json::from_value(spec).unwrap()
 }
@@ -601,9 +638,11 @@ fn spec_in<T: DeserializeOwned>(cluster: &str, mut spec: Value) -> T {
 #[test]
 fn user_needs_one_login_and_no_root() {
     let password = json!({ "secretRef": { "name": "a" } });
-    let account = json!({ "name": "a" });
+    let service_account = json!({ "name": "a" });
+    // One character more than the common name of a certificate may have.
     let long_name = "a".repeat(65);
 
+    // (name of the EtcdUser, spec, part of the expected error)
     for (name, spec, expected_error) in [
         (
             "app",
@@ -615,7 +654,12 @@ fn user_needs_one_login_and_no_root() {
             json!({ "token": { "issuer": "a", "claim": "b" } }),
             ACCEPTED,
         ),
-        ("root", json!({ "serviceAccount": account }), ACCEPTED),
+        // The object may be called root if the user in etcd gets another name.
+        (
+            "root",
+            json!({ "serviceAccount": service_account }),
+            ACCEPTED,
+        ),
         (
             "root",
             json!({ "certificate": {}, "username": "admin" }),
@@ -630,7 +674,7 @@ fn user_needs_one_login_and_no_root() {
         ),
         (
             "app",
-            json!({ "serviceAccount": account, "username": "b" }),
+            json!({ "serviceAccount": service_account, "username": "b" }),
             "remove username",
         ),
         (
@@ -645,10 +689,19 @@ fn user_needs_one_login_and_no_root() {
         ),
         (&long_name, json!({ "certificate": {} }), "at most 64"),
     ] {
-        assert_rules(&EtcdUser::new(name, spec_in("db", spec)), expected_error);
+        assert_cel_verdict(
+            &EtcdUser::new(name, spec_for_cluster("db", spec)),
+            expected_error,
+        );
     }
 
-    let user = |cluster| EtcdUser::new("app", spec_in(cluster, json!({ "certificate": {} })));
+    // The cluster of an EtcdUser cannot be changed.
+    let user = |cluster| {
+        EtcdUser::new(
+            "app",
+            spec_for_cluster(cluster, json!({ "certificate": {} })),
+        )
+    };
     assert!(validate_cel_update(&user("db"), &user("db")).is_ok());
     assert!(validate_cel_update(&user("other"), &user("db")).is_err());
 }
@@ -656,6 +709,7 @@ fn user_needs_one_login_and_no_root() {
 #[test]
 fn permission_needs_exactly_one_key_form() {
     let range = |start: &str, end: &str| json!({ "range": { "start": start, "end": end } });
+    // (name of the EtcdRole, permission, part of the expected error)
     for (name, mut permission, expected_error) in [
         ("app", json!({ "prefix": "" }), ACCEPTED),
         ("app", range("a", "b"), ACCEPTED),
@@ -670,26 +724,30 @@ fn permission_needs_exactly_one_key_form() {
         ("root", json!({ "key": "a" }), "built in"),
     ] {
         permission["access"] = json!("Read");
-        let spec = spec_in("db", json!({ "permissions": [permission] }));
-        assert_rules(&EtcdRole::new(name, spec), expected_error);
+        let spec = spec_for_cluster("db", json!({ "permissions": [permission] }));
+        assert_cel_verdict(&EtcdRole::new(name, spec), expected_error);
     }
-    let role = |cluster| EtcdRole::new("app", spec_in(cluster, json!({})));
+    // The cluster of an EtcdRole cannot be changed.
+    let role = |cluster| EtcdRole::new("app", spec_for_cluster(cluster, json!({})));
     assert!(validate_cel_update(&role("other"), &role("db")).is_err());
 }
 
 #[test]
 fn incomplete_limits_and_audit_are_refused() {
-    let client = |rule: Value| json!({ "clientLimits": { "clients": [rule] } });
+    let spec_with_client_limit = |rule: Value| json!({ "clientLimits": { "clients": [rule] } });
     for (spec, expected_error) in [
         (
-            client(json!({ "name": "a", "storedBytes": "1Mi", "keyPrefix": "/a" })),
+            spec_with_client_limit(json!({ "name": "a", "storedBytes": "1Mi", "keyPrefix": "/a" })),
             ACCEPTED,
         ),
         (
-            client(json!({ "name": "a", "storedBytes": "1Mi" })),
+            spec_with_client_limit(json!({ "name": "a", "storedBytes": "1Mi" })),
             "belong together",
         ),
-        (client(json!({ "name": "a", "burst": 1 })), "burst needs"),
+        (
+            spec_with_client_limit(json!({ "name": "a", "burst": 1 })),
+            "burst needs",
+        ),
         (
             json!({ "clientLimits": { "prefixes": [{ "prefix": "", "burst": 1 }] } }),
             "burst needs",
@@ -697,6 +755,6 @@ fn incomplete_limits_and_audit_are_refused() {
         (json!({ "audit": {} }), ACCEPTED),
         (json!({ "audit": { "stdout": false } }), "needs an output"),
     ] {
-        assert_rules(&cluster("db", spec), expected_error);
+        assert_cel_verdict(&cluster("db", spec), expected_error);
     }
 }

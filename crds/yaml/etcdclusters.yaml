@@ -3373,7 +3373,7 @@ spec:
                     nullable: true
                     type: integer
                   specHash:
-                    description: Generation of the spec at the start.
+                    description: Hash of the spec at the start.
                     type: string
                   startedAt:
                     description: Start time.

@@ -14,49 +14,49 @@ use rcgen::{
 
 use crate::forge;
 
-/// A CA.
+/// A self-signed certificate authority (CA).
 pub struct Authority(CertifiedIssuer<'static, KeyPair>);
 
 /// The fields of a certificate to issue.
 #[derive(Clone, Debug)]
-pub struct Issue {
-    /// Its common name.
+pub struct CertificateSpec {
+    /// The common name of the subject.
     pub name: &'static str,
-    /// Its host names and addresses.
+    /// The subject alternative names: host names and IP addresses.
     pub hosts: Vec<&'static str>,
-    /// Its serial number.
+    /// The serial number.
     pub serial: u64,
-    /// It expires on the first day of this year.
-    pub until: i32,
-    /// Whether it is valid for client authentication.
+    /// The certificate expires on 1 January of this year.
+    pub expiry_year: i32,
+    /// Whether the certificate is also valid for client authentication. It is always valid for servers.
     pub for_clients: bool,
-    /// How it differs from a normal certificate.
-    pub variant: Variant,
+    /// How the certificate differs from a normal one.
+    pub variant: CertificateVariant,
 }
 
 /// How a certificate differs from a normal one. Go accepts all of these.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Variant {
+pub enum CertificateVariant {
     /// A normal certificate.
     #[default]
     Normal,
-    /// Version 1, without host names and usages: what a bare `openssl x509 -req` makes.
+    /// X.509 version 1, which has no host names or key usages. A bare `openssl x509 -req` creates these.
     Version1,
     /// Marked as a CA.
     Ca,
-    /// A serial number of more than 20 octets, which begins with the given one.
+    /// A serial number longer than the 20 octets that RFC 5280 allows. It begins with [`CertificateSpec::serial`].
     LongSerial,
 }
 
-impl Default for Issue {
+impl Default for CertificateSpec {
     fn default() -> Self {
         Self {
             name: "member",
             hosts: vec!["localhost", "127.0.0.1"],
             serial: 1,
-            until: 2100,
+            expiry_year: 2100,
             for_clients: true,
-            variant: Variant::Normal,
+            variant: CertificateVariant::Normal,
         }
     }
 }
@@ -66,18 +66,18 @@ impl Default for Issue {
 pub struct KeyFiles {
     /// The certificate.
     pub certificate: PathBuf,
-    /// Its key.
+    /// The private key.
     pub key: PathBuf,
 }
 
 impl Authority {
-    /// Makes a CA.
+    /// Creates a CA with this common name that does not expire during tests.
     pub fn new(name: &str) -> Self {
-        Self::until(name, 2100)
+        Self::expiring_in_year(name, 2100)
     }
 
-    /// Makes a CA that is valid until the first day of a year.
-    pub fn until(name: &str, year: i32) -> Self {
+    /// Creates a CA that expires on 1 January of `year`.
+    pub fn expiring_in_year(name: &str, year: i32) -> Self {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.not_after = date_time_ymd(year, 1, 1);
@@ -87,47 +87,49 @@ impl Authority {
         Self(CertifiedIssuer::self_signed(params, key).unwrap())
     }
 
-    /// Its certificate.
+    /// The CA's certificate in PEM form.
     pub fn pem(&self) -> String {
         self.0.pem()
     }
 
-    /// Issues a certificate. Writes it and its key over any existing files, each atomically.
-    pub fn issue(&self, folder: &Path, file: &str, issue: &Issue) -> KeyFiles {
-        let hosts: Vec<String> = issue.hosts.iter().map(|&host| host.to_owned()).collect();
+    /// Issues a certificate, and writes `<file_stem>.crt` and `<file_stem>.key` in `folder`. Each replaces an existing
+    /// file atomically.
+    pub fn issue(&self, folder: &Path, file_stem: &str, spec: &CertificateSpec) -> KeyFiles {
+        let hosts: Vec<String> = spec.hosts.iter().map(|&host| host.to_owned()).collect();
         let mut params = CertificateParams::new(hosts).unwrap();
         params
             .distinguished_name
-            .push(DnType::CommonName, issue.name);
-        params.serial_number = Some(SerialNumber::from(issue.serial));
+            .push(DnType::CommonName, spec.name);
+        params.serial_number = Some(SerialNumber::from(spec.serial));
         params.not_before = date_time_ymd(2020, 1, 1);
-        params.not_after = date_time_ymd(issue.until, 1, 1);
+        params.not_after = date_time_ymd(spec.expiry_year, 1, 1);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        if issue.for_clients {
+        if spec.for_clients {
             params
                 .extended_key_usages
                 .push(ExtendedKeyUsagePurpose::ClientAuth);
         }
 
-        match issue.variant {
-            Variant::Normal | Variant::Version1 => {}
-            Variant::Ca => params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained),
-            Variant::LongSerial => {
-                let long = [&issue.serial.to_be_bytes()[..], &[7; 24]].concat();
-                params.serial_number = Some(SerialNumber::from(long));
+        match spec.variant {
+            CertificateVariant::Normal | CertificateVariant::Version1 => {}
+            CertificateVariant::Ca => params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained),
+            CertificateVariant::LongSerial => {
+                // 24 bytes of arbitrary padding make the serial number longer than RFC 5280 allows.
+                let padded_serial = [&spec.serial.to_be_bytes()[..], &[7; 24]].concat();
+                params.serial_number = Some(SerialNumber::from(padded_serial));
             }
         }
 
         let key = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &self.0).unwrap();
-        let certificate = match issue.variant {
-            Variant::Version1 => pem(&forge::version_1(certificate.der(), self.0.key())),
+        let certificate = match spec.variant {
+            CertificateVariant::Version1 => pem(&forge::version_1(certificate.der(), self.0.key())),
             _ => certificate.pem(),
         };
 
         let files = KeyFiles {
-            certificate: folder.join(format!("{file}.crt")),
-            key: folder.join(format!("{file}.key")),
+            certificate: folder.join(format!("{file_stem}.crt")),
+            key: folder.join(format!("{file_stem}.key")),
         };
         replace(&files.certificate, certificate.as_bytes());
         replace(&files.key, key.serialize_pem().as_bytes());
@@ -155,7 +157,7 @@ impl Authority {
     }
 }
 
-/// A certificate in PEM form.
+/// Converts a certificate from DER to PEM.
 pub fn pem(certificate: &[u8]) -> String {
     let text = STANDARD.encode(certificate);
     format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n")

@@ -20,7 +20,7 @@ use tonic::{
 
 use crate::{Kind, Member, Server, process::page};
 
-/// Timeout for any operation on a busy machine.
+/// Timeout for a whole operation, with all its retries, on a busy machine.
 pub const LIMIT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -38,7 +38,7 @@ pub fn channel(url: &str) -> Channel {
     endpoint(url).connect_lazy()
 }
 
-/// Retries a call until it succeeds.
+/// Retries a call until it succeeds. After [`LIMIT`] it panics with `what` and the last error.
 pub async fn eventually<T, E: std::fmt::Debug>(
     what: &str,
     mut call: impl AsyncFnMut() -> Result<T, E>,
@@ -59,32 +59,32 @@ pub async fn eventually<T, E: std::fmt::Debug>(
 /// The status that ended the stream.
 ///
 /// # Panics
-/// If the chunks differ from etcd's: only the last one has a header, `count` and `more`.
+/// If the chunks break etcd's rule that only the last one has a header, `count` and `more`.
 pub async fn range_stream(
     client: &mut KvClient<Channel>,
     request: RangeRequest,
 ) -> Result<RangeResponse, Status> {
     let mut chunks = client.range_stream(request).await?.into_inner();
     let mut kvs = Vec::new();
-    let mut last: Option<RangeResponse> = None;
+    let mut final_chunk: Option<RangeResponse> = None;
     while let Some(chunk) = chunks.message().await? {
         assert!(
-            last.is_none(),
-            "a piece came behind the one with the header"
+            final_chunk.is_none(),
+            "a chunk followed the one with the header"
         );
         let mut chunk = chunk.range_response.unwrap();
         kvs.append(&mut chunk.kvs);
         match chunk.header {
-            Some(_) => last = Some(chunk),
+            Some(_) => final_chunk = Some(chunk),
             None => assert!(
                 chunk.count == 0 && !chunk.more,
-                "only the last piece says it"
+                "only the last chunk may have `count` and `more`"
             ),
         }
     }
 
-    let last = last.expect("a piece with a header");
-    Ok(RangeResponse { kvs, ..last })
+    let final_chunk = final_chunk.expect("a chunk with a header");
+    Ok(RangeResponse { kvs, ..final_chunk })
 }
 
 /// Writes a key.
@@ -101,29 +101,41 @@ pub async fn put(url: &str, key: &str, value: &str) {
 /// Sends three compressed requests: a valid one, one that is too large after decompression, and one with an unknown
 /// encoding. Returns the errors of the last two.
 pub async fn send_compressed_puts(url: &str) -> Vec<String> {
-    let put = |length| PutRequest {
+    let put_of_size = |length| PutRequest {
         key: "compressed".into(),
         value: vec![b'v'; length].into(),
         ..PutRequest::default()
     };
-    let mut plain = KvClient::new(channel(url));
+    let mut uncompressed_client = KvClient::new(channel(url));
     let gzip = CompressionEncoding::Gzip;
-    let mut kv = plain.clone().send_compressed(gzip).accept_compressed(gzip);
-    kv.put(put(1 << 20)).await.unwrap();
-    let found = get(url, "compressed", false).await.unwrap();
-    assert_eq!(found.len(), 1 << 20);
+    let mut gzip_client = uncompressed_client
+        .clone()
+        .send_compressed(gzip)
+        .accept_compressed(gzip);
 
-    let mut unknown = Request::new(put(1));
+    // A value of 1 MiB is below the request size limit, and must be stored completely.
+    gzip_client.put(put_of_size(1 << 20)).await.unwrap();
+    let serializable = false;
+    let stored_value = get(url, "compressed", serializable).await.unwrap();
+    assert_eq!(stored_value.len(), 1 << 20);
+
+    // A value of 16 MiB is small on the wire, but exceeds the limit after decompression.
+    let too_large = gzip_client.put(put_of_size(16 << 20)).await;
+
+    let mut snappy_request = Request::new(put_of_size(1));
     let snappy = MetadataValue::from_static("snappy");
-    unknown.metadata_mut().insert("grpc-encoding", snappy);
-    let refused = [kv.put(put(16 << 20)).await, plain.put(unknown).await]
-        .map(|response| response.unwrap_err());
-    refused
+    snappy_request
+        .metadata_mut()
+        .insert("grpc-encoding", snappy);
+    let unknown_encoding = uncompressed_client.put(snappy_request).await;
+
+    [too_large, unknown_encoding]
+        .map(|response| response.unwrap_err())
         .map(|status| format!("{:?} {}", status.code(), status.message()))
         .into()
 }
 
-/// Reads a key; from this member alone when `serializable`.
+/// Reads the value of a key. With `serializable`, the member answers from its own state, without asking the leader.
 pub async fn get(url: &str, key: &str, serializable: bool) -> Option<String> {
     let request = RangeRequest {
         key: key.to_owned().into(),
@@ -131,9 +143,9 @@ pub async fn get(url: &str, key: &str, serializable: bool) -> Option<String> {
         ..RangeRequest::default()
     };
     let mut kv = KvClient::new(channel(url));
-    let found = eventually("get", async || kv.range(request.clone()).await).await;
-    let kv = found.into_inner().kvs.into_iter().next();
-    kv.map(|kv| String::from_utf8(kv.value.to_vec()).unwrap())
+    let response = eventually("get", async || kv.range(request.clone()).await).await;
+    let key_value = response.into_inner().kvs.into_iter().next();
+    key_value.map(|key_value| String::from_utf8(key_value.value.to_vec()).unwrap())
 }
 
 /// Renews a lease. Returns its remaining TTL in seconds, or 0 if it does not exist.
@@ -141,9 +153,9 @@ pub async fn get(url: &str, key: &str, serializable: bool) -> Option<String> {
 /// # Errors
 /// If the member returns an error or no response.
 pub async fn renew(channel: Channel, id: i64) -> Result<i64, Status> {
-    let once = tokio_stream::once(LeaseKeepAliveRequest { id });
+    let single_request = tokio_stream::once(LeaseKeepAliveRequest { id });
     let mut client = LeaseClient::new(channel);
-    let mut responses = client.lease_keep_alive(once).await?.into_inner();
+    let mut responses = client.lease_keep_alive(single_request).await?.into_inner();
     let response = responses.message().await?;
     Ok(response
         .ok_or_else(|| Status::unavailable("no answer"))?
@@ -161,31 +173,33 @@ pub async fn status(url: &str) -> StatusResponse {
 /// meanwhile.
 pub async fn wait_for_equal_hashes(urls: &[&str]) {
     let mut kv = KvClient::new(channel(urls[0]));
-    let any_key = RangeRequest {
+    let revision_probe = RangeRequest {
         key: "none".into(),
         ..RangeRequest::default()
     };
 
     let began = Instant::now();
     loop {
-        let read = eventually("read", async || kv.range(any_key.clone()).await).await;
+        // The header of a linearizable read has the cluster's current revision.
+        let read = eventually("read", async || kv.range(revision_probe.clone()).await).await;
         let revision = read.into_inner().header.unwrap().revision;
         let mut hashes = Vec::new();
         for url in urls {
             let mut client = MaintenanceClient::new(channel(url));
             let request = HashKvRequest { revision };
-            let hash = eventually("hash", async || client.hash_kv(request).await)
+            let response = eventually("hash", async || client.hash_kv(request).await)
                 .await
                 .into_inner();
-            hashes.push((hash.compact_revision, hash.hash, url.to_owned()));
+            hashes.push((response.compact_revision, response.hash, url.to_owned()));
         }
 
         // The hash leaves out compacted revisions, so hashes are comparable only at the same compact revision.
-        if hashes
+        let (first_compact_revision, first_hash, _) = hashes[0];
+        let are_comparable = hashes
             .iter()
-            .all(|(compacted, ..)| *compacted == hashes[0].0)
-        {
-            let are_equal = hashes.iter().all(|(_, hash, _)| *hash == hashes[0].1);
+            .all(|(compact_revision, ..)| *compact_revision == first_compact_revision);
+        if are_comparable {
+            let are_equal = hashes.iter().all(|(_, hash, _)| *hash == first_hash);
             assert!(are_equal, "at {revision}: {hashes:x?}");
             return;
         }
@@ -202,12 +216,13 @@ pub async fn ids(servers: &[Server]) -> Vec<u64> {
     ids
 }
 
-/// The ID of the leader.
+/// Waits until the member at `url` knows a leader, and returns the leader's ID.
 pub async fn leader(url: &str) -> u64 {
     let mut client = MaintenanceClient::new(channel(url));
     eventually("leader", async || {
         let status = client.status(StatusRequest {}).await;
         match status.map(|status| status.into_inner().leader) {
+            // The leader ID 0 means that there is no leader.
             Ok(0) => Err("none".to_owned()),
             Ok(leader) => Ok(leader),
             Err(error) => Err(error.to_string()),
@@ -216,10 +231,10 @@ pub async fn leader(url: &str) -> u64 {
     .await
 }
 
-/// Flags that make either server truncate its log early.
+/// Flags that make Cairn or etcd truncate its Raft log early, so that a lagging member needs a snapshot.
 pub fn short_log_flags(kind: Kind) -> Vec<String> {
     let flags = match kind {
-        Kind::Cairn | Kind::CairnBefore(_) => [
+        Kind::Cairn | Kind::CairnRelease(_) => [
             "--cairn-wal-segment-bytes=65536",
             "--snapshot-catchup-entries=10",
         ],
@@ -231,7 +246,8 @@ pub fn short_log_flags(kind: Kind) -> Vec<String> {
     flags.map(str::to_owned).to_vec()
 }
 
-/// Adds a learner at `url`, starts it and makes it a voter.
+/// Adds `member` as a learner through the member at `url`, starts it, and promotes it to a voter. Returns its ID and
+/// its running server.
 pub async fn add_voter(
     url: &str,
     member: &Member,
@@ -239,20 +255,21 @@ pub async fn add_voter(
     folder: &Path,
 ) -> (u64, Server) {
     let mut client = ClusterClient::new(channel(url));
-    let add = MemberAddRequest {
+    let add_request = MemberAddRequest {
         peer_ur_ls: vec![member.peer_url().to_owned()],
         is_learner: true,
     };
-    let added = eventually("add", async || client.member_add(add.clone()).await).await;
+    let added = eventually("add", async || client.member_add(add_request.clone()).await).await;
     let id = added.into_inner().member.unwrap().id;
 
-    // The new member exits if the first peer that it asks for the member list does not list it yet.
+    // The new member asks a peer for the member list, and exits if it is not listed. So wait until all peers list it.
     let others = cluster.iter().filter(|other| other.name() != member.name());
     for other in others {
         let (_, port) = other.peer_url().rsplit_once(':').unwrap();
         let port = port.parse().unwrap();
         eventually("hear of it", async || match page(port, "/members") {
             Some((200, members)) if !members.contains(member.peer_url()) => Err(members),
+            // The peer lists the member, or it does not answer and so cannot send an outdated list.
             _ => Ok(()),
         })
         .await;
@@ -260,8 +277,11 @@ pub async fn add_voter(
 
     let mut server = member.launch(folder, cluster, "existing");
     server.wait_ready();
-    let promote = MemberPromoteRequest { id };
-    eventually("promote", async || client.member_promote(promote).await).await;
+    let promote_request = MemberPromoteRequest { id };
+    eventually("promote", async || {
+        client.member_promote(promote_request).await
+    })
+    .await;
     (id, server)
 }
 

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use crate::replace;
 
-/// The wall clock of the processes that run with its environment.
+/// A fake wall clock for the processes that run with [`Clock::environment`]. It holds the path of the offset's file.
 pub struct Clock(PathBuf);
 
 impl Clock {
@@ -23,10 +23,10 @@ impl Clock {
     /// The variables that make a process use this clock.
     pub fn environment(&self) -> Vec<(&'static str, String)> {
         let architecture = std::env::consts::ARCH;
-        let library = format!("/usr/lib/{architecture}-linux-gnu/faketime/libfaketimeMT.so.1");
-        assert!(Path::new(&library).exists(), "run `make deps`");
+        let libfaketime = format!("/usr/lib/{architecture}-linux-gnu/faketime/libfaketimeMT.so.1");
+        assert!(Path::new(&libfaketime).exists(), "run `make deps`");
         vec![
-            ("LD_PRELOAD", library),
+            ("LD_PRELOAD", libfaketime),
             ("FAKETIME_TIMESTAMP_FILE", self.0.display().to_string()),
             ("FAKETIME_NO_CACHE", "1".to_owned()),
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),

@@ -55,7 +55,7 @@ impl TraceService for Collector {
 }
 
 impl Collector {
-    /// Listens on a local port until its task is aborted.
+    /// Starts a collector on a local port. It serves until the returned task is aborted.
     ///
     /// # Errors
     /// If the port is in use.
@@ -67,7 +67,7 @@ impl Collector {
             .add_service(LogsServiceServer::new(collector.clone()))
             .serve_with_incoming(TcpListenerStream::new(listener));
         let server = tokio::spawn(async move {
-            // It ends only with its task.
+            // The server has no shutdown signal: tests abort this task. So there is no result to check.
             let _ = server.await;
         });
         Ok((collector, server))

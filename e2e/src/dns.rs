@@ -27,11 +27,12 @@ const PORT: u16 = 53;
 const MAX_QUERY_BYTES: usize = 4096;
 /// The interval at which the server checks whether to stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The TTL of all records, in seconds.
 const TTL: u32 = 1;
 
 /// A DNS server on its own address. Dropping it stops it.
 pub struct NameServer {
-    address: Ipv4Addr,
+    ip: Ipv4Addr,
     folder: tempfile::TempDir,
     records: Arc<Mutex<Vec<Record>>>,
     stop: Arc<AtomicBool>,
@@ -42,10 +43,12 @@ impl NameServer {
     /// Starts a server without records.
     #[expect(clippy::new_without_default, reason = "it starts a thread")]
     pub fn new() -> Self {
-        static NEXT: AtomicU16 = AtomicU16::new(1);
+        static NEXT_ATTEMPT: AtomicU16 = AtomicU16::new(1);
+        // The port must be 53, so each server needs its own loopback address. Try addresses in 127.53.0.0/16, derived
+        // from the PID, until one is free. Each attempt changes the third byte, and the last byte is never 0.
         let (socket, address) = loop {
             let [high, low] = (std::process::id() as u16)
-                .wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed) << 8)
+                .wrapping_add(NEXT_ATTEMPT.fetch_add(1, Ordering::Relaxed) << 8)
                 .to_be_bytes();
             let address = Ipv4Addr::new(127, 53, high, low.max(1));
             match UdpSocket::bind((address, PORT)) {
@@ -57,8 +60,8 @@ impl NameServer {
 
         socket.set_read_timeout(Some(POLL_INTERVAL)).unwrap();
         let folder = tempfile::tempdir().unwrap();
-        let conf = format!("nameserver {address}\noptions timeout:2 attempts:2\n");
-        fs::write(folder.path().join("resolv.conf"), conf).unwrap();
+        let resolv_conf = format!("nameserver {address}\noptions timeout:2 attempts:2\n");
+        fs::write(folder.path().join("resolv.conf"), resolv_conf).unwrap();
 
         let records = Arc::<Mutex<Vec<Record>>>::default();
         let stop = Arc::<AtomicBool>::default();
@@ -67,18 +70,18 @@ impl NameServer {
         let thread = std::thread::spawn(move || {
             let mut packet = [0; MAX_QUERY_BYTES];
             while !should_stop.load(Ordering::Acquire) {
-                let Ok((n, from)) = socket.recv_from(&mut packet) else {
+                let Ok((length, client_address)) = socket.recv_from(&mut packet) else {
                     continue;
                 };
-                if let Some(response) = respond(&packet[..n], &known_records.lock()) {
-                    // The client may have gone.
-                    let _ = socket.send_to(&response, from);
+                if let Some(response) = respond(&packet[..length], &known_records.lock()) {
+                    // A failed send is harmless: the client may have exited.
+                    let _ = socket.send_to(&response, client_address);
                 }
             }
         });
 
         Self {
-            address,
+            ip: address,
             folder,
             records,
             stop,
@@ -86,9 +89,9 @@ impl NameServer {
         }
     }
 
-    /// Its address, as resolvers print it in errors.
+    /// The server's address and port, as resolvers print them in errors.
     pub fn address(&self) -> String {
-        format!("{}:{PORT}", self.address)
+        format!("{}:{PORT}", self.ip)
     }
 
     /// Adds an A record.
@@ -99,7 +102,8 @@ impl NameServer {
     /// Adds an SRV record, for a name such as `_etcd-server._tcp.example.test`.
     pub fn service(&self, name: &str, target: &str, port: u16, priority: u16) {
         let target = Name::from_ascii(format!("{target}.")).unwrap();
-        self.add(name, RData::SRV(SRV::new(priority, 0, port, target)));
+        let weight = 0;
+        self.add(name, RData::SRV(SRV::new(priority, weight, port, target)));
     }
 
     fn add(&self, name: &str, data: RData) {
@@ -109,7 +113,8 @@ impl NameServer {
             .push(Record::from_rdata(name, TTL, data));
     }
 
-    /// Builds a command that runs `program` with this server as its only resolver. The process keeps its ID.
+    /// Builds a command that runs `program` with this server as its only resolver, by a bind mount over `resolv.conf`
+    /// in a private mount namespace. The shell uses `exec`, so the PID of the spawned child is that of `program`.
     pub fn command(&self, program: &Path) -> Command {
         let mut command = Command::new("/usr/bin/unshare");
         command
@@ -130,6 +135,7 @@ impl Drop for NameServer {
     }
 }
 
+/// Builds the response to the DNS query in `packet`. Returns `None` if the packet is not a query.
 fn respond(packet: &[u8], records: &[Record]) -> Option<Vec<u8>> {
     let request = Message::from_vec(packet).ok()?;
     let query = request.queries.first()?.clone();
@@ -144,8 +150,8 @@ fn respond(packet: &[u8], records: &[Record]) -> Option<Vec<u8>> {
     }
 
     let has_type = |record: &&Record| record.record_type() == query.query_type();
-    let found = records.iter().filter(has_name).filter(has_type);
-    response.add_answers(found.map(|record| {
+    let answers = records.iter().filter(has_name).filter(has_type);
+    response.add_answers(answers.map(|record| {
         let mut record = record.clone();
         // Some resolvers check that the response has the name in the letter case of their query.
         record.name = query.name().clone();

@@ -1,24 +1,24 @@
-//! etcd's metric families: whether Cairn has each, and what it means where it differs. The tests of `metrics` compare the
-//! list with real etcd, and those of `compatibility` generate the page for users.
+//! etcd's metric families: whether Cairn has each, and what it means where it differs. The tests in `metrics.rs`
+//! compare this list with real etcd, and those in `compatibility.rs` generate the documentation page from it.
 
-/// How Cairn implements one of etcd's families.
+/// What one of etcd's metric families means in Cairn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Has {
-    /// With the same meaning.
+pub enum Meaning {
+    /// The family has the same meaning as in etcd.
     Same,
-    /// With the same name and the closest meaning, which the text describes.
-    Near(&'static str),
+    /// The family has etcd's name, but only a similar meaning. The text says what Cairn measures.
+    Differs(&'static str),
 }
 
-use Has::{Near, Same};
+use Meaning::{Differs, Same};
 
-/// Families that Cairn has.
-pub const FAMILIES: &[(&str, Has)] = &[
+/// The metric families that Cairn exports under etcd's names.
+pub const FAMILIES: &[(&str, Meaning)] = &[
     ("etcd_cluster_version", Same),
     ("etcd_debugging_auth_revision", Same),
     (
         "etcd_debugging_disk_backend_commit_write_duration_seconds",
-        Near("engine flushes that a caller waited for"),
+        Differs("engine flushes that a caller waited for"),
     ),
     ("etcd_debugging_lease_granted_total", Same),
     ("etcd_debugging_lease_renewed_total", Same),
@@ -30,12 +30,13 @@ pub const FAMILIES: &[(&str, Has)] = &[
     ("etcd_debugging_mvcc_db_compaction_last", Same),
     (
         "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
-        Near("one step of a compaction on the apply thread"),
+        Differs("one step of a compaction on the apply thread"),
     ),
     (
         "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
         Same,
     ),
+    // Rows: (etcd's metric, `Same` or `Differs(what Cairn's metric of that name measures)`)
     ("etcd_debugging_mvcc_events_total", Same),
     ("etcd_debugging_mvcc_keys_total", Same),
     ("etcd_debugging_mvcc_pending_events_total", Same),
@@ -45,38 +46,39 @@ pub const FAMILIES: &[(&str, Has)] = &[
     ("etcd_debugging_mvcc_watcher_total", Same),
     (
         "etcd_debugging_server_alarms",
-        Near("1 while the alarm is active; etcd counts how often it was raised"),
+        Differs("1 while the alarm is active; etcd counts how often it was raised"),
     ),
     ("etcd_debugging_server_lease_expired_total", Same),
     (
         "etcd_disk_backend_commit_duration_seconds",
-        Near("engine writes of batches, including RocksDB's write stalls, and awaited flushes"),
+        Differs("engine writes of batches, including RocksDB's write stalls, and awaited flushes"),
     ),
     (
         "etcd_disk_backend_defrag_duration_seconds",
-        Near("a compaction of all of the engine's files"),
+        Differs("a compaction of all of the engine's files"),
     ),
     (
         "etcd_disk_backend_snapshot_duration_seconds",
-        Near("writing the state as etcd's database file, while it is sent"),
+        Differs("writing the state as etcd's database file, while it is sent"),
     ),
+    // Rows: (etcd's metric, `Same` or `Differs(what Cairn's metric of that name measures)`)
     ("etcd_disk_defrag_inflight", Same),
     ("etcd_disk_wal_fsync_duration_seconds", Same),
     ("etcd_disk_wal_write_bytes_total", Same),
     ("etcd_disk_wal_write_duration_seconds", Same),
     (
         "etcd_mvcc_db_open_read_transactions",
-        Near("open engine snapshots, including that of the published state"),
+        Differs("open engine snapshots, including that of the published state"),
     ),
     (
         "etcd_mvcc_db_total_size_in_bytes",
-        Near(
+        Differs(
             "the size that etcd's database file would have: rows, and freed space that is not reused yet",
         ),
     ),
     (
         "etcd_mvcc_db_total_size_in_use_in_bytes",
-        Near("the size of the rows in that file"),
+        Differs("the size of the rows in that file"),
     ),
     ("etcd_mvcc_delete_total", Same),
     ("etcd_mvcc_hash_duration_seconds", Same),
@@ -84,6 +86,7 @@ pub const FAMILIES: &[(&str, Has)] = &[
     ("etcd_mvcc_put_total", Same),
     ("etcd_mvcc_range_total", Same),
     ("etcd_mvcc_txn_total", Same),
+    // Rows: (etcd's metric, `Same` or `Differs(what Cairn's metric of that name measures)`)
     ("etcd_network_active_peers", Same),
     ("etcd_network_client_grpc_received_bytes_total", Same),
     ("etcd_network_client_grpc_sent_bytes_total", Same),
@@ -92,14 +95,14 @@ pub const FAMILIES: &[(&str, Has)] = &[
     ("etcd_network_peer_received_bytes_total", Same),
     (
         "etcd_network_peer_received_failures_total",
-        Near("streams with undecodable messages"),
+        Differs("streams with undecodable messages"),
     ),
     ("etcd_network_peer_round_trip_time_seconds", Same),
     ("etcd_network_peer_sent_bytes_total", Same),
     ("etcd_network_peer_sent_failures_total", Same),
     (
         "etcd_network_server_stream_failures_total",
-        Near("unreadable stream requests; etcd misses most of them"),
+        Differs("unreadable stream requests; etcd misses most of them"),
     ),
     ("etcd_network_snapshot_receive_failures", Same),
     ("etcd_network_snapshot_receive_inflights_total", Same),
@@ -109,9 +112,10 @@ pub const FAMILIES: &[(&str, Has)] = &[
     ("etcd_network_snapshot_send_inflights_total", Same),
     ("etcd_network_snapshot_send_success", Same),
     ("etcd_network_snapshot_send_total_duration_seconds", Same),
+    // Rows: (etcd's metric, `Same` or `Differs(what Cairn's metric of that name measures)`)
     (
         "etcd_server_apply_duration_seconds",
-        Near("the apply time of the request's batch"),
+        Differs("the apply time of the request's batch"),
     ),
     ("etcd_server_client_requests_total", Same),
     ("etcd_server_feature_enabled", Same),
@@ -122,7 +126,7 @@ pub const FAMILIES: &[(&str, Has)] = &[
     ("etcd_server_healthchecks_total", Same),
     (
         "etcd_server_heartbeat_send_failures_total",
-        Near("late ticks of the leader, once for each peer"),
+        Differs("late ticks of the leader, once for each peer"),
     ),
     ("etcd_server_id", Same),
     ("etcd_server_is_leader", Same),
@@ -134,11 +138,12 @@ pub const FAMILIES: &[(&str, Has)] = &[
     ("etcd_server_proposals_committed_total", Same),
     ("etcd_server_proposals_failed_total", Same),
     ("etcd_server_proposals_pending", Same),
+    // Rows: (etcd's metric, `Same` or `Differs(what Cairn's metric of that name measures)`)
     ("etcd_server_quota_backend_bytes", Same),
     ("etcd_server_range_duration_seconds", Same),
     ("etcd_server_read_indexes_failed_total", Same),
     ("etcd_server_request_duration_seconds", Same),
-    ("etcd_server_slow_apply_total", Near("slow batches")),
+    ("etcd_server_slow_apply_total", Differs("slow batches")),
     ("etcd_server_slow_read_indexes_total", Same),
     ("etcd_server_snapshot_apply_in_progress_total", Same),
     ("etcd_server_version", Same),
@@ -148,13 +153,14 @@ pub const FAMILIES: &[(&str, Has)] = &[
     ("grpc_server_handling_seconds", Same),
     (
         "grpc_server_msg_received_total",
-        Near("messages; etcd also counts the end of a stream"),
+        Differs("messages; etcd also counts the end of a stream"),
     ),
     (
         "grpc_server_msg_sent_total",
-        Near("messages; etcd also counts error responses"),
+        Differs("messages; etcd also counts error responses"),
     ),
     ("grpc_server_started_total", Same),
+    // Rows: (etcd's metric, `Same` or `Differs(what Cairn's metric of that name measures)`)
     ("os_fd_limit", Same),
     ("os_fd_used", Same),
     ("process_cpu_seconds_total", Same),

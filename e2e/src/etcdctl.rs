@@ -29,7 +29,7 @@ const VARYING_FIELDS: &[&str] = &[
     "Took",
 ];
 /// A number with at least this many digits is an ID.
-const ID_DIGITS: usize = 13;
+const MIN_ID_DIGITS: usize = 13;
 
 /// etcdctl, with the server that it talks to.
 pub struct Etcdctl {
@@ -38,22 +38,22 @@ pub struct Etcdctl {
     ca: Option<PathBuf>,
 }
 
-/// How a command ended.
+/// The exit code and output of an etcdctl command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// Its exit code.
+    /// The exit code, or -1 if a signal killed the command.
     pub code: i32,
-    /// What it printed.
+    /// The standard output.
     pub output: String,
-    /// What it printed as errors, without the log lines of its client.
+    /// The standard error, without the JSON log lines of etcd's client library.
     pub errors: String,
 }
 
-/// Returns the output of a command that must succeed.
+/// Asserts that a command succeeded, and returns its standard output.
 ///
 /// # Panics
-/// If it failed.
-pub fn ok(outcome: Outcome) -> String {
+/// If the exit code is not 0.
+pub fn assert_success(outcome: Outcome) -> String {
     assert_eq!(outcome.code, 0, "{outcome:?}");
     outcome.output
 }
@@ -88,19 +88,21 @@ impl Etcdctl {
         command
     }
 
-    /// Runs a command to its end.
+    /// Runs a command with empty standard input, and waits until it exits.
     pub fn run(&self, arguments: &[&str]) -> Outcome {
-        self.run_with(arguments, "")
+        self.run_with_input(arguments, "")
     }
 
     /// The member's status, as `endpoint status` prints it with these flags.
     pub fn status(&self, flags: &[&str]) -> Value {
-        let printed = ok(self.run(&[&["endpoint", "status", "--write-out=json"], flags].concat()));
-        serde_json::from_str::<Value>(&printed).unwrap()[0]["Status"].take()
+        let json = assert_success(
+            self.run(&[&["endpoint", "status", "--write-out=json"], flags].concat()),
+        );
+        serde_json::from_str::<Value>(&json).unwrap()[0]["Status"].take()
     }
 
-    /// Runs a command that reads `input`.
-    pub fn run_with(&self, arguments: &[&str], input: &str) -> Outcome {
+    /// Runs a command with `input` as its standard input, and waits until it exits.
+    pub fn run_with_input(&self, arguments: &[&str], input: &str) -> Outcome {
         let mut child = self
             .command(arguments)
             .stdin(Stdio::piped())
@@ -108,12 +110,13 @@ impl Etcdctl {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
-        // A command that does not read its input may have closed it.
+        // A failed write is harmless: a command that does not read its input may have closed the pipe.
         let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
         let output = child.wait_with_output().unwrap();
 
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let stderr = text(&output.stderr);
+        // Leave out the log lines of etcd's client library, which are JSON objects.
         let errors = stderr.lines().filter(|line| !line.starts_with('{'));
         Outcome {
             code: output.status.code().unwrap_or(-1),
@@ -128,32 +131,32 @@ impl Etcdctl {
         (output.status.code().unwrap_or(-1), output.stdout)
     }
 
-    /// Runs a command that does not end by itself until it has printed `lines` lines.
+    /// Runs a command that never exits, such as `watch`. Kills it once it has printed `lines` lines, and returns them.
     pub fn run_until(&self, arguments: &[&str], lines: usize) -> String {
-        self.run_until_with(arguments, "", lines)
+        self.run_until_with_input(arguments, "", lines)
     }
 
     /// Like [`Etcdctl::run_until`], for a command that reads `input`. Its standard input stays open.
-    pub fn run_until_with(&self, arguments: &[&str], input: &str, lines: usize) -> String {
+    pub fn run_until_with_input(&self, arguments: &[&str], input: &str, lines: usize) -> String {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("output");
         let file = File::create(&path).unwrap();
-        let errors = file.try_clone().unwrap();
+        let stderr_file = file.try_clone().unwrap();
         let mut child = self
             .command(arguments)
             .stdin(Stdio::piped())
             .stdout(file)
-            .stderr(errors)
+            .stderr(stderr_file)
             .spawn()
             .unwrap();
 
-        // Standard input stays open until this is dropped.
+        // The command's standard input stays open until `stdin` is dropped, at the end of this function.
         let mut stdin = child.stdin.take().unwrap();
-        // A command that does not read its input may have closed it.
+        // A failed write is harmless: a command that does not read its input may have closed the pipe.
         let _ = stdin.write_all(input.as_bytes());
 
         let began = Instant::now();
-        let read = || {
+        let read_output = || {
             let mut text = String::new();
             File::open(&path)
                 .unwrap()
@@ -161,17 +164,17 @@ impl Etcdctl {
                 .unwrap();
             text
         };
-        while read().lines().count() < lines && began.elapsed() < COMMAND_TIMEOUT {
+        while read_output().lines().count() < lines && began.elapsed() < COMMAND_TIMEOUT {
             if child.try_wait().unwrap().is_some() {
                 break;
             }
             std::thread::sleep(Duration::from_millis(20));
         }
 
-        // It may have exited already, which its output shows.
+        // The command may have exited already. Its output then shows why.
         let _ = child.kill();
         let _ = child.wait();
-        read()
+        read_output()
     }
 
     /// Masks the parts of an outcome that differ even between equivalent servers.
@@ -180,10 +183,10 @@ impl Etcdctl {
             let text = text.replace(&self.url, "URL");
             match serde_json::from_str::<Value>(&text) {
                 Ok(mut value) if value.is_object() || value.is_array() => {
-                    mask_json(&mut value);
-                    mask_text(&format!("{value:#}\n"))
+                    mask_varying_json(&mut value);
+                    mask_varying_text(&format!("{value:#}\n"))
                 }
-                _ => mask_text(&text),
+                _ => mask_varying_text(&text),
             }
         };
         Outcome {
@@ -194,48 +197,52 @@ impl Etcdctl {
     }
 }
 
-fn mask_json(value: &mut Value) {
+/// Replaces the values of all [`VARYING_FIELDS`] by `~`, at any depth.
+fn mask_varying_json(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             for (name, value) in fields {
                 if VARYING_FIELDS.contains(&name.as_str()) {
                     *value = Value::from("~");
                 } else {
-                    mask_json(value)
+                    mask_varying_json(value)
                 }
             }
         }
-        Value::Array(list) => list.iter_mut().for_each(mask_json),
+        Value::Array(list) => list.iter_mut().for_each(mask_varying_json),
         _ => {}
     }
 }
 
-/// Masks IDs, and the values of [`VARYING_FIELDS`] fields as `-w fields` prints them.
-fn mask_text(text: &str) -> String {
+/// Masks IDs and durations, and the values of [`VARYING_FIELDS`] in the format of `-w fields`.
+fn mask_varying_text(text: &str) -> String {
     let lines = text.lines().map(|line| {
         let is_varying = |name: &&&str| line.starts_with(&format!("\"{name}\" :"));
         match VARYING_FIELDS.iter().find(is_varying) {
             Some(name) => format!("\"{name}\" : ~"),
-            None => mask_ids(line),
+            None => mask_ids_and_durations(line),
         }
     });
     lines.map(|line| line + "\n").collect()
 }
 
-fn mask_ids(line: &str) -> String {
+/// Replaces long hexadecimal or decimal numbers by `ID`, and durations by `TIME`.
+fn mask_ids_and_durations(line: &str) -> String {
     let mut masked = String::new();
     let mut word = String::new();
     let finish_word = |word: &mut String, masked: &mut String| {
-        let is_id = word.len() >= ID_DIGITS && word.bytes().all(|byte| byte.is_ascii_hexdigit());
-        // Times, as "2.1ms" or "160.9µs".
-        let digits = word.trim_end_matches(|c: char| c.is_alphabetic());
-        let is_time = word.len() > digits.len()
-            && digits.parse::<f64>().is_ok()
-            && ["s", "ms", "µs", "ns"].contains(&&word[digits.len()..]);
-        match (is_id, is_time) {
-            (true, _) => masked.push_str("ID"),
-            (_, true) => masked.push_str("TIME"),
-            _ => masked.push_str(word),
+        let is_id =
+            word.len() >= MIN_ID_DIGITS && word.bytes().all(|byte| byte.is_ascii_hexdigit());
+        // A duration is a number with a unit, such as "2.1ms" or "160.9µs".
+        let number = word.trim_end_matches(|c: char| c.is_alphabetic());
+        let unit = &word[number.len()..];
+        let is_duration = number.parse::<f64>().is_ok() && ["s", "ms", "µs", "ns"].contains(&unit);
+        if is_id {
+            masked.push_str("ID");
+        } else if is_duration {
+            masked.push_str("TIME");
+        } else {
+            masked.push_str(word);
         }
         word.clear();
     };
@@ -246,8 +253,9 @@ fn mask_ids(line: &str) -> String {
             continue;
         }
         finish_word(&mut word, &mut masked);
-        // Go's protobuf text format randomly separates words by one or two spaces.
-        if !(c == ' ' && masked.ends_with(' ')) {
+        // Go's protobuf text format randomly separates words by one or two spaces, so keep only the first.
+        let is_repeated_space = c == ' ' && masked.ends_with(' ');
+        if !is_repeated_space {
             masked.push(c);
         }
     }

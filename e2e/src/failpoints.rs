@@ -19,8 +19,9 @@ pub fn program() -> PathBuf {
     target_folder().join("cairn-failpoints")
 }
 
-/// The failpoints of one server.
+/// A client for the failpoints of one server.
 pub struct Failpoints {
+    /// The port of the server's gofail HTTP endpoint.
     port: u16,
     /// The failpoints to enable at later starts.
     at_start: String,
@@ -44,18 +45,19 @@ impl Failpoints {
     }
 
     /// Sets the failpoints to enable at later starts, as `name=terms;name=terms`.
-    pub fn at_start(&mut self, terms: &str) {
-        terms.clone_into(&mut self.at_start);
+    pub fn at_start(&mut self, failpoints: &str) {
+        failpoints.clone_into(&mut self.at_start);
     }
 
     /// The names of all failpoints.
     pub fn names(&self) -> Vec<String> {
+        // A GET without a failpoint's name lists all failpoints, one `name=terms` on each line.
         let (_, list) = self.request("GET", "", "").unwrap();
         let names = list.lines().filter_map(|line| line.split_once('='));
         names.map(|(name, _)| name.to_owned()).collect()
     }
 
-    /// Enables a failpoint. Returns `false` if the server is unreachable.
+    /// Enables a failpoint with `terms`, the action in gofail's syntax. Returns `false` if the server is unreachable.
     ///
     /// # Panics
     /// If the server rejects the name or the terms.
@@ -74,7 +76,7 @@ impl Failpoints {
         matches!(self.request("DELETE", name, ""), Some((204, _)))
     }
 
-    /// Sends one request. Returns the status code and body, or `None` if there is no response.
+    /// Sends an HTTP request for the failpoint `name`. Returns the status code and body, or `None` without a response.
     pub fn request(&self, method: &str, name: &str, body: &str) -> Option<(u16, String)> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).ok()?;
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).ok()?;
@@ -94,7 +96,7 @@ impl Failpoints {
     }
 }
 
-/// Finds the failpoint that killed a server in its log.
+/// Searches a server's log for the name of the failpoint that killed it.
 pub fn died_at(log: &str) -> Option<&str> {
     log.lines()
         .rev()

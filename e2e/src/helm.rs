@@ -15,7 +15,7 @@ pub struct Helm {
 /// The result of a helm command.
 #[derive(Debug)]
 pub struct HelmOutput {
-    /// Whether it succeeded.
+    /// Whether helm exited with code 0.
     pub success: bool,
     /// Standard output.
     pub out: String,
@@ -26,19 +26,19 @@ pub struct HelmOutput {
 impl Helm {
     /// Builds helm, which Go's cache makes cheap after the first time.
     pub fn new() -> Self {
-        binary();
+        build_helm_once();
         Self {
             home: tempfile::tempdir().unwrap(),
         }
     }
 
-    /// Runs it, with the root of the tree as its working directory.
+    /// Runs helm, with the root of the repository as its working directory.
     pub fn run<I: AsRef<std::ffi::OsStr>>(
         &self,
         arguments: impl IntoIterator<Item = I>,
     ) -> HelmOutput {
         let home = self.home.path();
-        let output = Command::new(binary())
+        let output = Command::new(build_helm_once())
             .args(arguments)
             .current_dir(root())
             .env_clear()
@@ -67,12 +67,13 @@ fn to_helm_output(output: Output) -> HelmOutput {
     }
 }
 
-/// The root of the tree.
+/// The root folder of the repository.
 pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 
-fn binary() -> &'static Path {
+/// The path of helm, which is built on the first call.
+fn build_helm_once() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
-    BINARY.get_or_init(|| crate::k8s::helm().unwrap())
+    BINARY.get_or_init(|| crate::k8s::build_helm().unwrap())
 }

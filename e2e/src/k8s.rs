@@ -1,12 +1,13 @@
 //! A real Kubernetes on this machine, for tests and for development.
+//! Each one, with its control plane and its nodes, is called an instance.
 //!
 //! `binaries` builds it from Go modules. `api` is a standalone kube-apiserver, and `cluster` is the handle for tests.
-//! `supervise` is the only process outside the namespaces: it creates the instance's folder and control groups, starts
-//! the rest and cleans up. Inside, `control` is the init process of the control plane and `node` that of each node.
-//! `config`, `certs` and `layout` define the files, and `images` builds the images for pods. Start reading in
+//! `supervise` is the only process outside the Linux namespaces: it creates the instance's folder and control groups,
+//! starts the rest and cleans up. Inside, `control` is the init process of the control plane and `node` that of each
+//! node. `config`, `certs` and `layout` define the files, and `images` builds the images for pods. Start reading in
 //! `supervise`.
 //!
-//! No packet leaves the instance: its namespaces have no link to the host's network.
+//! No packet leaves the instance: its Linux namespaces have no link to the host's network.
 
 mod api;
 mod binaries;
@@ -25,11 +26,11 @@ mod recycle;
 mod supervise;
 
 pub use api::ApiServer;
-pub use binaries::{build, helm, kubernetes};
+pub use binaries::{build, build_helm, build_kubernetes};
 pub use cluster::{Kubernetes, Output};
-pub use control::control;
-pub use images::{Entry, Image, cairn, operator, tools};
-pub use layout::{CONTROL, Layout, Store};
-pub use node::node;
-pub use recycle::recycle;
+pub use control::run_control_plane;
+pub use images::{Entry, Image, cairn_image, operator_image, tools_image};
+pub use layout::{CONTROL_PLANE_IP, Layout, Store};
+pub use node::run_node;
+pub use recycle::recycle_volumes;
 pub use supervise::{Options, down, supervise, up};

@@ -1,17 +1,18 @@
 //! End-to-end tests against real etcd and on real Kubernetes, and their shared helpers:
 //!
-//! - [`Server`] runs one Cairn or etcd member, and [`Process`] a `cairn` that may fail to start.
+//! - [`Server`] runs one Cairn or etcd member. [`Process`] runs any program, such as a `cairn` that may fail to start.
 //! - [`load::Load`] runs clients and checks their responses.
 //! - [`failpoints`] crashes a member at a chosen step, and [`powerfs::PowerFs`] simulates power cuts.
 //! - [`k8s`] runs a Kubernetes, and [`Helm`] renders charts.
 //! - [`suite::Suite`] runs etcd's own tests, and [`etcd_metrics`] lists its metrics.
 //! - [`Collector`] receives traces, and [`pages`] extracts commands from the docs.
 //!
-//! Only tests may depend on this crate. Start reading in `tests/project/direction.rs`, then `tests/api/differential.rs`. The Go
-//! helpers are in `waltool/`, `bolttool/`, `certtool/` and `prototool/`. `go.mod` pins etcd and its tools, `k8s/go.mod`
-//! Kubernetes and helm, `suite/go.mod` etcd's tests, and `s3/go.mod` an S3 server.
+//! Only tests may depend on this crate. Start reading in `tests/project/direction.rs`, which lists the crates and their
+//! allowed dependencies, then `tests/api/differential.rs`. The Go helpers are in `waltool/`, `bolttool/`, `certtool/`
+//! and `prototool/`. Go modules pin the external programs: `go.mod` pins etcd and its tools, `k8s/go.mod` Kubernetes
+//! and helm, `suite/go.mod` etcd's tests, and `s3/go.mod` an S3 server.
 
-// Support for tests: a failed step is a failed test.
+// This crate only supports tests, so a step that fails may panic: that fails the test.
 #![allow(clippy::unwrap_used)]
 
 mod certificates;
@@ -37,7 +38,7 @@ pub mod suite;
 mod tools;
 mod volume;
 
-pub use certificates::{Authority, Issue, KeyFiles, Variant, pem, replace};
+pub use certificates::{Authority, CertificateSpec, CertificateVariant, KeyFiles, pem, replace};
 pub use clock::Clock;
 pub use collector::Collector;
 pub use dns::NameServer;
@@ -45,7 +46,7 @@ pub use etcdctl::Etcdctl;
 pub use helm::{Helm, HelmOutput, root};
 pub use http_proxy::HttpProxy;
 pub use process::Process;
-pub use server::{Kind, Member, Server, free_port, program, programs, target_folder};
+pub use server::{Kind, Member, Server, free_port, program, programs_folder, target_folder};
 pub use tools::{etcd_file, tool};
 pub use volume::Volume;
 

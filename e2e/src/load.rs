@@ -1,5 +1,5 @@
-//! A load that records its history: readers, writers, watchers and lease holders. They use gRPC on members that join,
-//! leave, restart and hang. At the end the crate `checker` checks all responses.
+//! A workload of readers, writers, watchers and lease holders. These clients send gRPC calls to members that join,
+//! leave, restart and hang, and record a history of all calls. At the end, the crate `checker` checks all responses.
 //!
 //! Start reading at [`Load::start`] and [`Load::finish`]. A test that changes the cluster must update the [`Targets`].
 
@@ -25,7 +25,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use tokio::task::JoinHandle;
 use tonic::transport::{Channel, Endpoint};
 
-pub use self::convert::refusal;
+pub use self::convert::outcome_of_error;
 use crate::{
     Kind, Server,
     client::{LIMIT, channel, eventually},
@@ -33,22 +33,22 @@ use crate::{
 
 /// How long a call may take before its outcome counts as unknown.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// The number of witnesses, which watch all keys. Their combined events are the reference history, so each picks its
-/// own member.
-const WITNESSES: usize = 2;
-/// Revisions that stay readable behind what the slowest witness has seen.
+/// The number of reference watchers. They watch all keys, each on a member of its choice, and the checker compares all
+/// other responses with their combined events.
+const REFERENCE_WATCHERS: usize = 2;
+/// Compactions keep this many revisions before the one that the slowest reference watcher has reached.
 const RETAINED_REVISIONS: i64 = 200;
 
 /// The settings of a load.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Clients that read and write, one request after the other.
+    /// The number of clients that read and write, each with one request at a time.
     pub clients: usize,
-    /// Watchers of a part of the keys.
+    /// The number of watchers, each of which watches a part of the keys.
     pub watchers: usize,
-    /// Holders of leases that they renew.
-    pub holders: usize,
-    /// Keys that clients share.
+    /// The number of clients that grant a lease and keep renewing it.
+    pub lease_holders: usize,
+    /// The number of keys that the clients share.
     pub keys: usize,
     /// Maximum size of a value in bytes, not counting its unique prefix.
     pub value_bytes: usize,
@@ -65,7 +65,7 @@ impl Default for Options {
         Self {
             clients: 5,
             watchers: 3,
-            holders: 2,
+            lease_holders: 2,
             keys: 16,
             value_bytes: 200,
             max_pause: Duration::from_millis(20),
@@ -75,44 +75,49 @@ impl Default for Options {
     }
 }
 
-/// A member, until [`Targets::set`] is called for its name again.
+/// A member to which the load sends requests. It is valid until [`Targets::set`] is called for its name again.
 #[derive(Clone)]
 struct Target {
     name: String,
-    /// Whether it is a real etcd, of any version.
+    /// Whether the member is real etcd, in the current or the previous minor version.
     is_etcd: bool,
+    /// Identifies the member in the history. It gets a new number with each [`Targets::set`], such as after a restart.
     incarnation: u64,
     channel: Channel,
-    /// The Service to connect to. Each new connection may reach a different member.
+    /// Set if the target is a Kubernetes Service, not one member. Each new connection may then reach a different
+    /// member.
     service: Option<Endpoint>,
 }
 
 /// The members that the load may send requests to.
 #[derive(Default)]
 pub struct Targets {
-    members: Mutex<Vec<Target>>,
+    targets: Mutex<Vec<Target>>,
     next_incarnation: AtomicU64,
 }
 
 impl Targets {
-    /// Adds a member, or replaces the one with this name. Its serializable reads may be older than those of its
-    /// predecessor.
+    /// Adds a member, or replaces the one with this name. The checker treats it as a new member, so its serializable
+    /// reads may be older than those of its predecessor.
     pub fn set(&self, name: &str, server: &Server) {
         let is_etcd = matches!(server.kind(), Kind::Etcd | Kind::Etcd36);
-        self.replace(name, channel(server.url()), is_etcd, None);
+        self.register(name, channel(server.url()), is_etcd, None);
     }
 
     /// Like [`Targets::set`], for a proxy in front of Cairn members.
     pub fn set_proxy(&self, name: &str, url: &str) {
-        self.replace(name, channel(url), false, None);
+        let is_etcd = false;
+        self.register(name, channel(url), is_etcd, None);
     }
 
-    /// Like [`Targets::set`], for a Kubernetes Service. The cluster behind it must answer each read in time.
+    /// Like [`Targets::set`], for a Kubernetes Service. The load fails if a read stays unanswered for a minute of
+    /// retries.
     pub fn set_service(&self, name: &str, endpoint: Endpoint) {
-        self.replace(name, endpoint.connect_lazy(), false, Some(endpoint));
+        let is_etcd = false;
+        self.register(name, endpoint.connect_lazy(), is_etcd, Some(endpoint));
     }
 
-    fn replace(&self, name: &str, channel: Channel, is_etcd: bool, service: Option<Endpoint>) {
+    fn register(&self, name: &str, channel: Channel, is_etcd: bool, service: Option<Endpoint>) {
         let target = Target {
             name: name.to_owned(),
             is_etcd,
@@ -120,67 +125,72 @@ impl Targets {
             channel,
             service,
         };
-        let mut members = self.members.lock();
-        members.retain(|member| member.name != name);
-        members.push(target);
+        let mut targets = self.targets.lock();
+        targets.retain(|member| member.name != name);
+        targets.push(target);
     }
 
     /// Removes a member permanently.
     pub fn remove(&self, name: &str) {
-        self.members.lock().retain(|member| member.name != name);
+        self.targets.lock().retain(|member| member.name != name);
     }
 
+    /// Picks a random member. For a Service it opens a new connection, which may reach any member.
     fn pick(&self, rng: &mut StdRng) -> Target {
-        let members = self.members.lock();
-        let mut target = members.choose(rng).expect("a member").clone();
+        let targets = self.targets.lock();
+        let mut target = targets.choose(rng).expect("a member").clone();
         if let Some(service) = &target.service {
             target.channel = service.connect_lazy();
         }
         target
     }
 
-    /// Returns the current target with the same name, if there is one.
-    fn refresh(&self, target: Target) -> Option<Target> {
+    /// Looks up the current target with the same name, or `None` if it was removed. A Service is returned unchanged, so
+    /// that the client stays on its connection.
+    fn find_current(&self, target: Target) -> Option<Target> {
         if target.service.is_some() {
             return Some(target);
         }
-        let members = self.members.lock();
-        members
+        let targets = self.targets.lock();
+        targets
             .iter()
             .find(|member| member.name == target.name)
             .cloned()
     }
 }
 
-/// What all parts of the load share.
+/// The state that all tasks of the load share.
 struct Shared {
     targets: Arc<Targets>,
     options: Options,
     began: Instant,
     /// The store's revision at the start. Older revisions may be compacted.
-    base_revision: i64,
-    /// Stops clients and lease holders.
+    initial_revision: i64,
+    /// Set to stop the clients and the lease holders.
     stop: AtomicBool,
-    /// Whole ranges are not deleted for now.
+    /// While this is set, clients delete only single keys. See [`Load::wait_for_lease_expiry`].
     pauses_range_deletes: AtomicBool,
     /// Watchers of a key range stop when they reach this revision. It is 0 while they must continue.
-    watchers_end: AtomicI64,
-    /// The same for the witnesses.
-    witnesses_end: AtomicI64,
-    /// The revision that each witness has reached.
-    seen: [AtomicI64; WITNESSES],
+    watchers_stop_revision: AtomicI64,
+    /// The reference watchers stop when they reach this revision. It is 0 while they must continue.
+    reference_stop_revision: AtomicI64,
+    /// The revision that each reference watcher has reached.
+    reference_revisions: [AtomicI64; REFERENCE_WATCHERS],
     operations: Mutex<Vec<Operation>>,
     watches: Mutex<Vec<WatchRecord>>,
+    /// The ID for the next lease that is granted.
     next_lease: AtomicI64,
-    /// Failures that the history does not cover.
+    /// Failures that the checker cannot find in the history, such as the loss of a renewed lease.
     failures: Mutex<Vec<String>>,
 }
 
 impl Shared {
+    /// The time in the history: nanoseconds since the start of the load.
     fn now(&self) -> u64 {
         u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
+    /// A reproducible random generator for one task. The prime multiplier keeps the tasks of different seeds apart.
     fn rng(&self, task: u64) -> StdRng {
         StdRng::seed_from_u64(self.options.seed.wrapping_mul(1_000_003).wrapping_add(task))
     }
@@ -189,20 +199,23 @@ impl Shared {
         self.stop.load(Ordering::Relaxed)
     }
 
-    /// The revision that all witnesses have reached.
-    fn witnessed_revision(&self) -> i64 {
-        let seen = self.seen.iter().map(|seen| seen.load(Ordering::Relaxed));
-        seen.min().unwrap_or_default()
+    /// The revision that all reference watchers have reached.
+    fn reference_watchers_revision(&self) -> i64 {
+        let revisions = self
+            .reference_revisions
+            .iter()
+            .map(|revision| revision.load(Ordering::Relaxed));
+        revisions.min().unwrap_or_default()
     }
 
-    /// Sends a request and records its outcome. The end time is `None` if no response came.
+    /// Sends a request and records it in the history. An operation with an unknown outcome gets no end time.
     async fn send(&self, client: u64, target: &Target, request: Request) -> Outcome {
         let start = self.now();
         let call = convert::call(target.channel.clone(), &request);
         let outcome = match tokio::time::timeout(CALL_TIMEOUT, call).await {
             Ok(Ok(response)) => Outcome::Done(response),
-            Ok(Err(status)) => convert::refusal(&status),
-            Err(_) => Outcome::Unknown,
+            Ok(Err(status)) => convert::outcome_of_error(&status),
+            Err(_timeout) => Outcome::Unknown,
         };
         let end = (outcome != Outcome::Unknown).then(|| self.now());
         self.operations.lock().push(Operation {
@@ -220,12 +233,12 @@ impl Shared {
 /// The result of a load.
 #[derive(Clone, Debug)]
 pub struct Verdict {
-    /// What was checked.
+    /// The checker's summary of what it checked.
     pub summary: Summary,
     /// The number of operations, including those with an unknown outcome.
     pub operations: usize,
     /// The longest time in which no write was answered.
-    pub longest_pause: Duration,
+    pub longest_write_pause: Duration,
     /// The longest time in which no read was answered.
     pub longest_read_pause: Duration,
 }
@@ -233,67 +246,80 @@ pub struct Verdict {
 /// A running load.
 pub struct Load {
     shared: Arc<Shared>,
-    base: Base,
+    initial_state: Base,
     clients: Vec<JoinHandle<()>>,
     watchers: Vec<JoinHandle<()>>,
-    witnesses: Vec<JoinHandle<()>>,
+    reference_watchers: Vec<JoinHandle<()>>,
 }
 
 impl Load {
     /// Starts the load. From now on no other client may write.
     pub async fn start(targets: Arc<Targets>, options: Options) -> Self {
         let target = targets.pick(&mut StdRng::seed_from_u64(options.seed));
-        let base = base(target.channel).await;
+        let initial_state = read_initial_state(target.channel).await;
         let shared = Arc::new(Shared {
             targets,
             options,
             began: Instant::now(),
-            base_revision: base.revision,
+            initial_revision: initial_state.revision,
             stop: AtomicBool::new(false),
             pauses_range_deletes: AtomicBool::new(false),
-            watchers_end: AtomicI64::new(0),
-            witnesses_end: AtomicI64::new(0),
-            seen: std::array::from_fn(|_| AtomicI64::new(base.revision)),
+            watchers_stop_revision: AtomicI64::new(0),
+            reference_stop_revision: AtomicI64::new(0),
+            reference_revisions: std::array::from_fn(|_| AtomicI64::new(initial_state.revision)),
             operations: Mutex::default(),
             watches: Mutex::default(),
-            // Leases of an earlier load on the same store have other IDs.
-            next_lease: AtomicI64::new((base.revision << 20) + 1),
+            // Each revision has its own block of 2^20 lease IDs, so they differ from those of an earlier load.
+            next_lease: AtomicI64::new((initial_state.revision << 20) + 1),
             failures: Mutex::default(),
         });
 
-        let from = base.revision + 1;
-        let witnesses = (0..WITNESSES)
-            .map(|n| tokio::spawn(watchers::witness(Arc::clone(&shared), n, from)))
+        let start_revision = initial_state.revision + 1;
+        let reference_watchers = (0..REFERENCE_WATCHERS)
+            .map(|index| {
+                tokio::spawn(watchers::run_reference_watcher(
+                    Arc::clone(&shared),
+                    index,
+                    start_revision,
+                ))
+            })
             .collect();
         let watchers = (0..options.watchers)
-            .map(|n| tokio::spawn(watchers::watcher(Arc::clone(&shared), n, from)))
+            .map(|index| {
+                tokio::spawn(watchers::run_range_watcher(
+                    Arc::clone(&shared),
+                    index,
+                    start_revision,
+                ))
+            })
             .collect();
 
+        // Client IDs are consecutive: first the readers and writers, then the lease holders, then the maintenance task.
         let mut clients: Vec<JoinHandle<()>> = (0..options.clients)
-            .map(|n| tokio::spawn(clients::client(Arc::clone(&shared), n as u64)))
+            .map(|index| tokio::spawn(clients::run_client(Arc::clone(&shared), index as u64)))
             .collect();
-        clients.extend((0..options.holders).map(|n| {
-            let client = (options.clients + n) as u64;
-            tokio::spawn(leases::holder(Arc::clone(&shared), client))
+        clients.extend((0..options.lease_holders).map(|index| {
+            let client_id = (options.clients + index) as u64;
+            tokio::spawn(leases::run_lease_holder(Arc::clone(&shared), client_id))
         }));
         if options.runs_maintenance {
-            let client = (options.clients + options.holders) as u64;
+            let client_id = (options.clients + options.lease_holders) as u64;
             clients.push(tokio::spawn(clients::run_maintenance(
                 Arc::clone(&shared),
-                client,
+                client_id,
             )));
         }
 
         Self {
             shared,
-            base,
+            initial_state,
             clients,
             watchers,
-            witnesses,
+            reference_watchers,
         }
     }
 
-    /// Operations so far.
+    /// The number of operations recorded so far.
     pub fn operations(&self) -> usize {
         self.shared.operations.lock().len()
     }
@@ -301,7 +327,7 @@ impl Load {
     /// Continues the load until unrenewed leases have expired with their keys. Do not disturb the members meanwhile,
     /// because each new leader resets the TTLs. Range deletes pause: on a fast machine they would delete all keys
     /// before the expiry.
-    pub async fn until_leases_end(&self) {
+    pub async fn wait_for_lease_expiry(&self) {
         self.shared
             .pauses_range_deletes
             .store(true, Ordering::Relaxed);
@@ -326,7 +352,7 @@ impl Load {
         Verdict {
             summary,
             operations: history.operations.len(),
-            longest_pause: longest_pause(&history.operations, is_write),
+            longest_write_pause: longest_pause(&history.operations, is_write),
             longest_read_pause: longest_pause(&history.operations, is_read),
         }
     }
@@ -338,17 +364,18 @@ impl Load {
     pub async fn history(self) -> History {
         let shared = self.shared;
         shared.stop.store(true, Ordering::Relaxed);
-        join(self.clients, "clients").await;
+        join_tasks(self.clients, "clients").await;
 
-        // Leases keep expiring, so the witnesses must stop last.
+        // Expiring leases keep adding revisions, so each group gets a fixed revision to stop at. The reference watchers
+        // stop last, so that they see every event that the others saw.
         shared
-            .watchers_end
-            .store(revision(&shared).await, Ordering::Relaxed);
-        join(self.watchers, "watchers").await;
+            .watchers_stop_revision
+            .store(current_revision(&shared).await, Ordering::Relaxed);
+        join_tasks(self.watchers, "watchers").await;
         shared
-            .witnesses_end
-            .store(revision(&shared).await, Ordering::Relaxed);
-        join(self.witnesses, "witnesses").await;
+            .reference_stop_revision
+            .store(current_revision(&shared).await, Ordering::Relaxed);
+        join_tasks(self.reference_watchers, "witnesses").await;
 
         let operations = std::mem::take(&mut *shared.operations.lock());
         let watches = std::mem::take(&mut *shared.watches.lock());
@@ -356,7 +383,7 @@ impl Load {
         assert!(failures.is_empty(), "{failures:#?}");
         let log = checker::log_of(&watches);
         History {
-            base: self.base,
+            base: self.initial_state,
             operations,
             watches,
             log: log.unwrap_or_else(|violation| panic!("{violation}")),
@@ -373,41 +400,49 @@ fn save_history(history: &History, seed: u64) -> PathBuf {
     file
 }
 
-async fn join(tasks: Vec<JoinHandle<()>>, what: &str) {
+/// Waits for all tasks, and panics if one of them panicked or hangs. `what` names them in the message.
+async fn join_tasks(tasks: Vec<JoinHandle<()>>, what: &str) {
     for task in tasks {
-        let ended = tokio::time::timeout(LIMIT * 2, task).await;
-        ended
+        let join_result = tokio::time::timeout(LIMIT * 2, task).await;
+        join_result
             .unwrap_or_else(|_| panic!("{what} do not end"))
             .unwrap();
     }
 }
 
-async fn base(channel: Channel) -> Base {
-    let all = RangeRequest {
+/// Reads all keys and the current revision: the state from which the history starts.
+async fn read_initial_state(channel: Channel) -> Base {
+    // In etcd's API, the range from "\0" to "\0" means all keys.
+    let all_keys = RangeRequest {
         key: vec![0].into(),
         range_end: vec![0].into(),
         ..RangeRequest::default()
     };
     let mut kv = KvClient::new(channel);
-    let found = eventually("base", async || kv.range(all.clone()).await)
+    let response = eventually("base", async || kv.range(all_keys.clone()).await)
         .await
         .into_inner();
     Base {
-        revision: found.header.unwrap().revision,
-        kvs: found.kvs.into_iter().map(checker::wire::from_kv).collect(),
+        revision: response.header.unwrap().revision,
+        kvs: response
+            .kvs
+            .into_iter()
+            .map(checker::wire::from_kv)
+            .collect(),
     }
 }
 
 /// Gets the current revision by a linearizable read from any member.
-async fn revision(shared: &Shared) -> i64 {
+async fn current_revision(shared: &Shared) -> i64 {
+    // No task has the number `u64::MAX`, so this generator is independent of theirs.
     let mut rng = shared.rng(u64::MAX);
-    let any_key = RangeRequest {
+    let revision_probe = RangeRequest {
         key: "none".into(),
         ..RangeRequest::default()
     };
     eventually("revision", async || {
         let mut kv = KvClient::new(shared.targets.pick(&mut rng).channel);
-        kv.range(any_key.clone()).await
+        kv.range(revision_probe.clone()).await
     })
     .await
     .into_inner()
@@ -427,11 +462,12 @@ fn is_read(request: &Request) -> bool {
     matches!(request, Request::Range { .. })
 }
 
+/// The longest time between the ends of two successful operations, among those that `is_counted` selects.
 fn longest_pause(operations: &[Operation], is_counted: fn(&Request) -> bool) -> Duration {
-    let done = operations.iter().filter(|operation| {
+    let successful = operations.iter().filter(|operation| {
         is_counted(&operation.request) && matches!(operation.outcome, Outcome::Done(_))
     });
-    let mut end_times: Vec<u64> = done.filter_map(|operation| operation.end).collect();
+    let mut end_times: Vec<u64> = successful.filter_map(|operation| operation.end).collect();
     end_times.sort_unstable();
     let pauses = end_times.windows(2).map(|pair| pair[1] - pair[0]);
     Duration::from_nanos(pauses.max().unwrap_or_default())

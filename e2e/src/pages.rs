@@ -4,7 +4,7 @@ use std::{fs, path::Path};
 
 use crate::root;
 
-/// The pages whose commands and clusters the tests of the charts check.
+/// The documentation pages whose commands and cluster manifests are checked by the chart tests.
 pub const PAGES: [&str; 25] = [
     "README.md",
     "SECURITY.md",
@@ -42,10 +42,10 @@ const PROGRAMS: [&str; 7] = [
     "kubectl",
     "make",
 ];
-/// Begins and ends a block.
+/// The Markdown fence that begins and ends a code block.
 const FENCE: &str = "```";
 
-/// The text of a page, or of another file of the tree.
+/// Reads a documentation page, or any other file, by its path from the repository's root.
 ///
 /// # Panics
 /// When it cannot be read.
@@ -55,7 +55,7 @@ pub fn page(path: &str) -> String {
 }
 
 /// The paths of all pages in the folders of `docs`, relative to `docs`.
-pub fn manual() -> Vec<String> {
+pub fn manual_pages() -> Vec<String> {
     let docs = root().join("docs");
     let entries = |folder: &Path| {
         fs::read_dir(folder)
@@ -72,8 +72,9 @@ pub fn manual() -> Vec<String> {
 
 /// The commands of a page, from code blocks and inline code.
 pub fn commands(page: &str) -> Vec<String> {
+    // Join the lines that a trailing backslash continues.
     let page = page.replace("\\\n", " ");
-    let mut found = Vec::new();
+    let mut commands = Vec::new();
     let mut prose = String::new();
 
     let mut lines = page.lines();
@@ -87,40 +88,43 @@ pub fn commands(page: &str) -> Vec<String> {
                 .filter_map(|line| line.get(indent..))
                 .collect();
             if language == "sh" {
-                found.extend(commands_of_block(&block));
+                commands.extend(commands_of_block(&block));
             }
         } else if line.starts_with("    ") {
-            found.push(normalize(line));
+            // An indented code block, without fences.
+            commands.push(normalize(line));
         } else {
             prose.push_str(line);
             prose.push('\n');
         }
     }
 
+    // After a split at backticks, every second piece is inline code.
     let inline_code = prose.split('`').skip(1).step_by(2);
-    found.extend(inline_code.map(normalize));
+    commands.extend(inline_code.map(normalize));
 
     let is_command = |text: &String| {
         let mut words = text.split_whitespace();
         text.contains(' ') && words.any(|word| PROGRAMS.contains(&word))
     };
-    found.retain(is_command);
-    found
+    commands.retain(is_command);
+    commands
 }
 
-/// Each line is a command. A loop counts as one, and so does a background command (`&`) with the next one.
+/// Splits a shell block into commands, normally one for each line. A loop counts as one command. A background command
+/// (`&`) is joined with the command that follows it.
 fn commands_of_block(block: &[&str]) -> Vec<String> {
-    let mut found: Vec<String> = Vec::new();
+    let mut commands: Vec<String> = Vec::new();
     for line in block {
-        let follows_background = found.last().is_some_and(|last| last.ends_with('&'));
+        let follows_background = commands.last().is_some_and(|last| last.ends_with('&'));
         let is_continuation = follows_background || line.starts_with(' ') || *line == "done";
         let line = normalize(line);
-        match found.last_mut().filter(|_| is_continuation) {
-            Some(last) => *last = format!("{last}\n{line}"),
-            None => found.push(line),
+        match commands.last_mut() {
+            Some(last) if is_continuation => *last = format!("{last}\n{line}"),
+            _ => commands.push(line),
         }
     }
-    found
+    commands
 }
 
 /// Removes the trailing comment and collapses spaces.
@@ -138,32 +142,32 @@ pub fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
         .collect()
 }
 
-/// The one code block of a page in `language` that has these words in it.
+/// Finds the only code block in `language` that contains `needle`, in the page at `path`.
 ///
 /// # Panics
 /// When there is none, or more than one.
-pub fn block(path: &str, language: &str, words: &str) -> String {
+pub fn block(path: &str, language: &str, needle: &str) -> String {
     let page = page(path);
-    let mut found = blocks(&page, language);
-    found.retain(|block| block.contains(words));
-    assert_eq!(found.len(), 1, "{words:?} in {path}: {found:?}");
-    found[0].to_owned()
+    let mut matching = blocks(&page, language);
+    matching.retain(|block| block.contains(needle));
+    assert_eq!(matching.len(), 1, "{needle:?} in {path}: {matching:?}");
+    matching[0].to_owned()
 }
 
-/// The one YAML [`block`] of a page that has these words in it.
-pub fn yaml(path: &str, words: &str) -> String {
-    block(path, "yaml", words)
+/// Finds the only YAML [`block`] that contains `needle`, in the page at `path`.
+pub fn yaml(path: &str, needle: &str) -> String {
+    block(path, "yaml", needle)
 }
 
-/// The one command of a page that has these words in it.
+/// Finds the only command that contains `needle`, in the page at `path`. Identical commands count once.
 ///
 /// # Panics
 /// When there is none, or more than one.
-pub fn command(path: &str, words: &str) -> String {
-    let mut found = commands(&page(path));
-    found.retain(|command| command.contains(words));
-    found.sort();
-    found.dedup();
-    assert_eq!(found.len(), 1, "{words:?} in {path}: {found:?}");
-    found.remove(0)
+pub fn command(path: &str, needle: &str) -> String {
+    let mut matching = commands(&page(path));
+    matching.retain(|command| command.contains(needle));
+    matching.sort();
+    matching.dedup();
+    assert_eq!(matching.len(), 1, "{needle:?} in {path}: {matching:?}");
+    matching.remove(0)
 }

@@ -6,17 +6,17 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::{programs, root, target_folder};
+use crate::{programs_folder, root, target_folder};
 
-/// The released commits, the newest first, one a line.
+/// The file `e2e/previous`: one released commit on each line, the newest first.
 const RELEASED: &str = include_str!("../previous");
 
-/// A released commit. Its data, clusters and flags must stay valid.
+/// A released commit, by its hash. The current tree must stay compatible with its data, clusters and flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Release(&'static str);
 
 /// All releases, the newest first.
-fn all() -> Vec<Release> {
+fn all_releases() -> Vec<Release> {
     let commits = RELEASED.lines().filter_map(|line| {
         let commit = line.split_whitespace().next()?;
         (!commit.starts_with('#')).then_some(Release(commit))
@@ -26,12 +26,12 @@ fn all() -> Vec<Release> {
     commits
 }
 
-/// The newest and the oldest release or, with `CAIRN_PREVIOUS=all`, each one.
+/// The releases that upgrade tests start from: the newest and the oldest or, with `CAIRN_PREVIOUS=all`, each one.
 ///
 /// # Panics
 /// When `CAIRN_PREVIOUS` has another value, or `e2e/previous` names no commit.
-pub fn tried() -> Vec<Release> {
-    let mut commits = all();
+pub fn releases_to_test() -> Vec<Release> {
+    let mut commits = all_releases();
     match std::env::var("CAIRN_PREVIOUS").as_deref() {
         Err(_) => commits.retain(|&release| release == newest() || release == oldest()),
         Ok("all") => {}
@@ -42,87 +42,94 @@ pub fn tried() -> Vec<Release> {
 
 /// The newest release.
 pub fn newest() -> Release {
-    all()[0]
+    all_releases()[0]
 }
 
 /// The first release. It sends snapshots only as etcd's database, and its operator sets no resource requests.
 pub fn oldest() -> Release {
-    *all().last().unwrap()
+    *all_releases().last().unwrap()
 }
 
 impl Release {
-    /// Its commit.
+    /// The hash of the release's commit.
     pub fn commit(self) -> &'static str {
         self.0
     }
 
-    /// Builds one of its programs, `cairn` or `cairn-operator`. Returns `None` if this clone's history does not contain
-    /// the commit.
+    /// Builds one of the release's programs, `cairn` or `cairn-operator`. Returns `None` if this clone's history does
+    /// not contain the commit.
     ///
-    /// It is built once, in this build's target folder, with the same packages, features and profiles, so that only
-    /// this repository's crates are compiled again. They get a different version number: cargo identifies crates by
-    /// name and version regardless of their path, and would mix up the two trees.
+    /// The program is built once, in this build's target folder, with the same packages, features and profiles, so that
+    /// only this repository's crates are compiled again. These crates get a different version number: cargo identifies
+    /// crates by name and version regardless of their path, and would mix up the old and the current tree.
     pub fn program(self, name: &str) -> Option<PathBuf> {
-        let short = &self.0[..7];
-        let new_name = format!("{name}-{short}");
-        // If the programs under test are optimized, as for the benchmark, this one is too.
-        let for_speed = programs() != target_folder();
-        let folder = if for_speed {
+        let short_hash = &self.0[..7];
+        let binary_name = format!("{name}-{short_hash}");
+        // Only optimized programs, as for the benchmark, lie outside the target folder. The release is then optimized
+        // too.
+        let is_optimized = programs_folder() != target_folder();
+        let folder = if is_optimized {
             target_folder().with_file_name("release")
         } else {
             target_folder()
         };
-        let built = folder.join(&new_name);
-        // Tests that need it at the same time would each compile it, one after the other.
+        let binary = folder.join(&binary_name);
+        // Without the lock, each of several concurrent tests would compile the program again.
         let lock = fs::File::create(target_folder().join("previous.lock")).unwrap();
         lock.lock().unwrap();
-        if built.exists() {
-            return Some(built);
+        if binary.exists() {
+            return Some(binary);
         }
-        let tree = tempfile::tempdir().unwrap();
-        if !self.extract(tree.path()) {
+        let old_tree = tempfile::tempdir().unwrap();
+        if !self.extract(old_tree.path()) {
             return None;
         }
-        let change = |manifest: &str, change: &dyn Fn(&str) -> String| {
-            let manifest = tree.path().join(manifest);
+
+        let edit_manifest = |manifest: &str, edit: &dyn Fn(&str) -> String| {
+            let manifest = old_tree.path().join(manifest);
             let text = fs::read_to_string(&manifest).unwrap();
-            let changed = change(&text);
+            let changed = edit(&text);
             assert_ne!(changed, text, "{manifest:?} is not as expected");
             fs::write(&manifest, changed).unwrap();
         };
-        change("Cargo.toml", &|text| {
-            let version = "[workspace.package]\nversion = \"";
-            let older = format!("{version}0.0.0-{short}-before-");
-            let settings = text.split("[profile.").next().unwrap_or_default();
-            settings.replacen(version, &older, 1) + &profiles()
+        // A distinct version keeps cargo from mixing up old and current crates. Equal profiles let it reuse
+        // dependencies.
+        edit_manifest("Cargo.toml", &|text| {
+            let version_prefix = "[workspace.package]\nversion = \"";
+            let marked_prefix = format!("{version_prefix}0.0.0-{short_hash}-before-");
+            let without_profiles = text.split("[profile.").next().unwrap_or_default();
+            without_profiles.replacen(version_prefix, &marked_prefix, 1) + &profiles()
         });
+        // Rename the binary, so that it does not overwrite the program under test.
         let manifest = match name {
             "cairn" => "server/Cargo.toml",
             _ => "operator/Cargo.toml",
         };
-        let called = |name: &str| format!("[[bin]]\nname = \"{name}\"");
-        change(manifest, &|text| {
-            text.replacen(&called(name), &called(&new_name), 1)
+        let bin_section = |name: &str| format!("[[bin]]\nname = \"{name}\"");
+        edit_manifest(manifest, &|text| {
+            text.replacen(&bin_section(name), &bin_section(&binary_name), 1)
         });
-        // The packages of `make release` or of the gate, so that dependencies keep the features they were compiled with.
-        let packages: &[&str] = if for_speed {
+
+        // Select the same packages as `make release` or the CI gate, so that the compiled dependencies can be reused.
+        let selection_flags: &[&str] = if is_optimized {
             &["--release", "--package=cairn", "--package=operator"]
         } else {
             &["--workspace", "--all-features", "--test=schema"]
         };
-        // Not locked: the lock file has the versions that were just changed.
+        // There is no `--locked`, because the lock file still has the versions that were changed above.
         let status = Command::new("cargo")
-            .args(["build", "--bin", &new_name])
-            .args(packages)
-            .current_dir(tree.path())
+            .args(["build", "--bin", &binary_name])
+            .args(selection_flags)
+            .current_dir(old_tree.path())
             .env("CARGO_TARGET_DIR", target_folder().parent().unwrap())
-            // The gate sets it to time tests. Here it would recompile all dependencies.
+            // CI sets this variable so that tests report their duration. Here it would make cargo recompile all
+            // dependencies.
             .env_remove("RUSTC_BOOTSTRAP")
             .stdin(Stdio::null())
             .status()
             .unwrap();
         assert!(status.success(), "{name} of {} does not build", self.0);
-        Some(built)
+        Some(binary)
     }
 
     /// Extracts the commit's files into a folder. Returns false if the commit is not in this clone.
@@ -145,7 +152,7 @@ impl Release {
     }
 }
 
-/// The profiles at the end of this tree's root manifest.
+/// The `[profile.*]` sections at the end of this tree's root `Cargo.toml`.
 fn profiles() -> String {
     let manifest = fs::read_to_string(root().join("Cargo.toml")).unwrap();
     let begin = manifest.find("[profile.").unwrap();

@@ -14,15 +14,15 @@ use std::{
 
 use serde_json::Value;
 
-use crate::server::programs;
+use crate::server::programs_folder;
 
 /// Timeout for any wait on a busy machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Runs `cairn export` to its end.
+/// Runs `cairn export` on the data directory `data`, and waits until it exits.
 pub fn export(data: &Path, output: &Path) -> Output {
-    Command::new(programs().join("cairn"))
+    Command::new(programs_folder().join("cairn"))
         .arg("export")
         .arg(format!("--data-dir={}", data.display()))
         .arg(output)
@@ -39,16 +39,17 @@ pub fn run_subcommand(binary: &Path, arguments: &[&str]) -> (Option<i32>, String
         .output()
         .unwrap();
     let etcd_command = format!("etcd {}", arguments[0]);
-    let text = |bytes: &[u8]| {
+    let normalize = |bytes: &[u8]| {
         let text = String::from_utf8_lossy(bytes).into_owned();
+        // Log lines are JSON objects.
         let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with('{')).collect();
         let text = lines.join("\n");
         text.replace(&etcd_command, &etcd_command.replace("etcd", "cairn"))
     };
     (
         output.status.code(),
-        text(&output.stdout),
-        text(&output.stderr),
+        normalize(&output.stdout),
+        normalize(&output.stderr),
     )
 }
 
@@ -78,7 +79,7 @@ pub fn signal(pid: u32, name: &str) {
     assert!(sent.unwrap().success());
 }
 
-/// A running `cairn`. Dropping it kills the process.
+/// A running program, usually `cairn`. Dropping it kills the process.
 pub struct Process {
     child: Child,
     log: PathBuf,
@@ -87,7 +88,7 @@ pub struct Process {
 impl Process {
     /// Starts `cairn` with its output in the file `log`. It inherits no environment variables.
     pub fn cairn<A: AsRef<str>>(log: &Path, arguments: &[A], env: &[(&str, &str)]) -> Self {
-        let binary = programs().join("cairn");
+        let binary = programs_folder().join("cairn");
         Self::spawn(Command::new(&binary), log, arguments, env)
     }
 
@@ -114,23 +115,23 @@ impl Process {
         }
     }
 
-    /// Its output so far.
+    /// The output of the process so far.
     pub fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap()
     }
 
-    /// Its peak resident memory in MiB, or `None` after it has exited.
+    /// The peak resident memory of the process in MiB, or `None` after it has exited.
     pub fn peak_mib(&self) -> Option<f64> {
         let bytes = Memory::of(self.child.id()).read("VmHWM:")?;
         Some(bytes as f64 / f64::from(1 << 20))
     }
 
-    /// Whether it runs.
+    /// Whether the process is still running.
     pub fn is_running(&mut self) -> bool {
         self.child.try_wait().unwrap().is_none()
     }
 
-    /// Waits until its output contains `text`.
+    /// Waits until the output of the process contains `text`.
     pub fn wait_for(&mut self, text: &str) {
         let began = Instant::now();
         while !self.log().contains(text) {
@@ -146,8 +147,8 @@ impl Process {
         }
     }
 
-    /// Waits until it exits.
-    pub fn wait_end(&mut self) -> ExitStatus {
+    /// Waits until the process exits.
+    pub fn wait_for_exit(&mut self) -> ExitStatus {
         let began = Instant::now();
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {
@@ -166,9 +167,9 @@ impl Process {
         signal(self.child.id(), name);
     }
 
-    /// Kills it with SIGKILL.
+    /// Kills the process with SIGKILL.
     pub fn kill(&mut self) {
-        // It may have exited already, which tests check elsewhere.
+        // The process may have exited already. Tests that care check its exit status themselves.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -181,21 +182,22 @@ impl Drop for Process {
     }
 }
 
-/// No test may make a program panic, whether or not the test checks for it.
+/// Fails the test if the log shows a panic. No test may make a program panic, even if the test does not look for one.
 pub(crate) fn assert_no_panic(log: &Path) {
-    // The folder may be deleted already.
+    // The test's folder, and the log in it, may be deleted already.
     let log = fs::read_to_string(log).unwrap_or_default();
     let panicked = log.contains("panicked at ");
+    // If the test is already failing, a second panic in a destructor would abort all tests.
     assert!(!panicked || std::thread::panicking(), "{log}");
 }
 
 /// The kernel stack of each thread of a process. It shows which thread hangs, and whether it waits for the disk.
 fn thread_stacks(pid: u32) -> String {
     let mut text = String::new();
-    let Ok(all) = fs::read_dir(format!("/proc/{pid}/task")) else {
+    let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else {
         return text;
     };
-    for thread in all.flatten() {
+    for thread in threads.flatten() {
         let read = |name: &str| fs::read_to_string(thread.path().join(name)).unwrap_or_default();
         let status = read("status");
         let state = status.lines().find(|line| line.starts_with("State:"));
@@ -213,7 +215,7 @@ fn thread_stacks(pid: u32) -> String {
 /// Lists every path under a folder, with the length and a hash of each file. Tests compare two lists to check that
 /// nothing changed.
 pub fn contents(folder: &Path) -> BTreeMap<PathBuf, (u64, u64)> {
-    let mut found = BTreeMap::new();
+    let mut listing = BTreeMap::new();
     let mut folders = vec![folder.to_owned()];
     while let Some(folder) = folders.pop() {
         let Ok(entries) = fs::read_dir(&folder) else {
@@ -222,7 +224,8 @@ pub fn contents(folder: &Path) -> BTreeMap<PathBuf, (u64, u64)> {
         for entry in entries {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                found.insert(path.clone(), (0, 0));
+                // A folder is listed with a length and a hash of 0.
+                listing.insert(path.clone(), (0, 0));
                 folders.push(path);
                 continue;
             }
@@ -232,20 +235,20 @@ pub fn contents(folder: &Path) -> BTreeMap<PathBuf, (u64, u64)> {
             let mut chunk = vec![0; 1 << 20];
             let mut length = 0;
             loop {
-                let n = file.read(&mut chunk).unwrap();
-                if n == 0 {
+                let bytes_read = file.read(&mut chunk).unwrap();
+                if bytes_read == 0 {
                     break;
                 }
-                hasher.write(&chunk[..n]);
-                length += n as u64;
+                hasher.write(&chunk[..bytes_read]);
+                length += bytes_read as u64;
             }
-            found.insert(path, (length, hasher.finish()));
+            listing.insert(path, (length, hasher.finish()));
         }
     }
-    found
+    listing
 }
 
-/// Gets a page over HTTP/1.0. Returns `None` if there is no response.
+/// Sends an HTTP/1.0 GET to a local port. Returns the status code and the body, or `None` if there is no response.
 pub fn page(port: u16, path: &str) -> Option<(u16, String)> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).ok()?;
@@ -262,8 +265,8 @@ pub fn page(port: u16, path: &str) -> Option<(u16, String)> {
 pub fn wait_for_page(port: u16, path: &str, status: u16, text: &str) {
     let began = Instant::now();
     loop {
-        let found = page(port, path);
-        if found
+        let response = page(port, path);
+        if response
             .as_ref()
             .is_some_and(|(code, body)| *code == status && body.contains(text))
         {
@@ -271,30 +274,31 @@ pub fn wait_for_page(port: u16, path: &str, status: u16, text: &str) {
         }
         assert!(
             began.elapsed() < WAIT_TIMEOUT,
-            "{path}: {found:?}, not {status} {text:?}"
+            "{path}: {response:?}, not {status} {text:?}"
         );
         std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// The resident memory of a running process, in bytes.
+/// Measures the resident memory of a running process.
 pub struct Memory {
     pid: u32,
 }
 
 impl Memory {
-    /// That of the process with this ID.
+    /// The memory of the process with this PID.
     pub fn of(pid: u32) -> Self {
         Self { pid }
     }
 
-    /// Makes [`Memory::peak`] begin again.
+    /// Resets [`Memory::peak`] to the current resident memory.
     pub fn reset_peak(&self) {
+        // 5 is the kernel's command to reset the peak resident set size. See proc_pid_clear_refs(5).
         fs::write(format!("/proc/{}/clear_refs", self.pid), "5").unwrap();
     }
 
-    /// Waits until it has at most `bytes`, but not for long: a server returns its freed pages a few seconds after a burst
-    /// of work. Then makes [`Memory::peak`] begin again, so that the next step is measured alone.
+    /// Waits up to 20 seconds for the resident memory to drop to `bytes`: a server releases its freed pages some
+    /// seconds after a burst of work. Then resets [`Memory::peak`], so that the next step is measured alone.
     pub async fn settle(&self, bytes: usize) {
         const MAX_WAIT: Duration = Duration::from_secs(20);
         let began = Instant::now();
@@ -304,17 +308,17 @@ impl Memory {
         self.reset_peak();
     }
 
-    /// The most that it had.
+    /// The peak resident memory since the start or the last reset, in bytes.
     pub fn peak(&self) -> usize {
         self.read("VmHWM:").unwrap()
     }
 
-    /// What it has.
+    /// The current resident memory, in bytes.
     pub fn now(&self) -> usize {
         self.read("VmRSS:").unwrap()
     }
 
-    /// `None` after the process has exited.
+    /// Reads a field of `/proc/PID/status`, and converts it from KiB to bytes. `None` after the process has exited.
     fn read(&self, field: &str) -> Option<usize> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).ok()?;
         let value = status.lines().find_map(|line| line.strip_prefix(field))?;

@@ -17,7 +17,7 @@ use crate::{
     tools::tool,
 };
 
-/// Both log this line when they serve clients.
+/// Cairn and etcd both log this line when they start to serve clients.
 const READY_MESSAGE: &str = "ready to serve client requests";
 /// Ports for servers, below those that Linux gives to outgoing connections.
 const PORTS: Range<u16> = 12_000..32_000;
@@ -25,28 +25,28 @@ const PORTS: Range<u16> = 12_000..32_000;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Linux counts CPU in hundredths of a second.
 const TICKS_PER_SECOND: f64 = 100.0;
-/// The fields of `/proc/PID/stat` with the ticks in user mode and in the kernel.
+/// Indexes for [`Server::stat`]: the CPU ticks spent in user mode and in the kernel.
 const STAT_USER_TIME: usize = 11;
 const STAT_SYSTEM_TIME: usize = 12;
 /// Timeout for a server to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Lines of a member's log that are printed when a test fails.
-const LAST_LINES: usize = 40;
+const LOG_TAIL_LINES: usize = 40;
 
-/// Which server a process is.
+/// The implementation and version that a server process runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Cairn from this tree.
     Cairn,
     /// Cairn from a released commit.
-    CairnBefore(Release),
+    CairnRelease(Release),
     /// Real etcd, as `e2e/go.mod` pins it.
     Etcd,
     /// The previous minor version of etcd, as `e2e/etcd36/go.mod` pins it.
     Etcd36,
     /// The newest etcd 3.5, as `e2e/etcd35/go.mod` pins it.
     Etcd35,
-    /// etcd 3.5.12, which stores no promotion of a learner in its database.
+    /// etcd 3.5.12, which does not record the promotion of a learner in its database.
     Etcd3512,
     /// etcd 3.4.23, as Debian 12 has it.
     Etcd34,
@@ -66,7 +66,7 @@ pub struct Server {
     url: String,
 }
 
-/// Where cargo put what it built.
+/// The folder with the programs that cargo built, such as `target/debug`.
 pub fn target_folder() -> PathBuf {
     let executable = std::env::current_exe().unwrap();
     let folder = executable.parent().unwrap();
@@ -78,26 +78,27 @@ pub fn target_folder() -> PathBuf {
     }
 }
 
-/// The folder with the server and the operator under test: that of this build, or `CAIRN_PROGRAMS`.
-pub fn programs() -> PathBuf {
-    let given = std::env::var_os("CAIRN_PROGRAMS");
-    given.map_or_else(target_folder, PathBuf::from)
+/// The folder with the server and the operator under test: `CAIRN_PROGRAMS`, or by default the target folder.
+pub fn programs_folder() -> PathBuf {
+    let configured = std::env::var_os("CAIRN_PROGRAMS");
+    configured.map_or_else(target_folder, PathBuf::from)
 }
 
 /// Picks a free port. It is outside the ephemeral range, so no outgoing connection takes it while a server restarts.
 pub fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
-    let start = std::process::id() as u16;
+    // Multiply the PID by an arbitrary prime, so that test processes with consecutive PIDs try different ports.
+    let process_offset = (std::process::id() as u16).wrapping_mul(97);
     loop {
         let next = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = PORTS.start + start.wrapping_mul(97).wrapping_add(next) % PORTS.len() as u16;
+        let port = PORTS.start + process_offset.wrapping_add(next) % PORTS.len() as u16;
         if TcpListener::bind(("127.0.0.1", port)).is_ok() {
             return port;
         }
     }
 }
 
-/// How a member is started.
+/// The configuration from which a member of a cluster is started. A running member is a [`Server`].
 #[derive(Clone)]
 pub struct Member {
     kind: Kind,
@@ -105,7 +106,9 @@ pub struct Member {
     scheme: &'static str,
     peer_url: String,
     flags: Vec<String>,
+    /// The failpoints to enable at the start. `None` runs the normal binary, which has none.
     failpoints: Option<String>,
+    /// The parent of the data directory, if that is not the test's folder.
     disk: Option<PathBuf>,
     environment: Environment,
 }
@@ -125,13 +128,14 @@ impl Member {
         }
     }
 
-    /// Runs the binary with failpoints (Cairn only). `terms` lists the failpoints to enable at the start.
-    pub fn with_failpoints(mut self, terms: &str) -> Self {
-        self.failpoints = Some(terms.to_owned());
+    /// Runs `cairn-failpoints`, the build of Cairn that has failpoints. `failpoints` lists those to enable at the
+    /// start.
+    pub fn with_failpoints(mut self, failpoints: &str) -> Self {
+        self.failpoints = Some(failpoints.to_owned());
         self
     }
 
-    /// Puts the data directory under `disk`. The log output stays outside.
+    /// Puts the data directory under the folder `disk`. The file with the server's output stays in the test's folder.
     pub fn with_data_on(mut self, disk: &Path) -> Self {
         self.disk = Some(disk.to_owned());
         self
@@ -143,7 +147,7 @@ impl Member {
         self
     }
 
-    /// Enables TLS on all ports, with these flags.
+    /// Enables TLS on all ports. These flags replace any that were added before.
     pub fn with_tls(mut self, flags: Vec<String>) -> Self {
         self.scheme = "https";
         self.peer_url = self.peer_url.replacen("http", "https", 1);
@@ -157,41 +161,45 @@ impl Member {
         self
     }
 
-    /// Changes the kind of server and drops the extra flags. Each kind can open the data directory of the other.
+    /// Changes the kind of server, for the same data directory. Drops the extra flags, which the new kind may not know.
     pub fn with_kind(mut self, kind: Kind) -> Self {
         self.kind = kind;
         self.flags.clear();
         self
     }
 
-    /// Its name.
+    /// The member's name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Where other members reach it.
+    /// The URL at which other members reach this member.
     pub fn peer_url(&self) -> &str {
         &self.peer_url
     }
 
-    /// Its part of `--initial-cluster`.
-    pub fn pair(&self) -> String {
+    /// The member's entry in `--initial-cluster`: `name=peer URL`.
+    pub fn initial_cluster_entry(&self) -> String {
         format!("{}={}", self.name, self.peer_url)
     }
 
-    /// Starts it and does not wait: the first members of a cluster wait for each other.
+    /// Starts the member, but does not wait until it serves: the first members of a cluster wait for each other.
+    /// `state` is the value of `--initial-cluster-state`, `new` or `existing`.
     pub fn launch(&self, folder: &Path, cluster: &[&Member], state: &str) -> Server {
-        let pairs: Vec<String> = cluster.iter().map(|member| member.pair()).collect();
+        let initial_cluster: Vec<String> = cluster
+            .iter()
+            .map(|member| member.initial_cluster_entry())
+            .collect();
         let url = format!("{}://127.0.0.1:{}", self.scheme, free_port());
-        let data = self.disk.as_deref().unwrap_or(folder).join(&self.name);
+        let data_dir = self.disk.as_deref().unwrap_or(folder).join(&self.name);
         let mut arguments = vec![
             format!("--name={}", self.name),
-            format!("--data-dir={}", data.display()),
+            format!("--data-dir={}", data_dir.display()),
             format!("--listen-client-urls={url}"),
             format!("--advertise-client-urls={url}"),
             format!("--listen-peer-urls={}", self.peer_url),
             format!("--initial-advertise-peer-urls={}", self.peer_url),
-            format!("--initial-cluster={}", pairs.join(",")),
+            format!("--initial-cluster={}", initial_cluster.join(",")),
             format!("--initial-cluster-state={state}"),
         ];
         arguments.extend(self.flags.iter().cloned());
@@ -205,7 +213,7 @@ impl Member {
 
 impl Server {
     /// Bootstraps a cluster of these members, each in its own folder under `folder`, and waits until all serve.
-    pub fn found(folder: &Path, members: &[Member]) -> Vec<Self> {
+    pub fn start_cluster(folder: &Path, members: &[Member]) -> Vec<Self> {
         let all: Vec<&Member> = members.iter().collect();
         let launch = |member: &Member| member.launch(folder, &all, "new");
         let mut servers: Vec<Self> = members.iter().map(launch).collect();
@@ -213,8 +221,8 @@ impl Server {
         servers
     }
 
-    /// Starts a single member in `folder` and waits until it serves. Members of both kinds get the
-    /// same IDs, so that their answers can be compared whole.
+    /// Starts a single member in `folder` and waits until it serves. Cairn and etcd get the same member and cluster ID,
+    /// so that tests can compare their complete responses.
     pub fn start(kind: Kind, folder: &Path, extra_flags: &[&str]) -> Self {
         let mut server =
             Self::launch_single(kind, &folder.join("data"), folder.join("log"), extra_flags);
@@ -222,23 +230,25 @@ impl Server {
         server
     }
 
-    /// Starts a single member with its data in `data`, its log outside of it, and does not wait.
+    /// Starts a single member with the data directory `data` and its output in the file `log`. Does not wait.
     pub fn launch_single(kind: Kind, data: &Path, log: PathBuf, extra_flags: &[&str]) -> Self {
-        let client = free_port();
-        let peer = free_port();
-        let url = format!("http://127.0.0.1:{client}");
+        let client_port = free_port();
+        let peer_port = free_port();
+        let url = format!("http://127.0.0.1:{client_port}");
+        // The advertised URLs are constant and unused. The IDs are derived from the peer URL, so they are constant too.
         let mut arguments = vec![
             "--name=m".to_owned(),
             format!("--data-dir={}", data.display()),
             format!("--listen-client-urls={url}"),
             "--advertise-client-urls=http://127.0.0.1:1".to_owned(),
-            format!("--listen-peer-urls=http://127.0.0.1:{peer}"),
+            format!("--listen-peer-urls=http://127.0.0.1:{peer_port}"),
             "--initial-advertise-peer-urls=http://127.0.0.1:2".to_owned(),
             "--initial-cluster=m=http://127.0.0.1:2".to_owned(),
         ];
         arguments.extend(extra_flags.iter().map(|&argument| argument.to_owned()));
 
-        Self::launch(kind, None, arguments, Vec::new(), log, url)
+        let (failpoints, environment) = (None, Vec::new());
+        Self::launch(kind, failpoints, arguments, environment, log, url)
     }
 
     fn launch(
@@ -260,51 +270,51 @@ impl Server {
         }
     }
 
-    /// Which server it is.
+    /// The implementation and version that this server runs.
     pub fn kind(&self) -> Kind {
         self.kind
     }
 
-    /// Where clients connect.
+    /// The server's client URL.
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// The process.
+    /// The ID of the server's process.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Seconds of CPU that it has used.
+    /// The CPU time that the server has used, in seconds.
     pub fn cpu(&self) -> f64 {
         (self.stat(STAT_USER_TIME) + self.stat(STAT_SYSTEM_TIME)) / TICKS_PER_SECOND
     }
 
-    /// A field of `/proc/PID/stat` after the name, counted from 0.
+    /// A numeric field of `/proc/PID/stat`. Index 0 is the first field after the program's name.
     pub fn stat(&self, field: usize) -> f64 {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid())).unwrap();
         let (_, fields) = stat.rsplit_once(") ").unwrap();
         fields.split(' ').nth(field).unwrap().parse().unwrap()
     }
 
-    /// What the server wrote since its last start.
+    /// The server's output since its last start.
     pub fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap()
     }
 
-    /// Kills it with SIGKILL.
+    /// Kills the server with SIGKILL.
     pub fn kill(&mut self) {
-        // It may have exited already, which tests check elsewhere.
+        // The server may have exited already. Tests that care check its exit status themselves.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Sends SIGTERM and waits until it exits.
+    /// Sends SIGTERM and waits until the server exits.
     pub fn stop(&mut self) -> ExitStatus {
         self.signal("TERM");
         let began = Instant::now();
         loop {
-            if let Some(status) = self.ended() {
+            if let Some(status) = self.exit_status() {
                 return status;
             }
             assert!(began.elapsed() < STOP_TIMEOUT, "still there after SIGTERM");
@@ -312,14 +322,15 @@ impl Server {
         }
     }
 
-    /// Starts it again on the same data and waits until it serves.
+    /// Starts the server again on the same data directory, and waits until it serves.
     pub fn restart(&mut self) {
         self.relaunch();
         self.wait_ready();
     }
 
-    /// Starts it again on the same data and does not wait.
+    /// Starts the server again on the same data directory, but does not wait until it serves.
     pub fn relaunch(&mut self) {
+        // Check the log of the previous run first, because the new process overwrites it.
         self.assert_no_panic();
         let failpoints = self.failpoints.as_ref();
         self.child = spawn(
@@ -331,26 +342,26 @@ impl Server {
         );
     }
 
-    /// Its failpoints.
+    /// The handle that enables and disables the server's failpoints.
     ///
     /// # Panics
-    /// If it was started without failpoints.
+    /// If the server was started without failpoints.
     pub fn failpoints(&mut self) -> &mut Failpoints {
         self.failpoints.as_mut().unwrap()
     }
 
-    /// Sends a signal, such as `STOP_TIMEOUT`.
+    /// Sends a signal, such as `STOP`.
     pub fn signal(&self, name: &str) {
         process::signal(self.child.id(), name);
     }
 
-    /// Whether it has served clients since its last start.
+    /// Whether the server has logged that it serves clients, since its last start.
     pub fn is_ready(&self) -> bool {
         self.log().contains(READY_MESSAGE)
     }
 
-    /// Its exit status, if it has exited.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
+    /// The server's exit status, or `None` while it is running.
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().unwrap()
     }
 
@@ -360,16 +371,16 @@ impl Server {
         }
     }
 
-    /// Waits until it serves clients.
+    /// Waits until the server serves clients.
     pub fn wait_ready(&mut self) {
         self.wait_ready_within(START_TIMEOUT);
     }
 
-    /// The same for a member that has much to do first.
+    /// Like [`Server::wait_ready`] with a given timeout, for a member whose start takes long.
     pub fn wait_ready_within(&mut self, limit: Duration) {
         let began = Instant::now();
         while !self.is_ready() {
-            if let Some(status) = self.ended() {
+            if let Some(status) = self.exit_status() {
                 panic!("{:?} ended with {status}:\n{}", self.kind, self.log());
             }
             assert!(began.elapsed() < limit, "not ready:\n{}", self.log());
@@ -384,21 +395,21 @@ impl Drop for Server {
             // The log is deleted with the test's folder, so print it now.
             let log = fs::read_to_string(&self.log).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
-            let last = &lines[lines.len().saturating_sub(LAST_LINES)..];
-            eprintln!("the end of the log of {}:\n{}", self.url, last.join("\n"));
+            let tail = &lines[lines.len().saturating_sub(LOG_TAIL_LINES)..];
+            eprintln!("the end of the log of {}:\n{}", self.url, tail.join("\n"));
         }
         self.kill();
         self.assert_no_panic();
     }
 }
 
-/// The program of a kind.
+/// The path of the binary for a kind of server. Releases of Cairn and etcd are built on first use.
 pub fn program(kind: Kind) -> PathBuf {
     match kind {
-        Kind::Cairn => programs().join("cairn"),
-        Kind::CairnBefore(release) => release
+        Kind::Cairn => programs_folder().join("cairn"),
+        Kind::CairnRelease(release) => release
             .program("cairn")
-            .expect("this clone reaches back to it"),
+            .expect("this git clone contains the release's commit"),
         Kind::Etcd => tool("etcd"),
         Kind::Etcd36 => tool("etcd36"),
         Kind::Etcd35 => tool("etcd35"),
@@ -407,6 +418,7 @@ pub fn program(kind: Kind) -> PathBuf {
     }
 }
 
+/// Starts the server's process, with its standard output and standard error in the file `log`.
 fn spawn(
     kind: Kind,
     failpoints: Option<&Failpoints>,
@@ -422,7 +434,7 @@ fn spawn(
     let log = File::create(log).unwrap();
     Command::new(&binary)
         .args(arguments)
-        // No inherited variable may set a flag.
+        // Servers read flags from environment variables, so none may be inherited from the test.
         .env_clear()
         .envs(environment.iter().cloned())
         .envs(

@@ -28,12 +28,12 @@ const MAX_SHOWN_LINES: usize = 40;
 /// Tests that real etcd passes and Cairn does not, with the reason.
 pub const EXCUSED: &[(&str, &str)] = &[];
 
-/// The suite, with the servers that it is run on.
+/// The compiled suite, with the server that it runs against.
 pub struct Suite {
     binary: PathBuf,
     /// The folder with `etcd`, `etcdctl` and `etcdutl`.
-    servers: tempfile::TempDir,
-    /// Certificates of the module, which tests look for beside their own folder.
+    programs_folder: tempfile::TempDir,
+    /// The folder with the suite's certificates. Tests look for it beside their working directory.
     fixtures: PathBuf,
     is_minimal: bool,
 }
@@ -52,13 +52,13 @@ pub enum Status {
 /// The result of a test.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// Its name.
+    /// The test's name.
     pub test: String,
-    /// How it ended.
+    /// How the test ended.
     pub status: Status,
-    /// How long it took.
+    /// How long the test ran.
     pub took: Duration,
-    /// Whether it failed in the parallel run, and this is the result of running it again alone.
+    /// Whether the test failed in the parallel run, and this is the result of running it again alone.
     pub is_second_try: bool,
     /// The failed cases with their messages.
     pub failure_output: String,
@@ -67,7 +67,7 @@ pub struct Outcome {
 impl Outcome {
     /// Formats the result as one line.
     pub fn line(&self) -> String {
-        let word = match self.status {
+        let verdict = match self.status {
             Status::Passed => "pass",
             Status::Skipped => "skip",
             Status::Failed => "FAIL",
@@ -77,12 +77,12 @@ impl Outcome {
         } else {
             ""
         };
-        format!("{word} {:>4}s {}{note}", self.took.as_secs(), self.test)
+        format!("{verdict} {:>4}s {}{note}", self.took.as_secs(), self.test)
     }
 }
 
-/// Names the tests that failed at first and not at their second try: `2 at the second try: TestA TestB`. `None` if there
-/// are none.
+/// Names the tests that failed in the parallel run but not when run again alone: `2 at the second try: TestA TestB`.
+/// `None` if there are none.
 pub fn second_try_remark(outcomes: &[Outcome]) -> Option<String> {
     let mut tests: Vec<&str> = outcomes
         .iter()
@@ -94,42 +94,45 @@ pub fn second_try_remark(outcomes: &[Outcome]) -> Option<String> {
 }
 
 impl Suite {
-    /// Builds the suite for one kind of server. `is_minimal` keeps only clusters of one member, and of three with
-    /// certificates. The full suite also has clusters that generate their own certificates.
+    /// Builds etcd's client test suite for one kind of server. With `is_minimal`, it skips the clusters that generate
+    /// their own certificates, and runs only on one member, and on three members with certificates.
     ///
     /// # Panics
     /// If the build fails.
     pub fn new(kind: Kind, is_minimal: bool) -> Self {
-        let modules = Path::new(env!("CARGO_MANIFEST_DIR")).join("suite");
+        let pinning_module_folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("suite");
         let package = "go.etcd.io/etcd/tests/v3";
         let binary = target_folder().join("tools").join("etcd-suite.test");
         fs::create_dir_all(binary.parent().unwrap()).unwrap();
-        let built = Command::new("go")
+        let build_status = Command::new("go")
             .args(["test", "-c", "-trimpath", "-tags", "e2e", "-o"])
             .arg(&binary)
             .arg(format!("{package}/common"))
-            .current_dir(&modules)
+            .current_dir(&pinning_module_folder)
             .status();
-        assert!(built.unwrap().success(), "the suite does not build");
+        assert!(build_status.unwrap().success(), "the suite does not build");
 
-        let listed = Command::new("go")
+        // Find etcd's test module in Go's module cache. It contains the fixtures.
+        let list_output = Command::new("go")
             .args(["list", "-m", "-f", "{{.Dir}}", package])
-            .current_dir(&modules)
+            .current_dir(&pinning_module_folder)
             .output()
             .unwrap();
-        assert!(listed.status.success(), "{listed:?}");
-        let module = String::from_utf8(listed.stdout).unwrap();
+        assert!(list_output.status.success(), "{list_output:?}");
+        let etcd_tests_folder = String::from_utf8(list_output.stdout).unwrap();
 
-        let servers = tempfile::tempdir().unwrap();
-        let link =
-            |name: &str, target: PathBuf| symlink(target, servers.path().join(name)).unwrap();
+        // The suite runs whichever program is named `etcd` in this folder.
+        let programs_folder = tempfile::tempdir().unwrap();
+        let link = |name: &str, target: PathBuf| {
+            symlink(target, programs_folder.path().join(name)).unwrap()
+        };
         link("etcd", program(kind));
         link("etcdctl", tool("etcdctl"));
         link("etcdutl", tool("etcdutl"));
         Self {
             binary,
-            servers,
-            fixtures: Path::new(module.trim()).join("fixtures"),
+            programs_folder,
+            fixtures: Path::new(etcd_tests_folder.trim()).join("fixtures"),
             is_minimal,
         }
     }
@@ -154,13 +157,13 @@ impl Suite {
     /// Runs tests in parallel, then retries each failed one alone, so that a busy machine causes no failure. Calls
     /// `on_outcome` as each test ends.
     pub fn run(&self, tests: Vec<String>, on_outcome: impl Fn(&Outcome) + Sync) -> Vec<Outcome> {
-        let waiting = Mutex::new(VecDeque::from(tests));
+        let queue = Mutex::new(VecDeque::from(tests));
         let outcomes = Mutex::new(Vec::new());
         thread::scope(|scope| {
             for _ in 0..PARALLEL_TESTS {
                 scope.spawn(|| {
                     loop {
-                        let next = waiting.lock().unwrap().pop_front();
+                        let next = queue.lock().unwrap().pop_front();
                         let Some(test) = next else { break };
                         let outcome = self.run_test(&test);
                         on_outcome(&outcome);
@@ -181,8 +184,10 @@ impl Suite {
         outcomes
     }
 
+    /// Runs one test in its own network and PID namespaces, and in a temporary folder.
     fn run_test(&self, test: &str) -> Outcome {
         let folder = tempfile::tempdir().unwrap();
+        // The suite expects the layout of its source tree: it runs in `common`, beside `fixtures`.
         let working_folder = folder.path().join("common");
         let scratch = folder.path().join("tmp");
         fs::create_dir(&working_folder).unwrap();
@@ -193,13 +198,14 @@ impl Suite {
 
         let mut command = Command::new("unshare");
         command
+            // Fork into new network and PID namespaces. The shell enables loopback, then becomes the test binary.
             .args(["-n", "-p", "-f", "--mount-proc", "--kill-child", "sh", "-c"])
             .arg("ip link set lo up && exec \"$0\" \"$@\"")
             .arg(&self.binary)
             .args(["-test.v", "-test.run", &format!("^{test}$")])
             .arg(format!("-test.timeout={}s", TEST_TIMEOUT.as_secs()))
             .arg("-bin-dir")
-            .arg(self.servers.path())
+            .arg(self.programs_folder.path())
             .current_dir(&working_folder)
             .env_clear()
             .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
@@ -213,11 +219,11 @@ impl Suite {
         }
 
         let began = Instant::now();
-        let exit = Running(command.spawn().unwrap()).wait(TEST_TIMEOUT + GRACE_PERIOD);
-        let text = String::from_utf8_lossy(&fs::read(&log).unwrap()).into_owned();
+        let exit = KillOnDrop(command.spawn().unwrap()).wait(TEST_TIMEOUT + GRACE_PERIOD);
+        let log_text = String::from_utf8_lossy(&fs::read(&log).unwrap()).into_owned();
         let status = match exit {
             Some(status) if status.success() => {
-                if text.contains(&format!("--- SKIP: {test} ")) {
+                if log_text.contains(&format!("--- SKIP: {test} ")) {
                     Status::Skipped
                 } else {
                     Status::Passed
@@ -232,7 +238,7 @@ impl Suite {
             took: began.elapsed(),
             is_second_try: false,
             failure_output: match status {
-                Status::Failed => failure_lines(&text),
+                Status::Failed => failure_lines(&log_text),
                 _ => String::new(),
             },
         }
@@ -240,9 +246,10 @@ impl Suite {
 }
 
 /// A process that is killed on drop, with all others in its namespaces.
-struct Running(Child);
+struct KillOnDrop(Child);
 
-impl Running {
+impl KillOnDrop {
+    /// Waits until the process exits. Returns `None` after `limit`, or if waiting fails.
     fn wait(mut self, limit: Duration) -> Option<ExitStatus> {
         let began = Instant::now();
         while began.elapsed() < limit {
@@ -257,9 +264,9 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        // It may have exited already.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -280,8 +287,8 @@ fn failure_lines(text: &str) -> String {
         markers.iter().any(|start| line.starts_with(start)) || line.contains("_test.go:")
     };
     let lines: Vec<&str> = text.lines().filter(is_relevant).collect();
-    let from = lines.len().saturating_sub(MAX_SHOWN_LINES);
-    lines[from..].join("\n")
+    let first_shown = lines.len().saturating_sub(MAX_SHOWN_LINES);
+    lines[first_shown..].join("\n")
 }
 
 #[cfg(test)]
@@ -297,6 +304,7 @@ mod tests {
             is_second_try,
             failure_output: String::new(),
         };
+        // (test, final status, whether that is from its second try)
         let outcomes = [
             outcome("TestFirstTry", Status::Passed, false),
             outcome("TestFailsTwice", Status::Failed, true),

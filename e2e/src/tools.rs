@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::{k8s::elf::Architecture, server::target_folder};
 
 /// The version of Debian's packages of etcd.
-const DEBIAN_ETCD: &str = "3.4.23";
+const DEBIAN_ETCD_VERSION: &str = "3.4.23";
 
 /// Builds a Go program and returns its path. Each process builds it once, and Go's cache makes later builds fast.
 /// `name` is one of:
@@ -28,31 +28,34 @@ pub fn tool(name: &str) -> PathBuf {
     static BUILT: Mutex<BTreeMap<String, PathBuf>> = Mutex::new(BTreeMap::new());
     let mut built = BUILT.lock();
     let binary = built.entry(name.to_owned()).or_insert_with(|| match name {
-        "etcd34" => unpack("etcd-server", "etcd"),
-        "etcdctl34" => unpack("etcd-client", "etcdctl"),
-        _ => build(name, Architecture::NATIVE),
+        "etcd34" => unpack_debian_package("etcd-server", "etcd"),
+        "etcdctl34" => unpack_debian_package("etcd-client", "etcdctl"),
+        _ => go_build(name, Architecture::NATIVE),
     });
     binary.clone()
 }
 
-/// The same, for the image of any architecture.
+/// Like [`tool`], but cross-compiles the program if `architecture` is not that of this machine.
 pub(crate) fn tool_for(name: &str, architecture: Architecture) -> PathBuf {
     if architecture == Architecture::NATIVE {
         tool(name)
     } else {
-        build(name, architecture)
+        go_build(name, architecture)
     }
 }
 
-fn build(name: &str, architecture: Architecture) -> PathBuf {
-    let modules = Path::new(env!("CARGO_MANIFEST_DIR"));
+/// Builds the Go program `name` into the folder `tools` of the target folder, and returns its path.
+fn go_build(name: &str, architecture: Architecture) -> PathBuf {
+    let e2e_folder = Path::new(env!("CARGO_MANIFEST_DIR"));
     let is_newest =
         name == "etcd" && std::env::var("CAIRN_ETCD").is_ok_and(|value| value == "newest");
+    // The newest etcd has its own Go module, in the folder `newest`.
     let name = if is_newest { "newest" } else { name };
-    let modules = match name {
-        "etcd36" | "etcd35" | "etcd3512" | "h2spec" | "newest" => modules.join(name),
-        "unseal" | "versitygw" => modules.join("s3"),
-        _ => modules.to_owned(),
+    // The folder with the `go.mod` that pins the program.
+    let module_folder = match name {
+        "etcd36" | "etcd35" | "etcd3512" | "h2spec" | "newest" => e2e_folder.join(name),
+        "unseal" | "versitygw" => e2e_folder.join("s3"),
+        _ => e2e_folder.to_owned(),
     };
     let package = match name {
         "etcd" | "etcd36" | "etcd35" | "etcd3512" | "newest" => {
@@ -78,7 +81,7 @@ fn build(name: &str, architecture: Architecture) -> PathBuf {
         .arg(&binary)
         .arg(package)
         .env("GOARCH", architecture.name())
-        .current_dir(modules)
+        .current_dir(module_folder)
         .status()
         .unwrap();
     assert!(status.success(), "{name} does not build");
@@ -86,32 +89,33 @@ fn build(name: &str, architecture: Architecture) -> PathBuf {
 }
 
 /// A program from a Debian package of etcd 3.4. The package is not installed, because that would start a service.
-fn unpack(package: &str, program: &str) -> PathBuf {
+fn unpack_debian_package(package: &str, program: &str) -> PathBuf {
     let tools = target_folder().join("tools");
-    let folder = tools.join(format!("{package}-{DEBIAN_ETCD}"));
+    let folder = tools.join(format!("{package}-{DEBIAN_ETCD_VERSION}"));
     if !folder.exists() {
         fs::create_dir_all(&tools).unwrap();
-        let draft = tempfile::tempdir_in(&tools).unwrap();
-        let download = format!("apt-get download '{package}={DEBIAN_ETCD}-*'");
-        // A machine that has all packages may have no lists of them.
+        let staging_folder = tempfile::tempdir_in(&tools).unwrap();
+        let download = format!("apt-get download '{package}={DEBIAN_ETCD_VERSION}-*'");
+        // The download fails on a machine without apt's package lists. Fetch the lists then, and retry.
         let script =
             format!("({download} || (apt-get update && {download})) && dpkg-deb -x *.deb files");
         let mut shell = Command::new("sh");
         let output = shell
             .args(["-c", &script])
-            .current_dir(&draft)
+            .current_dir(&staging_folder)
             .output()
             .unwrap();
         assert!(
             output.status.success(),
             "{package} of Debian 12 is missing: {output:?}"
         );
-        fs::rename(draft.path().join("files"), &folder).unwrap();
+        fs::rename(staging_folder.path().join("files"), &folder).unwrap();
     }
     folder.join("usr/bin").join(program)
 }
 
-/// A file or folder in etcd's main module, which has its load generator, its sample config file and its mixin.
+/// The path of a file or folder in etcd's main Go module, which has the load generator, the sample config file and the
+/// monitoring mixin.
 pub fn etcd_file(path: &str) -> PathBuf {
     let module = Command::new("go")
         .args(["mod", "download", "-json", "go.etcd.io/etcd/v3"])

@@ -6,14 +6,15 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use rustix::fs::statvfs;
 use tempfile::TempDir;
 
-use crate::powerfs::own_mounts;
+use crate::powerfs::enter_private_mount_namespace;
 
+/// The name of the file that uses up the volume's space.
 const FILLER: &str = "filler";
-const CHUNK: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// An in-memory file system of limited size. Dropping it unmounts it.
 ///
-/// As with [`crate::powerfs::PowerFs`], only the thread that creates it and the processes that it starts later see it.
+/// Like a [`crate::powerfs::PowerFs`], it is visible only to the creating thread and to processes that it starts later.
 pub struct Volume {
     folder: TempDir,
 }
@@ -24,7 +25,7 @@ impl Volume {
     /// # Panics
     /// If mounting is not possible. It needs root.
     pub fn new(bytes: u64) -> Self {
-        own_mounts();
+        enter_private_mount_namespace();
         let folder = tempfile::tempdir().unwrap();
         let options = format!("size={bytes}");
         mount(
@@ -38,28 +39,28 @@ impl Volume {
         Self { folder }
     }
 
-    /// Where it is mounted.
+    /// The volume's mount point.
     pub fn path(&self) -> &Path {
         self.folder.path()
     }
 
-    /// Bytes that are free.
+    /// The free space, in bytes.
     pub fn free(&self) -> u64 {
         let disk = statvfs(self.path()).unwrap();
         disk.f_bavail * disk.f_frsize
     }
 
-    /// Writes a filler file until at most `free` bytes are free.
-    pub fn fill(&self, free: u64) {
+    /// Writes a filler file until at most `max_free` bytes are free.
+    pub fn fill(&self, max_free: u64) {
         let path = self.path().join(FILLER);
         let mut file = fs::OpenOptions::new()
             .create(true)
             .append(true)
             .open(path)
             .unwrap();
-        let chunk = [1; CHUNK];
-        while self.free() > free {
-            let length = (self.free() - free).min(CHUNK as u64) as usize;
+        let chunk = [1; CHUNK_BYTES];
+        while self.free() > max_free {
+            let length = (self.free() - max_free).min(CHUNK_BYTES as u64) as usize;
             if file.write_all(&chunk[..length]).is_err() {
                 return;
             }
@@ -74,7 +75,7 @@ impl Volume {
 
 impl Drop for Volume {
     fn drop(&mut self) {
-        // A lazy unmount: processes keep their open files, but no path leads there.
+        // Unmount lazily, because processes may still have open files on the volume.
         let _ = umount2(self.path(), MntFlags::MNT_DETACH);
     }
 }

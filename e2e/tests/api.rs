@@ -1,4 +1,4 @@
-//! The client API beside real etcd: requests, responses, errors and limits.
+//! Tests of the client API, most of them in comparison with real etcd: requests, responses, errors and limits.
 
 pub(crate) mod compaction;
 pub(crate) mod differential;

@@ -1,4 +1,4 @@
-//! Point-in-time backups: `cairn backup` against servers, with a folder and with a real S3 server.
+//! Point-in-time backups: `cairn backup` against servers, with the archive in a folder or on a real S3 server.
 
 mod buckets;
 mod clocks;
@@ -24,10 +24,10 @@ use std::{
 use e2e::{
     Etcdctl, Kind, Server,
     client::{channel, short_log_flags},
-    etcdctl::ok,
+    etcdctl::assert_success,
     free_port, pages,
     process::signal,
-    program, programs, tool,
+    program, programs_folder, tool,
 };
 use prost::Message as _;
 use proto::{
@@ -37,24 +37,28 @@ use proto::{
 use serde_json::Value;
 use tonic::{Code, Request, Status};
 
-/// How long anything may take on a busy machine.
+/// Timeout for any wait on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(90);
-const ROOT: &str = "--user=root:secret";
+/// The flag with which etcdctl and `cairn backup` authenticate as root.
+const AS_ROOT: &str = "--user=root:secret";
 /// The magic number of zstd files.
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
 /// The location of an archive, and the settings that a process needs to reach it.
 struct Store {
     location: String,
-    /// The encryption key, if the archive is encrypted.
+    /// The path of the encryption key's file, if the archive is encrypted.
     key: Option<String>,
+    /// The environment variables with the address and credentials of the S3 server.
     variables: BTreeMap<&'static str, String>,
+    /// The S3 server, which is killed on drop. `None` for an archive in a folder.
     server: Option<Child>,
 }
 
-/// The arguments of an S3 server with the bucket `backups` below `folder`.
+/// Creates the folders of a versitygw S3 server with the bucket `backups` below `folder`, and returns its arguments.
 pub fn s3_arguments(folder: &Path, address: &str) -> Vec<String> {
     let buckets = folder.join("buckets");
+    // versitygw keeps the metadata of objects in this folder, instead of in extended attributes.
     let sidecar = folder.join("sidecar");
     fs::create_dir_all(buckets.join("backups")).unwrap();
     fs::create_dir(&sidecar).unwrap();
@@ -81,7 +85,7 @@ fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// A single member, and etcdctl for it.
+/// Starts a single member, and returns it with an etcdctl that talks to it.
 fn start_single(kind: Kind, folder: &Path, flags: &[&str]) -> (Server, Etcdctl) {
     let server = Server::start(kind, folder, flags);
     let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url());
@@ -90,12 +94,14 @@ fn start_single(kind: Kind, folder: &Path, flags: &[&str]) -> (Server, Etcdctl) 
 
 /// Writes a key, and returns the revision.
 fn put(etcdctl: &Etcdctl, key: &str) -> i64 {
-    json(&ok(etcdctl.run(&["put", key, "1", "-w", "json"])))["header"]["revision"]
-        .as_i64()
-        .unwrap()
+    let response = json(&assert_success(
+        etcdctl.run(&["put", key, "1", "-w", "json"]),
+    ));
+    response["header"]["revision"].as_i64().unwrap()
 }
 
 impl Store {
+    /// An unencrypted archive in the subfolder `archive`.
     fn folder(folder: &Path) -> Self {
         Self {
             location: folder.join("archive").display().to_string(),
@@ -105,14 +111,15 @@ impl Store {
         }
     }
 
-    /// An encrypted archive on a real S3 server on loopback.
-    fn s3(folder: &Path, flags: &[String]) -> Self {
-        let key = folder.join("key");
-        fs::write(&key, "MDEyMzQ1Njc4OTAxMjM0NTY3ODkwMTIzNDU2Nzg5MDE=").unwrap();
+    /// An encrypted archive on a real S3 server on loopback. `server_flags` are extra flags for that server.
+    fn s3(folder: &Path, server_flags: &[String]) -> Self {
+        // The encryption key: 32 bytes in base64.
+        let key_file = folder.join("key");
+        fs::write(&key_file, "MDEyMzQ1Njc4OTAxMjM0NTY3ODkwMTIzNDU2Nzg5MDE=").unwrap();
         let address = format!("127.0.0.1:{}", free_port());
         let log = fs::File::create(folder.join("s3.log")).unwrap();
         let server = Command::new(tool("versitygw"))
-            .args(flags)
+            .args(server_flags)
             .args(s3_arguments(folder, &address))
             .env_clear()
             .stdout(log.try_clone().unwrap())
@@ -127,12 +134,13 @@ impl Store {
         ];
         Self {
             location: "s3://backups/clusters/a".to_owned(),
-            key: Some(key.display().to_string()),
+            key: Some(key_file.display().to_string()),
             variables: variables.into(),
             server: Some(server),
         }
     }
 
+    /// Builds a `cairn backup` command for this archive. The first argument is the sub-command.
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(program(Kind::Cairn));
         command
@@ -155,7 +163,8 @@ impl Store {
         self.command(arguments).output().unwrap()
     }
 
-    fn ok(&self, arguments: &[&str]) -> String {
+    /// Runs a `cairn backup` command that must succeed, and returns its standard output.
+    fn run_expecting_success(&self, arguments: &[&str]) -> String {
         let output = self.run(arguments);
         let errors = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{arguments:?}: {errors}");
@@ -172,50 +181,52 @@ impl Store {
         );
     }
 
+    /// What `cairn backup list` prints for each cluster history in the archive: its base backups and restorable ranges.
     fn histories(&self) -> Vec<Value> {
-        json(&self.ok(&["list", "-o", "json"]))["histories"]
+        json(&self.run_expecting_success(&["list", "-o", "json"]))["histories"]
             .as_array()
             .unwrap()
             .clone()
     }
 
-    /// `cairn backup now`.
+    /// Takes a base backup with `cairn backup now`, and returns what the command printed.
     fn take_base(&self, server: &Server) -> Value {
-        json(&self.ok(&["now", "--endpoints", server.url(), "-o", "json"]))
+        json(&self.run_expecting_success(&["now", "--endpoints", server.url(), "-o", "json"]))
     }
 
-    /// Restores a point in time below `folder`, and starts a member on it.
+    /// Restores the archive into a data directory in `folder`, and starts a member on it.
     fn start_restored(&self, folder: &Path, extra_args: &[&str]) -> (Server, Etcdctl) {
         fs::create_dir_all(folder).unwrap();
-        let data = format!("--data-dir={}", folder.join("data").display());
-        self.ok(&[
-            &[
-                "restore",
-                &data,
-                "--name=m",
-                "--initial-cluster=m=http://127.0.0.1:2",
-            ],
-            extra_args,
-        ]
-        .concat());
+        let data_dir_flag = format!("--data-dir={}", folder.join("data").display());
+        // The name and peer URL are those with which `start_single` starts the member.
+        let restore = [
+            "restore",
+            &data_dir_flag,
+            "--name=m",
+            "--initial-cluster=m=http://127.0.0.1:2",
+        ];
+        self.run_expecting_success(&[&restore[..], extra_args].concat());
         start_single(Kind::Cairn, folder, &[])
     }
 
-    /// Waits until the newest history can be restored up to a revision.
+    /// Waits until the newest history in the archive can be restored up to `revision`, and returns that history.
     fn wait_restorable(&self, revision: i64) -> Value {
         let began = Instant::now();
         loop {
             let output = self.run(&["list", "-w", "json"]);
-            // There is no archive before the first object.
+            // The command prints no JSON until the archiver has written its first object.
             let list: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
             let histories = list["histories"].as_array().cloned().unwrap_or_default();
-            let newest = histories.last().cloned().unwrap_or_default();
-            let ranges = newest["restorable"].as_array().cloned().unwrap_or_default();
-            let last = ranges
+            let newest_history = histories.last().cloned().unwrap_or_default();
+            let ranges = newest_history["restorable"]
+                .as_array()
+                .cloned()
+                .unwrap_or_default();
+            let restorable_up_to = ranges
                 .last()
-                .map(|last| last["to"]["revision"].as_i64().unwrap());
-            if last.is_some_and(|last| last >= revision) {
-                return newest;
+                .map(|range| range["to"]["revision"].as_i64().unwrap());
+            if restorable_up_to.is_some_and(|up_to| up_to >= revision) {
+                return newest_history;
             }
             assert!(began.elapsed() < TIMEOUT, "revision {revision}: {list}");
             sleep(Duration::from_millis(200));
@@ -232,7 +243,7 @@ impl Drop for Store {
     }
 }
 
-/// A `cairn backup run`.
+/// A running `cairn backup run`, which archives a server's changes continuously. Dropping it kills the process.
 struct Archiver(Child);
 
 impl Archiver {
@@ -248,7 +259,7 @@ impl Archiver {
         Self(child.unwrap())
     }
 
-    /// Stops the archiver as Kubernetes does.
+    /// Stops the archiver with SIGTERM, as Kubernetes does. It must exit successfully.
     fn stop(mut self) {
         signal(self.0.id(), "TERM");
         assert!(self.0.wait().unwrap().success());
@@ -266,16 +277,19 @@ fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
 }
 
+/// The current revision of the member that `etcdctl` talks to.
 fn revision(etcdctl: &Etcdctl, extra_args: &[&str]) -> i64 {
     etcdctl.status(extra_args)["header"]["revision"]
         .as_i64()
         .unwrap()
 }
 
-/// All keys with their revisions, versions and leases; all leases; all users with their roles.
+/// The state that a restore must reproduce: all keys with their metadata, all leases, all users, and the roles of
+/// `ann`.
 fn dump_state(etcdctl: &Etcdctl, extra_args: &[&str]) -> Value {
-    let run = |arguments: &[&str]| ok(etcdctl.run(&[arguments, extra_args].concat()));
+    let run = |arguments: &[&str]| assert_success(etcdctl.run(&[arguments, extra_args].concat()));
     let keys = json(&run(&["get", "", "--prefix", "-w", "json"]))["kvs"].clone();
+    // The first line of the output is the number of leases. The others are their IDs.
     let mut leases: Vec<String> = run(&["lease", "list"])
         .lines()
         .skip(1)
@@ -311,53 +325,58 @@ pub fn now() -> String {
         .to_owned()
 }
 
-/// The main scenario: a server takes writes, all keys are deleted, and a restore returns them as they were a second
-/// earlier.
+/// The main scenario: a server takes writes, and then all keys are deleted. A restore to a point shortly before the
+/// deletion must bring them back.
 fn delete_and_restore(store: &Store, folder: &Path) {
     let server = Server::start(Kind::Cairn, folder, &[]);
     let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url());
-    let run = |arguments: &[&str]| ok(etcdctl.run(&[arguments, &[ROOT]].concat()));
-    ok(etcdctl.run(&["put", "before/base", "1"]));
+    let run = |arguments: &[&str]| assert_success(etcdctl.run(&[arguments, &[AS_ROOT]].concat()));
+
+    // Write a key, which gets revision 2, and enable authentication. The archiver's first base backup contains both.
+    assert_success(etcdctl.run(&["put", "before/base", "1"]));
     for arguments in [
         &["user", "add", "root:secret"][..],
         &["user", "grant-role", "root", "root"],
         &["auth", "enable"],
     ] {
-        ok(etcdctl.run(arguments));
+        assert_success(etcdctl.run(arguments));
     }
 
-    let archiver = Archiver::start(store, &server, &folder.join("archiver.log"), &[ROOT]);
+    let archiver = Archiver::start(store, &server, &folder.join("archiver.log"), &[AS_ROOT]);
     store.wait_restorable(2);
 
-    write_after_base(&etcdctl);
+    write_after_base_backup(&etcdctl);
 
-    let before = dump_state(&etcdctl, &[ROOT]);
-    let good_revision = revision(&etcdctl, &[ROOT]);
+    // Record the good state. The pauses separate its time clearly from the writes before and after it.
+    let state_before_deletion = dump_state(&etcdctl, &[AS_ROOT]);
+    let revision_before_deletion = revision(&etcdctl, &[AS_ROOT]);
     sleep(Duration::from_millis(1500));
-    let good_time = now();
+    let time_before_deletion = now();
     sleep(Duration::from_millis(1500));
 
+    // The accident: all keys and a user are deleted, and the archiver records that too.
     run(&["del", "", "--prefix"]);
     run(&["user", "delete", "ann"]);
     run(&["put", "later", "1"]);
-    let last_revision = revision(&etcdctl, &[ROOT]);
+    let last_revision = revision(&etcdctl, &[AS_ROOT]);
     store.wait_restorable(last_revision);
     archiver.stop();
 
-    assert_log_names_users(store);
+    assert_backup_log_shows_users(store);
 
+    // Restores to the time or revision `to`, into the folder `name`. Checks the restored revision, and starts a member.
     let restore = |to: &str, name: &str| {
         let data = folder.join(name);
-        let target = format!("--data-dir={}", data.display());
-        let printed = store.ok(&[
+        let data_dir_flag = format!("--data-dir={}", data.display());
+        let printed = store.run_expecting_success(&[
             "restore",
             &format!("--to={to}"),
-            &target,
+            &data_dir_flag,
             "--name=m",
             "--initial-cluster=m=http://127.0.0.1:2",
         ]);
         assert!(
-            printed.contains(&format!("revision {good_revision} ")),
+            printed.contains(&format!("revision {revision_before_deletion} ")),
             "{printed}"
         );
         let log = folder.join(format!("{name}.log"));
@@ -365,37 +384,61 @@ fn delete_and_restore(store: &Store, folder: &Path) {
         server.wait_ready();
         server
     };
-    let by_time = restore(&good_time, "by-time");
-    let restored = Etcdctl::new(&tool("etcdctl"), by_time.url());
-    assert_eq!(dump_state(&restored, &[ROOT]), before);
-    // Revisions that clients saw after the restored point are not reused, and watchers of old revisions are canceled.
-    let newest = revision(&restored, &[ROOT]);
-    assert!(newest > last_revision, "{newest} {last_revision}");
-    let old = restored.run(&["get", "k/00", &format!("--rev={good_revision}"), ROOT]);
-    assert!(old.errors.contains("compacted"), "{old:?}");
-    // Passwords and permissions are those of the restored point.
-    ok(restored.run(&["get", "k/00", "--user=ann:hers"]));
-    drop(by_time);
 
-    let by_revision = restore(&format!("revision={good_revision}"), "by-revision");
-    let restored = Etcdctl::new(&tool("etcdctl"), by_revision.url());
-    assert_eq!(dump_state(&restored, &[ROOT]), before);
+    // Restore by time.
+    let server_restored_by_time = restore(&time_before_deletion, "by-time");
+    let restored_etcdctl = Etcdctl::new(&tool("etcdctl"), server_restored_by_time.url());
+    assert_eq!(
+        dump_state(&restored_etcdctl, &[AS_ROOT]),
+        state_before_deletion
+    );
+    // Revisions that clients saw after the restored point are not reused, and watchers of old revisions are canceled.
+    let restored_revision = revision(&restored_etcdctl, &[AS_ROOT]);
+    assert!(
+        restored_revision > last_revision,
+        "{restored_revision} {last_revision}"
+    );
+    let old_read = restored_etcdctl.run(&[
+        "get",
+        "k/00",
+        &format!("--rev={revision_before_deletion}"),
+        AS_ROOT,
+    ]);
+    assert!(old_read.errors.contains("compacted"), "{old_read:?}");
+    // Passwords and permissions are those of the restored point.
+    assert_success(restored_etcdctl.run(&["get", "k/00", "--user=ann:hers"]));
+    drop(server_restored_by_time);
+
+    // Restore by revision.
+    let server_restored_by_revision = restore(
+        &format!("revision={revision_before_deletion}"),
+        "by-revision",
+    );
+    let restored_etcdctl = Etcdctl::new(&tool("etcdctl"), server_restored_by_revision.url());
+    assert_eq!(
+        dump_state(&restored_etcdctl, &[AS_ROOT]),
+        state_before_deletion
+    );
 
     // A real etcd starts on the snapshot, restored with etcd's own tool.
     let snapshot = folder.join("snapshot.db");
-    store.ok(&[
+    store.run_expecting_success(&[
         "restore",
-        &format!("--to={good_time}"),
+        &format!("--to={time_before_deletion}"),
         &format!("--snapshot={}", snapshot.display()),
     ]);
     let etcd = start_etcd_on_snapshot(&snapshot, folder);
-    let restored = Etcdctl::new(&tool("etcdctl"), etcd.url());
-    assert_eq!(dump_state(&restored, &[ROOT]), before);
+    let restored_etcdctl = Etcdctl::new(&tool("etcdctl"), etcd.url());
+    assert_eq!(
+        dump_state(&restored_etcdctl, &[AS_ROOT]),
+        state_before_deletion
+    );
 }
 
-/// Adds a user, a role, a lease and keys, which no base contains.
-fn write_after_base(etcdctl: &Etcdctl) {
-    let run = |arguments: &[&str]| ok(etcdctl.run(&[arguments, &[ROOT]].concat()));
+/// Adds a user, a role, a lease and keys that no base backup contains. Deletes the key that the base backup does
+/// contain.
+fn write_after_base_backup(etcdctl: &Etcdctl) {
+    let run = |arguments: &[&str]| assert_success(etcdctl.run(&[arguments, &[AS_ROOT]].concat()));
     run(&["user", "add", "ann:hers"]);
     run(&["role", "add", "reader"]);
     run(&[
@@ -408,20 +451,25 @@ fn write_after_base(etcdctl: &Etcdctl) {
     ]);
     run(&["user", "grant-role", "ann", "reader"]);
 
-    let lease = run(&["lease", "grant", "6000"]);
-    let lease = format!("--lease={}", lease.split_whitespace().nth(1).unwrap());
+    // The lease outlives the test. etcdctl prints `lease <ID> granted …`.
+    let grant_output = run(&["lease", "grant", "6000"]);
+    let lease_flag = format!(
+        "--lease={}",
+        grant_output.split_whitespace().nth(1).unwrap()
+    );
+    // 30 writes to 20 keys: the first ten keys are written twice, `k/00` with "0" and then "20".
     for n in 0..30 {
         run(&["put", &format!("k/{:02}", n % 20), &n.to_string()]);
     }
-    run(&["put", "k/leased", "1", &lease]);
+    run(&["put", "k/leased", "1", &lease_flag]);
     run(&["del", "k/07"]);
     run(&["del", "before/base"]);
 }
 
-/// The log shows which user changed a key, also for a request that deleted other keys too.
-fn assert_log_names_users(store: &Store) {
+/// Checks that `cairn backup log` shows which user changed a key, also for a request that deleted other keys too.
+fn assert_backup_log_shows_users(store: &Store) {
     let log: Vec<Value> = store
-        .ok(&["log", "--key=k/00", "-w", "json"])
+        .run_expecting_success(&["log", "--key=k/00", "-w", "json"])
         .lines()
         .map(json)
         .collect();
@@ -430,15 +478,18 @@ fn assert_log_names_users(store: &Store) {
             .map(|change| change[name].as_str().unwrap())
             .collect()
     };
+    // The key was written twice, and then deleted with all other keys.
     assert_eq!(column("change"), ["put", "put", "delete"], "{log:?}");
     assert_eq!(column("user"), ["root", "root", "root"], "{log:?}");
     assert_eq!(log[1]["before"], log[0]["after"], "{log:?}");
 
-    let text = store.ok(&["log", "--key=k/00"]);
+    let text = store.run_expecting_success(&["log", "--key=k/00"]);
     assert!(text.contains("put by root \"20\", before \"0\""));
 }
 
+/// Restores a snapshot file with etcdutl, and starts real etcd on the result.
 fn start_etcd_on_snapshot(snapshot: &Path, folder: &Path) -> Server {
+    // The name and the unused peer URL below are those with which `Server::launch_single` starts the member.
     let data = folder.join("of-etcdutl");
     let output = Command::new(tool("etcdutl"))
         .args(["snapshot", "restore"])
@@ -468,7 +519,8 @@ fn deleted_keys_are_restored_from_s3() {
     let store = Store::s3(folder.path(), &[]);
     delete_and_restore(&store, folder.path());
 
-    // The objects are encrypted, and Tink decrypts them without Cairn.
+    // The data objects are encrypted, and only JSON metadata is not. `unseal` decrypts them with Google's Tink library,
+    // without any of Cairn's code. The plaintext must be zstd.
     let archive = folder.path().join("buckets/backups/clusters/a");
     let objects = files(&archive.join("v1"));
     let (encrypted, plain): (Vec<_>, Vec<_>) = objects
@@ -477,6 +529,7 @@ fn deleted_keys_are_restored_from_s3() {
     assert!(encrypted.len() >= 2 && plain.iter().all(|path| path.extension().unwrap() == "json"));
     for path in encrypted {
         let output = Command::new(tool("unseal"))
+            // `unseal` takes the key file and the object's name, and reads the object from its standard input.
             .arg(store.key.as_ref().unwrap())
             .arg(path.strip_prefix(&archive).unwrap())
             .stdin(fs::File::open(&path).unwrap())
@@ -506,10 +559,12 @@ fn files(folder: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Writes large values until the members have truncated their short logs.
+/// Writes 1.2 MB, enough for members with [`short_log_flags`] to truncate their Raft log.
 fn overflow_log(etcdctl: &Etcdctl) {
     for n in 0..60 {
-        ok(etcdctl.run_with(&["put", &format!("long/{}", n % 3)], &"x".repeat(20_000)));
+        assert_success(
+            etcdctl.run_with_input(&["put", &format!("long/{}", n % 3)], &"x".repeat(20_000)),
+        );
     }
 }
 
@@ -523,6 +578,7 @@ fn new_base_closes_gap() {
     let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url());
     let put = |key| put(&etcdctl, key);
 
+    // The first archiver takes a base backup, and archives the next write without errors. `put` returns the revision.
     put("a");
     let archiver = Archiver::start(&store, &server, &folder.path().join("first.log"), &[]);
     store.wait_restorable(put("b"));
@@ -530,7 +586,7 @@ fn new_base_closes_gap() {
     let log = fs::read_to_string(folder.path().join("first.log")).unwrap();
     assert!(!log.contains(r#""level":"error""#), "{log}");
 
-    // The archiver resumes where it stopped, and needs no new base.
+    // A restarted archiver resumes where the first one stopped: there is still one restorable range and one base.
     let archiver = Archiver::start(&store, &server, &folder.path().join("second.log"), &[]);
     let history = store.wait_restorable(put("c"));
     archiver.stop();
@@ -548,26 +604,29 @@ fn new_base_closes_gap() {
         server.log().contains("compacted Raft logs")
     });
     let archiver = Archiver::start(&store, &server, &folder.path().join("third.log"), &[]);
-    let newest = put("d");
-    let history = store.wait_restorable(newest);
+    let newest_revision = put("d");
+    let history = store.wait_restorable(newest_revision);
     archiver.stop();
 
+    // The third archiver had to take a new base. An index in the gap between the two ranges cannot be restored.
     let ranges = history["restorable"].as_array().unwrap();
     assert_eq!(ranges.len(), 2, "{history}");
-    let snapshot = format!("--snapshot={}", folder.path().join("none").display());
+    let snapshot_flag = format!("--snapshot={}", folder.path().join("none").display());
     let output = store.run(&[
         "restore",
         &format!("--to=index={}", last_index + 1),
-        &snapshot,
+        &snapshot_flag,
     ]);
     let errors = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(
         !output.status.success() && errors.contains("missing"),
         "{errors}"
     );
-    let printed = store.ok(&["restore", &snapshot]);
+
+    // The newest point can be restored.
+    let printed = store.run_expecting_success(&["restore", &snapshot_flag]);
     assert!(
-        printed.contains(&format!("revision {newest} ")),
+        printed.contains(&format!("revision {newest_revision} ")),
         "{printed}"
     );
 }
@@ -579,20 +638,24 @@ fn documented_commands_work() {
     let store = Store::folder(folder.path());
     let server = Server::start(Kind::Cairn, folder.path(), &[]);
     let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url());
-    ok(etcdctl.run(&["put", "first", "1"]));
+    assert_success(etcdctl.run(&["put", "first", "1"]));
 
-    let documented_command = |page: &str, line: &str, time: &str| {
-        let members = "10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379";
-        let line = pages::command(page, line)
+    // Finds the page's command that contains `needle`, and replaces its example archive, endpoints and time.
+    let documented_command = |needle: &str, time: &str| {
+        let example_endpoints = "10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379";
+        let line = pages::command("docs/server/backups.md", needle)
             .replace("/backups/db", &store.location)
-            .replace(members, server.url())
+            .replace(example_endpoints, server.url())
             .replace("2026-12-24T18:00:00Z", time);
         let mut command = Command::new("sh");
         command
             .args(["-c", &format!("exec {line}")])
             .current_dir(folder.path())
             .env_clear()
-            .env("PATH", format!("{}:/usr/bin:/bin", programs().display()));
+            .env(
+                "PATH",
+                format!("{}:/usr/bin:/bin", programs_folder().display()),
+            );
         command
     };
     let stdout_of = |mut command: Command| {
@@ -602,60 +665,40 @@ fn documented_commands_work() {
         String::from_utf8(output.stdout).unwrap()
     };
 
-    let archiver = documented_command("docs/server/backups.md", "backup run --archive", "").spawn();
+    // Only the restore command contains a time.
+    let no_time = "";
+
+    // Archive three revisions: 2 is the first key, 3 writes an order, and 4 deletes it. `time` lies between 3 and 4.
+    let archiver = documented_command("backup run --archive", no_time).spawn();
     let archiver = Archiver(archiver.unwrap());
     store.wait_restorable(2);
-    ok(etcdctl.run(&["put", "orders/17", "paid"]));
+    assert_success(etcdctl.run(&["put", "orders/17", "paid"]));
+    // The pauses separate `time` clearly from the writes before and after it.
     sleep(Duration::from_millis(2500));
     let time = now();
     sleep(Duration::from_millis(1500));
-    ok(etcdctl.run(&["del", "orders/17"]));
+    assert_success(etcdctl.run(&["del", "orders/17"]));
     store.wait_restorable(4);
     archiver.stop();
 
-    assert!(
-        stdout_of(documented_command(
-            "docs/server/backups.md",
-            "backup list",
-            ""
-        ))
-        .contains("revisions 2 to 4")
-    );
-    assert!(
-        stdout_of(documented_command(
-            "docs/server/backups.md",
-            "backup log",
-            ""
-        ))
-        .contains("put \"paid\"")
-    );
-    assert!(
-        stdout_of(documented_command(
-            "docs/server/backups.md",
-            "backup now --archive",
-            ""
-        ))
-        .contains("revision 4 ")
-    );
-    assert!(
-        stdout_of(documented_command(
-            "docs/server/backups.md",
-            "backup verify",
-            ""
-        ))
-        .contains("equals the base")
-    );
-    let restored = stdout_of(documented_command(
-        "docs/server/backups.md",
-        "backup restore",
-        &time,
-    ));
+    let list_output = stdout_of(documented_command("backup list", no_time));
+    assert!(list_output.contains("revisions 2 to 4"));
+    let log_output = stdout_of(documented_command("backup log", no_time));
+    assert!(log_output.contains("put \"paid\""));
+    let now_output = stdout_of(documented_command("backup now --archive", no_time));
+    assert!(now_output.contains("revision 4 "));
+    let verify_output = stdout_of(documented_command("backup verify", no_time));
+    assert!(verify_output.contains("equals the base"));
+
+    // A restore to `time` ends at revision 3, before the order was deleted.
+    let restored = stdout_of(documented_command("backup restore", &time));
     assert!(restored.contains("revision 3 "), "{restored}");
     assert!(folder.path().join("recovered/member").is_dir());
 }
 
-/// Opens the journal and returns its beginning.
-async fn follow(
+/// Follows a member's journal, the stream of Raft entries that archivers read, and returns the first response. `token`
+/// is an auth token.
+async fn follow_journal(
     url: &str,
     after: Option<Position>,
     token: Option<&str>,
@@ -681,7 +724,8 @@ async fn journal_requires_root_and_omits_secrets() {
     let server = Server::start(Kind::Cairn, folder.path(), &[]);
     let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url());
     let url = server.url();
-    let start = follow(url, None, None)
+    // Before authentication is enabled, a call needs no token. Without a position, it reports where the journal begins.
+    let start = follow_journal(url, None, None)
         .await
         .unwrap()
         .opened
@@ -695,7 +739,7 @@ async fn journal_requires_root_and_omits_secrets() {
         &["user", "add", "ann:hers"],
         &["auth", "enable"],
     ] {
-        ok(etcdctl.run(arguments));
+        assert_success(etcdctl.run(arguments));
     }
 
     let login = async |name: &str, password: &str| {
@@ -710,15 +754,23 @@ async fn journal_requires_root_and_omits_secrets() {
             .into_inner()
             .token
     };
-    let root = login("root", "secret").await;
-    let ann = login("ann", "hers").await;
+    let root_token = login("root", "secret").await;
+    let ann_token = login("ann", "hers").await;
 
-    let refused = follow(url, Some(start), None).await.unwrap_err();
+    // With authentication, a call without a token is refused (with etcd's code for that), and so is a user other than
+    // root.
+    let refused = follow_journal(url, Some(start), None).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument, "{refused:?}");
-    let refused = follow(url, Some(start), Some(&ann)).await.unwrap_err();
+    let refused = follow_journal(url, Some(start), Some(&ann_token))
+        .await
+        .unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied, "{refused:?}");
 
-    let entries = follow(url, Some(start), Some(&root)).await.unwrap().entries;
+    // Root gets the entries. Those of the two logins above contain neither the password nor the token.
+    let entries = follow_journal(url, Some(start), Some(&root_token))
+        .await
+        .unwrap()
+        .entries;
     assert_eq!(entries[0].index(), start.index + 1);
     let logins: Vec<_> = entries
         .iter()
@@ -736,17 +788,21 @@ async fn journal_requires_root_and_omits_secrets() {
         );
     }
 
-    // Positions that are not in the member's log.
+    // A position that is not in the member's log is refused: one with another checksum, and one beyond the end.
     let diverged = Position {
         checksum: !start.checksum,
         ..start
     };
-    let refused = follow(url, Some(diverged), Some(&root)).await.unwrap_err();
+    let refused = follow_journal(url, Some(diverged), Some(&root_token))
+        .await
+        .unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused:?}");
     let future = Position {
         index: start.index + 1000,
         ..start
     };
-    let refused = follow(url, Some(future), Some(&root)).await.unwrap_err();
+    let refused = follow_journal(url, Some(future), Some(&root_token))
+        .await
+        .unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused:?}");
 }

@@ -1,4 +1,4 @@
-//! What people run against Cairn: client libraries, recipes, applications and MCP hosts.
+//! Tests of the software that users run against Cairn: client libraries, recipes, applications and MCP hosts.
 
 pub(crate) mod applications;
 pub(crate) mod libraries;

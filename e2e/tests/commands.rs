@@ -1,4 +1,4 @@
-//! The sub-commands that stand for tools of etcd, compared with those tools.
+//! Tests of the sub-commands that replace etcd's tools, in comparison with those tools.
 
 pub(crate) mod grpc_proxy;
 pub(crate) mod key_commands;

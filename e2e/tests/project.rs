@@ -1,4 +1,4 @@
-//! Checks of the tree itself.
+//! Checks of the repository itself: documentation, dependencies between crates, and the Debian package.
 
 pub(crate) mod compatibility;
 pub(crate) mod direction;

@@ -1,8 +1,8 @@
 //! Access to a cluster: its EtcdUsers and EtcdRoles, its `spec.auth` and its `spec.clientLimits`.
 //!
-//! These are reconciled apart from the members, so that neither delays the other. One worker at a time handles all
-//! objects of a cluster ([`workers`]), so two objects never race for a name. A cluster that has none of this has no
-//! worker, and costs no request.
+//! These are reconciled separately from the members, so that neither loop delays the other. One worker at a time
+//! handles all objects of a cluster ([`workers`]), so two objects never race for a user or role name. A cluster that
+//! uses none of these features has no worker, and causes no request.
 //!
 //! A pass observes ([`observe`]), plans for each object ([`planner::access`]), and executes the plans.
 //! Nothing is written to etcd while it matches the specs: each change there invalidates etcd's signed tokens.
@@ -52,7 +52,7 @@ use crate::{
     Error,
     act::{
         Executor,
-        api::{api_error, as_manager, merge_params, with_preconditions, within_lease},
+        api::{api_error, merge_params, post_params, with_preconditions, within_lease},
     },
     etcd::Etcd,
     observe::observe as observe_cluster,
@@ -60,54 +60,59 @@ use crate::{
 };
 
 use self::{
-    observe::{Memory, cluster_of, list_managed, read_secrets, read_settings, read_store},
+    observe::{
+        Memory, cluster_facts, connect_and_read_auth_store, list_users_or_roles, read_secrets,
+        read_settings,
+    },
     session::{Connect, Session},
 };
 
-/// The reasons of `AccessReady` that say only that etcd cannot be asked now.
-const UNREACHABLE_REASONS: [&str; 2] = ["ClusterUnavailable", "ClusterPaused"];
+/// The condition reasons that mean only that etcd is not queried at the moment, because it is down or paused.
+const ETCD_NOT_QUERIED_REASONS: [&str; 2] = ["ClusterUnavailable", "ClusterPaused"];
 
-/// One pass over the access objects of a cluster.
+/// One reconciliation pass over the EtcdUsers, EtcdRoles, `spec.auth` and `spec.clientLimits` of a cluster.
 struct Pass<'a, E, S> {
     context: &'a Context<E>,
     access_state: ObservedAccess,
-    /// The cluster, unless it is gone.
+    /// The observed cluster. `None` if it does not exist or is being deleted.
     observed: Option<Observed>,
-    /// The members' settings, if the cluster has or had any.
+    /// The state of `spec.auth` and `spec.clientLimits`, if the cluster has or had either.
     settings: Option<ObservedSettings>,
-    /// The connection on which the store was read.
+    /// The connection on which etcd's users and roles were read. `None` if they could not be read.
     session: Option<S>,
 }
 
 /// Observes, plans and executes once for each object of a cluster.
 ///
 /// # Errors
-/// The first request that failed. The other objects were still handled.
+/// Returns the first error. A failure for one object does not keep the others from being handled.
 pub async fn run_pass<E: Etcd, C: Connect>(
     context: &Context<E>,
     connector: &C,
-    cluster: (&str, &str),
+    namespace_and_name: (&str, &str),
     memory: &mut Memory,
 ) -> Result<PassOutcome, Error> {
     let pass = tokio::select! {
         biased;
         () = context.shutdown.cancelled() => return Ok(PassOutcome::Waiting),
-        pass = Box::pin(Pass::observe(context, connector, cluster, memory)) => pass?,
+        pass = Box::pin(Pass::observe(context, connector, namespace_and_name, memory)) => pass?,
     };
 
     let access_state = &pass.access_state;
-    let access = access_state
+    let access_status = access_state
         .cluster
         .as_ref()
         .and_then(|cluster| cluster.access.as_ref());
     let has_objects = !access_state.roles.is_empty() || !access_state.users.is_empty();
-    if !has_objects && pass.settings.is_none() && access.is_none() {
+    if !has_objects && pass.settings.is_none() && access_status.is_none() {
+        // The cluster may still exist, but it has nothing for this loop to manage, so its worker can end.
         return Ok(PassOutcome::Gone);
     }
-    if let Some(outcome) = Box::pin(pass.prepare()).await? {
+    if let Some(outcome) = Box::pin(pass.record_or_repeat_deletions()).await? {
         return Ok(outcome);
     }
 
+    // Each result says whether something was changed for that object.
     let mut results = Vec::new();
     for role in &access_state.roles {
         results.push(Box::pin(pass.execute(role, plan_role(access_state, role))).await);
@@ -116,37 +121,38 @@ pub async fn run_pass<E: Etcd, C: Connect>(
         results.push(Box::pin(pass.execute(user, plan_user(access_state, user))).await);
     }
 
-    let has_progressed = |results: &[Result<bool, Error>]| {
-        let progressed = |result: &Result<bool, Error>| match result {
+    // A conflict also needs another pass, because the object changed after it was observed.
+    let needs_another_pass = |results: &[Result<bool, Error>]| {
+        results.iter().any(|result| match result {
             Ok(has_acted) => *has_acted,
             Err(error) => error.is_conflict(),
-        };
-        results.iter().any(progressed)
+        })
     };
-    let are_users_settled = !has_progressed(&results);
-    results.push(Box::pin(pass.apply_settings(are_users_settled)).await);
-    if has_progressed(&results) {
+    // Authentication is switched on or off only once the users and roles in etcd need no more changes.
+    let are_users_and_roles_settled = !needs_another_pass(&results);
+    results.push(Box::pin(pass.apply_auth_settings(are_users_and_roles_settled)).await);
+    if needs_another_pass(&results) {
         return Ok(PassOutcome::Again);
     }
 
-    results
-        .into_iter()
-        .try_for_each(|result| result.map(drop))?;
-    if let Some(outcome) = Box::pin(pass.record_applied()).await? {
+    for result in results {
+        result?;
+    }
+    if let Some(outcome) = Box::pin(pass.record_users_applied()).await? {
         return Ok(outcome);
     }
 
-    let is_waiting = pass.observed.as_ref().is_some_and(|observed| {
+    let is_waiting_for_etcd = pass.observed.as_ref().is_some_and(|observed| {
         pass.session.is_none() && !observed.spec.paused && !observed.spec.hibernated
     });
-    Ok(if is_waiting {
+    Ok(if is_waiting_for_etcd {
         PassOutcome::Waiting
     } else {
-        PassOutcome::Resting
+        PassOutcome::Idle
     })
 }
 
-/// The first rule in a file of limits that would never match, as the server's own parser finds it.
+/// Describes the first rule in a client limits file that can never match. The server's own parser is used.
 pub fn find_unmatchable_limit(file: &str) -> Option<String> {
     Rules::parse(file.as_bytes()).ok()?.find_unmatchable()
 }
@@ -159,34 +165,43 @@ fn ready_condition<K: Managed>(object: &K) -> Option<&Condition> {
         .find(|condition| condition.type_ == READY)
 }
 
-/// The condition of an object whose action failed.
-fn failure(error: &Error) -> (bool, ConditionReason) {
+/// The state of the condition after a failed change: `(is_ready, reason)`.
+fn failed_condition(error: &Error) -> (bool, ConditionReason) {
     let message = format!("{error}. This is retried");
     (false, ConditionReason::new("ChangeFailed", message))
 }
 
 impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
+    /// Reads the cluster, its EtcdUsers and EtcdRoles, their Secrets, and the users and roles in etcd.
     async fn observe<C: Connect<Session = S>>(
         context: &'a Context<E>,
         connector: &C,
-        key: (&str, &str),
+        namespace_and_name: (&str, &str),
         memory: &mut Memory,
     ) -> Result<Self, Error> {
         let client = &context.client;
         let now = (context.clock)();
         let (roles, users) = tokio::try_join!(
-            list_managed::<EtcdRole>(client, key),
-            list_managed::<EtcdUser>(client, key)
+            list_users_or_roles::<EtcdRole>(client, namespace_and_name),
+            list_users_or_roles::<EtcdUser>(client, namespace_and_name)
         )?;
-        let observed = observe_cluster(client, &context.etcd, &context.settings, now, key, None)
-            .await?
-            .filter(|observed| !observed.deleting);
+        let last_failure = None;
+        let observed = observe_cluster(
+            client,
+            &context.etcd,
+            &context.settings,
+            now,
+            namespace_and_name,
+            last_failure,
+        )
+        .await?
+        .filter(|observed| !observed.deleting);
 
         let mut pass = Self {
             context,
             access_state: ObservedAccess {
                 now,
-                cluster: observed.as_ref().map(cluster_of),
+                cluster: observed.as_ref().map(cluster_facts),
                 roles,
                 users,
                 passwords: BTreeMap::new(),
@@ -198,6 +213,7 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         };
 
         read_secrets(client, &mut pass.access_state, memory).await?;
+        // `cluster` is moved out, and put back below, because `access_state` is borrowed mutably in between.
         let (Some(observed), Some(mut cluster)) =
             (&pass.observed, pass.access_state.cluster.take())
         else {
@@ -207,14 +223,15 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
             pass.settings = Some(read_settings(client, observed).await?);
         }
 
-        let read = read_store(
+        let store_and_session = connect_and_read_auth_store(
             connector,
             observed,
-            (&mut pass.access_state, &cluster),
+            &mut pass.access_state,
+            &cluster,
             memory,
         )
         .await;
-        cluster.store = read.map(|(store, session)| {
+        cluster.store = store_and_session.map(|(store, session)| {
             pass.session = Some(session);
             store
         });
@@ -227,7 +244,7 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         Executor {
             client: &context.client,
             etcd: &context.etcd,
-            fence: &context.fence,
+            lease_deadline: &context.lease_deadline,
             issue_certificate: &context.issue_certificate,
         }
     }
@@ -237,9 +254,9 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         Api::namespaced(self.context.client.clone(), &namespace)
     }
 
-    /// Records the names that are about to be deleted, and deletes those that a restore has brought back. Both come
-    /// before the plans of the objects. Returns the outcome of the pass if it did either.
-    async fn prepare(&self) -> Result<Option<PassOutcome>, Error> {
+    /// Keeps deleted users and roles deleted across a restore. It records pending deletions in the cluster's status. If
+    /// there are none to record, it repeats the deletions that a restore undid. Returns `None` if it did neither.
+    async fn record_or_repeat_deletions(&self) -> Result<Option<PassOutcome>, Error> {
         let Some(cluster) = &self.access_state.cluster else {
             return Ok(None);
         };
@@ -252,7 +269,7 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         if deletions.is_empty() {
             return Ok(None);
         }
-        self.call(&deletions).await?;
+        self.apply_changes(&deletions).await?;
         let deletions: Vec<String> = deletions.iter().map(Change::to_string).collect();
         let note = format!("done again after the restore: {}", deletions.join("; "));
         self.publish(EventType::Normal, "DeletedAgain", &note)
@@ -260,9 +277,9 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         Ok(Some(PassOutcome::Again))
     }
 
-    /// Records that a new or restored etcd cluster has the declared users and roles, and reports its other users. Returns
-    /// the outcome of the pass if that was due.
-    async fn record_applied(&self) -> Result<Option<PassOutcome>, Error> {
+    /// Records that a new or restored etcd cluster has the declared users and roles, and warns about users that no
+    /// EtcdUser declares. Returns `None` if there was nothing to record.
+    async fn record_users_applied(&self) -> Result<Option<PassOutcome>, Error> {
         let cluster = self.access_state.cluster.as_ref();
         let Some(status) =
             cluster.and_then(|cluster| status_when_applied(&self.access_state, cluster))
@@ -270,7 +287,8 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
             return Ok(None);
         };
         let undeclared = status.undeclared_users.join(", ");
-        if self.write_access_status(Some(status)).await? && !undeclared.is_empty() {
+        let is_written = self.write_access_status(Some(status)).await?;
+        if is_written && !undeclared.is_empty() {
             let note = format!(
                 "the restored data have users without an EtcdUser, with the passwords and roles of that moment. Delete \
                  those that were revoked since: {undeclared}"
@@ -281,7 +299,8 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         Ok(Some(PassOutcome::Again))
     }
 
-    /// Returns false if the cluster has changed since it was observed. The other loop writes its status too.
+    /// Writes `status.access` of the cluster. Returns false on a conflict, which is expected because the members'
+    /// reconciliation loop writes the same status.
     async fn write_access_status(&self, access: Option<AccessStatus>) -> Result<bool, Error> {
         let cluster = self.cluster()?;
         let mut status = cluster.status.clone();
@@ -301,8 +320,9 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         Ok(())
     }
 
-    /// Writes the status of `desired` if it differs, and keeps `stored` at the version that the API server has.
+    /// Writes the status of `desired` if it differs from that of `stored`, and updates `stored` from the response.
     async fn write_status<K: Managed>(&self, stored: &mut K, mut desired: K) -> Result<(), Error> {
+        // Take over the stored resource version, which an earlier write in this pass may have changed.
         *desired.meta_mut() = stored.meta().clone();
         if desired == *stored {
             return Ok(());
@@ -312,30 +332,37 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         let api = self.api(stored);
         let name = stored.name_any();
         let write = async {
-            let written = api.replace_status(&name, &as_manager(), &desired).await;
+            let written = api.replace_status(&name, &post_params(), &desired).await;
             written.map_err(api_error(action))
         };
-        let written = within_lease(&self.context.fence, action, write).await?;
+        let written = within_lease(&self.context.lease_deadline, action, write).await?;
 
-        let before = ready_condition(stored).map(|before| before.reason.clone());
+        let previous_reason = ready_condition(stored).map(|ready| ready.reason.clone());
         *stored = written;
+
+        // Publish a warning event if `Ready` is not true, and its reason is both new and unexpected.
         let is_expected =
-            |reason: &str| reason == "Applying" || UNREACHABLE_REASONS.contains(&reason);
+            |reason: &str| reason == "Applying" || ETCD_NOT_QUERIED_REASONS.contains(&reason);
         if let Some(ready) = ready_condition(stored)
             && ready.status != "True"
-            && before.as_ref() != Some(&ready.reason)
+            && previous_reason.as_ref() != Some(&ready.reason)
             && !is_expected(&ready.reason)
         {
             let regarding = stored.object_ref(&());
-            let content = (&*ready.reason, "Observe");
+            let reason_and_action = (&*ready.reason, "Observe");
             self.context
-                .publish(&regarding, EventType::Warning, content, &ready.message)
+                .publish(
+                    &regarding,
+                    EventType::Warning,
+                    reason_and_action,
+                    &ready.message,
+                )
                 .await;
         }
         Ok(())
     }
 
-    /// Executes the plan for one object. Returns whether another pass has more to see.
+    /// Executes the plan for one EtcdUser or EtcdRole. Returns whether it acted, and so needs another pass.
     async fn execute<K: Managed>(
         &self,
         observed: &K,
@@ -351,11 +378,15 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
             Action::Rest => return Ok(false),
             Action::AddFinalizer => self.set_finalizer(&stored, true).await,
             Action::RemoveFinalizer => self.set_finalizer(&stored, false).await,
-            Action::Change { changes, then } => match self.change(&stored, &changes).await {
-                Ok(()) => self.write_status(&mut stored, *then).await,
-                failed => failed,
-            },
-            Action::Certify { secret, replaces } => self.certify(&stored, secret, replaces).await,
+            Action::Change { changes, then } => {
+                match self.apply_and_publish_changes(&stored, &changes).await {
+                    Ok(()) => self.write_status(&mut stored, *then).await,
+                    failed => failed,
+                }
+            }
+            Action::Certify { secret, replaces } => {
+                self.write_user_certificate(&stored, secret, replaces).await
+            }
             Action::DeleteSecret(name, target) => {
                 let executor = self.executor();
                 let cluster = self.cluster()?;
@@ -364,17 +395,22 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
             }
         };
 
+        // Show a failure in the object's `Ready` condition. A conflict is only retried.
         if let Err(error) = &result
             && !error.is_conflict()
         {
             warn!(kind = %K::kind(&()), name = stored.name_any(), %error, "failed to apply");
-            let failed = with_ready(stored.clone(), failure(error), self.access_state.now);
-            self.write_status(&mut stored, failed).await?;
+            let with_failure = with_ready(
+                stored.clone(),
+                failed_condition(error),
+                self.access_state.now,
+            );
+            self.write_status(&mut stored, with_failure).await?;
         }
         result.map(|()| true)
     }
 
-    /// The cluster. No plan needs it once it is gone.
+    /// The observed cluster, or an error if it is gone. No action that needs the cluster is planned once it is gone.
     fn cluster(&self) -> Result<&Observed, Error> {
         self.observed.as_ref().ok_or_else(|| Error::Etcd {
             action: "reach the cluster".to_owned(),
@@ -382,10 +418,13 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         })
     }
 
+    /// Adds the operator's finalizer to an object if `is_set` is true, and removes it otherwise.
     async fn set_finalizer<K: Managed>(&self, object: &K, is_set: bool) -> Result<(), Error> {
         let mut finalizers = object.finalizers().to_vec();
         finalizers.retain(|finalizer| finalizer != ACCESS_FINALIZER);
-        finalizers.extend(is_set.then(|| ACCESS_FINALIZER.to_owned()));
+        if is_set {
+            finalizers.push(ACCESS_FINALIZER.to_owned());
+        }
         let change = json!({ "metadata": { "finalizers": finalizers } });
         let change = Patch::Merge(with_preconditions(
             &ObjectVersion::of(object.meta()),
@@ -398,14 +437,14 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
             let patched = api.patch(&name, &merge_params(), &change).await;
             patched.map(drop).map_err(api_error(action))
         };
-        within_lease(&self.context.fence, action, patch).await
+        within_lease(&self.context.lease_deadline, action, patch).await
     }
 
-    /// Makes changes in etcd, up to the first that fails.
-    async fn call(&self, changes: &[Change]) -> Result<(), Error> {
+    /// Applies changes of users and roles to etcd in order, and stops at the first failure.
+    async fn apply_changes(&self, changes: &[Change]) -> Result<(), Error> {
         for change in changes {
             let action = change.to_string();
-            let call = async {
+            let request = async {
                 let result = match &self.session {
                     Some(session) => session.change(change).await,
                     None => Err("no member is reachable".to_owned()),
@@ -415,33 +454,38 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
                     response,
                 })
             };
-            within_lease(&self.context.fence, &action, call).await?;
-            self.context.telemetry.step("ChangeAccess");
+            within_lease(&self.context.lease_deadline, &action, request).await?;
+            self.context.telemetry.record_step("ChangeAccess");
             info!(change = action, "done");
         }
         Ok(())
     }
 
-    /// Makes the changes for one object, and publishes them as an event of it.
-    async fn change<K: Managed>(&self, object: &K, changes: &[Change]) -> Result<(), Error> {
-        self.call(changes).await?;
+    /// Applies the changes for one object to etcd, and lists them in an event about that object.
+    async fn apply_and_publish_changes<K: Managed>(
+        &self,
+        object: &K,
+        changes: &[Change],
+    ) -> Result<(), Error> {
+        self.apply_changes(changes).await?;
         if !changes.is_empty() {
             let changes: Vec<String> = changes.iter().map(Change::to_string).collect();
             let note = format!("done in etcd: {}", changes.join("; "));
             let regarding = object.object_ref(&());
-            let content = ("Changed", "Apply");
+            let reason_and_action = ("Changed", "Apply");
             self.context
-                .publish(&regarding, EventType::Normal, content, &note)
+                .publish(&regarding, EventType::Normal, reason_and_action, &note)
                 .await;
         }
         Ok(())
     }
 
-    /// Writes a new certificate for the name that an object manages. The Secret is deleted with the object.
-    async fn certify<K: Managed>(
+    /// Issues a client certificate for a user and writes it to a Secret. `replaces` is the existing Secret, if any. The
+    /// EtcdUser owns the Secret, so both are deleted together.
+    async fn write_user_certificate<K: Managed>(
         &self,
         user: &K,
-        secret: String,
+        secret_name: String,
         replaces: Option<ObjectVersion>,
     ) -> Result<(), Error> {
         let signer = self
@@ -471,11 +515,11 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         if let Some(target) = replaces {
             let change = with_preconditions(&target, json!({ "data": data }));
             let renewed =
-                executor.merge::<Secret>("renew the certificate", cluster, &secret, change);
+                executor.merge::<Secret>("renew the certificate", cluster, &secret_name, change);
             renewed.await?;
         } else {
             let metadata = json!({
-                "name": secret,
+                "name": secret_name,
                 "labels": { "app.kubernetes.io/managed-by": "cairn-operator" },
                 "ownerReferences": [user.owner_ref(&())],
             });
@@ -483,13 +527,13 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
             let secret: Secret = parse_object("the Secret of the user", secret)?;
             executor.create(cluster, secret).await?;
         }
-        info!(user = name, secret, "issued a certificate");
+        info!(user = name, secret = secret_name, "issued a certificate");
         Ok(())
     }
 
     /// Executes the plan for `spec.auth`. Authentication is enabled only after the users and roles are in etcd, so that
-    /// their clients keep their access. Returns whether another pass has more to see.
-    async fn apply_settings(&self, are_users_settled: bool) -> Result<bool, Error> {
+    /// their clients keep their access. Returns whether it changed something, and so needs another pass.
+    async fn apply_auth_settings(&self, are_users_and_roles_settled: bool) -> Result<bool, Error> {
         let (Some(cluster), Some(settings)) = (&self.access_state.cluster, &self.settings) else {
             return Ok(false);
         };
@@ -501,22 +545,25 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         } = plan_settings(cluster, settings, find_unmatchable_limit);
 
         if observed.spec.paused {
-            return self.report(observed, condition).await;
+            return self.write_access_ready(observed, condition).await;
         }
-        changes.retain(|_| are_users_settled);
+        if !are_users_and_roles_settled {
+            changes.clear();
+        }
         if step.is_none() && changes.is_empty() {
-            return self.report(observed, condition).await;
+            return self.write_access_ready(observed, condition).await;
         }
 
         let result = async {
             if let Some(step) = &step {
                 self.write_settings(observed, step).await?;
             }
-            self.call(&changes).await
+            self.apply_changes(&changes).await
         };
         if let Err(error) = result.await {
             if !error.is_conflict() {
-                self.report(observed, Some(failure(&error))).await?;
+                self.write_access_ready(observed, Some(failed_condition(&error)))
+                    .await?;
             }
             return Err(error);
         }
@@ -530,11 +577,13 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         Ok(true)
     }
 
+    /// Executes a step for the ConfigMap from which the members read their token issuers and client limits.
     async fn write_settings(&self, cluster: &Observed, step: &Step) -> Result<(), Error> {
         let executor = self.executor();
         let name = cluster.names.access_config_map();
         let result = match step {
-            Step::WriteMap { files, replaces } => {
+            Step::WriteConfigMap { files, replaces } => {
+                // `desired` only builds the metadata, which does not depend on `version`, `restart` or `requests`.
                 let desired = Desired {
                     names: &cluster.names,
                     spec: &cluster.spec,
@@ -558,10 +607,11 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
                     }
                 }
             }
-            Step::DeleteMap(target) => {
+            Step::DeleteConfigMap(target) => {
                 let deleted = executor.delete::<ConfigMap>(cluster, &name, target);
                 deleted.await
             }
+            // A changed annotation makes the kubelet refresh the pod's mounted files at once.
             Step::Announce { pod, uid, hash } => {
                 let annotations = json!({ ACCESS_FILES: hash });
                 let change = json!({ "metadata": { "uid": uid, "annotations": annotations } });
@@ -572,20 +622,22 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         result.map(drop)
     }
 
-    /// Writes the condition `AccessReady` if it differs. Returns false, because no pass depends on it.
-    async fn report(
+    /// Writes the condition `AccessReady` if it differs. `state` is `(is_ready, reason)`; `None` removes the condition.
+    /// Always returns false, because this write does not require another pass.
+    async fn write_access_ready(
         &self,
         cluster: &Observed,
         state: Option<(bool, ConditionReason)>,
     ) -> Result<bool, Error> {
         let mut status = cluster.status.clone();
-        let before = status.condition(ACCESS_READY);
-        let was_true = before.is_some_and(|before| {
-            before.status == "True" && before.observed_generation == cluster.generation
+        let previous = status.condition(ACCESS_READY);
+        let was_true = previous.is_some_and(|previous| {
+            previous.status == "True" && previous.observed_generation == cluster.generation
         });
         match state {
-            // An outage changes nothing about authentication, and other conditions report it.
-            Some((_, cause)) if was_true && UNREACHABLE_REASONS.contains(&cause.reason) => {}
+            // An outage does not affect authentication, so the condition stays true. Other conditions report outages.
+            Some((_, ConditionReason { reason, .. }))
+                if was_true && ETCD_NOT_QUERIED_REASONS.contains(&reason) => {}
             Some(state) => {
                 let generation = cluster.generation;
                 let now = self.access_state.now;

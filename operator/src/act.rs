@@ -1,7 +1,7 @@
-//! Executes the steps of a plan. Each step is one mutating call, bounded by the Lease. It names the UID or resource
-//! version of its object, so the API server refuses it if the object changed since it was observed.
+//! Executes the steps of a plan. Each step is one mutating call, which times out before the leader election Lease
+//! expires. It names the UID or resource version of its object, so the API server refuses it if the object has changed.
 //!
-//! [`Executor::execute_step`] passes each step to the file of its subject. `api.rs` has the requests that they share.
+//! [`Executor::execute_step`] dispatches each step to the submodule for its subject. `api.rs` has the shared requests.
 
 pub(crate) mod api;
 mod backups;
@@ -18,7 +18,7 @@ use kube::Client;
 use mtls::issue::IssueFn;
 use planner::{desired::Desired, observed::Observed, plan::Step};
 
-use crate::{Error, etcd::Etcd, lease::Fence};
+use crate::{Error, etcd::Etcd, lease::LeaseDeadline};
 
 use self::api::write_status;
 
@@ -35,10 +35,10 @@ pub enum Outcome {
 pub struct Executor<'a, E> {
     /// The API server.
     pub client: &'a Client,
-    /// The members.
+    /// The client for etcd's members.
     pub etcd: &'a E,
-    /// Bounds each call by the Lease.
-    pub fence: &'a Fence,
+    /// Makes each call time out before the leader election Lease expires.
+    pub lease_deadline: &'a LeaseDeadline,
     /// Generates certificates.
     pub issue_certificate: &'a IssueFn,
 }
@@ -58,7 +58,7 @@ impl<E: Etcd> Executor<'_, E> {
         cluster.metadata.uid = Some(observed.names.uid.clone());
         cluster.metadata.resource_version = Some(observed.resource_version.clone());
         cluster.status = Some(status.clone());
-        write_status(self.client, self.fence, &cluster)
+        write_status(self.client, self.lease_deadline, &cluster)
             .await
             .map(drop)
     }
@@ -79,6 +79,7 @@ impl<E: Etcd> Executor<'_, E> {
             settings: &observed.settings,
         };
 
+        // Some futures are boxed, so that the future of this function stays small.
         match step {
             Step::CreatePeerService
             | Step::ApplyPeerService
@@ -133,6 +134,7 @@ impl<E: Etcd> Executor<'_, E> {
                 Box::pin(self.execute_backup_step(observed, &desired, step)).await
             }
             Step::Relabel(object) => Box::pin(self.relabel(observed, object)).await,
+            // These steps have no effect, and the reconciler handles them without calling this function.
             Step::Wait | Step::Rest => Ok(Outcome::NotYet),
         }
     }

@@ -19,13 +19,13 @@ pub fn watch_cordons(client: Client) -> impl Stream<Item = ()> + Send + 'static 
     let events = watcher::watcher(Api::<Node>::all(client), cordoned).default_backoff();
     let mut cordoned_nodes = BTreeSet::new();
     events.filter_map(move |event| {
-        let new = event.is_ok_and(|event| is_new(&mut cordoned_nodes, event));
-        ready(new.then_some(()))
+        let is_new_cordon = event.is_ok_and(|event| record_new_cordon(&mut cordoned_nodes, event));
+        ready(is_new_cordon.then_some(()))
     })
 }
 
-/// Whether an event is the first one for a cordoned node.
-fn is_new(cordoned_nodes: &mut BTreeSet<String>, event: Event<Node>) -> bool {
+/// Updates the set of cordoned nodes from an event, and returns whether the event added a node.
+fn record_new_cordon(cordoned_nodes: &mut BTreeSet<String>, event: Event<Node>) -> bool {
     match event {
         Event::Apply(node) | Event::InitApply(node) => cordoned_nodes.insert(node.name_any()),
         Event::Delete(node) => {
@@ -42,17 +42,28 @@ mod tests {
 
     #[test]
     fn each_cordon_counts_once() {
+        // The watch selects only cordoned nodes, so every node that it reports counts as cordoned.
         let mut cordoned_nodes = BTreeSet::new();
         let node = || {
             let mut node = Node::default();
             node.metadata.name = Some("a".into());
             node
         };
-        assert!(!is_new(&mut cordoned_nodes, Event::Init));
-        assert!(is_new(&mut cordoned_nodes, Event::InitApply(node())));
+        assert!(!record_new_cordon(&mut cordoned_nodes, Event::Init));
+        assert!(record_new_cordon(
+            &mut cordoned_nodes,
+            Event::InitApply(node())
+        ));
         // The kubelet keeps updating the node's status.
-        assert!(!is_new(&mut cordoned_nodes, Event::Apply(node())));
-        assert!(!is_new(&mut cordoned_nodes, Event::Delete(node())));
-        assert!(is_new(&mut cordoned_nodes, Event::Apply(node())));
+        assert!(!record_new_cordon(
+            &mut cordoned_nodes,
+            Event::Apply(node())
+        ));
+        // An uncordoned node leaves the watch, which reports a deletion. Its next cordon counts again.
+        assert!(!record_new_cordon(
+            &mut cordoned_nodes,
+            Event::Delete(node())
+        ));
+        assert!(record_new_cordon(&mut cordoned_nodes, Event::Apply(node())));
     }
 }

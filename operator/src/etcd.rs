@@ -13,7 +13,7 @@ use mtls::connect::{ConnectionSettings, Dialer, Ports};
 use planner::{
     etcd::{
         Alarm, AlarmKind, Entry, Hash, Hashes, LAST_ENTRY, Member, SnapshotRoom, StatusReport,
-        USER_EMPTY,
+        USER_EMPTY_ERROR,
     },
     pki::PresentedCertificates,
     versions,
@@ -43,44 +43,44 @@ const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Timeout for hashing all keys of a member.
 const HASH_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Metadata key in Cairn's status response: free disk space and the space that a snapshot needs, in bytes.
-const SNAPSHOT_ROOM: &str = "cairn-snapshot-room";
+const SNAPSHOT_ROOM_METADATA_KEY: &str = "cairn-snapshot-room";
 
 /// The result of a mutating call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallOutcome {
-    /// It is done.
+    /// The change is made.
     Done,
-    /// The cluster cannot do it yet. Nothing changed.
+    /// The cluster cannot make the change yet, so the call must be retried. Nothing changed.
     NotYet,
 }
 
-/// A client for etcd members. Addresses are pod IPs.
+/// A client for etcd members. Addresses are pod IPs. A call that takes several tries them in turn, except `hashes`.
 pub trait Etcd: Send + Sync + Sized + 'static {
     /// Returns a client with the connection settings of one cluster.
     fn for_cluster(&self, settings: &ConnectionSettings) -> Self;
-    /// Fetches hashes of the certificates that a member presents and of its CA bundles. `limit` applies to each port.
+    /// Fetches hashes of the certificates that a member presents and of its CA bundles. `timeout` applies to each port.
     fn fetch_certificates(
         &self,
         address: &str,
-        limit: Duration,
+        timeout: Duration,
     ) -> impl Future<Output = Result<PresentedCertificates, String>> + Send;
-    /// Fetches the clients that are connected to a member with a certificate, except the operator, within `limit`.
+    /// Asks a member, within `timeout`, which of its clients use a client certificate. The operator is left out.
     fn fetch_clients(
         &self,
         address: &str,
-        limit: Duration,
+        timeout: Duration,
     ) -> impl Future<Output = Result<Vec<Client>, String>> + Send;
-    /// Fetches the report of the archiver at this address, within `limit`.
+    /// Fetches the report of the archiver at this address, within `timeout`.
     fn backup_report(
         &self,
         address: &str,
-        limit: Duration,
+        timeout: Duration,
     ) -> impl Future<Output = Result<Report, String>> + Send;
-    /// Fetches one member's status, within `limit`.
+    /// Fetches one member's status, within `timeout`.
     fn status(
         &self,
         address: &str,
-        limit: Duration,
+        timeout: Duration,
     ) -> impl Future<Output = Result<StatusReport, String>> + Send;
     /// Fetches the member list with a linearizable read, which needs a quorum.
     fn members(
@@ -134,7 +134,7 @@ pub trait Etcd: Send + Sync + Sized + 'static {
         addresses: &[String],
         alarm: Alarm,
     ) -> impl Future<Output = Result<CallOutcome, String>> + Send;
-    /// Enables a downgrade to a version, or cancels it with `None`. If one is already in progress, that counts as done.
+    /// Enables a downgrade to a version, or cancels it with `None`. Enabling one that is in progress counts as done.
     fn downgrade(
         &self,
         addresses: &[String],
@@ -158,9 +158,8 @@ pub trait Etcd: Send + Sync + Sized + 'static {
     -> impl Future<Output = Result<CallOutcome, String>> + Send;
     /// Hashes the keys of the members at these addresses. Members that fail are omitted from the result.
     ///
-    /// This reads all keys, which may take minutes. `None` means that it is still running. A repeated call waits for
-    /// the same hashes only if the alarms are the same: for a member with a newer alarm, they may be older than the
-    /// damage.
+    /// This reads all keys, which may take minutes. `None` means that hashing is still running. A repeated call waits
+    /// for the same hashes only if `alarms` is unchanged, because hashes begun before an alarm may miss its corruption.
     fn hashes(
         &self,
         addresses: &[String],
@@ -185,14 +184,14 @@ impl Service<Request<Body>> for Traced {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let part = spans::request(|| {
+        let span = spans::request(|| {
             let method = request.uri().path().trim_start_matches('/').to_owned();
             let system = attribute("rpc.system.name", "grpc");
-            let member = attribute("server.address", self.address.clone());
-            (method, [system, member])
+            let server_address = attribute("server.address", self.address.clone());
+            (method, [system, server_address])
         });
-        part.inject_context(request.headers_mut());
-        part.run(self.channel.call(request))
+        span.inject_context(request.headers_mut());
+        span.run(self.channel.call(request))
     }
 }
 
@@ -213,25 +212,25 @@ impl Grpc {
         }
     }
 
-    /// Connects to one member of the cluster with these settings, for several calls. `limit` applies to each.
+    /// Opens a connection to one member of the cluster with these settings. `timeout` applies to each call on it.
     pub(crate) async fn open(
         &self,
         settings: &ConnectionSettings,
         address: &str,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Traced, String> {
         let dialer = self.dialer.for_cluster(settings);
         Ok(Traced {
-            channel: dialer.channel(address, limit).await?,
+            channel: dialer.channel(address, timeout).await?,
             address: address.to_owned(),
         })
     }
 
-    /// Calls the addresses in turn until one succeeds.
-    async fn first<T, F, Fut>(
+    /// Tries `call` on each address in turn, with `timeout` for each. Returns the first success or the last error.
+    async fn try_members<T, F, Fut>(
         &self,
         addresses: &[String],
-        limit: Duration,
+        timeout: Duration,
         call: F,
     ) -> Result<T, String>
     where
@@ -241,7 +240,7 @@ impl Grpc {
         let mut last_error = "no member is reachable".to_owned();
         for address in addresses {
             let attempt = async {
-                let channel = self.dialer.channel(address, limit).await?;
+                let channel = self.dialer.channel(address, timeout).await?;
                 let response = call(Traced {
                     channel,
                     address: address.clone(),
@@ -249,7 +248,7 @@ impl Grpc {
                 .await;
                 response.map_err(|status| format!("{address}: {}", status.message()))
             };
-            match tokio::time::timeout(limit, attempt).await {
+            match tokio::time::timeout(timeout, attempt).await {
                 Ok(Ok(response)) => return Ok(response),
                 Ok(Err(error)) => last_error = error,
                 Err(_) => last_error = format!("{address}: no answer in time"),
@@ -258,10 +257,11 @@ impl Grpc {
         Err(last_error)
     }
 
+    /// Returns the address of a member with the hash of its keys, or `None` if the call fails.
     async fn hash(&self, address: String) -> Option<(String, Hash)> {
         let addresses = [address];
         let response = self
-            .first(&addresses, HASH_TIMEOUT, |channel| async {
+            .try_members(&addresses, HASH_TIMEOUT, |channel| async {
                 MaintenanceClient::new(channel)
                     .hash_kv(HashKvRequest::default())
                     .await
@@ -291,27 +291,27 @@ impl Etcd for Grpc {
     async fn fetch_certificates(
         &self,
         address: &str,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<PresentedCertificates, String> {
-        self.dialer.fetch_certificates(address, limit).await
+        self.dialer.fetch_certificates(address, timeout).await
     }
 
-    async fn fetch_clients(&self, address: &str, limit: Duration) -> Result<Vec<Client>, String> {
-        self.dialer.fetch_clients(address, limit).await
+    async fn fetch_clients(&self, address: &str, timeout: Duration) -> Result<Vec<Client>, String> {
+        self.dialer.fetch_clients(address, timeout).await
     }
 
-    async fn backup_report(&self, address: &str, limit: Duration) -> Result<Report, String> {
+    async fn backup_report(&self, address: &str, timeout: Duration) -> Result<Report, String> {
         let page = self
             .dialer
-            .metrics_page(address, contract::backup::REPORT_PATH, limit)
+            .metrics_page(address, contract::backup::REPORT_PATH, timeout)
             .await?;
         serde_json::from_str(&page).map_err(|error| error.to_string())
     }
 
-    async fn status(&self, address: &str, limit: Duration) -> Result<StatusReport, String> {
+    async fn status(&self, address: &str, timeout: Duration) -> Result<StatusReport, String> {
         let addresses = [address.to_owned()];
         let response = self
-            .first(&addresses, limit, |channel| async {
+            .try_members(&addresses, timeout, |channel| async {
                 MaintenanceClient::new(channel)
                     .status(StatusRequest::default())
                     .await
@@ -319,7 +319,7 @@ impl Etcd for Grpc {
             .await?;
         let metadata = |key: &str| response.metadata().get(key)?.to_str().ok();
         let last_entry = metadata(LAST_ENTRY).and_then(Entry::read);
-        let snapshot_room = metadata(SNAPSHOT_ROOM).and_then(SnapshotRoom::read);
+        let snapshot_room = metadata(SNAPSHOT_ROOM_METADATA_KEY).and_then(SnapshotRoom::read);
         let response = response.into_inner();
         let header = response.header.unwrap_or_default();
 
@@ -347,7 +347,7 @@ impl Etcd for Grpc {
     }
 
     async fn members(&self, addresses: &[String]) -> Result<Vec<Member>, String> {
-        let response = self.first(addresses, CALL_TIMEOUT, |channel| async {
+        let response = self.try_members(addresses, CALL_TIMEOUT, |channel| async {
             let request = MemberListRequest { linearizable: true };
             ClusterClient::new(channel).member_list(request).await
         });
@@ -366,7 +366,7 @@ impl Etcd for Grpc {
     }
 
     async fn is_auth_enabled(&self, addresses: &[String]) -> Result<bool, String> {
-        let response = self.first(addresses, CALL_TIMEOUT, |channel| async {
+        let response = self.try_members(addresses, CALL_TIMEOUT, |channel| async {
             AuthClient::new(channel)
                 .auth_status(AuthStatusRequest::default())
                 .await
@@ -374,7 +374,13 @@ impl Etcd for Grpc {
         match response.await {
             Ok(response) => Ok(response.into_inner().enabled),
             // These errors occur only when authentication is enabled.
-            Err(error) if [USER_EMPTY, DENIED].iter().any(|text| error.contains(text)) => Ok(true),
+            Err(error)
+                if [USER_EMPTY_ERROR, PERMISSION_DENIED_ERROR]
+                    .iter()
+                    .any(|text| error.contains(text)) =>
+            {
+                Ok(true)
+            }
             Err(error) => Err(error),
         }
     }
@@ -385,7 +391,7 @@ impl Etcd for Grpc {
         peer_url: &str,
     ) -> Result<CallOutcome, String> {
         let added = self
-            .first(addresses, CHANGE_TIMEOUT, |channel| async move {
+            .try_members(addresses, CHANGE_TIMEOUT, |channel| async move {
                 let request = MemberAddRequest {
                     peer_ur_ls: vec![peer_url.to_owned()],
                     is_learner: true,
@@ -394,21 +400,22 @@ impl Etcd for Grpc {
             })
             .await
             .map(|_| ());
-        let already_done = ["Peer URLs already exist"];
-        classify_result(added, &already_done)
+        let already_done_errors = ["Peer URLs already exist"];
+        classify_result(added, &already_done_errors)
     }
 
     async fn promote(&self, addresses: &[String], id: u64) -> Result<CallOutcome, String> {
         let promoted = self
-            .first(addresses, CHANGE_TIMEOUT, |channel| async move {
+            .try_members(addresses, CHANGE_TIMEOUT, |channel| async move {
                 ClusterClient::new(channel)
                     .member_promote(MemberPromoteRequest { id })
                     .await
             })
             .await
             .map(|_| ());
-        let already_done = ["can only promote a learner member"];
-        classify_result(promoted, &already_done)
+        // The error for a lagging learner begins with the same words, but `classify_result` recognizes that one first.
+        let already_done_errors = ["can only promote a learner member"];
+        classify_result(promoted, &already_done_errors)
     }
 
     async fn update_peer_url(
@@ -417,43 +424,45 @@ impl Etcd for Grpc {
         id: u64,
         peer_url: &str,
     ) -> Result<CallOutcome, String> {
-        let moved = self.first(addresses, CHANGE_TIMEOUT, |channel| async move {
+        let updated = self.try_members(addresses, CHANGE_TIMEOUT, |channel| async move {
             let request = MemberUpdateRequest {
                 id,
                 peer_ur_ls: vec![peer_url.to_owned()],
             };
             ClusterClient::new(channel).member_update(request).await
         });
-        classify_result(moved.await.map(|_| ()), &[])
+        classify_result(updated.await.map(|_| ()), &[])
     }
 
     async fn remove(&self, addresses: &[String], id: u64) -> Result<CallOutcome, String> {
         let removed = self
-            .first(addresses, CHANGE_TIMEOUT, |channel| async move {
+            .try_members(addresses, CHANGE_TIMEOUT, |channel| async move {
                 ClusterClient::new(channel)
                     .member_remove(MemberRemoveRequest { id })
                     .await
             })
             .await
             .map(|_| ());
-        classify_result(removed, &["member not found"])
+        let already_done_errors = ["member not found"];
+        classify_result(removed, &already_done_errors)
     }
 
     async fn move_leader(&self, leader: &str, to: u64) -> Result<CallOutcome, String> {
         let addresses = [leader.to_owned()];
-        let moved = self.first(&addresses, CHANGE_TIMEOUT, |channel| async move {
+        let moved = self.try_members(&addresses, CHANGE_TIMEOUT, |channel| async move {
             MaintenanceClient::new(channel)
                 .move_leader(MoveLeaderRequest { target_id: to })
                 .await
         });
         match moved.await {
-            Err(error) if error.contains(TIMED_OUT) => Ok(CallOutcome::NotYet),
+            // After a transfer that timed out, the next pass observes which member is the leader.
+            Err(error) if error.contains(TIMED_OUT_ERROR) => Ok(CallOutcome::NotYet),
             moved => classify_result(moved.map(|_| ()), &[]),
         }
     }
 
     async fn alarms(&self, addresses: &[String]) -> Result<Vec<Alarm>, String> {
-        let response = self.first(addresses, CALL_TIMEOUT, |channel| async {
+        let response = self.try_members(addresses, CALL_TIMEOUT, |channel| async {
             MaintenanceClient::new(channel)
                 .alarm(AlarmRequest::default())
                 .await
@@ -476,7 +485,7 @@ impl Etcd for Grpc {
             AlarmKind::NoSpace => AlarmType::Nospace,
             AlarmKind::Corrupt => AlarmType::Corrupt,
         };
-        let disarmed = self.first(addresses, CHANGE_TIMEOUT, |channel| async move {
+        let disarmed = self.try_members(addresses, CHANGE_TIMEOUT, |channel| async move {
             let request = AlarmRequest {
                 action: AlarmAction::Deactivate.into(),
                 member_id: alarm.member,
@@ -492,7 +501,7 @@ impl Etcd for Grpc {
         addresses: &[String],
         to: Option<&str>,
     ) -> Result<CallOutcome, String> {
-        let result = self.first(addresses, CHANGE_TIMEOUT, |channel| async move {
+        let result = self.try_members(addresses, CHANGE_TIMEOUT, |channel| async move {
             let action = match to {
                 Some(_) => DowngradeAction::Enable,
                 None => DowngradeAction::Cancel,
@@ -503,30 +512,34 @@ impl Etcd for Grpc {
             };
             MaintenanceClient::new(channel).downgrade(request).await
         });
-        classify_result(result.await.map(|_| ()), &["a downgrade job in progress"])
+        let already_done_errors = ["a downgrade job in progress"];
+        classify_result(result.await.map(|_| ()), &already_done_errors)
     }
 
     async fn compact(&self, addresses: &[String], revision: i64) -> Result<CallOutcome, String> {
-        let compacted = self.first(addresses, CHANGE_TIMEOUT, |channel| async move {
+        let compacted = self.try_members(addresses, CHANGE_TIMEOUT, |channel| async move {
             let request = CompactionRequest {
                 revision,
                 physical: false,
             };
             KvClient::new(channel).compact(request).await
         });
-        classify_result(compacted.await.map(|_| ()), &[COMPACTED])
+        let already_done_errors = [COMPACTED_ERROR];
+        classify_result(compacted.await.map(|_| ()), &already_done_errors)
     }
 
     async fn is_compacted(&self, addresses: &[String], revision: i64) -> Result<bool, String> {
-        // The compaction revision itself can still be read.
-        let before = revision.saturating_sub(1);
-        if before < 1 {
+        // etcd still serves the compaction revision itself, so try to read the one before it.
+        let previous_revision = revision.saturating_sub(1);
+        if previous_revision < 1 {
+            // There is no history before revision 1, so nothing is left to compact.
             return Ok(true);
         }
-        let read = self.first(addresses, CALL_TIMEOUT, |channel| async move {
+        let read = self.try_members(addresses, CALL_TIMEOUT, |channel| async move {
             let request = RangeRequest {
+                // Any key will do: only the error matters.
                 key: vec![0].into(),
-                revision: before,
+                revision: previous_revision,
                 count_only: true,
                 ..RangeRequest::default()
             };
@@ -534,7 +547,7 @@ impl Etcd for Grpc {
         });
         match read.await {
             Ok(_) => Ok(false),
-            Err(error) if error.contains(COMPACTED) => Ok(true),
+            Err(error) if error.contains(COMPACTED_ERROR) => Ok(true),
             Err(error) => Err(error),
         }
     }
@@ -543,15 +556,16 @@ impl Etcd for Grpc {
         let client = self.clone();
         let addresses = [address.to_owned()];
         let call = || async move {
-            let done = client.first(&addresses, DEFRAGMENT_TIMEOUT, |channel| async {
+            let done = client.try_members(&addresses, DEFRAGMENT_TIMEOUT, |channel| async {
                 MaintenanceClient::new(channel)
                     .defragment(DefragmentRequest {})
                     .await
             });
             done.await.map(|_| ())
         };
-        let ended = self.defragmentations.start_or_join(address, call).await?;
-        Ok(ended.map_or(CallOutcome::NotYet, |()| CallOutcome::Done))
+        // `None` means that the defragmentation is still running.
+        let finished = self.defragmentations.start_or_join(address, call).await?;
+        Ok(finished.map_or(CallOutcome::NotYet, |()| CallOutcome::Done))
     }
 
     async fn hashes(
@@ -566,23 +580,24 @@ impl Etcd for Grpc {
             let hashes = members.into_iter().map(|address| client.hash(address));
             Ok(join_all(hashes).await.into_iter().flatten().collect())
         };
-        let name = format!("{addresses:?} {alarms:?}");
-        self.hash_calls.start_or_join(&name, call).await
+        // A call joins a running one of the same name. The alarms are in the name, so a new alarm starts new hashes.
+        let call_name = format!("{addresses:?} {alarms:?}");
+        self.hash_calls.start_or_join(&call_name, call).await
     }
 }
 
 /// etcd's error for a compacted revision.
-const COMPACTED: &str = "required revision has been compacted";
+const COMPACTED_ERROR: &str = "required revision has been compacted";
 
 /// etcd's error for a user that lacks a permission.
-const DENIED: &str = "permission denied";
+const PERMISSION_DENIED_ERROR: &str = "permission denied";
 
 /// Cairn's error for a leadership transfer that timed out.
-const TIMED_OUT: &str = "request timed out";
+const TIMED_OUT_ERROR: &str = "request timed out";
 
-/// etcd's errors for a change that must be retried later: a learner lags, a connection is too recent, a member is down,
-/// the leader has changed, or a leadership transfer timed out.
-const RETRYABLE: [&str; 6] = [
+/// etcd's errors for a change that must be retried later. In order: a learner lags, a connection is too recent, a
+/// member is down, another learner is joining, the leader has changed, and a leadership transfer timed out.
+const RETRYABLE_ERRORS: [&str; 6] = [
     "in sync with leader",
     "unhealthy cluster",
     "not enough started members",
@@ -591,12 +606,20 @@ const RETRYABLE: [&str; 6] = [
     "leader transfer took too long",
 ];
 
-/// Maps expected errors to `NotYet`, and those in `done` to `Done`. etcd distinguishes them only by their text.
-fn classify_result(result: Result<(), String>, done: &[&str]) -> Result<CallOutcome, String> {
+/// Maps retryable errors to `NotYet`. One of `already_done_errors` means that an earlier attempt succeeded, and maps to
+/// `Done`. etcd distinguishes its errors only by their text.
+fn classify_result(
+    result: Result<(), String>,
+    already_done_errors: &[&str],
+) -> Result<CallOutcome, String> {
     match result {
         Ok(()) => Ok(CallOutcome::Done),
-        Err(error) if RETRYABLE.iter().any(|text| error.contains(text)) => Ok(CallOutcome::NotYet),
-        Err(error) if done.iter().any(|text| error.contains(text)) => Ok(CallOutcome::Done),
+        Err(error) if RETRYABLE_ERRORS.iter().any(|text| error.contains(text)) => {
+            Ok(CallOutcome::NotYet)
+        }
+        Err(error) if already_done_errors.iter().any(|text| error.contains(text)) => {
+            Ok(CallOutcome::Done)
+        }
         Err(error) => Err(error),
     }
 }

@@ -1,7 +1,7 @@
 //! Kubernetes events of clusters. They are informational: no decision depends on them.
 //!
-//! The client library's recorder is not used. It merges events with the same reason regardless of their notes, so only
-//! the first of three members would be named.
+//! kube's `Recorder` is not used. It merges events with the same reason regardless of their notes, so of three events
+//! about three members only the first would be shown.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -21,8 +21,8 @@ use serde_json::json;
 use crate::act::api::MANAGER;
 
 /// An event that repeats within this time increments the count of the series instead of creating an object.
-const SERIES: Duration = Duration::from_secs(360);
-/// Maximum length of a note that Kubernetes accepts, in bytes.
+const SERIES_WINDOW: Duration = Duration::from_secs(360);
+/// Maximum length of a note in bytes. It stays below Kubernetes' limit of 1024.
 const MAX_NOTE_BYTES: usize = 1000;
 
 /// The content of an event.
@@ -39,20 +39,20 @@ pub struct EventContent<'a> {
 }
 
 /// Identifies a repeated event: the cluster's UID, the reason and the note.
-type Key = (String, String, String);
+type EventKey = (String, String, String);
 
 struct PublishedEvent {
     name: String,
     count: i32,
-    last: Timestamp,
+    last_seen_at: Timestamp,
 }
 
 /// Writes events.
 pub struct Events {
     client: Client,
-    /// Names this process.
+    /// The name of this operator process, for the field `reportingInstance`.
     instance: String,
-    known: Mutex<BTreeMap<Key, PublishedEvent>>,
+    recent_events: Mutex<BTreeMap<EventKey, PublishedEvent>>,
 }
 
 impl Events {
@@ -61,7 +61,7 @@ impl Events {
         Self {
             client,
             instance: instance.to_owned(),
-            known: Mutex::default(),
+            recent_events: Mutex::default(),
         }
     }
 
@@ -81,11 +81,11 @@ impl Events {
         let namespace = regarding.namespace.clone().unwrap_or_default();
         let events: Api<Event> = Api::namespaced(self.client.clone(), &namespace);
 
-        if let Some((name, count)) = self.count(&key, now) {
+        if let Some((name, count)) = self.count_repetition(&key, now) {
             let series = json!({ "count": count, "lastObservedTime": MicroTime(now) });
             let patch = Patch::Merge(json!({ "series": series }));
             match events.patch(&name, &PatchParams::default(), &patch).await {
-                // It was deleted meanwhile.
+                // The Event was deleted meanwhile, so a new one is created below.
                 Err(kube::Error::Api(status)) if status.is_not_found() => {}
                 response => return response.map(drop),
             }
@@ -114,19 +114,21 @@ impl Events {
         let published = PublishedEvent {
             name,
             count: 1,
-            last: now,
+            last_seen_at: now,
         };
-        self.known.lock().insert(key, published);
+        self.recent_events.lock().insert(key, published);
         Ok(())
     }
 
-    /// Counts a repetition. Returns the name of the repeated event and its new count.
-    fn count(&self, key: &Key, now: Timestamp) -> Option<(String, i32)> {
-        let mut published = self.known.lock();
-        published.retain(|_, published| now.duration_since(published.last).unsigned_abs() < SERIES);
-        let event = published.get_mut(key)?;
+    /// If an equal event was published recently, increments its count and returns its name and new count.
+    fn count_repetition(&self, key: &EventKey, now: Timestamp) -> Option<(String, i32)> {
+        let mut recent_events = self.recent_events.lock();
+        recent_events.retain(|_, event| {
+            now.duration_since(event.last_seen_at).unsigned_abs() < SERIES_WINDOW
+        });
+        let event = recent_events.get_mut(key)?;
         event.count = event.count.saturating_add(1);
-        event.last = now;
+        event.last_seen_at = now;
         Some((event.name.clone(), event.count))
     }
 }
@@ -141,6 +143,7 @@ mod tests {
 
     #[test]
     fn a_long_note_is_cut_between_two_characters() {
+        // "ä" has two bytes, so after the "a" the limit falls into the middle of a character.
         let long = format!("a{}", "ä".repeat(MAX_NOTE_BYTES));
         assert_eq!(truncate_note(&long).len(), MAX_NOTE_BYTES - 1);
         assert_eq!(truncate_note("short"), "short");

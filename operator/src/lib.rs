@@ -1,8 +1,8 @@
 //! The operator: creates and maintains etcd clusters from `EtcdCluster` objects.
 //!
 //! Owns: all I/O of the operator. It reads the state of Kubernetes and etcd ([`observe`]), lets the crate `planner`
-//! choose the next step, and executes that step without adopting foreign objects ([`act`]). Also the loop for users
-//! and roles ([`access`]), leader election ([`lease`]), and the check for an outdated CRD ([`kind`]).
+//! choose the next step, and executes that step ([`act`]), never on objects that belong to others. It also has the loop
+//! for users and roles ([`access`]), leader election ([`lease`]), and the check for an outdated CRD ([`kind`]).
 //!
 //! Must never know: RocksDB, raft, the server's files. It keeps no essential state in memory: if it is killed at any
 //! call, the next pass observes what was done and continues.
@@ -42,7 +42,7 @@ pub enum Error {
     /// A request to the API server or a member timed out.
     #[error("could not {0}: no answer in time")]
     Timeout(String),
-    /// An object of this name exists and is not ours.
+    /// An object with the desired name exists, but does not belong to this cluster.
     #[error(
         "{kind} {name} exists and does not belong to this cluster. It was not changed. Delete or rename it, or give \
          the cluster another name"
@@ -58,7 +58,7 @@ pub enum Error {
         "{kind} {name} was updated but does not match the desired state. Check for an admission webhook or policy \
          that changes it"
     )]
-    NotKept {
+    ChangeReverted {
         /// Kind of the object.
         kind: String,
         /// Its name.
@@ -69,7 +69,7 @@ pub enum Error {
     Etcd {
         /// The attempted action.
         action: String,
-        /// The member's error.
+        /// The member's error, or why it could not be reached.
         response: String,
     },
     /// No valid object can be built from the spec.
@@ -85,8 +85,8 @@ pub enum Error {
         crd = CRD,
         needed = crds::manifests::SCHEMA
     )]
-    OldKind {
-        /// The generation of its schema; zero if it has none.
+    OutdatedCrd {
+        /// The schema version in the installed CRD's annotation; zero if it has none.
         found: u32,
     },
     /// The CRD is not installed.
@@ -94,7 +94,7 @@ pub enum Error {
         "the CustomResourceDefinition {crd} is not installed: install the chart's CRDs",
         crd = CRD
     )]
-    NoKind,
+    MissingCrd,
     /// The Lease is lost, so another operator may be active.
     #[error("the lease is lost: another operator may be active")]
     LeaseLost,
@@ -116,15 +116,16 @@ impl Error {
         }
     }
 
-    /// The reason, if retrying cannot succeed until a user acts: the request is invalid or forbidden, or the object is
-    /// foreign.
+    /// Returns [`Self::reason`] if retrying cannot succeed until a user acts: the request is invalid or forbidden, or
+    /// the object does not belong to this cluster.
     pub fn refusal_reason(&self) -> Option<&'static str> {
-        let refused = match self {
+        let is_refused = match self {
+            // Bad Request, Forbidden or Unprocessable Entity.
             Self::Api { .. } => matches!(self.status_code(), Some(400 | 403 | 422)),
             Self::Spec(_) | Self::NameConflict { .. } => true,
             _ => false,
         };
-        refused.then(|| self.reason())
+        is_refused.then(|| self.reason())
     }
 
     /// The reason in one word, for metrics and conditions.
@@ -134,12 +135,12 @@ impl Error {
             Self::Api { .. } => "RequestRefused",
             Self::Timeout(_) => "RequestTimedOut",
             Self::NameConflict { .. } => "NameConflict",
-            Self::NotKept { .. } => "ChangeNotKept",
+            Self::ChangeReverted { .. } => "ChangeNotKept",
             Self::Etcd { .. } => "EtcdRefused",
             Self::Spec(_) => "InvalidSpec",
             Self::Certificate(_) => "CertificateNotMade",
-            Self::OldKind { .. } => "OldKind",
-            Self::NoKind => "NoKind",
+            Self::OutdatedCrd { .. } => "OldKind",
+            Self::MissingCrd => "NoKind",
             Self::LeaseLost => "LeaseLost",
         }
     }

@@ -39,7 +39,7 @@ use operator::{
     drain,
     etcd::Grpc,
     kind,
-    lease::{Candidate, Fence},
+    lease::{Candidate, LeaseDeadline},
     probe,
     reconcile::{Context, on_error, run},
     requests,
@@ -48,7 +48,7 @@ use operator::{
 use planner::{Settings, names, versions::RELEASES};
 use plugin::text::{error_chain, parse_duration};
 use socket2::{Domain, Protocol, Socket, Type};
-use spans::{Collector, Work};
+use spans::{Collector, WorkTracer};
 use tokio::{
     net::TcpListener,
     runtime::{self, Runtime},
@@ -60,7 +60,7 @@ use tracing_subscriber::EnvFilter;
 
 /// Length of the accept queue of the metrics port.
 const BACKLOG: i32 = 128;
-/// Stack size of a thread. Without optimization, a reconciliation needs more than the default of 2 MiB.
+/// Stack size of a thread. In a debug build, a reconciliation needs more than the default of 2 MiB.
 const STACK_BYTES: usize = 8 << 20;
 /// How long running reconciliations may take at shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(12);
@@ -143,6 +143,7 @@ struct RunArgs {
 
 impl RunArgs {
     fn watches_all_namespaces(&self) -> bool {
+        // An environment variable that is set but empty is parsed as one empty name.
         self.watch_namespaces.iter().all(String::is_empty)
     }
 
@@ -151,7 +152,7 @@ impl RunArgs {
         configured.unwrap_or_else(|| format!("cairn-operator-{:08x}", rand::random::<u32>()))
     }
 
-    /// The namespaces to watch. `None` means all.
+    /// The namespaces to watch. A single entry `None` stands for all namespaces.
     fn watched_namespaces(&self) -> Vec<Option<String>> {
         let named: BTreeSet<&String> = self
             .watch_namespaces
@@ -195,6 +196,7 @@ struct ProbeArgs {
 
 fn parse_host_and_port(text: &str) -> Result<String, String> {
     let address: Option<Authority> = text.parse().ok();
+    // `Authority` also parses `user@host:port`, which is refused here.
     let is_host_and_port =
         |address: &Authority| address.port_u16().is_some() && !text.contains('@');
     match address.filter(is_host_and_port) {
@@ -204,7 +206,8 @@ fn parse_host_and_port(text: &str) -> Result<String, String> {
 }
 
 fn main() -> ExitCode {
-    if let Some(code) = plugin::run_by_name() {
+    // If the program was started under the name of the kubectl plugin, the operator's flags do not apply.
+    if let Some(code) = plugin::run_if_invoked_as_plugin() {
         return code;
     }
     let cli = Cli::parse();
@@ -241,16 +244,17 @@ fn run_operator(args: &RunArgs) -> anyhow::Result<()> {
                 address,
                 service_name: "cairn-operator".to_owned(),
                 instance_id: Some(identity.clone()),
-                per_million: args.distributed_tracing_sampling_rate,
+                samples_per_million: args.distributed_tracing_sampling_rate,
             })
         })
         .transpose()?;
-    let traces = collector
+    let tracer = collector
         .as_ref()
         .map(|collector| collector.background_tracer("cairn-operator"));
-    let result = runtime.block_on(lead_and_reconcile(args, &identity, traces));
-    // No running task may outlive the Lease.
+    let result = runtime.block_on(lead_and_reconcile(args, &identity, tracer));
+    // Do not wait for running tasks: none may continue once this process no longer holds the Lease.
     runtime.shutdown_background();
+    // After an error, exit at once instead of waiting for the remaining spans to be exported.
     match (collector, &result) {
         (Some(collector), Ok(())) => collector.shut_down(),
         (Some(collector), Err(_)) => collector.abandon(),
@@ -260,12 +264,15 @@ fn run_operator(args: &RunArgs) -> anyhow::Result<()> {
 }
 
 fn run_probe(args: ProbeArgs) -> anyhow::Result<()> {
-    let files = args.cacert.zip(args.cert).zip(args.key);
-    let certificates = files.map(|((trusted, certificate), key)| probe::Certificates {
-        trusted,
-        certificate,
-        key,
-    });
+    let certificates = match (args.cacert, args.cert, args.key) {
+        (Some(trusted), Some(certificate), Some(key)) => Some(probe::Certificates {
+            trusted,
+            certificate,
+            key,
+        }),
+        // clap accepts only all three flags or none of them.
+        _ => None,
+    };
     let runtime = start_runtime()?;
     let result = runtime.block_on(probe::probe(
         &args.endpoint,
@@ -308,31 +315,35 @@ impl Shutdown {
         let signal = |kind| unix::signal(kind).context("could not install a signal handler");
         let mut terminated = signal(unix::SignalKind::terminate())?;
         let mut interrupted = signal(unix::SignalKind::interrupt())?;
-        let (stop, stopped) = watch::channel(false);
+        let (stop_sender, is_stop_requested) = watch::channel(false);
         tokio::spawn(async move {
             tokio::select! {
                 _ = terminated.recv() => {}
                 _ = interrupted.recv() => {}
             }
-            let _ = stop.send(true);
+            let _ = stop_sender.send(true);
         });
-        Ok(Self(stopped))
+        Ok(Self(is_stop_requested))
     }
 
     async fn wait_for_signal(mut self) {
         // A dropped sender also means shutdown.
-        let _ = self.0.wait_for(|stopped| *stopped).await;
+        let _ = self
+            .0
+            .wait_for(|is_stop_requested| *is_stop_requested)
+            .await;
     }
 }
 
+/// Waits for the Lease and then reconciles, until a signal arrives or the Lease is lost.
 async fn lead_and_reconcile(
     args: &RunArgs,
     identity: &str,
-    traces: Option<Work>,
+    tracer: Option<WorkTracer>,
 ) -> anyhow::Result<()> {
     let shutdown = Shutdown::on_signals()?;
     let leader = tokio::select! {
-        leader = become_leader(args, identity, traces) => leader?,
+        leader = become_leader(args, identity, tracer) => leader?,
         () = shutdown.clone().wait_for_signal() => {
             info!("stopped by a signal");
             return Ok(());
@@ -341,16 +352,16 @@ async fn lead_and_reconcile(
     run_as_leader(args, leader, shutdown).await
 }
 
-/// The state of an operator that holds the Lease.
+/// The state of an operator that holds the leader election Lease.
 struct Leader {
     client: Client,
     context: Context<Grpc>,
-    candidate: Candidate,
+    election: Candidate,
 }
 
 /// Binds an address. `0.0.0.0` also listens on IPv6, because the primary address of a pod can be IPv6. On a machine
 /// without IPv6 it falls back to IPv4.
-fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
+fn bind_dual_stack_or_ipv4(address: SocketAddr) -> std::io::Result<TcpListener> {
     let dual_stack = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
     if address.ip().is_unspecified() {
         bind(dual_stack).or_else(|_| bind(address))
@@ -363,7 +374,7 @@ fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
     let domain = Domain::for_address(address);
     let socket = Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
     if address.is_ipv6() {
-        // The default depends on the machine.
+        // Set IPV6_V6ONLY explicitly, because its default depends on the machine. Only `[::]` also accepts IPv4.
         socket.set_only_v6(!address.ip().is_unspecified())?;
     }
     socket.set_reuse_address(true)?;
@@ -377,10 +388,10 @@ fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
 async fn become_leader(
     args: &RunArgs,
     identity: &str,
-    traces: Option<Work>,
+    tracer: Option<WorkTracer>,
 ) -> anyhow::Result<Leader> {
     let telemetry = Telemetry::new();
-    let listener = listen(args.metrics_address)
+    let listener = bind_dual_stack_or_ipv4(args.metrics_address)
         .with_context(|| format!("--metrics-address {}", args.metrics_address))?;
     let router = telemetry.router();
     tokio::spawn(async move {
@@ -398,31 +409,33 @@ async fn become_leader(
         .unwrap_or_else(|| config.default_namespace.clone());
     let client = build_client(config, &telemetry)?;
 
+    // An operator that is limited to namespaces has no permission to read CRDs, so it uses API discovery.
     if args.watches_all_namespaces() {
         kind::wait(&client).await?
     } else {
         kind::wait_for_discovery(&client).await?
     }
-    telemetry.serve();
+    telemetry.mark_ready();
 
-    let fence = Fence::closed();
-    let mut candidate = Candidate::new(
+    let lease_deadline = LeaseDeadline::expired();
+    let mut election = Candidate::new(
         client.clone(),
         &namespace,
         &args.lease_name,
         identity,
-        fence.clone(),
+        lease_deadline.clone(),
     );
-    candidate.acquire().await.with_context(|| {
+    election.acquire().await.with_context(|| {
         format!(
             "could not acquire the Lease {} in namespace {namespace}",
             args.lease_name
         )
     })?;
+    // The wait for the Lease may have been long, so check the CRD again.
     if args.watches_all_namespaces()
         && let Err(error) = kind::check(&client).await
     {
-        candidate.release().await;
+        election.release().await;
         return Err(error.into());
     }
     telemetry.record_leadership();
@@ -439,15 +452,15 @@ async fn become_leader(
         client.clone(),
         Grpc::default(),
         settings,
-        fence,
+        lease_deadline,
         telemetry,
         identity,
     )
-    .with_traces(traces);
+    .with_traces(tracer);
     Ok(Leader {
         client,
         context,
-        candidate,
+        election,
     })
 }
 
@@ -456,26 +469,31 @@ async fn run_as_leader(args: &RunArgs, leader: Leader, shutdown: Shutdown) -> an
     let Leader {
         client,
         context,
-        mut candidate,
+        mut election,
     } = leader;
     let context = Arc::new(context);
-    let work = args.watched_namespaces().into_iter().map(|scope| {
-        let shutdown_signal = shutdown.clone().wait_for_signal();
-        let apis = Apis {
-            client: client.clone(),
-            scope,
-        };
-        let clusters = apis.api();
-        let users = apis.api();
-        let roles = apis.api();
-        join(
-            run_controller(args.concurrency, apis, context.clone(), shutdown_signal),
-            workers::run(context.clone(), args.concurrency, clusters, users, roles),
-        )
-    });
-    let mut work = tokio::spawn(join_all(work.collect::<Vec<_>>()));
+    // Each watched namespace has two loops: one for the members, and one for users and roles.
+    let loops = args
+        .watched_namespaces()
+        .into_iter()
+        .map(|watched_namespace| {
+            let shutdown_signal = shutdown.clone().wait_for_signal();
+            let apis = Apis {
+                client: client.clone(),
+                watched_namespace,
+            };
+            let clusters = apis.api();
+            let users = apis.api();
+            let roles = apis.api();
+            join(
+                run_controller(args.concurrency, apis, context.clone(), shutdown_signal),
+                workers::run(context.clone(), args.concurrency, clusters, users, roles),
+            )
+        });
+    let mut reconcilers = tokio::spawn(join_all(loops.collect::<Vec<_>>()));
 
-    let outdated = async {
+    let crd_outdated = async {
+        // An operator that is limited to namespaces has no permission to read the CRD.
         if args.watches_all_namespaces() {
             kind::wait_until_outdated(&client).await
         } else {
@@ -483,19 +501,20 @@ async fn run_as_leader(args: &RunArgs, leader: Leader, shutdown: Shutdown) -> an
         }
     };
     tokio::select! {
-        // The process exits, which ends all running reconciliations.
-        error = candidate.keep_renewing() => return Err(error.into()),
-        error = outdated => return Err(error.into()),
+        // After either error the process exits, which ends all running reconciliations.
+        error = election.keep_renewing() => return Err(error.into()),
+        error = crd_outdated => return Err(error.into()),
         () = shutdown.wait_for_signal() => info!("shutting down: no new reconciliations are started"),
-        done = &mut work => bail!("the controller stopped unexpectedly: {done:?}"),
+        done = &mut reconcilers => bail!("the controller stopped unexpectedly: {done:?}"),
     }
 
     context.begin_shutdown();
-    if tokio::time::timeout(SHUTDOWN_GRACE, &mut work)
+    // If a reconciliation is still running after the grace period, the Lease is not released but left to expire.
+    if tokio::time::timeout(SHUTDOWN_GRACE, &mut reconcilers)
         .await
         .is_ok()
     {
-        candidate.release().await;
+        election.release().await;
     }
     Ok(())
 }
@@ -512,7 +531,8 @@ fn build_client(mut config: Config, telemetry: &Telemetry) -> anyhow::Result<Cli
 /// The APIs of one namespace, or of all.
 struct Apis {
     client: Client,
-    scope: Option<String>,
+    /// The namespace; `None` means all.
+    watched_namespace: Option<String>,
 }
 
 impl Apis {
@@ -521,15 +541,15 @@ impl Apis {
         K: Resource<Scope = NamespaceResourceScope>,
         K::DynamicType: Default,
     {
-        match &self.scope {
+        match &self.watched_namespace {
             Some(namespace) => Api::namespaced(self.client.clone(), namespace),
             None => Api::all(self.client.clone()),
         }
     }
 
-    /// Yields when a node is cordoned. With `--watch-namespaces` the operator may not read nodes, so it never yields.
+    /// Yields when a node is cordoned. With `--watch-namespaces` it never yields, for lack of permission to read nodes.
     fn watch_cordons(&self) -> impl Stream<Item = ()> + Send + 'static {
-        match self.scope {
+        match self.watched_namespace {
             None => drain::watch_cordons(self.client.clone()).left_stream(),
             Some(_) => stream::pending().right_stream(),
         }
@@ -544,29 +564,44 @@ async fn run_controller(
     shutdown: impl Future<Output = ()> + Send + Sync + 'static,
 ) {
     let clusters: Api<DeserializeGuard<EtcdCluster>> = apis.api();
-    let managed = watcher::Config::default().labels("app.kubernetes.io/managed-by=cairn-operator");
+    let managed_by_operator =
+        watcher::Config::default().labels("app.kubernetes.io/managed-by=cairn-operator");
     let config = controller::Config::default()
         .concurrency(concurrency)
         .debounce(DEBOUNCE);
 
     controller::Controller::new(clusters, watcher::Config::default())
         .with_config(config)
-        .owns(apis.api::<StatefulSet>(), managed.clone())
-        .owns(apis.api::<Service>(), managed.clone())
-        .owns(apis.api::<ConfigMap>(), managed.clone())
-        .owns(apis.api::<PodDisruptionBudget>(), managed.clone())
-        .owns(apis.api::<NetworkPolicy>(), managed.clone())
-        .watches(apis.api::<Pod>(), managed.clone(), |pod| cluster_of(&pod))
-        .watches(apis.api::<PersistentVolumeClaim>(), managed, |claim| {
-            cluster_of(&claim)
+        .owns(apis.api::<StatefulSet>(), managed_by_operator.clone())
+        .owns(apis.api::<Service>(), managed_by_operator.clone())
+        .owns(apis.api::<ConfigMap>(), managed_by_operator.clone())
+        .owns(
+            apis.api::<PodDisruptionBudget>(),
+            managed_by_operator.clone(),
+        )
+        .owns(apis.api::<NetworkPolicy>(), managed_by_operator.clone())
+        // Pods and PVCs are mapped to their cluster by label, because it need not be their owner.
+        .watches(apis.api::<Pod>(), managed_by_operator.clone(), |pod| {
+            cluster_of(&pod)
         })
-        .reconcile_on(requests::watch(apis.api::<EtcdBackup>(), context.fence()))
-        .reconcile_on(requests::watch(apis.api::<EtcdRestore>(), context.fence()))
+        .watches(
+            apis.api::<PersistentVolumeClaim>(),
+            managed_by_operator,
+            |pvc| cluster_of(&pvc),
+        )
+        .reconcile_on(requests::watch(
+            apis.api::<EtcdBackup>(),
+            context.lease_deadline(),
+        ))
+        .reconcile_on(requests::watch(
+            apis.api::<EtcdRestore>(),
+            context.lease_deadline(),
+        ))
         .reconcile_all_on(apis.watch_cordons())
         .graceful_shutdown_on(shutdown)
         .run(run, on_error, context.clone())
         .for_each(|result| {
-            // The reconciler is not called for a cluster that is gone.
+            // The reconciler is not called for a deleted cluster, so that cluster's state and metrics are dropped here.
             if let Err(controller::Error::ObjectNotFound(cluster)) = result {
                 context.forget_cluster(
                     cluster.namespace.as_deref().unwrap_or_default(),

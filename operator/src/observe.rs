@@ -2,8 +2,8 @@
 //!
 //! Nothing comes from a watch cache: a list that lags behind our own write would cause a member to be created twice.
 //!
-//! This file orders the reads. `objects.rs` sorts the objects with the cluster's label into [`Observed`], `statuses.rs`
-//! queries the members, and the other files read what their names say.
+//! This file orders the reads. `objects.rs` records the objects with the cluster's label in [`Observed`], `statuses.rs`
+//! queries the members, and the other submodules read backups, certificates and nodes.
 
 mod backups;
 mod certificates;
@@ -38,10 +38,11 @@ use crate::{Error, etcd::Etcd};
 
 /// Timeout of a read.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum number of characters that are used of the restart annotation, which is copied to pods.
+/// The restart annotation is truncated to this number of characters before it is copied to pods.
 const MAX_RESTART_CHARS: usize = 64;
 
-/// Observes one cluster. Returns `None` if the EtcdCluster does not exist.
+/// Observes one cluster. Returns `None` if the EtcdCluster does not exist. `failure` is the failure of the last
+/// executed step, which is passed on to the planner.
 ///
 /// # Errors
 /// A request to the API server failed. Members that do not respond are recorded in the result instead.
@@ -61,6 +62,7 @@ pub async fn observe<E: Etcd>(
     let names = Names::of(&cluster);
     let restart: Option<String> = annotation(&cluster.metadata, names::RESTART)
         .map(|text| text.chars().take(MAX_RESTART_CHARS).collect());
+    // `version` and `requests` are placeholders until the cluster's objects have been read.
     let mut desired = Desired {
         names: &names,
         spec: &cluster.spec,
@@ -70,13 +72,14 @@ pub async fn observe<E: Etcd>(
         settings,
     };
     let mut observed = observe_cluster_object(&cluster, &desired, now, failure);
-    let other_pods = objects::read_objects(client, &desired, &mut observed).await?;
+    let non_member_pods = objects::read_objects(client, &desired, &mut observed).await?;
 
-    // The TLS mode and the version are known only after the objects were read.
-    let final_names = observed.names.clone();
+    // Complete `desired`: the TLS mode, the version and the resource requests depend on the objects that were just
+    // read.
+    let names_with_tls_mode = observed.names.clone();
     let version = observed.version();
     let requests = observed.status.requests.clone();
-    desired.names = &final_names;
+    desired.names = &names_with_tls_mode;
     desired.version = &version;
     desired.requests = requests.as_ref();
     observed.template = desired.template_id();
@@ -85,14 +88,14 @@ pub async fn observe<E: Etcd>(
     Box::pin(backups::read_backups(
         client,
         &desired,
-        &other_pods,
+        &non_member_pods,
         &mut observed,
     ))
     .await?;
     read_storage_classes(client, &mut observed).await?;
     nodes::read_relevant_nodes(client, &mut observed).await?;
 
-    query_pods(etcd, &mut observed).await;
+    query_members_and_archiver(etcd, &mut observed).await;
     Ok(Some(observed))
 }
 
@@ -119,7 +122,7 @@ fn observe_cluster_object(
         maintenance: Maintenance::of(&cluster.spec.maintenance_windows, now),
         settings: desired.settings.clone(),
         fenced: annotated_members(metadata, names::FENCE, desired.names),
-        replace: annotated_members(metadata, names::REPLACE, desired.names),
+        members_to_replace: annotated_members(metadata, names::REPLACE, desired.names),
         spec_hash: desired.spec_hash(),
         pki,
         backups: Backups {
@@ -130,7 +133,7 @@ fn observe_cluster_object(
         },
         failure,
 
-        // Later reads fill these in.
+        // `observe` fills in the remaining fields from later reads.
         template: TemplateId::default(),
         members: BTreeMap::new(),
         foreign: Vec::new(),
@@ -153,22 +156,23 @@ fn observe_cluster_object(
     }
 }
 
-/// Queries the members and the archiver in parallel, and then the voters about their cluster.
-async fn query_pods<E: Etcd>(etcd: &E, observed: &mut Observed) {
+/// Queries all members and the archiver in parallel. Then asks the voters for the member list and the alarms.
+async fn query_members_and_archiver<E: Etcd>(etcd: &E, observed: &mut Observed) {
     let etcd = etcd.for_cluster(&ConnectionSettings::for_cluster(observed));
-    let (responses, presented, connected, report) = join4(
+    let (member_statuses, presented_certificates, connected_clients, archiver_report) = join4(
         statuses::fetch_statuses(&etcd, observed),
-        certificates::fetch_presented(&etcd, observed),
-        Box::pin(certificates::fetch_connected(&etcd, observed)),
+        certificates::fetch_presented_certificates(&etcd, observed),
+        Box::pin(certificates::fetch_connected_clients(&etcd, observed)),
         backups::fetch_archiver_report(&etcd, observed),
     )
     .await;
-    observed.pki.connected = connected;
-    observed.backups.report = report;
-    observed.pki.record_presented(presented);
-    statuses::query_cluster(&etcd, observed, responses).await;
+    observed.pki.connected = connected_clients;
+    observed.backups.report = archiver_report;
+    observed.pki.record_presented(presented_certificates);
+    statuses::query_cluster(&etcd, observed, member_statuses).await;
 }
 
+/// Runs a read request to the API server with a timeout. `action` describes it in the error.
 pub(crate) async fn read<T>(
     action: &str,
     request: impl Future<Output = kube::Result<T>>,
@@ -182,7 +186,12 @@ pub(crate) async fn read<T>(
     }
 }
 
-pub(crate) async fn list<K>(client: &Client, names: &Names, kinds: &str) -> Result<Vec<K>, Error>
+/// Lists the objects of one kind that have the cluster's label. `plural_kind` names the kind in the error.
+pub(crate) async fn list<K>(
+    client: &Client,
+    names: &Names,
+    plural_kind: &str,
+) -> Result<Vec<K>, Error>
 where
     K: kube::Resource<DynamicType = (), Scope = kube::core::NamespaceResourceScope>
         + Clone
@@ -191,12 +200,12 @@ where
 {
     let api: Api<K> = Api::namespaced(client.clone(), &names.namespace);
     let selector = ListParams::default().labels(&names.selector());
-    Ok(read(&format!("list {kinds}"), api.list(&selector))
+    Ok(read(&format!("list {plural_kind}"), api.list(&selector))
         .await?
         .items)
 }
 
-/// The members that an annotation names.
+/// The numbers of the members whose names an annotation lists, separated by commas.
 fn annotated_members(metadata: &ObjectMeta, key: &str, names: &Names) -> BTreeSet<i64> {
     let annotated = annotation(metadata, key).unwrap_or_default();
     let members = annotated.split(',').map(str::trim);
@@ -205,9 +214,10 @@ fn annotated_members(metadata: &ObjectMeta, key: &str, names: &Names) -> BTreeSe
         .collect()
 }
 
-/// Reads the StorageClasses of PVCs that need expansion.
+/// Records for each PVC that is smaller than the spec whether its StorageClass allows volume expansion.
 async fn read_storage_classes(client: &Client, observed: &mut Observed) -> Result<(), Error> {
-    let desired = quantity::bytes(&observed.spec.storage.size).unwrap_or_default();
+    let desired_bytes = quantity::bytes(&observed.spec.storage.size).unwrap_or_default();
+    // An operator that is limited to namespaces has no permission to read StorageClasses.
     if !observed.settings.watches_all_namespaces {
         return Ok(());
     }
@@ -216,13 +226,13 @@ async fn read_storage_classes(client: &Client, observed: &mut Observed) -> Resul
         .values()
         .filter_map(|member| member.volume.as_ref());
     let wal = observed.spec.storage.wal.as_ref();
-    let desired_wal = wal.and_then(|wal| quantity::bytes(&wal.size));
+    let desired_wal_bytes = wal.and_then(|wal| quantity::bytes(&wal.size));
     let small_wals = volumes
         .clone()
         .filter_map(Volume::wal_volume)
-        .filter(|wal| wal.bytes() < desired_wal.unwrap_or_default());
+        .filter(|wal| wal.bytes() < desired_wal_bytes.unwrap_or_default());
     let too_small = volumes
-        .filter(|volume| volume.bytes() < desired)
+        .filter(|volume| volume.bytes() < desired_bytes)
         .chain(small_wals);
     let classes: Vec<String> = too_small
         .filter_map(|volume| volume.class.clone())

@@ -34,7 +34,8 @@ pub struct Certificates {
 /// The endpoint to probe, and the certificates for it.
 struct Destination {
     endpoint: Endpoint,
-    secure: Option<(Uri, Certificates)>,
+    /// The URL and the certificates for TLS; `None` for a plain connection.
+    tls: Option<(Uri, Certificates)>,
 }
 
 impl Destination {
@@ -45,7 +46,7 @@ impl Destination {
         let Some(uri) = uri.ok().filter(is_url) else {
             return refuse("it has to be a URL like https://db-client.default.svc:2379");
         };
-        let secure = match (uri.scheme_str(), certificates) {
+        let tls_settings = match (uri.scheme_str(), certificates) {
             (Some("http"), None) => None,
             (Some("https"), Some(certificates)) => Some((uri.clone(), certificates.clone())),
             (Some("https"), None) => {
@@ -55,23 +56,24 @@ impl Destination {
             }
             _ => return refuse("certificates require an https:// URL"),
         };
-        let plain = match &secure {
+        // `connect_tls` does the TLS handshake itself, so tonic gets an http:// URL.
+        let http_url = match &tls_settings {
             Some(_) => endpoint.replacen("https", "http", 1),
             None => endpoint.to_owned(),
         };
-        let endpoint = Endpoint::from_shared(plain).map_err(|error| error.to_string())?;
+        let endpoint = Endpoint::from_shared(http_url).map_err(|error| error.to_string())?;
         Ok(Self {
             endpoint: endpoint.connect_timeout(CALL_TIMEOUT).timeout(CALL_TIMEOUT),
-            secure,
+            tls: tls_settings,
         })
     }
 
     async fn connect(&self) -> Result<Channel, String> {
-        let Some((uri, certificates)) = &self.secure else {
+        let Some((uri, certificates)) = &self.tls else {
             let connected = self.endpoint.connect().await;
             return connected.map_err(|error| format!("cannot connect: {error}"));
         };
-        // Read at each attempt, because the files may appear while the probe waits.
+        // The files are read at each attempt, because they may appear while the probe waits.
         let read = |path: &Path| {
             let text = fs::read_to_string(path);
             text.map_err(|error| format!("cannot read {}: {error}", path.display()))
@@ -83,21 +85,22 @@ impl Destination {
         )
         .map_err(|error| error.to_string())?;
         let host = uri.host().unwrap_or_default();
+        // An IPv6 address has brackets in a URL, but not in a TLS server name.
         let host = host.trim_matches(['[', ']']).to_owned();
-        let name = ServerName::try_from(host.clone()).map_err(|error| error.to_string())?;
+        let server_name = ServerName::try_from(host.clone()).map_err(|error| error.to_string())?;
         let port = uri.port_u16().unwrap_or(CLIENT_PORT);
-        connect_tls(self.endpoint.clone(), (host, port), name, config).await
+        connect_tls(self.endpoint.clone(), (host, port), server_name, config).await
     }
 }
 
-/// Puts, reads back and deletes one key of its own. Returns a summary.
+/// Puts, reads back and deletes a random key, and retries until `timeout`. Returns a summary.
 ///
 /// # Errors
 /// The last error, if no attempt succeeded in time.
 pub async fn probe(
     endpoint: &str,
     certificates: Option<&Certificates>,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<String, String> {
     let destination = Destination::parse(endpoint, certificates)?;
     let mut last_error = "nothing was tried".to_owned();
@@ -110,10 +113,10 @@ pub async fn probe(
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     };
-    match tokio::time::timeout(limit, attempts).await {
+    match tokio::time::timeout(timeout, attempts).await {
         Ok(summary) => Ok(format!("{endpoint}: {summary}")),
         Err(_) => Err(format!(
-            "{endpoint}: no success within {limit:?}; the last try: {last_error}"
+            "{endpoint}: no success within {timeout:?}; the last try: {last_error}"
         )),
     }
 }
@@ -123,7 +126,7 @@ async fn probe_once(destination: &Destination) -> Result<String, String> {
     // A random key, so that concurrent probes do not interfere.
     let key = format!("{PROBE_KEYS}/{:016x}", rand::random::<u64>()).into_bytes();
     let value = rand::random::<u64>().to_string().into_bytes();
-    let failed =
+    let describe_failure =
         |call: &'static str| move |status: tonic::Status| format!("{call}: {}", status.message());
 
     let put = PutRequest {
@@ -131,12 +134,16 @@ async fn probe_once(destination: &Destination) -> Result<String, String> {
         value: value.clone().into(),
         ..PutRequest::default()
     };
-    kv.put(put).await.map_err(failed("put"))?;
+    kv.put(put).await.map_err(describe_failure("put"))?;
     let range = RangeRequest {
         key: key.clone().into(),
         ..RangeRequest::default()
     };
-    let read = kv.range(range).await.map_err(failed("get"))?.into_inner();
+    let read = kv
+        .range(range)
+        .await
+        .map_err(describe_failure("get"))?
+        .into_inner();
     let delete = DeleteRangeRequest {
         key: key.into(),
         ..DeleteRangeRequest::default()
@@ -144,7 +151,7 @@ async fn probe_once(destination: &Destination) -> Result<String, String> {
     let deleted = kv
         .delete_range(delete)
         .await
-        .map_err(failed("delete"))?
+        .map_err(describe_failure("delete"))?
         .into_inner();
 
     match read.kvs.first() {

@@ -29,7 +29,7 @@ use planner::{
     plan::{Plan, Step, plan},
     time::backoff,
 };
-use spans::{Work, attribute, start_child};
+use spans::{WorkTracer, attribute, start_child};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span, debug, error_span, field::Empty, info, warn};
@@ -39,19 +39,19 @@ use crate::{
     act::{Executor, Outcome},
     etcd::Etcd,
     events::{EventContent, Events},
-    lease::Fence,
+    lease::LeaseDeadline,
     observe::observe,
     telemetry::Telemetry,
 };
 
-use self::memory::Memory;
+use self::memory::ClusterState;
 
 /// Maximum number of passes in one reconciliation, so that other clusters get their turn.
 const MAX_PASSES: usize = 40;
 /// Requeue interval while an operation waits for etcd's members, whose changes no watch reports.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Requeue interval of an idle cluster. It detects drift that no watch reported.
-pub const REST: Duration = Duration::from_secs(30);
+pub const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum backoff after failed reconciliations.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// Timeout for publishing an event. The reconciliation waits meanwhile.
@@ -62,16 +62,16 @@ pub struct Context<E> {
     pub(crate) client: Client,
     pub(crate) etcd: E,
     pub(crate) settings: Settings,
-    pub(crate) fence: Fence,
+    pub(crate) lease_deadline: LeaseDeadline,
     events: Events,
     pub(crate) telemetry: Telemetry,
-    /// In-memory state for each cluster, such as the last failure. It is reported, and sets the backoff. If it is lost,
-    /// everything is retried at once.
-    memory: Mutex<BTreeMap<(String, String), Memory>>,
+    /// In-memory state of each cluster by namespace and name, such as its last failure and its backoffs. If it is lost,
+    /// every failed step is retried at once.
+    cluster_states: Mutex<BTreeMap<(String, String), ClusterState>>,
     planner: fn(&Observed) -> Plan,
     pub(crate) clock: Clock,
     pub(crate) issue_certificate: IssueFn,
-    traces: Option<Work>,
+    tracer: Option<WorkTracer>,
     pub(crate) shutdown: CancellationToken,
 }
 
@@ -80,7 +80,7 @@ pub type Clock = Box<dyn Fn() -> Timestamp + Send + Sync>;
 
 /// An operator's in-memory state of clusters, by namespace and name. It is empty in a new process.
 #[derive(Clone, Debug, Default)]
-pub struct Memories(BTreeMap<(String, String), Memory>);
+pub struct Memories(BTreeMap<(String, String), ClusterState>);
 
 /// The result of a pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,10 +89,10 @@ pub enum PassOutcome {
     Gone,
     /// Something changed. Run another pass.
     Again,
-    /// An operation is in progress.
+    /// An operation is in progress, so the cluster is polled soon.
     Waiting,
-    /// Nothing to do.
-    Resting,
+    /// Nothing to do until something changes.
+    Idle,
 }
 
 impl<E: Etcd> Context<E> {
@@ -101,7 +101,7 @@ impl<E: Etcd> Context<E> {
         client: Client,
         etcd: E,
         settings: Settings,
-        fence: Fence,
+        lease_deadline: LeaseDeadline,
         telemetry: Telemetry,
         identity: &str,
     ) -> Self {
@@ -110,20 +110,20 @@ impl<E: Etcd> Context<E> {
             client,
             etcd,
             settings,
-            fence,
+            lease_deadline,
             telemetry,
-            memory: Mutex::default(),
+            cluster_states: Mutex::default(),
             planner: plan,
             clock: Box::new(Timestamp::now),
             issue_certificate: Box::new(issue_certificate),
-            traces: None,
+            tracer: None,
             shutdown: CancellationToken::new(),
         }
     }
 
     /// Records a trace of each reconciliation.
-    pub fn with_traces(mut self, traces: Option<Work>) -> Self {
-        self.traces = traces;
+    pub fn with_traces(mut self, tracer: Option<WorkTracer>) -> Self {
+        self.tracer = tracer;
         self
     }
 
@@ -141,12 +141,12 @@ impl<E: Etcd> Context<E> {
 
     /// Copies the in-memory state, so that a test can continue with it in another context.
     pub fn clone_memories(&self) -> Memories {
-        Memories(self.memory.lock().clone())
+        Memories(self.cluster_states.lock().clone())
     }
 
     /// Starts with the in-memory state of another context.
-    pub fn with_memories(mut self, memories: Memories) -> Self {
-        self.memory = Mutex::new(memories.0);
+    pub fn with_memories(mut self, states: Memories) -> Self {
+        self.cluster_states = Mutex::new(states.0);
         self
     }
 
@@ -163,10 +163,10 @@ impl<E: Etcd> Context<E> {
     pub async fn run_pass(&self, namespace: &str, name: &str) -> Result<PassOutcome, Error> {
         let key = (namespace.to_owned(), name.to_owned());
         let failure = self
-            .memory
+            .cluster_states
             .lock()
             .get(&key)
-            .and_then(|memory| memory.failure.clone());
+            .and_then(|state| state.failure.clone());
         let observation = observe(
             &self.client,
             &self.etcd,
@@ -175,34 +175,34 @@ impl<E: Etcd> Context<E> {
             (namespace, name),
             failure,
         );
-        // Shutdown waits only for a change in progress, and cancels an observation. The next operator should take over
-        // soon, and unresponsive members can delay each of many passes.
+        // Shutdown cancels an observation, and waits only for a change in progress. Unresponsive members could
+        // otherwise delay each of many passes, and with them the takeover by the next operator.
         let observation = tokio::select! {
             biased;
             () = self.shutdown.cancelled() => return Ok(PassOutcome::Waiting),
-            observation = start_child("observe", || []).run(observation) => observation?,
+            result = start_child("observe", || []).run(observation) => result?,
         };
         let Some(mut observed) = observation else {
             self.forget_cluster(namespace, name);
             return Ok(PassOutcome::Gone);
         };
 
-        self.memory
+        self.cluster_states
             .lock()
             .entry(key.clone())
             .or_default()
             .merge_observation(&mut observed);
-        let operation = observed
+        let operation_id = observed
             .status
             .operation
             .as_ref()
             .map_or("", |operation| operation.id.as_str());
         // Adds the operation's ID to each log line about it.
-        Span::current().record("operation", operation);
+        Span::current().record("operation", operation_id);
 
         let plan = (self.planner)(&observed);
-        self.telemetry.cluster(namespace, name, &plan.status);
-        self.note_rule(key.clone(), plan.rule);
+        self.telemetry.record_cluster(namespace, name, &plan.status);
+        self.record_deciding_rule(key.clone(), plan.rule);
 
         let etcd = self
             .etcd
@@ -210,9 +210,10 @@ impl<E: Etcd> Context<E> {
         let executor = Executor {
             client: &self.client,
             etcd: &etcd,
-            fence: &self.fence,
+            lease_deadline: &self.lease_deadline,
             issue_certificate: &self.issue_certificate,
         };
+        // A changed status is written first and ends the pass, so an operation is recorded before its first effect.
         if plan.status != observed.status {
             executor.update_status(&observed, &plan.status).await?;
             self.announce_status(&observed, &plan.status).await;
@@ -226,48 +227,49 @@ impl<E: Etcd> Context<E> {
 
         let step = plan.step.name();
         debug!(step, "doing");
-        self.telemetry.step(step);
-        let traced = start_child(step, || {
-            [attribute("cairn.operation", operation.to_owned())]
+        self.telemetry.record_step(step);
+        let step_span = start_child(step, || {
+            [attribute("cairn.operation", operation_id.to_owned())]
         });
-        match traced
+        match step_span
             .clone()
             .run(executor.execute_step(&observed, &plan.step))
             .await
         {
             Ok(outcome) => {
-                traced.add_attribute(|| attribute("cairn.outcome", format!("{outcome:?}")));
+                step_span.add_attribute(|| attribute("cairn.outcome", format!("{outcome:?}")));
                 info!(step, ?outcome, "done");
                 {
-                    let mut memories = self.memory.lock();
-                    let memory = memories.entry(key).or_default();
+                    let mut states = self.cluster_states.lock();
+                    let state = states.entry(key).or_default();
                     if outcome == Outcome::NotYet {
-                        memory.record_postponed(&plan.step, observed.now);
+                        state.record_postponed(&plan.step, observed.now);
                         return Ok(PassOutcome::Waiting);
                     }
-                    memory.record_success(&plan.step);
+                    state.record_success(&plan.step);
                 }
                 self.announce_step(&observed, &plan.step).await;
                 Ok(PassOutcome::Again)
             }
             Err(error) => {
-                traced.mark_failed(&error);
+                step_span.mark_failed(&error);
+                // A conflict is no failure: the object changed after it was observed, and the next pass sees that.
                 if !error.is_conflict() {
-                    let mut memories = self.memory.lock();
-                    let memory = memories.entry(key).or_default();
-                    memory.record_failure(&plan.step, &error, observed.now);
+                    let mut states = self.cluster_states.lock();
+                    let state = states.entry(key).or_default();
+                    state.record_failure(&plan.step, &error, observed.now);
                 }
                 Err(error)
             }
         }
     }
 
-    /// Logs the deciding rule only when it changes, because passes run constantly.
-    fn note_rule(&self, key: (String, String), rule: &'static str) {
+    /// Counts the planner rule that decided this pass. The rule is logged only if it differs from the previous one.
+    fn record_deciding_rule(&self, key: (String, String), rule: &'static str) {
         self.telemetry.record_rule(rule);
-        let mut memory = self.memory.lock();
-        let last = &mut memory.entry(key).or_default().rule;
-        if std::mem::replace(last, rule) != rule {
+        let mut cluster_states = self.cluster_states.lock();
+        let last_rule = &mut cluster_states.entry(key).or_default().rule;
+        if std::mem::replace(last_rule, rule) != rule {
             info!(rule, "the deciding planner rule changed");
         }
     }
@@ -275,13 +277,23 @@ impl<E: Etcd> Context<E> {
     /// Clears the last failure, because nothing is left to do. If there was one, another pass removes it from the
     /// status.
     fn clear_failure(&self, key: (String, String)) -> PassOutcome {
-        let failed = self.memory.lock().entry(key).or_default().failure.take();
-        failed.map_or(PassOutcome::Resting, |_| PassOutcome::Again)
+        let failure = self
+            .cluster_states
+            .lock()
+            .entry(key)
+            .or_default()
+            .failure
+            .take();
+        if failure.is_some() {
+            PassOutcome::Again
+        } else {
+            PassOutcome::Idle
+        }
     }
 
-    /// The Lease's fence.
-    pub fn fence(&self) -> Fence {
-        self.fence.clone()
+    /// The deadline until which this operator holds the Lease and may make changes.
+    pub fn lease_deadline(&self) -> LeaseDeadline {
+        self.lease_deadline.clone()
     }
 
     /// Begins the shutdown: no new step is started.
@@ -292,7 +304,7 @@ impl<E: Etcd> Context<E> {
     /// Drops the in-memory state and the metrics of a deleted cluster.
     pub fn forget_cluster(&self, namespace: &str, name: &str) {
         let key = (namespace.to_owned(), name.to_owned());
-        self.memory.lock().remove(&key);
+        self.cluster_states.lock().remove(&key);
         self.telemetry.forget_cluster(namespace, name);
     }
 
@@ -301,24 +313,24 @@ impl<E: Etcd> Context<E> {
     /// # Errors
     /// The last pass failed.
     pub async fn reconcile(&self, namespace: &str, name: &str) -> Result<PassOutcome, Error> {
-        let traced = self
-            .traces
+        let span = self
+            .tracer
             .as_ref()
-            .map(|traces| {
+            .map(|tracer| {
                 let cluster = attribute("cairn.cluster", name.to_owned());
                 let namespace = attribute("k8s.namespace.name", namespace.to_owned());
-                traces.begin("reconcile", [cluster, namespace])
+                tracer.begin("reconcile", [cluster, namespace])
             })
             .unwrap_or_default();
-        let result = traced.clone().run(self.run_passes(namespace, name)).await;
+        let result = span.clone().run(self.run_passes(namespace, name)).await;
         if let Err(error) = &result {
-            traced.mark_failed(error);
+            span.mark_failed(error);
         }
         result
     }
 
     async fn run_passes(&self, namespace: &str, name: &str) -> Result<PassOutcome, Error> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut result = Ok(PassOutcome::Again);
         for _ in 0..MAX_PASSES {
             result = self.run_pass(namespace, name).await;
@@ -334,28 +346,28 @@ impl<E: Etcd> Context<E> {
             Err(error) => error.reason(),
         };
         self.telemetry
-            .record_reconciliation(outcome, began.elapsed());
+            .record_reconciliation(outcome, started_at.elapsed());
         result
     }
 
     /// Updates and returns the number of consecutive failed reconciliations of a cluster.
-    fn count_errors(&self, key: (String, String), failed: bool) -> u32 {
-        let mut memory = self.memory.lock();
-        if !failed {
-            if let Some(memory) = memory.get_mut(&key) {
-                memory.errors = 0;
+    fn update_consecutive_errors(&self, key: (String, String), has_failed: bool) -> u32 {
+        let mut cluster_states = self.cluster_states.lock();
+        if !has_failed {
+            if let Some(state) = cluster_states.get_mut(&key) {
+                state.errors = 0;
             }
             return 0;
         }
-        let memory = memory.entry(key).or_default();
-        memory.errors = memory.errors.saturating_add(1);
-        memory.errors
+        let state = cluster_states.entry(key).or_default();
+        state.errors = state.errors.saturating_add(1);
+        state.errors
     }
 
     /// Publishes an event about an object.
     pub(crate) async fn publish(
         &self,
-        about: &ObjectReference,
+        regarding: &ObjectReference,
         kind: EventType,
         (reason, action): (&str, &str),
         note: &str,
@@ -366,11 +378,13 @@ impl<E: Etcd> Context<E> {
             action,
             note,
         };
-        let Ok(remaining) = self.fence.remaining() else {
+        // An operator that has lost the Lease publishes nothing.
+        let Ok(remaining) = self.lease_deadline.remaining() else {
             return;
         };
-        let limit = remaining.min(EVENT_TIMEOUT);
-        let published = tokio::time::timeout(limit, self.events.publish(about, content)).await;
+        let timeout = remaining.min(EVENT_TIMEOUT);
+        let published =
+            tokio::time::timeout(timeout, self.events.publish(regarding, content)).await;
         // Events are informational, so a failure is ignored.
         if !matches!(published, Ok(Ok(()))) {
             debug!(reason, "failed to publish an event");
@@ -378,6 +392,7 @@ impl<E: Etcd> Context<E> {
     }
 }
 
+/// A reference to the EtcdCluster, for events about it.
 pub(crate) fn object_reference(names: &Names) -> ObjectReference {
     ObjectReference {
         api_version: Some(format!("{}/{}", crds::GROUP, crds::VERSION)),
@@ -389,7 +404,7 @@ pub(crate) fn object_reference(names: &Names) -> ObjectReference {
     }
 }
 
-/// Adds jitter, so that many clusters are not requeued at once.
+/// Adds up to 20 % of jitter in either direction, so that many clusters are not requeued at once.
 pub(crate) fn add_jitter(time: Duration) -> Duration {
     time.mul_f64(rand::random_range(0.8..1.2))
 }
@@ -422,20 +437,22 @@ pub async fn run<E: Etcd>(
 
     // A span of the level `error` is always enabled, so each log line names its cluster.
     let span = error_span!("reconcile", namespace, cluster = name, operation = Empty);
-    let result = async {
+    let reconciliation = async {
         let result = context.reconcile(&namespace, &name).await;
-        let errors = context.count_errors((namespace.clone(), name.clone()), result.is_err());
+        let errors =
+            context.update_consecutive_errors((namespace.clone(), name.clone()), result.is_err());
         if let Err(error) = &result {
             warn!(%error, errors, "reconciliation failed; retrying");
         }
         result
     };
 
-    Ok(match result.instrument(span).await? {
+    Ok(match reconciliation.instrument(span).await? {
         PassOutcome::Gone => Action::await_change(),
+        // `MAX_PASSES` was reached. Continue almost at once, after other clusters have had their turn.
         PassOutcome::Again => Action::requeue(Duration::from_millis(10)),
         PassOutcome::Waiting => Action::requeue(add_jitter(POLL_INTERVAL)),
-        PassOutcome::Resting => Action::requeue(add_jitter(REST)),
+        PassOutcome::Idle => Action::requeue(add_jitter(IDLE_INTERVAL)),
     })
 }
 
@@ -446,8 +463,8 @@ pub fn on_error<E: Etcd>(
     context: Arc<Context<E>>,
 ) -> Action {
     let key = (cluster.namespace().unwrap_or_default(), cluster.name_any());
-    let memory = context.memory.lock();
-    let errors = memory.get(&key).map_or(0, |memory| memory.errors);
+    let cluster_states = context.cluster_states.lock();
+    let errors = cluster_states.get(&key).map_or(0, |state| state.errors);
     let delay = backoff(Duration::from_millis(500), errors, MAX_BACKOFF);
     Action::requeue(add_jitter(delay))
 }

@@ -1,5 +1,5 @@
-//! Watches EtcdBackups and EtcdRestores. The reconciliation of their cluster executes them. Requests that no
-//! reconciliation would see are refused here.
+//! Watches the requests for backups and restores: EtcdBackups and EtcdRestores. The reconciliation of their cluster
+//! executes them. A request whose cluster is missing or has no `spec.backup` is refused here instead.
 
 use crds::EtcdCluster;
 use futures::{Stream, StreamExt};
@@ -8,16 +8,16 @@ use kube::{
     core::DeserializeGuard,
     runtime::{WatchStreamExt, reflector::ObjectRef, watcher},
 };
-use planner::backup::{NO_BACKUP, Request};
+use planner::backup::{NO_BACKUP_MESSAGE, Request};
 use tracing::warn;
 
-use crate::{Error, act::api::write_status, lease::Fence, observe::read};
+use crate::{Error, act::api::write_status, lease::LeaseDeadline, observe::read};
 
-/// Yields the clusters whose requests change. This watch has its own backoff: as one of the controller's watches, a
+/// Yields the cluster of each request that changes. This watch has its own backoff. If it shared the controller's, a
 /// missing CRD would delay the events of all other kinds.
 pub fn watch<K: Request>(
     api: Api<K>,
-    fence: Fence,
+    lease_deadline: LeaseDeadline,
 ) -> impl Stream<Item = ObjectRef<DeserializeGuard<EtcdCluster>>> + Send {
     let client = api.clone().into_client();
     let changes = watcher(api, watcher::Config::default())
@@ -25,14 +25,15 @@ pub fn watch<K: Request>(
         .touched_objects();
     changes.filter_map(move |request| {
         let client = client.clone();
-        let fence = fence.clone();
+        let lease_deadline = lease_deadline.clone();
         async move {
             let kind = K::kind(&());
             let request = request
                 .inspect_err(|error| warn!(%kind, %error, "failed to watch; is its CRD installed?"))
                 .ok()?;
             if request.is_pending()
-                && let Err(error) = refuse_if_unserved(&client, &fence, &request).await
+                && let Err(error) =
+                    fail_if_cluster_has_no_backup(&client, &lease_deadline, &request).await
             {
                 warn!(%kind, name = request.name_any(), %error, "failed to check the request");
             }
@@ -41,20 +42,23 @@ pub fn watch<K: Request>(
     })
 }
 
-async fn refuse_if_unserved<K: Request>(
+/// Marks a request as failed if its cluster does not exist or has no `spec.backup`.
+async fn fail_if_cluster_has_no_backup<K: Request>(
     client: &Client,
-    fence: &Fence,
+    lease_deadline: &LeaseDeadline,
     request: &K,
 ) -> Result<(), Error> {
     let api: Api<EtcdCluster> =
         Api::namespaced(client.clone(), &request.namespace().unwrap_or_default());
-    let failed = match read("read the EtcdCluster", api.get_opt(request.cluster())).await? {
+    let failed_request = match read("read the EtcdCluster", api.get_opt(request.cluster())).await? {
         None => request.with_failure(&format!(
             "there is no EtcdCluster {} in this namespace",
             request.cluster()
         )),
-        Some(cluster) if cluster.spec.backup.is_none() => request.with_failure(NO_BACKUP),
+        Some(cluster) if cluster.spec.backup.is_none() => request.with_failure(NO_BACKUP_MESSAGE),
         Some(_) => return Ok(()),
     };
-    write_status(client, fence, &*failed).await.map(drop)
+    write_status(client, lease_deadline, &*failed_request)
+        .await
+        .map(drop)
 }

@@ -1,4 +1,5 @@
-//! Calls that take longer than a pass. They continue in the background, and a repeated request joins the running call.
+//! Calls to etcd that outlast a reconciliation. A call runs in the background. A request is one attempt to get its
+//! result: the first request starts the call, and later ones wait for the same call.
 
 use std::{collections::HashMap, future::Future, sync::Arc, time::Duration};
 
@@ -18,10 +19,10 @@ const STALE_AFTER: Duration = Duration::from_secs(60);
 struct Call<T> {
     result: Shared<BoxFuture<'static, Result<T, String>>>,
     /// The time of the last request.
-    requested_at: Instant,
+    last_requested_at: Instant,
 }
 
-/// Running calls, by name. Clones share them. Nothing depends on this state: a new process starts the calls again.
+/// Running calls, by name. Clones share them. Losing them is harmless: a new process starts the calls again.
 #[derive(Clone, Default)]
 pub struct SlowCalls<T>(Arc<Mutex<HashMap<String, Call<T>>>>);
 
@@ -34,7 +35,7 @@ impl<T: Clone + Send + Sync + 'static> SlowCalls<T> {
     pub async fn start_or_join<F>(
         &self,
         name: &str,
-        call: impl FnOnce() -> F,
+        make_call: impl FnOnce() -> F,
     ) -> Result<Option<T>, String>
     where
         F: Future<Output = Result<T, String>> + Send + 'static,
@@ -42,19 +43,20 @@ impl<T: Clone + Send + Sync + 'static> SlowCalls<T> {
         let running = {
             let mut calls = self.0.lock();
             let now = Instant::now();
-            calls.retain(|_, call| now - call.requested_at < STALE_AFTER);
-            let start = || {
-                let task = tokio::spawn(call()).map(|ended| match ended {
+            calls.retain(|_, call| now - call.last_requested_at < STALE_AFTER);
+            let start_call = || {
+                let task = tokio::spawn(make_call()).map(|joined| match joined {
                     Ok(result) => result,
                     Err(error) => Err(error.to_string()),
                 });
                 Call {
                     result: task.boxed().shared(),
-                    requested_at: now,
+                    last_requested_at: now,
                 }
             };
-            let call = calls.entry(name.to_owned()).or_insert_with(start);
-            call.requested_at = now;
+            let call = calls.entry(name.to_owned()).or_insert_with(start_call);
+            // Joining a running call keeps it from becoming stale.
+            call.last_requested_at = now;
             call.result.clone()
         };
         match tokio::time::timeout(WAIT_TIMEOUT, running).await {
@@ -75,38 +77,42 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_repeated_request_joins_the_running_call() {
-        let slow = SlowCalls::default();
-        let started = Arc::new(AtomicU32::new(0));
+        let slow_calls = SlowCalls::default();
+        let started_calls = Arc::new(AtomicU32::new(0));
         let request = |seconds: u64, result: Result<u32, String>| {
-            let started = started.clone();
-            slow.start_or_join("db-0", move || async move {
-                started.fetch_add(1, Ordering::Relaxed);
+            let started_calls = started_calls.clone();
+            slow_calls.start_or_join("db-0", move || async move {
+                started_calls.fetch_add(1, Ordering::Relaxed);
                 tokio::time::sleep(Duration::from_secs(seconds)).await;
                 result
             })
         };
+        // The first request starts a call of 12 s that returns 1. Each request waits for 5 s at most.
         assert_eq!(request(12, Ok(1)).await, Ok(None));
         // A cancelled request does not end the call.
-        let impatient = tokio::time::timeout(Duration::from_secs(1), request(12, Ok(2)));
-        assert!(impatient.await.is_err());
+        let cancelled_request = tokio::time::timeout(Duration::from_secs(1), request(12, Ok(2)));
+        assert!(cancelled_request.await.is_err());
+        // Later requests join the same call: it still runs after 11 s, and then returns the first request's result.
         assert_eq!(request(12, Ok(3)).await, Ok(None));
         assert_eq!(request(12, Ok(4)).await, Ok(Some(1)));
-        assert_eq!(started.load(Ordering::Relaxed), 1);
+        assert_eq!(started_calls.load(Ordering::Relaxed), 1);
+        // A finished call is forgotten, so the next request starts a new one.
         assert_eq!(request(1, Err("no".into())).await, Err("no".into()));
-        assert_eq!(started.load(Ordering::Relaxed), 2);
-        assert!(slow.0.lock().is_empty());
+        assert_eq!(started_calls.load(Ordering::Relaxed), 2);
+        assert!(slow_calls.0.lock().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_stale_call_does_not_answer_a_later_request() {
-        let slow = SlowCalls::default();
+        let slow_calls = SlowCalls::default();
         let request = |name: &'static str, seconds: u64, result: u32| {
-            slow.start_or_join(name, move || async move {
+            slow_calls.start_or_join(name, move || async move {
                 tokio::time::sleep(Duration::from_secs(seconds)).await;
                 Ok(result)
             })
         };
-        // One call ends soon, the other one is still running.
+        // The arguments are (name, duration in seconds, result). After 600 s without a request, a call of 6 s has ended
+        // and one of 1800 s still runs. Both are stale, so the next request starts a new call, which returns 2.
         for seconds in [6, 1800] {
             assert_eq!(request("db-0", seconds, 1).await, Ok(None));
             tokio::time::sleep(Duration::from_secs(600)).await;
@@ -116,6 +122,6 @@ mod tests {
         assert_eq!(request("db-1", 6, 1).await, Ok(None));
         tokio::time::sleep(Duration::from_secs(600)).await;
         assert_eq!(request("db-0", 1, 2).await, Ok(Some(2)));
-        assert!(slow.0.lock().is_empty());
+        assert!(slow_calls.0.lock().is_empty());
     }
 }

@@ -39,19 +39,20 @@ struct Inner {
     registry: Registry,
     leader: Gauge,
     reconciles: Family<ResultLabel, Counter>,
-    durations: Histogram,
+    reconcile_durations: Histogram,
     steps: Family<StepLabel, Counter>,
     rules: Family<RuleLabel, Counter>,
-    requests: Family<RequestLabel, Counter>,
-    phases: Family<PhaseLabel, Gauge>,
+    api_requests: Family<RequestLabel, Counter>,
+    clusters_by_phase: Family<PhaseLabel, Gauge>,
     members: Family<ClusterLabel, Gauge>,
     ready_members: Family<ClusterLabel, Gauge>,
     conditions: Family<ConditionLabel, Gauge>,
-    operations: Family<ClusterLabel, Gauge>,
-    next_bases: Family<ClusterLabel, Gauge>,
-    memory: Gauge,
-    known: Mutex<HashMap<(String, String), Phase>>,
-    serving: AtomicBool,
+    operation_start_times: Family<ClusterLabel, Gauge>,
+    next_base_backup_times: Family<ClusterLabel, Gauge>,
+    resident_memory_bytes: Gauge,
+    /// The phase of each cluster, by namespace and name.
+    phase_by_cluster: Mutex<HashMap<(String, String), Phase>>,
+    is_ready: AtomicBool,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
@@ -87,8 +88,8 @@ struct ClusterLabel {
 }
 
 impl ClusterLabel {
-    /// The labels for one of our own conditions. Conditions that others add are omitted, because their number is
-    /// unbounded.
+    /// The labels for one of the operator's conditions. Returns `None` for a condition that another controller added,
+    /// because the number of those is unbounded.
     fn with_condition(&self, condition: &str) -> Option<ConditionLabel> {
         condition::ALL.contains(&condition).then(|| ConditionLabel {
             namespace: self.namespace.clone(),
@@ -115,7 +116,8 @@ impl Telemetry {
     /// Registers all metrics.
     pub fn new() -> Self {
         let mut registry = Registry::with_prefix("cairn_operator");
-        let durations = Histogram::new(exponential_buckets(0.005, 2.0, 14));
+        // 14 buckets that double from 5 ms to about 41 s.
+        let reconcile_durations = Histogram::new(exponential_buckets(0.005, 2.0, 14));
         let inner = Inner {
             leader: register(
                 &mut registry,
@@ -123,13 +125,13 @@ impl Telemetry {
                 "Whether this operator holds the lease",
             ),
             reconciles: register(&mut registry, "reconciles", "Reconciliations by result"),
-            durations: {
+            reconcile_durations: {
                 registry.register(
                     "reconcile_duration_seconds",
                     "Duration of a reconciliation",
-                    durations.clone(),
+                    reconcile_durations.clone(),
                 );
-                durations
+                reconcile_durations
             },
             steps: register(&mut registry, "steps", "Steps that were started"),
             rules: register(
@@ -137,8 +139,8 @@ impl Telemetry {
                 "rules",
                 "Reconciliation passes by the deciding planner rule",
             ),
-            requests: register(&mut registry, "api_requests", "Requests to the API server"),
-            phases: register(&mut registry, "clusters", "Clusters by phase"),
+            api_requests: register(&mut registry, "api_requests", "Requests to the API server"),
+            clusters_by_phase: register(&mut registry, "clusters", "Clusters by phase"),
             members: register(
                 &mut registry,
                 "cluster_members",
@@ -154,55 +156,56 @@ impl Telemetry {
                 "cluster_condition",
                 "Whether a condition of a cluster is True",
             ),
-            operations: register(
+            operation_start_times: register(
                 &mut registry,
                 "cluster_operation_start_time_seconds",
                 "Start time of the current operation as Unix time; 0 if there is none",
             ),
-            next_bases: register(
+            next_base_backup_times: register(
                 &mut registry,
                 "cluster_next_base_time_seconds",
                 "When the next base of a cluster's backup is due as Unix time; 0 if none is",
             ),
-            memory: register(
+            resident_memory_bytes: register(
                 &mut registry,
                 "resident_memory_bytes",
                 "Resident memory of the operator",
             ),
             registry,
-            known: Mutex::default(),
-            serving: AtomicBool::new(false),
+            phase_by_cluster: Mutex::default(),
+            is_ready: AtomicBool::new(false),
         };
 
         let telemetry = Self(Arc::new(inner));
-        telemetry.count_phases(&HashMap::new());
+        // Export a zero for each phase from the start.
+        telemetry.set_phase_gauges(&HashMap::new());
         telemetry
     }
 
     /// Counts a reconciliation.
-    pub fn record_reconciliation(&self, result: &str, took: Duration) {
+    pub fn record_reconciliation(&self, result: &str, duration: Duration) {
         let label = ResultLabel {
             result: result.to_owned(),
         };
         self.0.reconciles.get_or_create(&label).inc();
-        self.0.durations.observe(took.as_secs_f64());
+        self.0.reconcile_durations.observe(duration.as_secs_f64());
     }
 
     /// Counts a step.
-    pub fn step(&self, step: &str) {
+    pub fn record_step(&self, step: &str) {
         let label = StepLabel {
             step: step.to_owned(),
         };
         self.0.steps.get_or_create(&label).inc();
     }
 
-    /// Counts a pass by the rule that decided.
+    /// Counts a reconciliation pass under the planner rule that chose its step.
     pub fn record_rule(&self, rule: &'static str) {
         self.0.rules.get_or_create(&RuleLabel { rule }).inc();
     }
 
     /// Updates the metrics of a cluster from its status.
-    pub fn cluster(&self, namespace: &str, name: &str, status: &EtcdClusterStatus) {
+    pub fn record_cluster(&self, namespace: &str, name: &str, status: &EtcdClusterStatus) {
         let label = ClusterLabel {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
@@ -222,6 +225,7 @@ impl Telemetry {
                 self.0.conditions.get_or_create(&label).set(is_true.into());
             }
         }
+        // Remove the series of the backup condition after backups were switched off.
         if status.backup.is_none()
             && let Some(label) = label.with_condition(condition::BACKUP_HEALTHY)
         {
@@ -232,18 +236,24 @@ impl Telemetry {
             .operation
             .as_ref()
             .map_or(0, |operation| operation.started_at.0.as_second());
-        self.0.operations.get_or_create(&label).set(started_at);
-        let due = status
+        self.0
+            .operation_start_times
+            .get_or_create(&label)
+            .set(started_at);
+        let next_base_backup_at = status
             .backup
             .as_ref()
             .and_then(|backup| backup.next_base.as_ref())
-            .map_or(0, |due| due.0.as_second());
-        self.0.next_bases.get_or_create(&label).set(due);
+            .map_or(0, |time| time.0.as_second());
+        self.0
+            .next_base_backup_times
+            .get_or_create(&label)
+            .set(next_base_backup_at);
 
         if let Some(phase) = status.phase {
-            let mut known = self.0.known.lock();
-            known.insert((label.namespace, label.name), phase);
-            self.count_phases(&known);
+            let mut phase_by_cluster = self.0.phase_by_cluster.lock();
+            phase_by_cluster.insert((label.namespace, label.name), phase);
+            self.set_phase_gauges(&phase_by_cluster);
         }
     }
 
@@ -255,27 +265,30 @@ impl Telemetry {
         };
         self.0.members.remove(&label);
         self.0.ready_members.remove(&label);
-        self.0.operations.remove(&label);
-        self.0.next_bases.remove(&label);
-        for label in condition::ALL
-            .iter()
-            .filter_map(|name| label.with_condition(name))
-        {
-            self.0.conditions.remove(&label);
+        self.0.operation_start_times.remove(&label);
+        self.0.next_base_backup_times.remove(&label);
+        for condition_type in condition::ALL {
+            if let Some(condition_label) = label.with_condition(condition_type) {
+                self.0.conditions.remove(&condition_label);
+            }
         }
-        let mut known = self.0.known.lock();
-        known.remove(&(label.namespace, label.name));
-        self.count_phases(&known);
+        let mut phase_by_cluster = self.0.phase_by_cluster.lock();
+        phase_by_cluster.remove(&(label.namespace, label.name));
+        self.set_phase_gauges(&phase_by_cluster);
     }
 
-    fn count_phases(&self, known: &HashMap<(String, String), Phase>) {
+    /// Sets the number of clusters in each phase, including the phases that have none.
+    fn set_phase_gauges(&self, phase_by_cluster: &HashMap<(String, String), Phase>) {
         for phase in Phase::ALL {
-            let count = known.values().filter(|known| **known == phase).count();
+            let count = phase_by_cluster
+                .values()
+                .filter(|current| **current == phase)
+                .count();
             let label = PhaseLabel {
                 phase: format!("{phase:?}"),
             };
             let count = i64::try_from(count).unwrap_or(i64::MAX);
-            self.0.phases.get_or_create(&label).set(count);
+            self.0.clusters_by_phase.get_or_create(&label).set(count);
         }
     }
 
@@ -285,14 +298,14 @@ impl Telemetry {
     }
 
     /// Makes `/readyz` report success.
-    pub fn serve(&self) {
-        self.0.serving.store(true, Ordering::Relaxed);
+    pub fn mark_ready(&self) {
+        self.0.is_ready.store(true, Ordering::Relaxed);
     }
 
     /// Encodes all metrics as OpenMetrics text.
     pub fn text(&self) -> String {
         if let Some(bytes) = resident_memory() {
-            self.0.memory.set(bytes);
+            self.0.resident_memory_bytes.set(bytes);
         }
         let mut text = String::new();
         // Writing into a String cannot fail.
@@ -304,17 +317,17 @@ impl Telemetry {
     pub fn router(&self) -> Router {
         let metrics = self.clone();
         let readiness = self.clone();
-        let content = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+        let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
         Router::new()
             .route(
                 "/metrics",
-                get(move || async move { ([("content-type", content)], metrics.text()) }),
+                get(move || async move { ([("content-type", content_type)], metrics.text()) }),
             )
             .route("/livez", get(|| async { "ok\n" }))
             .route(
                 "/readyz",
                 get(move || async move {
-                    if readiness.0.serving.load(Ordering::Relaxed) {
+                    if readiness.0.is_ready.load(Ordering::Relaxed) {
                         (StatusCode::OK, "ok\n")
                     } else {
                         (
@@ -382,26 +395,28 @@ where
     fn call(&mut self, request: Request<A>) -> Self::Future {
         let method = request.method().to_string();
         let uri = request.uri().clone();
-        let requests = self.telemetry.0.requests.clone();
-        let status = self.inner.call(request);
+        let api_requests = self.telemetry.0.api_requests.clone();
+        let response_future = self.inner.call(request);
         async move {
-            // Only this future runs in the caller's task, and so in its trace.
-            let part = spans::request(|| {
+            // The span starts inside this future, because only the future runs in the caller's task and trace.
+            let span = spans::request(|| {
                 let path = attribute("url.path", uri.path().to_owned());
                 let http_method = attribute("http.request.method", method.clone());
                 (method.clone(), [http_method, path])
             });
-            let status = status.await;
-            let code = match &status {
+            let result = response_future.await;
+            let code = match &result {
                 Ok(response) => response.status().as_str().to_owned(),
                 Err(_) => "error".to_owned(),
             };
-            if let Ok(response) = &status {
+            if let Ok(response) = &result {
                 let code = i64::from(response.status().as_u16());
-                part.add_attribute(|| attribute("http.response.status_code", code));
+                span.add_attribute(|| attribute("http.response.status_code", code));
             }
-            requests.get_or_create(&RequestLabel { method, code }).inc();
-            status
+            api_requests
+                .get_or_create(&RequestLabel { method, code })
+                .inc();
+            result
         }
         .boxed()
     }
@@ -421,7 +436,7 @@ mod tests {
             replicas: 3,
             ..EtcdClusterStatus::default()
         };
-        telemetry.cluster("prod", "db", &status);
+        telemetry.record_cluster("prod", "db", &status);
         let series = r#"cairn_operator_cluster_members{namespace="prod",name="db"} 3"#;
         let running = r#"cairn_operator_clusters{phase="Running"} "#;
         assert!(telemetry.text().contains(series), "{}", telemetry.text());
@@ -431,9 +446,11 @@ mod tests {
         assert!(telemetry.text().contains(&format!("{running}0")));
     }
 
-    /// The page has a row for each metric family: its name in queries, its labels and its help text.
+    /// The reference page must have a row for each metric family: its name (with `_total` for a counter), its labels
+    /// and its help text.
     #[test]
     fn every_metric_is_documented() {
+        // Record a value in each family, so that its labels appear in the output.
         let telemetry = Telemetry::new();
         let status = serde_json::from_value(json!({
             "phase": "Running",
@@ -442,35 +459,40 @@ mod tests {
                 "lastTransitionTime": "2026-01-01T00:00:00Z",
             }],
         }));
-        telemetry.cluster("prod", "db", &status.unwrap());
+        telemetry.record_cluster("prod", "db", &status.unwrap());
         telemetry.record_reconciliation("success", Duration::ZERO);
-        telemetry.step("Hold");
+        telemetry.record_step("Hold");
         telemetry.record_rule("ScaleOut");
+        // API requests have no `record_` method, because the client's middleware counts them.
         let request = RequestLabel {
             method: String::new(),
             code: String::new(),
         };
-        telemetry.0.requests.get_or_create(&request).inc();
+        telemetry.0.api_requests.get_or_create(&request).inc();
 
+        // Build the expected rows from the OpenMetrics text.
         let text = telemetry.text();
         let mut rows = Vec::new();
         for family in text.split("# HELP ").skip(1) {
             let (head, series) = family.split_once("\n").unwrap();
             let (name, help) = head.split_once(' ').unwrap();
-            let counts = series.starts_with(&format!("# TYPE {name} counter"));
-            let labels = series.lines().find(|line| !line.starts_with('#')).unwrap();
-            let labels = labels.split_once('{').map_or("", |(_, labels)| labels);
+            let is_counter = series.starts_with(&format!("# TYPE {name} counter"));
+            let first_sample = series.lines().find(|line| !line.starts_with('#')).unwrap();
+            let labels = first_sample
+                .split_once('{')
+                .map_or("", |(_, labels)| labels);
             let labels: Vec<String> = labels
                 .split("\",")
                 .filter_map(|label| label.split_once('='))
                 .map(|(label, _)| label)
+                // `le` is the bucket bound of a histogram.
                 .filter(|label| *label != "le")
                 .map(|label| format!("`{label}`"))
                 .collect();
-            let total = if counts { "_total" } else { "" };
+            let suffix = if is_counter { "_total" } else { "" };
             let help = help.trim_end_matches('.');
             rows.push(format!(
-                "| `{name}{total}` | {} | {help} |",
+                "| `{name}{suffix}` | {} | {help} |",
                 labels.join(", ")
             ));
         }

@@ -32,7 +32,7 @@ fn client_for(server: &Server) -> Grpc {
     })
 }
 
-/// etcd reports only its commit index, not its last log entry.
+/// Cairn's status has its last log entry. etcd reports only its commit index, so `last_entry` must be `None` for it.
 #[tokio::test]
 async fn only_cairn_reports_last_log_entry() {
     for kind in [Kind::Etcd, Kind::Cairn] {
@@ -63,6 +63,7 @@ async fn a_downgrade_is_enabled_and_cancelled() {
             }
         };
 
+        // A cluster can be downgraded by one minor version only: from 3.7 to 3.6, not to 3.5.
         wait_for(&etcd, &addresses[0], has_storage_version((3, 7))).await;
         assert!(etcd.downgrade(&addresses, Some("3.5")).await.is_err());
 
@@ -76,6 +77,7 @@ async fn a_downgrade_is_enabled_and_cancelled() {
         };
         wait_for(&etcd, &addresses[0], is_downgrading).await;
 
+        // Cancelling the downgrade is idempotent too, and restores the storage version.
         for _ in 0..2 {
             assert_eq!(
                 etcd.downgrade(&addresses, None).await,

@@ -24,7 +24,7 @@ fn version_flag_prints_version() {
 
 #[test]
 fn invalid_input_is_reported_with_advice() {
-    // The arguments, and a part of the error message.
+    // (arguments, a part of the expected error message)
     let cases: &[(&[&str], &str)] = &[
         (&["--frobnicate"], "unexpected argument '--frobnicate'"),
         (&["run", "--concurrency=0"], "0 is not in 1..=256"),
@@ -34,6 +34,7 @@ fn invalid_input_is_reported_with_advice() {
             &["--distributed-tracing-address=http://collector:4317"],
             "a host and a port, such as localhost:4317",
         ),
+        // The unclosed bracket makes the log filter invalid. Port 0 avoids a conflict over the metrics port.
         (
             &["--metrics-address=127.0.0.1:0", "--log-level=[loud"],
             "use error, warn, info",
@@ -42,6 +43,7 @@ fn invalid_input_is_reported_with_advice() {
             &["--metrics-address=127.0.0.1:0"],
             "set KUBECONFIG to a kubeconfig file",
         ),
+        // The sub-command `probe`: (arguments, a part of the expected error message)
         (&["probe"], "--endpoint"),
         (
             &["probe", "--endpoint=db-client:2379"],

@@ -15,7 +15,7 @@ use mtls::{
 use planner::{
     names::{Names, Side},
     pki::{
-        Authority, CaBundles, Certificate, Issuer, LEAF_LIFE, MemberCertificates, Pki,
+        Authority, CaBundles, Certificate, Issuer, LEAF_LIFETIME, MemberCertificates, Pki,
         PresentedCertificates, subject_alt_names,
     },
 };
@@ -25,13 +25,13 @@ use tokio::{
     net::TcpListener,
 };
 
-fn names() -> Names {
+fn cluster_names() -> Names {
     Names {
         namespace: "prod".into(),
         cluster: "db".into(),
         uid: "u".into(),
         identity: "u".into(),
-        secure: true,
+        uses_tls: true,
         accepts_tls_and_plaintext: false,
     }
 }
@@ -42,7 +42,7 @@ fn new_ca(side: Side) -> Issuer {
 }
 
 /// The PKI state of a cluster, as far as one member needs it.
-fn pki(client: Authority, peer: Authority) -> Pki {
+fn pki_with(client: Authority, peer: Authority) -> Pki {
     let bundles = CaBundles {
         client: client.bundle(),
         peer: peer.bundle(),
@@ -56,6 +56,7 @@ fn pki(client: Authority, peer: Authority) -> Pki {
     }
 }
 
+/// A CA that signs with `issuer` and is not being rotated.
 fn authority_of(issuer: &Issuer) -> Authority {
     Authority {
         current: Some(issuer.clone()),
@@ -64,6 +65,8 @@ fn authority_of(issuer: &Issuer) -> Authority {
 }
 
 const ADDRESS: &str = "127.0.0.1";
+/// The number of the member under test, db-0.
+const MEMBER: i64 = 0;
 /// Timeout for a response on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -74,13 +77,19 @@ struct Member {
 
 impl Member {
     /// Writes the files that a member's pod would mount, with certificates issued at `now`.
-    fn write(&self, pki: &mut Pki, now: Timestamp) {
+    fn write_certificates(&self, pki: &mut Pki, now: Timestamp) {
         let mut leaves = MemberCertificates::default();
         for side in Side::ALL {
             let issuer = pki.authority(side).unwrap().current.clone().unwrap();
-            let hosts =
-                subject_alt_names(&names(), 0, side, "cluster.local", &["db.example".into()]);
-            let issued = issue::sign(&issuer, "db-0", &hosts, Use::Member, now, LEAF_LIFE).unwrap();
+            let hosts = subject_alt_names(
+                &cluster_names(),
+                MEMBER,
+                side,
+                "cluster.local",
+                &["db.example".into()],
+            );
+            let issued =
+                issue::sign(&issuer, "db-0", &hosts, Use::Member, now, LEAF_LIFETIME).unwrap();
             assert!(Certificate::read(&issued.certificate)[0].has_key(&issued.key));
             let parsed = Certificate::read(&issued.certificate).remove(0);
             assert_eq!(parsed.hosts, hosts);
@@ -100,7 +109,7 @@ impl Member {
                 fs::write(self.folder.path().join(file), text).unwrap();
             }
         }
-        pki.members.insert(0, leaves);
+        pki.members.insert(MEMBER, leaves);
     }
 
     /// Listens like a member: metrics in plain text, clients and peers with the server's own TLS.
@@ -120,19 +129,20 @@ impl Member {
             tokio::spawn(Arc::clone(&tls).reload_on_change());
             tls
         };
-        let listeners = Side::ALL.map(load);
+        let tls_configs = Side::ALL.map(load);
 
         // The client port, the peer port, and the metrics port without TLS.
         let mut ports = Vec::new();
-        for tls in [Some(&listeners[0]), Some(&listeners[1]), None] {
+        for tls in [Some(&tls_configs[0]), Some(&tls_configs[1]), None] {
             let listener = TcpListener::bind((ADDRESS, 0)).await.unwrap();
             ports.push(listener.local_addr().unwrap().port());
-            let acceptor = tls.map(|tls| Acceptor::new(Arc::clone(tls), false));
-            let listeners = listeners.clone();
+            let check_addresses = false;
+            let acceptor = tls.map(|tls| Acceptor::new(Arc::clone(tls), check_addresses));
+            let tls_configs = tls_configs.clone();
             tokio::spawn(async move {
                 while let Ok((stream, _)) = listener.accept().await {
                     let acceptor = acceptor.clone();
-                    let listeners = listeners.clone();
+                    let tls_configs = tls_configs.clone();
                     tokio::spawn(async move {
                         match acceptor {
                             Some(acceptor) => {
@@ -140,7 +150,7 @@ impl Member {
                                     respond(stream, "{}").await;
                                 }
                             }
-                            None => respond(stream, &metrics(&listeners)).await,
+                            None => respond(stream, &metrics(&tls_configs)).await,
                         }
                     });
                 }
@@ -168,6 +178,7 @@ fn metrics(listeners: &[Arc<Tls>]) -> String {
     format!("other 1\n{}", lines.collect::<String>())
 }
 
+/// Answers one HTTP request with `body`.
 async fn respond(mut stream: impl AsyncRead + AsyncWrite + Unpin, body: &str) {
     let mut request = Vec::new();
     while !request.ends_with(b"\r\n\r\n") {
@@ -180,9 +191,11 @@ async fn respond(mut stream: impl AsyncRead + AsyncWrite + Unpin, body: &str) {
     let text = format!("HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n{body}");
     stream.write_all(text.as_bytes()).await.unwrap();
     let _ = stream.flush().await;
+    // Keep the connection open until the client closes it.
     let _ = stream.read_u8().await;
 }
 
+/// The operator's client for a member that it expects to have the name `host` and certificates of the CAs in `pki`.
 fn dialer(ports: Ports, host: String, pki: &Pki) -> Dialer {
     let hosts = BTreeMap::from([(ADDRESS.to_owned(), host)]);
     Dialer::with_ports(ports).for_cluster(&ConnectionSettings::new(hosts, pki))
@@ -200,18 +213,19 @@ async fn wait_for_certificates(dialer: &Dialer, expected: &PresentedCertificates
     waited.unwrap_or_else(|_| panic!("{presented:?}, not {expected:?}"));
 }
 
+/// The two stages of a rotation from `old` to a new CA: the new CA is first only trusted, and then signs.
 fn rotation_stages(side: Side, old: &Issuer) -> (Authority, Authority) {
     let next = new_ca(side);
-    let announced = Authority {
+    let next_trusted = Authority {
         next: Some(next.clone()),
         ..authority_of(old)
     };
-    let switched = Authority {
+    let next_signing = Authority {
         old: vec![old.certificate.clone()],
         ..authority_of(&next)
     };
-    assert_eq!(announced.bundle(), switched.bundle());
-    (announced, switched)
+    assert_eq!(next_trusted.bundle(), next_signing.bundle());
+    (next_trusted, next_signing)
 }
 
 #[tokio::test]
@@ -219,65 +233,80 @@ async fn member_reloads_issued_certificates_without_restart() {
     let member = Member {
         folder: tempfile::tempdir().unwrap(),
     };
-    let issuers = Side::ALL.map(new_ca);
-    let mut first = pki(authority_of(&issuers[0]), authority_of(&issuers[1]));
-    member.write(&mut first, Timestamp::now());
+    let [client_ca, peer_ca] = Side::ALL.map(new_ca);
+    let mut initial_pki = pki_with(authority_of(&client_ca), authority_of(&peer_ca));
+    member.write_certificates(&mut initial_pki, Timestamp::now());
     let ports = member.serve().await;
-    let first_dialer = dialer(ports, names().host(0), &first);
-    wait_for_certificates(&first_dialer, &first.expected_certificates(0).unwrap()).await;
+    let initial_dialer = dialer(ports, cluster_names().host(MEMBER), &initial_pki);
+    wait_for_certificates(
+        &initial_dialer,
+        &initial_pki.expected_certificates(MEMBER).unwrap(),
+    )
+    .await;
 
-    // With the wrong host name or unrelated CAs, the handshake fails on both ports.
-    let unrelated = pki(
+    // With the wrong host name or unrelated CAs, the handshake fails on both ports, so no certificate is reported. The
+    // hash of the CA bundle is still known, because it comes from the metrics.
+    let unrelated = pki_with(
         authority_of(&new_ca(Side::Client)),
         authority_of(&new_ca(Side::Peer)),
     );
-    for other in [
-        dialer(ports, names().host(1), &first),
-        dialer(ports, names().host(0), &unrelated),
+    for failing_dialer in [
+        dialer(ports, cluster_names().host(MEMBER + 1), &initial_pki),
+        dialer(ports, cluster_names().host(MEMBER), &unrelated),
     ] {
-        let presented = other.fetch_certificates(ADDRESS, TIMEOUT).await.unwrap();
+        let presented = failing_dialer
+            .fetch_certificates(ADDRESS, TIMEOUT)
+            .await
+            .unwrap();
         let certificates = [&presented.client.certificate, &presented.peer.certificate];
         assert_eq!(certificates, ["", ""]);
         assert_eq!(
             presented.client.bundle,
-            first.expected_certificates(0).unwrap().client.bundle
+            initial_pki
+                .expected_certificates(MEMBER)
+                .unwrap()
+                .client
+                .bundle
         );
     }
 
-    // The member rejects new CAs until they are in its bundle. The old ones keep working.
-    let (client, next_client) = rotation_stages(Side::Client, &issuers[0]);
-    let (peer, next_peer) = rotation_stages(Side::Peer, &issuers[1]);
-    let mut announced = pki(client, peer);
-    let announced_dialer = dialer(ports, names().host(0), &announced);
-    assert_eq!(
-        announced_dialer
-            .fetch_certificates(ADDRESS, TIMEOUT)
-            .await
-            .unwrap()
-            .peer
-            .certificate,
-        ""
-    );
-    member.write(&mut announced, Timestamp::now());
-    wait_for_certificates(
-        &announced_dialer,
-        &announced.expected_certificates(0).unwrap(),
-    )
-    .await;
-    let mut switched = pki(next_client, next_peer);
-    member.write(&mut switched, Timestamp::now());
-    let switched_dialer = dialer(ports, names().host(0), &switched);
-    wait_for_certificates(
-        &switched_dialer,
-        &switched.expected_certificates(0).unwrap(),
-    )
-    .await;
-    // The earlier client still trusts the member, because its bundle has the new CAs.
-    let presented = announced_dialer
+    // A rotation begins. The member rejects the new CAs until they are in its bundle.
+    let (trusting_client, signing_client) = rotation_stages(Side::Client, &client_ca);
+    let (trusting_peer, signing_peer) = rotation_stages(Side::Peer, &peer_ca);
+    let mut trusting_pki = pki_with(trusting_client, trusting_peer);
+    let trusting_dialer = dialer(ports, cluster_names().host(MEMBER), &trusting_pki);
+    let presented = trusting_dialer
         .fetch_certificates(ADDRESS, TIMEOUT)
         .await
         .unwrap();
-    assert_eq!(Some(&presented), switched.expected_certificates(0).as_ref());
+    assert_eq!(presented.peer.certificate, "", "the handshake must fail");
+
+    // The member reloads the bundle with the new CAs, and its certificates of the old ones keep working.
+    member.write_certificates(&mut trusting_pki, Timestamp::now());
+    wait_for_certificates(
+        &trusting_dialer,
+        &trusting_pki.expected_certificates(MEMBER).unwrap(),
+    )
+    .await;
+
+    // The new CAs begin to sign, and the member reloads its certificates.
+    let mut signing_pki = pki_with(signing_client, signing_peer);
+    member.write_certificates(&mut signing_pki, Timestamp::now());
+    let signing_dialer = dialer(ports, cluster_names().host(MEMBER), &signing_pki);
+    wait_for_certificates(
+        &signing_dialer,
+        &signing_pki.expected_certificates(MEMBER).unwrap(),
+    )
+    .await;
+    // A client from before the new CAs began to sign still trusts the member, because its bundle has them.
+    let presented = trusting_dialer
+        .fetch_certificates(ADDRESS, TIMEOUT)
+        .await
+        .unwrap();
+    assert_eq!(
+        Some(&presented),
+        signing_pki.expected_certificates(MEMBER).as_ref()
+    );
 }
 
 #[tokio::test]
@@ -285,31 +314,39 @@ async fn expired_certificate_is_detected_and_replaced() {
     let member = Member {
         folder: tempfile::tempdir().unwrap(),
     };
-    let mut pki = pki(
+    let mut pki = pki_with(
         authority_of(&new_ca(Side::Client)),
         authority_of(&new_ca(Side::Peer)),
     );
+    // Certificates are valid for 90 days, so these have expired, and the handshake fails.
     let long_ago = Timestamp::now() - SignedDuration::from_hours(100 * 24);
-    member.write(&mut pki, long_ago);
+    member.write_certificates(&mut pki, long_ago);
     let ports = member.serve().await;
-    let dialer = dialer(ports, names().host(0), &pki);
+    let dialer = dialer(ports, cluster_names().host(MEMBER), &pki);
     let presented = dialer.fetch_certificates(ADDRESS, TIMEOUT).await.unwrap();
-    assert_eq!(presented.client.certificate, "");
+    assert_eq!(presented.client.certificate, "", "the handshake must fail");
+    // The hash of the CA bundle is still known, because it comes from the metrics.
     assert!(!presented.client.bundle.is_empty());
-    member.write(&mut pki, Timestamp::now());
-    wait_for_certificates(&dialer, &pki.expected_certificates(0).unwrap()).await;
+
+    // The member loads renewed certificates without a restart.
+    member.write_certificates(&mut pki, Timestamp::now());
+    wait_for_certificates(&dialer, &pki.expected_certificates(MEMBER).unwrap()).await;
 }
 
 #[test]
 fn mismatched_key_and_certificate_are_refused() {
-    let [one, other] = [(), ()].map(|()| issue::authority(Side::Peer, Timestamp::now()).unwrap());
-    assert!(Issuer::read(&one.certificate, &one.key).is_some());
-    assert!(Issuer::read(&one.certificate, &other.key).is_none());
-    assert!(Issuer::read(&one.certificate, "").is_none());
-    assert!(Issuer::read("", &one.key).is_none());
+    let ca = issue::authority(Side::Peer, Timestamp::now()).unwrap();
+    let other_ca = issue::authority(Side::Peer, Timestamp::now()).unwrap();
+    assert!(Issuer::read(&ca.certificate, &ca.key).is_some());
+    assert!(Issuer::read(&ca.certificate, &other_ca.key).is_none());
+    assert!(Issuer::read(&ca.certificate, "").is_none());
+    assert!(Issuer::read("", &ca.key).is_none());
 
-    let issuer = Issuer::read(&one.certificate, &one.key).unwrap();
+    let issuer = Issuer::read(&ca.certificate, &ca.key).unwrap();
+    // The private key does not appear in debug output.
     assert_eq!(format!("{:?}", issuer.key), "Key");
+
+    // A host name that is not ASCII cannot be signed.
     let invalid_hosts = BTreeSet::from(["no host\u{e4}".to_owned()]);
     let result = issue::sign(
         &issuer,
@@ -317,7 +354,7 @@ fn mismatched_key_and_certificate_are_refused() {
         &invalid_hosts,
         Use::Member,
         Timestamp::now(),
-        LEAF_LIFE,
+        LEAF_LIFETIME,
     );
     assert!(result.is_err());
 }
@@ -343,14 +380,14 @@ fn ca_without_expiry_is_usable() {
         ca_without_expiry.lines().count()
     );
 
-    // It can sign, and its certificates expire normally.
+    // The CA can sign, and its certificates expire normally.
     let issuer = Issuer::read(&ca_without_expiry, &key.serialize_pem()).unwrap();
     let hosts = BTreeSet::from(["db.example".to_owned()]);
-    let issued = issue::sign(&issuer, "db", &hosts, Use::Member, now, LEAF_LIFE);
+    let issued = issue::sign(&issuer, "db", &hosts, Use::Member, now, LEAF_LIFETIME);
     let leaf = Certificate::read(&issued.unwrap().certificate).remove(0);
-    assert!(leaf.until < now + LEAF_LIFE + SignedDuration::from_secs(1));
+    assert!(leaf.until < now + LEAF_LIFETIME + SignedDuration::from_secs(1));
 
-    // The status shows it.
+    // The expiry time can be written to the status.
     let in_status = k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(parsed[0].until);
     let in_status = serde_json::to_value(in_status).unwrap();
     assert!(

@@ -1,12 +1,13 @@
-//! Runs the operator against a model of Kubernetes and etcd. Each scenario is repeated with one fault at each call.
+//! Runs the operator against a model of Kubernetes and etcd. Each scenario is replayed many times, and in each replay
+//! one of the operator's calls fails.
 //!
 //! The operator's own code runs. Its requests go as HTTP to an in-memory API server, and its etcd calls to a model of
-//! membership. Pods start by the same decision table that `cairn` uses. After each reconciliation (a "pass") the world
-//! advances by one tick.
+//! membership. A pod decides whether to bootstrap, join or restart with the same function that `cairn` uses. After each
+//! reconciliation (a "pass") the world advances by one tick.
 //!
-//! The invariants are checked at each tick: no cluster is bootstrapped twice, no empty disk joins twice, the operator
-//! loses no quorum, and the PodDisruptionBudget is correct. At the end the cluster must match its spec, or a condition
-//! must say what to do.
+//! The invariants are checked at each tick: no cluster is bootstrapped twice, no member rejoins with an empty disk, no
+//! action of the operator breaks the quorum, and the PodDisruptionBudget is correct. At the end the cluster must match
+//! its spec, or a condition must say what to do.
 //!
 //! Start with `scenario.rs` for the steps that tests are written in, and `scaling.rs` for simple examples.
 
@@ -51,7 +52,7 @@ mod walk;
 
 use planner::{Settings, versions::Release};
 
-/// The fault matrix spends half of its time allocating and freeing objects.
+/// Replaying scenarios with faults spends half of its time allocating and freeing objects, so use a faster allocator.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

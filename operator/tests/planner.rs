@@ -24,14 +24,16 @@ use proptest::prelude::*;
 
 use self::{
     generate::{
-        GIB, OLDER_SPEC, arbitrary_state, healthy_cluster, minutes_ago, record_tls_mode,
-        template_of,
+        GIB, OLDER_SPEC, RANDOM_BYTES_PER_STATE, arbitrary_state, healthy_cluster, minutes_ago,
+        set_tls_mode_on_pvcs, template_of,
     },
     invariants::check_invariants,
 };
 
-/// Plans until the status is stable. Returns that state and the next step. Panics if the status never stabilizes,
-/// because the operator would write it forever and do nothing else.
+/// The etcd member ID of a member that the operator did not add.
+const UNKNOWN_MEMBER_ID: u64 = 77;
+/// Plans repeatedly until the status no longer changes. Returns the observed state with that status, and the next step.
+/// Panics if the status never stabilizes, because the operator would write it forever and do nothing else.
 fn plan_until_stable(mut observed: Observed) -> (Observed, Step) {
     for _ in 0..10 {
         let plan = plan(&observed);
@@ -39,17 +41,24 @@ fn plan_until_stable(mut observed: Observed) -> (Observed, Step) {
             return (observed, plan.step);
         }
         observed.status = plan.status;
-        // The next observation depends on the status.
-        observed.infer_tls_mode(&[], false, false);
+        // The operator derives the TLS mode from the status when it observes the cluster, so do that here too.
+        let has_secrets = false;
+        let is_new = false;
+        observed.infer_tls_mode(&[], has_secrets, is_new);
         observed.template.tls_mode = observed
             .template
             .tls_mode
             .map(|_| observed.names.tls_mode());
-        record_tls_mode(&mut observed);
+        set_tls_mode_on_pvcs(&mut observed);
     }
     panic!("the status does not come to rest: {:#?}", observed.status);
 }
 
+/// The state after the planner has written all its changes to the status.
+fn with_stable_status(observed: Observed) -> Observed {
+    let (stable, _) = plan_until_stable(observed);
+    stable
+}
 fn stalled_reason(observed: &Observed) -> Option<&str> {
     let condition = observed
         .status
@@ -61,39 +70,44 @@ fn stalled_reason(observed: &Observed) -> Option<&str> {
 
 #[test]
 fn volume_too_small_for_snapshot_is_reported() {
-    let with_room = |room: Option<SnapshotRoom>| {
+    let plan_with_space = |disk_space: Option<SnapshotRoom>| {
         let mut observed = healthy_cluster(3);
         for member in observed.members.values_mut() {
             if let Some(Ok(report)) = &mut member.response {
-                report.snapshot_room = room;
+                report.snapshot_room = disk_space;
             }
         }
         plan_until_stable(observed)
     };
-    let room = |free, needed| Some(SnapshotRoom { free, needed });
-    for enough in [None, room(5 * GIB, 5 * GIB)] {
-        assert_eq!(stalled_reason(&with_room(enough).0), None);
+    let disk_space = |free, needed| Some(SnapshotRoom { free, needed });
+    // Nothing is reported if the members do not say how much disk space they have, or if they have just enough.
+    for enough_space in [None, disk_space(5 * GIB, 5 * GIB)] {
+        let (observed, _) = plan_with_space(enough_space);
+        assert_eq!(stalled_reason(&observed), None);
     }
-    let (observed, step) = with_room(room(5 * GIB - 1, 5 * GIB));
+    let (observed, step) = plan_with_space(disk_space(5 * GIB - 1, 5 * GIB));
     assert_eq!(stalled_reason(&observed), Some("SnapshotDoesNotFit"));
-    // Everything else continues.
+    // The problem is only reported: no step follows from it.
     assert_eq!(step, Step::Rest);
 }
 
 #[test]
 fn a_manually_added_member_causes_no_removal() {
+    // In the last case, the added member has the same name as one of the operator's members.
     for (learner, name) in [(false, "outside"), (true, "outside"), (false, "db-1")] {
         let mut observed = healthy_cluster(3);
-        assert_eq!(plan_until_stable(observed.clone()).1, Step::Rest);
+        let (_, step_before) = plan_until_stable(observed.clone());
+        assert_eq!(step_before, Step::Rest);
         let unknown_member = Member {
-            id: 77,
+            id: UNKNOWN_MEMBER_ID,
             name: name.into(),
             peer_urls: vec!["http://outside:2380".into()],
             learner,
         };
         observed.member_list.as_mut().unwrap().push(unknown_member);
+        // The PodDisruptionBudget is already a quorum of the voters: 2 of 3, or 3 of 4 with the unknown voter.
         observed.budget.as_mut().unwrap().min_available = if learner { 2 } else { 3 };
-        // A member restarts.
+        // db-1 is restarting. Although it is unhealthy, it must not be removed to make room for the unknown member.
         observed.members.get_mut(&1).unwrap().response = Some(Err("cannot connect".into()));
         let (observed, step) = plan_until_stable(observed);
         assert_eq!(
@@ -106,18 +120,21 @@ fn a_manually_added_member_causes_no_removal() {
 /// A user removed a member and added another one with the same name, as in a migration.
 #[test]
 fn reused_member_name_is_unknown() {
-    let mut observed = plan_until_stable(healthy_cluster(3)).0;
-    let list = observed.member_list.as_mut().unwrap();
-    (list[1].id, list[1].peer_urls) = (77, vec!["http://outside:2380".into()]);
+    let mut observed = with_stable_status(healthy_cluster(3));
+    let entry = &mut observed.member_list.as_mut().unwrap()[1];
+    let original_id = entry.id;
+    entry.id = UNKNOWN_MEMBER_ID;
+    entry.peer_urls = vec!["http://outside:2380".into()];
     let facts = Facts::of(&observed);
     assert!(facts.is_removed(1) && facts.unknown_members().count() == 1);
-    // The same member with another URL.
-    observed.member_list.as_mut().unwrap()[1].id = 2;
+    // With its original ID, the entry is db-1 again, although its URL differs.
+    observed.member_list.as_mut().unwrap()[1].id = original_id;
     let facts = Facts::of(&observed);
     assert!(!facts.is_removed(1) && facts.unknown_members().count() == 0);
 }
 
-/// The member that was to join with it was abandoned repeatedly.
+/// After repeated failed joins, the operator backs off before it adds the second new member. The first learner then
+/// waits beyond its timeout, and must be abandoned only if it has not caught up.
 #[test]
 fn caught_up_learner_is_not_abandoned() {
     for caught_up in [true, false] {
@@ -125,9 +142,10 @@ fn caught_up_learner_is_not_abandoned() {
         observed.spec.replicas = 3;
         observed.member_list.as_mut().unwrap()[1].learner = true;
         let learner = observed.members.get_mut(&1).unwrap();
-        learner.set.as_mut().unwrap().serving = false;
+        learner.stateful_set.as_mut().unwrap().serving = false;
         learner.pod.as_mut().unwrap().serving = false;
         let report = learner.response.as_mut().unwrap().as_mut().unwrap();
+        // The voter's raft index is 100.
         report.raft_index = if caught_up { 100 } else { 10 };
 
         observed.status.abandoned = Some(Abandoned {
@@ -159,10 +177,11 @@ fn caught_up_learner_is_not_abandoned() {
     }
 }
 
-/// For example, the API server is partitioned from all nodes while the members keep serving. Each deleted pod would
-/// stop as soon as its node returns.
+/// If the API server is partitioned from all nodes, the members keep serving although their pods are not ready. An
+/// update must leave these pods alone, because all deleted pods would stop at once when the partition ends.
 #[test]
 fn update_skips_pods_on_unreachable_nodes() {
+    // The pod counts as unreachable if its node is not ready, or if the pod's own status shows the loss of its node.
     for (ready, was_ready_before_node_loss) in [(true, false), (false, false), (true, true)] {
         let mut observed = healthy_cluster(3);
         observed.member_list = None;
@@ -171,13 +190,15 @@ fn update_skips_pods_on_unreachable_nodes() {
             ..ObservedNode::default()
         };
         observed.nodes.insert("node-0".into(), node);
+        // All members have an outdated spec, and have not been ready for ten minutes.
         for member in observed.members.values_mut() {
             member.response = Some(Err("cannot connect".into()));
-            member.set.as_mut().unwrap().template = template_of(OLDER_SPEC);
+            member.stateful_set.as_mut().unwrap().template = template_of(OLDER_SPEC);
             let pod = member.pod.as_mut().unwrap();
             pod.template = template_of(OLDER_SPEC);
-            (pod.ready, pod.since, pod.node) =
-                (false, Some(minutes_ago(10)), Some("node-0".into()));
+            pod.ready = false;
+            pod.readiness_changed_at = Some(minutes_ago(10));
+            pod.node = Some("node-0".into());
             pod.was_ready_before_node_loss = was_ready_before_node_loss;
         }
 
@@ -197,7 +218,7 @@ fn update_skips_pods_on_unreachable_nodes() {
 /// strings in the planner's sources, except steps, rules and the words listed below.
 #[test]
 fn every_condition_reason_is_documented() {
-    let page = include_str!("../../docs/troubleshooting/conditions.md");
+    let conditions_page = include_str!("../../docs/troubleshooting/conditions.md");
     let sources = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("planner/src");
     let folders = ["plan", "plan/certificates", "plan/report"].map(|folder| sources.join(folder));
     let files = folders
@@ -213,13 +234,15 @@ fn every_condition_reason_is_documented() {
     ]
     .map(|file| sources.join(file));
 
-    let mut reasons = 0;
+    let mut reason_count = 0;
     for path in files.chain(other_files) {
         let text = std::fs::read_to_string(&path).unwrap();
         for word in text.split('"') {
-            let is_one_word = word.chars().all(|letter| letter.is_ascii_alphabetic());
-            let is_capitalized = word.starts_with(|letter: char| letter.is_ascii_uppercase());
-            let is_rule = word == AT_REST || RULES.iter().any(|is_rule| is_rule.name == word);
+            let is_one_word = word
+                .chars()
+                .all(|character| character.is_ascii_alphabetic());
+            let is_capitalized = word.starts_with(|character: char| character.is_ascii_uppercase());
+            let is_rule = word == AT_REST || RULES.iter().any(|rule| rule.name == word);
             if !is_one_word
                 || !is_capitalized
                 || is_rule
@@ -228,33 +251,36 @@ fn every_condition_reason_is_documented() {
                 continue;
             }
             assert!(
-                page.split(|letter: char| !letter.is_ascii_alphanumeric())
+                conditions_page
+                    .split(|character: char| !character.is_ascii_alphanumeric())
                     .any(|known| known == word),
                 "{path:?}: {word}"
             );
-            reasons += 1;
+            reason_count += 1;
         }
     }
-    assert!(reasons > 60, "{reasons}");
+    // Guards against a search that finds nothing.
+    assert!(reason_count > 60, "{reason_count}");
 }
 
-/// The invariants would also hold if no generated state led to a step that could violate them.
+/// The generator must reach every step, or the invariants would hold without being tested. Each reason of Stalled or
+/// Reconciling that occurs must also be documented.
 #[test]
 fn generated_states_reach_every_step() {
     use rand::{RngCore, SeedableRng};
     let mut rng = rand::rngs::StdRng::seed_from_u64(1);
     let mut step_counts = BTreeMap::<String, u32>::new();
-    let page = include_str!("../../docs/troubleshooting/conditions.md");
+    let conditions_page = include_str!("../../docs/troubleshooting/conditions.md");
 
     for _ in 0..100_000 {
-        let mut bytes = vec![0; 320];
+        let mut bytes = vec![0; RANDOM_BYTES_PER_STATE];
         rng.fill_bytes(&mut bytes);
         let (observed, step) = plan_until_stable(arbitrary_state(bytes));
         for condition in &observed.status.conditions {
             let needs_description = ["Stalled", "Reconciling"].contains(&condition.type_.as_str());
             let is_described = !needs_description
                 || condition.status != "True"
-                || page.contains(&condition.reason);
+                || conditions_page.contains(&condition.reason);
             assert!(
                 is_described,
                 "docs/troubleshooting/conditions.md says nothing of {}",
@@ -262,6 +288,7 @@ fn generated_states_reach_every_step() {
             );
         }
 
+        // Writes of a bootstrap record are counted by the record's action.
         let name = match &step {
             Step::WriteRecord { record, .. } => format!("{:?}", record.action),
             step => step.name().to_owned(),
@@ -269,7 +296,7 @@ fn generated_states_reach_every_step() {
         *step_counts.entry(name).or_default() += 1;
     }
 
-    // A step that is reached only once might be missed after the next change of the generator.
+    // Each step must be reached at least ten times, so that a small change of the generator does not lose it.
     for step in [
         "Hold",
         "New",
@@ -317,7 +344,7 @@ fn generated_states_reach_every_step() {
         let count = step_counts.get(step).copied().unwrap_or_default();
         assert!(
             count >= 10,
-            "{count} states lead to {step}, of all: {step_counts:?}"
+            "only {count} states lead to {step}; the counts of all steps: {step_counts:?}"
         );
     }
 }
@@ -330,7 +357,7 @@ proptest! {
     })]
 
     #[test]
-    fn steps_keep_invariants_in_any_state(bytes in prop::collection::vec(any::<u8>(), 0..320)) {
+    fn steps_keep_invariants_in_any_state(bytes in prop::collection::vec(any::<u8>(), 0..RANDOM_BYTES_PER_STATE)) {
         check_invariants(bytes);
     }
 }

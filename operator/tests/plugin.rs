@@ -10,7 +10,8 @@ use axum::{Json, Router, extract::State, http::StatusCode, routing::get};
 use serde_json::{Value, json};
 use tokio::{net::TcpListener, process::Command};
 
-fn program(name: &str, arguments: &[&str]) -> std::process::Command {
+/// The operator's program, started under `name` as if through a link of that name.
+fn program_started_as(name: &str, arguments: &[&str]) -> std::process::Command {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_cairn-operator"));
     command
         .arg0(name)
@@ -37,12 +38,12 @@ fn program_name_selects_the_plugin() {
             &["explain", "db", "QuorumL"],
             "QuorumLost\n:4\n",
         ),
-        // A failed lookup offers nothing.
+        // A failed lookup offers no completion, only the directive ":4" that ends the list.
         ("kubectl_complete-cairn", &["status", ""], ":4\n"),
     ];
 
     for (name, arguments, expected) in cases {
-        let output = program(name, arguments).output().unwrap();
+        let output = program_started_as(name, arguments).output().unwrap();
         let is_expected = String::from_utf8_lossy(&output.stdout).contains(expected);
         assert!(
             is_expected && output.stderr.is_empty(),
@@ -56,7 +57,7 @@ fn a_closed_pipe_is_no_error() {
     for arguments in [["explain", "Stalled"], ["completion", "zsh"]] {
         let (reader, writer) = io::pipe().unwrap();
         drop(reader);
-        let output = program("kubectl-cairn", &arguments)
+        let output = program_started_as("kubectl-cairn", &arguments)
             .stdout(writer)
             .output()
             .unwrap();
@@ -67,22 +68,24 @@ fn a_closed_pipe_is_no_error() {
     }
 }
 
+/// The EtcdCluster that the fake API server stores.
 type Cluster = Arc<Mutex<Value>>;
 
-async fn read(State(cluster): State<Cluster>) -> Json<Value> {
+async fn get_cluster(State(cluster): State<Cluster>) -> Json<Value> {
     Json(cluster.lock().unwrap().clone())
 }
 
-/// Another user changes the annotation just before the first patch arrives.
-async fn patch(State(cluster): State<Cluster>, body: String) -> (StatusCode, Json<Value>) {
+/// Applies a patch of the annotations, or refuses it for an outdated resource version.
+async fn patch_cluster(State(cluster): State<Cluster>, body: String) -> (StatusCode, Json<Value>) {
     let mut cluster = cluster.lock().unwrap();
     let metadata = &mut cluster["metadata"];
+    // Just before the first patch arrives, another user asks to replace db-0.
     if metadata["resourceVersion"] == "1" {
         metadata["resourceVersion"] = json!("2");
         metadata["annotations"] = json!({ "cairn.dev/replace": "db-0" });
     }
-    let patch = &serde_json::from_str::<Value>(&body).unwrap()["metadata"];
-    let version = &patch["resourceVersion"];
+    let patched_metadata = &serde_json::from_str::<Value>(&body).unwrap()["metadata"];
+    let version = &patched_metadata["resourceVersion"];
     if !version.is_null() && *version != metadata["resourceVersion"] {
         let status = json!({
             "kind": "Status", "status": "Failure", "reason": "Conflict", "code": 409,
@@ -90,7 +93,7 @@ async fn patch(State(cluster): State<Cluster>, body: String) -> (StatusCode, Jso
         });
         return (StatusCode::CONFLICT, Json(status));
     }
-    metadata["annotations"] = patch["annotations"].clone();
+    metadata["annotations"] = patched_metadata["annotations"].clone();
     (StatusCode::OK, Json(cluster.clone()))
 }
 
@@ -104,7 +107,7 @@ async fn concurrent_annotation_change_is_kept() {
     })));
     let path = "/apis/cairn.dev/v1alpha1/namespaces/prod/etcdclusters/db";
     let router = Router::new()
-        .route(path, get(read).patch(patch))
+        .route(path, get(get_cluster).patch(patch_cluster))
         .with_state(cluster.clone());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let server = format!("http://{}", listener.local_addr().unwrap());
@@ -120,7 +123,10 @@ async fn concurrent_annotation_change_is_kept() {
         ],
     });
     fs::write(&kubeconfig, config.to_string()).unwrap();
-    let mut command = program(
+
+    // The plugin is asked to replace db-1, by the name of its pod. Its first patch conflicts with a concurrent request
+    // to replace db-0, so it must read the cluster again and keep both members in the annotation.
+    let mut command = program_started_as(
         "kubectl-cairn",
         &["replace", "db", "db-1-0", "--context=test"],
     );

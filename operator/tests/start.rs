@@ -1,4 +1,5 @@
-//! Tests the start of the process. With an older CRD it reports that, exits, and makes no other request.
+//! Tests the start of the operator's process. If the installed CRD is too old, the operator must log an error and exit
+//! without making any other request.
 
 use std::{
     fs,
@@ -22,19 +23,20 @@ use serde_json::{Value, json};
 
 /// Timeout for the process on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
-const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
+const LEASES_PATH: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
 
 /// An API server that has a CRD and a lease.
 struct FakeApi {
     crd: Value,
-    /// The CRD that replaces it when the Lease is acquired.
+    /// The CRD that replaces `crd` when the operator acquires the Lease.
     crd_after_lease: Option<Value>,
     lease: Option<Value>,
     requests: Vec<String>,
 }
 
-type Shared = Arc<Mutex<FakeApi>>;
+type SharedFakeApi = Arc<Mutex<FakeApi>>;
 
+/// The EtcdCluster CRD, with this schema number in its annotation.
 fn crd(schema: Option<&str>) -> Value {
     let mut annotations = json!({});
     if let Some(schema) = schema {
@@ -52,12 +54,12 @@ fn crd(schema: Option<&str>) -> Value {
 }
 
 async fn handle_request(
-    State(shared): State<Shared>,
+    State(fake_api): State<SharedFakeApi>,
     method: Method,
     uri: Uri,
     body: Bytes,
 ) -> Response {
-    let mut server = shared.lock().unwrap();
+    let mut server = fake_api.lock().unwrap();
     let path = uri.path();
     server.requests.push(format!("{method} {path}"));
     let not_found = || {
@@ -69,8 +71,8 @@ async fn handle_request(
     };
     let found = match (method.as_str(), path) {
         ("GET", path) if path.ends_with(CRD) => Some(server.crd.clone()),
-        ("GET", path) if path.starts_with(LEASES) => server.lease.clone(),
-        ("POST" | "PUT", path) if path.starts_with(LEASES) => {
+        ("GET", path) if path.starts_with(LEASES_PATH) => server.lease.clone(),
+        ("POST" | "PUT", path) if path.starts_with(LEASES_PATH) => {
             server.lease = serde_json::from_slice(&body).ok();
             if let Some(crd_after_lease) = server.crd_after_lease.take() {
                 server.crd = crd_after_lease;
@@ -92,26 +94,33 @@ impl Drop for KillOnDrop {
     }
 }
 
-/// Runs the operator against a fake API server. Returns its success and log when it exits, or `None` if `until` holds
-/// first.
+/// How the operator's process ended.
+#[derive(Debug, PartialEq)]
+struct Exit {
+    success: bool,
+    log: String,
+}
+
+/// Runs the operator against a fake API server until it exits or `stop_when` holds. Returns that server, and how the
+/// operator exited, or `None` if it was still running.
 fn run_operator(
     server: FakeApi,
-    until: impl Fn(&FakeApi) -> bool,
-) -> (Shared, Option<(bool, String)>) {
-    run_operator_with_metrics("127.0.0.1:0", server, until)
+    stop_when: impl Fn(&FakeApi) -> bool,
+) -> (SharedFakeApi, Option<Exit>) {
+    run_operator_with_metrics("127.0.0.1:0", server, stop_when)
 }
 
 /// Like [`run_operator`], with an address for metrics and health checks.
 fn run_operator_with_metrics(
-    metrics: &str,
+    metrics_address: &str,
     server: FakeApi,
-    until: impl Fn(&FakeApi) -> bool,
-) -> (Shared, Option<(bool, String)>) {
-    let shared = Arc::new(Mutex::new(server));
+    stop_when: impl Fn(&FakeApi) -> bool,
+) -> (SharedFakeApi, Option<Exit>) {
+    let fake_api = Arc::new(Mutex::new(server));
     let (address_sender, address_receiver) = mpsc::channel();
     let router = Router::new()
         .fallback(handle_request)
-        .with_state(shared.clone());
+        .with_state(fake_api.clone());
     thread::spawn(move || {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         runtime.block_on(async {
@@ -124,17 +133,17 @@ fn run_operator_with_metrics(
 
     let folder = tempfile::tempdir().unwrap();
     let config = folder.path().join("kubeconfig");
-    let text = json!({
+    let kubeconfig = json!({
         "apiVersion": "v1", "kind": "Config", "current-context": "c",
         "clusters": [{ "name": "c", "cluster": { "server": format!("http://{address}") } }],
         "contexts": [{ "name": "c", "context": { "cluster": "c", "user": "u" } }],
         "users": [{ "name": "u", "user": {} }],
     });
-    fs::write(&config, text.to_string()).unwrap();
+    fs::write(&config, kubeconfig.to_string()).unwrap();
 
     let log = folder.path().join("log");
     let child = Command::new(env!("CARGO_BIN_EXE_cairn-operator"))
-        .args(["--metrics-address", metrics, "--identity=it"])
+        .args(["--metrics-address", metrics_address, "--identity=it"])
         .env_clear()
         .env("KUBECONFIG", &config)
         .stdout(Stdio::null())
@@ -145,13 +154,16 @@ fn run_operator_with_metrics(
     let started_at = Instant::now();
     loop {
         if let Some(status) = running.0.try_wait().unwrap() {
-            let logged = fs::read_to_string(&log).unwrap();
-            return (shared, Some((status.success(), logged)));
+            let exit = Exit {
+                success: status.success(),
+                log: fs::read_to_string(&log).unwrap(),
+            };
+            return (fake_api, Some(exit));
         }
-        if until(&shared.lock().unwrap()) {
-            return (shared, None);
+        if stop_when(&fake_api.lock().unwrap()) {
+            return (fake_api, None);
         }
-        let requests = shared.lock().unwrap().requests.join("\n");
+        let requests = fake_api.lock().unwrap().requests.join("\n");
         assert!(started_at.elapsed() < TIMEOUT, "still waiting:\n{requests}");
         thread::sleep(Duration::from_millis(20));
     }
@@ -176,53 +188,60 @@ fn has_listed_clusters(server: &FakeApi) -> bool {
 fn older_crd_stops_operator_before_other_requests() {
     let older = SCHEMA - 1;
     let older_text = older.to_string();
+    // (the CRD's annotation, the schema number that the operator reports). A missing or invalid one counts as 0.
     for (schema, found) in [
         (None, 0),
         (Some("none"), 0),
         (Some(older_text.as_str()), older),
     ] {
-        let (shared, exit) = run_operator(api_with_crd(crd(schema)), has_listed_clusters);
-        let (success, logged) = exit.unwrap_or_else(|| panic!("it works under {schema:?}"));
+        let (fake_api, exit) = run_operator(api_with_crd(crd(schema)), has_listed_clusters);
+        let Exit { success, log } =
+            exit.unwrap_or_else(|| panic!("the operator did not exit with schema {schema:?}"));
         assert!(!success);
         for expected in [
             format!("has schema {found} and this operator needs {SCHEMA}"),
             "Upgrade the CRD first".to_owned(),
         ] {
-            assert!(logged.contains(&expected), "no {expected:?} in: {logged}");
+            assert!(log.contains(&expected), "no {expected:?} in: {log}");
         }
-        let requests = shared.lock().unwrap().requests.clone();
+        let requests = fake_api.lock().unwrap().requests.clone();
         let crd_request =
             format!("GET /apis/apiextensions.k8s.io/v1/customresourcedefinitions/{CRD}");
         assert_eq!(requests, [crd_request], "{schema:?}");
     }
 }
 
-/// The check above would also pass if the operator ended for another reason.
+/// The control for the test with an older CRD, which would also pass if the operator ended for another reason.
 #[test]
 fn current_or_newer_crd_starts_operator() {
     for schema in [SCHEMA, SCHEMA + 1] {
-        let (shared, exit) = run_operator(
+        let (fake_api, exit) = run_operator(
             api_with_crd(crd(Some(&schema.to_string()))),
             has_listed_clusters,
         );
-        assert_eq!(exit, None, "{schema}");
-        let lease = shared.lock().unwrap().lease.clone().unwrap();
+        assert_eq!(
+            exit, None,
+            "the operator must keep running with schema {schema}"
+        );
+        let lease = fake_api.lock().unwrap().lease.clone().unwrap();
+        // The operator was started with `--identity=it`.
         assert_eq!(lease["spec"]["holderIdentity"], "it");
     }
 }
 
 #[test]
 fn crd_downgrade_during_lease_wait_is_refused() {
-    let mut changing = api_with_crd(crd(Some(&SCHEMA.to_string())));
-    changing.crd_after_lease = Some(crd(None));
-    let (shared, exit) = run_operator(changing, has_listed_clusters);
-    let (success, logged) = exit.expect("it works under an older CRD");
+    // The CRD is current when the operator starts, and has no schema number once the operator holds the Lease.
+    let mut api = api_with_crd(crd(Some(&SCHEMA.to_string())));
+    api.crd_after_lease = Some(crd(None));
+    let (fake_api, exit) = run_operator(api, has_listed_clusters);
+    let Exit { success, log } = exit.expect("the operator should exit with an older CRD");
     assert!(!success);
-    assert!(logged.contains("Upgrade the CRD first"), "{logged}");
+    assert!(log.contains("Upgrade the CRD first"), "{log}");
     // The Lease is released, so another operator need not wait for it to expire.
-    let lease = shared.lock().unwrap().lease.clone().unwrap();
+    let lease = fake_api.lock().unwrap().lease.clone().unwrap();
     assert_eq!(lease["spec"]["holderIdentity"], "", "{lease}");
-    assert!(!has_listed_clusters(&shared.lock().unwrap()));
+    assert!(!has_listed_clusters(&fake_api.lock().unwrap()));
 }
 
 /// The kubelet probes over IPv6 if that is the pod's primary address family.

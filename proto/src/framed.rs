@@ -1,6 +1,6 @@
-//! Server responses whose repeated field is already encoded. The store keeps KeyValues in their wire format, so a list
-//! or an event is copied into its response without decoding. Clients receive the same bytes as for the `etcdserverpb`
-//! messages of the same names.
+//! Server responses whose repeated field is already encoded ("framed"). The store keeps KeyValues in their wire format,
+//! so they are copied into a range or watch response without decoding. Clients receive the same bytes as for the
+//! `etcdserverpb` messages of the same names.
 
 use std::{any::Any, sync::Arc};
 
@@ -15,48 +15,61 @@ use crate::{
     mvccpb::{self, event::EventType},
 };
 
-/// The number of `RangeResponse.kvs`.
-const KVS: u32 = 2;
-/// The number of `WatchResponse.events`.
-const EVENTS: u32 = 11;
-/// The numbers of `Event.type`, `Event.kv` and `Event.prev_kv`.
+// The protobuf field numbers of `RangeResponse` in `rpc.proto`.
+const RANGE_HEADER: u32 = 1;
+const RANGE_KVS_FIELD: u32 = 2;
+const RANGE_MORE: u32 = 3;
+const RANGE_COUNT: u32 = 4;
+
+// The protobuf field numbers of `WatchResponse` in `rpc.proto`.
+const WATCH_HEADER: u32 = 1;
+const WATCH_ID: u32 = 2;
+const WATCH_CREATED: u32 = 3;
+const WATCH_CANCELED: u32 = 4;
+const WATCH_COMPACT_REVISION: u32 = 5;
+const WATCH_CANCEL_REASON: u32 = 6;
+const WATCH_FRAGMENT: u32 = 7;
+const WATCH_EVENTS_FIELD: u32 = 11;
+
+// The protobuf field numbers of `mvccpb.Event`.
 const EVENT_TYPE: u32 = 1;
 const EVENT_KV: u32 = 2;
 const EVENT_PREV_KV: u32 = 3;
 
 /// The KeyValues of a [`RangeResponse`].
-pub type KeyValues = Framed<KVS>;
+pub type KeyValues = Framed<RANGE_KVS_FIELD>;
 /// The events of a [`WatchResponse`].
-pub type Events = Framed<EVENTS>;
+pub type Events = Framed<WATCH_EVENTS_FIELD>;
 
 /// The encoded messages of the repeated field `FIELD`, each preceded by its tag and length. Clones share the bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Framed<const FIELD: u32> {
     bytes: Bytes,
     count: usize,
-    guard: Guard,
+    guard: KeepAlive,
 }
 
-/// Keeps a value alive. It is no part of the message, so all guards are equal.
+/// Keeps a value, such as a memory reservation, alive as long as the messages exist. It is not part of the wire format,
+/// so all instances compare equal.
 #[derive(Clone, Debug, Default)]
-struct Guard(Option<Arc<dyn Any + Send + Sync>>);
+struct KeepAlive(Option<Arc<dyn Any + Send + Sync>>);
 
-impl PartialEq for Guard {
+impl PartialEq for KeepAlive {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for Guard {}
+impl Eq for KeepAlive {}
 
-/// Gathers the KeyValues of a [`RangeResponse`].
-pub type GatherKeyValues = Gather<KVS>;
-/// Gathers the events of a [`WatchResponse`].
-pub type GatherEvents = Gather<EVENTS>;
+/// Builds the KeyValues of a [`RangeResponse`].
+pub type KeyValuesBuilder = FramedBuilder<RANGE_KVS_FIELD>;
+/// Builds the events of a [`WatchResponse`].
+pub type EventsBuilder = FramedBuilder<WATCH_EVENTS_FIELD>;
 
 /// Builds a [`Framed`], one message at a time.
 #[derive(Debug, Default)]
-pub struct Gather<const FIELD: u32> {
+pub struct FramedBuilder<const FIELD: u32> {
     bytes: BytesMut,
     count: usize,
 }
@@ -101,12 +114,12 @@ impl<const FIELD: u32> Framed<FIELD> {
         self.count
     }
 
-    /// The bytes of all of them, with tags and lengths.
+    /// The encoded size of all messages in bytes, including their tags and lengths.
     pub fn byte_len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Whether there is none.
+    /// Whether there are no messages.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
@@ -115,28 +128,30 @@ impl<const FIELD: u32> Framed<FIELD> {
     #[must_use]
     pub fn with_guard(self, guard: impl Any + Send + Sync) -> Self {
         Self {
-            guard: Guard(Some(Arc::new((self.guard.0, guard)))),
+            // The new guard wraps the previous one, so both stay alive.
+            guard: KeepAlive(Some(Arc::new((self.guard.0, guard)))),
             ..self
         }
     }
 
-    /// The messages of all `parts`, in one copy and without their guards.
+    /// Copies the messages of all `parts` into one buffer. The result keeps none of their guards alive.
     pub fn concat(parts: &[Self]) -> Self {
         let bytes: Vec<&[u8]> = parts.iter().map(|part| &part.bytes[..]).collect();
         Self {
             bytes: bytes.concat().into(),
             count: parts.iter().map(Self::count).sum(),
-            guard: Guard::default(),
+            guard: KeepAlive::default(),
         }
     }
 
-    /// Removes the first messages that together have less than `max_bytes`, and at least one. Both parts share the bytes
-    /// and the guards.
+    /// Splits off the leading messages that together have less than `max_bytes`, but at least one message. Both parts
+    /// share the buffer and the guard.
     #[must_use]
     pub fn split_first(&mut self, max_bytes: usize) -> Self {
         let mut rest = &self.bytes[..];
         let mut length = 0;
         let mut count = 0;
+        // Skip one message at a time. `length` and `count` cover the messages that are known to fit.
         while let Ok((tag, wire_type)) = encoding::decode_key(&mut rest)
             && encoding::skip_field(wire_type, tag, &mut rest, DecodeContext::default()).is_ok()
             && (count == 0 || self.bytes.len() - rest.len() < max_bytes)
@@ -152,7 +167,7 @@ impl<const FIELD: u32> Framed<FIELD> {
         }
     }
 
-    /// The encoded messages, without their guards.
+    /// The encoded messages. The result keeps no guard alive.
     pub fn into_bytes(self) -> Bytes {
         self.bytes
     }
@@ -161,7 +176,7 @@ impl<const FIELD: u32> Framed<FIELD> {
         buf.put_slice(&self.bytes);
     }
 
-    /// Adds one received message.
+    /// Reads one message of the repeated field from `buf`, and appends it without decoding it.
     fn merge(
         &mut self,
         wire_type: WireType,
@@ -170,7 +185,7 @@ impl<const FIELD: u32> Framed<FIELD> {
     ) -> Result<(), DecodeError> {
         let mut message = Bytes::new();
         encoding::bytes::merge(wire_type, &mut message, buf, ctx)?;
-        let mut builder = Gather {
+        let mut builder = FramedBuilder {
             bytes: std::mem::take(&mut self.bytes).into(),
             count: self.count,
         };
@@ -180,10 +195,10 @@ impl<const FIELD: u32> Framed<FIELD> {
     }
 }
 
-impl<const FIELD: u32> Gather<FIELD> {
-    /// Reserves capacity for `bytes` more bytes.
-    pub fn reserve(&mut self, bytes: usize) {
-        self.bytes.reserve(bytes);
+impl<const FIELD: u32> FramedBuilder<FIELD> {
+    /// Reserves capacity for this many more bytes.
+    pub fn reserve(&mut self, additional_bytes: usize) {
+        self.bytes.reserve(additional_bytes);
     }
 
     /// The number of messages so far.
@@ -202,15 +217,16 @@ impl<const FIELD: u32> Gather<FIELD> {
         self.bytes.put_slice(encoded);
     }
 
-    /// Returns the gathered messages.
+    /// Returns the messages that were added.
     pub fn finish(self) -> Framed<FIELD> {
         Framed {
             bytes: self.bytes.freeze(),
             count: self.count,
-            guard: Guard::default(),
+            guard: KeepAlive::default(),
         }
     }
 
+    /// Writes the tag and length of the next message. The caller must append exactly `length` bytes.
     fn begin_message(&mut self, length: usize) {
         encoding::encode_key(FIELD, WireType::LengthDelimited, &mut self.bytes);
         encoding::encode_varint(length as u64, &mut self.bytes);
@@ -218,11 +234,12 @@ impl<const FIELD: u32> Gather<FIELD> {
     }
 }
 
-impl GatherEvents {
+impl EventsBuilder {
     /// Adds an event of encoded KeyValues.
     pub fn push_event(&mut self, kind: EventType, kv: &[u8], prev_kv: Option<&[u8]>) {
-        self.begin_message(event_len(kind, kv, prev_kv));
+        self.begin_message(unprefixed_event_bytes(kind, kv, prev_kv));
         let kind = kind as i32;
+        // Protobuf omits a field with its default value, here `PUT`.
         if kind != 0 {
             encoding::int32::encode(EVENT_TYPE, &kind, &mut self.bytes);
         }
@@ -239,15 +256,20 @@ impl GatherEvents {
     }
 }
 
-/// The number of bytes that [`GatherEvents::push_event`] adds.
+/// The number of bytes that [`EventsBuilder::push_event`] adds.
 pub fn event_bytes(kind: EventType, kv: &[u8], prev_kv: Option<&[u8]>) -> usize {
-    field_bytes(EVENTS, event_len(kind, kv, prev_kv))
+    field_bytes(
+        WATCH_EVENTS_FIELD,
+        unprefixed_event_bytes(kind, kv, prev_kv),
+    )
 }
 
-fn event_len(kind: EventType, kv: &[u8], prev_kv: Option<&[u8]>) -> usize {
+/// The encoded size of an event, without the tag and length that precede it.
+fn unprefixed_event_bytes(kind: EventType, kv: &[u8], prev_kv: Option<&[u8]>) -> usize {
     let mut length = field_bytes(EVENT_KV, kv.len());
     length += prev_kv.map_or(0, |prev| field_bytes(EVENT_PREV_KV, prev.len()));
     let kind = kind as i32;
+    // Protobuf omits a field with its default value, here `PUT`.
     if kind != 0 {
         length += encoding::int32::encoded_len(EVENT_TYPE, &kind);
     }
@@ -259,10 +281,11 @@ fn field_bytes(field: u32, length: usize) -> usize {
     encoding::key_len(field) + encoding::encoded_len_varint(length as u64) + length
 }
 
-fn gather_messages<'a, const FIELD: u32, M: Message + 'a>(
+/// Encodes messages as the repeated field `FIELD`.
+fn encode_repeated<'a, const FIELD: u32, M: Message + 'a>(
     messages: impl IntoIterator<Item = &'a M>,
 ) -> Framed<FIELD> {
-    let mut builder = Gather::default();
+    let mut builder = FramedBuilder::default();
     for message in messages {
         let length = message.encoded_len();
         builder.reserve(field_bytes(FIELD, length));
@@ -274,13 +297,13 @@ fn gather_messages<'a, const FIELD: u32, M: Message + 'a>(
 
 impl<'a> FromIterator<&'a mvccpb::KeyValue> for KeyValues {
     fn from_iter<I: IntoIterator<Item = &'a mvccpb::KeyValue>>(kvs: I) -> Self {
-        gather_messages(kvs)
+        encode_repeated(kvs)
     }
 }
 
 impl<'a> FromIterator<&'a mvccpb::Event> for Events {
     fn from_iter<I: IntoIterator<Item = &'a mvccpb::Event>>(events: I) -> Self {
-        gather_messages(events)
+        encode_repeated(events)
     }
 }
 
@@ -295,18 +318,18 @@ impl From<etcdserverpb::RangeResponse> for RangeResponse {
     }
 }
 
-// The numbers in these two implementations are the field numbers in `rpc.proto`.
+// Like generated code, these implementations omit fields that have their default value.
 impl Message for RangeResponse {
     fn encode_raw(&self, buf: &mut impl BufMut) {
         if let Some(header) = &self.header {
-            encoding::message::encode(1, header, buf);
+            encoding::message::encode(RANGE_HEADER, header, buf);
         }
         self.kvs.encode(buf);
         if self.more {
-            encoding::bool::encode(3, &self.more, buf);
+            encoding::bool::encode(RANGE_MORE, &self.more, buf);
         }
         if self.count != 0 {
-            encoding::int64::encode(4, &self.count, buf);
+            encoding::int64::encode(RANGE_COUNT, &self.count, buf);
         }
     }
 
@@ -318,13 +341,13 @@ impl Message for RangeResponse {
         ctx: DecodeContext,
     ) -> Result<(), DecodeError> {
         match tag {
-            1 => {
+            RANGE_HEADER => {
                 let header = self.header.get_or_insert_default();
                 encoding::message::merge(wire_type, header, buf, ctx)
             }
-            KVS => self.kvs.merge(wire_type, buf, ctx),
-            3 => encoding::bool::merge(wire_type, &mut self.more, buf, ctx),
-            4 => encoding::int64::merge(wire_type, &mut self.count, buf, ctx),
+            RANGE_KVS_FIELD => self.kvs.merge(wire_type, buf, ctx),
+            RANGE_MORE => encoding::bool::merge(wire_type, &mut self.more, buf, ctx),
+            RANGE_COUNT => encoding::int64::merge(wire_type, &mut self.count, buf, ctx),
             _ => encoding::skip_field(wire_type, tag, buf, ctx),
         }
     }
@@ -332,13 +355,13 @@ impl Message for RangeResponse {
     fn encoded_len(&self) -> usize {
         let mut length = self.kvs.byte_len();
         if let Some(header) = &self.header {
-            length += encoding::message::encoded_len(1, header);
+            length += encoding::message::encoded_len(RANGE_HEADER, header);
         }
         if self.more {
-            length += encoding::bool::encoded_len(3, &self.more);
+            length += encoding::bool::encoded_len(RANGE_MORE, &self.more);
         }
         if self.count != 0 {
-            length += encoding::int64::encoded_len(4, &self.count);
+            length += encoding::int64::encoded_len(RANGE_COUNT, &self.count);
         }
         length
     }
@@ -351,24 +374,27 @@ impl Message for RangeResponse {
 impl Message for WatchResponse {
     fn encode_raw(&self, buf: &mut impl BufMut) {
         if let Some(header) = &self.header {
-            encoding::message::encode(1, header, buf);
+            encoding::message::encode(WATCH_HEADER, header, buf);
         }
         if self.watch_id != 0 {
-            encoding::int64::encode(2, &self.watch_id, buf);
+            encoding::int64::encode(WATCH_ID, &self.watch_id, buf);
         }
-        for (field, flag) in [(3, self.created), (4, self.canceled)] {
+        for (field, flag) in [
+            (WATCH_CREATED, self.created),
+            (WATCH_CANCELED, self.canceled),
+        ] {
             if flag {
                 encoding::bool::encode(field, &flag, buf);
             }
         }
         if self.compact_revision != 0 {
-            encoding::int64::encode(5, &self.compact_revision, buf);
+            encoding::int64::encode(WATCH_COMPACT_REVISION, &self.compact_revision, buf);
         }
         if !self.cancel_reason.is_empty() {
-            encoding::string::encode(6, &self.cancel_reason, buf);
+            encoding::string::encode(WATCH_CANCEL_REASON, &self.cancel_reason, buf);
         }
         if self.fragment {
-            encoding::bool::encode(7, &self.fragment, buf);
+            encoding::bool::encode(WATCH_FRAGMENT, &self.fragment, buf);
         }
         self.events.encode(buf);
     }
@@ -381,17 +407,21 @@ impl Message for WatchResponse {
         ctx: DecodeContext,
     ) -> Result<(), DecodeError> {
         match tag {
-            1 => {
+            WATCH_HEADER => {
                 let header = self.header.get_or_insert_default();
                 encoding::message::merge(wire_type, header, buf, ctx)
             }
-            2 => encoding::int64::merge(wire_type, &mut self.watch_id, buf, ctx),
-            3 => encoding::bool::merge(wire_type, &mut self.created, buf, ctx),
-            4 => encoding::bool::merge(wire_type, &mut self.canceled, buf, ctx),
-            5 => encoding::int64::merge(wire_type, &mut self.compact_revision, buf, ctx),
-            6 => encoding::string::merge(wire_type, &mut self.cancel_reason, buf, ctx),
-            7 => encoding::bool::merge(wire_type, &mut self.fragment, buf, ctx),
-            EVENTS => self.events.merge(wire_type, buf, ctx),
+            WATCH_ID => encoding::int64::merge(wire_type, &mut self.watch_id, buf, ctx),
+            WATCH_CREATED => encoding::bool::merge(wire_type, &mut self.created, buf, ctx),
+            WATCH_CANCELED => encoding::bool::merge(wire_type, &mut self.canceled, buf, ctx),
+            WATCH_COMPACT_REVISION => {
+                encoding::int64::merge(wire_type, &mut self.compact_revision, buf, ctx)
+            }
+            WATCH_CANCEL_REASON => {
+                encoding::string::merge(wire_type, &mut self.cancel_reason, buf, ctx)
+            }
+            WATCH_FRAGMENT => encoding::bool::merge(wire_type, &mut self.fragment, buf, ctx),
+            WATCH_EVENTS_FIELD => self.events.merge(wire_type, buf, ctx),
             _ => encoding::skip_field(wire_type, tag, buf, ctx),
         }
     }
@@ -399,21 +429,25 @@ impl Message for WatchResponse {
     fn encoded_len(&self) -> usize {
         let mut length = self.events.byte_len();
         if let Some(header) = &self.header {
-            length += encoding::message::encoded_len(1, header);
+            length += encoding::message::encoded_len(WATCH_HEADER, header);
         }
         if self.watch_id != 0 {
-            length += encoding::int64::encoded_len(2, &self.watch_id);
+            length += encoding::int64::encoded_len(WATCH_ID, &self.watch_id);
         }
-        for (field, flag) in [(3, self.created), (4, self.canceled), (7, self.fragment)] {
+        for (field, flag) in [
+            (WATCH_CREATED, self.created),
+            (WATCH_CANCELED, self.canceled),
+            (WATCH_FRAGMENT, self.fragment),
+        ] {
             if flag {
                 length += encoding::bool::encoded_len(field, &flag);
             }
         }
         if self.compact_revision != 0 {
-            length += encoding::int64::encoded_len(5, &self.compact_revision);
+            length += encoding::int64::encoded_len(WATCH_COMPACT_REVISION, &self.compact_revision);
         }
         if !self.cancel_reason.is_empty() {
-            length += encoding::string::encoded_len(6, &self.cancel_reason);
+            length += encoding::string::encoded_len(WATCH_CANCEL_REASON, &self.cancel_reason);
         }
         length
     }
@@ -431,7 +465,8 @@ mod tests {
 
     use super::*;
 
-    fn kv(key: &'static str, value_bytes: usize) -> mvccpb::KeyValue {
+    /// A KeyValue with a value of `value_bytes` bytes. The numbers are arbitrary, with varints of different lengths.
+    fn key_value(key: &'static str, value_bytes: usize) -> mvccpb::KeyValue {
         mvccpb::KeyValue {
             key: key.into(),
             create_revision: 2,
@@ -451,13 +486,14 @@ mod tests {
         })
     }
 
-    /// The framed message has the bytes of the plain one, and is read back from them.
-    fn assert_same_encoding<P, F>(plain: &P, framed: &F)
+    /// Asserts that the framed message encodes to the same bytes as the generated one, decodes from them, and fails to
+    /// decode if they are truncated.
+    fn assert_same_encoding<P, F>(generated: &P, framed: &F)
     where
         P: Message + Default + PartialEq + Debug,
         F: Message + Default + PartialEq + Debug,
     {
-        let bytes = plain.encode_to_vec();
+        let bytes = generated.encode_to_vec();
         assert_eq!(framed.encode_to_vec(), bytes);
         assert_eq!(framed.encoded_len(), bytes.len());
         assert_eq!(&F::decode(&bytes[..]).unwrap(), framed);
@@ -467,18 +503,23 @@ mod tests {
 
     #[test]
     fn range_response_encodes_like_generated_message() {
-        let lists = [vec![], vec![kv("", 0)], vec![kv("a", 1), kv("b", 300)]];
+        let lists = [
+            vec![],
+            vec![key_value("", 0)],
+            vec![key_value("a", 1), key_value("b", 300)],
+        ];
         for kvs in lists {
+            // Once with default values, which are omitted, and once with all fields set.
             for (header, more, count) in [(None, false, 0), (header(), true, -1)] {
-                let plain = etcdserverpb::RangeResponse {
+                let generated = etcdserverpb::RangeResponse {
                     header,
                     kvs: kvs.clone(),
                     more,
                     count,
                 };
-                let framed = RangeResponse::from(plain.clone());
+                let framed = RangeResponse::from(generated.clone());
                 assert_eq!(framed.kvs.count(), kvs.len());
-                assert_same_encoding(&plain, &framed);
+                assert_same_encoding(&generated, &framed);
             }
         }
     }
@@ -487,52 +528,57 @@ mod tests {
     fn watch_response_encodes_like_generated_message() {
         let event = |kind: EventType, prev_kv: Option<mvccpb::KeyValue>| mvccpb::Event {
             r#type: kind as i32,
-            kv: Some(kv("a", 200)),
+            // A value of 200 bytes needs a two-byte length prefix.
+            kv: Some(key_value("a", 200)),
             prev_kv,
         };
         let events = vec![
             event(EventType::Put, None),
-            event(EventType::Put, Some(kv("a", 3))),
-            event(EventType::Delete, Some(kv("", 0))),
+            event(EventType::Put, Some(key_value("a", 3))),
+            event(EventType::Delete, Some(key_value("", 0))),
             event(EventType::Delete, None),
         ];
 
-        let mut builder = GatherEvents::default();
+        // Build the same events from encoded KeyValues. `event_bytes` must predict the size of each.
+        let mut builder = EventsBuilder::default();
         for event in &events {
             let kind = event.r#type();
             let encode = |kv: &Option<mvccpb::KeyValue>| kv.as_ref().map(Message::encode_to_vec);
             let prev = encode(&event.prev_kv);
             let kv = encode(&event.kv).unwrap();
-            let before = builder.byte_len();
+            let length_before = builder.byte_len();
             builder.push_event(kind, &kv, prev.as_deref());
-            let added = builder.byte_len() - before;
+            let added = builder.byte_len() - length_before;
             assert_eq!(added, event_bytes(kind, &kv, prev.as_deref()));
         }
-        let gathered = builder.finish();
-        assert_eq!(gathered, events.iter().collect());
+        let pre_encoded_events = builder.finish();
+        assert_eq!(pre_encoded_events, events.iter().collect());
 
-        for (header, flag, number, reason) in [(None, false, 0, ""), (header(), true, -1, "gone")] {
-            let plain = etcdserverpb::WatchResponse {
+        // Once with default values, which are omitted, and once with all fields set.
+        for (header, bool_value, int_value, reason) in
+            [(None, false, 0, ""), (header(), true, -1, "gone")]
+        {
+            let generated = etcdserverpb::WatchResponse {
                 header,
-                watch_id: number,
-                created: flag,
-                canceled: flag,
-                compact_revision: number,
+                watch_id: int_value,
+                created: bool_value,
+                canceled: bool_value,
+                compact_revision: int_value,
                 cancel_reason: reason.to_owned(),
-                fragment: flag,
+                fragment: bool_value,
                 events: events.clone(),
             };
             let framed = WatchResponse {
                 header,
-                watch_id: number,
-                created: flag,
-                canceled: flag,
-                compact_revision: number,
+                watch_id: int_value,
+                created: bool_value,
+                canceled: bool_value,
+                compact_revision: int_value,
                 cancel_reason: reason.to_owned(),
-                fragment: flag,
-                events: gathered.clone(),
+                fragment: bool_value,
+                events: pre_encoded_events.clone(),
             };
-            assert_same_encoding(&plain, &framed);
+            assert_same_encoding(&generated, &framed);
         }
     }
 }

@@ -1,7 +1,8 @@
-//! How requests write a range of keys.
+//! Converts a key prefix to the `range_end` of a request.
 
-/// The first key after all keys with a prefix; `None` if there is none.
+/// The first key after all keys with a prefix; `None` if there is none, because the prefix is empty or all `0xff`.
 pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+    // Increment the last byte that can be incremented, and drop the `0xff` bytes after it.
     let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
     Some([&prefix[..last], &[prefix[last] + 1]].concat())
 }

@@ -6,13 +6,17 @@
 //! Must never know: what any message means. It has no logic, and no tonic unless the feature `grpc` enables clients and
 //! servers.
 //!
-//! Start reading in `proto/etcdserverpb/rpc.proto`, then `raft_internal.proto`. `framed.rs` has the two responses that
-//! servers send without decoding them. `text.rs` formats requests for logs, and `keys.rs` turns a prefix into a range.
+//! Start reading in `proto/etcdserverpb/rpc.proto`, then `raft_internal.proto`. `framed.rs` builds range and watch
+//! responses from stored bytes. `text.rs` formats requests for logs, and `keys.rs` turns a prefix into a range.
 
 pub mod entries;
 pub mod framed;
 pub mod keys;
 pub mod text;
+
+/// The gRPC metadata key with which a client requires a leader. If its value is `true`, a member without a leader refuses
+/// the call instead of letting it wait.
+pub const HAS_LEADER: &str = "hasleader";
 
 // Generated items have no documentation of their own: see the .proto files.
 macro_rules! package {
@@ -28,7 +32,7 @@ macro_rules! package {
 package!(authpb, "Users, roles and permissions.");
 package!(
     cairnpb,
-    "The journal, what an archive has of it, and usage: the only messages that are not etcd's."
+    "Cairn's own messages: the stream of log entries for backups, their archived form, and usage reports."
 );
 package!(
     etcdserverpb,
@@ -63,6 +67,7 @@ mod tests {
 
     use super::*;
 
+    /// Asserts that a message encodes to exactly these bytes, and decodes from them.
     fn assert_encoding<M: Message + Default + PartialEq + std::fmt::Debug>(
         message: &M,
         expected: &[u8],
@@ -81,6 +86,7 @@ mod tests {
             value: "bar".into(),
             lease: 0,
         };
+        // Each field starts with a tag: 0x0a key, 0x10 create_revision, 0x18 mod_revision, 0x20 version, 0x2a value.
         assert_encoding(&kv, b"\x0a\x03foo\x10\x02\x18\x03\x20\x02\x2a\x03bar");
     }
 
@@ -98,7 +104,7 @@ mod tests {
             }),
             ..Default::default()
         };
-        // Field 4 is the put, field 100 the header.
+        // The tag 0x22 is field 4, the put. The tag 0xa2 0x06 is field 100, the header.
         assert_encoding(&entry, b"\x22\x06\x0a\x01k\x12\x01v\xa2\x06\x02\x08\x07");
     }
 
@@ -109,6 +115,7 @@ mod tests {
             vote: Some(0),
             commit: Some(0),
         };
+        // Pairs of tag and value: 0x08 term, 0x10 vote, 0x18 commit. The zeros are written, not omitted.
         assert_encoding(&state, b"\x08\x01\x10\x00\x18\x00");
     }
 
@@ -118,6 +125,7 @@ mod tests {
             r#type: Some(raftpb::MessageType::MsgHeartbeat as i32),
             ..Default::default()
         };
+        // The tag of field 1, the type, and then 8, the number of `MsgHeartbeat`.
         assert_encoding(&heartbeat, b"\x08\x08");
     }
 
@@ -129,6 +137,7 @@ mod tests {
 
     #[test]
     fn decoding_garbage_fails_without_panic() {
+        // An unfinished varint, a field that announces 127 missing bytes, and a tag without a value.
         for bytes in [&b"\xff\xff\xff"[..], b"\x0a\x7f", b"\x08"] {
             assert!(etcdserverpb::InternalRaftRequest::decode(bytes).is_err());
             assert!(raftpb::Message::decode(bytes).is_err());

@@ -8,13 +8,13 @@ use crate::etcdserverpb::{
     RequestHeader, RequestOp, TxnRequest, compare::TargetUnion, request_op,
 };
 
-/// A request that logs may show.
+/// Displays a request for logs, without its values and passwords.
 pub struct Text<'a, T>(pub &'a T);
 
 /// The length in bytes after which further operations of a transaction are omitted. A transaction may have thousands.
-pub const MAX_TEXT: usize = 4 << 10;
+pub const MAX_TEXT_BYTES: usize = 4 << 10;
 
-/// Bytes in quotes, with unprintable ones escaped.
+/// Displays bytes in quotes. Valid UTF-8 is kept; control characters and invalid bytes get hexadecimal escapes.
 struct Quoted<'a>(&'a [u8]);
 
 impl Display for Quoted<'_> {
@@ -39,7 +39,8 @@ impl Display for Quoted<'_> {
     }
 }
 
-/// The same with octal escapes, the older format that etcd still uses where it omits values.
+/// Displays bytes in quotes, with octal escapes for all but printable ASCII. etcd uses this older format in the
+/// requests from which it omits values.
 struct Octal<'a>(&'a [u8]);
 
 impl Display for Octal<'_> {
@@ -59,7 +60,7 @@ impl Display for Octal<'_> {
     }
 }
 
-/// Fields with a space between; those that are unset are left out.
+/// Writes `name:value` pairs, separated by spaces. All methods but `write_field` omit a default value, as Go does.
 struct Fields<'a, 'b> {
     f: &'a mut Formatter<'b>,
     has_fields: bool,
@@ -73,38 +74,43 @@ impl<'a, 'b> Fields<'a, 'b> {
         }
     }
 
-    fn put(&mut self, name: &str, value: &dyn Display) -> fmt::Result {
-        if std::mem::replace(&mut self.has_fields, true) {
+    fn write_field(&mut self, name: &str, value: &dyn Display) -> fmt::Result {
+        if self.has_fields {
             self.f.write_char(' ')?;
         }
+        self.has_fields = true;
         write!(self.f, "{name}:{value}")
     }
 
-    fn put_quoted(&mut self, name: &str, value: &[u8]) -> fmt::Result {
+    fn write_quoted(&mut self, name: &str, value: &[u8]) -> fmt::Result {
         if value.is_empty() {
             Ok(())
         } else {
-            self.put(name, &Quoted(value))
+            self.write_field(name, &Quoted(value))
         }
     }
 
-    fn put_octal(&mut self, name: &str, value: &[u8]) -> fmt::Result {
+    fn write_octal(&mut self, name: &str, value: &[u8]) -> fmt::Result {
         if value.is_empty() {
             Ok(())
         } else {
-            self.put(name, &Octal(value))
+            self.write_field(name, &Octal(value))
         }
     }
 
-    fn put_number(&mut self, name: &str, value: i64) -> fmt::Result {
+    fn write_if_nonzero(&mut self, name: &str, value: i64) -> fmt::Result {
         match value {
             0 => Ok(()),
-            value => self.put(name, &value),
+            value => self.write_field(name, &value),
         }
     }
 
-    fn put_flag(&mut self, name: &str, value: bool) -> fmt::Result {
-        if value { self.put(name, &true) } else { Ok(()) }
+    fn write_if_true(&mut self, name: &str, value: bool) -> fmt::Result {
+        if value {
+            self.write_field(name, &true)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -112,23 +118,23 @@ impl Display for Text<'_, RangeRequest> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let request = self.0;
         let mut fields = Fields::new(f);
-        fields.put_quoted("key", &request.key)?;
-        fields.put_quoted("range_end", &request.range_end)?;
-        fields.put_number("limit", request.limit)?;
-        fields.put_number("revision", request.revision)?;
+        fields.write_quoted("key", &request.key)?;
+        fields.write_quoted("range_end", &request.range_end)?;
+        fields.write_if_nonzero("limit", request.limit)?;
+        fields.write_if_nonzero("revision", request.revision)?;
         if request.sort_order != 0 {
-            fields.put("sort_order", &request.sort_order().as_str_name())?;
+            fields.write_field("sort_order", &request.sort_order().as_str_name())?;
         }
         if request.sort_target != 0 {
-            fields.put("sort_target", &request.sort_target().as_str_name())?;
+            fields.write_field("sort_target", &request.sort_target().as_str_name())?;
         }
-        fields.put_flag("serializable", request.serializable)?;
-        fields.put_flag("keys_only", request.keys_only)?;
-        fields.put_flag("count_only", request.count_only)?;
-        fields.put_number("min_mod_revision", request.min_mod_revision)?;
-        fields.put_number("max_mod_revision", request.max_mod_revision)?;
-        fields.put_number("min_create_revision", request.min_create_revision)?;
-        fields.put_number("max_create_revision", request.max_create_revision)
+        fields.write_if_true("serializable", request.serializable)?;
+        fields.write_if_true("keys_only", request.keys_only)?;
+        fields.write_if_true("count_only", request.count_only)?;
+        fields.write_if_nonzero("min_mod_revision", request.min_mod_revision)?;
+        fields.write_if_nonzero("max_mod_revision", request.max_mod_revision)?;
+        fields.write_if_nonzero("min_create_revision", request.min_create_revision)?;
+        fields.write_if_nonzero("max_create_revision", request.max_create_revision)
     }
 }
 
@@ -136,12 +142,13 @@ impl Display for Text<'_, PutRequest> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let request = self.0;
         let mut fields = Fields::new(f);
-        fields.put_octal("key", &request.key)?;
-        fields.put("value_size", &request.value.len())?;
-        fields.put_number("lease", request.lease)?;
-        fields.put_flag("prev_kv", request.prev_kv)?;
-        fields.put_flag("ignore_value", request.ignore_value)?;
-        fields.put_flag("ignore_lease", request.ignore_lease)
+        // etcd formats a put by hand to omit its value, and that code escapes the key in octal.
+        fields.write_octal("key", &request.key)?;
+        fields.write_field("value_size", &request.value.len())?;
+        fields.write_if_nonzero("lease", request.lease)?;
+        fields.write_if_true("prev_kv", request.prev_kv)?;
+        fields.write_if_true("ignore_value", request.ignore_value)?;
+        fields.write_if_true("ignore_lease", request.ignore_lease)
     }
 }
 
@@ -149,17 +156,17 @@ impl Display for Text<'_, DeleteRangeRequest> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let request = self.0;
         let mut fields = Fields::new(f);
-        fields.put_quoted("key", &request.key)?;
-        fields.put_quoted("range_end", &request.range_end)?;
-        fields.put_flag("prev_kv", request.prev_kv)
+        fields.write_quoted("key", &request.key)?;
+        fields.write_quoted("range_end", &request.range_end)?;
+        fields.write_if_true("prev_kv", request.prev_kv)
     }
 }
 
 impl Display for Text<'_, CompactionRequest> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let mut fields = Fields::new(f);
-        fields.put_number("revision", self.0.revision)?;
-        fields.put_flag("physical", self.0.physical)
+        fields.write_if_nonzero("revision", self.0.revision)?;
+        fields.write_if_true("physical", self.0.physical)
     }
 }
 
@@ -173,14 +180,14 @@ impl Display for Text<'_, TxnRequest> {
     }
 }
 
-/// Appends `name:<item item>`. Items are omitted once `text` is longer than [`MAX_TEXT`].
+/// Appends `name:<item item>`. Items are omitted once `text` is longer than [`MAX_TEXT_BYTES`].
 fn push_list<'a, T>(text: &mut String, name: &str, items: &'a [T])
 where
     Text<'a, T>: Display,
 {
     let _ = write!(text, "{name}:<");
     for (index, item) in items.iter().enumerate() {
-        if text.len() > MAX_TEXT {
+        if text.len() > MAX_TEXT_BYTES {
             text.push_str(" ...");
             break;
         }
@@ -197,40 +204,44 @@ impl Display for Text<'_, Compare> {
         let compare = self.0;
         let mut fields = Fields::new(f);
         if compare.result != 0 {
-            fields.put("result", &compare.result().as_str_name())?;
+            fields.write_field("result", &compare.result().as_str_name())?;
         }
         if compare.target != 0 {
-            fields.put("target", &compare.target().as_str_name())?;
+            fields.write_field("target", &compare.target().as_str_name())?;
         }
 
+        // etcd logs only the size of a compared value, and then writes the keys with octal escapes.
         let is_redacted = matches!(compare.target_union, Some(TargetUnion::Value(_)));
         if is_redacted {
-            fields.put_octal("key", &compare.key)?
+            fields.write_octal("key", &compare.key)?
         } else {
-            fields.put_quoted("key", &compare.key)?
+            fields.write_quoted("key", &compare.key)?
         }
 
         match &compare.target_union {
-            Some(TargetUnion::Version(version)) => fields.put("version", version)?,
+            Some(TargetUnion::Version(version)) => fields.write_field("version", version)?,
             Some(TargetUnion::CreateRevision(revision)) => {
-                fields.put("create_revision", revision)?;
+                fields.write_field("create_revision", revision)?;
             }
-            Some(TargetUnion::ModRevision(revision)) => fields.put("mod_revision", revision)?,
-            Some(TargetUnion::Value(value)) => fields.put("value_size", &value.len())?,
-            Some(TargetUnion::Lease(lease)) => fields.put("lease", lease)?,
+            Some(TargetUnion::ModRevision(revision)) => {
+                fields.write_field("mod_revision", revision)?
+            }
+            Some(TargetUnion::Value(value)) => fields.write_field("value_size", &value.len())?,
+            Some(TargetUnion::Lease(lease)) => fields.write_field("lease", lease)?,
             None => {}
         }
 
         if is_redacted {
-            fields.put_octal("range_end", &compare.range_end)
+            fields.write_octal("range_end", &compare.range_end)
         } else {
-            fields.put_quoted("range_end", &compare.range_end)
+            fields.write_quoted("range_end", &compare.range_end)
         }
     }
 }
 
 impl Display for Text<'_, RequestOp> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        // The brackets match etcd's logs: angle brackets where etcd formats a request by hand, braces elsewhere.
         match &self.0.request {
             Some(request_op::Request::RequestRange(op)) => {
                 write!(f, "request_range:{{{}}}", Text(op))
@@ -250,17 +261,17 @@ impl Display for Text<'_, RequestHeader> {
         let header = self.0;
         let mut fields = Fields::new(f);
         if header.id != 0 {
-            fields.put("ID", &header.id)?;
+            fields.write_field("ID", &header.id)?;
         }
-        fields.put_quoted("username", header.username.as_bytes())?;
+        fields.write_quoted("username", header.username.as_bytes())?;
         if header.auth_revision != 0 {
-            fields.put("auth_revision", &header.auth_revision)?;
+            fields.write_field("auth_revision", &header.auth_revision)?;
         }
         Ok(())
     }
 }
 
-/// Shows only the kind of an entry, unless it is about keys, leases or compaction.
+/// Shows the content of entries about keys, leases and compaction. Of all other entries it shows only the kind.
 impl Display for Text<'_, InternalRaftRequest> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let request = self.0;
@@ -270,7 +281,7 @@ impl Display for Text<'_, InternalRaftRequest> {
             .map(|header| Text(header).to_string())
             .unwrap_or_default();
 
-        // etcd formats the requests that it shortens by hand, with angle brackets. The others have braces.
+        // The brackets match etcd's logs: angle brackets where etcd formats a request by hand, braces elsewhere.
         if let Some(put) = &request.put {
             write!(f, "header:<{header}> put:<{}>", Text(put))
         } else if let Some(txn) = &request.txn {
@@ -307,7 +318,8 @@ mod tests {
 
     #[test]
     fn requests_are_logged_without_their_values() {
-        let check = |text: String, expected: &str| assert_eq!(text, expected);
+        let assert_text = |text: String, expected: &str| assert_eq!(text, expected);
+        // In a range, unprintable bytes get hexadecimal escapes, and valid UTF-8 is kept.
         let range = RangeRequest {
             key: "a\"\n\x01\u{e9}".into(),
             range_end: vec![0xff, b'b'].into(),
@@ -316,29 +328,32 @@ mod tests {
             keys_only: true,
             ..RangeRequest::default()
         };
-        check(
+        assert_text(
             Text(&range).to_string(),
             "key:\"a\\\"\\n\\x01\u{e9}\" range_end:\"\\xffb\" limit:5 sort_order:DESCEND \
              keys_only:true",
         );
 
+        // Of a value, only the size is shown.
         let put = PutRequest {
             key: "k".into(),
             value: "secret".into(),
             lease: 7,
             ..PutRequest::default()
         };
-        check(Text(&put).to_string(), "key:\"k\" value_size:6 lease:7");
+        assert_text(Text(&put).to_string(), "key:\"k\" value_size:6 lease:7");
 
+        // In a put, all bytes but printable ASCII get octal escapes.
         let unprintable = PutRequest {
             key: "\u{1}\u{e9}\"".into(),
             ..PutRequest::default()
         };
-        check(
+        assert_text(
             Text(&unprintable).to_string(),
             "key:\"\\001\\303\\251\\\"\" value_size:0",
         );
 
+        // A transaction with one comparison and two puts shows none of their values.
         let txn = TxnRequest {
             compare: vec![Compare {
                 target: crate::etcdserverpb::compare::CompareTarget::Value as i32,
@@ -362,20 +377,21 @@ mod tests {
             txn: Some(txn.clone()),
             ..InternalRaftRequest::default()
         };
-        check(
+        assert_text(
             Text(&entry).to_string(),
             "header:<ID:9> txn:<compare:<target:VALUE key:\"k\" value_size:6> \
              success:<request_put:<key:\"k\" value_size:6 lease:7> \
              request_put:<key:\"k\" value_size:6 lease:7>> failure:<>>",
         );
 
+        // A long transaction is cut off. It exceeds the limit only by its last operation and the closing text.
         let long_txn = TxnRequest {
             success: vec![txn.success[0].clone(); 10_000],
             ..txn
         };
         let text = Text(&long_txn).to_string();
         assert!(
-            text.len() < MAX_TEXT + 100 && text.contains(" ...>"),
+            text.len() < MAX_TEXT_BYTES + 100 && text.contains(" ...>"),
             "{text}"
         );
     }

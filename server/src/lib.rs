@@ -2,7 +2,7 @@
 //!
 //! Owns: the dispatch of the command line, to `node` for a member, and to `cli` or `archiver` for a sub-command.
 //!
-//! Must never know: that its failpoints can be enabled. Only `bin/cairn-failpoints` does that.
+//! Must never know: that its failpoints can be enabled. Only `bin/cairn-failpoints` enables them.
 //!
 //! Start reading in [`main`].
 
@@ -20,9 +20,10 @@ static ALLOCATOR: Allocator = Allocator;
 
 /// Runs the command line, and returns the exit code.
 pub fn main() -> ExitCode {
+    // Each of glibc's arenas keeps the pages that it once needed, so limit them before any thread starts.
     allocator::limit_arenas();
 
-    // Variables that are not UTF-8 cannot be ours.
+    // Skip variables that are not UTF-8: they cannot be settings of Cairn.
     let env = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     let args = std::env::args_os()

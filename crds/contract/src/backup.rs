@@ -1,10 +1,13 @@
 //! What `cairn backup` reports in JSON, and the operator reads. The two may have different versions, so every field is
 //! optional when it is read, and none is ever renamed. Times are milliseconds since 1970.
+//!
+//! A *base* is a backup of the whole database. A *history* is one cluster's sequence of bases and log entries; each
+//! restore begins a new one.
 
 use serde::{Deserialize, Serialize};
 
-/// How the error of `cairn backup list` begins if nothing was ever written to the place, and only then. The operator
-/// starts an empty cluster after this answer. Released servers give it too, so it never changes.
+/// The prefix of the error of `cairn backup list` if, and only if, nothing was ever written to that location. The
+/// operator starts an empty cluster after this error. Older versions print it too, so it must never change.
 pub const NO_ARCHIVE: &str = "Error: there is no archive in ";
 /// Where the archiver serves its [`Report`].
 pub const REPORT_PATH: &str = "/status";
@@ -17,26 +20,26 @@ pub const MAX_REPORTED_GAPS: usize = 100;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Report {
-    /// The history that it writes; empty until it has reached the cluster.
+    /// The ID of the history that the archiver writes; empty until it has reached the cluster.
     pub history: String,
     /// The ID of the cluster that it follows, in hexadecimal.
     #[serde(rename = "clusterID")]
     pub cluster_id: String,
-    /// The start of the recoverable time range. `None` until there is a base that the log continues.
+    /// The start of the recoverable time range. `None` until the archive has a base backup and the log that follows it.
     pub recoverable_from: Option<i64>,
-    /// The end of that range. It does not advance while nothing is written.
+    /// The end of that range. It does not advance while clients write nothing to the cluster.
     pub recoverable_to: Option<i64>,
-    /// For how long writes may be missing in the archive.
+    /// The archive may lack the writes of this many of the last seconds.
     pub lag_seconds: u64,
     /// When the newest base of the history was taken.
     pub last_base: Option<i64>,
     /// When a test restore of the history last passed.
     pub last_verified: Option<i64>,
-    /// When `bases` were listed.
+    /// When the archiver last listed the archive to fill `bases`, in milliseconds since 1970.
     pub listed: Option<i64>,
-    /// The newest bases of all histories, the newest first.
+    /// The newest full backups in the archive, also those from before a restore, the newest first.
     pub bases: Vec<BaseInfo>,
-    /// Periods of the history that cannot be restored, the newest first. The recoverable range includes none.
+    /// Periods that cannot be restored, the newest first. They all lie outside the recoverable range.
     pub gaps: Vec<Gap>,
     /// What is wrong, the most urgent first.
     pub problems: Vec<Problem>,
@@ -57,23 +60,23 @@ pub struct Gap {
 /// What can be wrong with a backup, the most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
-    /// The store refuses writes, or does not answer.
+    /// The bucket or directory that holds the archive refuses writes, or does not answer.
     StoreFailing,
     /// Objects that the archiver wrote are gone, and the archive has no backup of its history.
     ArchiveLost,
-    /// No member sends its journal.
+    /// No member streams its log entries to the archiver.
     ClusterUnreachable,
     /// The archive cannot be listed.
     ListingFailed,
-    /// The last base could not be taken.
+    /// The last full backup (base) could not be taken.
     BaseFailed,
-    /// No base leads to the newest entries yet.
+    /// The newest entries cannot be restored yet, because no base backup precedes them without a gap.
     AwaitingBase,
     /// The archive is far behind the cluster.
     ArchiveLagging,
-    /// An object that a restore in the retained range needs is lost or damaged.
+    /// An object is lost or damaged, and a restore within the retention period would need it.
     ArchiveDamaged,
-    /// The clocks of the archiver and of the followed member disagree.
+    /// The archiver's clock disagrees with that of the member whose log it reads.
     ClockSkew,
     /// A test restore failed, or could not be run.
     VerificationFailed,
@@ -129,19 +132,19 @@ pub struct Problem {
     pub message: String,
 }
 
-/// A base. Also the result of `cairn backup now`.
+/// A base backup: a copy of the whole database. It is also the result of `cairn backup now`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BaseInfo {
-    /// Its history.
+    /// The ID of its history: one cluster's sequence of backups, up to the next restore.
     pub history: String,
     /// The name of its folder.
     pub name: String,
-    /// Its last entry.
+    /// The index of the last log entry that it includes.
     pub index: u64,
     /// The revision of its keys.
     pub revision: i64,
-    /// When it was taken.
+    /// When it was taken, in milliseconds since 1970.
     pub taken: i64,
     /// The size of the database.
     pub bytes: u64,
@@ -157,15 +160,15 @@ pub struct BaseInfo {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Restored {
-    /// The history that has the moment.
+    /// The ID of the history that was restored from.
     pub history: String,
-    /// The last entry that was applied.
+    /// The index of the last log entry that was applied.
     pub index: u64,
-    /// The revision of the keys at the moment.
+    /// The revision of the keys at the restore point.
     pub revision: i64,
-    /// By how much the revision of the new cluster must be higher. A data directory has this already.
+    /// By how much the new cluster must raise its revision. In a restored data directory it is already raised.
     pub bump_revision: u64,
-    /// The ID of the new cluster in hexadecimal; empty for a snapshot.
+    /// The ID of the new cluster in hexadecimal; empty if the restore wrote a snapshot file.
     #[serde(rename = "clusterID")]
     pub cluster_id: String,
     /// How the restored moment may differ from the requested one.

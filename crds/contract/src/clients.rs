@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// Where a member serves its list of [`Client`]s, on its client port.
 pub const CLIENTS_PATH: &str = "/debug/clients";
 
-/// The open connections from one address with one kind of certificate.
+/// A connected client. Connections with the same address, certificate name and CA count as one client.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Client {

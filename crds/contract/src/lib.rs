@@ -1,4 +1,5 @@
-//! The bootstrap guard: decides whether a member may create or join a cluster, from its disk and its bootstrap record.
+//! What the server and the operator agree on, chiefly the bootstrap guard. The guard decides whether a member may
+//! create or join a cluster, from its disk and its bootstrap record.
 //!
 //! An empty disk is the dangerous case. A member that bootstraps because its disk was lost creates a second, empty
 //! cluster with the name of the first. So under an operator, a member with an empty disk acts only on a record that
@@ -26,7 +27,7 @@ pub const RECORD_FILE: &str = "record.json";
 pub const IDENTITY_FILE: &str = "cairn-identity.json";
 
 /// Maximum length of [`Record::record_id`] in bytes. It is used as a file name.
-const MAX_RECORD_ID: usize = 200;
+const MAX_RECORD_ID_BYTES: usize = 200;
 
 /// A bootstrap record: the operator's instruction on how a member starts.
 ///
@@ -72,7 +73,7 @@ pub enum Action {
     Join,
     /// Run on existing data. An empty disk is refused.
     Run,
-    /// Reserved, and refused. Restored data are on the disk before their member starts.
+    /// Reserved, and refused. No such action is needed, because a restore fills the disk before the member starts.
     Restore,
     /// Force a new one-member cluster from existing data, once for each record. An empty disk is refused.
     ForceNew,
@@ -101,8 +102,8 @@ pub struct Identity {
     /// continues from this, even if the record has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub begun: Option<BootstrapSettings>,
-    /// ID of the `force-new` record that is being executed, until that is done. A half-forced member must not contact
-    /// the others, so it finishes even if the record has changed.
+    /// ID of the `force-new` record that is being executed, until that is done. A member that crashed midway must not
+    /// contact its old peers, so it finishes the procedure even if the record has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forcing: Option<String>,
 }
@@ -113,15 +114,15 @@ pub struct Identity {
 pub struct BootstrapSettings {
     /// Whether it joined a cluster; otherwise it created one.
     pub join: bool,
-    /// The record's [`Record::initial_cluster`].
+    /// Value of `--initial-cluster`, from the bootstrap record.
     #[serde(default)]
     pub initial_cluster: String,
-    /// The record's [`Record::token`].
+    /// Value of `--initial-cluster-token`, from the bootstrap record.
     #[serde(default)]
     pub token: String,
 }
 
-/// The member's identity, from its pod.
+/// The pod that the server runs in, and the member that this pod is for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pod {
     /// UID of the pod.
@@ -135,7 +136,7 @@ pub struct Pod {
 /// What is on the member's disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Disk {
-    /// Whether there is a log.
+    /// Whether the disk has data, that is, a write-ahead log.
     pub data: bool,
     /// The identity file, if there is one.
     pub identity: Option<Identity>,
@@ -146,7 +147,7 @@ pub struct Disk {
 pub enum Decision {
     /// Run on existing data, without creating or joining a cluster.
     Run,
-    /// Bootstrap as the record says: `new` or `join`.
+    /// Create or join a cluster, as the bootstrap record says.
     Begin,
     /// Force a new one-member cluster, for the record with this ID.
     Force(String),
@@ -193,7 +194,7 @@ pub enum Refusal {
     /// The disk returns I/O errors. The server detects this while it runs; [`decide_start`] never returns it.
     #[error("{0}")]
     DiskFailed(String),
-    /// No new cluster can be forced from the data. The server detects this in its log; [`decide_start`] never returns it.
+    /// Forcing a new cluster failed. The server detects this in its raft log; [`decide_start`] never returns it.
     #[error("{0}")]
     NotForced(String),
     /// This version does not support the record's action.
@@ -210,12 +211,13 @@ impl Record {
         let record: Self = serde_json::from_str(text).map_err(|error| error.to_string())?;
         let id = &record.record_id;
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-        let is_valid_name = (1..=MAX_RECORD_ID).contains(&id.len()) && !id.starts_with('.');
-        if is_valid_name && id.chars().all(is_allowed) {
+        let is_valid_file_name =
+            (1..=MAX_RECORD_ID_BYTES).contains(&id.len()) && !id.starts_with('.');
+        if is_valid_file_name && id.chars().all(is_allowed) {
             Ok(record)
         } else {
             Err(format!(
-                "recordID {id:?} is not valid: use at most {MAX_RECORD_ID} letters, digits, '-', '_' \
+                "recordID {id:?} is not valid: use at most {MAX_RECORD_ID_BYTES} letters, digits, '-', '_' \
                  and '.'"
             ))
         }
@@ -237,7 +239,7 @@ impl Record {
 }
 
 impl Refusal {
-    /// The process's exit code.
+    /// The process's exit code. Each refusal has its own, from 64 on.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::DataLost { .. } => 64,
@@ -285,25 +287,34 @@ pub struct Termination {
     pub exit_code: u8,
 }
 
-/// The decision table: what a member does with this disk and this record. `used` says whether this pod has already
-/// acted on the record.
-pub fn decide_start(disk: &Disk, record: Option<&Record>, used: bool, pod: &Pod) -> Decision {
+/// The decision table: what a member does with this disk and this bootstrap record, which is the operator's instruction
+/// on how to start.
+pub fn decide_start(
+    disk: &Disk,
+    record: Option<&Record>,
+    has_acted_on_record: bool,
+    pod: &Pod,
+) -> Decision {
     if let Some(refusal) = refuse_foreign_disk(disk, pod) {
         return Decision::Refuse(refusal);
     }
-    // A record for another member or cluster is ignored: the mount may be stale or wrong.
+    // A record for another member or cluster is ignored: the mounted ConfigMap may be stale or the wrong one.
     let is_for_member =
         |record: &&Record| record.cluster_uid == pod.cluster_uid && record.member == pod.member;
-    match (disk.data, record.filter(is_for_member), record) {
-        (true, own_record, _) => with_data(disk, own_record, pod),
-        (false, None, Some(other)) => Decision::Wait(format!(
+    let own_record = record.filter(is_for_member);
+    if disk.data {
+        return decide_with_data(disk, own_record, pod);
+    }
+    match (own_record, record) {
+        (None, Some(other)) => Decision::Wait(format!(
             "the disk is empty and the record is for member {} of the cluster with UID {}",
             other.member, other.cluster_uid
         )),
-        (false, own_record, _) => without_data(own_record, used, pod),
+        _ => decide_without_data(own_record, has_acted_on_record, pod),
     }
 }
 
+/// Refuses a disk that belongs to another member or cluster; `None` if it is this member's or is empty.
 fn refuse_foreign_disk(disk: &Disk, pod: &Pod) -> Option<Refusal> {
     let owner = match &disk.identity {
         Some(identity)
@@ -320,7 +331,7 @@ fn refuse_foreign_disk(disk: &Disk, pod: &Pod) -> Option<Refusal> {
                 None => String::new(),
             }
         ),
-        // The identity is synced before the first data, so data without one are foreign.
+        // The identity file is synced before the first data are written, so data without that file are foreign.
         None if disk.data => "data without an identity file".to_owned(),
         None => return None,
     };
@@ -331,20 +342,26 @@ fn refuse_foreign_disk(disk: &Disk, pod: &Pod) -> Option<Refusal> {
     })
 }
 
-fn with_data(disk: &Disk, record: Option<&Record>, pod: &Pod) -> Decision {
+/// The decision for a member whose disk has its own data.
+fn decide_with_data(disk: &Disk, record: Option<&Record>, pod: &Pod) -> Decision {
     let identity = disk.identity.as_ref();
-    let forcing = identity.and_then(|identity| identity.forcing.clone());
-    let held = record.is_some_and(|record| record.action == Action::Hold);
-    if let Some(record_id) = forcing.filter(|_| !held) {
+    // An interrupted `force-new` is finished first, unless the operator instructs the member to wait (`hold`).
+    let unfinished_force = identity.and_then(|identity| identity.forcing.clone());
+    let is_held = record.is_some_and(|record| record.action == Action::Hold);
+    if let Some(record_id) = unfinished_force
+        && !is_held
+    {
         return Decision::Force(record_id);
     }
     let Some(record) = record else {
+        // A member with its own data needs no instruction to restart.
         return Decision::Run;
     };
     let last_record_id = identity.and_then(|identity| identity.last_record_id.as_ref());
     let pod_uid = record.member_pod_uid.as_ref();
     match record.action {
         Action::Hold => Decision::Wait("the operator holds this member".to_owned()),
+        // The member has already acted on this record.
         _ if last_record_id == Some(&record.record_id) => Decision::Run,
         Action::Restore => Decision::Refuse(Refusal::Unsupported("restore")),
         Action::ForceNew if pod_uid.is_none_or(|uid| *uid == pod.uid) => {
@@ -355,21 +372,25 @@ fn with_data(disk: &Disk, record: Option<&Record>, pod: &Pod) -> Decision {
     }
 }
 
-fn without_data(record: Option<&Record>, used: bool, pod: &Pod) -> Decision {
+/// The decision for a member with an empty disk. It bootstraps only once, and only in the pod that the record names.
+fn decide_without_data(record: Option<&Record>, has_acted_on_record: bool, pod: &Pod) -> Decision {
     let Some(record) = record else {
         return Decision::Wait("the disk is empty and there is no record yet".to_owned());
     };
     let is_for_pod = record.member_pod_uid.as_ref() == Some(&pod.uid);
-    let lost = |record: &str| {
+    let refuse_as_data_lost = |action: &str| {
         Decision::Refuse(Refusal::DataLost {
-            record: record.to_owned(),
+            record: action.to_owned(),
         })
     };
     match record.action {
         Action::Hold => Decision::Wait("the operator has not said yet how to begin".to_owned()),
-        Action::Run => lost("run"),
-        Action::ForceNew => lost("force-new"),
-        Action::New | Action::Join if is_for_pod && used => lost("done"),
+        Action::Run => refuse_as_data_lost("run"),
+        Action::ForceNew => refuse_as_data_lost("force-new"),
+        // This pod has bootstrapped before, so its data were lost since. The error calls such a record "done".
+        Action::New | Action::Join if is_for_pod && has_acted_on_record => {
+            refuse_as_data_lost("done")
+        }
         Action::New | Action::Join if is_for_pod => Decision::Begin,
         Action::Restore if is_for_pod => Decision::Refuse(Refusal::Unsupported("restore")),
         _ => Decision::Wait("the record is for another pod".to_owned()),
@@ -380,7 +401,17 @@ fn without_data(record: Option<&Record>, used: bool, pod: &Pod) -> Decision {
 mod tests {
     use super::*;
 
-    fn pod() -> Pod {
+    /// The UID of the pod in which the member under test runs.
+    const OWN_POD: Option<&str> = Some("pod");
+    /// The UID of any other pod.
+    const OTHER_POD: Option<&str> = Some("other");
+
+    // `decide` summarizes a decision as text: a word such as "run", or for a refusal one of these exit codes.
+    const REFUSED_DATA_LOST: &str = "64";
+    const REFUSED_FOREIGN_DATA: &str = "65";
+    const REFUSED_UNSUPPORTED: &str = "67";
+
+    fn own_pod() -> Pod {
         Pod {
             uid: "pod".into(),
             cluster_uid: "cluster".into(),
@@ -388,13 +419,14 @@ mod tests {
         }
     }
 
-    fn record(action: Action, pod: Option<&str>) -> Record {
+    /// A record with the ID `r1` for this member. `pod_uid` is the only pod that may act on it.
+    fn record(action: Action, pod_uid: Option<&str>) -> Record {
         Record {
             record_id: "r1".into(),
             cluster_uid: "cluster".into(),
             member: "db-0".into(),
             action,
-            member_pod_uid: pod.map(str::to_owned),
+            member_pod_uid: pod_uid.map(str::to_owned),
             initial_cluster: String::new(),
             token: String::new(),
         }
@@ -411,10 +443,26 @@ mod tests {
         }
     }
 
-    /// The decision in a word, or the exit code of a refusal: 64 for lost data, 65 for foreign data, 67 for an
-    /// unsupported action.
-    fn decide(disk: &Disk, record: Option<&Record>, used: bool) -> String {
-        match decide_start(disk, record, used, &pod()) {
+    /// The decision for a record that this pod has not acted on yet.
+    fn decide(disk: &Disk, record: Option<&Record>) -> String {
+        let has_acted_on_record = false;
+        summarize(decide_start(disk, record, has_acted_on_record, &own_pod()))
+    }
+
+    /// The decision for a record that this pod has already acted on.
+    fn decide_after_acting(disk: &Disk, record: &Record) -> String {
+        let has_acted_on_record = true;
+        summarize(decide_start(
+            disk,
+            Some(record),
+            has_acted_on_record,
+            &own_pod(),
+        ))
+    }
+
+    /// A decision in a word, or the exit code of a refusal.
+    fn summarize(decision: Decision) -> String {
+        match decision {
             Decision::Run => "run".into(),
             Decision::Begin => "begin".into(),
             Decision::Force(id) => format!("force {id}"),
@@ -424,23 +472,23 @@ mod tests {
     }
 
     #[test]
-    fn existing_data_run_unless_record_holds() {
+    fn member_with_data_runs_unless_instructed_to_wait() {
         let disk = Disk {
             data: true,
             identity: Some(own_identity()),
         };
-        assert_eq!(decide(&disk, None, false), "run");
+        assert_eq!(decide(&disk, None), "run");
         for (action, expected) in [
             (Action::New, "run"),
             (Action::Join, "run"),
             (Action::Run, "run"),
             (Action::Hold, "wait"),
-            (Action::Restore, "67"),
+            (Action::Restore, REFUSED_UNSUPPORTED),
         ] {
-            for pod in [None, Some("pod"), Some("other")] {
+            for pod in [None, OWN_POD, OTHER_POD] {
                 let record = record(action, pod);
-                assert_eq!(decide(&disk, Some(&record), false), expected, "{action:?}");
-                assert_eq!(decide(&disk, Some(&record), true), expected, "{action:?}");
+                assert_eq!(decide(&disk, Some(&record)), expected, "{action:?}");
+                assert_eq!(decide_after_acting(&disk, &record), expected, "{action:?}");
             }
         }
     }
@@ -454,10 +502,7 @@ mod tests {
             identity: Some(identity),
         };
         for action in [Action::Restore, Action::ForceNew] {
-            assert_eq!(
-                decide(&disk, Some(&record(action, Some("pod"))), false),
-                "run"
-            );
+            assert_eq!(decide(&disk, Some(&record(action, OWN_POD))), "run");
         }
     }
 
@@ -467,28 +512,32 @@ mod tests {
             data: true,
             identity: Some(own_identity()),
         };
+        // (the pod that the record `r1` names, expected decision)
         for (pod, expected) in [
             (None, "force r1"),
-            (Some("pod"), "force r1"),
-            (Some("other"), "wait"),
+            (OWN_POD, "force r1"),
+            (OTHER_POD, "wait"),
         ] {
             let force = record(Action::ForceNew, pod);
-            assert_eq!(decide(&disk, Some(&force), false), expected);
+            assert_eq!(decide(&disk, Some(&force)), expected);
             // A new cluster cannot be forced without data.
-            assert_eq!(decide(&Disk::default(), Some(&force), false), "64");
+            assert_eq!(decide(&Disk::default(), Some(&force)), REFUSED_DATA_LOST);
         }
+
+        // The member crashed while it executed the record `r0`. It resumes that, unless the record says `hold`.
         disk.identity.as_mut().unwrap().forcing = Some("r0".into());
-        assert_eq!(decide(&disk, None, false), "force r0");
+        assert_eq!(decide(&disk, None), "force r0");
         for action in [Action::Run, Action::ForceNew, Action::Join] {
             let record = record(action, None);
-            assert_eq!(decide(&disk, Some(&record), false), "force r0");
+            assert_eq!(decide(&disk, Some(&record)), "force r0");
         }
         let hold = record(Action::Hold, None);
-        assert_eq!(decide(&disk, Some(&hold), false), "wait");
+        assert_eq!(decide(&disk, Some(&hold)), "wait");
     }
 
     #[test]
     fn foreign_data_are_never_touched() {
+        // Data are foreign without an identity file, or with that of another cluster or member.
         let mut foreign_identities = vec![None];
         for change in [
             |identity: &mut Identity| identity.cluster_uid = "old".into(),
@@ -504,28 +553,32 @@ mod tests {
                 identity,
             };
             for action in [Action::New, Action::Join, Action::Run, Action::Hold] {
-                let record = record(action, Some("pod"));
-                assert_eq!(decide(&disk, Some(&record), false), "65", "{disk:?}");
+                let record = record(action, OWN_POD);
+                assert_eq!(
+                    decide(&disk, Some(&record)),
+                    REFUSED_FOREIGN_DATA,
+                    "{disk:?}"
+                );
             }
-            assert_eq!(decide(&disk, None, false), "65");
+            assert_eq!(decide(&disk, None), REFUSED_FOREIGN_DATA);
         }
     }
 
     #[test]
     fn empty_disk_bootstraps_once_in_named_pod() {
-        // An identity without data is left by a crash between writing the two.
+        // A crash after writing the identity file, but before the first data, leaves an identity on an empty disk.
         for identity in [None, Some(own_identity())] {
             let disk = Disk {
                 data: false,
                 identity,
             };
             for action in [Action::New, Action::Join] {
-                let named = record(action, Some("pod"));
-                assert_eq!(decide(&disk, Some(&named), false), "begin");
-                assert_eq!(decide(&disk, Some(&named), true), "64");
-                for other in [None, Some("other")] {
-                    let other = record(action, other);
-                    assert_eq!(decide(&disk, Some(&other), false), "wait");
+                let own_record = record(action, OWN_POD);
+                assert_eq!(decide(&disk, Some(&own_record)), "begin");
+                assert_eq!(decide_after_acting(&disk, &own_record), REFUSED_DATA_LOST);
+                for pod in [None, OTHER_POD] {
+                    let other_record = record(action, pod);
+                    assert_eq!(decide(&disk, Some(&other_record)), "wait");
                 }
             }
         }
@@ -533,23 +586,23 @@ mod tests {
 
     #[test]
     fn empty_disk_with_run_record_is_refused() {
-        for pod in [None, Some("pod"), Some("other")] {
+        for pod in [None, OWN_POD, OTHER_POD] {
             let run = record(Action::Run, pod);
-            assert_eq!(decide(&Disk::default(), Some(&run), false), "64");
+            assert_eq!(decide(&Disk::default(), Some(&run)), REFUSED_DATA_LOST);
         }
     }
 
     #[test]
     fn empty_disk_waits_for_own_record() {
-        assert_eq!(decide(&Disk::default(), None, false), "wait");
-        let hold = record(Action::Hold, Some("pod"));
-        assert_eq!(decide(&Disk::default(), Some(&hold), false), "wait");
-        let mut foreign = record(Action::New, Some("pod"));
-        foreign.cluster_uid = "other".into();
-        assert_eq!(decide(&Disk::default(), Some(&foreign), false), "wait");
-        let mut foreign = record(Action::Run, Some("pod"));
-        foreign.member = "db-1".into();
-        assert_eq!(decide(&Disk::default(), Some(&foreign), false), "wait");
+        assert_eq!(decide(&Disk::default(), None), "wait");
+        let hold = record(Action::Hold, OWN_POD);
+        assert_eq!(decide(&Disk::default(), Some(&hold)), "wait");
+        let mut for_other_cluster = record(Action::New, OWN_POD);
+        for_other_cluster.cluster_uid = "other".into();
+        assert_eq!(decide(&Disk::default(), Some(&for_other_cluster)), "wait");
+        let mut for_other_member = record(Action::Run, OWN_POD);
+        for_other_member.member = "db-1".into();
+        assert_eq!(decide(&Disk::default(), Some(&for_other_member)), "wait");
     }
 
     #[test]
@@ -558,8 +611,9 @@ mod tests {
         let record = Record::parse(text).unwrap();
         assert_eq!(serde_json::to_string(&record).unwrap(), text);
         assert_eq!(record.action, Action::New);
-        let begun = record.bootstrap_settings().unwrap();
-        assert_eq!((begun.join, begun.token.as_str()), (false, "t"));
+        let settings = record.bootstrap_settings().unwrap();
+        assert!(!settings.join);
+        assert_eq!(settings.token, "t");
     }
 
     #[test]
@@ -567,23 +621,27 @@ mod tests {
         let text = r#"{"recordID":"r1","clusterUID":"c","member":"m","action":"run","later":[1]}"#;
         assert_eq!(Record::parse(text).unwrap().action, Action::Run);
         assert_eq!(Record::parse(text).unwrap().bootstrap_settings(), None);
-        for bad in [
+        for invalid in [
+            // An unknown action.
             text.replace("run", "later"),
+            // Record IDs that are no safe file names.
             text.replace("\"r1\"", "\"\""),
             text.replace("r1", "../r1"),
             text.replace("r1", ".r1"),
             text.replace("r1", "a/b"),
-            text.replace("r1", &"r".repeat(201)),
+            text.replace("r1", &"r".repeat(MAX_RECORD_ID_BYTES + 1)),
+            // A missing field, truncated JSON, and an empty file.
             text.replace("\"member\":\"m\",", ""),
             text[..text.len() - 1].to_owned(),
             String::new(),
         ] {
-            assert!(Record::parse(&bad).is_err(), "{bad}");
+            assert!(Record::parse(&invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn an_identity_of_an_older_member_is_read() {
+    fn identity_tolerates_missing_and_unknown_fields() {
+        // An older version omits the optional fields, and a newer one may add a field such as "later".
         let text = r#"{"clusterUID":"c","member":"m","later":1}"#;
         let identity: Identity = serde_json::from_str(text).unwrap();
         assert_eq!((identity.begun, identity.cluster_id), (None, None));

@@ -1,19 +1,19 @@
 //! Disk space that a member needs to receive a snapshot. The server, the operator and the documentation use these formulas.
 //!
-//! Measured as multiples of `dbSize`, with values that do not compress: an engine takes 1.05 with values of 1 KiB and more,
-//! and 2.1 to 2.6 with values of 200 bytes, because it stores values below 1 KiB twice. A received database takes 1.0 to
-//! 1.3, because its pages are not full. During the installation the disk holds the old engine and the new one, and the
-//! database if one was sent.
+//! The factors are rounded measurements, in multiples of `dbSize`, on incompressible data. The storage engine takes 1.05
+//! times `dbSize` with values of 1 KiB and more. It takes 2.1 to 2.6 times with values of 200 bytes, because it stores
+//! values below 1 KiB twice. A received database file takes 1.0 to 1.3 times, because its pages are not full. During
+//! the installation the disk holds the old engine, the new one, and the database file if one was sent.
 
-/// Size of an engine as a multiple of its database. If an engine needs more and the disk is full, the process ends. The
-/// next start then removes the old engine first.
-const ENGINE: u64 = 2;
-/// Size of the received file as a multiple of the database.
-const FILE: u64 = 1;
-/// Space for the log, the ballast, and the free space below which a member refuses writes.
+/// Size of the storage engine's files as a multiple of `dbSize`. If a new engine needs more and fills the disk, the
+/// process exits, and the next start removes the old engine first.
+const ENGINE_FACTOR: u64 = 2;
+/// Size of a received database file as a multiple of `dbSize`.
+const FILE_FACTOR: u64 = 1;
+/// Space for the write-ahead log, the ballast file, and the free space below which a member refuses writes.
 const OVERHEAD_BYTES: u64 = 512 << 20;
-/// A received engine needs a tenth more than its files: for its log, and for its first compactions.
-const RESERVE: u64 = 10;
+/// A received engine needs a reserve of its size divided by this: for its log, and for its first compactions.
+const RESERVE_DIVISOR: u64 = 10;
 
 /// How a member receives the state of another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,33 +25,34 @@ pub enum Transfer {
 }
 
 /// Free space, in bytes, that is needed to install a received database of `bytes`. The file itself is not counted.
-pub fn to_install(bytes: u64) -> u64 {
-    bytes.saturating_mul(ENGINE)
+pub fn free_bytes_to_install(bytes: u64) -> u64 {
+    bytes.saturating_mul(ENGINE_FACTOR)
 }
 
 /// Free space, in bytes, that is needed to receive `bytes` of an engine's files.
-pub fn for_files(bytes: u64) -> u64 {
-    bytes.saturating_add(bytes / RESERVE)
+pub fn free_bytes_for_engine_files(bytes: u64) -> u64 {
+    bytes.saturating_add(bytes / RESERVE_DIVISOR)
 }
 
-/// Free space, in bytes, that a member needs to receive a snapshot, given its `dbSize` and the size of its engine. The
-/// others have the same data.
-pub fn to_receive(database: u64, engine: u64, transfer: Transfer) -> u64 {
+/// Free space, in bytes, that a member needs to receive a snapshot. Its own `dbSize` and engine size serve as the
+/// estimate, because the sender has the same data.
+pub fn free_bytes_to_receive(database_bytes: u64, engine_bytes: u64, transfer: Transfer) -> u64 {
     match transfer {
-        Transfer::Database => database
-            .saturating_mul(FILE)
-            .saturating_add(to_install(database)),
-        Transfer::EngineFiles => for_files(engine),
+        Transfer::Database => database_bytes
+            .saturating_mul(FILE_FACTOR)
+            .saturating_add(free_bytes_to_install(database_bytes)),
+        Transfer::EngineFiles => free_bytes_for_engine_files(engine_bytes),
     }
 }
 
-/// Smallest disk, in bytes, on which a member with a `dbSize` of `bytes` can receive a snapshot, whatever its values are.
-pub fn of_disk(bytes: u64, transfer: Transfer) -> u64 {
-    let parts = match transfer {
-        Transfer::Database => 2 * ENGINE + FILE,
-        Transfer::EngineFiles => 2 * ENGINE,
+/// Smallest disk, in bytes, on which a member with a `dbSize` of `bytes` can receive a snapshot.
+pub fn min_disk_bytes(bytes: u64, transfer: Transfer) -> u64 {
+    // The old engine and the new one are on the disk at the same time.
+    let factor = match transfer {
+        Transfer::Database => 2 * ENGINE_FACTOR + FILE_FACTOR,
+        Transfer::EngineFiles => 2 * ENGINE_FACTOR,
     };
-    bytes.saturating_mul(parts).saturating_add(OVERHEAD_BYTES)
+    bytes.saturating_mul(factor).saturating_add(OVERHEAD_BYTES)
 }
 
 #[cfg(test)]
@@ -62,22 +63,30 @@ mod tests {
 
     #[test]
     fn a_disk_of_this_size_can_install_a_snapshot() {
-        for (transfer, parts) in [(Transfer::Database, 5), (Transfer::EngineFiles, 4)] {
-            let disk = of_disk(GIB, transfer);
-            assert_eq!(disk, parts * GIB + OVERHEAD_BYTES);
-            let engine = GIB * ENGINE;
-            assert!(disk - engine > to_receive(GIB, engine, transfer));
-            assert_eq!(of_disk(0, transfer), OVERHEAD_BYTES);
-            assert_eq!(of_disk(u64::MAX, transfer), u64::MAX);
-            assert_eq!(to_receive(u64::MAX, u64::MAX, transfer), u64::MAX);
+        // (kind of transfer, expected disk size as a multiple of `dbSize`)
+        for (transfer, factor) in [(Transfer::Database, 5), (Transfer::EngineFiles, 4)] {
+            let disk = min_disk_bytes(GIB, transfer);
+            assert_eq!(disk, factor * GIB + OVERHEAD_BYTES);
+            let engine_bytes = GIB * ENGINE_FACTOR;
+            assert!(disk - engine_bytes > free_bytes_to_receive(GIB, engine_bytes, transfer));
+            assert_eq!(min_disk_bytes(0, transfer), OVERHEAD_BYTES);
+            assert_eq!(min_disk_bytes(u64::MAX, transfer), u64::MAX);
+            assert_eq!(
+                free_bytes_to_receive(u64::MAX, u64::MAX, transfer),
+                u64::MAX
+            );
         }
     }
 
     #[test]
     fn files_of_an_engine_need_less_than_a_database() {
-        // Values of 1 KiB and more.
-        let engine = GIB + GIB / 20;
-        assert!(to_receive(GIB, engine, Transfer::EngineFiles) < GIB + GIB / 5);
-        assert_eq!(to_receive(GIB, engine, Transfer::Database), 3 * GIB);
+        // With values of 1 KiB and more, the engine takes 1.05 times `dbSize`, or below 1.2 times with a 10 % reserve.
+        let engine_bytes = GIB + GIB / 20;
+        assert!(free_bytes_to_receive(GIB, engine_bytes, Transfer::EngineFiles) < GIB + GIB / 5);
+        // A database needs 1 GiB for the received file, and 2 GiB for the engine that is built from it.
+        assert_eq!(
+            free_bytes_to_receive(GIB, engine_bytes, Transfer::Database),
+            3 * GIB
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Writes what is made from the kinds: the CRD files, into `crds/yaml` and the operator's chart,
-//! the schema of the cluster chart's values, and the API reference.
+//! Generates files from the Rust types of the CRDs: the CRD manifests in `crds/yaml` and in the operator's chart, the
+//! schema of the cluster chart's values, and the API reference.
 
 use std::{error::Error, fs, path::Path};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use etcd_client::{Client, Compare, CompareOp, KeyValue, Txn, TxnOp};
 
-use super::core::{Follower, Result, text};
+use super::core::{PrefixView, Result, text};
 
 /// Sets a value to `change(old)`, and retries after a conflict.
 pub async fn update_config(
@@ -13,11 +13,14 @@ pub async fn update_config(
     name: &str,
     mut change: impl FnMut(Option<String>) -> String,
 ) -> Result<()> {
-    let (mut kv, key) = (client.kv_client(), format!("config/{app}/{name}"));
+    let mut kv = client.kv_client();
+    let key = format!("config/{app}/{name}");
     loop {
         let old = kv.get(&*key, None).await?.take_kvs().pop();
+        // A missing key compares as revision 0.
         let revision = old.as_ref().map_or(0, KeyValue::mod_revision);
-        let put = TxnOp::put(&*key, change(old.map(|old| text(old.value()))), None);
+        let new_value = change(old.map(|old| text(old.value())));
+        let put = TxnOp::put(&*key, new_value, None);
         let if_unchanged =
             Txn::new().when([Compare::mod_revision(&*key, CompareOp::Equal, revision)]);
         if kv.txn(if_unchanged.and_then([put])).await?.succeeded() {
@@ -33,10 +36,10 @@ pub async fn follow_config<F: Future<Output = ()>>(
     mut apply: impl FnMut(BTreeMap<String, String>) -> F,
 ) {
     let prefix = format!("config/{app}/");
-    let mut follower = Follower::new(client, &prefix);
+    let mut view = PrefixView::new(client, &prefix);
     loop {
-        let kvs = follower.next().await;
-        let setting = |kv: &KeyValue| (text(&kv.key()[prefix.len()..]), text(kv.value()));
-        apply(kvs.iter().map(setting).collect()).await;
+        let kvs = view.next().await;
+        let to_name_and_value = |kv: &KeyValue| (text(&kv.key()[prefix.len()..]), text(kv.value()));
+        apply(kvs.iter().map(to_name_and_value).collect()).await;
     }
 }

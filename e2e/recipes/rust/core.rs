@@ -14,9 +14,10 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Limits the harm of a watch that hangs without an error.
+/// A [`PrefixView`] reads its keys again after this long without an event, in case its watch hangs without an error.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Connects to a cluster. Calls time out, and fail on a member that has no leader.
 pub async fn connect(endpoints: &[&str]) -> Result<Client> {
     let options = ConnectOptions::new()
         .with_timeout(CALL_TIMEOUT)
@@ -30,15 +31,19 @@ pub async fn connect(endpoints: &[&str]) -> Result<Client> {
 pub struct Session {
     client: Client,
     pub lease: i64,
-    /// Is cancelled when the lease may be lost.
+    /// This token is cancelled when the lease may be lost.
     pub lost: CancellationToken,
 }
 
 impl Session {
+    /// Grants a lease of `ttl` seconds, and renews it in a background task.
     pub async fn open(client: &Client, ttl: i64) -> Result<Self> {
-        let (mut client, sent) = (client.clone(), Instant::now());
+        let mut client = client.clone();
+        // The TTL is counted from before the request, so the client gives the lease up before the server does.
+        let sent_at = Instant::now();
         let granted = client.lease_grant(ttl, None).await?;
-        let (lease, lost) = (granted.id(), CancellationToken::new());
+        let lease = granted.id();
+        let lost = CancellationToken::new();
         let ttl = Duration::from_secs(granted.ttl().try_into()?);
         let session = Self {
             client: client.clone(),
@@ -46,17 +51,17 @@ impl Session {
             lost: lost.clone(),
         };
         tokio::spawn(async move {
-            lost.run_until_cancelled(keep_alive(&mut client, lease, ttl, sent))
+            lost.run_until_cancelled(keep_alive(&mut client, lease, ttl, sent_at))
                 .await;
             lost.cancel();
-            // If this fails, the lease expires.
+            // If the revocation fails, the lease expires after its TTL.
             let _ = client.lease_revoke(lease).await;
         });
         Ok(session)
     }
 
     /// The option that attaches a key to this lease.
-    pub fn attached(&self) -> Option<PutOptions> {
+    pub fn put_options(&self) -> Option<PutOptions> {
         Some(PutOptions::new().with_lease(self.lease))
     }
 }
@@ -67,8 +72,8 @@ impl Drop for Session {
     }
 }
 
-/// Returns when the lease is gone, or when a TTL has passed without a renewal.
-async fn keep_alive(client: &mut Client, lease: i64, ttl: Duration, mut renewed: Instant) {
+/// Renews the lease three times in each TTL. Returns when it is gone, or when a TTL has passed without a renewal.
+async fn keep_alive(client: &mut Client, lease: i64, ttl: Duration, mut renewed_at: Instant) {
     let mut delay = ttl / 3;
     loop {
         let renewal = async {
@@ -76,9 +81,14 @@ async fn keep_alive(client: &mut Client, lease: i64, ttl: Duration, mut renewed:
             // Opening the stream renews the lease once.
             (Instant::now(), client.lease_keep_alive(lease).await)
         };
-        match timeout_at(renewed + ttl, renewal).await {
-            Ok((sent, Ok(_))) => (renewed, delay) = (sent, ttl / 3),
+        match timeout_at(renewed_at + ttl, renewal).await {
+            Ok((sent_at, Ok(_))) => {
+                renewed_at = sent_at;
+                delay = ttl / 3;
+            }
+            // The server no longer has the lease, or the TTL has passed.
             Ok((_, Err(etcd_client::Error::LeaseKeepAliveError(_)))) | Err(_) => return,
+            // Any other error may be temporary.
             Ok((_, Err(_))) => delay = RETRY_DELAY,
         }
     }
@@ -88,19 +98,19 @@ async fn keep_alive(client: &mut Client, lease: i64, ttl: Duration, mut renewed:
 pub struct Hold {
     pub session: Session,
     pub key: String,
-    /// The fencing token.
+    /// The fencing token: the revision at which `key` was created. Each later holder has a larger one.
     pub token: i64,
 }
 
 impl Hold {
     /// Applies the operations only if this hold still exists. Returns whether it did.
     pub async fn commit(&self, operations: impl Into<Vec<TxnOp>>) -> Result<bool> {
-        let if_held = Txn::new().when([created_at(&self.key, self.token)]);
+        let fenced_txn = Txn::new().when([has_create_revision(&self.key, self.token)]);
         let mut kv = self.session.client.kv_client();
-        Ok(kv.txn(if_held.and_then(operations)).await?.succeeded())
+        Ok(kv.txn(fenced_txn.and_then(operations)).await?.succeeded())
     }
 
-    /// Releases it and waits for the server. Use this before the program exits.
+    /// Releases the hold and waits for the server's response. Use this before the program exits.
     pub async fn release(self) -> Result<()> {
         self.session
             .client
@@ -112,14 +122,14 @@ impl Hold {
 }
 
 /// A view of the keys below a prefix.
-pub struct Follower {
+pub struct PrefixView {
     client: Client,
     prefix: String,
-    /// The revision of the last read, or `None` if the next read must not wait.
+    /// The revision of the last read. `None` at the start and after an error: the next read then happens at once.
     revision: Option<i64>,
 }
 
-impl Follower {
+impl PrefixView {
     pub fn new(client: &Client, prefix: &str) -> Self {
         Self {
             client: client.clone(),
@@ -131,15 +141,17 @@ impl Follower {
     /// Returns the keys, oldest first: at once in the first call, and then after each change.
     pub async fn next(&mut self) -> Vec<KeyValue> {
         loop {
-            match self.try_next().await {
+            match self.wait_and_read().await {
                 Ok(kvs) => return kvs,
                 Err(error) => back_off(&self.prefix, error).await,
             }
         }
     }
 
-    async fn try_next(&mut self) -> Result<Vec<KeyValue>> {
+    async fn wait_and_read(&mut self) -> Result<Vec<KeyValue>> {
+        // The revision is cleared, so that after an error the next call reads at once.
         if let Some(revision) = self.revision.take() {
+            // A timeout is no error: the keys are simply read again.
             timeout(RESYNC_INTERVAL, self.wait_for_change(revision))
                 .await
                 .unwrap_or(Ok(()))?;
@@ -147,11 +159,12 @@ impl Follower {
         let oldest_first = GetOptions::new()
             .with_prefix()
             .with_sort(SortTarget::Create, SortOrder::Ascend);
-        let mut found = self.client.get(&*self.prefix, Some(oldest_first)).await?;
-        self.revision = found.header().map(ResponseHeader::revision);
-        Ok(found.take_kvs())
+        let mut response = self.client.get(&*self.prefix, Some(oldest_first)).await?;
+        self.revision = response.header().map(ResponseHeader::revision);
+        Ok(response.take_kvs())
     }
 
+    /// Waits for the first change below the prefix after `revision`.
     async fn wait_for_change(&mut self, revision: i64) -> Result<()> {
         let options = WatchOptions::new()
             .with_prefix()
@@ -176,8 +189,8 @@ pub async fn back_off(what: &str, error: Error) {
     sleep(RETRY_DELAY).await;
 }
 
-/// A missing key has the revision 0.
-pub fn created_at(key: &str, revision: i64) -> Compare {
+/// The condition that `key` was created at `revision`. With revision 0, it holds if the key does not exist.
+pub fn has_create_revision(key: &str, revision: i64) -> Compare {
     Compare::create_revision(key, CompareOp::Equal, revision)
 }
 

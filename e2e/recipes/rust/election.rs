@@ -3,11 +3,12 @@
 use etcd_client::Client;
 
 use super::{
-    core::{Follower, Hold, Result, back_off, text},
+    core::{Hold, PrefixView, Result, back_off, text},
     lock::acquire,
 };
 
-/// Calls `lead` for each term. Dropping the hold resigns. When `lead` returns, campaigns again.
+/// Calls `lead` each time this candidate wins the election. Its argument is the leadership: dropping it resigns.
+/// When `lead` returns, the candidate campaigns again.
 pub async fn campaign<F: Future<Output = Result<()>>>(
     client: &Client,
     name: &str,
@@ -17,22 +18,26 @@ pub async fn campaign<F: Future<Output = Result<()>>>(
 ) {
     let prefix = format!("elections/{name}/");
     loop {
-        let term = async { lead(acquire(client, &prefix, candidate, ttl).await?).await };
-        if let Err(error) = term.await {
+        let win_and_lead = async {
+            let hold = acquire(client, &prefix, candidate, ttl).await?;
+            lead(hold).await
+        };
+        if let Err(error) = win_and_lead.await {
             back_off(&prefix, error).await;
         }
     }
 }
 
-/// Calls `report` with the current leader.
+/// Calls `report` with the current leader, and again after each change of the candidates.
 pub async fn follow_leader<F: Future<Output = ()>>(
     client: &Client,
     name: &str,
     mut report: impl FnMut(Option<String>) -> F,
 ) {
-    let mut follower = Follower::new(client, &format!("elections/{name}/"));
+    let mut view = PrefixView::new(client, &format!("elections/{name}/"));
     loop {
-        let candidates = follower.next().await;
+        let candidates = view.next().await;
+        // The oldest candidate is the leader.
         report(candidates.first().map(|kv| text(kv.value()))).await;
     }
 }

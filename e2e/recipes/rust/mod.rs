@@ -1,5 +1,5 @@
-//! Coordination recipes for the crate `etcd-client`, with `tokio` and `tokio-util`. `docs/applications/recipes.md` explains them.
-//! Drop the future of a recipe to stop it.
+//! Coordination recipes for the crate `etcd-client`, with `tokio` and `tokio-util`. `docs/applications/recipes.md`
+//! explains them. Drop the future of a recipe to stop it.
 
 pub mod config;
 pub mod core;

@@ -1,8 +1,8 @@
 //! `make etcd-suite`: runs etcd's own client suite on Cairn, in all cluster configurations. It fails if a test fails
-//! that is not excused, or if an excused test passes.
+//! that is not in `EXCUSED`, the list of known failures, or if a test in that list does not fail.
 //!
-//! The summary names the tests that passed only at their second try. If there are any, and `CAIRN_REMARK` names a file,
-//! that remark is also written there, for `e2e/full.txt`.
+//! The summary names the tests that passed only when they were retried. If `CAIRN_REMARK` is the path of a file, that
+//! line is also written there. It ends up in `e2e/full.txt`.
 
 #![allow(clippy::unwrap_used)]
 
@@ -48,22 +48,23 @@ fn main() -> ExitCode {
         }
     });
 
-    let excuse = |outcome: &Outcome| EXCUSED.iter().find(|(test, _)| *test == outcome.test);
+    // A test in `EXCUSED` is known to fail on Cairn. It is a problem if such a test passes, or if another one fails.
+    let find_excuse = |outcome: &Outcome| EXCUSED.iter().find(|(test, _)| *test == outcome.test);
     let with_status = |status| {
         outcomes
             .iter()
             .filter(move |outcome| outcome.status == status)
     };
-    let mut problems = 0;
+    let mut problem_count = 0;
     for outcome in &outcomes {
-        match (outcome.status, excuse(outcome)) {
+        match (outcome.status, find_excuse(outcome)) {
             (Status::Failed, None) => {
-                problems += 1;
+                problem_count += 1;
                 println!("failed: {}", outcome.test);
             }
             (Status::Failed, Some((test, reason))) => println!("excused: {test}: {reason}"),
             (_, Some((test, _))) if kind == Kind::Cairn => {
-                problems += 1;
+                problem_count += 1;
                 println!(
                     "{test} is excused but does not fail: remove it from EXCUSED in e2e/src/suite.rs"
                 );
@@ -85,7 +86,7 @@ fn main() -> ExitCode {
         }
     }
 
-    match problems {
+    match problem_count {
         0 => ExitCode::SUCCESS,
         _ => ExitCode::FAILURE,
     }

@@ -1,4 +1,4 @@
-//! A real Kubernetes on this machine, for people: `make k8s-up`. Tests use the library.
+//! The command line behind `make k8s-up`, which runs a real Kubernetes on this machine. Tests use the library instead.
 
 use std::{
     ffi::OsString,
@@ -78,6 +78,8 @@ enum Command {
     },
     /// Build the pinned helm, and print its path.
     BuildHelm,
+    // The hidden commands are the internal processes of a running Kubernetes: its supervisor, the init processes of the
+    // control plane and of each node, and the volume recycler. This program starts them by running itself.
     #[command(hide = true)]
     Supervise {
         #[arg(long)]
@@ -124,15 +126,15 @@ fn run(command: Command) -> Result<()> {
     match command {
         Command::Up { nodes, store } => k8s::up(nodes, store),
         Command::Down => k8s::down(),
-        Command::Kubectl { arguments } => run_inside("kubectl", &arguments),
-        Command::Helm { arguments } => run_inside("helm", &arguments),
-        Command::Etcdctl { arguments } => run_inside("etcdctl", &arguments),
-        Command::Exec { program } => exec(&program),
-        Command::Load { archives } => load(&archives),
+        Command::Kubectl { arguments } => exec_in_kubernetes("kubectl", &arguments),
+        Command::Helm { arguments } => exec_in_kubernetes("helm", &arguments),
+        Command::Etcdctl { arguments } => exec_in_kubernetes("etcdctl", &arguments),
+        Command::Exec { program } => exec_command_line(&program),
+        Command::Load { archives } => load_image_archives(&archives),
         Command::Crash { node } => Kubernetes::attach()?.crash_node(node),
-        Command::Return { node } => Kubernetes::attach()?.return_node(node),
-        Command::Images { folder, only } => images(&folder, &only),
-        Command::BuildHelm => k8s::helm().map(|path| println!("{}", path.display())),
+        Command::Return { node } => Kubernetes::attach()?.restart_node(node),
+        Command::Images { folder, only } => write_images(&folder, &only),
+        Command::BuildHelm => k8s::build_helm().map(|path| println!("{}", path.display())),
         Command::Supervise {
             dir,
             nodes,
@@ -146,20 +148,22 @@ fn run(command: Command) -> Result<()> {
             logs,
             lock,
         }),
-        Command::Control { dir } => k8s::control(&dir),
-        Command::Node { dir, number } => k8s::node(&dir, number),
-        Command::Recycle { dir } => k8s::recycle(&dir),
+        Command::Control { dir } => k8s::run_control_plane(&dir),
+        Command::Node { dir, number } => k8s::run_node(&dir, number),
+        Command::Recycle { dir } => k8s::recycle_volumes(&dir),
     }
 }
 
-fn run_inside(program: &str, arguments: &[OsString]) -> Result<()> {
+/// Replaces this process with `program`, inside the running Kubernetes. Returns only on failure.
+fn exec_in_kubernetes(program: &str, arguments: &[OsString]) -> Result<()> {
     let kubernetes = Kubernetes::attach()?;
     let mut command = kubernetes.user_command(program);
     command.args(arguments);
     Err(kubernetes.become_program(command))
 }
 
-fn exec(command_line: &[OsString]) -> Result<()> {
+/// Like [`exec_in_kubernetes`], for a command line whose first word is the program.
+fn exec_command_line(command_line: &[OsString]) -> Result<()> {
     let kubernetes = Kubernetes::attach()?;
     let (program, arguments) = command_line.split_first().context("no program was given")?;
     let mut command = kubernetes.user_command(program);
@@ -167,7 +171,7 @@ fn exec(command_line: &[OsString]) -> Result<()> {
     Err(kubernetes.become_program(command))
 }
 
-fn load(archives: &[PathBuf]) -> Result<()> {
+fn load_image_archives(archives: &[PathBuf]) -> Result<()> {
     let kubernetes = Kubernetes::attach()?;
     for archive in archives {
         kubernetes.load_archive(archive)?;
@@ -176,14 +180,17 @@ fn load(archives: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-fn images(folder: &Path, only: &[String]) -> Result<()> {
-    let built = e2e::programs();
+/// Writes the image archives into `folder`: those named in `only`, or all if `only` is empty.
+fn write_images(folder: &Path, only: &[String]) -> Result<()> {
+    let programs_folder = e2e::programs_folder();
     let builders: [(&str, &dyn Fn() -> Result<Image>); 3] = [
-        ("cairn", &|| k8s::cairn(&built.join("cairn"))),
-        ("cairn-operator", &|| {
-            k8s::operator(&built.join("cairn-operator"))
+        ("cairn", &|| {
+            k8s::cairn_image(&programs_folder.join("cairn"))
         }),
-        ("tools", &|| k8s::tools(&e2e::tool("etcdctl"))),
+        ("cairn-operator", &|| {
+            k8s::operator_image(&programs_folder.join("cairn-operator"))
+        }),
+        ("tools", &|| k8s::tools_image(&e2e::tool("etcdctl"))),
     ];
     for (name, build) in builders {
         if !only.is_empty() && !only.iter().any(|selected| selected == name) {

@@ -47,16 +47,17 @@ fn read_tls_files(folder: &Path) -> TlsFiles {
     ["ca.crt", "tls.crt", "tls.key"].map(|file| fs::read(folder.join(file)).unwrap())
 }
 
+/// The endpoint for `url`, with mutual TLS if there are `files`.
 fn secured_endpoint(
     url: &str,
     files: Option<&TlsFiles>,
 ) -> Result<Endpoint, tonic::transport::Error> {
     let endpoint = endpoint(url);
-    let Some([trusted, certificate, key]) = files else {
+    let Some([ca_bundle, certificate, key]) = files else {
         return Ok(endpoint);
     };
     let tls = ClientTlsConfig::new()
-        .ca_certificate(Certificate::from_pem(trusted))
+        .ca_certificate(Certificate::from_pem(ca_bundle))
         .identity(Identity::from_pem(certificate, key));
     endpoint.tls_config(tls)
 }
@@ -73,7 +74,7 @@ async fn main() {
     let options = Options {
         clients: 3,
         watchers: 2,
-        holders: 1,
+        lease_holders: 1,
         // A whole Kubernetes runs on the same cores.
         max_pause: Duration::from_millis(100),
         // Compaction and defragmentation are left to the operator.
@@ -82,6 +83,7 @@ async fn main() {
         ..Options::default()
     };
 
+    // The thread reads standard input to its end, and then drops the sender, which completes `stdin_closed`.
     let (stdin_open, stdin_closed) = oneshot::channel::<()>();
     thread::spawn(move || {
         let _stdin_open = stdin_open;
@@ -89,13 +91,14 @@ async fn main() {
     });
 
     let load = Load::start(Arc::clone(&targets), options).await;
+    // Print the number of operations regularly, and switch to renewed certificates when the files change.
     let report_progress = async {
         let mut ticks = interval(REPORT_INTERVAL);
         loop {
             ticks.tick().await;
             println!("{}", load.operations());
             let current_files = folder.map(read_tls_files);
-            // While the files are being replaced, certificate and key may not match.
+            // While the files are being replaced, certificate and key may not match. The next tick then tries again.
             if current_files != files
                 && let Ok(endpoint) = secured_endpoint(&arguments.url, current_files.as_ref())
             {

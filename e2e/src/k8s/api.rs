@@ -28,25 +28,28 @@ pub struct ApiServer {
 }
 
 impl ApiServer {
-    /// Builds and starts kube-apiserver, and does not wait. `folder` may be new or used. `stores` are the client URLs
-    /// of the store's members.
-    pub fn start(folder: &Path, stores: &[&str], flags: &[&str]) -> Result<Self> {
-        binaries::kubernetes(Store::Cairn)?;
+    /// Builds and starts kube-apiserver, and does not wait. Certificates in `folder` from an earlier start are reused.
+    /// `etcd_urls` are the client URLs of the members in which it keeps its objects.
+    pub fn start(folder: &Path, etcd_urls: &[&str], flags: &[&str]) -> Result<Self> {
+        // The caller runs the store. `Store::Cairn` only avoids building etcd.
+        binaries::build_kubernetes(Store::Cairn)?;
         let layout = Layout::new(folder)?;
         if !layout.program(PROGRAM).exists() {
             fs::create_dir_all(layout.path("bin"))?;
             fs::create_dir_all(layout.path("pki"))?;
             // One binary contains all of Kubernetes. Its name selects the component.
-            symlink(binaries::node()?, layout.program(PROGRAM))?;
-            certs::write(&layout, 0)?;
+            symlink(binaries::kubernetes_binary()?, layout.program(PROGRAM))?;
+            let node_count = 0;
+            certs::write(&layout, node_count)?;
         }
 
         let port = free_port();
         let server = format!("https://127.0.0.1:{port}");
-        let admin = config::kubeconfig(&layout, "admin", &server)?;
-        fs::write(layout.kubeconfig(), admin)?;
-        let mut arguments = config::apiserver(&layout, &stores.join(","), ("127.0.0.1", port));
-        // No client needs to discover it, and its writes of its own endpoints would disturb the test.
+        let admin_kubeconfig = config::kubeconfig(&layout, "admin", &server)?;
+        fs::write(layout.kubeconfig(), admin_kubeconfig)?;
+        let mut arguments =
+            config::apiserver_arguments(&layout, &etcd_urls.join(","), ("127.0.0.1", port));
+        // No client discovers this server through its Endpoints, and its writes to them would disturb the test.
         arguments.push("--endpoint-reconciler-type=none".to_owned());
         arguments.extend(flags.iter().map(|&flag| flag.to_owned()));
 
@@ -63,12 +66,12 @@ impl ApiServer {
         self.layout.kubeconfig()
     }
 
-    /// What it logged since its start.
+    /// The output of kube-apiserver since its start.
     pub fn log(&self) -> String {
         self.process.log()
     }
 
-    /// Whether it runs.
+    /// Whether kube-apiserver is still running.
     pub fn is_running(&mut self) -> bool {
         self.process.is_running()
     }

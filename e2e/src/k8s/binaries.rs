@@ -16,23 +16,23 @@ const COMPILE_FLAGS: &str = "-gcflags=all=-dwarf=false -l";
 
 /// A version of Kubernetes that tests run on.
 struct Release {
-    /// The version number. Without it, nodes and API server disagree about the supported features.
+    /// The version to link into the binary. If none is linked, nodes and API server disagree about supported features.
     version: &'static str,
-    /// Its module file, beside `node`.
-    modules: &'static str,
-    /// The name of the binary.
+    /// The Go module file in `e2e/k8s` that pins this version.
+    module_file: &'static str,
+    /// The file name of the binary that contains all Kubernetes components.
     program: &'static str,
 }
 
-const NEWEST: Release = Release {
+const NEWEST_RELEASE: Release = Release {
     version: "1.37.2",
-    modules: "go.mod",
+    module_file: "go.mod",
     program: "node",
 };
 /// The oldest version that the charts support.
-const OLDEST: Release = Release {
+const OLDEST_RELEASE: Release = Release {
     version: "1.33.13",
-    modules: "oldest.mod",
+    module_file: "oldest.mod",
     program: "node-oldest",
 };
 
@@ -40,31 +40,32 @@ impl Release {
     /// The release that `CAIRN_KUBERNETES` selects: `oldest`, or `newest` (the default).
     fn from_env() -> Result<&'static Self> {
         match std::env::var("CAIRN_KUBERNETES").as_deref() {
-            Ok("oldest") => Ok(&OLDEST),
-            Err(_) | Ok("newest") => Ok(&NEWEST),
+            Ok("oldest") => Ok(&OLDEST_RELEASE),
+            Err(_) | Ok("newest") => Ok(&NEWEST_RELEASE),
             Ok(other) => bail!("CAIRN_KUBERNETES={other}: use oldest or newest"),
         }
     }
 
+    /// The linker flags that strip the binary and set the version that Kubernetes reports.
     fn link_flags(&self) -> String {
         let minor = self.version.split('.').nth(1).unwrap_or_default();
-        let set =
+        let set_variable =
             |name: &str, value: &str| format!(" -X k8s.io/component-base/version.{name}={value}");
         [
             "-ldflags=-s -w".to_owned(),
-            set("gitVersion", &format!("v{}", self.version)),
-            set("gitMajor", "1"),
-            set("gitMinor", minor),
-            set("gitTreeState", "clean"),
+            set_variable("gitVersion", &format!("v{}", self.version)),
+            set_variable("gitMajor", "1"),
+            set_variable("gitMinor", minor),
+            set_variable("gitTreeState", "clean"),
         ]
         .concat()
     }
 }
 
-/// helm is a tool of the module, the others are ours.
+/// The Go package of helm, which `e2e/k8s/go.mod` pins as a tool.
 const HELM: &str = "helm.sh/helm/v4/cmd/helm";
 
-/// Where the programs are put.
+/// The folder for the built programs.
 pub fn folder() -> PathBuf {
     target_folder().join("tools")
 }
@@ -73,14 +74,15 @@ pub fn folder() -> PathBuf {
 ///
 /// # Errors
 /// If `CAIRN_KUBERNETES` is invalid.
-pub fn node() -> Result<PathBuf> {
+pub fn kubernetes_binary() -> Result<PathBuf> {
     Ok(folder().join(Release::from_env()?.program))
 }
 
-/// Builds the programs of an instance, and etcdctl.
-pub fn kubernetes(store: Store) -> Result<()> {
+/// Builds the programs of a Kubernetes instance, and etcdctl.
+pub fn build_kubernetes(store: Store) -> Result<()> {
     build(&["./dns", "./pause"])?;
-    go_build(Release::from_env()?, &node()?, &["./node"])?;
+    go_build(Release::from_env()?, &kubernetes_binary()?, &["./node"])?;
+    // `tool` builds these programs. Their paths are not needed here.
     crate::tool("etcdctl");
     if store == Store::Etcd {
         crate::tool("etcd");
@@ -89,7 +91,7 @@ pub fn kubernetes(store: Store) -> Result<()> {
 }
 
 /// Builds helm and returns its path.
-pub fn helm() -> Result<PathBuf> {
+pub fn build_helm() -> Result<PathBuf> {
     build(&[HELM])?;
     Ok(folder().join("helm"))
 }
@@ -98,15 +100,15 @@ pub fn helm() -> Result<PathBuf> {
 pub fn build(packages: &[&str]) -> Result<()> {
     let folder = folder();
     fs::create_dir_all(&folder)?;
-    let mut target = folder.into_os_string();
-    // The slash makes Go treat it as a folder.
-    target.push("/");
-    go_build(&NEWEST, Path::new(&target), packages)
+    let mut output_path = folder.into_os_string();
+    // With a trailing slash, `go build -o` treats the path as a folder.
+    output_path.push("/");
+    go_build(&NEWEST_RELEASE, Path::new(&output_path), packages)
 }
 
-fn go_build(release: &Release, target: &Path, packages: &[&str]) -> Result<()> {
-    let module = Path::new(env!("CARGO_MANIFEST_DIR")).join("k8s");
-    let modules = module.join(release.modules);
+fn go_build(release: &Release, output_path: &Path, packages: &[&str]) -> Result<()> {
+    let module_folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("k8s");
+    let module_file = module_folder.join(release.module_file);
     let mut go = Command::new("go");
     go.args([
         "build",
@@ -115,19 +117,19 @@ fn go_build(release: &Release, target: &Path, packages: &[&str]) -> Result<()> {
         &release.link_flags(),
         "-o",
     ]);
-    go.arg(target);
-    if release.modules != NEWEST.modules {
-        go.args(["-tags=oldest", "-modfile", release.modules]);
+    go.arg(output_path);
+    if release.module_file != NEWEST_RELEASE.module_file {
+        go.args(["-tags=oldest", "-modfile", release.module_file]);
     }
     let status = go
         .args(packages)
-        .current_dir(&module)
+        .current_dir(&module_folder)
         .status()
         .context("could not run go; install Go 1.26 or later")?;
     ensure!(
         status.success(),
         "{packages:?} of {} do not build",
-        modules.display()
+        module_file.display()
     );
     Ok(())
 }

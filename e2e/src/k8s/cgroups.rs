@@ -1,4 +1,5 @@
-//! The control groups of an instance: one folder in each hierarchy, in which each node has its own.
+//! The control groups of a Kubernetes instance. It has one group in each cgroup hierarchy, with a child group for each
+//! node.
 
 use std::{
     fs, io,
@@ -12,26 +13,29 @@ use crate::k8s::{layout::node_name, process};
 
 /// The controllers that kubelet needs in a node's group with cgroup v2.
 const CONTROLLERS: [&str; 5] = ["cpu", "cpuset", "io", "memory", "pids"];
-/// Timeout for the groups of exited processes to become empty.
+/// Timeout for the last processes of a control group to exit.
 const EMPTY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A mounted hierarchy.
+/// A mounted cgroup hierarchy.
 struct Hierarchy {
     path: PathBuf,
+    /// Whether this is the single hierarchy of cgroup v2.
     is_unified: bool,
 }
 
+/// Lists the cgroup hierarchies that are mounted on this machine.
 fn hierarchies() -> Result<Vec<Hierarchy>> {
     let mounts = fs::read_to_string("/proc/self/mounts")?;
     let found: Vec<Hierarchy> = mounts
         .lines()
         .filter_map(|line| {
+            // Each line begins with the device, the mount point and the type of the file system.
             let fields: Vec<&str> = line.split(' ').collect();
             let path = fields.get(1)?;
-            let kind = fields.get(2)?;
-            matches!(*kind, "cgroup" | "cgroup2").then(|| Hierarchy {
+            let fs_type = fields.get(2)?;
+            matches!(*fs_type, "cgroup" | "cgroup2").then(|| Hierarchy {
                 path: PathBuf::from(path),
-                is_unified: *kind == "cgroup2",
+                is_unified: *fs_type == "cgroup2",
             })
         })
         .collect();
@@ -42,13 +46,13 @@ fn hierarchies() -> Result<Vec<Hierarchy>> {
     Ok(found)
 }
 
-/// Makes the groups of an instance and its nodes.
-pub fn create(name: &str, nodes: usize) -> Result<()> {
+/// Makes the groups of a Kubernetes instance and its nodes.
+pub fn create(group_name: &str, node_count: usize) -> Result<()> {
     for hierarchy in hierarchies()? {
-        let top = hierarchy.path.join(name);
-        create_group(&hierarchy, &top)?;
-        for number in 1..=nodes {
-            create_group(&hierarchy, &top.join(node_name(number)))?;
+        let instance_group = hierarchy.path.join(group_name);
+        create_group(&hierarchy, &instance_group)?;
+        for number in 1..=node_count {
+            create_group(&hierarchy, &instance_group.join(node_name(number)))?;
         }
     }
     Ok(())
@@ -72,7 +76,7 @@ fn create_group(hierarchy: &Hierarchy, group: &Path) -> Result<()> {
         _ => {}
     }
 
-    // With cgroup v1, a group without CPUs and memory nodes accepts no process.
+    // With cgroup v1, a group accepts no process until it has CPUs and memory nodes, so copy those of its parent.
     for file in ["cpuset.cpus", "cpuset.mems"] {
         if !hierarchy.is_unified && group.join(file).exists() {
             fs::write(group.join(file), fs::read(parent.join(file))?)?;
@@ -94,20 +98,24 @@ fn enable_controllers(group: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Removes the groups of an instance whose processes have ended.
-pub fn remove(name: &str) -> Result<()> {
+/// Removes the groups of a Kubernetes instance whose processes have ended.
+pub fn remove(group_name: &str) -> Result<()> {
     for hierarchy in hierarchies()? {
-        let group = hierarchy.path.join(name);
+        let group = hierarchy.path.join(group_name);
         process::wait_for(
             &format!("{} to be empty", group.display()),
             EMPTY_TIMEOUT,
-            || Ok((remove_tree(&group) || !group.exists()).then_some(())),
+            || {
+                let is_removed = remove_tree(&group) || !group.exists();
+                Ok(is_removed.then_some(()))
+            },
         )?;
     }
     Ok(())
 }
 
-/// Removes only folders: the kernel removes a group's files with it.
+/// Removes a group and its descendants, and returns whether that succeeded. Only the folders need to be removed: the
+/// kernel removes a group's files with it.
 fn remove_tree(group: &Path) -> bool {
     for entry in fs::read_dir(group).into_iter().flatten().flatten() {
         if entry.path().is_dir() {
@@ -118,15 +126,17 @@ fn remove_tree(group: &Path) -> bool {
 }
 
 /// Removes the groups that killed supervisors left behind.
-pub fn sweep() -> Result<()> {
+pub fn remove_orphaned() -> Result<()> {
     for hierarchy in hierarchies()? {
         for entry in fs::read_dir(&hierarchy.path)?.flatten() {
             let name = entry.file_name();
             let Some((pid, start_time)) = name.to_str().and_then(parse_group_name) else {
                 continue;
             };
-            if process::start_time(pid) != Some(start_time) {
-                // Best effort: a group that still has processes belongs to another machine that shares this hierarchy.
+            let is_supervisor_alive = process::start_time(pid) == Some(start_time);
+            if !is_supervisor_alive {
+                // Best effort: a group that still has processes belongs to another container that shares this
+                // hierarchy.
                 remove_tree(&entry.path());
             }
         }
@@ -140,8 +150,10 @@ fn parse_group_name(name: &str) -> Option<(u32, u64)> {
     Some((pid.parse().ok()?, start_time.parse().ok()?))
 }
 
-/// The folders of an instance's groups.
-pub fn groups(name: &str) -> Result<Vec<PathBuf>> {
-    let all = hierarchies()?.into_iter();
-    Ok(all.map(|hierarchy| hierarchy.path.join(name)).collect())
+/// The folders of a Kubernetes instance's groups.
+pub fn groups(group_name: &str) -> Result<Vec<PathBuf>> {
+    let hierarchies = hierarchies()?.into_iter();
+    Ok(hierarchies
+        .map(|hierarchy| hierarchy.path.join(group_name))
+        .collect())
 }

@@ -1,4 +1,4 @@
-//! The configuration files of an instance, and the objects it begins with.
+//! The configuration files of a Kubernetes instance, and the objects it begins with.
 
 use std::{fs, os::unix::fs::symlink, path::Path};
 
@@ -7,12 +7,12 @@ use anyhow::{Context, Result};
 use crate::k8s::{
     binaries, certs, images,
     layout::{
-        API_PORT, CONTROL, Instance, LARGE_VOLUME_SIZE, Layout, POD_CIDR, Store, VOLUME_SIZE,
-        VOLUMES, node_address, node_name, node_pod_cidr,
+        API_PORT, CONTROL_PLANE_IP, Instance, LARGE_VOLUME_SIZE, Layout, POD_CIDR, Store,
+        VOLUME_SIZE, VOLUMES_PER_NODE, node_address, node_name, node_pod_cidr,
     },
 };
 
-/// The components in the binary `node`.
+/// The Kubernetes components in the combined binary `node`. The name under which it is run selects one.
 const COMPONENTS: [&str; 6] = [
     "kube-apiserver",
     "kube-controller-manager",
@@ -22,19 +22,19 @@ const COMPONENTS: [&str; 6] = [
     "kubectl",
 ];
 /// Debian's folder for CNI plugins.
-pub const CNI: &str = "/usr/lib/cni";
-/// The `statfs` type of overlayfs, which cannot hold another overlay.
+pub const CNI_PLUGIN_FOLDER: &str = "/usr/lib/cni";
+/// The `statfs` type of overlayfs.
 const OVERLAYFS_MAGIC: u64 = 0x794c_7630;
 
-/// Writes all that the instance's processes read.
+/// Writes all files that the Kubernetes instance's processes read: programs, certificates, configuration and images.
 pub fn write(layout: &Layout, instance: &Instance) -> Result<()> {
     for name in ["bin", "pki", "logs", "images", "dns"] {
         fs::create_dir_all(layout.path(name))?;
     }
     link_programs(layout, instance.store)?;
-    certs::write(layout, instance.nodes)?;
+    certs::write(layout, instance.node_count)?;
 
-    let server = format!("https://{CONTROL}:{API_PORT}");
+    let server = format!("https://{CONTROL_PLANE_IP}:{API_PORT}");
     let admin = layout.kubeconfig();
     fs::write(&admin, kubeconfig(layout, "admin", &server)?)?;
     for component in ["kube-controller-manager", "kube-scheduler", "kube-proxy"] {
@@ -46,40 +46,43 @@ pub fn write(layout: &Layout, instance: &Instance) -> Result<()> {
 
     fs::write(layout.path("dns/Corefile"), corefile(layout))?;
     fs::write(layout.path("resolv.conf"), RESOLV_CONF)?;
-    // Nodes use the instance's DNS, which has no upstream: external names do not resolve.
+    // The kubelets get this empty file as `resolvConf`, so that pods use only CoreDNS and external names do not
+    // resolve.
     fs::write(layout.path("empty"), "")?;
     fs::write(
         layout.path("objects.yaml"),
-        initial_objects(layout, instance.nodes),
+        initial_objects(layout, instance.node_count),
     )?;
 
-    images::pause(&binaries::folder().join("pause"))?.write(&layout.images().join("pause.tar"))?;
-    for number in 1..=instance.nodes {
-        write_node_files(layout, instance, number)?;
+    let pause_image = images::pause_image(&binaries::folder().join("pause"))?;
+    pause_image.write(&layout.images_folder().join("pause.tar"))?;
+    for node_number in 1..=instance.node_count {
+        write_node_files(layout, instance, node_number)?;
     }
     Ok(())
 }
 
-/// The name server and search path for commands that enter the instance from outside.
+/// The name server and search path for commands that enter the Kubernetes instance from outside.
 const RESOLV_CONF: &str = "nameserver 10.99.0.1\n\
     search default.svc.cluster.local svc.cluster.local cluster.local\noptions ndots:5\n";
 
+/// Fills the Kubernetes instance's `bin` folder with symbolic links to the built programs.
 fn link_programs(layout: &Layout, store: Store) -> Result<()> {
-    let built = binaries::folder();
-    let node = binaries::node()?;
-    let link = |to: &Path, name: &str| {
-        let from = layout.program(name);
-        symlink(to, &from).with_context(|| format!("no link {}", from.display()))
+    let tools_folder = binaries::folder();
+    let kubernetes_binary = binaries::kubernetes_binary()?;
+    let link = |target: &Path, name: &str| {
+        let link_path = layout.program(name);
+        symlink(target, &link_path).with_context(|| format!("no link {}", link_path.display()))
     };
     for component in COMPONENTS {
-        link(&node, component)?;
+        link(&kubernetes_binary, component)?;
     }
-    link(&built.join("dns"), "coredns")?;
-    link(&built.join("helm"), "helm")?;
-    link(&built.join("etcdctl"), "etcdctl")?;
+    link(&tools_folder.join("dns"), "coredns")?;
+    link(&tools_folder.join("helm"), "helm")?;
+    link(&tools_folder.join("etcdctl"), "etcdctl")?;
     match store {
-        Store::Cairn => link(&crate::programs().join("cairn"), "store"),
-        Store::Etcd => link(&built.join("etcd"), "store"),
+        Store::Cairn => link(&crate::programs_folder().join("cairn"), "store"),
+        Store::Etcd => link(&tools_folder.join("etcd"), "store"),
     }
 }
 
@@ -89,7 +92,7 @@ pub fn kubeconfig(layout: &Layout, user: &str, server: &str) -> Result<String> {
     let read = |name: &str, extension: &str| -> Result<String> {
         Ok(BASE64_STANDARD.encode(fs::read(layout.pki(name, extension))?))
     };
-    let authority = read("ca", "crt")?;
+    let ca_certificate = read("ca", "crt")?;
     let certificate = read(user, "crt")?;
     let key = read(user, "key")?;
     Ok(format!(
@@ -101,7 +104,7 @@ clusters:
 - name: cairn
   cluster:
     server: {server}
-    certificate-authority-data: {authority}
+    certificate-authority-data: {ca_certificate}
 users:
 - name: {user}
   user:
@@ -111,20 +114,20 @@ users:
     ))
 }
 
-/// The Corefile of kubeadm, without an upstream.
+/// The configuration of CoreDNS. It is the Corefile of kubeadm, without an upstream name server.
 fn corefile(layout: &Layout) -> String {
     let pki = |name: &str, extension: &str| layout.pki(name, extension).display().to_string();
     let certificate = pki("coredns", "crt");
     let key = pki("coredns", "key");
-    let authority = pki("ca", "crt");
+    let ca_certificate = pki("ca", "crt");
     format!(
         ".:53 {{
     errors
-    bind {CONTROL}
-    ready {CONTROL}:8181
+    bind {CONTROL_PLANE_IP}
+    ready {CONTROL_PLANE_IP}:8181
     kubernetes cluster.local in-addr.arpa ip6.arpa {{
-        endpoint https://{CONTROL}:{API_PORT}
-        tls {certificate} {key} {authority}
+        endpoint https://{CONTROL_PLANE_IP}:{API_PORT}
+        tls {certificate} {key} {ca_certificate}
         pods insecure
         ttl 30
     }}
@@ -137,9 +140,10 @@ fn corefile(layout: &Layout) -> String {
     )
 }
 
-/// The default StorageClass, its volumes, and the permissions of CoreDNS.
-fn initial_objects(layout: &Layout, nodes: usize) -> String {
-    let mut text = "apiVersion: storage.k8s.io/v1
+/// The manifests that a Kubernetes instance starts with: the default StorageClass, its volumes, and the permissions of
+/// CoreDNS.
+fn initial_objects(layout: &Layout, node_count: usize) -> String {
+    let mut manifests = "apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
   name: local
@@ -162,16 +166,17 @@ subjects: [{apiGroup: rbac.authorization.k8s.io, kind: User, name: coredns}]
 "
     .to_owned();
 
-    for number in 1..=nodes {
-        let node = node_name(number);
-        for volume in 1..=VOLUMES {
-            let path = layout.volume(number, volume);
-            let size = if volume == VOLUMES {
+    for node_number in 1..=node_count {
+        let node = node_name(node_number);
+        for volume in 1..=VOLUMES_PER_NODE {
+            let path = layout.volume(node_number, volume);
+            // The last volume of each node is larger, for members that need more space.
+            let size = if volume == VOLUMES_PER_NODE {
                 LARGE_VOLUME_SIZE
             } else {
                 VOLUME_SIZE
             };
-            text.push_str(&format!(
+            manifests.push_str(&format!(
                 "---
 apiVersion: v1
 kind: PersistentVolume
@@ -191,51 +196,56 @@ spec:
             ));
         }
     }
-    text
+    manifests
 }
 
-fn write_node_files(layout: &Layout, instance: &Instance, number: usize) -> Result<()> {
-    let folder = layout.node(number);
+/// Creates the folders and volumes of node `node_number`, and writes the configuration of its daemons.
+fn write_node_files(layout: &Layout, instance: &Instance, node_number: usize) -> Result<()> {
+    let folder = layout.node(node_number);
+    // `kubelet` is kubelet's root directory. `kubelet-lib` is mounted at the fixed path /var/lib/kubelet.
     for name in ["cni", "containerd", "kubelet", "kubelet-lib"] {
         fs::create_dir_all(folder.join(name))?;
     }
-    for volume in 1..=VOLUMES {
-        fs::create_dir_all(layout.volume(number, volume))?;
+    for volume in 1..=VOLUMES_PER_NODE {
+        fs::create_dir_all(layout.volume(node_number, volume))?;
     }
 
-    let name = node_name(number);
-    let server = format!("https://{CONTROL}:{API_PORT}");
+    let name = node_name(node_number);
+    let server = format!("https://{CONTROL_PLANE_IP}:{API_PORT}");
     fs::write(
         layout.kubeconfig_of(&name),
         kubeconfig(layout, &name, &server)?,
     )?;
     fs::write(
         folder.join("kubelet.yaml"),
-        kubelet_config(layout, instance, number),
+        kubelet_config(layout, instance, node_number),
     )?;
     fs::write(
         folder.join("kube-proxy.yaml"),
-        kube_proxy_config(layout, number),
+        kube_proxy_config(layout, node_number),
     )?;
     fs::write(
         folder.join("containerd.toml"),
-        containerd_config(layout, number)?,
+        containerd_config(layout, node_number)?,
     )?;
-    fs::write(folder.join("cni/10-cairn.conflist"), cni_config(number))?;
+    fs::write(
+        folder.join("cni/10-cairn.conflist"),
+        cni_config(node_number),
+    )?;
     Ok(())
 }
 
-fn kubelet_config(layout: &Layout, instance: &Instance, number: usize) -> String {
-    let name = node_name(number);
+fn kubelet_config(layout: &Layout, instance: &Instance, node_number: usize) -> String {
+    let name = node_name(node_number);
     let cgroup = instance.cgroup();
     let pki = |name: &str, extension: &str| layout.pki(name, extension).display().to_string();
-    let authority = pki("ca", "crt");
+    let ca_certificate = pki("ca", "crt");
     let certificate = pki(&name, "crt");
     let key = pki(&name, "key");
-    let socket = layout.socket(number);
-    let logs = layout.logs().join(format!("{name}-pods"));
-    let plugins = layout.node(number).join("plugins");
-    let empty = layout.path("empty");
+    let socket = layout.containerd_socket(node_number);
+    let logs = layout.logs_folder().join(format!("{name}-pods"));
+    let plugins = layout.node(node_number).join("plugins");
+    let empty_resolv_conf = layout.path("empty");
 
     format!(
         "apiVersion: kubelet.config.k8s.io/v1beta1
@@ -244,7 +254,7 @@ address: 0.0.0.0
 authentication:
   anonymous: {{enabled: false}}
   webhook: {{enabled: true}}
-  x509: {{clientCAFile: {authority}}}
+  x509: {{clientCAFile: {ca_certificate}}}
 authorization: {{mode: Webhook}}
 tlsCertFile: {certificate}
 tlsPrivateKeyFile: {key}
@@ -257,7 +267,7 @@ containerRuntimeEndpoint: unix://{socket}
 podLogsDir: {logs}
 volumePluginDir: {plugins}
 clusterDomain: cluster.local
-clusterDNS: [{CONTROL}]
+clusterDNS: [{CONTROL_PLANE_IP}]
 resolvConf: {empty}
 seccompDefault: true
 imageGCHighThresholdPercent: 100
@@ -267,13 +277,13 @@ evictionHard: {{memory.available: 100Mi, nodefs.available: 1%, imagefs.available
         socket = socket.display(),
         logs = logs.display(),
         plugins = plugins.display(),
-        empty = empty.display(),
+        empty = empty_resolv_conf.display(),
     )
 }
 
-/// The conntrack sysctls belong to the host. Zeros keep kube-proxy from changing them.
-fn kube_proxy_config(layout: &Layout, number: usize) -> String {
-    let name = node_name(number);
+/// The configuration of kube-proxy. The conntrack sysctls belong to the host. Zeros keep kube-proxy from changing them.
+fn kube_proxy_config(layout: &Layout, node_number: usize) -> String {
+    let name = node_name(node_number);
     let kubeconfig = layout.kubeconfig_of("kube-proxy");
     format!(
         "apiVersion: kubeproxy.config.k8s.io/v1alpha1
@@ -290,13 +300,14 @@ conntrack: {{maxPerCore: 0, min: 0, tcpEstablishedTimeout: 0s, tcpCloseWaitTimeo
     )
 }
 
-/// Runtime state is in the node's own /run, so a crash loses it as a power failure does. The configuration does not
-/// lower OOM scores, because root may not do that without CAP_SYS_RESOURCE.
-fn containerd_config(layout: &Layout, number: usize) -> Result<String> {
-    let folder = layout.node(number);
-    let show = |name: &str| folder.join(name).display().to_string();
-    let kind = rustix::fs::statfs(layout.root())?.f_type as u64;
-    let snapshotter = if kind == OVERLAYFS_MAGIC {
+/// The configuration of containerd. Its runtime state is in the node's own /run, so a crash loses it as a power failure
+/// does. containerd must not lower OOM scores, because even the root user needs CAP_SYS_RESOURCE for that.
+fn containerd_config(layout: &Layout, node_number: usize) -> Result<String> {
+    let folder = layout.node(node_number);
+    let node_path = |name: &str| folder.join(name).display().to_string();
+    let fs_type = rustix::fs::statfs(layout.root())?.f_type as u64;
+    // An overlayfs cannot hold another overlay. On one, containerd must use "native", which copies the layers.
+    let snapshotter = if fs_type == OVERLAYFS_MAGIC {
         "native"
     } else {
         "overlayfs"
@@ -328,19 +339,19 @@ runtime_type = \"io.containerd.runc.v2\"
 [plugins.\"io.containerd.grpc.v1.cri\".containerd.runtimes.runc.options]
 SystemdCgroup = false
 [plugins.\"io.containerd.grpc.v1.cri\".cni]
-bin_dir = \"{CNI}\"
-conf_dir = \"{cni}\"
+bin_dir = \"{CNI_PLUGIN_FOLDER}\"
+conf_dir = \"{cni_config_folder}\"
 ",
-        root = show("containerd"),
-        socket = layout.socket(number).display(),
-        opt = show("opt"),
-        cni = show("cni"),
+        root = node_path("containerd"),
+        socket = layout.containerd_socket(node_number).display(),
+        opt = node_path("opt"),
+        cni_config_folder = node_path("cni"),
     ))
 }
 
-/// The allocated addresses are in the node's /run too.
-fn cni_config(number: usize) -> String {
-    let subnet = node_pod_cidr(number);
+/// The pod network of a node. The allocated addresses are recorded in the node's own /run, so a crash releases them.
+fn cni_config(node_number: usize) -> String {
+    let subnet = node_pod_cidr(node_number);
     format!(
         r#"{{
   "cniVersion": "0.4.0",
@@ -361,27 +372,27 @@ fn cni_config(number: usize) -> String {
     )
 }
 
-/// The arguments of kube-apiserver, which keeps its objects in `stores` (comma-separated URLs) and listens at
+/// The arguments of kube-apiserver, which keeps its objects in `etcd_urls` (comma-separated URLs) and listens at
 /// `address`.
-pub fn apiserver(layout: &Layout, stores: &str, address: (&str, u16)) -> Vec<String> {
+pub fn apiserver_arguments(layout: &Layout, etcd_urls: &str, address: (&str, u16)) -> Vec<String> {
     let (host, port) = address;
-    let pki = |flag: &str, name: &str, extension: &str| {
+    let pki_flag = |flag: &str, name: &str, extension: &str| {
         format!("--{flag}={}", layout.pki(name, extension).display())
     };
 
     vec![
-        format!("--etcd-servers={stores}"),
+        format!("--etcd-servers={etcd_urls}"),
         format!("--bind-address={host}"),
         format!("--secure-port={port}"),
-        format!("--advertise-address={CONTROL}"),
-        pki("tls-cert-file", "apiserver", "crt"),
-        pki("tls-private-key-file", "apiserver", "key"),
-        pki("client-ca-file", "ca", "crt"),
-        pki("kubelet-client-certificate", "kubelet-client", "crt"),
-        pki("kubelet-client-key", "kubelet-client", "key"),
-        pki("kubelet-certificate-authority", "ca", "crt"),
-        pki("service-account-key-file", "sa", "pub"),
-        pki("service-account-signing-key-file", "sa", "key"),
+        format!("--advertise-address={CONTROL_PLANE_IP}"),
+        pki_flag("tls-cert-file", "apiserver", "crt"),
+        pki_flag("tls-private-key-file", "apiserver", "key"),
+        pki_flag("client-ca-file", "ca", "crt"),
+        pki_flag("kubelet-client-certificate", "kubelet-client", "crt"),
+        pki_flag("kubelet-client-key", "kubelet-client", "key"),
+        pki_flag("kubelet-certificate-authority", "ca", "crt"),
+        pki_flag("service-account-key-file", "sa", "pub"),
+        pki_flag("service-account-signing-key-file", "sa", "key"),
         "--service-account-issuer=https://kubernetes.default.svc".to_owned(),
         format!(
             "--service-cluster-ip-range={}",
@@ -397,17 +408,17 @@ pub fn apiserver(layout: &Layout, stores: &str, address: (&str, u16)) -> Vec<Str
 }
 
 /// The arguments of kube-controller-manager. It detects a failed node sooner than by default, to speed up crash tests.
-pub fn controller_manager(layout: &Layout) -> Vec<String> {
-    let pki = |flag: &str, name: &str, extension: &str| {
+pub fn controller_manager_arguments(layout: &Layout) -> Vec<String> {
+    let pki_flag = |flag: &str, name: &str, extension: &str| {
         format!("--{flag}={}", layout.pki(name, extension).display())
     };
     let kubeconfig = layout.kubeconfig_of("kube-controller-manager");
     vec![
         format!("--kubeconfig={}", kubeconfig.display()),
-        pki("service-account-private-key-file", "sa", "key"),
-        pki("root-ca-file", "ca", "crt"),
-        pki("cluster-signing-cert-file", "ca", "crt"),
-        pki("cluster-signing-key-file", "ca", "key"),
+        pki_flag("service-account-private-key-file", "sa", "key"),
+        pki_flag("root-ca-file", "ca", "crt"),
+        pki_flag("cluster-signing-cert-file", "ca", "crt"),
+        pki_flag("cluster-signing-key-file", "ca", "key"),
         format!(
             "--flex-volume-plugin-dir={}",
             layout.path("plugins").display()
@@ -420,7 +431,7 @@ pub fn controller_manager(layout: &Layout) -> Vec<String> {
 }
 
 /// The arguments of kube-scheduler.
-pub fn scheduler(layout: &Layout) -> Vec<String> {
+pub fn scheduler_arguments(layout: &Layout) -> Vec<String> {
     let kubeconfig = layout.kubeconfig_of("kube-scheduler");
     vec![
         format!("--kubeconfig={}", kubeconfig.display()),
@@ -429,8 +440,8 @@ pub fn scheduler(layout: &Layout) -> Vec<String> {
     ]
 }
 
-/// The arguments of the store, either kind.
-pub fn store(layout: &Layout) -> Vec<String> {
+/// The arguments of the single Cairn or etcd member in which kube-apiserver keeps its objects.
+pub fn store_arguments(layout: &Layout) -> Vec<String> {
     vec![
         "--name=store".to_owned(),
         format!("--data-dir={}", layout.path("store").display()),
@@ -443,14 +454,14 @@ pub fn store(layout: &Layout) -> Vec<String> {
 }
 
 /// The arguments of kubelet.
-pub fn kubelet_arguments(layout: &Layout, number: usize) -> Vec<String> {
-    let name = node_name(number);
-    let folder = layout.node(number);
+pub fn kubelet_arguments(layout: &Layout, node_number: usize) -> Vec<String> {
+    let name = node_name(node_number);
+    let folder = layout.node(node_number);
     vec![
         format!("--config={}", folder.join("kubelet.yaml").display()),
         format!("--kubeconfig={}", layout.kubeconfig_of(&name).display()),
         format!("--root-dir={}", folder.join("kubelet").display()),
         format!("--hostname-override={name}"),
-        format!("--node-ip={}", node_address(number)),
+        format!("--node-ip={}", node_address(node_number)),
     ]
 }

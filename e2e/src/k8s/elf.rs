@@ -21,16 +21,16 @@ pub(crate) enum Architecture {
 }
 
 impl Architecture {
-    /// That of this machine.
+    /// The architecture of this machine.
     pub const NATIVE: Self = if cfg!(target_arch = "aarch64") {
         Self::Arm64
     } else {
         Self::Amd64
     };
 
-    /// Reads `e_machine` in the header of a program.
+    /// Reads a program's architecture from the field `e_machine` of its ELF header.
     pub fn of(binary: &Path) -> Result<Self> {
-        // The values of `e_machine`, which is the last field of these bytes.
+        // The values of `e_machine`, a little-endian u16 that ends the first 20 bytes of the header.
         const EM_X86_64: u8 = 62;
         const EM_AARCH64: u8 = 183;
 
@@ -38,6 +38,7 @@ impl Architecture {
         File::open(binary)
             .and_then(|mut file| file.read_exact(&mut header))
             .with_context(|| format!("no {} to put into an image", binary.display()))?;
+        // The header begins with ELF's magic number. Its last two bytes are `e_machine`, in little-endian order.
         match header {
             [0x7f, b'E', b'L', b'F', .., EM_X86_64, 0] => Ok(Self::Amd64),
             [0x7f, b'E', b'L', b'F', .., EM_AARCH64, 0] => Ok(Self::Arm64),
@@ -45,7 +46,7 @@ impl Architecture {
         }
     }
 
-    /// Its name in OCI, Go and Debian.
+    /// The architecture's name in OCI, Go and Debian.
     pub fn name(self) -> &'static str {
         match self {
             Self::Amd64 => "amd64",
@@ -62,18 +63,19 @@ impl Architecture {
     }
 }
 
-/// The shared libraries and the loader of a program: their paths in an image, and on this machine.
+/// Lists the shared libraries and the loader of a program. Maps each path in an image to the file on this machine.
 pub(crate) fn libraries(binary: &Path) -> Result<BTreeMap<String, PathBuf>> {
     match Architecture::of(binary)? {
-        Architecture::NATIVE => native_libraries(binary),
-        other => foreign_libraries(binary, other.cross_libraries()),
+        Architecture::NATIVE => libraries_by_ldd(binary),
+        other => libraries_by_readelf(binary, other.cross_libraries()),
     }
 }
 
-fn native_libraries(binary: &Path) -> Result<BTreeMap<String, PathBuf>> {
+/// Asks ldd for the libraries of a program that this machine can run.
+fn libraries_by_ldd(binary: &Path) -> Result<BTreeMap<String, PathBuf>> {
     let output = Command::new("ldd").arg(binary).output()?;
     let text = String::from_utf8_lossy(&output.stdout);
-    // A static program names none, for which ldd fails.
+    // ldd fails for a static program, which needs no libraries.
     if !output.status.success() {
         let errors = String::from_utf8_lossy(&output.stderr);
         let is_static = errors.contains("not a dynamic executable");
@@ -81,7 +83,7 @@ fn native_libraries(binary: &Path) -> Result<BTreeMap<String, PathBuf>> {
         return Ok(BTreeMap::new());
     }
 
-    let mut found = BTreeMap::new();
+    let mut host_file_by_image_path = BTreeMap::new();
     for line in text.lines() {
         ensure!(
             !line.contains("not found"),
@@ -90,39 +92,41 @@ fn native_libraries(binary: &Path) -> Result<BTreeMap<String, PathBuf>> {
             line.trim()
         );
         let path = line.split_whitespace().find(|word| word.starts_with('/'));
-        found.extend(path.map(|path| (path.to_owned(), PathBuf::from(path))));
+        // A native library has the same path in the image as on this machine.
+        host_file_by_image_path.extend(path.map(|path| (path.to_owned(), PathBuf::from(path))));
     }
-    Ok(found)
+    Ok(host_file_by_image_path)
 }
 
-/// ldd runs the program's loader, which this machine cannot. So this follows the names in the files.
-fn foreign_libraries(binary: &Path, folder: &Path) -> Result<BTreeMap<String, PathBuf>> {
-    let mut found = BTreeMap::new();
-    let mut unread = vec![binary.to_owned()];
-    while let Some(file) = unread.pop() {
+/// Finds the libraries of a program for another architecture in `folder`. ldd would have to run the program's loader,
+/// which this machine cannot do. So this reads the needed names with readelf, recursively.
+fn libraries_by_readelf(binary: &Path, folder: &Path) -> Result<BTreeMap<String, PathBuf>> {
+    let mut host_file_by_image_path = BTreeMap::new();
+    let mut files_to_scan = vec![binary.to_owned()];
+    while let Some(file) = files_to_scan.pop() {
         let headers = process::run(
             "readelf",
             &["--segments", "--dynamic", &file.to_string_lossy()],
         )?;
         for needed in headers.lines().filter_map(needed_file) {
-            // The loader is named by its path. It looks for libraries in /lib.
-            let image_path = Path::new("/lib").join(needed);
-            let source = folder.join(image_path.file_name().unwrap_or_default());
+            // The loader is named by an absolute path, which `join` keeps. Libraries have bare names, and go into /lib.
+            let path_in_image = Path::new("/lib").join(needed);
+            let source = folder.join(path_in_image.file_name().unwrap_or_default());
             ensure!(
                 source.exists(),
                 "{} needs {}; install the cross compiler for its architecture",
                 binary.display(),
                 source.display()
             );
-            if found
-                .insert(image_path.display().to_string(), source.clone())
-                .is_none()
-            {
-                unread.push(source);
+            let is_new = host_file_by_image_path
+                .insert(path_in_image.display().to_string(), source.clone())
+                .is_none();
+            if is_new {
+                files_to_scan.push(source);
             }
         }
     }
-    Ok(found)
+    Ok(host_file_by_image_path)
 }
 
 /// The loader or library that a line of readelf names.
@@ -137,23 +141,24 @@ fn needed_file(line: &str) -> Option<&str> {
 mod tests {
     use super::*;
 
-    /// The way for other architectures is tried with this machine's own libraries.
+    /// Tests the lookup for other architectures with this machine's own libraries, so that ldd can confirm the result.
     #[test]
     fn readelf_and_ldd_find_same_libraries() {
         let shell = Path::new("/bin/bash");
         assert_eq!(Architecture::of(shell).unwrap(), Architecture::NATIVE);
-        let native = native_libraries(shell).unwrap();
-        let libc = native.values().find(|path| path.ends_with("libc.so.6"));
-        let foreign = foreign_libraries(shell, libc.unwrap().parent().unwrap()).unwrap();
-        let names = |found: &BTreeMap<String, PathBuf>| {
-            let names = found
+        let by_ldd = libraries_by_ldd(shell).unwrap();
+        let libc = by_ldd.values().find(|path| path.ends_with("libc.so.6"));
+        let by_readelf = libraries_by_readelf(shell, libc.unwrap().parent().unwrap()).unwrap();
+        let names = |host_file_by_image_path: &BTreeMap<String, PathBuf>| {
+            let names = host_file_by_image_path
                 .values()
                 .map(|path| path.file_name().unwrap().to_owned());
             names.collect::<std::collections::BTreeSet<_>>()
         };
-        assert_eq!(names(&foreign), names(&native));
+        assert_eq!(names(&by_readelf), names(&by_ldd));
 
-        let missing = foreign_libraries(shell, Path::new("/nowhere")).unwrap_err();
+        // A missing library and a file that is not a program are both errors.
+        let missing = libraries_by_readelf(shell, Path::new("/nowhere")).unwrap_err();
         assert!(missing.to_string().contains("cross compiler"), "{missing}");
         assert!(Architecture::of(Path::new("/etc/passwd")).is_err());
     }

@@ -23,26 +23,26 @@ use crate::{
 };
 
 /// The superuser.
-const ROOT: u32 = 0;
-/// A user without rights, as distroless images number it.
-const NONROOT: u32 = 65532;
-/// Users and groups of every image.
+const ROOT_UID: u32 = 0;
+/// The unprivileged user, with the same ID as in distroless images.
+const NONROOT_UID: u32 = 65532;
+/// The `/etc/passwd` of every image.
 const PASSWD: &str = "root:x:0:0:root:/root:/sbin/nologin\n\
     nonroot:x:65532:65532:nonroot:/home/nonroot:/sbin/nologin\n";
-/// See [`PASSWD`].
+/// The `/etc/group` of every image.
 const GROUP: &str = "root:x:0:\nnonroot:x:65532:\n";
 /// The working directory of etcd's image, and so the default place of its data.
 const ETCD_FOLDER: &str = "/var/lib/etcd";
 /// The public CAs. Backups need them to reach an object store.
 const CA_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
-/// Names are looked for in files and in DNS.
+/// The `/etc/nsswitch.conf` of every image: host names are looked up in `/etc/hosts`, then in DNS.
 const NSSWITCH: &str = "hosts: files dns\n";
 /// A fixed creation time, so that archives are reproducible.
 const CREATED: &str = "1970-01-01T00:00:00Z";
-/// Programs are large, and an image is made often and sent nowhere: little effort.
+/// Compression is fast rather than strong, because programs are large, and images are built often and stay local.
 const COMPRESSION: Compression = Compression::fast();
 
-/// One file of an image, at its absolute path.
+/// The content at one path of an image.
 #[derive(Clone, Debug)]
 pub enum Entry {
     /// A copy of a file of this machine, executable.
@@ -52,7 +52,7 @@ pub enum Entry {
     /// A symbolic link.
     Link(String),
     /// A world-writable folder.
-    Scratch,
+    WritableFolder,
 }
 
 /// An image of one layer.
@@ -61,77 +61,78 @@ pub struct Image {
     tag: String,
     entrypoint: Vec<String>,
     command: Vec<String>,
-    folder: String,
+    working_directory: String,
     user: u32,
     architecture: Architecture,
     entries: BTreeMap<String, Entry>,
 }
 
-/// The server's image: `cairn`, and `etcd` as a link to it. All else is as in etcd's own image, which manifests
-/// and probes count on: its tools, its user, its folder, and a command that arguments replace.
-pub fn cairn(binary: &Path) -> Result<Image> {
-    let mut image = Image::new("cairn.test/cairn", env!("CARGO_PKG_VERSION"), ROOT);
-    image.program("/usr/local/bin/cairn", binary)?;
+/// The server's image: `cairn`, and `etcd` as a link to it. It must work with manifests and probes that were written
+/// for etcd's image. So it has the same tools, user and working directory, and a default command instead of an
+/// entrypoint.
+pub fn cairn_image(binary: &Path) -> Result<Image> {
+    let mut image = Image::new("cairn.test/cairn", env!("CARGO_PKG_VERSION"), ROOT_UID);
+    image.add_program("/usr/local/bin/cairn", binary)?;
     image.add("/usr/local/bin/etcd", Entry::Link("cairn".to_owned()));
     for tool in ["etcdctl", "etcdutl"] {
         let built = tool_for(tool, image.architecture);
-        image.program(&format!("/usr/local/bin/{tool}"), &built)?;
+        image.add_program(&format!("/usr/local/bin/{tool}"), &built)?;
     }
 
     let authorities = fs::read_to_string(CA_BUNDLE)
         .context("no CA bundle; install the Debian package ca-certificates")?;
     image.add(CA_BUNDLE, Entry::Text(authorities));
 
-    image.add(ETCD_FOLDER, Entry::Scratch);
-    ETCD_FOLDER.clone_into(&mut image.folder);
+    image.add(ETCD_FOLDER, Entry::WritableFolder);
+    ETCD_FOLDER.clone_into(&mut image.working_directory);
     image.command = vec!["/usr/local/bin/etcd".to_owned()];
     Ok(image)
 }
 
 /// The operator's image.
-pub fn operator(binary: &Path) -> Result<Image> {
+pub fn operator_image(binary: &Path) -> Result<Image> {
     let mut image = Image::new(
         "cairn.test/cairn-operator",
         env!("CARGO_PKG_VERSION"),
-        NONROOT,
+        NONROOT_UID,
     );
-    image.program("/usr/local/bin/cairn-operator", binary)?;
-    image.entrypoint(&["/usr/local/bin/cairn-operator"]);
+    image.add_program("/usr/local/bin/cairn-operator", binary)?;
+    image.set_entrypoint(&["/usr/local/bin/cairn-operator"]);
     Ok(image)
 }
 
 /// For tests: a shell, the usual commands, and etcdctl.
-pub fn tools(etcdctl: &Path) -> Result<Image> {
-    let mut image = Image::new("cairn.test/tools", "1", NONROOT);
+pub fn tools_image(etcdctl: &Path) -> Result<Image> {
+    let mut image = Image::new("cairn.test/tools", "1", NONROOT_UID);
     let busybox = process::find("busybox")
         .context("no busybox; install the Debian package busybox-static")?;
-    image.program("/bin/busybox", &busybox)?;
+    image.add_program("/bin/busybox", &busybox)?;
     let list = process::run(&busybox.to_string_lossy(), &["--list"])?;
     for applet in list.lines().filter(|&applet| applet != "busybox") {
         image.add(&format!("/bin/{applet}"), Entry::Link("busybox".to_owned()));
     }
-    image.program("/usr/local/bin/etcdctl", etcdctl)?;
-    image.entrypoint(&["/bin/sh"]);
+    image.add_program("/usr/local/bin/etcdctl", etcdctl)?;
+    image.set_entrypoint(&["/bin/sh"]);
     Ok(image)
 }
 
-/// What a pod's sandbox runs.
-pub(crate) fn pause(binary: &Path) -> Result<Image> {
-    let mut image = Image::new("cairn.test/pause", "1", NONROOT);
-    image.program("/pause", binary)?;
-    image.entrypoint(&["/pause"]);
+/// The image of a pod's sandbox container.
+pub(crate) fn pause_image(binary: &Path) -> Result<Image> {
+    let mut image = Image::new("cairn.test/pause", "1", NONROOT_UID);
+    image.add_program("/pause", binary)?;
+    image.set_entrypoint(&["/pause"]);
     Ok(image)
 }
 
 impl Image {
-    /// An empty image, whose processes run as `user`.
+    /// An image with only the basic files of `/etc` and a `/tmp`. Its processes run as `user`.
     pub fn new(name: &str, tag: &str, user: u32) -> Self {
         let mut image = Self {
             name: name.to_owned(),
             tag: tag.to_owned(),
             entrypoint: Vec::new(),
             command: Vec::new(),
-            folder: "/".to_owned(),
+            working_directory: "/".to_owned(),
             user,
             architecture: Architecture::NATIVE,
             entries: BTreeMap::new(),
@@ -139,7 +140,7 @@ impl Image {
         image.add("/etc/passwd", Entry::Text(PASSWD.to_owned()));
         image.add("/etc/group", Entry::Text(GROUP.to_owned()));
         image.add("/etc/nsswitch.conf", Entry::Text(NSSWITCH.to_owned()));
-        image.add("/tmp", Entry::Scratch);
+        image.add("/tmp", Entry::WritableFolder);
         image
     }
 
@@ -150,13 +151,13 @@ impl Image {
         self
     }
 
-    /// Its name and tag.
+    /// The image's reference: `name:tag`.
     pub fn reference(&self) -> String {
         format!("{}:{}", self.name, self.tag)
     }
 
     /// Sets the entrypoint.
-    pub fn entrypoint(&mut self, command: &[&str]) {
+    pub fn set_entrypoint(&mut self, command: &[&str]) {
         self.entrypoint = command.iter().map(|&word| word.to_owned()).collect();
     }
 
@@ -165,8 +166,8 @@ impl Image {
         self.entries.insert(path.to_owned(), entry);
     }
 
-    /// Adds a program with the shared libraries that it names. The image gets the architecture of the program.
-    pub fn program(&mut self, path: &str, binary: &Path) -> Result<()> {
+    /// Copies the host's `binary` to `path`, with the shared libraries that it needs. The image gets its architecture.
+    pub fn add_program(&mut self, path: &str, binary: &Path) -> Result<()> {
         self.architecture = Architecture::of(binary)?;
         for (image_path, library) in elf::libraries(binary)? {
             self.add(&image_path, Entry::Program(library));
@@ -180,10 +181,11 @@ impl Image {
         let folder = path.parent().context("the archive's path has no folder")?;
         fs::create_dir_all(folder)?;
         let layer = tempfile::NamedTempFile::new_in(folder)?;
-        let (layer_digest, content_digest) = self.write_layer(layer.as_file())?;
+        let (compressed_digest, uncompressed_digest) = self.write_layer(layer.as_file())?;
         let layer_size = layer.as_file().metadata()?.len();
 
-        let config = serde_json::to_vec(&self.config(&content_digest))?;
+        // The index refers to the manifest, and the manifest to the config and the layer, each by its digest.
+        let config = serde_json::to_vec(&self.config(&uncompressed_digest))?;
         let config_digest = hex::encode(Sha256::digest(&config));
         let manifest = serde_json::to_vec(&json!({
             "schemaVersion": 2,
@@ -195,7 +197,7 @@ impl Image {
             },
             "layers": [{
                 "mediaType": "application/vnd.oci.image.layer.v1.tar+gzip",
-                "digest": format!("sha256:{layer_digest}"),
+                "digest": format!("sha256:{compressed_digest}"),
                 "size": layer_size,
             }],
         }))?;
@@ -204,22 +206,27 @@ impl Image {
 
         let archive = tempfile::NamedTempFile::new_in(folder)?;
         let mut tar = tar::Builder::new(BufWriter::new(archive.as_file()));
-        let blob = |digest: &str| format!("blobs/sha256/{digest}");
-        append(&mut tar, "oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#)?;
-        append(&mut tar, "index.json", &index)?;
-        append(&mut tar, &blob(&manifest_digest), &manifest)?;
-        append(&mut tar, &blob(&config_digest), &config)?;
+        let blob_path = |digest: &str| format!("blobs/sha256/{digest}");
+        append_file(&mut tar, "oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#)?;
+        append_file(&mut tar, "index.json", &index)?;
+        append_file(&mut tar, &blob_path(&manifest_digest), &manifest)?;
+        append_file(&mut tar, &blob_path(&config_digest), &config)?;
         let mut header = header(tar::EntryType::Regular, 0o644, layer_size);
-        tar.append_data(&mut header, blob(&layer_digest), File::open(layer.path())?)?;
+        tar.append_data(
+            &mut header,
+            blob_path(&compressed_digest),
+            File::open(layer.path())?,
+        )?;
         tar.into_inner()?.flush()?;
 
-        // Temporary files are their owner's only.
+        // A temporary file is readable only by its owner, but the archive is for all users.
         fs::set_permissions(archive.path(), fs::Permissions::from_mode(0o644))?;
         archive.persist(path)?;
         Ok(())
     }
 
-    fn config(&self, content: &str) -> serde_json::Value {
+    /// The OCI image configuration. `uncompressed_digest` is the digest of the uncompressed layer.
+    fn config(&self, uncompressed_digest: &str) -> serde_json::Value {
         json!({
             "created": CREATED,
             "architecture": self.architecture.name(),
@@ -229,14 +236,15 @@ impl Image {
                 "Entrypoint": self.entrypoint,
                 "Cmd": self.command,
                 "Env": ["PATH=/usr/local/bin:/usr/bin:/bin"],
-                "WorkingDir": self.folder,
+        "WorkingDir": self.working_directory,
                 "Labels": { "org.opencontainers.image.title": self.name },
             },
-            "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{content}")] },
+            "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{uncompressed_digest}")] },
             "history": [{ "created": CREATED, "created_by": "make images" }],
         })
     }
 
+    /// The OCI index, which points to the manifest with this digest and size.
     fn index(&self, digest: &str, size: usize) -> serde_json::Value {
         json!({
             "schemaVersion": 2,
@@ -254,8 +262,9 @@ impl Image {
         })
     }
 
-    /// Writes the layer, compressed. Returns its digest, and that of its uncompressed content.
+    /// Writes the compressed layer. Returns its digest, and the digest of its uncompressed content.
     fn write_layer(&self, file: &File) -> Result<(String, String)> {
+        // The bytes flow from tar through a hasher, gzip and a second hasher into the file.
         let compressed = HashingWriter::new(BufWriter::new(file));
         let content = HashingWriter::new(GzEncoder::new(compressed, COMPRESSION));
         let mut tar = tar::Builder::new(content);
@@ -267,13 +276,13 @@ impl Image {
             append_entry(&mut tar, path.trim_start_matches('/'), entry)?;
         }
 
-        let (content, encoder) = tar.into_inner()?.finish();
-        let (digest, mut file) = encoder.finish()?.finish();
+        let (uncompressed_digest, encoder) = tar.into_inner()?.finish();
+        let (compressed_digest, mut file) = encoder.finish()?.finish();
         file.flush()?;
-        Ok((digest, content))
+        Ok((compressed_digest, uncompressed_digest))
     }
 
-    /// The folders above all entries, the upper ones first.
+    /// The ancestor folders of all entries, sorted so that each folder comes before its children.
     fn folders(&self) -> BTreeSet<String> {
         let mut folders = BTreeSet::new();
         for path in self.entries.keys() {
@@ -294,15 +303,15 @@ fn append_entry<W: Write>(tar: &mut tar::Builder<W>, path: &str, entry: &Entry) 
                 .with_context(|| format!("no {} to put into an image", source.display()))?;
             let size = file.metadata()?.len();
             let mut header = header(tar::EntryType::Regular, 0o755, size);
-            // A file that grows meanwhile must not spoil the archive.
+            // Read only `size` bytes: a file that grows meanwhile must not corrupt the archive.
             tar.append_data(&mut header, path, file.take(size))?;
         }
-        Entry::Text(text) => append(tar, path, text.as_bytes())?,
+        Entry::Text(text) => append_file(tar, path, text.as_bytes())?,
         Entry::Link(target) => {
             let mut header = header(tar::EntryType::Symlink, 0o777, 0);
             tar.append_link(&mut header, path, target)?;
         }
-        Entry::Scratch => {
+        Entry::WritableFolder => {
             let mut header = header(tar::EntryType::Directory, 0o1777, 0);
             tar.append_data(&mut header, format!("{path}/"), io::empty())?;
         }
@@ -310,13 +319,13 @@ fn append_entry<W: Write>(tar: &mut tar::Builder<W>, path: &str, entry: &Entry) 
     Ok(())
 }
 
-fn append<W: Write>(tar: &mut tar::Builder<W>, path: &str, content: &[u8]) -> Result<()> {
+fn append_file<W: Write>(tar: &mut tar::Builder<W>, path: &str, content: &[u8]) -> Result<()> {
     let mut header = header(tar::EntryType::Regular, 0o644, content.len() as u64);
     tar.append_data(&mut header, path, content)?;
     Ok(())
 }
 
-/// It has no owner and no time, so that archives are reproducible.
+/// Builds a tar header. Owner and modification time are always 0, so that archives are reproducible.
 fn header(kind: tar::EntryType, mode: u32, size: u64) -> tar::Header {
     let mut header = tar::Header::new_ustar();
     header.set_entry_type(kind);
@@ -340,6 +349,7 @@ impl<W> HashingWriter<W> {
         Self { inner, hash }
     }
 
+    /// Returns the hexadecimal SHA-256 of all written bytes, and the inner writer.
     fn finish(self) -> (String, W) {
         (hex::encode(self.hash.finalize()), self.inner)
     }
@@ -361,15 +371,16 @@ impl<W: Write> Write for HashingWriter<W> {
 mod tests {
     use super::*;
 
-    fn sample() -> Image {
-        let mut image = Image::new("cairn.test/sample", "1", NONROOT);
-        image.program("/bin/sh", Path::new("/bin/sh")).unwrap();
+    fn sample_image() -> Image {
+        let mut image = Image::new("cairn.test/sample", "1", NONROOT_UID);
+        image.add_program("/bin/sh", Path::new("/bin/sh")).unwrap();
         image.add("/usr/local/bin/again", Entry::Link("/bin/sh".to_owned()));
-        image.entrypoint(&["/bin/sh"]);
+        image.set_entrypoint(&["/bin/sh"]);
         image
     }
 
-    fn files(archive: &Path) -> BTreeMap<String, Vec<u8>> {
+    /// The contents of all files in a tar archive, by path.
+    fn read_archive(archive: &Path) -> BTreeMap<String, Vec<u8>> {
         let mut archive = tar::Archive::new(File::open(archive).unwrap());
         let entries = archive.entries().unwrap().map(|entry| {
             let mut entry = entry.unwrap();
@@ -385,12 +396,13 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let first = folder.path().join("a/1.tar");
         let second = folder.path().join("b/2.tar");
-        sample().write(&first).unwrap();
-        sample().write(&second).unwrap();
+        sample_image().write(&first).unwrap();
+        sample_image().write(&second).unwrap();
         let bytes = fs::read(&first).unwrap();
         assert!(bytes == fs::read(&second).unwrap());
 
-        let mut other = sample();
+        // A different input gives different bytes.
+        let mut other = sample_image();
         other.add("/etc/extra", Entry::Text("x".to_owned()));
         other.write(&second).unwrap();
         assert!(bytes != fs::read(&second).unwrap());
@@ -401,8 +413,9 @@ mod tests {
     fn digests_lead_from_index_to_files() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("image.tar");
-        sample().write(&path).unwrap();
-        let files = files(&path);
+        sample_image().write(&path).unwrap();
+        let files = read_archive(&path);
+        // Returns the blob that an OCI descriptor refers to, after checking its digest and size.
         let blob = |descriptor: &serde_json::Value| {
             let digest = descriptor["digest"].as_str().unwrap();
             let hash = digest.strip_prefix("sha256:").unwrap();
@@ -418,6 +431,7 @@ mod tests {
         let config = json(&blob(&manifest["config"]));
         assert_eq!(config["config"]["User"], "65532:65532");
 
+        // The config has the digest of the uncompressed layer.
         let layer = blob(&manifest["layers"][0]);
         let mut content = Vec::new();
         flate2::read::GzDecoder::new(layer.as_slice())
@@ -426,6 +440,7 @@ mod tests {
         let digest = format!("sha256:{}", hex::encode(Sha256::digest(&content)));
         assert_eq!(config["rootfs"]["diff_ids"][0], digest);
 
+        // All entries of the layer have time and owner 0, and the program is copied unchanged.
         let mut layer = tar::Archive::new(content.as_slice());
         let mut names = Vec::new();
         for entry in layer.entries().unwrap() {
@@ -448,6 +463,7 @@ mod tests {
             names.push(name);
         }
 
+        // The layer has the added entries, the default ones, their parent folders, and the program's libraries.
         for expected in [
             "bin/sh",
             "usr/local/bin/again",
@@ -468,9 +484,9 @@ mod tests {
 
     #[test]
     fn missing_program_is_named_in_error() {
-        let mut image = sample();
+        let mut image = sample_image();
         let missing = image
-            .program("/bin/x", Path::new("/nowhere/x"))
+            .add_program("/bin/x", Path::new("/nowhere/x"))
             .unwrap_err();
         assert!(missing.to_string().contains("/nowhere/x"), "{missing}");
     }

@@ -1,4 +1,4 @@
-//! The paths in an instance's folder, and the addresses of its components.
+//! The paths in a Kubernetes instance's folder, and the addresses of its components.
 
 use std::{
     fs,
@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use crate::k8s::{cgroups, process};
 
 /// The address of the control plane.
-pub const CONTROL: &str = "10.99.0.1";
-/// An unused address: the default route, which drops external traffic.
+pub const CONTROL_PLANE_IP: &str = "10.99.0.1";
+/// The gateway of the default route. No host has this address, so external traffic is dropped.
 pub const BLACKHOLE_GATEWAY: &str = "10.99.0.254";
 /// The address range of Services.
 pub const SERVICE_CIDR: &str = "10.96.0.0/16";
@@ -23,12 +23,12 @@ pub const POD_CIDR: &str = "10.244.0.0/16";
 /// Where kube-apiserver listens.
 pub const API_PORT: u16 = 6443;
 /// The number of volumes on each node.
-pub const VOLUMES: usize = 8;
+pub const VOLUMES_PER_NODE: usize = 8;
 /// The declared capacity of a volume. Nothing enforces it.
 pub const VOLUME_SIZE: &str = "10Gi";
 /// Size of the last volume of each node, for members that need a larger one.
 pub const LARGE_VOLUME_SIZE: &str = "20Gi";
-/// Maximum number of nodes in an instance.
+/// Maximum number of nodes in a Kubernetes instance.
 pub const MAX_NODES: usize = 3;
 /// Maximum length of a socket path, without the terminating zero.
 const MAX_SOCKET_PATH: usize = 107;
@@ -50,37 +50,44 @@ impl Store {
     /// If it has any other value.
     pub fn from_env() -> Result<Self> {
         let name = std::env::var("CAIRN_STORE").unwrap_or_else(|_| "cairn".to_owned());
-        <Self as clap::ValueEnum>::from_str(&name, false)
+        let ignore_case = false;
+        <Self as clap::ValueEnum>::from_str(&name, ignore_case)
             .map_err(|_| anyhow!("CAIRN_STORE={name}: use cairn or etcd"))
     }
 }
 
-/// The description of an instance, stored in its folder.
+/// The description of a Kubernetes instance, stored in its folder.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Instance {
-    /// One or three.
-    pub nodes: usize,
+    /// The number of nodes: one or three.
+    #[serde(rename = "nodes")]
+    pub node_count: usize,
     /// The store of kube-apiserver.
     pub store: Store,
     /// The PID of the supervisor.
-    pub supervisor: u32,
+    #[serde(rename = "supervisor")]
+    pub supervisor_pid: u32,
     /// The supervisor's start time, in clock ticks since boot. PIDs are reused, so the PID is not enough.
-    pub since: u64,
+    #[serde(rename = "since")]
+    pub supervisor_start_time: u64,
 }
 
 impl Instance {
-    /// The name of its control groups.
+    /// The name of the Kubernetes instance's control groups.
     pub fn cgroup(&self) -> String {
-        format!("cairn-{}-{}", self.supervisor, self.since)
+        format!(
+            "cairn-{}-{}",
+            self.supervisor_pid, self.supervisor_start_time
+        )
     }
 
-    /// Whether its supervisor is running.
+    /// Whether the Kubernetes instance's supervisor is running.
     pub fn is_alive(&self) -> bool {
-        process::start_time(self.supervisor) == Some(self.since)
+        process::start_time(self.supervisor_pid) == Some(self.supervisor_start_time)
     }
 }
 
-/// The folder of one instance.
+/// The folder of one Kubernetes instance.
 #[derive(Clone, Debug)]
 pub struct Layout {
     root: PathBuf,
@@ -91,7 +98,8 @@ impl Layout {
     pub fn new(root: &Path) -> Result<Self> {
         let root = std::path::absolute(root)?;
         let layout = Self { root };
-        let socket = layout.socket(MAX_NODES);
+        // The socket of the last node has the longest socket path.
+        let socket = layout.containerd_socket(MAX_NODES);
         ensure!(
             socket.as_os_str().len() <= MAX_SOCKET_PATH,
             "{} is longer than the {MAX_SOCKET_PATH} bytes of a socket's path; choose a shorter folder",
@@ -100,29 +108,29 @@ impl Layout {
         Ok(layout)
     }
 
-    /// The folder itself.
+    /// The Kubernetes instance's folder.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// A path in it.
+    /// A path in the Kubernetes instance's folder.
     pub fn path(&self, name: &str) -> PathBuf {
         self.root.join(name)
     }
 
     /// The folder with the logs of all components.
-    pub fn logs(&self) -> PathBuf {
+    pub fn logs_folder(&self) -> PathBuf {
         self.path("logs")
     }
 
     /// A file with one line for each completed startup step.
-    pub fn progress(&self) -> PathBuf {
-        self.logs().join("progress.log")
+    pub fn progress_log(&self) -> PathBuf {
+        self.logs_folder().join("progress.log")
     }
 
     /// The log that shows why the control plane exited.
     pub fn control_log(&self) -> PathBuf {
-        self.logs().join("control.log")
+        self.logs_folder().join("control.log")
     }
 
     /// One of the programs that run inside: kube-apiserver, kubectl, helm and so on.
@@ -146,12 +154,12 @@ impl Layout {
     }
 
     /// A file that exists once everything is up.
-    pub fn ready(&self) -> PathBuf {
+    pub fn ready_marker(&self) -> PathBuf {
         self.path("ready")
     }
 
     /// A file that exists once kube-apiserver responds. Nodes wait for it.
-    pub fn api_ready(&self) -> PathBuf {
+    pub fn api_ready_marker(&self) -> PathBuf {
         self.path("api-ready")
     }
 
@@ -160,18 +168,18 @@ impl Layout {
         self.path("nodes").join(number.to_string())
     }
 
-    /// A file that requests that the node is down.
-    pub fn node_down(&self, number: usize) -> PathBuf {
+    /// A marker file. While it exists, the control plane keeps the node down.
+    pub fn node_down_marker(&self, number: usize) -> PathBuf {
         self.node(number).join("down")
     }
 
     /// A file that exists while the node's processes run.
-    pub fn node_running(&self, number: usize) -> PathBuf {
+    pub fn node_running_marker(&self, number: usize) -> PathBuf {
         self.node(number).join("running")
     }
 
     /// The socket of the node's containerd.
-    pub fn socket(&self, number: usize) -> PathBuf {
+    pub fn containerd_socket(&self, number: usize) -> PathBuf {
         self.node(number).join("containerd.sock")
     }
 
@@ -181,36 +189,36 @@ impl Layout {
     }
 
     /// Images that every node imports when it starts.
-    pub fn images(&self) -> PathBuf {
+    pub fn images_folder(&self) -> PathBuf {
         self.path("images")
     }
 
-    /// The PID of the control plane's init process, as the host sees it.
-    pub fn init(&self) -> Result<u32> {
+    /// Reads the PID of the control plane's init process, as the host sees it.
+    pub fn init_pid(&self) -> Result<u32> {
         let text = fs::read_to_string(self.path("init.pid")).context("it is not running")?;
         text.trim().parse().context("init.pid holds no process ID")
     }
 
-    /// Saves the PID for [`Layout::init`].
-    pub fn save_init(&self, pid: u32) -> Result<()> {
+    /// Saves the PID for [`Layout::init_pid`].
+    pub fn save_init_pid(&self, pid: u32) -> Result<()> {
         Ok(fs::write(self.path("init.pid"), pid.to_string())?)
     }
 
-    /// The paths that must be gone after the instance stops: its folder and its control groups.
-    pub fn traces(&self) -> Result<Vec<PathBuf>> {
-        let mut traces = cgroups::groups(&self.instance()?.cgroup())?;
-        traces.push(self.root.clone());
-        Ok(traces)
+    /// The paths that must be gone after the Kubernetes instance stops: its folder and its control groups.
+    pub fn leftover_paths(&self) -> Result<Vec<PathBuf>> {
+        let mut paths = cgroups::groups(&self.instance()?.cgroup())?;
+        paths.push(self.root.clone());
+        Ok(paths)
     }
 
-    /// Reads the description of the instance.
+    /// Reads the description of the Kubernetes instance.
     pub fn instance(&self) -> Result<Instance> {
         let path = self.path("instance.json");
         let text = fs::read(&path).with_context(|| format!("no {}", path.display()))?;
         Ok(serde_json::from_slice(&text)?)
     }
 
-    /// Saves the description of the instance.
+    /// Saves the description of the Kubernetes instance.
     pub fn save_instance(&self, instance: &Instance) -> Result<()> {
         let path = self.path("instance.json");
         Ok(fs::write(path, serde_json::to_vec(instance)?)?)
@@ -222,17 +230,17 @@ pub fn node_name(number: usize) -> String {
     format!("node-{number}")
 }
 
-/// The address of node `number`.
+/// The address of node `number`. Nodes begin at 10.99.0.11, clear of the control plane's address.
 pub fn node_address(number: usize) -> String {
     format!("10.99.0.{}", 10 + number)
 }
 
-/// The addresses of its pods.
+/// The address range of the pods on node `number`.
 pub fn node_pod_cidr(number: usize) -> String {
     format!("10.244.{number}.0/24")
 }
 
-/// The MAC address of the node's link. It survives a crash, so that the ARP tables of the others stay valid.
+/// The node's MAC address, which ends in the bytes of its IP address. It survives a crash, so ARP tables stay valid.
 pub fn node_mac(number: usize) -> String {
     format!("02:00:0a:63:00:{:02x}", 10 + number)
 }
@@ -243,8 +251,8 @@ pub fn bridge_link(number: usize) -> String {
 }
 
 /// Allows one or three nodes. With two, the loss of either loses the quorum.
-pub fn check_nodes(nodes: usize) -> Result<()> {
-    match nodes {
+pub fn check_nodes(node_count: usize) -> Result<()> {
+    match node_count {
         1 | 3 => Ok(()),
         other => bail!("{other} nodes are not supported; use 1 or 3"),
     }

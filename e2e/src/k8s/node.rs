@@ -17,29 +17,30 @@ use crate::k8s::{
     process::{self, Daemons, POLL_INTERVAL, command, run},
 };
 
-/// Timeout for the node's link to appear.
-const LINK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for the node's network interface to appear.
+const INTERFACE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for containerd to start on a busy machine.
 const CONTAINERD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for kube-apiserver to start.
 const API_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Runs node `number` of the instance in `root`, until one of its components exits.
-pub fn node(root: &Path, number: usize) -> Result<()> {
+/// Runs node `number` of the Kubernetes instance in `root`, until one of its components exits.
+pub fn run_node(root: &Path, number: usize) -> Result<()> {
     let layout = Layout::new(root)?;
-    let nodes = layout.instance()?.nodes;
-    machine::become_machine(&layout, &node_name(number))?;
-    machine::sysctl("net/bridge/bridge-nf-call-iptables")?;
+    let node_count = layout.instance()?.node_count;
+    machine::isolate_as_machine(&layout, &node_name(number))?;
+    // Traffic between pods on the node's bridge must pass kube-proxy's rules.
+    machine::enable_sysctl("net/bridge/bridge-nf-call-iptables")?;
     mount_kubelet_folders(&layout, number)?;
 
-    let mut daemons = Daemons::new(layout.logs());
-    configure_network(number, nodes)?;
+    let mut daemons = Daemons::new(layout.logs_folder());
+    configure_network(number, node_count)?;
     start_containerd(&layout, number, &mut daemons)?;
 
-    let api = layout.api_ready();
+    let api_ready_marker = layout.api_ready_marker();
     process::wait_for("kube-apiserver", API_TIMEOUT, || {
         daemons.check_all_alive()?;
-        Ok(api.exists().then_some(()))
+        Ok(api_ready_marker.exists().then_some(()))
     })?;
     start_kubelet_and_proxy(&layout, number, &mut daemons)?;
 
@@ -49,21 +50,26 @@ pub fn node(root: &Path, number: usize) -> Result<()> {
     }
 }
 
-/// kubelet writes to these paths regardless of its root directory, and needs the files after a restart.
+/// Provides the fixed paths that kubelet writes to regardless of its root directory. `/var/lib/kubelet` is mounted from
+/// the node's disk, because kubelet needs its files after a restart.
 fn mount_kubelet_folders(layout: &Layout, number: usize) -> Result<()> {
-    let lib = layout.node(number).join("kubelet-lib");
+    let persistent_folder = layout.node(number).join("kubelet-lib");
     fs::create_dir_all("/var/lib/kubelet")?;
     fs::create_dir_all("/var/log/containers")?;
     run(
         "mount",
-        &["--bind", &lib.to_string_lossy(), "/var/lib/kubelet"],
+        &[
+            "--bind",
+            &persistent_folder.to_string_lossy(),
+            "/var/lib/kubelet",
+        ],
     )?;
     Ok(())
 }
 
-/// Waits for the node's link, then sets its address and the routes to the pods of other nodes.
-fn configure_network(number: usize, nodes: usize) -> Result<()> {
-    process::wait_for("the link to the other nodes", LINK_TIMEOUT, || {
+/// Waits for the node's network interface, then sets its address and the routes to the pods of other nodes.
+fn configure_network(number: usize, node_count: usize) -> Result<()> {
+    process::wait_for("the link to the other nodes", INTERFACE_TIMEOUT, || {
         let devices = fs::read_to_string("/proc/self/net/dev")?;
         Ok(devices.contains("eth0:").then_some(()))
     })?;
@@ -73,15 +79,15 @@ fn configure_network(number: usize, nodes: usize) -> Result<()> {
     run("ip", &["link", "set", "eth0", "up"])?;
     // Some components require a default route.
     run("ip", &["route", "add", "default", "via", BLACKHOLE_GATEWAY])?;
-    for other in (1..=nodes).filter(|&other| other != number) {
+    for other_node in (1..=node_count).filter(|&other_node| other_node != number) {
         run(
             "ip",
             &[
                 "route",
                 "add",
-                &node_pod_cidr(other),
+                &node_pod_cidr(other_node),
                 "via",
-                &node_address(other),
+                &node_address(other_node),
             ],
         )?;
     }
@@ -96,13 +102,13 @@ fn start_containerd(layout: &Layout, number: usize, daemons: &mut Daemons) -> Re
     containerd.arg("--config").arg(config);
     daemons.spawn(&name, containerd)?;
 
-    let socket = layout.socket(number);
+    let socket = layout.containerd_socket(number);
     process::wait_for("containerd", CONTAINERD_TIMEOUT, || {
         daemons.check_all_alive()?;
         Ok(UnixStream::connect(&socket).is_ok().then_some(()))
     })?;
 
-    let mut images: Vec<PathBuf> = fs::read_dir(layout.images())?
+    let mut images: Vec<PathBuf> = fs::read_dir(layout.images_folder())?
         .map(|entry| Ok(entry?.path()))
         .collect::<Result<_>>()?;
     images.sort();
@@ -114,7 +120,7 @@ fn start_containerd(layout: &Layout, number: usize, daemons: &mut Daemons) -> Re
 
 /// Loads an image into one node.
 pub fn import(layout: &Layout, number: usize, image: &Path) -> Result<()> {
-    let socket = layout.socket(number).display().to_string();
+    let socket = layout.containerd_socket(number).display().to_string();
     let image = image.display().to_string();
     let arguments = [
         "--address",

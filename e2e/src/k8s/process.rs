@@ -19,7 +19,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How much of a log's end an error shows, in bytes.
 const TAIL_BYTES: usize = 3000;
 
-/// Indexes in the result of [`stat_fields`].
+/// The indexes of the parent's PID and of the start time in the result of [`stat_fields`].
 const STAT_PARENT: usize = 1;
 const STAT_START_TIME: usize = 19;
 
@@ -46,13 +46,17 @@ pub fn find(program: &str) -> Option<PathBuf> {
 pub fn run<S: AsRef<OsStr>>(program: &str, arguments: &[S]) -> Result<String> {
     let mut command = command(program);
     command.args(arguments);
-    let shown = format!("{command:?}");
+    let command_line = format!("{command:?}");
     let output = command
         .output()
         .with_context(|| format!("could not run {program}"))?;
     if !output.status.success() {
         let errors = String::from_utf8_lossy(&output.stderr);
-        bail!("{shown} ended with {}: {}", output.status, errors.trim());
+        bail!(
+            "{command_line} ended with {}: {}",
+            output.status,
+            errors.trim()
+        );
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
@@ -64,13 +68,16 @@ pub fn start_time(pid: u32) -> Option<u64> {
 
 /// The processes that `parent` started.
 pub fn children(parent: u32) -> Vec<u32> {
-    let Ok(all) = fs::read_dir("/proc") else {
+    let Ok(proc_entries) = fs::read_dir("/proc") else {
         return Vec::new();
     };
-    all.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
+    // The entries of /proc with a numeric name are the processes.
+    proc_entries
+        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
         .filter(|&pid| {
-            let found = stat_fields(pid).and_then(|fields| fields.get(STAT_PARENT)?.parse().ok());
-            found == Some(parent)
+            let parent_of_pid =
+                stat_fields(pid).and_then(|fields| fields.get(STAT_PARENT)?.parse().ok());
+            parent_of_pid == Some(parent)
         })
         .collect()
 }
@@ -107,7 +114,7 @@ pub fn wait_for<T>(
     }
 }
 
-/// The end of the file at `path`, for an error.
+/// The end of the file at `path`, to include in an error message.
 pub fn tail(path: &Path) -> String {
     let text = fs::read(path).unwrap_or_default();
     let start = text.len().saturating_sub(TAIL_BYTES);
@@ -122,13 +129,13 @@ struct Daemon {
 
 /// A daemon that exited.
 pub struct ExitedDaemon {
-    /// Its name.
+    /// The daemon's name.
     pub name: String,
-    /// Its exit status, in words.
+    /// How the daemon exited, such as "with exit code 1".
     pub exit_text: String,
 }
 
-/// The children of an init process. It also adopts orphans, and has to reap them all.
+/// The daemons that an init process has started. As PID 1, that process also adopts orphans, and has to reap them.
 pub struct Daemons {
     list: Vec<Daemon>,
     logs: PathBuf,
@@ -169,36 +176,37 @@ impl Daemons {
 
     /// Returns the daemons that exited since the last call. Also reaps orphans.
     pub fn reap(&mut self) -> Result<Vec<ExitedDaemon>> {
-        let mut ended = Vec::new();
+        let mut exited = Vec::new();
         while let Some((pid, status)) = wait_any()? {
             let pid = pid.as_raw_nonzero().get() as u32;
             let found = self.list.iter().position(|daemon| daemon.pid == pid);
             if let Some(position) = found {
                 let name = self.list.swap_remove(position).name;
                 let exit_text = describe_status(status);
-                ended.push(ExitedDaemon { name, exit_text });
+                exited.push(ExitedDaemon { name, exit_text });
             }
         }
-        Ok(ended)
+        Ok(exited)
     }
 
     /// Fails for the first daemon that exited, with the end of its log.
     pub fn check_all_alive(&mut self) -> Result<()> {
         match self.reap()?.first() {
-            Some(ended) => Err(self.exit_error(ended)),
+            Some(exited) => Err(self.exit_error(exited)),
             None => Ok(()),
         }
     }
 
     /// Builds the error for a daemon that exited.
-    pub fn exit_error(&self, ended: &ExitedDaemon) -> anyhow::Error {
-        let log = self.log(&ended.name);
-        let name = &ended.name;
-        let exit_text = &ended.exit_text;
+    pub fn exit_error(&self, exited: &ExitedDaemon) -> anyhow::Error {
+        let log = self.log(&exited.name);
+        let name = &exited.name;
+        let exit_text = &exited.exit_text;
         anyhow::anyhow!("{name} ended {exit_text}; its log ends:\n{}", tail(&log))
     }
 }
 
+/// Reaps one exited child without blocking. Returns `None` if no child has exited, or if there are no children.
 fn wait_any() -> Result<Option<(Pid, WaitStatus)>> {
     match rustix::process::wait(WaitOptions::NOHANG) {
         Err(rustix::io::Errno::CHILD) => Ok(None),

@@ -20,32 +20,39 @@ use crate::k8s::{
 /// Pause before watching again; kube-apiserver ends each watch after a while.
 const REWATCH_DELAY: Duration = Duration::from_secs(1);
 /// The columns printed for each volume: name, phase, PVC and path.
-const COLUMNS: &str = concat!(
+const VOLUME_JSONPATH: &str = concat!(
     r#"jsonpath={.metadata.name}{" "}{.status.phase}{" "}{.spec.claimRef.uid}{" "}"#,
     r#"{.spec.local.path}{"\n"}"#
 );
 /// Makes a volume available again.
-const PATCH: &str = r#"[{"op": "remove", "path": "/spec/claimRef"}]"#;
+const REMOVE_CLAIM_REF: &str = r#"[{"op": "remove", "path": "/spec/claimRef"}]"#;
 
-/// Recycles the volumes of the instance in `root` until the process is killed.
-pub fn recycle(root: &Path) -> Result<()> {
+/// Recycles the volumes of the Kubernetes instance in `root` until the process is killed.
+pub fn recycle_volumes(root: &Path) -> Result<()> {
     let layout = Layout::new(root)?;
-    let mut last_claims = BTreeMap::new();
+    let mut recycled_pvc_by_volume = BTreeMap::new();
     loop {
-        if let Err(error) = watch(&layout, &mut last_claims) {
+        if let Err(error) = watch(&layout, &mut recycled_pvc_by_volume) {
             eprintln!("{error:#}");
         }
         thread::sleep(REWATCH_DELAY);
     }
 }
 
-/// `last_claims` holds the last PVC of each volume. A late or repeated event must not empty a volume that is bound to its next
-/// PVC.
-fn watch(layout: &Layout, last_claims: &mut BTreeMap<String, String>) -> Result<()> {
+/// Watches the PersistentVolumes, and recycles each one that is released. The map remembers the PVC whose data was last
+/// removed from each volume, so that a late or repeated event does not empty a volume that is bound to a new PVC.
+fn watch(layout: &Layout, recycled_pvc_by_volume: &mut BTreeMap<String, String>) -> Result<()> {
     let program = layout.program("kubectl").display().to_string();
     let kubeconfig = format!("--kubeconfig={}", layout.kubeconfig().display());
     let mut child = command(&program)
-        .args([&kubeconfig, "get", "pv", "--watch", "--output", COLUMNS])
+        .args([
+            &kubeconfig,
+            "get",
+            "pv",
+            "--watch",
+            "--output",
+            VOLUME_JSONPATH,
+        ])
         .stdout(Stdio::piped())
         .spawn()?;
     let output = child.stdout.take().context("kubectl has an output")?;
@@ -53,15 +60,17 @@ fn watch(layout: &Layout, last_claims: &mut BTreeMap<String, String>) -> Result<
     for line in BufReader::new(output).lines() {
         let line = line?;
         let fields: Vec<&str> = line.splitn(4, ' ').collect();
-        let [name, "Released", claim, path] = fields[..] else {
+        let [name, "Released", pvc_uid, path] = fields[..] else {
             continue;
         };
 
-        // Only the launcher's volumes: users may add their own.
+        // Recycle only the volumes that the instance started with. Users may add their own.
         let is_ours = Path::new(path).starts_with(layout.root());
         // After the patch below, the volume is still released for a moment, without a PVC.
-        let is_recycled =
-            claim.is_empty() || last_claims.get(name).is_some_and(|last| last == claim);
+        let is_recycled = pvc_uid.is_empty()
+            || recycled_pvc_by_volume
+                .get(name)
+                .is_some_and(|last| last == pvc_uid);
         if !is_ours || is_recycled {
             continue;
         }
@@ -76,10 +85,10 @@ fn watch(layout: &Layout, last_claims: &mut BTreeMap<String, String>) -> Result<
                 name,
                 "--type=json",
                 "--patch",
-                PATCH,
+                REMOVE_CLAIM_REF,
             ],
         )?;
-        last_claims.insert(name.to_owned(), claim.to_owned());
+        recycled_pvc_by_volume.insert(name.to_owned(), pvc_uid.to_owned());
         println!("{name} is empty and available again");
     }
 

@@ -1,6 +1,6 @@
-//! The only process of an instance outside its namespaces. It creates the instance's folder and control groups, and
-//! starts the control plane. It removes everything on request, when the control plane exits, or when its own parent
-//! exits. If it is killed, the kernel kills the rest, and the next supervisor removes the remains.
+//! The only process of a Kubernetes instance outside its Linux namespaces. It creates the Kubernetes instance's folder
+//! and control groups, and starts the control plane. It removes everything on request, when the control plane exits, or
+//! when its own parent exits. If it is killed, the kernel kills the rest, and the next supervisor removes the remains.
 
 use std::{
     env,
@@ -20,12 +20,12 @@ use tokio::{
 
 use crate::k8s::{
     binaries, cgroups, config,
-    control::namespaces,
+    control::self_in_new_namespaces,
     layout::{Instance, Layout, Store, check_nodes},
     process,
 };
 
-/// The programs that the launcher needs, with their Debian packages.
+/// The programs that a Kubernetes instance needs on the host, as (program, Debian package).
 const REQUIRED_PROGRAMS: [(&str, &str); 9] = [
     ("unshare", "util-linux"),
     ("setpriv", "util-linux"),
@@ -39,70 +39,72 @@ const REQUIRED_PROGRAMS: [(&str, &str); 9] = [
 ];
 /// Timeout for a start, not counting the build.
 const START_TIMEOUT: Duration = Duration::from_secs(420);
-/// Timeout for an instance to stop.
+/// Timeout for a Kubernetes instance to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for the init process of the namespaces to appear.
+/// Timeout for the init process of the Linux namespaces to appear.
 const INIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// A command on the supervisor's standard input: keep running after the parent exits.
+/// A one-byte command on the supervisor's standard input: stay running after the parent exits.
 const DETACH: u8 = b's';
 /// A command on the supervisor's standard input: keep the logs.
 pub const KEEP_LOGS: u8 = b'k';
 /// The name prefix of the temporary folders of instances.
-pub const PREFIX: &str = "cairn-k8s-";
+pub const TEMP_FOLDER_PREFIX: &str = "cairn-k8s-";
 
-/// How an instance is run.
+/// How a Kubernetes instance is run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Its folder, made and removed by the supervisor.
+    /// The Kubernetes instance's folder, which the supervisor creates and removes.
     pub dir: PathBuf,
-    /// One or three.
+    /// The number of nodes: one or three.
     pub nodes: usize,
     /// What kube-apiserver keeps its objects in.
     pub store: Store,
-    /// Where the logs are copied to when it fails.
+    /// The folder to which the logs are copied if the Kubernetes instance or its test fails.
     pub logs: PathBuf,
-    /// A lock file that is held while it runs, if only one instance is allowed.
+    /// A lock file that is held while the Kubernetes instance runs, if only one instance is allowed.
     pub lock: Option<PathBuf>,
 }
 
-/// Runs an instance to its end.
+/// Runs a Kubernetes instance until it is stopped or fails, and then removes it.
 pub fn supervise(options: &Options) -> Result<()> {
     let _lock = match &options.lock {
         Some(path) => Some(lock(path)?),
         None => None,
     };
     check_nodes(options.nodes)?;
-    preflight()?;
-    cgroups::sweep()?;
+    check_prerequisites()?;
+    cgroups::remove_orphaned()?;
 
     let layout = Layout::new(&options.dir)?;
-    let supervisor = std::process::id();
+    let supervisor_pid = std::process::id();
     let instance = Instance {
-        nodes: options.nodes,
+        node_count: options.nodes,
         store: options.store,
-        supervisor,
-        since: process::start_time(supervisor).context("this process has no start time")?,
+        supervisor_pid,
+        supervisor_start_time: process::start_time(supervisor_pid)
+            .context("this process has no start time")?,
     };
 
     remove_folder(layout.root())?;
     fs::create_dir_all(layout.root())?;
     layout.save_instance(&instance)?;
 
+    // Clean up even if the instance failed. Its error takes precedence over an error of the cleanup.
     let result = run(&layout, &instance, options);
-    let cleaned = clean(&layout, &instance);
-    result.and(cleaned)
+    let cleanup_result = clean_up(&layout, &instance);
+    result.and(cleanup_result)
 }
 
 fn run(layout: &Layout, instance: &Instance, options: &Options) -> Result<()> {
     config::write(layout, instance)?;
-    cgroups::create(&instance.cgroup(), instance.nodes)?;
+    cgroups::create(&instance.cgroup(), instance.node_count)?;
 
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     let reason = runtime.block_on(run_control_plane(layout))?;
     if reason != StopReason::Requested {
-        let logs = keep_logs(layout, &options.logs)?;
+        let logs = copy_logs(layout, &options.logs)?;
         println!("its logs are in {}", logs.display());
     }
     match reason {
@@ -111,22 +113,22 @@ fn run(layout: &Layout, instance: &Instance, options: &Options) -> Result<()> {
     }
 }
 
-/// Why an instance ended.
+/// Why a Kubernetes instance ended.
 #[derive(Debug, PartialEq, Eq)]
 enum StopReason {
     /// A stop was requested, or the parent exited.
     Requested,
     /// Like `Requested`, and the logs must be kept.
-    RequestedWithLogs,
+    RequestedKeepingLogs,
     /// The control plane exited.
     Failed(String),
 }
 
 /// Starts the control plane and waits for the first reason to stop.
 async fn run_control_plane(layout: &Layout) -> Result<StopReason> {
-    let mut control = namespaces()?;
+    let mut control = self_in_new_namespaces()?;
     control.arg("control").arg("--dir").arg(layout.root());
-    control.stdout(File::create(layout.progress())?);
+    control.stdout(File::create(layout.progress_log())?);
     control.stderr(File::create(layout.control_log())?);
     let mut child = tokio::process::Command::from(control)
         .kill_on_drop(true)
@@ -144,10 +146,11 @@ async fn run_control_plane(layout: &Layout) -> Result<StopReason> {
         )),
         _ = terminate.recv() => StopReason::Requested,
         _ = interrupt.recv() => StopReason::Requested,
-        reason = wait_for_parent(&mut commands) => reason,
+        reason = wait_for_stop_request(&mut commands) => reason,
     };
 
-    // The init process exits only after all other processes of its namespaces, and unshare waits for it.
+    // Prefer to kill the init process. It exits only after all other processes of its Linux namespaces, and unshare
+    // waits for it. So no process is left once unshare has exited.
     match init_pid {
         Some(init_pid) => process::kill(init_pid),
         None => process::kill(unshare_pid),
@@ -156,7 +159,7 @@ async fn run_control_plane(layout: &Layout) -> Result<StopReason> {
     Ok(reason)
 }
 
-/// Finds the init process of the namespaces. `None` if unshare exited before starting it.
+/// Finds the init process of the Linux namespaces. `None` if unshare exited before starting it.
 fn find_init_pid(
     child: &mut tokio::process::Child,
     unshare_pid: u32,
@@ -169,8 +172,8 @@ fn find_init_pid(
         Ok(process::children(unshare_pid).first().copied())
     });
     let init_pid = found.ok()?;
-    // If this fails, commands that try to enter the instance report it.
-    let _ = layout.save_init(init_pid);
+    // If the PID cannot be saved, the commands that try to enter the instance report the error.
+    let _ = layout.save_init_pid(init_pid);
     Some(init_pid)
 }
 
@@ -188,23 +191,25 @@ fn read_commands() -> mpsc::Receiver<u8> {
     receiver
 }
 
-async fn wait_for_parent(commands: &mut mpsc::Receiver<u8>) -> StopReason {
+/// Waits until the parent closes the supervisor's standard input. After [`DETACH`], it never returns.
+async fn wait_for_stop_request(commands: &mut mpsc::Receiver<u8>) -> StopReason {
     let mut keeps_logs = false;
     loop {
         match commands.recv().await {
             Some(DETACH) => std::future::pending().await,
             Some(KEEP_LOGS) => keeps_logs = true,
             Some(_) => {}
-            None if keeps_logs => return StopReason::RequestedWithLogs,
+            None if keeps_logs => return StopReason::RequestedKeepingLogs,
             None => return StopReason::Requested,
         }
     }
 }
 
-fn clean(layout: &Layout, instance: &Instance) -> Result<()> {
-    let groups = cgroups::remove(&instance.cgroup());
+/// Removes the Kubernetes instance's control groups and its folder. The folder is removed even if the groups cannot be.
+fn clean_up(layout: &Layout, instance: &Instance) -> Result<()> {
+    let cgroups_result = cgroups::remove(&instance.cgroup());
     remove_folder(layout.root())?;
-    groups
+    cgroups_result
 }
 
 fn remove_folder(folder: &Path) -> Result<()> {
@@ -216,19 +221,19 @@ fn remove_folder(folder: &Path) -> Result<()> {
     }
 }
 
-/// Replaces the logs of an earlier run.
-fn keep_logs(layout: &Layout, to: &Path) -> Result<PathBuf> {
+/// Copies the Kubernetes instance's logs to the folder `to`, where they replace those of an earlier run.
+fn copy_logs(layout: &Layout, to: &Path) -> Result<PathBuf> {
     remove_folder(to)?;
     if let Some(parent) = to.parent() {
         fs::create_dir_all(parent)?;
     }
-    let from = layout.logs().display().to_string();
+    let from = layout.logs_folder().display().to_string();
     process::run("cp", &["-r", &from, &to.display().to_string()])?;
     Ok(to.to_owned())
 }
 
 /// Checks the host's prerequisites before anything is created.
-fn preflight() -> Result<()> {
+fn check_prerequisites() -> Result<()> {
     ensure!(
         rustix::process::geteuid().is_root(),
         "namespaces, control groups and containers need root; run it as root"
@@ -238,7 +243,7 @@ fn preflight() -> Result<()> {
         .iter()
         .filter(|(program, _)| process::find(program).is_none());
     let mut packages: Vec<&str> = missing.map(|&(_, package)| package).collect();
-    if !Path::new(config::CNI).join("bridge").exists() {
+    if !Path::new(config::CNI_PLUGIN_FOLDER).join("bridge").exists() {
         packages.push("containernetworking-plugins");
     }
     packages.dedup();
@@ -248,6 +253,7 @@ fn preflight() -> Result<()> {
         packages.join(" ")
     );
 
+    // Try to create the Linux namespaces now, to fail early with a clear message.
     process::run(
         "unshare",
         &[
@@ -258,6 +264,7 @@ fn preflight() -> Result<()> {
     Ok(())
 }
 
+/// Takes an exclusive lock on the file at `path`, or fails at once. The lock is held until the result is dropped.
 fn lock(path: &Path) -> Result<File> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent)?;
@@ -276,8 +283,8 @@ fn lock(path: &Path) -> Result<File> {
     }
 }
 
-/// Starts a supervisor that stops with this process, unless it receives [`DETACH`]. It writes errors to `output`, or to
-/// this process's standard error.
+/// Starts a supervisor, which stops with this process unless it reads [`DETACH`] from its standard input. Its output
+/// goes to the file `output` if one is given, and otherwise to this process's output.
 pub fn start(program: &Path, options: &Options, output: Option<&File>) -> Result<Child> {
     let mut supervisor = Command::new(program);
     supervisor.arg("supervise");
@@ -298,34 +305,37 @@ pub fn start(program: &Path, options: &Options, output: Option<&File>) -> Result
         supervisor.stdout(output.try_clone()?);
         supervisor.stderr(output.try_clone()?);
     }
-    // Keeps the terminal's signals, such as Ctrl-C, away from it.
+    // In its own process group, the supervisor does not receive the terminal's signals, such as Ctrl-C.
     std::os::unix::process::CommandExt::process_group(&mut supervisor, 0);
     supervisor
         .spawn()
         .with_context(|| format!("could not run {}", program.display()))
 }
 
-/// Waits until the instance is up; `show` gets the progress.
+/// Waits until the Kubernetes instance is ready, and passes each new line of its progress log to `show_progress`.
 pub fn wait_ready(
     layout: &Layout,
     supervisor: &mut Child,
-    mut show: impl FnMut(&str),
+    mut show_progress: impl FnMut(&str),
 ) -> Result<()> {
-    let mut shown = 0;
+    let mut shown_bytes = 0;
     process::wait_for("Kubernetes", START_TIMEOUT, || {
-        let text = fs::read_to_string(layout.progress()).unwrap_or_default();
-        if let Some(more) = text.get(shown..).filter(|more| more.ends_with('\n')) {
-            show(more);
-            shown = text.len();
+        let text = fs::read_to_string(layout.progress_log()).unwrap_or_default();
+        if let Some(new_lines) = text
+            .get(shown_bytes..)
+            .filter(|new_lines| new_lines.ends_with('\n'))
+        {
+            show_progress(new_lines);
+            shown_bytes = text.len();
         }
         if let Some(status) = supervisor.try_wait()? {
             bail!("it did not start: the supervisor ended with {status}");
         }
-        Ok(layout.ready().exists().then_some(()))
+        Ok(layout.ready_marker().exists().then_some(()))
     })
 }
 
-/// The options of this user's instance.
+/// The options of the Kubernetes instance that `make k8s-up` starts. Each user has one, in the user's cache folder.
 fn user_options(nodes: usize, store: Store) -> Result<Options> {
     let cache = match env::var_os("XDG_CACHE_HOME") {
         Some(cache) => PathBuf::from(cache),
@@ -341,89 +351,94 @@ fn user_options(nodes: usize, store: Store) -> Result<Options> {
     })
 }
 
-/// The folder of this user's instance.
-pub fn own_layout() -> Result<Layout> {
+/// The file layout of this user's Kubernetes instance.
+pub fn user_instance_layout() -> Result<Layout> {
+    // The folder does not depend on the number of nodes or on the store.
     Layout::new(&user_options(1, Store::Cairn)?.dir)
 }
 
-/// Starts this user's instance and prints how to use it.
+/// Starts this user's Kubernetes instance and prints how to use it.
 pub fn up(nodes: usize, store: Store) -> Result<()> {
     check_nodes(nodes)?;
     let options = user_options(nodes, store)?;
     let layout = Layout::new(&options.dir)?;
-    // The supervisor checks this too, but only after minutes of building.
+    // Fail early if a Kubernetes instance is running. The supervisor takes the lock too, but only after minutes of
+    // building.
     if let Some(lock_path) = &options.lock {
         drop(lock(lock_path)?);
     }
-    preflight()?;
+    check_prerequisites()?;
 
     println!("building Kubernetes (minutes for the first time)");
-    binaries::kubernetes(store)?;
-    binaries::helm()?;
+    binaries::build_kubernetes(store)?;
+    binaries::build_helm()?;
 
     println!("starting {nodes} node(s) on {store:?}");
     remove_folder(layout.root())?;
     let program = env::current_exe()?;
-    let errors = tempfile::NamedTempFile::new()?;
-    let mut supervisor = start(&program, &options, Some(errors.as_file()))?;
-    let waited = wait_ready(&layout, &mut supervisor, |text| print!("{text}"));
-    if waited.is_err() {
+    let supervisor_output = tempfile::NamedTempFile::new()?;
+    let mut supervisor = start(&program, &options, Some(supervisor_output.as_file()))?;
+    let start_result = wait_ready(&layout, &mut supervisor, |text| print!("{text}"));
+    if start_result.is_err() {
+        // Stop the supervisor by closing its standard input, and show what it printed.
         send_command(&mut supervisor, KEEP_LOGS);
         drop(supervisor.stdin.take());
         supervisor.wait()?;
-        print!("{}", fs::read_to_string(errors.path())?);
+        print!("{}", fs::read_to_string(supervisor_output.path())?);
     }
-    waited?;
+    start_result?;
 
     send_command(&mut supervisor, DETACH);
-    let wrappers = write_wrappers(&layout, &program)?;
+    let wrappers_folder = write_wrappers(&layout, &program)?;
     println!(
         "Kubernetes is up: {nodes} node(s), objects in {store:?}, no network outside.
-  export PATH={wrappers}:$PATH   # kubectl, helm and etcdctl inside of it
+  export PATH={wrappers_folder}:$PATH   # kubectl, helm and etcdctl inside of it
   kubectl get nodes
   kubeconfig: {kubeconfig} (for programs run by `{program} exec -- PROGRAM`)
   make k8s-down                  # removes all of it",
-        wrappers = wrappers.display(),
+        wrappers_folder = wrappers_folder.display(),
         kubeconfig = layout.kubeconfig().display(),
         program = program.display(),
     );
     Ok(())
 }
 
-/// Sends a command to the supervisor. If it has exited, its exit status reports that.
+/// Sends a command to the supervisor. A failed write is ignored: the supervisor has exited, and its status says why.
 pub fn send_command(supervisor: &mut Child, command: u8) {
     if let Some(stdin) = &mut supervisor.stdin {
         let _ = stdin.write_all(&[command]);
     }
 }
 
-/// Writes wrapper scripts that run commands inside the instance, and installs the kubectl plugin there.
-fn write_wrappers(layout: &Layout, program: &Path) -> Result<PathBuf> {
+/// Writes wrapper scripts that run commands inside the Kubernetes instance, and returns their folder. Also installs the
+/// kubectl plugin. `k8s_program` is the path of this program.
+fn write_wrappers(layout: &Layout, k8s_program: &Path) -> Result<PathBuf> {
     use std::os::unix::fs::{PermissionsExt, symlink};
     let plugin = layout.program("kubectl-cairn");
-    symlink(program.with_file_name("cairn-operator"), plugin)?;
+    symlink(k8s_program.with_file_name("cairn-operator"), plugin)?;
 
     let folder = layout.root().with_file_name("bin");
     fs::create_dir_all(&folder)?;
-    let program = program.display();
+    let k8s_program = k8s_program.display();
     for name in ["kubectl", "helm", "etcdctl"] {
         let path = folder.join(name);
         fs::write(
             &path,
-            format!("#!/bin/sh\nexec '{program}' {name} \"$@\"\n"),
+            format!("#!/bin/sh\nexec '{k8s_program}' {name} \"$@\"\n"),
         )?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
     }
     Ok(folder)
 }
 
-/// Stops this user's instance. It is no error if there is none.
+/// Stops this user's Kubernetes instance. It is no error if there is none.
 pub fn down() -> Result<()> {
+    // Only the folder is needed, which does not depend on the number of nodes or on the store.
     let options = user_options(1, Store::Cairn)?;
     let layout = Layout::new(&options.dir)?;
     let running = layout.instance().ok().filter(Instance::is_alive);
     if let Some(instance) = running {
-        process::run("kill", &["-TERM", &instance.supervisor.to_string()])?;
+        process::run("kill", &["-TERM", &instance.supervisor_pid.to_string()])?;
         process::wait_for("the instance to end", STOP_TIMEOUT, || {
             Ok((!instance.is_alive()).then_some(()))
         })?;
@@ -432,20 +447,23 @@ pub fn down() -> Result<()> {
         println!("no Kubernetes is running");
     }
 
-    cgroups::sweep()?;
+    cgroups::remove_orphaned()?;
     remove_folder(layout.root())
 }
 
-/// Removes the folders of instances of tests whose supervisor was killed.
-pub fn sweep_folders(parent: &Path) -> Result<()> {
+/// Removes the temporary folders in `parent` that were left by test instances whose supervisor was killed.
+pub fn remove_orphaned_folders(parent: &Path) -> Result<()> {
     for entry in fs::read_dir(parent)?.flatten() {
         let path = entry.path();
-        let is_ours = entry.file_name().to_string_lossy().starts_with(PREFIX);
-        // A folder without a description is still being created.
-        let Some(instance) = is_ours
-            .then(|| Layout::new(&path).ok()?.instance().ok())
-            .flatten()
-        else {
+        let is_ours = entry
+            .file_name()
+            .to_string_lossy()
+            .starts_with(TEMP_FOLDER_PREFIX);
+        if !is_ours {
+            continue;
+        }
+        // A folder without the description of its instance is still being created.
+        let Ok(instance) = Layout::new(&path).and_then(|layout| layout.instance()) else {
             continue;
         };
         if !instance.is_alive() {

@@ -24,44 +24,45 @@ const SERVICE_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// A client's backoff after a request without a known outcome.
 const BACKOFF: Duration = Duration::from_millis(40);
 
-/// Runs one client. It stays with its member until a request fails there.
-pub(super) async fn client(shared: Arc<Shared>, client: u64) {
-    let mut rng = shared.rng(client);
-    let mut number = 0;
+/// Runs one client. It keeps its member until a request there has an unknown outcome, and then picks one at random.
+pub(super) async fn run_client(shared: Arc<Shared>, client_id: u64) {
+    let mut rng = shared.rng(client_id);
+    let mut request_number = 0;
     let mut last_target = None;
     while !shared.is_stopping() {
-        number += 1;
-        let same_member = last_target
+        request_number += 1;
+        let previous_target = last_target
             .take()
-            .and_then(|target| shared.targets.refresh(target));
-        let target = same_member.unwrap_or_else(|| shared.targets.pick(&mut rng));
+            .and_then(|target| shared.targets.find_current(target));
+        let target = previous_target.unwrap_or_else(|| shared.targets.pick(&mut rng));
         let mut generator = RequestGenerator {
             shared: &shared,
             rng: &mut rng,
-            name: format!("{client}/{number}"),
+            unique_prefix: format!("{client_id}/{request_number}"),
         };
 
         // Occasionally attach a key to a lease that is left to expire.
         let outcome = if generator.rng.random_ratio(1, 60) {
             let id = shared.next_lease.fetch_add(1, Ordering::Relaxed);
-            let ttl = u64::try_from(SHORT_TTL.as_nanos()).expect("seconds");
+            // The history records times in nanoseconds.
+            let ttl = u64::try_from(SHORT_TTL.as_nanos()).expect("the TTL is short");
             let put = Request::Put {
-                // Use a unique key, or another client's put would detach it from the lease.
+                // Use a unique key, or another put would detach it from the lease. The "b" puts it in a watched range.
                 key: format!("b-short-{id}").into(),
-                value: generator.value(),
+                value: generator.random_value(),
                 lease: id,
                 prev_kv: true,
             };
             let grant = Request::LeaseGrant { id, ttl };
-            match shared.send(client, &target, grant).await {
-                Outcome::Done(_) => shared.send(client, &target, put).await,
+            match shared.send(client_id, &target, grant).await {
+                Outcome::Done(_) => shared.send(client_id, &target, put).await,
                 failed => failed,
             }
         } else {
-            let request = generator.request();
+            let request = generator.random_request();
             match target.service {
-                Some(_) => send_to_service(&shared, client, &target, request, &mut rng).await,
-                None => shared.send(client, &target, request).await,
+                Some(_) => send_to_service(&shared, client_id, &target, request, &mut rng).await,
+                None => shared.send(client_id, &target, request).await,
             }
         };
 
@@ -77,8 +78,8 @@ pub(super) async fn client(shared: Arc<Shared>, client: u64) {
 /// them within [`SERVICE_READ_TIMEOUT`].
 async fn send_to_service(
     shared: &Shared,
-    client: u64,
-    first: &Target,
+    client_id: u64,
+    first_target: &Target,
     mut request: Request,
     rng: &mut StdRng,
 ) -> Outcome {
@@ -88,7 +89,7 @@ async fn send_to_service(
     }
 
     let began = Instant::now();
-    let mut outcome = shared.send(client, first, request.clone()).await;
+    let mut outcome = shared.send(client_id, first_target, request.clone()).await;
     while outcome == Outcome::Unknown && matches!(request, Request::Range { .. }) {
         if began.elapsed() > SERVICE_READ_TIMEOUT {
             let failure = format!("no answer to a read for {:?}", began.elapsed());
@@ -97,104 +98,115 @@ async fn send_to_service(
         }
         tokio::time::sleep(BACKOFF).await;
         let target = shared.targets.pick(rng);
-        outcome = shared.send(client, &target, request.clone()).await;
+        outcome = shared.send(client_id, &target, request.clone()).await;
     }
     outcome
 }
 
-/// Compacts the history that all witnesses have seen, except the newest [`RETAINED_REVISIONS`] revisions, and defragments members.
-pub(super) async fn run_maintenance(shared: Arc<Shared>, client: u64) {
-    let mut rng = shared.rng(client);
-    let mut compacted = 0;
+/// Regularly compacts the history and defragments members. Compactions stay [`RETAINED_REVISIONS`] revisions behind the
+/// slowest reference watcher, so that those miss no event.
+pub(super) async fn run_maintenance(shared: Arc<Shared>, client_id: u64) {
+    let mut rng = shared.rng(client_id);
+    let mut compacted_revision = 0;
     while !shared.is_stopping() {
+        // A random pause of up to twice the interval has the interval as its mean.
         pause_randomly(&mut rng, COMPACTION_INTERVAL * 2).await;
         let target = shared.targets.pick(&mut rng);
 
-        let revision = shared.witnessed_revision() - RETAINED_REVISIONS;
-        if revision > compacted {
-            compacted = revision;
+        let revision = shared.reference_watchers_revision() - RETAINED_REVISIONS;
+        if revision > compacted_revision {
+            compacted_revision = revision;
             let compact = Request::Compact { revision };
-            shared.send(client, &target, compact).await;
+            shared.send(client_id, &target, compact).await;
         }
 
-        if rng.random() {
-            let mut client = MaintenanceClient::new(target.channel);
-            // Later reads check the result.
-            let defragment = client.defragment(DefragmentRequest {});
+        let should_defragment: bool = rng.random();
+        if should_defragment {
+            let mut maintenance = MaintenanceClient::new(target.channel);
+            // The response does not matter: later reads show whether the defragmentation kept the data.
+            let defragment = maintenance.defragment(DefragmentRequest {});
             let _ = tokio::time::timeout(CALL_TIMEOUT, defragment).await;
         }
     }
 }
 
+/// Generates one random request of a client.
 struct RequestGenerator<'a> {
     shared: &'a Shared,
     rng: &'a mut StdRng,
-    /// Makes values unique.
-    name: String,
+    /// The beginning of each value. It names the client and the request, so that all written values differ.
+    unique_prefix: String,
 }
 
 impl RequestGenerator<'_> {
-    fn key(&mut self) -> Bytes {
-        let key = self.rng.random_range(0..self.shared.options.keys);
-        // Each watcher watches the keys that begin with one letter.
-        format!("{}{key:03}", ["a", "b", "c"][key % 3]).into()
+    fn random_key(&mut self) -> Bytes {
+        let index = self.rng.random_range(0..self.shared.options.keys);
+        // Spread the keys over three first letters: each watcher watches the keys that begin with one of them.
+        format!("{}{index:03}", ["a", "b", "c"][index % 3]).into()
     }
 
-    fn value(&mut self) -> Bytes {
+    fn random_value(&mut self) -> Bytes {
         let padding = self.rng.random_range(0..=self.shared.options.value_bytes);
-        format!("{}{}", self.name, "-".repeat(padding)).into()
+        format!("{}{}", self.unique_prefix, "-".repeat(padding)).into()
     }
 
-    fn keys(&mut self) -> KeyRange {
+    /// Picks all keys, or a range from a random key to "b999" (keys look like "a000", "b001"), or most often a single
+    /// key.
+    fn random_key_range(&mut self) -> KeyRange {
         match self.rng.random_range(0..4) {
             0 => KeyRange::all(),
             1 => KeyRange {
-                key: self.key(),
+                key: self.random_key(),
                 end: Bytes::from_static(b"b999"),
             },
-            _ => KeyRange::one(self.key()),
+            _ => KeyRange::one(self.random_key()),
         }
     }
 
-    /// A revision of the recent past, or 0.
-    fn revision(&mut self) -> i64 {
-        let newest = self.shared.witnessed_revision();
+    /// The revision for a read: a recent one in one of five cases, and otherwise 0, which means the newest.
+    fn random_read_revision(&mut self) -> i64 {
+        let newest = self.shared.reference_watchers_revision();
         if self.rng.random_ratio(1, 5) {
-            (newest - self.rng.random_range(0..RETAINED_REVISIONS)).max(self.shared.base_revision)
+            let age = self.rng.random_range(0..RETAINED_REVISIONS);
+            (newest - age).max(self.shared.initial_revision)
         } else {
             0
         }
     }
 
-    fn request(&mut self) -> Request {
-        // The ranges are percentages.
+    fn random_request(&mut self) -> Request {
+        // The width of each range is the percentage of that kind of request.
         match self.rng.random_range(0..100) {
             0..35 => Request::Put {
-                key: self.key(),
-                value: self.value(),
+                key: self.random_key(),
+                value: self.random_value(),
                 lease: 0,
                 prev_kv: self.rng.random(),
             },
-            35..42 => Request::Delete {
-                keys: if self.rng.random_ratio(1, 8)
-                    && !self.shared.pauses_range_deletes.load(Ordering::Relaxed)
-                {
-                    self.keys()
+            35..42 => {
+                let deletes_range = self.rng.random_ratio(1, 8)
+                    && !self.shared.pauses_range_deletes.load(Ordering::Relaxed);
+                let keys = if deletes_range {
+                    self.random_key_range()
                 } else {
-                    KeyRange::one(self.key())
-                },
-                prev_kv: self.rng.random(),
-            },
-            42..60 => Request::Txn(self.txn()),
+                    KeyRange::one(self.random_key())
+                };
+                Request::Delete {
+                    keys,
+                    prev_kv: self.rng.random(),
+                }
+            }
+            42..60 => Request::Txn(self.random_txn()),
             60..85 => Request::Range {
-                keys: self.keys(),
+                keys: self.random_key_range(),
+                // Two of three reads have no limit, which is 0.
                 limit: [0, 0, 3][self.rng.random_range(0..3)],
-                revision: self.revision(),
+                revision: self.random_read_revision(),
                 serializable: false,
                 count_only: self.rng.random_ratio(1, 6),
             },
             _ => Request::Range {
-                keys: self.keys(),
+                keys: self.random_key_range(),
                 limit: 0,
                 revision: 0,
                 serializable: true,
@@ -203,31 +215,33 @@ impl RequestGenerator<'_> {
         }
     }
 
-    fn txn(&mut self) -> Txn {
-        let keys = KeyRange::one(self.key());
+    /// A transaction with a random comparison on one key. If it holds, the transaction reads a range and writes that
+    /// key. Otherwise it reads the range, or sometimes deletes the key.
+    fn random_txn(&mut self) -> Txn {
+        let compared_key = KeyRange::one(self.random_key());
         let target = match self.rng.random_range(0..3) {
             0 => checker::Target::Version(self.rng.random_range(0..4)),
-            1 => checker::Target::ModRevision(self.shared.witnessed_revision()),
+            1 => checker::Target::ModRevision(self.shared.reference_watchers_revision()),
             _ => checker::Target::CreateRevision(0),
         };
         let comparison = [Comparison::Equal, Comparison::Greater, Comparison::NotEqual]
             [self.rng.random_range(0..3)];
 
         let put = TxnOp::Put {
-            key: keys.key.clone(),
-            value: self.value(),
+            key: compared_key.key.clone(),
+            value: self.random_value(),
             lease: 0,
             prev_kv: true,
         };
         let get = TxnOp::Range {
-            keys: self.keys(),
+            keys: self.random_key_range(),
             limit: 0,
             revision: 0,
             count_only: false,
         };
         let otherwise = if self.rng.random_ratio(1, 4) {
             vec![TxnOp::Delete {
-                keys: KeyRange::one(keys.key.clone()),
+                keys: KeyRange::one(compared_key.key.clone()),
                 prev_kv: true,
             }]
         } else {
@@ -236,7 +250,7 @@ impl RequestGenerator<'_> {
 
         Txn {
             compares: vec![Compare {
-                keys,
+                keys: compared_key,
                 comparison,
                 target,
             }],

@@ -13,10 +13,10 @@ use tonic::{Code, Status, transport::Channel};
 /// Nanoseconds in a second.
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
-/// Sends a request to a member.
+/// Sends a request of the checker's model to a member over gRPC, and converts the response back.
 pub(super) async fn call(channel: Channel, request: &Request) -> Result<Response, Status> {
     let mut kv_client = KvClient::new(channel.clone());
-    let mut leases = LeaseClient::new(channel);
+    let mut lease_client = LeaseClient::new(channel);
     let (header, kind) = match request {
         Request::Range {
             keys,
@@ -65,31 +65,33 @@ pub(super) async fn call(channel: Channel, request: &Request) -> Result<Response
                 id: *id,
                 ttl: ttl_seconds(*ttl),
             };
-            let response = leases.lease_grant(grant).await?.into_inner();
+            let response = lease_client.lease_grant(grant).await?.into_inner();
             (response.header, ResponseKind::Nothing)
         }
         Request::LeaseRevoke { id } => {
-            let response = leases.lease_revoke(LeaseRevokeRequest { id: *id }).await?;
+            let response = lease_client
+                .lease_revoke(LeaseRevokeRequest { id: *id })
+                .await?;
             (response.into_inner().header, ResponseKind::Nothing)
         }
     };
 
     Ok(Response {
-        revision: revision(header),
+        revision: header_revision(header),
         kind,
     })
 }
 
-/// The TTL to request: the recorded one, or a long one if the history cannot predict the expiry.
-fn ttl_seconds(ttl: u64) -> i64 {
-    match ttl {
-        0 => super::leases::HELD_TTL,
-        ttl => i64::try_from(ttl / NANOS_PER_SECOND).unwrap_or(i64::MAX),
+/// Converts a recorded TTL in nanoseconds to the seconds to request. 0 marks a lease that its holder keeps renewing.
+fn ttl_seconds(ttl_nanos: u64) -> i64 {
+    match ttl_nanos {
+        0 => super::leases::RENEWED_TTL_SECONDS,
+        ttl_nanos => i64::try_from(ttl_nanos / NANOS_PER_SECOND).unwrap_or(i64::MAX),
     }
 }
 
-/// Derives from an error whether the request was applied.
-pub fn refusal(status: &Status) -> Outcome {
+/// Classifies an error: either the request was refused and certainly not applied, or its outcome is unknown.
+pub fn outcome_of_error(status: &Status) -> Outcome {
     match status.code() {
         Code::OutOfRange if status.message().contains("compacted") => {
             Outcome::Refused(Refusal::Compacted)
@@ -103,6 +105,6 @@ pub fn refusal(status: &Status) -> Outcome {
     }
 }
 
-fn revision(header: Option<ResponseHeader>) -> i64 {
+fn header_revision(header: Option<ResponseHeader>) -> i64 {
     header.unwrap_or_default().revision
 }

@@ -30,67 +30,74 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// On average, a watcher reconnects after this many responses.
 const RESPONSES_PER_STREAM: u32 = 150;
 
-/// Watches all keys, and publishes the revision up to which the history is known.
-pub(super) async fn witness(shared: Arc<Shared>, number: usize, from: i64) {
+/// Watches all keys, for the checker's reference history. Stores its progress in `shared`, where compactions read it.
+pub(super) async fn run_reference_watcher(shared: Arc<Shared>, index: usize, start_revision: i64) {
     let watcher = Watcher {
-        rng: shared.rng(1_000 + number as u64),
-        end: &shared.witnesses_end,
-        seen: Some(&shared.seen[number]),
+        // The offset keeps the random choices apart from those of the clients.
+        rng: shared.rng(1_000 + index as u64),
+        stop_revision: &shared.reference_stop_revision,
+        shared_progress: Some(&shared.reference_revisions[index]),
         record: WatchRecord {
             keys: KeyRange::all(),
             prev_kv: true,
             ..WatchRecord::default()
         },
-        next_revision: from,
-        restarted_at: 0,
+        next_revision: start_revision,
+        prev_kv_retry_revision: 0,
         shared: &shared,
     };
     let record = watcher.run().await;
     shared.watches.lock().push(record);
 }
 
-/// A watcher of the keys of one letter.
-pub(super) async fn watcher(shared: Arc<Shared>, number: usize, from: i64) {
-    let letter = b'a' + (number % 3) as u8;
+/// Watches the keys that begin with one of the letters `a`, `b` and `c`.
+pub(super) async fn run_range_watcher(shared: Arc<Shared>, index: usize, start_revision: i64) {
+    let letter = b'a' + (index % 3) as u8;
     let watcher = Watcher {
-        rng: shared.rng(2_000 + number as u64),
-        end: &shared.watchers_end,
-        seen: None,
+        // The offset keeps the random choices apart from those of the clients and the reference watchers.
+        rng: shared.rng(2_000 + index as u64),
+        stop_revision: &shared.watchers_stop_revision,
+        shared_progress: None,
         record: WatchRecord {
             keys: KeyRange {
                 key: vec![letter].into(),
                 end: vec![letter + 1].into(),
             },
-            prev_kv: number.is_multiple_of(2),
+            prev_kv: index.is_multiple_of(2),
             ..WatchRecord::default()
         },
-        next_revision: from,
-        restarted_at: 0,
+        next_revision: start_revision,
+        prev_kv_retry_revision: 0,
         shared: &shared,
     };
     let record = watcher.run().await;
     shared.watches.lock().push(record);
 }
 
+/// One logical watch, which continues over many streams and records all their responses.
 struct Watcher<'a> {
     shared: &'a Shared,
     rng: StdRng,
-    /// The revision at which it must stop.
-    end: &'a AtomicI64,
-    seen: Option<&'a AtomicI64>,
+    /// The watcher stops once it has seen this revision. It is 0 while the watcher must continue.
+    stop_revision: &'a AtomicI64,
+    /// Where a reference watcher publishes the revision that it has reached. `None` for other watchers.
+    shared_progress: Option<&'a AtomicI64>,
+    /// The watch's settings and all responses so far, for the checker.
     record: WatchRecord,
-    /// The first revision that it has not seen.
+    /// The first revision that the watcher has not seen.
     next_revision: i64,
-    /// The revision from which it last restarted because `prev_kv` was missing.
-    restarted_at: i64,
+    /// etcd may omit `prev_kv` in a new watch's first events, and the watcher then restarts once. This is the revision
+    /// of the last such restart, or 0.
+    prev_kv_retry_revision: i64,
 }
 
 impl Watcher<'_> {
+    /// Opens one stream after the other, until the watcher has passed the stop revision.
     async fn run(mut self) -> WatchRecord {
         loop {
-            let end = self.end.load(Ordering::Relaxed);
-            if end > 0 && self.next_revision > end {
-                self.record.reached = end;
+            let stop_revision = self.stop_revision.load(Ordering::Relaxed);
+            if stop_revision > 0 && self.next_revision > stop_revision {
+                self.record.reached = stop_revision;
                 return self.record;
             }
             self.run_stream().await;
@@ -98,7 +105,7 @@ impl Watcher<'_> {
         }
     }
 
-    fn record_report(&mut self, revision: i64, report: WatchReport) {
+    fn append_to_history(&mut self, revision: i64, report: WatchReport) {
         self.record.responses.push(WatchResponse {
             at: self.shared.now(),
             revision,
@@ -119,132 +126,145 @@ impl Watcher<'_> {
             ..WatchCreateRequest::default()
         };
         let create = RequestUnion::CreateRequest(create);
-        if requests.send(request(create)).await.is_err() {
+        if requests.send(watch_request(create)).await.is_err() {
             return;
         }
 
         let mut client = WatchClient::new(target.channel);
-        let opened = client.watch(ReceiverStream::new(receiver));
-        let Ok(Ok(response)) = tokio::time::timeout(CALL_TIMEOUT, opened).await else {
+        let open_stream = client.watch(ReceiverStream::new(receiver));
+        let Ok(Ok(response)) = tokio::time::timeout(CALL_TIMEOUT, open_stream).await else {
             return;
         };
 
-        let recorded_before = self.record.responses.len();
-        let may_lack_prev_kv =
-            target.is_etcd && self.record.prev_kv && self.restarted_at != self.next_revision;
+        let responses_before = self.record.responses.len();
+        // The first events from real etcd may lack `prev_kv`. The watcher then restarts, but only once for each
+        // revision.
+        let has_retried = self.prev_kv_retry_revision == self.next_revision;
+        let may_lack_prev_kv = target.is_etcd && self.record.prev_kv && !has_retried;
         self.read_responses(response.into_inner(), requests, may_lack_prev_kv)
             .await;
 
+        // If the stream delivered responses and broke off without a cancellation, record its end for the checker.
         let is_closed = matches!(
             self.record.responses.last().map(|last| &last.report),
             Some(WatchReport::Compacted { .. } | WatchReport::Ended)
         );
-        if self.record.responses.len() > recorded_before && !is_closed {
+        if self.record.responses.len() > responses_before && !is_closed {
             let revision = self.record.responses.last().map_or(0, |last| last.revision);
-            self.record_report(revision, WatchReport::Ended);
+            self.append_to_history(revision, WatchReport::Ended);
         }
     }
 
+    /// Records the responses of one stream, until it ends, stays silent, or the watcher decides to reconnect.
     async fn read_responses(
         &mut self,
         mut responses: Streaming<etcdserverpb::WatchResponse>,
         requests: mpsc::Sender<WatchRequest>,
         mut may_lack_prev_kv: bool,
     ) {
-        let mut silent = Duration::ZERO;
+        let mut silent_for = Duration::ZERO;
         loop {
             let response = match tokio::time::timeout(PROGRESS_INTERVAL, responses.message()).await
             {
                 Ok(Ok(Some(response))) => response,
+                // The stream ended or failed.
                 Ok(_) => return,
-                Err(_) => {
-                    silent += PROGRESS_INTERVAL;
-                    let progress = request(RequestUnion::ProgressRequest(WatchProgressRequest {}));
-                    if silent > SILENCE_TIMEOUT || requests.try_send(progress).is_err() {
+                // The stream is idle. Request progress, to find out whether the member still responds.
+                Err(_timeout) => {
+                    silent_for += PROGRESS_INTERVAL;
+                    let progress =
+                        watch_request(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+                    if silent_for > SILENCE_TIMEOUT || requests.try_send(progress).is_err() {
                         return;
                     }
                     continue;
                 }
             };
-            silent = Duration::ZERO;
+            silent_for = Duration::ZERO;
 
             // etcd starts a watcher before it records that `prev_kv` is requested, so the first events may lack it.
             // Retry only once: if the previous values are compacted, they are missing again.
             if may_lack_prev_kv && !response.events.is_empty() {
-                if response.events.iter().any(lacks_previous) {
-                    self.restarted_at = self.next_revision;
+                if response.events.iter().any(lacks_prev_kv) {
+                    self.prev_kv_retry_revision = self.next_revision;
                     return;
                 }
                 may_lack_prev_kv = false;
             }
 
-            if !self.record_response(response) {
+            let is_still_open = self.record_response(response);
+            if !is_still_open {
                 return;
             }
-            let end = self.end.load(Ordering::Relaxed);
-            if (end > 0 && self.next_revision > end)
-                || self.rng.random_ratio(1, RESPONSES_PER_STREAM)
-            {
+            let stop_revision = self.stop_revision.load(Ordering::Relaxed);
+            let is_finished = stop_revision > 0 && self.next_revision > stop_revision;
+            // Also close the stream at random, to test that a watch resumes on any member.
+            if is_finished || self.rng.random_ratio(1, RESPONSES_PER_STREAM) {
                 return;
             }
 
-            // A busy watcher requests progress too, because that is when the response may be wrong.
+            // Request progress on a busy stream too: a progress notification could wrongly overtake pending events.
             if self.rng.random_ratio(1, 20) {
-                let progress = request(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+                let progress =
+                    watch_request(RequestUnion::ProgressRequest(WatchProgressRequest {}));
                 let _ = requests.try_send(progress);
             }
         }
     }
 
-    /// Records a response. Returns false if it was the last one.
+    /// Records a response, and advances `next_revision`. Returns false if the server canceled the watch.
     fn record_response(&mut self, response: etcdserverpb::WatchResponse) -> bool {
         let revision = response.header.unwrap_or_default().revision;
         if response.canceled {
-            let compacted = response.compact_revision;
-            if compacted > 0 {
-                self.next_revision = self.next_revision.max(compacted);
-                let compact_revision = compacted;
-                self.record_report(revision, WatchReport::Compacted { compact_revision });
+            let compact_revision = response.compact_revision;
+            if compact_revision > 0 {
+                // The events before the compact revision are gone, so the next stream starts there.
+                self.next_revision = self.next_revision.max(compact_revision);
+                self.append_to_history(revision, WatchReport::Compacted { compact_revision });
             } else {
-                self.record_report(revision, WatchReport::Ended);
+                self.append_to_history(revision, WatchReport::Ended);
             }
             return false;
         }
 
         if response.created {
             let from = self.next_revision;
-            self.record_report(revision, WatchReport::Created { from });
+            self.append_to_history(revision, WatchReport::Created { from });
             return true;
         }
 
         if response.events.is_empty() {
+            // A progress notification: all events up to its revision have been delivered.
             self.next_revision = self.next_revision.max(revision + 1);
-            self.record_report(revision, WatchReport::Progress);
+            self.append_to_history(revision, WatchReport::Progress);
         } else {
             let events: Vec<checker::Event> = response
                 .events
                 .into_iter()
                 .map(checker::wire::from_event)
                 .collect();
-            let last = events.last().map_or(0, |event| event.kv.mod_revision);
-            self.next_revision = self.next_revision.max(last + 1);
-            self.record_report(revision, WatchReport::Events(events));
+            let last_event_revision = events.last().map_or(0, |event| event.kv.mod_revision);
+            self.next_revision = self.next_revision.max(last_event_revision + 1);
+            self.append_to_history(revision, WatchReport::Events(events));
         }
 
-        if let Some(seen) = self.seen {
-            seen.fetch_max(self.next_revision - 1, Ordering::Relaxed);
+        if let Some(shared_progress) = self.shared_progress {
+            shared_progress.fetch_max(self.next_revision - 1, Ordering::Relaxed);
         }
         true
     }
 }
 
 /// Whether an event lacks `prev_kv` although the key existed before.
-fn lacks_previous(event: &mvccpb::Event) -> bool {
-    let current = event.kv.as_ref();
-    event.prev_kv.is_none() && current.is_none_or(|kv| kv.create_revision != kv.mod_revision)
+fn lacks_prev_kv(event: &mvccpb::Event) -> bool {
+    let is_creation = event
+        .kv
+        .as_ref()
+        .is_some_and(|kv| kv.create_revision == kv.mod_revision);
+    event.prev_kv.is_none() && !is_creation
 }
 
-fn request(union: RequestUnion) -> WatchRequest {
+fn watch_request(union: RequestUnion) -> WatchRequest {
     WatchRequest {
         request_union: Some(union),
     }

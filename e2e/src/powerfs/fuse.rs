@@ -1,4 +1,4 @@
-//! Serves the kernel's FUSE requests from the disk.
+//! Serves the kernel's FUSE requests from the simulated disk.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -21,84 +21,97 @@ use fuser::{
 use nix::libc;
 
 use super::{
-    Power,
-    disk::{CAPACITY, Content, DirEntry, Disk},
-    file::PAGE,
+    DiskState,
+    disk::{CAPACITY_PAGES, Content, DirEntry, Disk},
+    file::PAGE_BYTES,
 };
 
-/// All changes go through the kernel, so it may cache entries and attributes.
-const TTL: Duration = Duration::from_secs(3600);
-/// The interval at which a hung call checks whether to continue.
+/// How long the kernel may cache entries and attributes. All changes go through the kernel, so its cache stays valid.
+const CACHE_TTL: Duration = Duration::from_secs(3600);
+/// While a test makes the disk hang, a blocked sync checks at this interval whether to continue.
 const HANG_POLL_INTERVAL: Duration = Duration::from_millis(5);
-const GENERATION: Generation = Generation(0);
-/// File handles: the access mode that a file was opened with.
-const READ_ONLY: FileHandle = FileHandle(1);
-const WRITE_ONLY: FileHandle = FileHandle(2);
-const READ_WRITE: FileHandle = FileHandle(3);
-const NAME_LENGTH: u32 = 255;
+/// Inode numbers are never reused, so all have the same generation.
+const INODE_GENERATION: Generation = Generation(0);
+/// A file handle carries only the access mode that the file was opened with, which `flock` needs.
+const READ_ONLY_HANDLE: FileHandle = FileHandle(1);
+const WRITE_ONLY_HANDLE: FileHandle = FileHandle(2);
+const READ_WRITE_HANDLE: FileHandle = FileHandle(3);
+const MAX_NAME_LENGTH: u32 = 255;
+/// The bits of a file mode without the file's type.
+const PERMISSION_BITS: u16 = 0o7777;
+/// The unit of `st_blocks`, in bytes.
+const STAT_BLOCK_BYTES: u64 = 512;
 
 /// Modes of `fallocate`.
 const KEEP_SIZE: i32 = 1;
 const PUNCH_HOLE: i32 = 2;
 const ZERO_RANGE: i32 = 16;
 
+/// Implements FUSE's `Filesystem` on the simulated disk.
 pub(super) struct Adapter {
-    power: Arc<Mutex<Power>>,
-    /// The entries of each open folder when it was opened, so that later changes do not disturb a listing that is read
-    /// in pieces.
+    state: Arc<Mutex<DiskState>>,
+    /// The entries of each open folder when it was opened, by handle. The kernel reads a listing in pieces, and later
+    /// changes must not disturb it.
     listings: Mutex<HashMap<u64, Vec<(OsString, u64)>>>,
-    next_listing: AtomicU64,
-    /// The owners of `flock` locks by file, and whether each lock is exclusive.
+    next_listing_handle: AtomicU64,
+    /// The `flock` locks: maps a file's inode number to the owners of its locks, and each to whether it is exclusive.
     locks: Mutex<HashMap<u64, BTreeMap<u64, bool>>>,
 }
 
 impl Adapter {
-    pub(super) fn new(power: Arc<Mutex<Power>>) -> Self {
+    pub(super) fn new(state: Arc<Mutex<DiskState>>) -> Self {
         Self {
-            power,
+            state,
             listings: Mutex::default(),
-            next_listing: AtomicU64::new(1),
+            next_listing_handle: AtomicU64::new(1),
             locks: Mutex::default(),
         }
     }
 
-    /// Locks or unlocks a file as an NFS client does: an exclusive lock needs a file that is open for writing, a shared
-    /// one a file that is open for reading.
-    fn lock(
+    /// Serves `flock` with the strict rules of NFS, where servers must work too: an exclusive lock needs a file that is
+    /// open for writing, and a shared lock one that is open for reading. The handle encodes how the file was opened.
+    fn set_flock(
         &self,
-        file: u64,
-        opened: FileHandle,
+        inode: u64,
+        handle: FileHandle,
         owner: LockOwner,
-        kind: i32,
+        lock_type: i32,
     ) -> Result<(), Errno> {
         let mut locks = self.locks.lock().unwrap();
-        let owners = locks.entry(file).or_default();
-        if kind == libc::F_UNLCK {
+        let owners = locks.entry(inode).or_default();
+        if lock_type == libc::F_UNLCK {
             owners.remove(&owner.0);
             return Ok(());
         }
 
-        let is_exclusive = kind == libc::F_WRLCK;
-        let wrong_mode = if is_exclusive { READ_ONLY } else { WRITE_ONLY };
-        if opened == wrong_mode {
+        let is_exclusive = lock_type == libc::F_WRLCK;
+        let forbidden_handle = if is_exclusive {
+            READ_ONLY_HANDLE
+        } else {
+            WRITE_ONLY_HANDLE
+        };
+        if handle == forbidden_handle {
             return Err(Errno::EBADF);
         }
 
-        let mut others = owners.iter().filter(|(other, _)| **other != owner.0);
-        if others.any(|(_, other)| is_exclusive || *other) {
+        // Two locks of different owners conflict unless both are shared.
+        let mut other_locks = owners
+            .iter()
+            .filter(|(other_owner, _)| **other_owner != owner.0);
+        if other_locks.any(|(_, is_other_exclusive)| is_exclusive || *is_other_exclusive) {
             return Err(Errno::EAGAIN);
         }
         owners.insert(owner.0, is_exclusive);
         Ok(())
     }
 
-    fn power(&self) -> MutexGuard<'_, Power> {
-        self.power.lock().unwrap()
+    fn lock_state(&self) -> MutexGuard<'_, DiskState> {
+        self.state.lock().unwrap()
     }
 
     /// Waits while the disk hangs. Requests are served sequentially, so later ones wait too.
     fn wait_while_hung(&self) {
-        while self.power().is_hung {
+        while self.lock_state().is_hung {
             thread::sleep(HANG_POLL_INTERVAL);
         }
     }
@@ -112,46 +125,49 @@ impl Adapter {
         is_folder: bool,
     ) -> Result<FileAttr, Errno> {
         let dir_entry = DirEntry::new(parent.0, name);
-        self.power().change(Some(name), |disk| {
-            let node = disk.create(dir_entry, mode as u16 & 0o7777, is_folder)?;
-            attributes(disk, node)
+        self.lock_state().change(Some(name), |disk| {
+            let inode = disk.create(dir_entry, mode as u16 & PERMISSION_BITS, is_folder)?;
+            attributes(disk, inode)
         })
     }
 
     fn remove(&self, parent: INodeNo, name: &OsStr, is_folder: bool) -> Result<(), Errno> {
         let dir_entry = DirEntry::new(parent.0, name);
-        let mut power = self.power();
-        power.change(Some(name), |disk| disk.remove(dir_entry, is_folder))
+        let mut state = self.lock_state();
+        state.change(Some(name), |disk| disk.remove(dir_entry, is_folder))
     }
 
-    fn list(&self, node: u64) -> Result<u64, Errno> {
-        let power = self.power();
-        let folder = power.disk()?.folder(node)?;
-        let mut names = vec![(".".into(), node), ("..".into(), folder.parent)];
-        names.extend(
+    /// Saves the current entries of a folder for `readdir`, and returns the handle of that listing.
+    fn open_listing(&self, inode: u64) -> Result<u64, Errno> {
+        let state = self.lock_state();
+        let folder = state.powered_disk()?.folder(inode)?;
+        let mut entries = vec![(".".into(), inode), ("..".into(), folder.parent_inode)];
+        entries.extend(
             folder
-                .names
+                .visible_entries
                 .iter()
-                .map(|(name, node)| (name.clone(), *node)),
+                .map(|(name, inode)| (name.clone(), *inode)),
         );
-        let handle = self.next_listing.fetch_add(1, Ordering::Relaxed);
-        self.listings.lock().unwrap().insert(handle, names);
+        let handle = self.next_listing_handle.fetch_add(1, Ordering::Relaxed);
+        self.listings.lock().unwrap().insert(handle, entries);
         Ok(handle)
     }
 }
 
-fn attributes(disk: &Disk, number: u64) -> Result<FileAttr, Errno> {
-    let node = disk.node(number)?;
+/// The attributes of the node with this inode number, as `stat` reports them.
+fn attributes(disk: &Disk, inode: u64) -> Result<FileAttr, Errno> {
+    let node = disk.node(inode)?;
     let (kind, size, blocks, nlink) = match &node.content {
         Content::File(file) => {
-            let blocks = file.pages() * (PAGE as u64 / 512);
+            let blocks = file.page_count() * (PAGE_BYTES as u64 / STAT_BLOCK_BYTES);
             (FileType::RegularFile, file.len(), blocks, 1)
         }
+        // An empty size, and two links: the folder's name and its ".".
         Content::Folder(_) => (FileType::Directory, 0, 0, 2),
     };
 
     Ok(FileAttr {
-        ino: INodeNo(number),
+        ino: INodeNo(inode),
         size,
         blocks,
         // No test needs timestamps.
@@ -165,16 +181,17 @@ fn attributes(disk: &Disk, number: u64) -> Result<FileAttr, Errno> {
         uid: 0,
         gid: 0,
         rdev: 0,
-        blksize: PAGE as u32,
+        blksize: PAGE_BYTES as u32,
         flags: 0,
     })
 }
 
-fn access_handle(flags: i32) -> FileHandle {
+/// The file handle that encodes the access mode of these `open` flags.
+fn handle_for_access_mode(flags: i32) -> FileHandle {
     match OpenFlags(flags).acc_mode() {
-        OpenAccMode::O_RDONLY => READ_ONLY,
-        OpenAccMode::O_WRONLY => WRITE_ONLY,
-        OpenAccMode::O_RDWR => READ_WRITE,
+        OpenAccMode::O_RDONLY => READ_ONLY_HANDLE,
+        OpenAccMode::O_WRONLY => WRITE_ONLY_HANDLE,
+        OpenAccMode::O_RDWR => READ_WRITE_HANDLE,
     }
 }
 
@@ -187,14 +204,14 @@ fn reply_empty(result: Result<(), Errno>, reply: ReplyEmpty) {
 
 fn reply_entry(result: Result<FileAttr, Errno>, reply: ReplyEntry) {
     match result {
-        Ok(attributes) => reply.entry(&TTL, &attributes, GENERATION),
+        Ok(attributes) => reply.entry(&CACHE_TTL, &attributes, INODE_GENERATION),
         Err(error) => reply.error(error),
     }
 }
 
-fn reply_attr(found: Result<FileAttr, Errno>, reply: ReplyAttr) {
-    match found {
-        Ok(attributes) => reply.attr(&TTL, &attributes),
+fn reply_attr(result: Result<FileAttr, Errno>, reply: ReplyAttr) {
+    match result {
+        Ok(attributes) => reply.attr(&CACHE_TTL, &attributes),
         Err(error) => reply.error(error),
     }
 }
@@ -202,6 +219,7 @@ fn reply_attr(found: Result<FileAttr, Errno>, reply: ReplyAttr) {
 // `fcntl` locks, seeks and copies within the file system are not implemented, so the kernel handles them itself.
 impl Filesystem for Adapter {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        // Handle `flock` here instead of in the kernel, so that it can check the file's access mode as NFS does.
         let requested = config.add_capabilities(InitFlags::FUSE_FLOCK_LOCKS);
         requested.map_err(|_| io::Error::other("the kernel keeps the locks to itself"))
     }
@@ -219,11 +237,11 @@ impl Filesystem for Adapter {
         sleep: bool,
         reply: ReplyEmpty,
     ) {
-        // Blocking locks are not supported: the kernel's calls are answered one by one.
+        // Refuse to wait for a lock (`sleep`). Requests are served one at a time, so the unlock could never arrive.
         let locked = if sleep && typ != libc::F_UNLCK {
             Err(Errno::EOPNOTSUPP)
         } else {
-            self.lock(ino.0, fh, lock_owner, typ)
+            self.set_flock(ino.0, fh, lock_owner, typ)
         };
         reply_empty(locked, reply);
     }
@@ -238,24 +256,30 @@ impl Filesystem for Adapter {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        // The kernel names an owner if the file was locked.
-        let unlocked =
-            lock_owner.map_or(Ok(()), |owner| self.lock(ino.0, fh, owner, libc::F_UNLCK));
+        // Closing a file releases its lock. The kernel passes an owner only if the file was locked.
+        let unlocked = lock_owner.map_or(Ok(()), |owner| {
+            self.set_flock(ino.0, fh, owner, libc::F_UNLCK)
+        });
         reply_empty(unlocked, reply);
     }
 
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let power = self.power();
+        let state = self.lock_state();
         let dir_entry = DirEntry::new(parent.0, name);
-        let found = power
-            .disk()
+        let found = state
+            .powered_disk()
             .and_then(|disk| attributes(disk, disk.find(&dir_entry)?));
         reply_entry(found, reply);
     }
 
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        let power = self.power();
-        reply_attr(power.disk().and_then(|disk| attributes(disk, ino.0)), reply);
+        let state = self.lock_state();
+        reply_attr(
+            state
+                .powered_disk()
+                .and_then(|disk| attributes(disk, ino.0)),
+            reply,
+        );
     }
 
     fn setattr(
@@ -276,16 +300,17 @@ impl Filesystem for Adapter {
         _flags: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        let changed = self.power().change(None, |disk| {
+        // Only the mode and the size can change. Owners and timestamps are ignored.
+        let new_attributes = self.lock_state().change(None, |disk| {
             if let Some(mode) = mode {
-                disk.set_mode(ino.0, mode as u16 & 0o7777)?;
+                disk.set_mode(ino.0, mode as u16 & PERMISSION_BITS)?;
             }
             if let Some(size) = size {
                 disk.edit(ino.0, size, |file| file.set_len(size))?;
             }
             attributes(disk, ino.0)
         });
-        reply_attr(changed, reply);
+        reply_attr(new_attributes, reply);
     }
 
     fn mkdir(
@@ -297,7 +322,11 @@ impl Filesystem for Adapter {
         umask: u32,
         reply: ReplyEntry,
     ) {
-        reply_entry(self.create_node(parent, name, mode & !umask, true), reply);
+        let is_folder = true;
+        reply_entry(
+            self.create_node(parent, name, mode & !umask, is_folder),
+            reply,
+        );
     }
 
     fn create(
@@ -310,12 +339,13 @@ impl Filesystem for Adapter {
         flags: i32,
         reply: ReplyCreate,
     ) {
-        match self.create_node(parent, name, mode & !umask, false) {
+        let is_folder = false;
+        match self.create_node(parent, name, mode & !umask, is_folder) {
             Ok(attributes) => reply.created(
-                &TTL,
+                &CACHE_TTL,
                 &attributes,
-                GENERATION,
-                access_handle(flags),
+                INODE_GENERATION,
+                handle_for_access_mode(flags),
                 FopenFlags::FOPEN_KEEP_CACHE,
             ),
             Err(error) => reply.error(error),
@@ -323,11 +353,13 @@ impl Filesystem for Adapter {
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        reply_empty(self.remove(parent, name, false), reply);
+        let is_folder = false;
+        reply_empty(self.remove(parent, name, is_folder), reply);
     }
 
     fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        reply_empty(self.remove(parent, name, true), reply);
+        let is_folder = true;
+        reply_empty(self.remove(parent, name, is_folder), reply);
     }
 
     fn rename(
@@ -341,14 +373,15 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let replace = !flags.contains(RenameFlags::RENAME_NOREPLACE);
-        if !(flags - RenameFlags::RENAME_NOREPLACE).is_empty() {
+        let unsupported_flags = flags - RenameFlags::RENAME_NOREPLACE;
+        if !unsupported_flags.is_empty() {
             return reply.error(Errno::EINVAL);
         }
         let from = DirEntry::new(parent.0, name);
         let to = DirEntry::new(newparent.0, newname);
-        let mut power = self.power();
-        let renamed = power.change(Some(newname), |disk| disk.rename(from, to, replace));
-        drop(power);
+        let mut state = self.lock_state();
+        let renamed = state.change(Some(newname), |disk| disk.rename(from, to, replace));
+        drop(state);
         reply_empty(renamed, reply);
     }
 
@@ -361,7 +394,7 @@ impl Filesystem for Adapter {
         reply: ReplyEntry,
     ) {
         let to = DirEntry::new(newparent.0, newname);
-        let linked = self.power().change(Some(newname), |disk| {
+        let linked = self.lock_state().change(Some(newname), |disk| {
             disk.link(ino.0, to)?;
             attributes(disk, ino.0)
         });
@@ -369,7 +402,10 @@ impl Filesystem for Adapter {
     }
 
     fn open(&self, _: &Request, _: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        reply.opened(access_handle(flags.0), FopenFlags::FOPEN_KEEP_CACHE);
+        reply.opened(
+            handle_for_access_mode(flags.0),
+            FopenFlags::FOPEN_KEEP_CACHE,
+        );
     }
 
     fn read(
@@ -383,8 +419,8 @@ impl Filesystem for Adapter {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let power = self.power();
-        let file = power.disk().and_then(|disk| disk.file(ino.0));
+        let state = self.lock_state();
+        let file = state.powered_disk().and_then(|disk| disk.file(ino.0));
         match file.map(|file| file.read(offset, size as usize)) {
             Ok(data) => reply.data(&data),
             Err(error) => reply.error(error),
@@ -403,12 +439,12 @@ impl Filesystem for Adapter {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let end = offset.saturating_add(data.len() as u64);
-        let mut power = self.power();
-        let written = power.change(None, |disk| {
-            disk.edit(ino.0, end, |file| file.write(offset, data))
+        let end_offset = offset.saturating_add(data.len() as u64);
+        let mut state = self.lock_state();
+        let written = state.change(None, |disk| {
+            disk.edit(ino.0, end_offset, |file| file.write(offset, data))
         });
-        drop(power);
+        drop(state);
         match written {
             Ok(()) => reply.written(data.len() as u32),
             Err(error) => reply.error(error),
@@ -416,23 +452,24 @@ impl Filesystem for Adapter {
     }
 
     fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
+        // The kernel sends `flush` when a file is closed. Closing a file does not make it durable.
         reply.ok();
     }
 
     fn fsync(&self, _: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
         self.wait_while_hung();
-        let synced = self.power().sync(|disk| disk.sync_file(ino.0));
+        let synced = self.lock_state().sync(|disk| disk.sync_file(ino.0));
         reply_empty(synced, reply);
     }
 
     fn fsyncdir(&self, _: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
         self.wait_while_hung();
-        let synced = self.power().sync(|disk| disk.sync_folder(ino.0));
+        let synced = self.lock_state().sync(|disk| disk.sync_folder(ino.0));
         reply_empty(synced, reply);
     }
 
     fn opendir(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        match self.list(ino.0) {
+        match self.open_listing(ino.0) {
             Ok(handle) => reply.opened(FileHandle(handle), FopenFlags::empty()),
             Err(error) => reply.error(error),
         }
@@ -446,20 +483,23 @@ impl Filesystem for Adapter {
         offset: u64,
         mut reply: ReplyDirectory,
     ) {
-        let power = self.power();
-        let disk = match power.disk() {
+        let state = self.lock_state();
+        let disk = match state.powered_disk() {
             Ok(disk) => disk,
             Err(error) => return reply.error(error),
         };
 
         let listings = self.listings.lock().unwrap();
-        let names = listings.get(&fh.0).into_iter().flatten();
-        for ((name, node), next) in names.zip(1..).skip(offset as usize) {
-            let kind = match disk.folder(*node) {
+        let entries = listings.get(&fh.0).into_iter().flatten();
+        // Each entry carries the offset from which the kernel continues the listing after it.
+        for ((name, inode), next_offset) in entries.zip(1..).skip(offset as usize) {
+            let kind = match disk.folder(*inode) {
                 Ok(_) => FileType::Directory,
+                // The inode exists, so the error means that it is not a folder.
                 Err(_) => FileType::RegularFile,
             };
-            if reply.add(INodeNo(*node), next, kind, name) {
+            let is_reply_full = reply.add(INodeNo(*inode), next_offset, kind, name);
+            if is_reply_full {
                 break;
             }
         }
@@ -472,17 +512,17 @@ impl Filesystem for Adapter {
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        let power = self.power();
-        match power.disk().map(Disk::free_pages) {
+        let state = self.lock_state();
+        match state.powered_disk().map(Disk::free_pages) {
             Ok(free) => reply.statfs(
-                CAPACITY,
-                free,
-                free,
-                CAPACITY,
-                free,
-                PAGE as u32,
-                NAME_LENGTH,
-                PAGE as u32,
+                CAPACITY_PAGES,    // total blocks
+                free,              // free blocks
+                free,              // blocks available to unprivileged users
+                CAPACITY_PAGES,    // total inodes
+                free,              // free inodes
+                PAGE_BYTES as u32, // block size
+                MAX_NAME_LENGTH,
+                PAGE_BYTES as u32, // fragment size
             ),
             Err(error) => reply.error(error),
         }
@@ -502,19 +542,21 @@ impl Filesystem for Adapter {
             return reply.error(Errno::EOPNOTSUPP);
         }
 
-        let end = offset.saturating_add(length);
-        let mut power = self.power();
-        let result = power.change(None, |disk| {
-            disk.edit(ino.0, end, |file| {
+        let end_offset = offset.saturating_add(length);
+        let mut state = self.lock_state();
+        let result = state.change(None, |disk| {
+            disk.edit(ino.0, end_offset, |file| {
                 if mode & (PUNCH_HOLE | ZERO_RANGE) != 0 {
-                    file.zero(offset..end.min(file.len()).max(offset));
+                    // Only the part of the range that lies within the file needs zeros.
+                    let zeros_end = end_offset.min(file.len()).max(offset);
+                    file.zero(offset..zeros_end);
                 }
                 if mode & KEEP_SIZE == 0 {
-                    file.set_len(end.max(file.len()));
+                    file.set_len(end_offset.max(file.len()));
                 }
             })
         });
-        drop(power);
+        drop(state);
         reply_empty(result, reply);
     }
 }

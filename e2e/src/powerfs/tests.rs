@@ -16,23 +16,29 @@ use super::{
 };
 
 /// The number of power cuts tried on one state.
-const SEEDS: u64 = 200;
+const CUTS_PER_DISK: u64 = 200;
+/// The unit that the disk writes atomically, in bytes.
+const SECTOR: usize = 512;
 
 fn dir_entry(folder: u64, name: &str) -> DirEntry {
     DirEntry::new(folder, OsStr::new(name))
 }
 
 fn create_file(disk: &mut Disk, folder: u64, name: &str) -> u64 {
-    disk.create(dir_entry(folder, name), 0o600, false).unwrap()
+    let is_folder = false;
+    disk.create(dir_entry(folder, name), 0o600, is_folder)
+        .unwrap()
 }
 
 fn create_folder(disk: &mut Disk, name: &str) -> u64 {
-    disk.create(dir_entry(ROOT, name), 0o700, true).unwrap()
+    let is_folder = true;
+    disk.create(dir_entry(ROOT, name), 0o700, is_folder)
+        .unwrap()
 }
 
-fn write(disk: &mut Disk, file: u64, offset: u64, data: &[u8]) {
+fn write(disk: &mut Disk, inode: u64, offset: u64, data: &[u8]) {
     let end = offset + data.len() as u64;
-    let written = disk.edit(file, end, |file| file.write(offset, data));
+    let written = disk.edit(inode, end, |file| file.write(offset, data));
     written.unwrap();
 }
 
@@ -40,18 +46,18 @@ fn has_name(disk: &Disk, folder: u64, name: &str) -> bool {
     disk.find(&dir_entry(folder, name)).is_ok()
 }
 
-fn content(disk: &Disk, file: u64) -> Vec<u8> {
-    disk.file(file).unwrap().read(0, usize::MAX)
+fn content(disk: &Disk, inode: u64) -> Vec<u8> {
+    disk.file(inode).unwrap().read(0, usize::MAX)
 }
 
-/// Collects the results of `look` on the disks after many power cuts.
+/// Cuts the power with many seeds. Returns the set of distinct results of `observe` on the surviving disks.
 fn outcomes_of_cuts<T: Ord>(disk: &Disk, observe: impl Fn(&Disk) -> T) -> BTreeSet<T> {
     let cut = |seed| disk.after_cut(&mut StdRng::seed_from_u64(seed));
-    (0..SEEDS).map(|seed| observe(&cut(seed))).collect()
+    (0..CUTS_PER_DISK).map(|seed| observe(&cut(seed))).collect()
 }
 
-/// A disk with a durable file of `data`.
-fn with_file(data: &[u8]) -> (Disk, u64) {
+/// A disk with the synced file `a`, which contains `data`. Returns the disk and the file's inode number.
+fn disk_with_synced_file(data: &[u8]) -> (Disk, u64) {
     let mut disk = Disk::new();
     let file = create_file(&mut disk, ROOT, "a");
     write(&mut disk, file, 0, data);
@@ -62,40 +68,45 @@ fn with_file(data: &[u8]) -> (Disk, u64) {
 
 #[test]
 fn cut_keeps_synced_and_any_unsynced_sectors() {
-    let (mut disk, file) = with_file(&[1; 1536]);
-    write(&mut disk, file, 512, &[2; 1024]);
+    // Three synced sectors are full of 1s. The last two are overwritten with 2s, without a sync.
+    let (mut disk, file) = disk_with_synced_file(&[1; 3 * SECTOR]);
+    write(&mut disk, file, SECTOR as u64, &[2; 2 * SECTOR]);
     let outcomes = outcomes_of_cuts(&disk, |after_cut| {
         let data = content(after_cut, file);
-        assert_eq!(data.len(), 1536);
-        assert!(data[..512].iter().all(|byte| *byte == 1));
-        for sector in data.chunks(512) {
+        assert_eq!(data.len(), 3 * SECTOR);
+        assert!(data[..SECTOR].iter().all(|byte| *byte == 1));
+        for sector in data.chunks(SECTOR) {
             assert!(
                 sector.iter().all(|byte| *byte == sector[0]),
                 "a torn sector"
             );
         }
-        (data[512], data[1024])
+        (data[SECTOR], data[2 * SECTOR])
     });
+    // Each of the two sectors is old or new, independently of the other.
     assert_eq!(outcomes, [(1, 1), (1, 2), (2, 1), (2, 2)].into());
 
+    // After a sync, every cut keeps both new sectors.
     disk.sync_file(file).unwrap();
     let outcomes = outcomes_of_cuts(&disk, |after_cut| content(after_cut, file));
     assert_eq!(outcomes.len(), 1, "what is synced is not touched");
-    assert_eq!(outcomes.first().unwrap()[512..], [2; 1024]);
+    assert_eq!(outcomes.first().unwrap()[SECTOR..], [2; 2 * SECTOR]);
 }
 
 #[test]
 fn cut_may_keep_earlier_write_of_sector() {
-    let (mut disk, file) = with_file(&[1; 512]);
-    write(&mut disk, file, 0, &[2; 512]);
-    write(&mut disk, file, 0, &[3; 512]);
+    // A synced sector of 1s is overwritten twice without a sync. Any of the three versions may survive.
+    let (mut disk, file) = disk_with_synced_file(&[1; SECTOR]);
+    write(&mut disk, file, 0, &[2; SECTOR]);
+    write(&mut disk, file, 0, &[3; SECTOR]);
     let outcomes = outcomes_of_cuts(&disk, |after_cut| content(after_cut, file)[0]);
     assert_eq!(outcomes, [1, 2, 3].into());
 }
 
 #[test]
 fn cut_may_keep_any_intermediate_length() {
-    let (mut disk, file) = with_file(&[1; 100]);
+    // The synced length is 100. Without a sync, the file grows to 20,100 bytes and is then truncated to 50.
+    let (mut disk, file) = disk_with_synced_file(&[1; 100]);
     write(&mut disk, file, 100, &[1; 20_000]);
     disk.edit(file, 0, |file| file.set_len(50)).unwrap();
     let outcomes = outcomes_of_cuts(&disk, |after_cut| content(after_cut, file).len());
@@ -103,6 +114,7 @@ fn cut_may_keep_any_intermediate_length() {
         outcomes.contains(&100) && outcomes.contains(&50),
         "{outcomes:?}"
     );
+    // Some cuts keep at least a page of the growth, but none more than was written.
     assert!(outcomes.iter().any(|length| *length > 4096), "{outcomes:?}");
     assert!(
         outcomes.iter().all(|length| *length <= 20_100),
@@ -113,26 +125,33 @@ fn cut_may_keep_any_intermediate_length() {
 #[test]
 fn names_become_durable_in_order_by_folder_sync() {
     let mut disk = Disk::new();
+    // Syncing the files does not make their names durable.
     for name in ["a", "b"] {
         let file = create_file(&mut disk, ROOT, name);
         disk.sync_file(file).unwrap();
     }
-    let observe = |after_cut: &Disk| {
+    let has_a_and_b = |after_cut: &Disk| {
         (
             has_name(after_cut, ROOT, "a"),
             has_name(after_cut, ROOT, "b"),
         )
     };
-    let outcomes = outcomes_of_cuts(&disk, observe);
+    // `b` was created after `a`, so it never survives without `a`.
+    let outcomes = outcomes_of_cuts(&disk, has_a_and_b);
     assert_eq!(
         outcomes,
         [(false, false), (true, false), (true, true)].into()
     );
+
+    // Syncing the folder makes both names durable.
     disk.sync_folder(ROOT).unwrap();
-    assert_eq!(outcomes_of_cuts(&disk, observe), [(true, true)].into());
-    disk.remove(dir_entry(ROOT, "a"), false).unwrap();
+    assert_eq!(outcomes_of_cuts(&disk, has_a_and_b), [(true, true)].into());
+
+    // A cut may undo an unsynced removal.
+    let expects_folder = false;
+    disk.remove(dir_entry(ROOT, "a"), expects_folder).unwrap();
     assert_eq!(
-        outcomes_of_cuts(&disk, observe),
+        outcomes_of_cuts(&disk, has_a_and_b),
         [(false, true), (true, true)].into()
     );
 }
@@ -145,52 +164,62 @@ fn folders_lose_changes_independently() {
     disk.sync_folder(ROOT).unwrap();
     create_file(&mut disk, first, "a");
     create_file(&mut disk, second, "b");
-    let observe = |after_cut: &Disk| {
+    let has_a_and_b = |after_cut: &Disk| {
         (
             has_name(after_cut, first, "a"),
             has_name(after_cut, second, "b"),
         )
     };
-    assert_eq!(outcomes_of_cuts(&disk, observe).len(), 4);
+    // Each name may be lost or kept, so all four combinations occur.
+    assert_eq!(outcomes_of_cuts(&disk, has_a_and_b).len(), 4);
+    // Syncing the second folder makes only `b` durable.
     disk.sync_folder(second).unwrap();
     assert_eq!(
-        outcomes_of_cuts(&disk, observe),
+        outcomes_of_cuts(&disk, has_a_and_b),
         [(false, true), (true, true)].into()
     );
 }
 
 #[test]
 fn rename_is_atomic_across_cut() {
-    let (mut disk, _) = with_file(b"new");
-    let old = create_file(&mut disk, ROOT, "b");
+    let (mut disk, _) = disk_with_synced_file(b"new");
+    let old_file = create_file(&mut disk, ROOT, "b");
     disk.sync_folder(ROOT).unwrap();
-    disk.rename(dir_entry(ROOT, "a"), dir_entry(ROOT, "b"), true)
+    // Rename `a` over `b`. After a cut, `b` is replaced exactly if `a` is gone.
+    let replace = true;
+    disk.rename(dir_entry(ROOT, "a"), dir_entry(ROOT, "b"), replace)
         .unwrap();
-    let observe = |after_cut: &Disk| {
-        let replaced = after_cut.find(&dir_entry(ROOT, "b")).unwrap() != old;
+    let is_replaced = |after_cut: &Disk| {
+        let replaced = after_cut.find(&dir_entry(ROOT, "b")).unwrap() != old_file;
         assert_eq!(replaced, !has_name(after_cut, ROOT, "a"));
         replaced
     };
-    assert_eq!(outcomes_of_cuts(&disk, observe).len(), 2);
+    // A cut may keep or undo the rename, until the folder is synced.
+    assert_eq!(outcomes_of_cuts(&disk, is_replaced).len(), 2);
     disk.sync_folder(ROOT).unwrap();
-    assert_eq!(outcomes_of_cuts(&disk, observe), [true].into());
+    assert_eq!(outcomes_of_cuts(&disk, is_replaced), [true].into());
 }
 
 #[test]
 fn move_between_folders_is_atomic_across_cut() {
-    let (mut disk, _) = with_file(b"x");
-    let to = create_folder(&mut disk, "to");
+    let (mut disk, _) = disk_with_synced_file(b"x");
+    let destination = create_folder(&mut disk, "to");
     disk.sync_folder(ROOT).unwrap();
+    // An unsynced change in the source folder precedes the move.
     create_file(&mut disk, ROOT, "before");
-    disk.rename(dir_entry(ROOT, "a"), dir_entry(to, "b"), true)
+    // Move `a` into the other folder. After a cut, exactly one of the two names exists.
+    let replace = true;
+    disk.rename(dir_entry(ROOT, "a"), dir_entry(destination, "b"), replace)
         .unwrap();
-    let observe = |after_cut: &Disk| {
-        assert!(has_name(after_cut, ROOT, "a") != has_name(after_cut, to, "b"));
-        has_name(after_cut, to, "b")
+    let is_moved = |after_cut: &Disk| {
+        assert!(has_name(after_cut, ROOT, "a") != has_name(after_cut, destination, "b"));
+        has_name(after_cut, destination, "b")
     };
-    assert_eq!(outcomes_of_cuts(&disk, observe).len(), 2);
-    disk.sync_folder(to).unwrap();
-    assert_eq!(outcomes_of_cuts(&disk, observe), [true].into());
+    // A cut may keep or undo the move, until the destination is synced.
+    assert_eq!(outcomes_of_cuts(&disk, is_moved).len(), 2);
+    disk.sync_folder(destination).unwrap();
+    assert_eq!(outcomes_of_cuts(&disk, is_moved), [true].into());
+    // That sync also makes the earlier change in the source folder durable.
     let before = outcomes_of_cuts(&disk, |after_cut| has_name(after_cut, ROOT, "before"));
     assert_eq!(before, [true].into(), "it came before");
 }
@@ -200,6 +229,7 @@ fn cut_drops_nodes_without_name() {
     let mut disk = Disk::new();
     let folder = create_folder(&mut disk, "folder");
     create_file(&mut disk, folder, "a");
+    // The new folder is synced, but its name in the root is not. If a cut loses that name, the folder is gone too.
     disk.sync_folder(folder).unwrap();
     let outcomes = outcomes_of_cuts(&disk, |after_cut| {
         assert_eq!(
@@ -216,6 +246,7 @@ fn random_edits_match_model() {
     let mut rng = StdRng::seed_from_u64(1);
     let mut disk = Disk::new();
     let file = create_file(&mut disk, ROOT, "a");
+    // The model is a plain vector that receives the same random operations as the file.
     let mut model: Vec<u8> = Vec::new();
 
     for _ in 0..4000 {
@@ -223,10 +254,12 @@ fn random_edits_match_model() {
         let length = rng.random_range(0..9_000);
         let to = from + length;
         match rng.random_range(0..8) {
+            // Truncate or extend the file.
             0 => {
                 disk.edit(file, 0, |file| file.set_len(to as u64)).unwrap();
                 model.resize(to, 0);
             }
+            // Fill a range with zeros.
             1 => {
                 let range = from as u64..to as u64;
                 disk.edit(file, 0, |file| file.zero(range)).unwrap();
@@ -235,23 +268,24 @@ fn random_edits_match_model() {
                 model[from..to].fill(0);
             }
             2 => disk.sync_file(file).unwrap(),
+            // Read a range, which may reach beyond the end.
             3 => {
                 let read = disk.file(file).unwrap().read(from as u64, length);
                 let from = from.min(model.len());
                 let to = to.min(model.len());
                 assert!(read == model[from..to]);
             }
+            // Write a range. A third of the writes are zeros, which the file may store as holes.
             _ => {
                 let byte = rng.random_range(0..3);
                 write(&mut disk, file, from as u64, &vec![byte; length]);
-                if length > 0 || model.len() < to {
-                    model.resize(model.len().max(to), 0);
-                }
+                model.resize(model.len().max(to), 0);
                 model[from..to].fill(byte);
             }
         }
 
         assert!(content(&disk, file) == model);
+        // Sometimes sync everything and cut the power, which must lose nothing.
         if rng.random_range(0..20) == 0 {
             disk.sync_file(file).unwrap();
             disk.sync_folder(ROOT).unwrap();
@@ -262,45 +296,51 @@ fn random_edits_match_model() {
     }
 }
 
-fn sync(folder: &Path) {
+fn sync_folder(folder: &Path) {
     File::open(folder).unwrap().sync_all().unwrap();
 }
 
 #[test]
 fn mount_shows_synced_data_after_cut() {
-    let mut power = PowerFs::new(1);
-    let kept = power.path().join("kept");
-    fs::create_dir(&kept).unwrap();
-    sync(power.path());
-    let mut file = File::create(kept.join("file")).unwrap();
+    let seed = 1;
+    let mut power_fs = PowerFs::new(seed);
+    // Create a folder and a file. Sync the file's content and both directory entries.
+    let folder = power_fs.path().join("kept");
+    fs::create_dir(&folder).unwrap();
+    sync_folder(power_fs.path());
+    let mut file = File::create(folder.join("file")).unwrap();
     file.write_all(&[7; 10_000]).unwrap();
     file.sync_all().unwrap();
-    sync(&kept);
+    sync_folder(&folder);
     drop(file);
 
-    let mut without_name = 0;
+    // In each round, sync a new file but not its folder, and cut the power. The new file is complete or missing.
+    let mut lost_names = 0;
     for _ in 0..20 {
-        let new = kept.join("new");
-        fs::write(&new, [8; 5000]).unwrap();
-        File::open(&new).unwrap().sync_all().unwrap();
-        power.cut();
-        assert!(fs::write(kept.join("later"), "").is_err(), "no power");
-        power.power_on();
-        assert_eq!(fs::read(kept.join("file")).unwrap(), [7; 10_000]);
-        match fs::read(&new) {
+        let new_file = folder.join("new");
+        fs::write(&new_file, [8; 5000]).unwrap();
+        File::open(&new_file).unwrap().sync_all().unwrap();
+        power_fs.cut();
+        assert!(fs::write(folder.join("later"), "").is_err(), "no power");
+        power_fs.power_on();
+        assert_eq!(fs::read(folder.join("file")).unwrap(), [7; 10_000]);
+        match fs::read(&new_file) {
             Ok(data) => assert_eq!(data, [8; 5000]),
             Err(error) => {
                 assert_eq!(error.kind(), ErrorKind::NotFound);
-                without_name += 1;
+                lost_names += 1;
             }
         }
-        let _ = fs::remove_file(&new);
-        sync(&kept);
+        let _ = fs::remove_file(&new_file);
+        sync_folder(&folder);
     }
 
-    assert!((1..20).contains(&without_name), "{without_name} of 20");
+    // Some cuts, but not all, have lost the new file's directory entry.
+    assert!((1..20).contains(&lost_names), "{lost_names} of 20");
+
+    // `save` copies the disk to the host, as it was when the power last came back.
     let copy = tempfile::tempdir().unwrap();
-    power.save(copy.path()).unwrap();
+    power_fs.save(copy.path()).unwrap();
     assert_eq!(
         fs::read(copy.path().join("kept/file")).unwrap(),
         [7; 10_000]
@@ -309,71 +349,83 @@ fn mount_shows_synced_data_after_cut() {
 
 #[test]
 fn armed_cut_fails_the_chosen_call() {
-    let mut power = PowerFs::new(2);
-    let path = power.path().join("a.log");
-    power.arm(Moment::Name(".log", 2));
+    let seed = 2;
+    let mut power_fs = PowerFs::new(seed);
+    let path = power_fs.path().join("a.log");
+    // Cut at the second call after the file is created: the write succeeds, and the sync fails.
+    power_fs.arm(CutTrigger::AfterNameChange(".log", 2));
     let file = File::create(&path).unwrap();
     file.write_all_at(b"x", 0).unwrap();
-    assert!(!power.is_cut());
+    assert!(!power_fs.is_cut());
     assert!(file.sync_all().is_err(), "the sync has not ended");
-    assert!(power.is_cut());
+    assert!(power_fs.is_cut());
     drop(file);
-    power.power_on();
+    power_fs.power_on();
 
-    power.arm(Moment::Calls(0));
+    // Cut at the very next call.
+    power_fs.arm(CutTrigger::AfterCalls(0));
     assert!(File::create(&path).is_err());
-    assert!(power.is_cut());
+    assert!(power_fs.is_cut());
 }
 
-/// Covers the calls that RocksDB and the log make besides reads and writes.
+/// Covers the calls that RocksDB and the write-ahead log make besides reads and writes.
 #[test]
 fn mount_supports_direct_io_fallocate_and_locks() {
-    let power = PowerFs::new(3);
-    let path = power.path().join("direct");
-    let direct = OFlags::DIRECT.bits() as i32;
+    let seed = 3;
+    let power_fs = PowerFs::new(seed);
+    let path = power_fs.path().join("direct");
+    let o_direct = OFlags::DIRECT.bits() as i32;
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true);
-    let file = options.custom_flags(direct).open(&path).unwrap();
+    let file = options.custom_flags(o_direct).open(&path).unwrap();
     // Direct I/O needs an aligned buffer.
     let buffer = vec![5u8; 3 * 4096];
-    let from = buffer.as_ptr().align_offset(4096);
-    file.write_all_at(&buffer[from..from + 8192], 0).unwrap();
+    let aligned_start = buffer.as_ptr().align_offset(4096);
+    file.write_all_at(&buffer[aligned_start..aligned_start + 8192], 0)
+        .unwrap();
     file.set_len(5000).unwrap();
     file.sync_data().unwrap();
     assert_eq!(fs::read(&path).unwrap(), [5; 5000]);
 
+    // Preallocation with KEEP_SIZE does not change the length. Without it, the file grows with zeros.
     fallocate(&file, FallocateFlags::KEEP_SIZE, 0, 1 << 20).unwrap();
     assert_eq!(file.metadata().unwrap().len(), 5000);
     fallocate(&file, FallocateFlags::empty(), 0, 6000).unwrap();
     let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     fallocate(&file, punch, 0, 4096).unwrap();
     let data = fs::read(&path).unwrap();
+    // (length, last byte of the punched hole, first byte after the hole, first byte of the extension)
     assert_eq!(
         (data.len(), data[4095], data[4096], data[5000]),
         (6000, 0, 5, 0)
     );
 
-    let other = File::open(&path).unwrap();
+    // An exclusive and a shared lock exclude each other, in both orders.
+    let read_only_file = File::open(&path).unwrap();
     file.try_lock().unwrap();
-    assert!(other.try_lock_shared().is_err());
+    assert!(read_only_file.try_lock_shared().is_err());
     file.unlock().unwrap();
-    other.try_lock_shared().unwrap();
+    read_only_file.try_lock_shared().unwrap();
     assert!(file.try_lock().is_err());
-    other.unlock().unwrap();
-    // As on NFS: the file is open for reading only.
-    let refused = io::Error::from(other.try_lock().unwrap_err());
+    read_only_file.unlock().unwrap();
+    // As on NFS, a file that is open only for reading cannot get an exclusive lock.
+    let refused = io::Error::from(read_only_file.try_lock().unwrap_err());
     assert_eq!(refused.raw_os_error(), Some(libc::EBADF));
     file.try_lock().unwrap();
+    // `fcntl` locks are independent of the `flock` lock that is held.
     fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive).unwrap();
-    let space = statvfs(power.path()).unwrap();
+
+    // The free space is plausible.
+    let space = statvfs(power_fs.path()).unwrap();
     assert!(space.f_bavail > 0 && space.f_bavail <= space.f_blocks);
 
-    let many = power.path().join("many");
-    fs::create_dir(&many).unwrap();
+    // A large folder is listed completely, although the kernel reads it in several pieces.
+    let large_folder = power_fs.path().join("many");
+    fs::create_dir(&large_folder).unwrap();
     for number in 0..2000 {
-        File::create(many.join(format!("a name of some length {number}"))).unwrap();
+        File::create(large_folder.join(format!("a name of some length {number}"))).unwrap();
     }
-    assert_eq!(fs::read_dir(&many).unwrap().count(), 2000);
-    fs::remove_dir_all(&many).unwrap();
-    assert!(!many.exists());
+    assert_eq!(fs::read_dir(&large_folder).unwrap().count(), 2000);
+    fs::remove_dir_all(&large_folder).unwrap();
+    assert!(!large_folder.exists());
 }

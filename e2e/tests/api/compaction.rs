@@ -10,14 +10,19 @@ use proto::etcdserverpb::{
 };
 use tonic::Code;
 
-/// How long anything may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
-/// On a busy machine the leader may change during an attempt.
+/// The value of the `serializable` argument of `get` that asks for a linearizable read.
+const LINEARIZABLE: bool = false;
+
+/// The timeout of every wait, long enough for a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// How often a test is tried that needs a stable leader. On a busy machine the leader may change during an attempt.
 const ATTEMPTS: usize = 5;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const RETENTION: &str = "--auto-compaction-retention=1s";
-/// Keys that are written, one revision each; an empty store has revision 1.
+const RETENTION_FLAG: &str = "--auto-compaction-retention=1s";
+/// The number of puts in `write_revisions`.
 const WRITES: i64 = 20;
+/// The revision of the last of those puts. An empty store has revision 1.
+const NEWEST_REVISION: i64 = 1 + WRITES;
 
 /// The compact revision that a watcher from the first revision receives, or 0 if nothing is compacted.
 async fn compact_revision(url: &str) -> i64 {
@@ -35,8 +40,8 @@ async fn compact_revision(url: &str) -> i64 {
     let mut stream = watch.watch(request_stream).await.unwrap().into_inner();
     let created = stream.message().await.unwrap().unwrap();
     assert!(created.created && !created.canceled, "{created:?}");
-    // The next response has either events of the key that each store has, or the compact revision.
-    let next = tokio::time::timeout(LIMIT, stream.message()).await;
+    // The second response has either the events of the key, or the compact revision if they are gone.
+    let next = tokio::time::timeout(TIMEOUT, stream.message()).await;
     next.unwrap().unwrap().unwrap().compact_revision
 }
 
@@ -48,7 +53,7 @@ async fn wait_compacted(url: &str, revision: i64) {
             return;
         }
         assert!(
-            began.elapsed() < LIMIT,
+            began.elapsed() < TIMEOUT,
             "compacted at {current}, not {revision}"
         );
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -66,21 +71,22 @@ async fn write_revisions(url: &str) {
 async fn periodic_compaction_drops_history_past_retention() {
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
-        let server = Server::start(kind, folder.path(), &[RETENTION]);
+        let server = Server::start(kind, folder.path(), &[RETENTION_FLAG]);
         write_revisions(server.url()).await;
-        wait_compacted(server.url(), 1 + WRITES).await;
+        wait_compacted(server.url(), NEWEST_REVISION).await;
 
-        let last = (WRITES - 1).to_string();
-        let found = client::get(server.url(), "a", false).await;
-        assert_eq!(found, Some(last), "{kind:?}");
+        let last_value = (WRITES - 1).to_string();
+        let found = client::get(server.url(), "a", LINEARIZABLE).await;
+        assert_eq!(found, Some(last_value), "{kind:?}");
 
-        let old = RangeRequest {
+        // The revision before the newest one is no longer readable.
+        let compacted_range = RangeRequest {
             key: "a".into(),
-            revision: WRITES,
+            revision: NEWEST_REVISION - 1,
             ..RangeRequest::default()
         };
         let mut kv = KvClient::new(client::channel(server.url()));
-        let refused = kv.range(old).await.unwrap_err();
+        let refused = kv.range(compacted_range).await.unwrap_err();
         assert_eq!(refused.code(), Code::OutOfRange, "{kind:?}: {refused}");
 
         let log = server.log();
@@ -93,11 +99,11 @@ async fn periodic_compaction_drops_history_past_retention() {
     }
 }
 
-/// A follower records revisions but does not compact.
+/// Only the leader starts an automatic compaction. The followers apply it from the raft log.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_leader_compacts() {
     for _ in 0..ATTEMPTS {
-        if check_only_leader_compacts().await {
+        if try_check_with_stable_leader().await {
             return;
         }
     }
@@ -105,32 +111,35 @@ async fn only_the_leader_compacts() {
 }
 
 /// Returns false if the leader changed meanwhile, which makes the attempt inconclusive.
-async fn check_only_leader_compacts() -> bool {
+async fn try_check_with_stable_leader() -> bool {
     let folder = tempfile::tempdir().unwrap();
-    let flags = vec![RETENTION.to_owned()];
+    let flags = vec![RETENTION_FLAG.to_owned()];
     let members = ["a", "b", "c"]
         .map(|name| Member::new(Kind::Cairn, name))
         .map(|member| member.with_flags(flags.clone()));
-    let servers = Server::found(folder.path(), &members);
+    let servers = Server::start_cluster(folder.path(), &members);
 
     let url = servers[0].url().to_owned();
-    let before = client::status(&url).await;
+    let initial_status = client::status(&url).await;
     write_revisions(&url).await;
     for server in &servers {
-        wait_compacted(server.url(), 1 + WRITES).await;
+        wait_compacted(server.url(), NEWEST_REVISION).await;
     }
 
     let mut compacting_members = Vec::new();
     for server in &servers {
         let status = client::status(server.url()).await;
-        if (status.leader, status.raft_term) != (before.leader, before.raft_term) {
+        let has_same_leader =
+            status.leader == initial_status.leader && status.raft_term == initial_status.raft_term;
+        if !has_same_leader {
+            // The attempt is inconclusive, and the caller repeats it.
             return false;
         }
         if server.log().contains("auto periodic compaction") {
             compacting_members.push(status.header.unwrap().member_id);
         }
     }
-    assert_eq!(compacting_members, [before.leader]);
+    assert_eq!(compacting_members, [initial_status.leader]);
     true
 }
 
@@ -149,6 +158,7 @@ async fn put_all(url: &str, keys: impl Iterator<Item = usize>) {
     KvClient::new(client::channel(url)).txn(txn).await.unwrap();
 }
 
+/// Asserts that both servers have the same keys at each of the revisions, and the same hash.
 async fn assert_same_history(servers: [&Server; 2], revisions: [i64; 3]) {
     for revision in revisions {
         let read = async |server: &Server| {
@@ -169,19 +179,22 @@ async fn assert_same_history(servers: [&Server; 2], revisions: [i64; 3]) {
     client::wait_for_equal_hashes(&servers.map(Server::url)).await;
 }
 
-/// The engine deletes such a history in ranges, between the keys that change meanwhile. A rollback must read those too.
+/// Cairn compacts a long history with RocksDB range deletions, which must spare keys that are written meanwhile.
+/// The previous release must be able to read the result, so that a rollback works.
 #[tokio::test(flavor = "multi_thread")]
 async fn long_compaction_keeps_concurrent_writes() {
-    const KEYS: usize = 20_000;
+    const KEY_COUNT: usize = 20_000;
     const TXN_KEYS: usize = 100;
-    const COMPACTED: i64 = 1 + (2 * KEYS / TXN_KEYS) as i64;
+    // The newest revision after every key has been written twice.
+    const COMPACTED: i64 = 1 + (2 * KEY_COUNT / TXN_KEYS) as i64;
     let [etcd_folder, cairn_folder] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let etcd = Server::start(Kind::Etcd, etcd_folder.path(), &[]);
     let mut cairn = Server::start(Kind::Cairn, cairn_folder.path(), &[]);
 
     for url in [etcd.url(), cairn.url()] {
-        for first in (0..2 * KEYS).step_by(TXN_KEYS) {
-            put_all(url, (first % KEYS..).take(TXN_KEYS)).await;
+        // Write every key twice, then compact while 20 keys, spread over the whole range, are written again.
+        for first in (0..2 * KEY_COUNT).step_by(TXN_KEYS) {
+            put_all(url, (first % KEY_COUNT..).take(TXN_KEYS)).await;
         }
         let mut kv = KvClient::new(client::channel(url));
         let compaction = kv.compact(CompactionRequest {
@@ -189,13 +202,15 @@ async fn long_compaction_keeps_concurrent_writes() {
             physical: true,
         });
         let changes = async {
-            for key in (0..KEYS).step_by(KEYS / 20).rev() {
+            for key in (0..KEY_COUNT).step_by(KEY_COUNT / 20).rev() {
                 put_all(url, key..=key).await;
             }
         };
-        tokio::join!(compaction, changes).0.unwrap();
+        let (compacted, ()) = tokio::join!(compaction, changes);
+        compacted.unwrap();
     }
 
+    // Compare before, amid and after the 20 concurrent writes, and again after a crash.
     let revisions = [0, 10, 20].map(|changes| COMPACTED + changes);
     assert_same_history([&etcd, &cairn], revisions).await;
     cairn.kill();
@@ -207,6 +222,6 @@ async fn long_compaction_keeps_concurrent_writes() {
     if release.program("cairn").is_none() {
         return println!("{} is not in this clone: not tried", release.commit());
     }
-    let previous_release = Server::start(Kind::CairnBefore(release), cairn_folder.path(), &[]);
+    let previous_release = Server::start(Kind::CairnRelease(release), cairn_folder.path(), &[]);
     assert_same_history([&etcd, &previous_release], revisions).await;
 }

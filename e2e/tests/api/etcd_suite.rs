@@ -1,13 +1,13 @@
-//! A part of etcd's own client suite on Cairn, on clusters of one member and of three with certificates.
-//! `make etcd-suite` runs all of it, in all shapes.
+//! Runs a part of etcd's own client suite against Cairn, on a single member and on three members with TLS.
+//! `make etcd-suite` runs the whole suite in all cluster configurations.
 
 use e2e::{
     Kind,
     suite::{EXCUSED, Status, Suite, second_try_remark},
 };
 
-/// The slowest tests, which only the full run includes.
-const LONG: &[&str] = &[
+/// The tests that are too slow to run here.
+const SLOW_TESTS: &[&str] = &[
     "TestAuthority",
     "TestMemberAdd",
     "TestMemberRemove",
@@ -17,15 +17,18 @@ const LONG: &[&str] = &[
 #[test]
 #[ignore = "three minutes: make full SHARD=etcd-suite"]
 fn etcd_client_suite_passes() {
-    let suite = Suite::new(Kind::Cairn, true);
+    let is_minimal = true;
+    let suite = Suite::new(Kind::Cairn, is_minimal);
     let is_excused = |name: &str| EXCUSED.iter().any(|(test, _)| *test == name);
     let mut tests = suite.tests();
     let total = tests.len();
+    // Every test that `SLOW_TESTS` names must still exist.
     assert!(
-        LONG.iter()
+        SLOW_TESTS
+            .iter()
             .all(|long| tests.iter().any(|test| test == long))
     );
-    tests.retain(|test| !LONG.contains(&test.as_str()) && !is_excused(test));
+    tests.retain(|test| !SLOW_TESTS.contains(&test.as_str()) && !is_excused(test));
     println!("{} of {total} tests", tests.len());
 
     let outcomes = suite.run(tests, |outcome| println!("{}", outcome.line()));

@@ -16,7 +16,7 @@ use proto::{
     },
 };
 
-/// Both servers, with the same members.
+/// A Cairn server and an etcd server with the same member configuration.
 struct ServerPair {
     cairn: Server,
     etcd: Server,
@@ -27,11 +27,14 @@ impl ServerPair {
         [self.cairn.url(), self.etcd.url()]
     }
 
-    /// Asserts that both servers return the same hash and revision, and that the hash has changed.
-    async fn assert_same_hash(&self, step: &str, previous_hash: &mut u32) {
-        // Compactions, and the two entries of a start, finish asynchronously.
-        let hash = eventually(step, async || {
-            let [cairn, etcd] = [hash(self.cairn.url()).await, hash(self.etcd.url()).await];
+    /// Waits until both servers return the same revision and hash, other than `previous_hash`, and stores it there.
+    async fn assert_new_equal_hash(&self, step: &str, previous_hash: &mut u32) {
+        // Retry, because compactions and the entries that a member proposes at its start are applied asynchronously.
+        let new_hash = eventually(step, async || {
+            let [cairn, etcd] = [
+                request_hash(self.cairn.url()).await,
+                request_hash(self.etcd.url()).await,
+            ];
             let revision = |response: &HashResponse| response.header.as_ref().unwrap().revision;
             let is_equal = cairn.hash == etcd.hash && revision(&cairn) == revision(&etcd);
             if is_equal && cairn.hash != *previous_hash {
@@ -40,16 +43,16 @@ impl ServerPair {
                 Err((cairn, etcd))
             }
         });
-        *previous_hash = hash.await;
+        *previous_hash = new_hash.await;
     }
 }
 
-async fn hash(url: &str) -> HashResponse {
+async fn request_hash(url: &str) -> HashResponse {
     let mut client = MaintenanceClient::new(channel(url));
     client.hash(HashRequest {}).await.unwrap().into_inner()
 }
 
-async fn put(url: &str, key: &str, lease: i64) {
+async fn put_with_lease(url: &str, key: &str, lease: i64) {
     let request = PutRequest {
         key: key.to_owned().into(),
         value: format!("value of {key}").into(),
@@ -59,9 +62,11 @@ async fn put(url: &str, key: &str, lease: i64) {
     KvClient::new(channel(url)).put(request).await.unwrap();
 }
 
+/// Overwrites 50 keys four times each, then deletes some of them, so that the history has versions and tombstones.
 async fn write_keys(url: &str) {
+    let no_lease = 0;
     for n in 0..200 {
-        put(url, &format!("k{}", n % 50), 0).await;
+        put_with_lease(url, &format!("k{}", n % 50), no_lease).await;
     }
     let delete = DeleteRangeRequest {
         key: "k1".into(),
@@ -72,12 +77,13 @@ async fn write_keys(url: &str) {
     kv.delete_range(delete).await.unwrap();
 }
 
+/// Grants three leases with one key each, and revokes one of them.
 async fn use_leases(url: &str) {
     let mut leases = LeaseClient::new(channel(url));
     for id in [7, 8, 9] {
         let grant = LeaseGrantRequest { id, ttl: 3600 };
         leases.lease_grant(grant).await.unwrap();
-        put(url, &format!("leased{id}"), id).await;
+        put_with_lease(url, &format!("leased{id}"), id).await;
     }
     let revoke = LeaseRevokeRequest { id: 8 };
     leases.lease_revoke(revoke).await.unwrap();
@@ -85,6 +91,7 @@ async fn use_leases(url: &str) {
 
 async fn compact(url: &str) {
     let compact = CompactionRequest {
+        // A revision in the middle of the 200 puts of `write_keys`.
         revision: 150,
         physical: true,
     };
@@ -92,7 +99,8 @@ async fn compact(url: &str) {
     kv.compact(compact).await.unwrap();
 }
 
-async fn alarm(url: &str, action: AlarmAction) {
+/// Activates or deactivates a NOSPACE alarm for an arbitrary member ID.
+async fn change_alarm(url: &str, action: AlarmAction) {
     let request = AlarmRequest {
         action: action.into(),
         member_id: 17,
@@ -102,7 +110,7 @@ async fn alarm(url: &str, action: AlarmAction) {
     maintenance.alarm(request).await.unwrap();
 }
 
-/// Users without passwords, because password hashes are salted.
+/// Adds users, roles and a permission. The users have no passwords, because salted password hashes would differ.
 async fn add_users(url: &str) {
     let mut auth = AuthClient::new(channel(url));
     for name in ["root", "ann"] {
@@ -150,45 +158,52 @@ async fn state_hash_matches_etcd() {
     });
     let mut pair = ServerPair { cairn, etcd };
     let mut last_hash = 0;
-    pair.assert_same_hash("the start", &mut last_hash).await;
+    pair.assert_new_equal_hash("the start", &mut last_hash)
+        .await;
 
+    // Each step changes another part of the state. The hash must change, and must be equal on both servers.
     for url in pair.urls() {
         write_keys(url).await;
     }
-    pair.assert_same_hash("writes", &mut last_hash).await;
+    pair.assert_new_equal_hash("writes", &mut last_hash).await;
 
     for url in pair.urls() {
         use_leases(url).await;
     }
-    pair.assert_same_hash("leases", &mut last_hash).await;
+    pair.assert_new_equal_hash("leases", &mut last_hash).await;
 
     for url in pair.urls() {
         compact(url).await;
     }
-    pair.assert_same_hash("a compaction", &mut last_hash).await;
+    pair.assert_new_equal_hash("a compaction", &mut last_hash)
+        .await;
 
     for action in [AlarmAction::Activate, AlarmAction::Deactivate] {
         for url in pair.urls() {
-            alarm(url, action).await;
+            change_alarm(url, action).await;
         }
-        pair.assert_same_hash("an alarm", &mut last_hash).await;
+        pair.assert_new_equal_hash("an alarm", &mut last_hash).await;
     }
 
     for url in pair.urls() {
         add_users(url).await;
     }
-    pair.assert_same_hash("users", &mut last_hash).await;
+    pair.assert_new_equal_hash("users", &mut last_hash).await;
 
+    // A restart must not change the hash.
     let before_restart = last_hash;
     for server in [&mut pair.cairn, &mut pair.etcd] {
+        // A server that ends by the signal has no exit code.
         assert!(server.stop().code().is_none_or(|code| code == 0));
         server.restart();
     }
+    // Start from 0, because the helper waits for a hash that differs from the given one.
     let mut after_restart = 0;
-    pair.assert_same_hash("a restart", &mut after_restart).await;
+    pair.assert_new_equal_hash("a restart", &mut after_restart)
+        .await;
     assert_eq!(after_restart, before_restart);
 
-    // Only root may call it.
+    // With authentication enabled, only root may call Hash. Both servers must refuse an anonymous call alike.
     let mut refusals = Vec::new();
     for url in pair.urls() {
         let mut auth = AuthClient::new(channel(url));

@@ -1,5 +1,5 @@
-//! Cairn's own HTTP/2: conformance, the authorities that clients send, and that hot calls differ from others only in
-//! their cost.
+//! Tests Cairn's own HTTP/2 server: conformance, and the `:authority` values that clients send. Small KV calls take a
+//! "hot path" that bypasses the router, and must behave exactly like routed calls.
 
 use std::{path::Path, process::Command};
 
@@ -20,11 +20,17 @@ use proto::etcdserverpb::{
 
 use crate::{
     clients::libraries::run,
-    security::hostile::frames::{DATA, END_STREAM, Raw, call, call_to, call_with, frame, framed},
+    security::hostile::frames::{
+        DATA, END_STREAM, RawConnection, call_headers, call_headers_to, call_headers_with, frame,
+        grpc_message,
+    },
 };
 
-const RANGE: &str = "/etcdserverpb.KV/Range";
-const PUT: &str = "/etcdserverpb.KV/Put";
+/// The value of the `serializable` argument of `get` that asks for a linearizable read.
+const LINEARIZABLE: bool = false;
+
+const RANGE_PATH: &str = "/etcdserverpb.KV/Range";
+const PUT_PATH: &str = "/etcdserverpb.KV/Put";
 /// The length of a gRPC message's prefix.
 const GRPC_PREFIX_BYTES: usize = 5;
 
@@ -46,7 +52,7 @@ fn start_proxy(folder: &Path, server_url: &str) -> (Process, String) {
     (proxy, format!("http://{address}"))
 }
 
-fn get(key: &'static str) -> RangeRequest {
+fn range_request(key: &'static str) -> RangeRequest {
     RangeRequest {
         key: key.into(),
         ..RangeRequest::default()
@@ -62,7 +68,7 @@ fn h2spec_passes_except_invalid_preface() {
         &["--max-concurrent-streams=100"],
     );
 
-    // h2spec exits with 1 after any failure, so its report decides.
+    // h2spec exits with 1 after any failure, and one failure is expected. So ignore the exit code and check the report.
     let mut h2spec = Command::new("sh");
     h2spec
         .args(["-c", "\"$0\" \"$@\"; true"])
@@ -80,41 +86,47 @@ fn h2spec_passes_except_invalid_preface() {
     let failed = failures
         .lines()
         .filter_map(|line| line.trim().strip_prefix("× "));
-    // The port also serves HTTP/1.1, which responds to anything else with its status 400.
+    // The port also serves HTTP/1.1, so an invalid HTTP/2 preface gets the HTTP/1.1 status 400.
     let expected = ["2: Sends invalid connection preface"];
     assert_eq!(failed.collect::<Vec<_>>(), expected, "{failures}");
     assert!(report.contains("146 tests, 145 passed"), "{failures}");
 }
 
 /// Over a unix socket, gRPC's C core sends the escaped path as the authority, and gRPC for Java the path itself. With
-/// several endpoints, some clients send their list.
+/// several endpoints, some clients send the whole list as the authority.
 #[tokio::test]
 async fn any_authority_is_served_like_etcd() {
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
-        let socket = format!("unix://{}", folder.path().join("socket").display());
-        let tcp = format!("http://127.0.0.1:{}", free_port());
-        let listen = format!("--listen-client-urls={tcp},{socket}");
+        let socket_url = format!("unix://{}", folder.path().join("socket").display());
+        let tcp_url = format!("http://127.0.0.1:{}", free_port());
+        let listen = format!("--listen-client-urls={tcp_url},{socket_url}");
         let _server = Server::start(kind, folder.path(), &[&listen]);
-        let (_proxy, proxy) = start_proxy(folder.path(), &tcp);
+        let (_proxy, proxy_url) = start_proxy(folder.path(), &tcp_url);
 
-        for url in [&socket, &tcp, &proxy] {
-            let mut raw = Raw::open(url).await;
+        for url in [&socket_url, &tcp_url, &proxy_url] {
+            let mut connection = RawConnection::connect(url).await;
             let authorities = [
                 "run%2Fetcd.sock",
                 "/run/etcd.sock",
                 "10.0.0.1:2379,10.0.0.2:2379",
             ];
-            // The second method is never hot.
-            let paths = [RANGE, "/etcdserverpb.KV/RangeStream"];
+            // Range may bypass the router, and RangeStream always goes through it.
+            let paths = [RANGE_PATH, "/etcdserverpb.KV/RangeStream"];
             let calls = authorities
                 .into_iter()
                 .flat_map(|authority| paths.map(|path| (authority, path)));
+            // Streams that a client opens have odd IDs.
             for ((authority, path), stream) in calls.zip((1..).step_by(2)) {
-                let mut frames = call_to(authority, stream, path, &[]);
-                frames.extend(frame(DATA, END_STREAM, stream, &framed(&get("k"))));
-                raw.send(&frames).await.unwrap();
-                let body = raw.next_body().await;
+                let mut frames = call_headers_to(authority, stream, path, &[]);
+                frames.extend(frame(
+                    DATA,
+                    END_STREAM,
+                    stream,
+                    &grpc_message(&range_request("k")),
+                ));
+                connection.send(&frames).await.unwrap();
+                let body = connection.next_body().await;
                 assert!(
                     body.len() > GRPC_PREFIX_BYTES,
                     "{kind:?} {url} {authority} {path}"
@@ -126,35 +138,41 @@ async fn any_authority_is_served_like_etcd() {
 
 #[tokio::test]
 async fn stream_accepts_many_small_frames() {
-    const MESSAGES: usize = 20_000;
+    const MESSAGE_COUNT: usize = 20_000;
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, folder.path(), &[]);
 
+    // Send every byte of every keep-alive request in a DATA frame of its own.
+    let (stream_id, no_flags) = (1, 0);
     let request = LeaseKeepAliveRequest { id: 1 };
-    let bytes = framed(&request).into_iter();
-    let message: Vec<u8> = bytes.flat_map(|byte| frame(DATA, 0, 1, &[byte])).collect();
+    let bytes = grpc_message(&request).into_iter();
+    let request_frames: Vec<u8> = bytes
+        .flat_map(|byte| frame(DATA, no_flags, stream_id, &[byte]))
+        .collect();
 
-    let mut raw = Raw::open(server.url()).await;
+    let mut connection = RawConnection::connect(server.url()).await;
     let frames = [
-        call(1, "/etcdserverpb.Lease/LeaseKeepAlive"),
-        message.repeat(MESSAGES),
-        frame(DATA, END_STREAM, 1, &[]),
+        call_headers(stream_id, "/etcdserverpb.Lease/LeaseKeepAlive"),
+        request_frames.repeat(MESSAGE_COUNT),
+        frame(DATA, END_STREAM, stream_id, &[]),
     ];
-    raw.send(&frames.concat()).await.unwrap();
+    connection.send(&frames.concat()).await.unwrap();
 
-    let body = raw.next_body().await;
+    let body = connection.next_body().await;
     let mut responses = 0;
     let mut rest = &body[..];
+    // The responses are short, so the last byte of each gRPC prefix is the whole length.
     while let Some(([.., length], after)) = rest.split_first_chunk::<GRPC_PREFIX_BYTES>() {
         let message;
         (message, rest) = after.split_at(usize::from(*length));
         assert_eq!(LeaseKeepAliveResponse::decode(message).unwrap().id, 1);
         responses += 1;
     }
-    assert_eq!(responses, MESSAGES);
+    assert_eq!(responses, MESSAGE_COUNT);
 }
 
-/// A call that names an encoding takes the way through the router.
+/// Small KV calls bypass the router (the "hot path"), unless they have a `grpc-encoding` header. This test sends the
+/// same calls with and without that header.
 #[tokio::test]
 async fn hot_path_matches_router_in_responses_and_metrics() {
     let mut runs = Vec::new();
@@ -170,33 +188,36 @@ async fn hot_path_matches_router_in_responses_and_metrics() {
         let list = RangeRequest {
             range_end: "z".into(),
             limit: 2,
-            ..get("a")
+            ..range_request("a")
         };
         let requests = [
-            (PUT, framed(&put("a"))),
-            (PUT, framed(&put("b"))),
-            (PUT, framed(&put("c"))),
-            (PUT, framed(&put(""))),
-            // Not a valid protobuf message.
-            (PUT, vec![0, 0, 0, 0, 1, 0xff]),
-            (RANGE, framed(&get("b"))),
-            (RANGE, framed(&list)),
+            (PUT_PATH, grpc_message(&put("a"))),
+            (PUT_PATH, grpc_message(&put("b"))),
+            (PUT_PATH, grpc_message(&put("c"))),
+            (PUT_PATH, grpc_message(&put(""))),
+            // A gRPC prefix with the length 1, and one byte that is not a valid protobuf message.
+            (PUT_PATH, vec![0, 0, 0, 0, 1, 0xff]),
+            (RANGE_PATH, grpc_message(&range_request("b"))),
+            (RANGE_PATH, grpc_message(&list)),
         ];
 
-        let mut raw = Raw::open(server.url()).await;
+        let mut connection = RawConnection::connect(server.url()).await;
         let mut bodies = Vec::new();
         for ((path, request), stream) in requests.into_iter().zip((1..).step_by(2)) {
-            let headers = [
+            let header_groups = [
                 headers,
+                // "1M" is one minute.
                 &[("client-api-version", "3.7"), ("grpc-timeout", "1M")],
             ];
-            let mut frames = call_with(stream, path, &headers.concat());
+            let mut frames = call_headers_with(stream, path, &header_groups.concat());
             frames.extend(frame(DATA, END_STREAM, stream, &request));
-            raw.send(&frames).await.unwrap();
-            bodies.push(raw.next_body().await);
+            connection.send(&frames).await.unwrap();
+            bodies.push(connection.next_body().await);
         }
 
-        let listed = RangeResponse::decode(&bodies[6][GRPC_PREFIX_BYTES..]).unwrap();
+        // The last request lists the three keys with a limit of two.
+        let last_body = bodies.last().unwrap();
+        let listed = RangeResponse::decode(&last_body[GRPC_PREFIX_BYTES..]).unwrap();
         assert_eq!((listed.kvs.len(), listed.more, listed.count), (2, true, 3));
 
         let (_, metrics) = page(port_of(server.url()), "/metrics").unwrap();
@@ -211,14 +232,17 @@ async fn hot_path_matches_router_in_responses_and_metrics() {
         runs.push((counted.map(str::to_owned).collect::<Vec<_>>(), bodies));
     }
 
-    assert!(runs[0].0.len() > 10, "{:?}", runs[0].0);
-    assert_eq!(runs[0].0, runs[1].0);
-    assert!(runs[0].1 == runs[1].1);
+    let (bypass_metrics, bypass_bodies) = &runs[0];
+    let (routed_metrics, routed_bodies) = &runs[1];
+    assert!(bypass_metrics.len() > 10, "{bypass_metrics:?}");
+    assert_eq!(bypass_metrics, routed_metrics);
+    assert!(bypass_bodies == routed_bodies);
 }
 
-/// A web page can make a browser post `text/plain` to any address, without asking first.
+/// A web page can make a browser post `text/plain` to any address without a CORS preflight. That must not write a key.
 #[tokio::test]
 async fn non_grpc_request_is_refused_like_etcd() {
+    // (method, content type, expected HTTP status)
     let requests = [
         ("POST", Some("text/plain"), 415),
         ("POST", None, 415),
@@ -233,12 +257,12 @@ async fn non_grpc_request_is_refused_like_etcd() {
     let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let etcd = Server::start(Kind::Etcd, folders[0].path(), &[]);
     let cairn = Server::start(Kind::Cairn, folders[1].path(), &[]);
-    let (_proxy, proxy) = start_proxy(folders[1].path(), cairn.url());
+    let (_proxy, proxy_url) = start_proxy(folders[1].path(), cairn.url());
 
-    for (method, content_type, code) in requests {
+    for (method, content_type, http_status) in requests {
         let mut etcd_status = None;
-        for url in [etcd.url(), cairn.url(), &proxy] {
-            // A call that names an encoding is never hot.
+        for url in [etcd.url(), cairn.url(), &proxy_url] {
+            // A call with an encoding goes through the router, and one without may bypass it. Try both.
             for encoding in [None, Some("identity")] {
                 let key = format!("{url} {method} {content_type:?} {encoding:?}");
                 let put = PutRequest {
@@ -247,25 +271,26 @@ async fn non_grpc_request_is_refused_like_etcd() {
                 };
                 let mut request = http::Request::builder()
                     .method(method)
-                    .uri(format!("{url}{PUT}"));
+                    .uri(format!("{url}{PUT_PATH}"));
                 for (name, value) in [("content-type", content_type), ("grpc-encoding", encoding)] {
                     if let Some(value) = value {
                         request = request.header(name, value);
                     }
                 }
-                let request = request.body(Full::new(framed(&put).into())).unwrap();
+                let request = request.body(Full::new(grpc_message(&put).into())).unwrap();
                 let response = http.request(request).await.unwrap();
 
-                assert_eq!(response.status(), code, "{key}");
+                assert_eq!(response.status(), http_status, "{key}");
                 let status = tonic::Status::from_header_map(response.headers())
                     .map(|status| (status.code(), status.message().to_owned()));
+                // etcd is called first, and all later calls must return its gRPC status.
                 assert_eq!(
                     etcd_status.get_or_insert_with(|| status.clone()),
                     &status,
                     "{key}"
                 );
-                let written = client::get(url, &key, false).await;
-                assert_eq!(written.is_some(), code == 200, "{key}");
+                let written = client::get(url, &key, LINEARIZABLE).await;
+                assert_eq!(written.is_some(), http_status == 200, "{key}");
             }
         }
     }

@@ -34,11 +34,13 @@ async fn compare_servers(
         let server = Server::start(kind, folder.path(), flags);
         transcripts.push(scenario(&server).await);
     }
-    assert_eq!(transcripts[1], transcripts[0], "not as etcd");
-    transcripts.remove(0)
+    let etcd = transcripts.remove(0);
+    let cairn = transcripts.remove(0);
+    assert_eq!(cairn, etcd, "cairn left, etcd right");
+    etcd
 }
 
-/// Summarizes a response with `describe`, or describes the error.
+/// Returns a transcript line: the result of `describe` for a response, or the code and message of an error.
 fn summarize<T>(
     response: Result<Response<T>, Status>,
     describe: impl FnOnce(T) -> String,
@@ -57,7 +59,7 @@ fn with_header<T>(message: T, key: &'static str, value: &[u8]) -> Request<T> {
     request
 }
 
-/// A watch stream.
+/// The client's end of a watch stream.
 struct Watch {
     requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
@@ -65,23 +67,25 @@ struct Watch {
 
 impl Watch {
     /// Opens a stream with its first watcher: etcd sends nothing before the first request.
-    async fn open(server: &Server, first: WatchCreateRequest) -> Self {
-        Self::open_as(server, first, Request::new).await.unwrap()
+    async fn open(server: &Server, first_watcher: WatchCreateRequest) -> Self {
+        Self::open_with_headers(server, first_watcher, Request::new)
+            .await
+            .unwrap()
     }
 
-    /// The same with a request that `wrap` builds.
-    async fn open_as(
+    /// Like `open`, but `wrap` builds the gRPC request, so that it can add headers.
+    async fn open_with_headers(
         server: &Server,
-        first: WatchCreateRequest,
+        first_watcher: WatchCreateRequest,
         wrap: impl FnOnce(ReceiverStream<WatchRequest>) -> Request<ReceiverStream<WatchRequest>>,
     ) -> Result<Self, Status> {
         let (requests, receiver) = mpsc::channel(10);
         let mut client =
             WatchClient::new(channel(server.url())).max_decoding_message_size(usize::MAX);
-        let request_union = Some(RequestUnion::CreateRequest(first));
+        let request_union = Some(RequestUnion::CreateRequest(first_watcher));
         requests.send(WatchRequest { request_union }).await.unwrap();
-        let opened = client.watch(wrap(ReceiverStream::new(receiver)));
-        let responses = timeout(LIMIT, opened).await.unwrap()?.into_inner();
+        let opening = client.watch(wrap(ReceiverStream::new(receiver)));
+        let responses = timeout(LIMIT, opening).await.unwrap()?.into_inner();
         Ok(Self {
             requests,
             responses,
@@ -90,13 +94,13 @@ impl Watch {
 
     async fn send(&self, request: RequestUnion) {
         let request_union = Some(request);
-        let sent = self.requests.send(WatchRequest { request_union });
-        sent.await.unwrap();
+        let sending = self.requests.send(WatchRequest { request_union });
+        sending.await.unwrap();
     }
 
     async fn next(&mut self) -> Result<WatchResponse, Status> {
         let next = timeout(LIMIT, self.responses.message()).await;
-        next.expect("nothing in time")
+        next.expect("timed out waiting for a watch response")
             .map(|next| next.expect("the stream ended"))
     }
 
@@ -105,8 +109,8 @@ impl Watch {
         describe_response(&self.next().await.unwrap())
     }
 
-    /// Waits briefly for a response. None is expected.
-    async fn silence(&mut self) -> String {
+    /// Returns the transcript line "nothing" if no response arrives within `SILENCE_TIME`.
+    async fn observe_silence(&mut self) -> String {
         match timeout(SILENCE_TIME, self.responses.message()).await {
             Ok(next) => format!("no silence: {next:?}"),
             Err(_) => "nothing".to_owned(),
@@ -114,7 +118,7 @@ impl Watch {
     }
 }
 
-/// A response without what differs from run to run.
+/// Describes a response as `<watch ID>@<revision>`, followed by its flags, event keys and cancel reason.
 fn describe_response(response: &WatchResponse) -> String {
     let revision = response.header.as_ref().unwrap().revision;
     let mut text = format!("{}@{revision}", response.watch_id);

@@ -30,7 +30,7 @@ use tokio::sync::mpsc;
 use tonic::{Request, Response, Status, transport::Channel};
 
 /// Response timeout, long enough for a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Lease IDs of the scenarios. A lock's key ends with its lease in hex: `n/11`.
 const LEASES: [i64; 4] = [0x11, 0x12, 0x13, 0x14];
@@ -38,7 +38,7 @@ const LEASES: [i64; 4] = [0x11, 0x12, 0x13, 0x14];
 const MISSING_LEASE: i64 = 0x99;
 
 /// One server with its clients and its transcript.
-struct Session {
+struct RecordingClient {
     lock: LockClient<Channel>,
     election: ElectionClient<Channel>,
     kv: KvClient<Channel>,
@@ -50,7 +50,7 @@ struct Session {
     _folder: tempfile::TempDir,
 }
 
-impl Session {
+impl RecordingClient {
     async fn start(kind: Kind, extra_flags: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let flags = ["--unsafe-no-fsync=true", "--bcrypt-cost=4"];
@@ -69,15 +69,16 @@ impl Session {
         }
     }
 
-    /// Records a response, without what differs from run to run.
-    fn record<T: Debug>(&mut self, what: &str, result: &Result<T, Status>) {
+    /// Appends a response or an error to the transcript, under the label `label`.
+    fn record<T: Debug>(&mut self, label: &str, result: &Result<T, Status>) {
         let text = match result {
             Ok(result) => format!("{result:?}"),
             Err(status) => format!("{:?}: {}", status.code(), status.message()),
         };
-        self.transcript.push(format!("{what}: {text}"));
+        self.transcript.push(format!("{label}: {text}"));
     }
 
+    /// Wraps a message in a request that has this client's auth token, if any.
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(token) = &self.token {
@@ -97,7 +98,7 @@ impl Session {
         self.lease.lease_revoke(request).await.unwrap();
     }
 
-    /// All keys that begin with a prefix.
+    /// Reads all keys that begin with a prefix.
     async fn keys(&mut self, prefix: &str) -> Vec<KeyValue> {
         let mut end = prefix.as_bytes().to_vec();
         *end.last_mut().unwrap() += 1;
@@ -109,23 +110,24 @@ impl Session {
         self.kv.range(request).await.unwrap().into_inner().kvs
     }
 
-    /// Waits until `count` keys have a prefix.
-    async fn wait_keys(&mut self, prefix: &str, count: usize) {
+    /// Waits until exactly `count` keys begin with a prefix.
+    async fn wait_for_key_count(&mut self, prefix: &str, count: usize) {
         let began = Instant::now();
         loop {
             let keys = self.keys(prefix).await;
             if keys.len() == count {
                 return;
             }
-            assert!(began.elapsed() < LIMIT, "{prefix}: {keys:?}, not {count}");
+            assert!(began.elapsed() < TIMEOUT, "{prefix}: {keys:?}, not {count}");
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
+    /// Acquires a lock and records the result.
     async fn lock(&mut self, name: &'static str, lease: i64) {
         let request = self.request(lock_request(name, lease));
         let locked = await_response(self.lock.lock(request)).await;
-        let locked = locked.map(|response| (stable_header(response.header), response.key));
+        let locked = locked.map(|response| (ids_and_revision(response.header), response.key));
         self.record(&format!("lock {name} with {lease:x}"), &locked);
     }
 
@@ -135,10 +137,11 @@ impl Session {
         let unlocked = await_response(self.lock.unlock(request)).await;
         self.record(
             &format!("unlock {key:?}"),
-            &unlocked.map(|response| stable_header(response.header)),
+            &unlocked.map(|response| ids_and_revision(response.header)),
         );
     }
 
+    /// Campaigns and records the result. Returns the leader key, or an empty one if the call failed.
     async fn campaign(&mut self, name: &'static str, lease: i64, value: Bytes) -> LeaderKey {
         let request = self.request(campaign_request(name, lease, value.clone()));
         let elected = await_response(self.election.campaign(request)).await;
@@ -146,10 +149,10 @@ impl Session {
             .as_ref()
             .ok()
             .and_then(|response| response.leader.clone());
-        let shown = value.slice(..value.len().min(10));
-        let elected = elected.map(|response| (stable_header(response.header), response.leader));
+        let short_value_for_label = value.slice(..value.len().min(10));
+        let elected = elected.map(|response| (ids_and_revision(response.header), response.leader));
         self.record(
-            &format!("campaign {name} with {lease:x} {shown:?}"),
+            &format!("campaign {name} with {lease:x} {short_value_for_label:?}"),
             &elected,
         );
         leader.unwrap_or_default()
@@ -162,7 +165,7 @@ impl Session {
         });
         let result = await_response(self.election.proclaim(request))
             .await
-            .map(|response| stable_header(response.header));
+            .map(|response| ids_and_revision(response.header));
         self.record(&format!("proclaim {value} as {leader:?}"), &result);
     }
 
@@ -172,29 +175,30 @@ impl Session {
         });
         let result = await_response(self.election.resign(request))
             .await
-            .map(|response| stable_header(response.header));
+            .map(|response| ids_and_revision(response.header));
         self.record(&format!("resign as {leader:?}"), &result);
     }
 
+    /// Asks for the leader of an election and records the result.
     async fn leader(&mut self, name: &'static str) {
         let request = self.request(LeaderRequest { name: name.into() });
         let leader = await_response(self.election.leader(request))
             .await
-            .map(|response| (stable_header(response.header), response.kv));
+            .map(|response| (ids_and_revision(response.header), response.kv));
         self.record(&format!("leader of {name}"), &leader);
     }
 
     /// Records the next leader that an observer receives.
     async fn record_observed(&mut self, observer: &mut Observer) {
-        let next = tokio::time::timeout(LIMIT, observer.recv())
+        let next = tokio::time::timeout(TIMEOUT, observer.recv())
             .await
             .expect("no leader in time")
             .expect("the stream ended")
-            .map(|next| (stable_header(next.header), next.kv));
+            .map(|next| (ids_and_revision(next.header), next.kv));
         self.record("observed", &next);
     }
 
-    /// etcd does not respond to an observer until there is a leader, so the call runs in a separate task.
+    /// Starts observing an election. The call runs in its own task, because etcd responds only once there is a leader.
     fn observe(&mut self, name: &'static str) -> Observer {
         let request = self.request(LeaderRequest { name: name.into() });
         let mut client = self.election.clone();
@@ -202,7 +206,11 @@ impl Session {
         tokio::spawn(async move {
             let mut stream = match client.observe(request).await {
                 Ok(stream) => stream.into_inner(),
-                Err(status) => return drop(sender.send(Err(status)).await),
+                Err(status) => {
+                    // The observer may have been dropped already.
+                    let _ = sender.send(Err(status)).await;
+                    return;
+                }
             };
             while let Some(next) = stream.message().await.transpose() {
                 if sender.send(next).await.is_err() {
@@ -222,8 +230,8 @@ async fn connect(server: &Server) -> Channel {
     channel.connect().await.unwrap()
 }
 
-/// The header fields that are equal in two runs.
-fn stable_header(header: Option<ResponseHeader>) -> (u64, u64, i64) {
+/// The header fields that are equal on both servers: cluster ID, member ID and revision. The raft term may differ.
+fn ids_and_revision(header: Option<ResponseHeader>) -> (u64, u64, i64) {
     let header = header.expect("every answer has a header");
     assert!(header.raft_term > 0, "{header:?}");
     (header.cluster_id, header.member_id, header.revision)
@@ -232,7 +240,7 @@ fn stable_header(header: Option<ResponseHeader>) -> (u64, u64, i64) {
 async fn await_response<T>(
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, Status> {
-    let result = tokio::time::timeout(LIMIT, call).await;
+    let result = tokio::time::timeout(TIMEOUT, call).await;
     result.expect("no answer in time").map(Response::into_inner)
 }
 
@@ -255,7 +263,7 @@ impl<T: Send + 'static> PendingCall<T> {
     }
 
     async fn finish(mut self) -> Result<T, Status> {
-        let ended = tokio::time::timeout(LIMIT, &mut self.0)
+        let ended = tokio::time::timeout(TIMEOUT, &mut self.0)
             .await
             .expect("no answer in time")
             .unwrap();
@@ -269,51 +277,54 @@ impl<T> Drop for PendingCall<T> {
     }
 }
 
-impl Session {
-    /// A lock that has to wait behind `waiters_before` others.
-    async fn start_waiting_lock(
+impl RecordingClient {
+    /// Starts a lock call that must wait behind `keys_ahead` other keys, and returns once its own key exists.
+    async fn lock_behind_keys(
         &mut self,
         name: &'static str,
         lease: i64,
-        waiters_before: usize,
+        keys_ahead: usize,
     ) -> PendingCall<proto::v3lockpb::LockResponse> {
         let mut client = self.lock.clone();
         let request = self.request(lock_request(name, lease));
         let waiting = PendingCall::new(async move { client.lock(request).await });
-        self.wait_keys(&format!("{name}/"), waiters_before + 1)
+        self.wait_for_key_count(&format!("{name}/"), keys_ahead + 1)
             .await;
         waiting
     }
 
-    async fn record_lock(
+    /// Waits for a pending lock call and records its result.
+    async fn await_lock(
         &mut self,
-        what: &str,
+        label: &str,
         waiting: PendingCall<proto::v3lockpb::LockResponse>,
     ) {
         let locked = waiting.finish().await;
         self.record(
-            what,
-            &locked.map(|response| (stable_header(response.header), response.key)),
+            label,
+            &locked.map(|response| (ids_and_revision(response.header), response.key)),
         );
     }
 
-    async fn start_waiting_campaign(
+    /// Starts a campaign that must wait behind `keys_ahead` other keys, and returns once its own key exists.
+    async fn campaign_behind_keys(
         &mut self,
         name: &'static str,
         lease: i64,
-        waiters_before: usize,
+        keys_ahead: usize,
     ) -> PendingCall<proto::v3electionpb::CampaignResponse> {
         let mut client = self.election.clone();
         let request = self.request(campaign_request(name, lease, Bytes::from_static(b"later")));
         let waiting = PendingCall::new(async move { client.campaign(request).await });
-        self.wait_keys(&format!("{name}/"), waiters_before + 1)
+        self.wait_for_key_count(&format!("{name}/"), keys_ahead + 1)
             .await;
         waiting
     }
 
-    async fn record_election(
+    /// Waits for a pending campaign and records its result. Returns the leader key, or an empty one if it failed.
+    async fn await_campaign(
         &mut self,
-        what: &str,
+        label: &str,
         waiting: PendingCall<proto::v3electionpb::CampaignResponse>,
     ) -> LeaderKey {
         let elected = waiting.finish().await;
@@ -322,20 +333,20 @@ impl Session {
             .ok()
             .and_then(|response| response.leader.clone());
         self.record(
-            what,
-            &elected.map(|response| (stable_header(response.header), response.leader)),
+            label,
+            &elected.map(|response| (ids_and_revision(response.header), response.leader)),
         );
         leader.unwrap_or_default()
     }
 }
 
 /// Runs a scenario on both servers, and compares the transcripts.
-async fn compare(extra_flags: &[&str], scenario: impl AsyncFn(&mut Session)) {
+async fn compare_transcripts(extra_flags: &[&str], scenario: impl AsyncFn(&mut RecordingClient)) {
     let mut transcripts = Vec::new();
     for kind in [Kind::Etcd, Kind::Cairn] {
-        let mut session = Session::start(kind, extra_flags).await;
-        scenario(&mut session).await;
-        transcripts.push(std::mem::take(&mut session.transcript));
+        let mut recorder = RecordingClient::start(kind, extra_flags).await;
+        scenario(&mut recorder).await;
+        transcripts.push(std::mem::take(&mut recorder.transcript));
     }
     let etcd = &transcripts[0];
     let cairn = &transcripts[1];
@@ -348,131 +359,140 @@ async fn compare(extra_flags: &[&str], scenario: impl AsyncFn(&mut Session)) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn locks_are_acquired_and_released_in_turn() {
-    compare(&[], async |session| {
+    compare_transcripts(&[], async |recorder| {
         for lease in LEASES {
-            session.grant(lease).await;
+            recorder.grant(lease).await;
         }
 
-        session.lock("n", MISSING_LEASE).await;
-        session.lock("n", -1).await;
-        session.lock("n", LEASES[0]).await;
+        // A lock with a lease that does not exist fails.
+        recorder.lock("n", MISSING_LEASE).await;
+        recorder.lock("n", -1).await;
+        recorder.lock("n", LEASES[0]).await;
         // This lease already holds the lock.
-        session.lock("n", LEASES[0]).await;
-        session.lock("", LEASES[0]).await;
-        session.lock("n/n", LEASES[0]).await;
+        recorder.lock("n", LEASES[0]).await;
+        // The names may be empty or nested.
+        recorder.lock("", LEASES[0]).await;
+        recorder.lock("n/n", LEASES[0]).await;
 
-        let second = session.start_waiting_lock("n", LEASES[1], 2).await;
-        let third = session.start_waiting_lock("n", LEASES[2], 3).await;
-        session.unlock("n/n/11").await;
-        session.unlock("n/11").await;
-        session.record_lock("second", second).await;
+        // A key ends with its lease in hex. Both `n/11` and the nested lock's `n/n/11` are ahead of the next caller.
+        let second = recorder.lock_behind_keys("n", LEASES[1], 2).await;
+        let third = recorder.lock_behind_keys("n", LEASES[2], 3).await;
+        recorder.unlock("n/n/11").await;
+        recorder.unlock("n/11").await;
+        recorder.await_lock("second", second).await;
 
-        // The owner's lease ends.
-        session.revoke(LEASES[1]).await;
-        session.record_lock("third", third).await;
+        // When the holder's lease is revoked, the next waiter gets the lock.
+        recorder.revoke(LEASES[1]).await;
+        recorder.await_lock("third", third).await;
 
-        // The waiter's lease ends, and then its turn comes.
-        session.grant(LEASES[1]).await;
-        let fourth = session.start_waiting_lock("n", LEASES[1], 1).await;
-        session.revoke(LEASES[1]).await;
-        session.unlock("n/13").await;
-        session.record_lock("fourth", fourth).await;
+        // A waiter's lease is revoked before its turn comes.
+        recorder.grant(LEASES[1]).await;
+        let fourth = recorder.lock_behind_keys("n", LEASES[1], 1).await;
+        recorder.revoke(LEASES[1]).await;
+        recorder.unlock("n/13").await;
+        recorder.await_lock("fourth", fourth).await;
 
         // Unlocking a lock that is not held succeeds. Unlocking an empty key fails.
-        session.unlock("n/13").await;
-        session.unlock("nothing").await;
-        session.unlock("").await;
-        let keys = session.keys("n/").await;
-        session.record("keys", &Ok(keys));
+        recorder.unlock("n/13").await;
+        recorder.unlock("nothing").await;
+        recorder.unlock("").await;
+        let keys = recorder.keys("n/").await;
+        recorder.record("keys", &Ok(keys));
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn disconnected_waiter_loses_its_turn() {
-    compare(&[], async |session| {
+    compare_transcripts(&[], async |recorder| {
         for lease in LEASES {
-            session.grant(lease).await;
+            recorder.grant(lease).await;
         }
 
-        session.lock("n", LEASES[0]).await;
-        let disconnected = session.start_waiting_lock("n", LEASES[1], 1).await;
-        let remaining = session.start_waiting_lock("n", LEASES[2], 2).await;
+        // Two clients wait for a held lock, and the first disconnects. Its key is deleted, so the second gets the lock.
+        recorder.lock("n", LEASES[0]).await;
+        let disconnected = recorder.lock_behind_keys("n", LEASES[1], 1).await;
+        let remaining = recorder.lock_behind_keys("n", LEASES[2], 2).await;
         drop(disconnected);
-        session.wait_keys("n/", 2).await;
-        session.unlock("n/11").await;
-        session.record_lock("the remaining waiter", remaining).await;
+        recorder.wait_for_key_count("n/", 2).await;
+        // The holder's key ends with its lease, 0x11.
+        recorder.unlock("n/11").await;
+        recorder.await_lock("the remaining waiter", remaining).await;
 
-        session.campaign("e", LEASES[0], "v".into()).await;
-        let disconnected = session.start_waiting_campaign("e", LEASES[1], 1).await;
+        // The key of a candidate that disconnects is deleted too.
+        recorder.campaign("e", LEASES[0], "v".into()).await;
+        let disconnected = recorder.campaign_behind_keys("e", LEASES[1], 1).await;
         drop(disconnected);
-        session.wait_keys("e/", 1).await;
-        session.leader("e").await;
+        recorder.wait_for_key_count("e/", 1).await;
+        recorder.leader("e").await;
 
         // A held lock survives the client's disconnect, because its lease keeps it.
-        let keys = session.keys("n/").await;
-        session.record("keys", &Ok(keys));
+        let keys = recorder.keys("n/").await;
+        recorder.record("keys", &Ok(keys));
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leaders_are_elected_in_turn() {
-    compare(&[], async |session| {
+    compare_transcripts(&[], async |recorder| {
         for lease in LEASES {
-            session.grant(lease).await;
+            recorder.grant(lease).await;
         }
 
-        // Without a leader.
-        session.leader("e").await;
-        session.proclaim(None, "v").await;
-        session.resign(None).await;
-        session.campaign("e", MISSING_LEASE, "v".into()).await;
+        // Calls on an election that has no leader yet.
+        recorder.leader("e").await;
+        recorder.proclaim(None, "v").await;
+        recorder.resign(None).await;
+        recorder.campaign("e", MISSING_LEASE, "v".into()).await;
 
-        let leader = session.campaign("e", LEASES[0], "v".into()).await;
-        session.campaign("e", LEASES[0], "v".into()).await;
-        session.campaign("e", LEASES[0], "other".into()).await;
-        session.leader("e").await;
-        session.proclaim(Some(leader.clone()), "third").await;
+        // The leader campaigns again with the same value and with another, and then proclaims a third.
+        let leader = recorder.campaign("e", LEASES[0], "v".into()).await;
+        recorder.campaign("e", LEASES[0], "v".into()).await;
+        recorder.campaign("e", LEASES[0], "other".into()).await;
+        recorder.leader("e").await;
+        recorder.proclaim(Some(leader.clone()), "third").await;
 
-        // With leader keys that are not valid.
-        let wrong = LeaderKey {
+        // Calls with leader keys that are not valid: a wrong revision, an unknown lease, and an empty key.
+        let wrong_revision = LeaderKey {
             rev: leader.rev + 1,
             ..leader.clone()
         };
-        session.proclaim(Some(wrong.clone()), "fourth").await;
-        session.resign(Some(wrong)).await;
-        let unknown = LeaderKey {
+        recorder
+            .proclaim(Some(wrong_revision.clone()), "fourth")
+            .await;
+        recorder.resign(Some(wrong_revision)).await;
+        let unknown_lease = LeaderKey {
             lease: MISSING_LEASE,
             ..leader.clone()
         };
-        session.proclaim(Some(unknown), "fifth").await;
-        session.proclaim(Some(LeaderKey::default()), "sixth").await;
-        session.resign(Some(LeaderKey::default())).await;
-        session.leader("e").await;
+        recorder.proclaim(Some(unknown_lease), "fifth").await;
+        recorder.proclaim(Some(LeaderKey::default()), "sixth").await;
+        recorder.resign(Some(LeaderKey::default())).await;
+        recorder.leader("e").await;
 
         // Leadership passes to the waiters in order.
-        let second = session.start_waiting_campaign("e", LEASES[1], 1).await;
-        let third = session.start_waiting_campaign("e", LEASES[2], 2).await;
-        session.resign(Some(leader.clone())).await;
-        let leader = session.record_election("second", second).await;
-        session.leader("e").await;
-        session.revoke(LEASES[1]).await;
-        session.proclaim(Some(leader), "too late").await;
-        session.record_election("third", third).await;
+        let second = recorder.campaign_behind_keys("e", LEASES[1], 1).await;
+        let third = recorder.campaign_behind_keys("e", LEASES[2], 2).await;
+        recorder.resign(Some(leader.clone())).await;
+        let leader = recorder.await_campaign("second", second).await;
+        recorder.leader("e").await;
+        recorder.revoke(LEASES[1]).await;
+        recorder.proclaim(Some(leader), "too late").await;
+        recorder.await_campaign("third", third).await;
 
         // The server does not check whether a waiter's lease has ended.
-        let fourth = session.start_waiting_campaign("e", LEASES[3], 1).await;
-        session.revoke(LEASES[3]).await;
-        session.revoke(LEASES[2]).await;
-        session.record_election("fourth", fourth).await;
-        session.leader("e").await;
+        let fourth = recorder.campaign_behind_keys("e", LEASES[3], 1).await;
+        recorder.revoke(LEASES[3]).await;
+        recorder.revoke(LEASES[2]).await;
+        recorder.await_campaign("fourth", fourth).await;
+        recorder.leader("e").await;
 
-        // Values above the size limits.
-        session
+        // The first value exceeds gRPC's message limit of 2 MiB, the second only the request limit of 1.5 MiB.
+        recorder
             .campaign("big", LEASES[0], vec![0; 1 << 21].into())
             .await;
-        session
+        recorder
             .campaign("big", LEASES[0], vec![0; 1_800_000].into())
             .await;
     })
@@ -481,59 +501,64 @@ async fn leaders_are_elected_in_turn() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn observers_see_every_leader_and_value() {
-    compare(&[], async |session| {
+    compare_transcripts(&[], async |recorder| {
         for lease in LEASES {
-            session.grant(lease).await;
+            recorder.grant(lease).await;
         }
 
-        let mut early = session.observe("e");
-        let leader = session.campaign("e", LEASES[0], "v".into()).await;
-        session.record_observed(&mut early).await;
-        let mut late = session.observe("e");
-        session.record_observed(&mut late).await;
+        // One observer starts before the first campaign, and one after it. Both see the leader.
+        let mut early_observer = recorder.observe("e");
+        let leader = recorder.campaign("e", LEASES[0], "v".into()).await;
+        recorder.record_observed(&mut early_observer).await;
+        let mut late_observer = recorder.observe("e");
+        recorder.record_observed(&mut late_observer).await;
 
-        session.proclaim(Some(leader.clone()), "second").await;
-        session.record_observed(&mut early).await;
-        session.record_observed(&mut late).await;
+        // Both see a new value, and then the next leader.
+        recorder.proclaim(Some(leader.clone()), "second").await;
+        recorder.record_observed(&mut early_observer).await;
+        recorder.record_observed(&mut late_observer).await;
 
-        let next = session.start_waiting_campaign("e", LEASES[1], 1).await;
-        session.resign(Some(leader)).await;
-        let next = session.record_election("next", next).await;
-        session.record_observed(&mut early).await;
-        session.record_observed(&mut late).await;
+        let next = recorder.campaign_behind_keys("e", LEASES[1], 1).await;
+        recorder.resign(Some(leader)).await;
+        let next = recorder.await_campaign("next", next).await;
+        recorder.record_observed(&mut early_observer).await;
+        recorder.record_observed(&mut late_observer).await;
 
-        session.resign(Some(next)).await;
-        // There is no leader for a while.
-        session.campaign("e", LEASES[2], "third".into()).await;
-        session.record_observed(&mut early).await;
-        session.record_observed(&mut late).await;
-        session.campaign("e", LEASES[2], "fourth".into()).await;
-        session.record_observed(&mut early).await;
+        // The leader resigns while no candidate waits. Both observers see the leader that is elected later.
+        recorder.resign(Some(next)).await;
+        recorder.campaign("e", LEASES[2], "third".into()).await;
+        recorder.record_observed(&mut early_observer).await;
+        recorder.record_observed(&mut late_observer).await;
+        recorder.campaign("e", LEASES[2], "fourth".into()).await;
+        recorder.record_observed(&mut early_observer).await;
 
-        let compacted = session.request(CompactionRequest {
+        // An observer still gets its unread update after the history up to an earlier revision is compacted.
+        let compaction = recorder.request(CompactionRequest {
             revision: 5,
             physical: true,
         });
-        session.kv.compact(compacted).await.unwrap();
-        session.record_observed(&mut late).await;
-        session.leader("e").await;
+        recorder.kv.compact(compaction).await.unwrap();
+        recorder.record_observed(&mut late_observer).await;
+        recorder.leader("e").await;
     })
     .await;
 }
 
-/// Each server chooses its own lease IDs, so only their properties are compared.
+/// With lease 0, the server grants a lease of 60 seconds. Each server chooses its own lease IDs, so the transcripts
+/// cannot be compared, and the test checks properties instead.
 #[tokio::test(flavor = "multi_thread")]
 async fn call_without_lease_gets_60_second_lease() {
     for kind in [Kind::Etcd, Kind::Cairn] {
-        let mut session = Session::start(kind, &[]).await;
-        let locked = await_response(session.lock.lock(lock_request("n", 0)))
+        let mut recorder = RecordingClient::start(kind, &[]).await;
+        let locked = await_response(recorder.lock.lock(lock_request("n", 0)))
             .await
             .unwrap();
+        // The lock's key ends with the ID of the granted lease in hex.
         let key = std::str::from_utf8(&locked.key).unwrap();
         let id = i64::from_str_radix(key.strip_prefix("n/").unwrap(), 16).unwrap();
 
         let campaign = campaign_request("e", 0, "v".into());
-        let elected = await_response(session.election.campaign(campaign))
+        let elected = await_response(recorder.election.campaign(campaign))
             .await
             .unwrap();
         let leader = elected.leader.unwrap();
@@ -542,7 +567,7 @@ async fn call_without_lease_gets_60_second_lease() {
 
         for id in [id, leader.lease] {
             let request = LeaseTimeToLiveRequest { id, keys: true };
-            let lease = await_response(session.lease.lease_time_to_live(request))
+            let lease = await_response(recorder.lease.lease_time_to_live(request))
                 .await
                 .unwrap();
             assert_eq!(lease.granted_ttl, 60, "{kind:?}");
@@ -550,69 +575,71 @@ async fn call_without_lease_gets_60_second_lease() {
         }
 
         // A proclamation without a lease grants one, and attaches the key to it.
-        let anonymous = LeaderKey {
+        let without_lease = LeaderKey {
             lease: 0,
             ..leader.clone()
         };
-        session.proclaim(Some(anonymous), "w").await;
-        let keys = session.keys("e/").await;
+        recorder.proclaim(Some(without_lease), "w").await;
+        let keys = recorder.keys("e/").await;
         assert_eq!(keys[0].value, "w", "{kind:?}");
         assert!(![0, leader.lease].contains(&keys[0].lease), "{kind:?}");
     }
 }
 
+/// Locks and campaigns are transactions internally, so the limit of operations in a transaction applies to them.
 #[tokio::test(flavor = "multi_thread")]
 async fn max_txn_ops_applies_to_locks() {
-    compare(&["--max-txn-ops=1"], async |session| {
-        session.grant(LEASES[0]).await;
-        session.lock("n", LEASES[0]).await;
-        session.campaign("e", LEASES[0], "v".into()).await;
+    compare_transcripts(&["--max-txn-ops=1"], async |recorder| {
+        recorder.grant(LEASES[0]).await;
+        recorder.lock("n", LEASES[0]).await;
+        recorder.campaign("e", LEASES[0], "v".into()).await;
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn locks_use_permissions_of_caller() {
-    compare(&[], async |session| {
+    compare_transcripts(&[], async |recorder| {
         for lease in LEASES {
-            session.grant(lease).await;
+            recorder.grant(lease).await;
         }
-        enable_auth(session).await;
+        enable_auth(recorder).await;
 
-        // Without a token, then with an invalid one.
-        session.lock("n", LEASES[0]).await;
-        session.campaign("n", LEASES[0], "v".into()).await;
-        session.leader("n").await;
-        session.token = Some("nosuch.1".to_owned());
-        session.lock("n", LEASES[0]).await;
-        session.leader("n").await;
+        // Calls without a token, and then with an invalid token, are refused.
+        recorder.lock("n", LEASES[0]).await;
+        recorder.campaign("n", LEASES[0], "v".into()).await;
+        recorder.leader("n").await;
+        recorder.token = Some("nosuch.1".to_owned());
+        recorder.lock("n", LEASES[0]).await;
+        recorder.leader("n").await;
 
-        // ann has access only below `n/`.
-        session.token = Some(token(session, "ann").await);
-        session.lock("n", LEASES[0]).await;
-        session.lock("other", LEASES[1]).await;
-        session.campaign("other", LEASES[1], "v".into()).await;
-        session.leader("other").await;
-        session.unlock("other/11").await;
-        let second = session.start_waiting_lock("n", LEASES[1], 1).await;
-        session.unlock("n/11").await;
-        session.record_lock("second", second).await;
-        session.unlock("n/12").await;
+        // ann has access only below `n/`. A lock's key ends with its lease in hex, from 0x11 on.
+        recorder.token = Some(authenticate(recorder, "ann").await);
+        recorder.lock("n", LEASES[0]).await;
+        recorder.lock("other", LEASES[1]).await;
+        recorder.campaign("other", LEASES[1], "v".into()).await;
+        recorder.leader("other").await;
+        recorder.unlock("other/11").await;
+        let second = recorder.lock_behind_keys("n", LEASES[1], 1).await;
+        recorder.unlock("n/11").await;
+        recorder.await_lock("second", second).await;
+        recorder.unlock("n/12").await;
 
-        let leader = session.campaign("n", LEASES[2], "v".into()).await;
-        let mut observer = session.observe("n");
-        session.record_observed(&mut observer).await;
-        session.proclaim(Some(leader.clone()), "w").await;
-        session.record_observed(&mut observer).await;
-        session.token = None;
-        session.resign(Some(leader)).await;
+        // ann may also campaign, observe and proclaim there. Resigning without a token is refused.
+        let leader = recorder.campaign("n", LEASES[2], "v".into()).await;
+        let mut observer = recorder.observe("n");
+        recorder.record_observed(&mut observer).await;
+        recorder.proclaim(Some(leader.clone()), "w").await;
+        recorder.record_observed(&mut observer).await;
+        recorder.token = None;
+        recorder.resign(Some(leader)).await;
     })
     .await;
 }
 
 /// Creates root, and ann with full access below `n/`.
-async fn enable_auth(session: &mut Session) {
-    let auth = &mut session.auth;
+async fn enable_auth(recorder: &mut RecordingClient) {
+    let auth = &mut recorder.auth;
     for role in ["root", "r"] {
         let name = role.to_owned();
         auth.role_add(AuthRoleAddRequest { name }).await.unwrap();
@@ -629,37 +656,38 @@ async fn enable_auth(session: &mut Session) {
     auth.role_grant_permission(permission).await.unwrap();
 
     for (user, role) in [("root", "root"), ("ann", "r")] {
-        let added = AuthUserAddRequest {
+        let add_user = AuthUserAddRequest {
             name: user.to_owned(),
             password: "p".to_owned(),
             ..AuthUserAddRequest::default()
         };
-        auth.user_add(added).await.unwrap();
-        let granted = AuthUserGrantRoleRequest {
+        auth.user_add(add_user).await.unwrap();
+        let grant_role = AuthUserGrantRoleRequest {
             user: user.to_owned(),
             role: role.to_owned(),
         };
-        auth.user_grant_role(granted).await.unwrap();
+        auth.user_grant_role(grant_role).await.unwrap();
     }
     auth.auth_enable(AuthEnableRequest {}).await.unwrap();
 }
 
-async fn token(session: &mut Session, user: &str) -> String {
+/// Authenticates as root or ann, and returns the auth token.
+async fn authenticate(recorder: &mut RecordingClient, user: &str) -> String {
     let request = AuthenticateRequest {
         name: user.to_owned(),
         password: "p".to_owned(),
     };
-    let response = session.auth.authenticate(request).await.unwrap();
+    let response = recorder.auth.authenticate(request).await.unwrap();
     response.into_inner().token
 }
 
-/// etcd has metrics for these services only after their first use.
+/// etcd has metrics for the lock and election services only after their first use.
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_metrics_appear_after_first_use() {
-    let mut found = Vec::new();
+    let mut metrics_by_server = Vec::new();
     for kind in [Kind::Etcd, Kind::Cairn] {
-        let mut session = Session::start(kind, &[]).await;
-        let port: u16 = session
+        let mut recorder = RecordingClient::start(kind, &[]).await;
+        let port: u16 = recorder
             .server
             .url()
             .rsplit(':')
@@ -667,7 +695,8 @@ async fn lock_metrics_appear_after_first_use() {
             .unwrap()
             .parse()
             .unwrap();
-        let lines = || {
+        // Reads the call counters of the lock and election services.
+        let lock_metrics = || {
             let (_, text) = process::page(port, "/metrics").unwrap();
             let is_relevant = |line: &&str| {
                 let call_metrics = ["grpc_server_started_total", "grpc_server_handled_total"];
@@ -683,22 +712,25 @@ async fn lock_metrics_appear_after_first_use() {
             lines
         };
 
-        assert_eq!(lines(), Vec::<String>::new(), "{kind:?}");
-        session.grant(LEASES[0]).await;
-        session.lock("n", LEASES[0]).await;
-        session.lock("n", MISSING_LEASE).await;
-        session.leader("e").await;
-        found.push(lines());
+        assert_eq!(lock_metrics(), Vec::<String>::new(), "{kind:?}");
+        recorder.grant(LEASES[0]).await;
+        recorder.lock("n", LEASES[0]).await;
+        recorder.lock("n", MISSING_LEASE).await;
+        recorder.leader("e").await;
+        metrics_by_server.push(lock_metrics());
     }
-    assert_eq!(found[1], found[0]);
+    assert_eq!(metrics_by_server[1], metrics_by_server[0]);
 }
 
-/// The status code and message, if any, that a client receives when it only sends a deadline and lets it pass.
-async fn call_until_deadline(server: &Server) -> Option<(String, String)> {
+/// Sends a lock call with a deadline of 500 ms from a plain HTTP/2 client, which does not enforce the deadline itself.
+/// Returns the gRPC status code and message, or `None` if the server resets the stream.
+async fn lock_with_deadline(server: &Server) -> Option<(String, String)> {
     let client = Client::builder(TokioExecutor::new())
         .http2_only(true)
         .build_http::<Full<Bytes>>();
-    let request = lock_request("n", 0).encode_to_vec();
+    let no_lease = 0;
+    let request = lock_request("n", no_lease).encode_to_vec();
+    // A gRPC message begins with a compression flag (0) and its length.
     let mut body = vec![0];
     body.extend((request.len() as u32).to_be_bytes());
     body.extend(request);
@@ -706,11 +738,11 @@ async fn call_until_deadline(server: &Server) -> Option<(String, String)> {
     let request = http::Request::post(format!("{}/v3lockpb.Lock/Lock", server.url()))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
-        .header("grpc-timeout", "500m")
+        .header("grpc-timeout", "500m") // 500 milliseconds.
         .body(Full::new(body.into()))
         .unwrap();
 
-    let response = tokio::time::timeout(LIMIT, client.request(request)).await;
+    let response = tokio::time::timeout(TIMEOUT, client.request(request)).await;
     let (head, body) = response.expect("no answer in time").ok()?.into_parts();
     let trailers = body.collect().await.unwrap().trailers().cloned();
     let header = |name: &str| {
@@ -724,15 +756,15 @@ async fn call_until_deadline(server: &Server) -> Option<(String, String)> {
 #[tokio::test(flavor = "multi_thread")]
 async fn waiting_lock_ends_at_deadline() {
     for kind in [Kind::Etcd, Kind::Cairn] {
-        let mut session = Session::start(kind, &[]).await;
-        session.grant(LEASES[0]).await;
-        session.lock("n", LEASES[0]).await;
-        let status = call_until_deadline(&session.server).await;
-        // etcd may close the stream at the same moment instead, as its clients do.
-        let is_closed = kind == Kind::Etcd && status.is_none();
+        let mut recorder = RecordingClient::start(kind, &[]).await;
+        recorder.grant(LEASES[0]).await;
+        recorder.lock("n", LEASES[0]).await;
+        let status = lock_with_deadline(&recorder.server).await;
+        // etcd may reset the stream at the deadline instead of sending a status. Code 4 is DEADLINE_EXCEEDED.
+        let etcd_reset_stream = kind == Kind::Etcd && status.is_none();
         let expected = ("4".to_owned(), "context deadline exceeded".to_owned());
         assert!(
-            is_closed || status == Some(expected),
+            etcd_reset_stream || status == Some(expected),
             "{kind:?}: {status:?}"
         );
     }

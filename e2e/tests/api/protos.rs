@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, process::Command};
 
 use prost_reflect::{Cardinality, DescriptorPool, Kind};
 
-/// What etcd has and we do not, with the reason.
-const NOT_OURS: &[(&str, &str)] = &[
+/// The definitions that etcd has and Cairn omits on purpose: (name, reason).
+const OMITTED: &[(&str, &str)] = &[
     ("raftpb.ConfChangeV2", NO_JOINT_CHANGES),
     ("raftpb.ConfChangeSingle", NO_JOINT_CHANGES),
     ("raftpb.ConfChangeTransition", NO_JOINT_CHANGES),
@@ -14,7 +14,8 @@ const NOT_OURS: &[(&str, &str)] = &[
 const NO_JOINT_CHANGES: &str =
     "a joint change kills real etcd members: none is ever written or accepted";
 
-fn etcd_lines() -> BTreeSet<String> {
+/// Describes etcd's definitions, one line for each message, field, enum value and RPC.
+fn etcd_definitions() -> BTreeSet<String> {
     let output = Command::new("go")
         .args(["run", "-trimpath", "./prototool"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
@@ -26,7 +27,8 @@ fn etcd_lines() -> BTreeSet<String> {
     text.lines().map(str::to_owned).collect()
 }
 
-fn our_lines() -> BTreeSet<String> {
+/// Describes Cairn's definitions in the same format as `etcd_definitions`.
+fn our_definitions() -> BTreeSet<String> {
     let pool = DescriptorPool::decode(proto::DESCRIPTORS).unwrap();
     let mut lines = BTreeSet::new();
     for message in pool
@@ -42,7 +44,7 @@ fn our_lines() -> BTreeSet<String> {
             };
             let kind = match field.kind() {
                 Kind::Message(message) => message.full_name().to_owned(),
-                Kind::Enum(values) => values.full_name().to_owned(),
+                Kind::Enum(enumeration) => enumeration.full_name().to_owned(),
                 scalar => format!("{scalar:?}").to_lowercase(),
             };
             let name = field.full_name();
@@ -51,11 +53,11 @@ fn our_lines() -> BTreeSet<String> {
         }
     }
 
-    for values in pool.all_enums() {
-        for value in values.values() {
+    for enumeration in pool.all_enums() {
+        for value in enumeration.values() {
             let name = value.name();
             let number = value.number();
-            lines.insert(format!("value {} {name} {number}", values.full_name()));
+            lines.insert(format!("value {} {name} {number}", enumeration.full_name()));
         }
     }
 
@@ -73,34 +75,37 @@ fn our_lines() -> BTreeSet<String> {
         ));
     }
 
+    // Protobuf's own types are not part of etcd's API.
     lines.retain(|line| !line.contains("google.protobuf."));
     lines
 }
 
 #[test]
 fn proto_files_match_etcd_descriptors() {
-    let etcd_lines = etcd_lines();
-    let our_lines = our_lines();
+    let etcd_definitions = etcd_definitions();
+    let our_definitions = our_definitions();
+    // Guard against a comparison of two nearly empty sets.
     assert!(
-        etcd_lines.len() > 400,
-        "etcd's side names only {}",
-        etcd_lines.len()
+        etcd_definitions.len() > 400,
+        "only {} definitions were found in etcd",
+        etcd_definitions.len()
     );
 
-    let is_required = |line: &&String| !NOT_OURS.iter().any(|(what, _)| line.contains(what));
-    let missing: Vec<_> = etcd_lines
-        .difference(&our_lines)
+    let is_required = |line: &&String| !OMITTED.iter().any(|(name, _)| line.contains(name));
+    let missing: Vec<_> = etcd_definitions
+        .difference(&our_definitions)
         .filter(is_required)
         .collect();
-    let extra: Vec<_> = our_lines.difference(&etcd_lines).collect();
+    let extra: Vec<_> = our_definitions.difference(&etcd_definitions).collect();
     assert!(missing.is_empty(), "etcd has, and we do not: {missing:#?}");
     assert!(extra.is_empty(), "we have, and etcd does not: {extra:#?}");
 
-    for (what, why) in NOT_OURS {
-        let is_used = etcd_lines.iter().any(|line| line.contains(what));
+    // Every omitted name must still exist in etcd.
+    for (name, reason) in OMITTED {
+        let exists_in_etcd = etcd_definitions.iter().any(|line| line.contains(name));
         assert!(
-            is_used,
-            "{what} is excused ({why}) and etcd does not have it"
+            exists_in_etcd,
+            "{name} is omitted ({reason}), but etcd does not have it"
         );
     }
 }

@@ -19,19 +19,20 @@ use proto::etcdserverpb::{
 };
 use tonic::transport::Channel;
 
-/// Small enough to be reached soon, large enough for etcd's own pages.
-const QUOTA: &str = "--quota-backend-bytes=8388608";
+/// A quota of 8 MiB: small enough to be reached soon, and large enough for the overhead of etcd's database.
+const QUOTA_FLAG: &str = "--quota-backend-bytes=8388608";
 const VALUE_BYTES: usize = 300 << 10;
-/// The column of `endpoint status` with the alarms.
+/// The "errors" column of `endpoint status`, which lists the alarms.
 const ERRORS_COLUMN: usize = 13;
 /// The lease that the scenarios grant first.
 const LEASE: i64 = 70;
 
-fn start_both(folder: &Path, more: &[&str]) -> [Server; 2] {
+/// Starts Cairn (index 0) and etcd (index 1) with the same extra flags.
+fn start_both(folder: &Path, extra_flags: &[&str]) -> [Server; 2] {
     [(Kind::Cairn, "cairn"), (Kind::Etcd, "etcd")].map(|(kind, name)| {
         let folder = folder.join(name);
         std::fs::create_dir(&folder).unwrap();
-        Server::start(kind, &folder, more)
+        Server::start(kind, &folder, extra_flags)
     })
 }
 
@@ -55,11 +56,17 @@ fn put_request(key: &str, value: &str) -> PutRequest {
     }
 }
 
-fn range_request(key: &str, serializable: bool) -> RangeRequest {
+fn range_request(key: &str) -> RangeRequest {
     RangeRequest {
         key: key.to_owned().into(),
-        serializable,
         ..RangeRequest::default()
+    }
+}
+
+fn serializable_range_request(key: &str) -> RangeRequest {
+    RangeRequest {
+        serializable: true,
+        ..range_request(key)
     }
 }
 
@@ -72,7 +79,7 @@ fn txn_with(request: Request) -> TxnRequest {
     }
 }
 
-/// The part of [`collect_responses`] that calls the KV service.
+/// Sends each kind of KV request, and returns `(label, summary)` for each. `revision` is the revision to compact.
 async fn collect_kv_responses(channel: &Channel, revision: i64) -> Vec<(&'static str, String)> {
     let mut kv = KvClient::new(channel.clone());
     let mut responses = Vec::new();
@@ -81,23 +88,20 @@ async fn collect_kv_responses(channel: &Channel, revision: i64) -> Vec<(&'static
         key: "nothing".into(),
         ..DeleteRangeRequest::default()
     };
-    let read = Request::RequestRange(range_request("k", false));
-    let serializable_read = Request::RequestRange(range_request("k", true));
+    let read = Request::RequestRange(range_request("k"));
+    let serializable_read = Request::RequestRange(serializable_range_request("k"));
     let write = Request::RequestPut(put_request("k", "v"));
     responses.push(("put", summarize(kv.put(put_request("k", "v")).await)));
+    responses.push(("range", summarize(kv.range(range_request("k")).await)));
     responses.push((
-        "range",
-        summarize(kv.range(range_request("k", false)).await),
-    ));
-    responses.push((
-        "range here",
-        summarize(kv.range(range_request("k", true)).await),
+        "serializable range",
+        summarize(kv.range(serializable_range_request("k")).await),
     ));
     responses.push(("delete", summarize(kv.delete_range(delete.clone()).await)));
     responses.push(("txn put", summarize(kv.txn(txn_with(write)).await)));
     responses.push(("txn range", summarize(kv.txn(txn_with(read)).await)));
     responses.push((
-        "txn range here",
+        "txn serializable range",
         summarize(kv.txn(txn_with(serializable_read)).await),
     ));
     let delete = Request::RequestDeleteRange(delete);
@@ -115,7 +119,8 @@ async fn collect_kv_responses(channel: &Channel, revision: i64) -> Vec<(&'static
     responses
 }
 
-/// A member's responses to each kind of request, in a fixed order. `revision` is the revision to compact.
+/// Sends each kind of request to a member in a fixed order, and returns `(label, summary)` for each. `revision` is the
+/// revision to compact, and `lease` an existing lease, which is renewed and revoked.
 async fn collect_responses(
     channel: &Channel,
     revision: i64,
@@ -159,6 +164,7 @@ async fn collect_responses(
             ..WatchCreateRequest::default()
         })),
     };
+    // Keep the request stream open after the first request.
     let requests = tokio_stream::StreamExt::chain(
         tokio_stream::once(create),
         tokio_stream::pending::<WatchRequest>(),
@@ -174,14 +180,16 @@ async fn collect_responses(
         responses.push(("member list", summarize(cluster.member_list(list).await)));
     }
 
-    let get = AlarmRequest::default();
-    responses.push(("alarms", summarize(maintenance.alarm(get).await)));
+    // The default action is GET.
+    let list_alarms = AlarmRequest::default();
+    responses.push(("alarms", summarize(maintenance.alarm(list_alarms).await)));
     responses.push((
         "status",
         summarize(maintenance.status(StatusRequest {}).await),
     ));
     let hash = HashKvRequest { revision: 0 };
     responses.push(("hash", summarize(maintenance.hash_kv(hash).await)));
+    // No member has this ID.
     let move_leader = MoveLeaderRequest { target_id: 1 };
     let moved = maintenance.move_leader(move_leader).await;
     responses.push(("move leader", summarize(moved)));
@@ -197,8 +205,8 @@ fn assert_same(cairn: &[(&str, String)], etcd: &[(&str, String)]) {
     assert_eq!(cairn.len(), etcd.len());
 }
 
-/// Compares HTTP pages of both servers, ignoring the order of lines.
-fn assert_same_pages(servers: &[Server; 2], paths: &[&str]) {
+/// Compares the responses of both servers' HTTP endpoints, ignoring the order of lines.
+fn assert_same_http_responses(servers: &[Server; 2], paths: &[&str]) {
     for path in paths {
         // etcd lists its checks in random order.
         let [cairn, etcd] = [0, 1].map(|index| {
@@ -211,7 +219,8 @@ fn assert_same_pages(servers: &[Server; 2], paths: &[&str]) {
     }
 }
 
-const PAGES: &[&str] = &[
+/// The HTTP health endpoints that an alarm may affect.
+const HEALTH_PATHS: &[&str] = &[
     "/health",
     "/health?exclude=NOSPACE",
     "/health?exclude=NOSPACE&exclude=CORRUPT",
@@ -222,7 +231,8 @@ const PAGES: &[&str] = &[
     "/livez?verbose",
 ];
 
-/// Grants [`LEASE`], and puts keys until the quota refuses one. Returns the revision.
+/// Puts keys until the quota refuses one, and returns the store's revision. It first grants [`LEASE`], because a full
+/// store refuses grants.
 async fn fill_until_refused(server: &Server, value: &str) -> i64 {
     let mut kv = KvClient::new(channel(server.url()));
     let lease = LeaseGrantRequest {
@@ -237,7 +247,7 @@ async fn fill_until_refused(server: &Server, value: &str) -> i64 {
             Ok(_) => written += 1,
             Err(refusal) => break refusal,
         }
-        assert!(written < 100, "no quota");
+        assert!(written < 100, "the quota is not enforced");
     };
 
     assert_eq!(
@@ -245,17 +255,17 @@ async fn fill_until_refused(server: &Server, value: &str) -> i64 {
         "ResourceExhausted: etcdserver: mvcc: database space exceeded"
     );
     assert!(written > 8, "full after {written}");
-    // The rejected write is not stored. If etcd reaches its quota between the check and the write, it both stores
-    // and rejects it.
-    let refused = kv.range(range_request(&format!("k{written}"), false)).await;
-    let stored = refused.unwrap().into_inner().count;
+    // Cairn never stores the rejected write. But etcd may, if it reaches its quota between its check and the write.
+    let read_back = kv.range(range_request(&format!("k{written}"))).await;
+    let stored = read_back.unwrap().into_inner().count;
     assert!(stored == 0 || server.kind() == Kind::Etcd);
+    // An empty store has revision 1, and each stored put adds one.
     1 + written + stored
 }
 
 /// Deletes the keys of [`fill_until_refused`], compacts and defragments. Asserts that the database shrinks.
-async fn reclaim_space(server: &Server, etcdctl: &Etcdctl, keys: i64) {
-    for n in 0..keys {
+async fn reclaim_space(server: &Server, etcdctl: &Etcdctl, key_count: i64) {
+    for n in 0..key_count {
         let delete = DeleteRangeRequest {
             key: format!("k{n}").into(),
             ..DeleteRangeRequest::default()
@@ -271,21 +281,25 @@ async fn reclaim_space(server: &Server, etcdctl: &Etcdctl, keys: i64) {
         .unwrap()
         .into_inner();
     let revision = status.header.unwrap().revision;
-    let full = status.db_size;
+    let size_before = status.db_size;
     let compacted = etcdctl.run(&["compaction", "--physical", &revision.to_string()]);
     assert_eq!(compacted.code, 0, "{}", compacted.errors);
     maintenance.defragment(DefragmentRequest {}).await.unwrap();
     let status = maintenance.status(StatusRequest {}).await.unwrap();
-    let now = status.into_inner().db_size;
-    assert!(now < full / 4, "{now} of {full} bytes are left");
+    let size_after = status.into_inner().db_size;
+    assert!(
+        size_after < size_before / 4,
+        "{size_after} of {size_before} bytes are left"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_store_refuses_and_recovers_like_etcd() {
     let folder = tempfile::tempdir().unwrap();
-    let servers = start_both(folder.path(), &[QUOTA]);
+    let servers = start_both(folder.path(), &[QUOTA_FLAG]);
     let binary = tool("etcdctl");
     let etcdctl = [0, 1].map(|index| Etcdctl::new(&binary, servers[index].url()));
+    // Runs etcdctl against one server, with placeholders such as `ID` for what differs between the servers.
     let run =
         |index: usize, arguments: &[&str]| etcdctl[index].masked(&etcdctl[index].run(arguments));
     let compare = |arguments: &[&str]| {
@@ -294,12 +308,14 @@ async fn full_store_refuses_and_recovers_like_etcd() {
         cairn
     };
 
+    // Fill both stores. They hold different numbers of keys, so each has its own revision.
     let value = "v".repeat(VALUE_BYTES);
     let revisions = [
         fill_until_refused(&servers[0], &value).await,
         fill_until_refused(&servers[1], &value).await,
     ];
 
+    // With the NOSPACE alarm raised, both must refuse and allow the same requests.
     assert_eq!(
         compare(&["alarm", "list"]).output.trim(),
         "memberID:ID alarm:NOSPACE"
@@ -319,18 +335,20 @@ async fn full_store_refuses_and_recovers_like_etcd() {
 
     let mut responses = Vec::new();
     for (index, server) in servers.iter().enumerate() {
-        responses
-            .push(collect_responses(&channel(server.url()), revisions[index] - 2, LEASE).await);
+        let revision_to_compact = revisions[index] - 2; // Any revision in the history.
+        responses.push(collect_responses(&channel(server.url()), revision_to_compact, LEASE).await);
     }
     assert_same(&responses[0], &responses[1]);
-    assert_same_pages(&servers, PAGES);
+    assert_same_http_responses(&servers, HEALTH_PATHS);
 
     // Recover: delete, compact, defragment, disarm.
     for (index, server) in servers.iter().enumerate() {
-        reclaim_space(server, &etcdctl[index], revisions[index] - 1).await;
+        // An empty store has revision 1, and each key added one.
+        let key_count = revisions[index] - 1;
+        reclaim_space(server, &etcdctl[index], key_count).await;
     }
 
-    // The alarm stays until it is disarmed.
+    // The alarm stays until it is disarmed. A second disarm finds nothing.
     compare(&["put", "x", "y"]);
     compare(&["alarm", "disarm"]);
     compare(&["alarm", "disarm"]);
@@ -340,11 +358,11 @@ async fn full_store_refuses_and_recovers_like_etcd() {
     for server in &servers {
         put(server.url(), "large", &value).await;
     }
-    assert_same_pages(&servers, PAGES);
+    assert_same_http_responses(&servers, HEALTH_PATHS);
 }
 
-/// Sends one alarm request and returns the result.
-async fn alarm(
+/// Sends one alarm request, and returns the alarms of the response in sorted order.
+async fn send_alarm(
     server: &Server,
     action: AlarmAction,
     member_id: u64,
@@ -379,7 +397,7 @@ async fn manual_alarms_match_etcd() {
     }
 
     let steps = [
-        // Action, member ID, alarm.
+        // (action, member ID, alarm type). The servers accept any member ID. `None` is `AlarmType::None`.
         (Get, 0, None),
         (Activate, 7, Nospace),
         (Activate, 7, Nospace),
@@ -400,39 +418,43 @@ async fn manual_alarms_match_etcd() {
     ];
 
     for (action, member, kind) in steps {
-        let cairn = alarm(&servers[0], action, member, kind).await;
-        let etcd = alarm(&servers[1], action, member, kind).await;
+        let cairn = send_alarm(&servers[0], action, member, kind).await;
+        let etcd = send_alarm(&servers[1], action, member, kind).await;
         assert_eq!(cairn, etcd, "{action:?} {member} {kind:?}");
     }
-    assert_same_pages(&servers, PAGES);
+    assert_same_http_responses(&servers, HEALTH_PATHS);
 
     // A raised alarm survives a restart, and rejects the same requests as in etcd.
     let mut servers = servers;
+    let (member_id, revision_to_compact) = (5, 2);
     for kind in [Nospace, Corrupt] {
         for server in &mut servers {
-            alarm(server, Activate, 5, kind).await;
+            send_alarm(server, Activate, member_id, kind).await;
             server.kill();
             server.restart();
         }
 
         let mut responses = Vec::new();
         for server in &servers {
-            responses.push(collect_responses(&channel(server.url()), 2, LEASE).await);
+            responses
+                .push(collect_responses(&channel(server.url()), revision_to_compact, LEASE).await);
         }
         assert_same(&responses[0], &responses[1]);
-        let put = responses[0][0].1.as_str();
+        // The first of the collected requests is a put.
+        let cairn_responses = &responses[0];
+        let (_, put_summary) = &cairn_responses[0];
         match kind {
-            Corrupt => assert_eq!(put, "DataLoss: etcdserver: corrupt cluster"),
+            Corrupt => assert_eq!(put_summary, "DataLoss: etcdserver: corrupt cluster"),
             _ => assert_eq!(
-                put,
+                put_summary,
                 "ResourceExhausted: etcdserver: mvcc: database space exceeded"
             ),
         }
-        assert_same_pages(&servers, PAGES);
+        assert_same_http_responses(&servers, HEALTH_PATHS);
 
         for server in &servers {
-            alarm(server, Deactivate, 5, kind).await;
-            // The revoke of the round before may have been carried out.
+            send_alarm(server, Deactivate, member_id, kind).await;
+            // Grant the lease again for the next round, in case `collect_responses` succeeded in revoking it.
             let lease = LeaseGrantRequest {
                 id: LEASE,
                 ttl: 3600,
@@ -450,11 +472,12 @@ async fn manual_alarms_match_etcd() {
 async fn learner_responses_match_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let mut responses = Vec::new();
-    let mut pages = Vec::new();
+    let mut health_responses = Vec::new();
     for (kind, voter_name, learner_name) in [(Kind::Cairn, "a", "b"), (Kind::Etcd, "c", "d")] {
-        let first = Member::new(kind, voter_name);
-        let second = Member::new(kind, learner_name);
-        let mut voter = first.launch(folder.path(), &[&first], "new");
+        // Start one voter with a key and a lease.
+        let voter_member = Member::new(kind, voter_name);
+        let learner_member = Member::new(kind, learner_name);
+        let mut voter = voter_member.launch(folder.path(), &[&voter_member], "new");
         voter.wait_ready();
         put(voter.url(), "k", "v").await;
         let lease = LeaseGrantRequest {
@@ -464,47 +487,57 @@ async fn learner_responses_match_etcd() {
         let mut leases = LeaseClient::new(channel(voter.url()));
         leases.lease_grant(lease).await.unwrap();
 
+        // Add a learner and start it.
         let mut cluster = ClusterClient::new(channel(voter.url()));
         let add = MemberAddRequest {
-            peer_ur_ls: vec![second.peer_url().to_owned()],
+            peer_ur_ls: vec![learner_member.peer_url().to_owned()],
             is_learner: true,
         };
         eventually("add", async || cluster.member_add(add.clone()).await).await;
-        let mut learner = second.launch(folder.path(), &[&first, &second], "existing");
+        let mut learner =
+            learner_member.launch(folder.path(), &[&voter_member, &learner_member], "existing");
         learner.wait_ready();
 
         let mut maintenance = MaintenanceClient::new(channel(learner.url()));
         let status = maintenance.status(StatusRequest {}).await.unwrap();
         assert!(status.into_inner().is_learner);
-        responses.push(collect_responses(&channel(learner.url()), 2, LEASE).await);
-        pages.push(
+        // Record which requests the learner serves, and what its health endpoints report.
+        let revision_to_compact = 2;
+        responses
+            .push(collect_responses(&channel(learner.url()), revision_to_compact, LEASE).await);
+        health_responses.push(
             ["/health", "/health?serializable=true", "/readyz", "/livez"]
-                .map(|path| sorted(page(port(&learner), path).unwrap())),
+                .map(|path| sort_lines(page(port(&learner), path).unwrap())),
         );
     }
 
     assert_same(&responses[0], &responses[1]);
-    assert_eq!(pages[0], pages[1], "cairn left, etcd right");
+    assert_eq!(
+        health_responses[0], health_responses[1],
+        "cairn left, etcd right"
+    );
 }
 
-/// etcd lists its checks in the order of a map, which changes.
-fn sorted((status, body): (u16, String)) -> (u16, Vec<String>) {
+/// Sorts the lines of an HTTP response, because etcd lists its health checks in random order.
+fn sort_lines((status, body): (u16, String)) -> (u16, Vec<String>) {
     let mut lines: Vec<String> = body.lines().map(str::to_owned).collect();
     lines.sort();
     (status, lines)
 }
 
-/// People compact a store that is nearly full, and the hash of a large one takes minutes.
+/// Users compact a store that is nearly full, and hashing a large store for the compaction takes minutes. The NOSPACE
+/// alarm must be raised during that time too.
 #[tokio::test]
 async fn nospace_alarm_does_not_wait_for_compaction_hash() {
     let folder = tempfile::tempdir().unwrap();
-    // The other member takes the puts, so the small one finds that it is full only when it applies them.
+    // The puts go to the member without the small quota, so "small" finds that it is full only when it applies them.
     let small = Member::new(Kind::Cairn, "small")
-        .with_flags(vec![QUOTA.to_owned()])
+        .with_flags(vec![QUOTA_FLAG.to_owned()])
         .with_failpoints("compactBeforeHash=sleep(\"1000s\")");
     let members = [Member::new(Kind::Cairn, "large"), small];
-    let servers = Server::found(folder.path(), &members);
+    let servers = Server::start_cluster(folder.path(), &members);
 
+    // Start a compaction, whose hash never finishes on "small".
     let url = servers[0].url();
     put(url, "k", "v").await;
     let mut kv = KvClient::new(channel(url));
@@ -514,6 +547,7 @@ async fn nospace_alarm_does_not_wait_for_compaction_hash() {
     };
     kv.compact(compact).await.unwrap();
 
+    // 30 values of 300 KiB exceed the quota of 8 MiB.
     let value = "v".repeat(VALUE_BYTES);
     for _ in 0..30 {
         // Once the alarm is raised, puts are refused.
@@ -521,8 +555,11 @@ async fn nospace_alarm_does_not_wait_for_compaction_hash() {
     }
     eventually("the alarm", async || {
         let result = summarize(kv.put(put_request("k", "v")).await);
-        let is_full = result.contains("database space exceeded");
-        is_full.then_some(()).ok_or(result)
+        if result.contains("database space exceeded") {
+            Ok(())
+        } else {
+            Err(result)
+        }
     })
     .await;
 }
@@ -538,17 +575,18 @@ async fn defragmentation_continues_after_client_disconnects() {
     let channel = channel(server.url());
     let mut kv = KvClient::new(channel.clone());
     let mut maintenance = MaintenanceClient::new(channel);
+    // Overwrite a large value and compact, which leaves free space in the database.
     kv.put(put_request("k", &"v".repeat(VALUE_BYTES)))
         .await
         .unwrap();
-    let revision = kv.put(put_request("k", "")).await.unwrap().into_inner();
+    let overwritten = kv.put(put_request("k", "")).await.unwrap().into_inner();
     let compaction = CompactionRequest {
-        revision: revision.header.unwrap().revision,
+        revision: overwritten.header.unwrap().revision,
         physical: true,
     };
     kv.compact(compaction).await.unwrap();
 
-    let mut free = async || {
+    let mut reclaimable_bytes = async || {
         let status = maintenance
             .status(StatusRequest {})
             .await
@@ -556,15 +594,23 @@ async fn defragmentation_continues_after_client_disconnects() {
             .into_inner();
         status.db_size - status.db_size_in_use
     };
-    assert!(free().await > 100_000);
+    assert!(reclaimable_bytes().await > 100_000);
 
-    let mut disconnecting = MaintenanceClient::new(self::channel(server.url()));
-    let defragmentation = disconnecting.defragment(DefragmentRequest {});
-    let ended = tokio::time::timeout(std::time::Duration::from_millis(500), defragmentation).await;
-    assert!(ended.is_err(), "it did not take long: {ended:?}");
-    eventually("the space to be reclaimed", async || match free().await {
-        0 => Ok(()),
-        free => Err(format!("{free} bytes are free")),
-    })
+    // The failpoint delays the defragmentation by 1.5 s, and the client disconnects after 0.5 s.
+    let mut impatient_client = MaintenanceClient::new(self::channel(server.url()));
+    let defragmentation = impatient_client.defragment(DefragmentRequest {});
+    let timeout_result =
+        tokio::time::timeout(std::time::Duration::from_millis(500), defragmentation).await;
+    assert!(
+        timeout_result.is_err(),
+        "the defragmentation ended too soon: {timeout_result:?}"
+    );
+    eventually(
+        "the space to be reclaimed",
+        async || match reclaimable_bytes().await {
+            0 => Ok(()),
+            free => Err(format!("{free} bytes are free")),
+        },
+    )
     .await;
 }

@@ -11,12 +11,12 @@ use proto::etcdserverpb::{
 };
 use tonic::{Code, Status, transport::Channel};
 
-/// Enough for many chunks.
+/// The number of keys, which is enough for a response of many chunks.
 const KEYS: usize = 3000;
 /// Values are of different lengths, up to this.
 const LONGEST_VALUE: usize = 5000;
 
-/// One revision for each hundred puts, then one for each hundred deletions.
+/// Writes `KEYS` keys and deletes every tenth, with 100 operations in each revision. Then compacts at revision 10.
 async fn fill(client: &mut KvClient<Channel>) {
     let key = |number: usize| format!("k{number:05}").into();
     let put = |number: usize| {
@@ -37,8 +37,8 @@ async fn fill(client: &mut KvClient<Channel>) {
     let numbers: Vec<usize> = (0..KEYS).collect();
     let puts = numbers.iter().map(|&number| put(number));
     let deletes = numbers.iter().step_by(10).map(|&number| delete(number));
-    let all: Vec<Request> = puts.chain(deletes).collect();
-    for batch in all.chunks(100) {
+    let operations: Vec<Request> = puts.chain(deletes).collect();
+    for batch in operations.chunks(100) {
         let ops = batch.iter().map(|request| RequestOp {
             request: Some(request.clone()),
         });
@@ -49,6 +49,7 @@ async fn fill(client: &mut KvClient<Channel>) {
         client.txn(txn).await.unwrap();
     }
 
+    // Compact in the middle of the history, so that requests can name revisions on either side.
     let compact = CompactionRequest {
         revision: 10,
         physical: true,
@@ -56,65 +57,70 @@ async fn fill(client: &mut KvClient<Channel>) {
     client.compact(compact).await.unwrap();
 }
 
+/// Valid and invalid range requests for the keys of `fill`.
 fn requests() -> Vec<RangeRequest> {
-    let all = RangeRequest {
+    let all_keys = RangeRequest {
         key: "k".into(),
         range_end: "l".into(),
         ..RangeRequest::default()
     };
-    let with = |change: fn(&mut RangeRequest)| {
-        let mut request = all.clone();
+    let all_keys_with = |change: fn(&mut RangeRequest)| {
+        let mut request = all_keys.clone();
         change(&mut request);
         request
     };
 
     vec![
-        all.clone(),
-        with(|request| request.limit = 1),
-        with(|request| request.limit = 10),
-        with(|request| request.limit = 11),
-        with(|request| request.limit = 2699),
-        with(|request| request.limit = 2700),
-        with(|request| request.limit = 100_000),
-        with(|request| request.limit = -1),
-        with(|request| request.revision = 20),
-        with(|request| {
+        all_keys.clone(),
+        all_keys_with(|request| request.limit = 1),
+        all_keys_with(|request| request.limit = 10),
+        all_keys_with(|request| request.limit = 11),
+        // 2700 keys exist after the deletions.
+        all_keys_with(|request| request.limit = 2699),
+        all_keys_with(|request| request.limit = 2700),
+        all_keys_with(|request| request.limit = 100_000),
+        all_keys_with(|request| request.limit = -1),
+        // Revision 20 is in the history, 9 is compacted, and 1,000,000 is in the future.
+        all_keys_with(|request| request.revision = 20),
+        all_keys_with(|request| {
             request.revision = 20;
             request.limit = 500;
         }),
-        with(|request| request.revision = -5),
-        with(|request| request.revision = 9),
-        with(|request| request.revision = 1_000_000),
-        with(|request| request.serializable = true),
-        with(|request| request.keys_only = true),
-        with(|request| request.count_only = true),
-        with(|request| {
+        all_keys_with(|request| request.revision = -5),
+        all_keys_with(|request| request.revision = 9),
+        all_keys_with(|request| request.revision = 1_000_000),
+        all_keys_with(|request| request.serializable = true),
+        all_keys_with(|request| request.keys_only = true),
+        all_keys_with(|request| request.count_only = true),
+        all_keys_with(|request| {
             request.count_only = true;
             request.limit = 3;
         }),
-        with(|request| request.range_end = vec![0].into()),
-        with(|request| {
+        // A range end of one zero byte means no upper bound.
+        all_keys_with(|request| request.range_end = vec![0].into()),
+        all_keys_with(|request| {
             request.key = vec![0].into();
             request.range_end = vec![0].into();
         }),
-        with(|request| {
+        all_keys_with(|request| {
             request.key = "k00001".into();
             request.range_end = Vec::new().into();
         }),
-        with(|request| request.key = "nothing".into()),
-        with(|request| request.key = Vec::new().into()),
-        with(|request| request.sort_order = SortOrder::Ascend.into()),
-        with(|request| request.sort_order = SortOrder::Descend.into()),
-        with(|request| {
+        all_keys_with(|request| request.key = "nothing".into()),
+        all_keys_with(|request| request.key = Vec::new().into()),
+        all_keys_with(|request| request.sort_order = SortOrder::Ascend.into()),
+        all_keys_with(|request| request.sort_order = SortOrder::Descend.into()),
+        all_keys_with(|request| {
             request.sort_order = SortOrder::Ascend.into();
             request.sort_target = SortTarget::Mod.into();
         }),
-        with(|request| request.sort_target = SortTarget::Mod.into()),
-        with(|request| request.sort_order = 9),
-        with(|request| request.min_mod_revision = 5),
-        with(|request| request.max_mod_revision = 5),
-        with(|request| request.min_create_revision = 5),
-        with(|request| request.max_create_revision = 5),
+        all_keys_with(|request| request.sort_target = SortTarget::Mod.into()),
+        // 9 is not a valid sort order.
+        all_keys_with(|request| request.sort_order = 9),
+        all_keys_with(|request| request.min_mod_revision = 5),
+        all_keys_with(|request| request.max_mod_revision = 5),
+        all_keys_with(|request| request.min_create_revision = 5),
+        all_keys_with(|request| request.max_create_revision = 5),
     ]
 }
 
@@ -133,18 +139,18 @@ async fn merged_chunks_match_etcd() {
 
     let mut successes = 0;
     for request in requests() {
-        let ours = range_stream(&mut cairn, request.clone())
+        let cairn_result = range_stream(&mut cairn, request.clone())
             .await
             .map_err(code_and_message);
-        let theirs = range_stream(&mut etcd, request.clone())
+        let etcd_result = range_stream(&mut etcd, request.clone())
             .await
             .map_err(code_and_message);
-        successes += i32::from(ours.is_ok());
+        successes += i32::from(cairn_result.is_ok());
         assert!(
-            ours == theirs,
+            cairn_result == etcd_result,
             "{request:?}\n{}\n{}",
-            summarize(&ours),
-            summarize(&theirs)
+            summarize(&cairn_result),
+            summarize(&etcd_result)
         );
     }
     assert!(successes > 15, "most requests are good ones: {successes}");
@@ -175,9 +181,9 @@ async fn stream_ignores_writes_and_ends_on_compaction() {
     let server = Server::start(Kind::Cairn, folder.path(), &[]);
     let mut client = KvClient::connect(server.url().to_owned()).await.unwrap();
 
-    // More than what connection, stream and server buffer.
-    const LARGE_KEYS: usize = 200;
-    for number in 0..LARGE_KEYS {
+    // The range (40 MB) exceeds the buffers of connection, stream and server, so it cannot be sent all at once.
+    const KEY_COUNT: usize = 200;
+    for number in 0..KEY_COUNT {
         let put = PutRequest {
             key: format!("k{number:03}").into(),
             value: vec![0; 200_000].into(),
@@ -194,41 +200,50 @@ async fn stream_ignores_writes_and_ends_on_compaction() {
     let mut writer = KvClient::connect(server.url().to_owned()).await.unwrap();
     let mut chunks = client.range_stream(all.clone()).await.unwrap().into_inner();
     let first = chunks.message().await.unwrap().unwrap();
-    let mut found = first.range_response.unwrap().kvs.len();
+    let mut key_count = first.range_response.unwrap().kvs.len();
 
+    // With one chunk received, delete all keys. The stream must still return them all, at the earlier revision.
     let delete = DeleteRangeRequest {
         key: "k".into(),
         range_end: "l".into(),
         ..DeleteRangeRequest::default()
     };
     let deleted = writer.delete_range(delete).await.unwrap().into_inner();
-    let mut last = None;
+    let mut last_header = None;
     while let Some(chunk) = chunks.message().await.unwrap() {
         let chunk = chunk.range_response.unwrap();
-        found += chunk.kvs.len();
-        last = chunk.header;
+        key_count += chunk.kvs.len();
+        last_header = chunk.header;
     }
-    let deletion = deleted.header.unwrap().revision;
-    assert_eq!((found, last.unwrap().revision), (LARGE_KEYS, deletion - 1));
+    let delete_revision = deleted.header.unwrap().revision;
+    assert_eq!(
+        (key_count, last_header.unwrap().revision),
+        (KEY_COUNT, delete_revision - 1)
+    );
 
-    let before = RangeRequest {
-        revision: deletion - 1,
+    // Compact the revision of a second stream after its first chunk. That stream must fail.
+    let before_delete = RangeRequest {
+        revision: delete_revision - 1,
         ..all
     };
-    let mut chunks = client.range_stream(before).await.unwrap().into_inner();
+    let mut chunks = client
+        .range_stream(before_delete)
+        .await
+        .unwrap()
+        .into_inner();
     chunks.message().await.unwrap().unwrap();
     let compact = CompactionRequest {
-        revision: deletion,
+        revision: delete_revision,
         physical: true,
     };
     writer.compact(compact).await.unwrap();
-    let ended = loop {
+    let error = loop {
         match chunks.message().await {
             Ok(Some(_)) => {}
             Ok(None) => panic!("all of a compacted revision was sent"),
             Err(status) => break status,
         }
     };
-    assert_eq!(ended.code(), Code::OutOfRange);
-    assert!(ended.message().contains("compacted"), "{ended}");
+    assert_eq!(error.code(), Code::OutOfRange);
+    assert!(error.message().contains("compacted"), "{error}");
 }

@@ -13,10 +13,13 @@ mod streams;
 use std::time::Instant;
 
 use e2e::{Kind, Server, free_port};
-use http::{HttpRequest, HttpResponse, LIMIT, comparable};
+use http::{HttpRequest, HttpResponse, TIMEOUT, normalized};
 use serde_json::Value;
 
-/// Both servers, with the same history and the same IDs.
+/// The value of the `serializable` argument of `get` that asks for a linearizable read.
+const LINEARIZABLE: bool = false;
+
+/// An etcd server and a Cairn server with the same member and cluster IDs. etcd has index 0, and Cairn index 1.
 struct ServerPair {
     ports: [u16; 2],
     _servers: [Server; 2],
@@ -28,7 +31,7 @@ impl ServerPair {
         Self::start_each([extra_flags, extra_flags], None)
     }
 
-    /// Starts etcd and Cairn, each with its flags. Requests go to `ports`, or else to the servers' own ports.
+    /// Starts etcd and Cairn, each with its flags. Requests go to the servers' own ports, unless `ports` names proxies.
     fn start_each(extra_flags: [&[&str]; 2], ports: Option<[u16; 2]>) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let start = |kind, name: &str, extra_flags| {
@@ -41,6 +44,7 @@ impl ServerPair {
             start(Kind::Cairn, "cairn", extra_flags[1]),
         ];
         let ports = ports.unwrap_or_else(|| servers.each_ref().map(port));
+        // Until a server has stored the cluster version, its responses may differ from those of the other.
         ports.into_iter().for_each(wait_for_storage_version);
         Self {
             ports,
@@ -53,15 +57,15 @@ impl ServerPair {
         self.ports
     }
 
-    /// Sends a request to both servers and returns the response, which must be equal.
+    /// Sends a request to both servers, asserts that the responses are equal, and returns Cairn's.
     fn compare(&self, request: HttpRequest<'_>) -> HttpResponse {
-        let [etcd, cairn] = self.ports().map(|port| request.send(port).comparable());
+        let [etcd, cairn] = self.ports().map(|port| request.send(port).normalized());
         assert_eq!(cairn, etcd, "{request:?}");
         cairn
     }
 
-    /// Posts to both and returns the JSON.
-    fn json(&self, path: &str, body: &str) -> Value {
+    /// Posts a body to both servers, asserts that the responses are equal, and returns the response's JSON.
+    fn compare_post(&self, path: &str, body: &str) -> Value {
         let response = self.compare(HttpRequest::post(path, body));
         serde_json::from_str(&response.body).unwrap_or_else(|_| panic!("{path} {response:?}"))
     }
@@ -75,22 +79,23 @@ fn port(server: &Server) -> u16 {
 fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let began = Instant::now();
     while !condition() {
-        assert!(began.elapsed() < LIMIT, "{what}");
+        assert!(began.elapsed() < TIMEOUT, "{what}");
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
 }
 
 /// Waits until a server knows the cluster version and has stored it.
 fn wait_for_storage_version(port: u16) {
-    eventually("the version is decided", || {
+    eventually("the storage version is stored", || {
         let versions = HttpRequest::new("GET", "/version").send(port).body;
         versions.contains(r#""storage":"3.7.0""#)
     });
 }
 
-/// Paths and bodies, posted in this order.
-/// Keys and values are in base64: `Zm9v` is `foo`, and `YmFy` is `bar`.
+/// `(path, body)` of requests that are posted to both servers in this order. Keys and values are in base64: `Zm9v` is
+/// `foo`, `Zm9vMg` is `foo2`, `YmFy` is `bar`, `YmF6` is `baz`, and `AA==` is a zero byte.
 const POSTS: &[(&str, &str)] = &[
+    // Puts, with both spellings of field names and with unpadded or URL-safe base64.
     ("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#),
     (
         "/v3/kv/put",
@@ -104,11 +109,13 @@ const POSTS: &[(&str, &str)] = &[
         "/v3/kv/put",
         r#"{"key":"Zm9vMg","ignore_value":true,"lease":"9"}"#,
     ),
+    // Invalid puts, and puts to the paths of older API versions.
     ("/v3/kv/put", r#"{"key":"bm9uZQ==","ignore_value":true}"#),
     ("/v3/kv/put", r#"{"value":"YmFy"}"#),
     ("/v3/kv/put", ""),
     ("/v3beta/kv/put", r#"{"key":"YmV0YQ==","value":"YmFy"}"#),
     ("/v3alpha/kv/put", r#"{"key":"YmV0YQ==","value":"YmFy"}"#),
+    // Ranges, with numbers and enums given as strings and as numbers. From `AA==` to `AA==` means all keys.
     ("/v3/kv/range", r#"{"key":"Zm9v"}"#),
     ("/v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#),
     (
@@ -134,6 +141,7 @@ const POSTS: &[(&str, &str)] = &[
         "/v3/kv/range",
         r#"{"key":"Zm9v","serializable":null,"unknown":{"a":[1,{"b":null}]}}"#,
     ),
+    // Empty bodies, and bodies that are not exactly one JSON object.
     ("/v3/kv/range", "{}"),
     ("/v3/kv/range", ""),
     ("/v3/kv/range", "   \n\t"),
@@ -151,6 +159,7 @@ const POSTS: &[(&str, &str)] = &[
     ("/v3/kv/range", "{\"key\":\"Zm9v\",}"),
     ("/v3/kv/range", "{'key':'Zm9v'}"),
     ("/v3/kv/range", "{\"key\":\"Zm9v\"\n \"limit\":1}"),
+    // Keys with unusual base64 or of the wrong type, and duplicate fields.
     ("/v3/kv/range", "{\"key\":\"foo!\"}"),
     ("/v3/kv/range", "{\"key\":\"Zm9\"}"),
     ("/v3/kv/range", "{\"key\":\"Zm9vZg=\"}"),
@@ -164,6 +173,7 @@ const POSTS: &[(&str, &str)] = &[
         "/v3/kv/range",
         "{\"key\":\"Zm9v\",\"range_end\":\"\",\"rangeEnd\":\"\"}",
     ),
+    // Numbers, booleans and enums in unusual or invalid forms.
     ("/v3/kv/range", "{\"key\":\"Zm9v\",\"limit\":\"abc\"}"),
     ("/v3/kv/range", "{\"key\":\"Zm9v\",\"limit\":1.5}"),
     (
@@ -179,6 +189,7 @@ const POSTS: &[(&str, &str)] = &[
         "{\"key\":\"Zm9v\",\"serializable\":\"true\"}",
     ),
     ("/v3/kv/range", "{\"key\":\"Zm9v\",\"sort_order\":\"\"}"),
+    // Non-ASCII text, escapes and malformed literals. Even the text of a parse error must equal etcd's.
     ("/v3/kv/range", "{\n  \"é\": 1,\n  \"limit\": true}"),
     ("/v3/kv/range", "{\"x\":\"\\ud800\"}"),
     ("/v3/kv/range", "{\"\\u006bey\":\"Zm\\u0039v\"}"),
@@ -187,6 +198,7 @@ const POSTS: &[(&str, &str)] = &[
     ("/v3/kv/range", "{\"key\":\"Zm9v\",\"x\":01}"),
     ("/v3/kv/range", "\u{1}"),
     ("/v3/kv/range", "é"),
+    // Transactions: two valid ones, then malformed and empty ones.
     (
         "/v3/kv/txn",
         r#"{"compare":[{"target":"VERSION","key":"Zm9v","result":"GREATER","version":"0"}],
@@ -211,6 +223,7 @@ const POSTS: &[(&str, &str)] = &[
         r#"{"success":[{"request_put":{"key":"YQ=="}},{"request_put":{"key":"YQ=="}}]}"#,
     ),
     ("/v3/kv/txn", "{}"),
+    // Deletions, compactions, and a read of compacted history.
     ("/v3/kv/deleterange", r#"{"key":"YmV0YQ==","prev_kv":true}"#),
     ("/v3/kv/deleterange", r#"{"key":"YmV0YQ=="}"#),
     ("/v3/kv/deleterange", "{}"),
@@ -218,6 +231,7 @@ const POSTS: &[(&str, &str)] = &[
     ("/v3/kv/compaction", r#"{"revision":"3"}"#),
     ("/v3/kv/compaction", r#"{"revision":"300"}"#),
     ("/v3/kv/range", r#"{"key":"Zm9v","revision":"2"}"#),
+    // Leases, of which 77 is granted and 78 never exists. Some calls have a second path under `/v3/kv`.
     ("/v3/lease/grant", r#"{"TTL":"600","ID":"77"}"#),
     ("/v3/lease/grant", r#"{"TTL":"600","ID":77}"#),
     ("/v3/lease/grant", r#"{"TTL":9000000001}"#),
@@ -230,6 +244,7 @@ const POSTS: &[(&str, &str)] = &[
     ("/v3/lease/keepalive", ""),
     ("/v3/kv/lease/revoke", r#"{"ID":"77"}"#),
     ("/v3/lease/revoke", r#"{"ID":"77"}"#),
+    // Membership calls. No member has the ID 5.
     ("/v3/cluster/member/list", "{}"),
     ("/v3/cluster/member/list", r#"{"linearizable":true}"#),
     ("/v3/cluster/member/add", r#"{"peerURLs":["nonsense"]}"#),
@@ -244,6 +259,7 @@ const POSTS: &[(&str, &str)] = &[
         r#"{"ID":"18446744073709551615"}"#,
     ),
     ("/v3/cluster/member/promote", r#"{"ID":"-1"}"#),
+    // Maintenance calls. An alarm is raised with enum numbers, and disarmed with enum names.
     ("/v3/maintenance/alarm", "{}"),
     (
         "/v3/maintenance/alarm",
@@ -265,6 +281,7 @@ const POSTS: &[(&str, &str)] = &[
         r#"{"action":"CANCEL","version":"3.6"}"#,
     ),
     ("/v3/maintenance/defragment", "{}"),
+    // Users and roles, while authentication stays disabled.
     ("/v3/auth/status", "{}"),
     ("/v3/auth/enable", "{}"),
     ("/v3/auth/disable", "{}"),
@@ -295,6 +312,7 @@ const POSTS: &[(&str, &str)] = &[
     ("/v3/auth/role/delete", r#"{"role":"r"}"#),
     ("/v3/auth/user/grant", r#"{"user":"nosuch","role":"r"}"#),
     ("/v3/auth/user/revoke", r#"{"name":"nosuch","role":"r"}"#),
+    // Unknown paths, and paths that are not in canonical form.
     ("/v3", ""),
     ("/v3/", "{}"),
     ("/v3/kv", "{}"),
@@ -313,6 +331,7 @@ fn json_requests_match_etcd() {
         pair.compare(HttpRequest::post(path, body));
     }
 
+    // Methods other than POST.
     for method in ["GET", "PUT", "DELETE", "PATCH", "OPTIONS"] {
         for path in [
             "/v3/kv/range",
@@ -325,8 +344,9 @@ fn json_requests_match_etcd() {
         }
     }
 
+    // The same range request, with headers that the gateway ignores or passes on to gRPC.
     let range = HttpRequest::post("/v3/kv/range", r#"{"key":"Zm9v"}"#);
-    let headers: &[&[(&str, &str)]] = &[
+    let header_sets: &[&[(&str, &str)]] = &[
         &[("Content-Type", "application/json")],
         &[("Content-Type", "text/plain"), ("Accept", "text/html")],
         &[("Content-Type", "application/x-www-form-urlencoded")],
@@ -339,15 +359,16 @@ fn json_requests_match_etcd() {
         &[("Grpc-Timeout", "nonsense")],
         &[("Host", "else.example")],
     ];
-    for headers in headers {
+    for headers in header_sets {
         pair.compare(range.with_headers(headers));
     }
 }
 
+/// The values in these responses differ between the servers, so only field names and types are compared.
 #[test]
 fn varying_responses_have_same_fields() {
     let pair = ServerPair::start(&[]);
-    pair.json("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#);
+    pair.compare_post("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#);
     for (path, body) in [
         ("/v3/maintenance/status", "{}"),
         ("/v3/maintenance/hash", "{}"),
@@ -361,10 +382,11 @@ fn varying_responses_have_same_fields() {
         });
         assert_eq!(cairn, etcd, "{path}");
     }
-    pair.json("/v3/maintenance/hashkv", "{}");
+    // The hash of the keys does not vary, so this response is compared in full.
+    pair.compare_post("/v3/maintenance/hashkv", "{}");
 }
 
-/// The field names and types of a JSON value, in order.
+/// The field names and types of a JSON value, in order. The first element stands for a whole array.
 fn shape(json: &Value) -> String {
     match json {
         Value::Object(fields) => {
@@ -384,6 +406,7 @@ fn shape(json: &Value) -> String {
 #[test]
 fn authorization_header_authenticates_user() {
     let pair = ServerPair::start(&[]);
+    // Create root, and ann with read access to the key `foo` (`Zm9v`). Then enable authentication.
     for (path, body) in [
         ("/v3/auth/user/add", r#"{"name":"root","password":"r"}"#),
         ("/v3/auth/user/add", r#"{"name":"ann","password":"a"}"#),
@@ -403,13 +426,15 @@ fn authorization_header_authenticates_user() {
         );
     }
 
+    // A wrong password is refused.
     let denied = pair.compare(HttpRequest::post(
         "/v3/auth/authenticate",
         r#"{"name":"ann","password":"x"}"#,
     ));
     assert_eq!(denied.status, 400);
 
-    let tokens = |body: &str| {
+    // Each server issues its own token, so a user has a pair of them.
+    let authenticate = |body: &str| {
         pair.ports().map(|port| {
             let response = HttpRequest::post("/v3/auth/authenticate", body).send(port);
             assert_eq!(response.status, 200, "{response:?}");
@@ -417,82 +442,92 @@ fn authorization_header_authenticates_user() {
             json["token"].as_str().unwrap().to_owned()
         })
     };
-    let ann = tokens(r#"{"name":"ann","password":"a"}"#);
-    let root = tokens(r#"{"name":"root","password":"r"}"#);
-    let compare_as = |tokens: &[String; 2], bearer: &str, path: &str, body: &str| {
+    let ann_tokens = authenticate(r#"{"name":"ann","password":"a"}"#);
+    let root_tokens = authenticate(r#"{"name":"root","password":"r"}"#);
+    // Posts to both servers with `<scheme><token>` as the Authorization header, and returns the common HTTP status.
+    let compare_with_scheme = |tokens: &[String; 2], scheme: &str, path: &str, body: &str| {
         let responses = [0, 1].map(|index| {
-            let token = format!("{bearer}{}", tokens[index]);
+            let token = format!("{scheme}{}", tokens[index]);
             let headers = [("Authorization", token.as_str())];
             let response = HttpRequest::post(path, body)
                 .with_headers(&headers)
                 .send(pair.ports()[index]);
-            response.comparable()
+            response.normalized()
         });
         let [etcd, cairn] = responses;
         assert_eq!(cairn, etcd, "{path} {body}");
         cairn.status
     };
+    let compare_as =
+        |tokens: &[String; 2], path: &str, body: &str| compare_with_scheme(tokens, "", path, body);
 
-    let invalid = ["nonsense.1".to_owned(), "nonsense.1".to_owned()];
-    let range = ("/v3/kv/range", r#"{"key":"Zm9v"}"#);
-    assert_eq!(compare_as(&ann, "", range.0, range.1), 200);
-    assert_eq!(compare_as(&ann, "Bearer ", range.0, range.1), 200);
-    assert_eq!(compare_as(&ann, "", "/v3/kv/put", r#"{"key":"Zm9v"}"#), 403);
+    // ann may read the key, with a bare token or a bearer token. Only root may write it.
+    let (range_path, foo_body) = ("/v3/kv/range", r#"{"key":"Zm9v"}"#);
+    assert_eq!(compare_as(&ann_tokens, range_path, foo_body), 200);
     assert_eq!(
-        compare_as(&root, "", "/v3/kv/put", r#"{"key":"Zm9v"}"#),
+        compare_with_scheme(&ann_tokens, "Bearer ", range_path, foo_body),
         200
     );
-    assert_eq!(compare_as(&invalid, "", range.0, range.1), 401);
+    assert_eq!(compare_as(&ann_tokens, "/v3/kv/put", foo_body), 403);
+    assert_eq!(compare_as(&root_tokens, "/v3/kv/put", foo_body), 200);
+
+    // An invalid token gets the status 401, and a request without a token gets 400.
+    let invalid_tokens = ["nonsense.1".to_owned(), "nonsense.1".to_owned()];
+    let list_users = "/v3/auth/user/list";
+    assert_eq!(compare_as(&invalid_tokens, range_path, foo_body), 401);
     assert_eq!(
-        compare_as(&invalid, "Bearer ", "/v3/auth/user/list", "{}"),
+        compare_with_scheme(&invalid_tokens, "Bearer ", list_users, "{}"),
         401
     );
     assert_eq!(
-        pair.compare(HttpRequest::post(range.0, range.1)).status,
+        pair.compare(HttpRequest::post(range_path, foo_body)).status,
         400
     );
     assert_eq!(
-        pair.compare(HttpRequest::post("/v3/auth/user/list", "{}"))
-            .status,
+        pair.compare(HttpRequest::post(list_users, "{}")).status,
         400
     );
 
     // A denied watch is reported within the stream.
-    for tokens in [&ann, &invalid] {
+    for tokens in [&ann_tokens, &invalid_tokens] {
         let lines = [0, 1].map(|index| {
             let headers = [("Authorization", tokens[index].as_str())];
             let watch = r#"{"create_request":{"key":"YmFy"}}"#;
             let request = HttpRequest::post("/v3/watch", watch).with_headers(&headers);
             let mut stream = request.open(pair.ports()[index]);
             assert_eq!(stream.status, 200);
-            comparable(&stream.line().unwrap())
+            normalized(&stream.line().unwrap())
         });
         assert_eq!(lines[1], lines[0]);
         assert!(lines[1].contains("cancel_reason"), "{}", lines[1]);
     }
 
     // A password change invalidates the tokens. A client that authenticates again, as APISIX does, continues.
-    let change = r#"{"name":"ann","password":"b"}"#;
-    assert_eq!(compare_as(&root, "", "/v3/auth/user/changepw", change), 200);
-    assert_eq!(compare_as(&ann, "", range.0, range.1), 401);
-    let root = tokens(r#"{"name":"root","password":"r"}"#);
-    let ann = tokens(change);
-    assert_eq!(compare_as(&ann, "", range.0, range.1), 200);
-    assert_eq!(compare_as(&root, "", "/v3/auth/disable", "{}"), 200);
+    let new_password = r#"{"name":"ann","password":"b"}"#;
+    assert_eq!(
+        compare_as(&root_tokens, "/v3/auth/user/changepw", new_password),
+        200
+    );
+    assert_eq!(compare_as(&ann_tokens, range_path, foo_body), 401);
+    let root_tokens = authenticate(r#"{"name":"root","password":"r"}"#);
+    let ann_tokens = authenticate(new_password);
+    assert_eq!(compare_as(&ann_tokens, range_path, foo_body), 200);
+    assert_eq!(compare_as(&root_tokens, "/v3/auth/disable", "{}"), 200);
 }
 
 #[test]
 fn grpc_over_http_1_is_not_found() {
     let pair = ServerPair::start(&[]);
-    for kind in ["application/grpc", "application/json"] {
-        let headers = [("Content-Type", kind)];
+    for content_type in ["application/grpc", "application/json"] {
+        let headers = [("Content-Type", content_type)];
         let request = HttpRequest::post("/etcdserverpb.KV/Range", "").with_headers(&headers);
         let [etcd, cairn] = pair.ports().map(|port| {
             let response = request.send(port);
             (response.status, response.body)
         });
         assert_eq!(cairn, etcd);
-        assert_eq!(cairn.0, 404);
+        let (status, _body) = cairn;
+        assert_eq!(status, 404);
     }
 }
 
@@ -503,8 +538,8 @@ fn http_can_have_separate_port() {
     for (kind, name) in [(Kind::Etcd, "etcd"), (Kind::Cairn, "cairn")] {
         let folder = folder.path().join(name);
         std::fs::create_dir_all(&folder).unwrap();
-        let http = free_port();
-        let flag = format!("--listen-client-http-urls=http://127.0.0.1:{http}");
+        let http_port = free_port();
+        let flag = format!("--listen-client-http-urls=http://127.0.0.1:{http_port}");
         let server = Server::start(kind, &folder, &[&flag]);
 
         // etcd logs its readiness once for each port.
@@ -515,31 +550,39 @@ fn http_can_have_separate_port() {
                 .count()
                 == 2
         };
-        eventually("both are served", || serves_both_ports(&server));
-        wait_for_storage_version(http);
+        eventually("both ports are served", || serves_both_ports(&server));
+        wait_for_storage_version(http_port);
 
+        // The HTTP port serves the gateway and the version.
         let put = HttpRequest::post("/v3/kv/put", r#"{"key":"Zm9v"}"#);
         responses.push([
-            put.send(http).comparable(),
-            HttpRequest::new("GET", "/version").send(http).comparable(),
+            put.send(http_port).normalized(),
+            HttpRequest::new("GET", "/version")
+                .send(http_port)
+                .normalized(),
         ]);
 
+        // gRPC is served on the gRPC port, and not on the HTTP port.
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let grpc_url = server.url().to_owned();
-        let http_url = format!("http://127.0.0.1:{http}");
+        let http_url = format!("http://127.0.0.1:{http_port}");
         runtime.block_on(async {
-            assert!(e2e::client::get(&grpc_url, "foo", false).await.is_some());
+            assert!(
+                e2e::client::get(&grpc_url, "foo", LINEARIZABLE)
+                    .await
+                    .is_some()
+            );
             use proto::etcdserverpb::{RangeRequest, kv_client::KvClient};
             let mut kv = KvClient::new(e2e::client::channel(&http_url));
             assert!(
                 kv.range(RangeRequest::default()).await.is_err(),
-                "gRPC is not there"
+                "the HTTP port serves gRPC"
             );
         });
     }
 
     assert_eq!(responses[1], responses[0]);
-    // Cairn's gRPC port responds with Not Found. etcd's does not accept HTTP/1.1 at all.
+    // HTTP requests to Cairn's gRPC port get Not Found. This is not compared: etcd's port refuses HTTP/1.1 entirely.
     let folder = folder.path().join("split");
     std::fs::create_dir_all(&folder).unwrap();
     let flag = format!("--listen-client-http-urls=http://127.0.0.1:{}", free_port());
@@ -557,15 +600,17 @@ fn gateway_can_be_disabled() {
     pair.compare(HttpRequest::new("GET", "/health"));
 }
 
-/// Only Cairn: etcd's gateway buffers bodies of any size.
+/// This is not compared with etcd, whose gateway buffers bodies of any size.
 #[test]
 fn body_size_and_depth_are_limited() {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, folder.path(), &["--max-request-bytes=100000"]);
     let port = port(&server);
-    // One body exceeds the server's request limit, and one the gateway's limit.
+    // (length of the value, HTTP status, error text). The values exceed, in turn, the request limit, the limit of a
+    // gRPC message, and the gateway's limit for JSON.
     for (length, status, text) in [
         (200_000, 400, "etcdserver: request is too large"),
+        // The message has about 750,000 bytes. Only the first digits of its size are checked.
         (1_000_000, 429, "grpc: received message larger than max (75"),
         (8_000_000, 429, "bytes of JSON"),
     ] {
@@ -575,7 +620,7 @@ fn body_size_and_depth_are_limited() {
         assert!(response.body.contains(text), "{length} {response:?}");
     }
 
-    // The nesting depth is limited too.
+    // The nesting depth is limited too, both of JSON arrays and of transactions.
     let deep = format!("{{\"x\":{}", "[".repeat(20_000));
     let response = HttpRequest::post("/v3/kv/put", &deep).send(port);
     assert!(response.body.contains("exceeded max depth"), "{response:?}");

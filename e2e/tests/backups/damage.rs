@@ -4,7 +4,7 @@ use e2e::{process::copy, root};
 
 use super::*;
 
-/// Writes three bases, each followed by one log object. The newest revision is 4.
+/// Writes three base backups, each followed by a log object with one put of `key`. The newest revision is 4.
 fn write_archive(store: &Store, folder: &Path, key: &str) {
     fs::create_dir_all(folder).unwrap();
     let (mut server, etcdctl) = start_single(Kind::Cairn, folder, &[]);
@@ -36,16 +36,17 @@ pub fn objects(store: &Store, substring: &str) -> Vec<PathBuf> {
 #[test]
 fn missing_changed_and_truncated_objects_are_detected() {
     let folder = tempfile::tempdir().unwrap();
-    let other = tempfile::tempdir().unwrap();
+    let diverged_folder = tempfile::tempdir().unwrap();
     let store = Store::folder(folder.path());
-    let diverged = Store::folder(other.path());
+    let archive_with_other_keys = Store::folder(diverged_folder.path());
     std::thread::scope(|scope| {
-        scope.spawn(|| write_archive(&diverged, other.path(), "other"));
+        scope.spawn(|| write_archive(&archive_with_other_keys, diverged_folder.path(), "other"));
         write_archive(&store, folder.path(), "key");
     });
+    // The second and third base each equal a replay of the log onto the base before.
     assert_eq!(
         store
-            .ok(&["verify", "--all"])
+            .run_expecting_success(&["verify", "--all"])
             .matches("equals the base")
             .count(),
         2
@@ -54,50 +55,69 @@ fn missing_changed_and_truncated_objects_are_detected() {
     let logs = objects(&store, "/log/");
     let bases = objects(&store, "database");
     let snapshot = folder.path().join("snapshot");
-    let restore = ["restore", "--snapshot", snapshot.to_str().unwrap()];
+    let restore_arguments = ["restore", "--snapshot", snapshot.to_str().unwrap()];
     let corruptions: [fn(&mut Vec<u8>); 3] = [
         |bytes| *bytes.last_mut().unwrap() ^= 1,
         |bytes| bytes.truncate(bytes.len() / 2),
         Vec::clear,
     ];
+    // A restore of the newest state can use the third base, or replay the log onto the second. So only the newest
+    // log object is indispensable.
     for corrupt in corruptions {
         for (path, is_restorable) in [(&logs[1], true), (&bases[2], true), (&logs[2], false)] {
-            let intact = fs::read(path).unwrap();
-            let mut corrupted = intact.clone();
+            let original_bytes = fs::read(path).unwrap();
+            let mut corrupted = original_bytes.clone();
             corrupt(&mut corrupted);
             fs::write(path, corrupted).unwrap();
             store.assert_fails(&["verify"], "is damaged");
             if is_restorable {
-                assert!(store.ok(&["list"]).contains("VERIFICATION FAILED"));
-                assert!(store.ok(&restore).contains("revision 4 "));
+                assert!(
+                    store
+                        .run_expecting_success(&["list"])
+                        .contains("VERIFICATION FAILED")
+                );
+                assert!(
+                    store
+                        .run_expecting_success(&restore_arguments)
+                        .contains("revision 4 ")
+                );
                 fs::remove_file(&snapshot).unwrap();
             } else {
-                store.assert_fails(&restore, "is damaged");
+                store.assert_fails(&restore_arguments, "is damaged");
                 assert!(!snapshot.exists());
             }
-            fs::write(path, intact).unwrap();
+            fs::write(path, original_bytes).unwrap();
         }
     }
 
+    // The manifest of the third and newest base is truncated. The restore reaches the last revision from an older base.
     let manifest = &objects(&store, "manifest")[2];
-    let intact = fs::read(manifest).unwrap();
-    fs::write(manifest, &intact[..intact.len() / 2]).unwrap();
+    let original_bytes = fs::read(manifest).unwrap();
+    fs::write(manifest, &original_bytes[..original_bytes.len() / 2]).unwrap();
     store.assert_fails(&["verify"], "is damaged");
-    assert!(store.ok(&["list"]).contains("DAMAGED"));
-    assert!(store.ok(&restore).contains("revision 4 "));
+    assert!(store.run_expecting_success(&["list"]).contains("DAMAGED"));
+    assert!(
+        store
+            .run_expecting_success(&restore_arguments)
+            .contains("revision 4 ")
+    );
     fs::remove_file(&snapshot).unwrap();
-    fs::write(manifest, intact).unwrap();
+    fs::write(manifest, original_bytes).unwrap();
 
-    // An intact base of a member with other keys.
+    // The newest base is replaced by an intact base of a member with other keys. It differs from the replayed log.
     for name in ["database", "manifest"] {
-        fs::copy(&objects(&diverged, name)[2], &objects(&store, name)[2]).unwrap();
+        fs::copy(
+            &objects(&archive_with_other_keys, name)[2],
+            &objects(&store, name)[2],
+        )
+        .unwrap();
     }
     store.assert_fails(&["verify"], "keys differ");
 
-    // The newest point in time depends on a missing object.
+    // Without both the newest base and the second log object, the newest state cannot be restored.
     fs::remove_dir_all(bases[2].parent().unwrap()).unwrap();
     fs::remove_file(&logs[1]).unwrap();
-    store.assert_fails(&restore, "are missing in the archive");
+    store.assert_fails(&restore_arguments, "are missing in the archive");
     store.assert_fails(&["verify"], "are missing in the archive");
 }
 
@@ -108,6 +128,8 @@ fn etcd_bases_restore_and_new_key_starts_history() {
     let (server, etcdctl) = start_single(Kind::Etcd, folder.path(), &[]);
     let key = folder.path().join("key");
     store.key = Some(key.display().to_string());
+    // Take one backup with each of two encryption keys. 43 times "A" or "E", plus "=", is valid base64 for 32 bytes.
+    // The line ending must be ignored.
     let histories = ["A", "E"].map(|letter| {
         fs::write(&key, letter.repeat(43) + "=\r\n").unwrap();
         put(&etcdctl, letter);
@@ -116,16 +138,20 @@ fn etcd_bases_restore_and_new_key_starts_history() {
             .unwrap()
             .to_owned()
     });
-    store.ok(&["verify"]);
+    store.run_expecting_success(&["verify"]);
     store.assert_fails(&["verify", "--history", &histories[0]], "another key");
-    let (_server, restored) = store.start_restored(&folder.path().join("restored"), &[]);
-    assert_eq!(ok(restored.run(&["get", "", "--prefix"])), "A\n1\nE\n1\n");
+    let (_server, restored_etcdctl) = store.start_restored(&folder.path().join("restored"), &[]);
+    assert_eq!(
+        assert_success(restored_etcdctl.run(&["get", "", "--prefix"])),
+        "A\n1\nE\n1\n"
+    );
+    // etcd has no journal to follow, so the archiver refuses to run and recommends single backups.
     store.assert_fails(&["run", "--endpoints", server.url()], "cairn backup now");
     store.key = None;
     store.assert_fails(&["verify"], "--encryption-key-file");
 }
 
-/// `e2e/archives/README.md` describes their contents.
+/// `e2e/archives/README.md` describes the keys, the user and the lease that each of these archives contains.
 #[test]
 fn every_released_archive_format_restores() {
     let archives: Vec<PathBuf> = fs::read_dir(root().join("e2e/archives"))
@@ -139,13 +165,22 @@ fn every_released_archive_format_restores() {
         let mut store = Store::folder(folder.path());
         copy(&archive, Path::new(&store.location));
         store.key = Some(format!("{}/key", store.location));
-        assert!(store.ok(&["verify", "--all"]).contains("equals the base"));
-        let (_server, restored) = store.start_restored(folder.path(), &["--to=revision=3"]);
+        assert!(
+            store
+                .run_expecting_success(&["verify", "--all"])
+                .contains("equals the base")
+        );
+        let (_server, restored_etcdctl) = store.start_restored(folder.path(), &["--to=revision=3"]);
         assert_eq!(
-            ok(restored.run(&["get", "", "--prefix"])),
+            assert_success(restored_etcdctl.run(&["get", "", "--prefix"])),
             "base\n1\nlog\n2\n"
         );
-        assert_eq!(ok(restored.run(&["user", "list"])), "ann\n");
-        assert!(ok(restored.run(&["lease", "list"])).contains("found 1 leases"));
+        assert_eq!(
+            assert_success(restored_etcdctl.run(&["user", "list"])),
+            "ann\n"
+        );
+        assert!(
+            assert_success(restored_etcdctl.run(&["lease", "list"])).contains("found 1 leases")
+        );
     }
 }

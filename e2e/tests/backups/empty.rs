@@ -16,35 +16,37 @@ fn is_reported_empty(store: &Store) -> bool {
 fn only_location_without_backups_is_reported_empty() {
     let folder = tempfile::tempdir().unwrap();
     let (server, _) = start_single(Kind::Cairn, folder.path(), &[]);
-    let files = Store::folder(folder.path());
-    let mut bucket = Store::s3(folder.path(), &[]);
-    assert!(is_reported_empty(&files) && is_reported_empty(&bucket));
-    let archive = Path::new(&files.location);
+    let folder_store = Store::folder(folder.path());
+    let mut bucket_store = Store::s3(folder.path(), &[]);
+    // A missing folder, an empty bucket and an empty folder have no archive.
+    assert!(is_reported_empty(&folder_store) && is_reported_empty(&bucket_store));
+    let archive = Path::new(&folder_store.location);
     fs::create_dir(archive).unwrap();
-    assert!(is_reported_empty(&files));
+    assert!(is_reported_empty(&folder_store));
 
-    for store in [&files, &bucket] {
+    for store in [&folder_store, &bucket_store] {
         store.take_base(&server);
-        store.ok(&["list"]);
+        store.run_expecting_success(&["list"]);
     }
 
-    let history = fs::read_dir(archive.join("v1")).unwrap().next().unwrap();
-    let description = history.unwrap().path().join("history.json");
-    fs::write(&description, "damaged").unwrap();
-    assert!(!is_reported_empty(&files));
-    fs::remove_file(&description).unwrap();
-    assert!(!is_reported_empty(&files));
+    // An archive whose `history_folder.json` is damaged or missing is still an archive.
+    let history_folder = fs::read_dir(archive.join("v1")).unwrap().next().unwrap();
+    let history_json = history_folder.unwrap().path().join("history.json");
+    fs::write(&history_json, "damaged").unwrap();
+    assert!(!is_reported_empty(&folder_store));
+    fs::remove_file(&history_json).unwrap();
+    assert!(!is_reported_empty(&folder_store));
 
-    // A folder that cannot be read, a bucket that does not exist, and wrong credentials.
+    // An unreadable folder (a symlink loop), a missing bucket and wrong credentials are errors, not empty archives.
     fs::remove_dir_all(archive).unwrap();
     symlink(archive, archive).unwrap();
-    assert!(!is_reported_empty(&files));
-    bucket.location = "s3://typo/a".to_owned();
-    assert!(!is_reported_empty(&bucket));
-    bucket.location = "s3://backups/unused".to_owned();
-    assert!(is_reported_empty(&bucket));
-    bucket
+    assert!(!is_reported_empty(&folder_store));
+    bucket_store.location = "s3://typo/a".to_owned();
+    assert!(!is_reported_empty(&bucket_store));
+    bucket_store.location = "s3://backups/unused".to_owned();
+    assert!(is_reported_empty(&bucket_store));
+    bucket_store
         .variables
         .insert("AWS_SECRET_ACCESS_KEY", "wrong".to_owned());
-    assert!(!is_reported_empty(&bucket));
+    assert!(!is_reported_empty(&bucket_store));
 }

@@ -4,8 +4,8 @@ use e2e::process::{page, wait_for_page};
 
 use super::{damage::objects, *};
 
-/// Runs an archiver until it has written a key to a log object of its own.
-fn archive_key(store: &Store, server: &Server, etcdctl: &Etcdctl, folder: &Path) {
+/// Runs an archiver for the time of one put, so that the put gets a log object of its own.
+fn archive_one_put(store: &Store, server: &Server, etcdctl: &Etcdctl, folder: &Path) {
     let log = folder.join("archiver.log");
     let archiver = Archiver::start(store, server, &log, &["--verify=false"]);
     wait_until("the journal", || {
@@ -14,7 +14,7 @@ fn archive_key(store: &Store, server: &Server, etcdctl: &Etcdctl, folder: &Path)
             .contains("following the journal")
     });
     put(etcdctl, "key");
-    // The archiver shows no sign of an entry before it writes it.
+    // The archiver does not report that it has received an entry, so the test can only wait.
     sleep(Duration::from_secs(1));
     archiver.stop();
 }
@@ -24,28 +24,32 @@ fn damaged_log_object_is_gap_until_repaired() {
     let folder = tempfile::tempdir().unwrap();
     let store = Store::folder(folder.path());
     let (server, etcdctl) = start_single(Kind::Cairn, folder.path(), &[]);
+    // The archive has a base, three log objects and another base. The middle log object will be damaged.
     store.take_base(&server);
     for _ in 0..3 {
-        archive_key(&store, &server, &etcdctl, folder.path());
+        archive_one_put(&store, &server, &etcdctl, folder.path());
     }
     store.take_base(&server);
     let count = |name: &str| store.histories()[0][name].as_array().unwrap().len();
-    let path = &objects(&store, "/log/")[1];
-    let intact = fs::read(path).unwrap();
+    let middle_log_object = &objects(&store, "/log/")[1];
+    let intact = fs::read(middle_log_object).unwrap();
 
-    fs::remove_file(path).unwrap();
+    // A missing log object splits the restorable range in two.
+    fs::remove_file(middle_log_object).unwrap();
     assert_eq!((count("restorable"), count("gaps")), (2, 1));
     store.assert_fails(&["verify", "--all"], "are missing in the archive");
 
-    fs::write(path, &intact[1..]).unwrap();
+    // A log object that lacks its first byte remains a gap, also after a newer base backup passes verification.
+    fs::write(middle_log_object, &intact[1..]).unwrap();
     store.assert_fails(&["verify"], "is damaged");
     put(&etcdctl, "key");
     store.take_base(&server);
-    store.ok(&["verify"]);
+    store.run_expecting_success(&["verify"]);
     assert_eq!((count("gaps"), count("damagedLogObjects")), (1, 1));
 
-    fs::write(path, intact).unwrap();
-    store.ok(&["verify", "--all"]);
+    // Repairing the object closes the gap.
+    fs::write(middle_log_object, intact).unwrap();
+    store.run_expecting_success(&["verify", "--all"]);
     assert_eq!((count("gaps"), count("damagedLogObjects")), (0, 0));
 }
 
@@ -56,34 +60,53 @@ fn status_reports_losses_after_new_base_and_restart() {
     let store = Store::folder(folder.path());
     let (server, etcdctl) = start_single(Kind::Cairn, folder.path(), &[]);
     let port = free_port();
-    let flag = format!("--listen-metrics-url=http://127.0.0.1:{port}");
-    let start = || Archiver::start(&store, &server, &folder.path().join("a.log"), &[&flag]);
+    let listen_flag = format!("--listen-metrics-url=http://127.0.0.1:{port}");
+    let start_archiver = || {
+        Archiver::start(
+            &store,
+            &server,
+            &folder.path().join("a.log"),
+            &[&listen_flag],
+        )
+    };
     let status = || json(&page(port, "/status").unwrap().1);
-    let archiver = start();
+    let archiver = start_archiver();
     wait_for_page(port, "/status", 200, r#""problems":[]"#);
-    let first = status();
+    let initial_status = status();
 
-    // No base can follow while the member is paused.
+    // The whole archive disappears. The member is paused, so that no new base hides the loss before it is reported.
     server.signal("STOP");
     fs::rename(&store.location, folder.path().join("gone")).unwrap();
     wait_for_page(port, "/status", 200, "ArchiveLost");
     assert!(status()["recoverableFrom"].is_null());
     server.signal("CONT");
     wait_for_page(port, "/status", 200, r#""problems":[]"#);
-    let second = status();
-    assert!(second["recoverableFrom"].as_i64() > first["recoverableTo"].as_i64());
-    assert_eq!(second["gaps"][0]["cause"], "the archive was emptied");
+    let status_after_loss = status();
+    assert!(
+        status_after_loss["recoverableFrom"].as_i64() > initial_status["recoverableTo"].as_i64()
+    );
+    assert_eq!(
+        status_after_loss["gaps"][0]["cause"],
+        "the archive was emptied"
+    );
 
+    // The newest log object disappears. This second gap must still be reported after the archiver restarts.
     store.wait_restorable(put(&etcdctl, "key"));
     fs::remove_file(objects(&store, "/log/").last().unwrap()).unwrap();
     wait_for_page(port, "/status", 200, "ArchiveDamaged");
     wait_until("a new base", || status()["recoverableFrom"].is_i64());
-    // A new archiver would write the lost entries again if no later object followed them.
+    // Archive one more write. Without a later object, a new archiver would upload the lost entries again.
     store.wait_restorable(put(&etcdctl, "later"));
     archiver.stop();
-    let _archiver = start();
+    let _archiver = start_archiver();
     wait_for_page(port, "/metrics", 200, "cairn_backup_gaps 2");
-    let third = status();
-    assert_eq!(third["problems"][0]["reason"], "ArchiveDamaged");
-    assert_eq!(third["gaps"][0]["to"], third["recoverableFrom"]);
+    let status_after_restart = status();
+    assert_eq!(
+        status_after_restart["problems"][0]["reason"],
+        "ArchiveDamaged"
+    );
+    assert_eq!(
+        status_after_restart["gaps"][0]["to"],
+        status_after_restart["recoverableFrom"]
+    );
 }

@@ -4,7 +4,7 @@ use e2e::process::{contents, wait_for_page};
 
 use super::*;
 
-/// Writes a key that is made of one letter, and returns its path.
+/// Writes a 32-byte encryption key in base64, and returns its path. The last digit must be "A", "E", "I" or the like.
 fn write_key(folder: &Path, letter: &str) -> String {
     let path = folder.join(format!("key,{letter}"));
     fs::write(&path, letter.repeat(43) + "=").unwrap();
@@ -22,11 +22,16 @@ fn missing_key_writes_nothing() {
     let archive = PathBuf::from(&store.location);
     let before = contents(&archive);
 
+    // Without the key, neither a single backup nor the archiver may add plain text to the encrypted archive.
+    // Their error must name the flag that would allow it.
     store.key = None;
-    let now = ["now", "--endpoints", server.url()];
-    let former = format!("--former-encryption-key-file={key}");
-    store.assert_fails(&now, "--allow-unencrypted");
-    store.assert_fails(&[&now[..], &[&former]].concat(), "--allow-unencrypted");
+    let backup_now = ["now", "--endpoints", server.url()];
+    let former_key_flag = format!("--former-encryption-key-file={key}");
+    store.assert_fails(&backup_now, "--allow-unencrypted");
+    store.assert_fails(
+        &[&backup_now[..], &[&former_key_flag]].concat(),
+        "--allow-unencrypted",
+    );
     let port = free_port();
     let log = folder.path().join("archiver.log");
     let listen = format!("--listen-metrics-url=http://127.0.0.1:{port}");
@@ -35,12 +40,13 @@ fn missing_key_writes_nothing() {
     archiver.stop();
     assert_eq!(contents(&archive), before);
 
-    // A later plain history does not end the check, nor does the loss of the object that names the key.
-    store.ok(&[&now[..], &["--allow-unencrypted"]].concat());
-    store.assert_fails(&now, "--allow-unencrypted");
+    // The refusal remains after an unencrypted history was added, and after the loss of `history.json`, which names
+    // the encrypted history's key.
+    store.run_expecting_success(&[&backup_now[..], &["--allow-unencrypted"]].concat());
+    store.assert_fails(&backup_now, "--allow-unencrypted");
     let history = history.as_str().unwrap();
     fs::remove_file(archive.join(format!("v1/{history}/history.json"))).unwrap();
-    store.assert_fails(&now, "--allow-unencrypted");
+    store.assert_fails(&backup_now, "--allow-unencrypted");
 }
 
 #[test]
@@ -49,41 +55,56 @@ fn former_keys_decrypt_older_histories() {
     let mut store = Store::folder(folder.path());
     let (server, etcdctl) = start_single(Kind::Cairn, folder.path(), &[]);
     let keys = ["A", "E", "I"].map(|letter| write_key(folder.path(), letter));
-    let former = keys
+    let [right_key_flag, wrong_key_flag, _] = keys
         .clone()
         .map(|key| format!("--former-encryption-key-file={key}"));
+    // The first history is encrypted with the first key.
     store.key = Some(keys[0].clone());
     let archiver = Archiver::start(&store, &server, &folder.path().join("archiver.log"), &[]);
     store.wait_restorable(1);
-    let first = store.wait_restorable(put(&etcdctl, "in-the-log"))["history"].clone();
+    let first_history = store.wait_restorable(put(&etcdctl, "in-the-log"))["history"].clone();
     archiver.stop();
 
-    // A former key does not encrypt: the new key begins a history.
+    // A former key is never used to encrypt, so the new key starts a new history.
     store.key = Some(keys[2].clone());
     put(&etcdctl, "later");
-    let now = ["now", "--endpoints", server.url(), "-o", "json", &former[0]];
-    assert_ne!(json(&store.ok(&now))["history"], first);
-    store.ok(&["verify"]);
+    let backup_now = [
+        "now",
+        "--endpoints",
+        server.url(),
+        "-o",
+        "json",
+        &right_key_flag,
+    ];
+    assert_ne!(
+        json(&store.run_expecting_success(&backup_now))["history"],
+        first_history
+    );
+    store.run_expecting_success(&["verify"]);
 
-    let history = format!("--history={}", first.as_str().unwrap());
+    // The first history cannot be read with a wrong former key. It can as soon as one of the former keys is right.
+    let history_flag = format!("--history={}", first_history.as_str().unwrap());
     store.assert_fails(
-        &["verify", &history, &former[1]],
+        &["verify", &history_flag, &wrong_key_flag],
         "--former-encryption-key-file",
     );
-    let both = [&history[..], &former[1], &former[0]];
-    let (_server, restored) = store.start_restored(&folder.path().join("restored"), &both);
+    let flags_with_right_key = [&history_flag[..], &wrong_key_flag, &right_key_flag];
+    let (_server, restored_etcdctl) =
+        store.start_restored(&folder.path().join("restored"), &flags_with_right_key);
     assert_eq!(
-        ok(restored.run(&["get", "", "--prefix"])),
+        assert_success(restored_etcdctl.run(&["get", "", "--prefix"])),
         "in-the-log\n1\n"
     );
+
+    // Reading needs no current key.
     store.key = None;
-    let log = store.ok(&[
+    let log = store.run_expecting_success(&[
         "log",
         "--key=in-the-log",
         "-o",
         "json",
-        &history,
-        &former[0],
+        &history_flag,
+        &right_key_flag,
     ]);
     assert!(log.contains("revision"), "{log}");
 }

@@ -4,7 +4,7 @@ use e2e::{Member, client, process::wait_for_page};
 
 use super::{damage::objects, *};
 
-/// Restores to a snapshot that is thrown away. Returns standard output and standard error.
+/// Restores to a snapshot file that is thrown away. Returns all that the command printed, as `Err` if it failed.
 fn restore(store: &Store, extra_args: &[&str]) -> Result<String, String> {
     let folder = tempfile::tempdir().unwrap();
     let snapshot = format!("--snapshot={}", folder.path().join("db").display());
@@ -30,12 +30,14 @@ fn restore_refuses_fallback_to_older_base() {
         put(&etcdctl, key);
         store.take_base(&server)
     });
+    // A restore to the time of a base backup gives that backup's revision. An empty target is refused.
     for base in store.histories()[0]["bases"].as_array().unwrap() {
-        let restored = restore(&store, &["--to", base["taken"].as_str().unwrap()]).unwrap();
-        assert_contains(&restored, &format!("revision {} ", base["revision"]));
+        let restore_output = restore(&store, &["--to", base["taken"].as_str().unwrap()]).unwrap();
+        assert_contains(&restore_output, &format!("revision {} ", base["revision"]));
     }
     assert_contains(&restore(&store, &["--to", ""]).unwrap_err(), "is empty");
 
+    // The newest base loses its database. The restore fails instead of silently using the older base.
     let database = &objects(&store, "database")[1];
     let moved = folder.path().join("moved");
     fs::rename(database, &moved).unwrap();
@@ -43,11 +45,16 @@ fn restore_refuses_fallback_to_older_base() {
     assert_contains(&restore(&store, &[]).unwrap_err(), "does not exist");
     fs::rename(moved, database).unwrap();
 
+    // The newest base has a damaged manifest. The error names the older base, which can be restored explicitly.
     let manifest = &objects(&store, "manifest")[1];
     fs::write(manifest, "").unwrap();
-    let older = format!("index={}", bases[0]["index"]);
-    assert_contains(&restore(&store, &[]).unwrap_err(), &older);
-    assert_contains(&restore(&store, &["--to", &older]).unwrap(), "revision 2 ");
+    let older_base_target = format!("index={}", bases[0]["index"]);
+    assert_contains(&restore(&store, &[]).unwrap_err(), &older_base_target);
+    assert_contains(
+        &restore(&store, &["--to", &older_base_target]).unwrap(),
+        "revision 2 ",
+    );
+    // A base without any manifest is skipped, and the output mentions it.
     fs::remove_file(manifest).unwrap();
     assert_contains(&restore(&store, &[]).unwrap(), "has no manifest");
 }
@@ -56,23 +63,28 @@ fn restore_refuses_fallback_to_older_base() {
 fn restore_picks_newest_history_or_refuses() {
     let folder = tempfile::tempdir().unwrap();
     let store = Store::folder(folder.path());
-    let back_up = |token: &str, keys: usize| {
+    // Starts a new member, writes to it, and takes a base. Returns the ID of the base's history.
+    let bootstrap_and_back_up = |cluster_token: &str, put_count: usize| {
         let member_folder = tempfile::tempdir().unwrap();
-        let flag = format!("--initial-cluster-token={token}");
+        let flag = format!("--initial-cluster-token={cluster_token}");
         let (server, etcdctl) = start_single(Kind::Cairn, member_folder.path(), &[&flag]);
-        for _ in 0..keys {
+        for _ in 0..put_count {
             put(&etcdctl, "key");
         }
         let base = store.take_base(&server);
         base["history"].as_str().unwrap().to_owned()
     };
-    let first = back_up("a", 2);
-    let second = back_up("a", 1);
-    let restored = restore(&store, &[]).unwrap();
-    assert_contains(&restored, "revision 2 ");
-    assert_contains(&restored, &format!("{first} is older, but has higher"));
+    // The same token gives the same cluster ID. Two puts end at revision 3, one at 2. The newer history still wins.
+    let first = bootstrap_and_back_up("a", 2);
+    let second = bootstrap_and_back_up("a", 1);
+    let restore_output = restore(&store, &[]).unwrap();
+    assert_contains(&restore_output, "revision 2 ");
+    assert_contains(
+        &restore_output,
+        &format!("{first} is older, but has higher"),
+    );
 
-    // The other objects of a history do not need its description.
+    // A history can be restored although its `history.json` is damaged.
     for id in [&first, &second] {
         let path = &objects(&store, &format!("{id}/history.json"))[0];
         let intact = fs::read(path).unwrap();
@@ -82,17 +94,21 @@ fn restore_picks_newest_history_or_refuses() {
             &restore(&store, &["--history", &first]).unwrap(),
             "revision 3 ",
         );
-        assert_contains(&store.ok(&["list"]), "history.json is DAMAGED");
+        assert_contains(
+            &store.run_expecting_success(&["list"]),
+            "history.json is DAMAGED",
+        );
         fs::write(path, intact).unwrap();
     }
 
-    let other = back_up("b", 0);
+    // With histories of two clusters, the user must choose one.
+    let other_cluster = bootstrap_and_back_up("b", 0);
     assert_contains(&restore(&store, &[]).unwrap_err(), "two clusters");
     assert_contains(
-        &restore(&store, &["--history", &other]).unwrap(),
+        &restore(&store, &["--history", &other_cluster]).unwrap(),
         "revision 1 ",
     );
-    fs::write(&objects(&store, &format!("{other}/bases"))[1], "").unwrap();
+    fs::write(&objects(&store, &format!("{other_cluster}/bases"))[1], "").unwrap();
     assert_contains(&restore(&store, &[]).unwrap_err(), "missing or damaged");
 }
 
@@ -102,36 +118,41 @@ async fn recreated_cluster_with_same_last_entry_starts_history() {
     let store = Store::folder(folder.path());
     let members = ["a", "b"].map(|name| Member::new(Kind::Cairn, name));
     let mut bases = Vec::new();
+    // Create the same cluster twice. Only the value of the key "owner" differs.
     for owner in ["first", "second"] {
         let member_folder = tempfile::tempdir().unwrap();
-        let servers = Server::found(member_folder.path(), &members);
+        let servers = Server::start_cluster(member_folder.path(), &members);
         let url = servers[0].url();
         let ids = client::ids(&servers).await;
+        // Wait for the entry that sets the cluster version, so that it cannot be the last one in the log.
         let port = url.rsplit_once(':').unwrap().1.parse().unwrap();
         wait_for_page(port, "/version", 200, r#""etcdcluster":"3.7"#);
 
-        let elect = async || {
+        let change_leader = async || {
             let leader = usize::from(client::leader(url).await == ids[1]);
             client::transfer_leadership(servers[leader].url(), ids[1 - leader]).await;
+            // A linearizable read waits until the new leader's first entry is applied.
             client::get(url, "owner", false).await;
         };
-        // Both logs end with the entry of an election, at the same index and in the same term.
+        // Pad the log to an arbitrary term and index, so that both clusters' logs end with the same election entry.
         while client::status(url).await.raft_term < 6 {
-            elect().await;
+            change_leader().await;
         }
         while client::status(url).await.raft_applied_index < 30 {
             client::put(url, "owner", owner).await;
         }
-        elect().await;
+        change_leader().await;
 
         bases.push(store.take_base(&servers[0]));
-        // The same cluster is recognized.
+        // A base from the other member of this cluster joins the same history.
         assert_eq!(
             store.take_base(&servers[1])["history"],
             bases[bases.len() - 1]["history"]
         );
     }
 
+    // All four backups end at index 31 and term 7, one election after the loops above, and have no checksum. The two
+    // clusters hold different data, so their histories must still differ.
     let last_entries = objects(&store, "manifest").into_iter().map(|path| {
         let manifest = json(&fs::read_to_string(path).unwrap());
         ["index", "term", "checksum"].map(|field| manifest[field].as_u64().unwrap())

@@ -1,8 +1,8 @@
-//! A green status is a proof: each moment that the archiver's status or `cairn backup list` calls recoverable is restored,
-//! with the writes that were acknowledged before it. Clients write while members, archiver, clocks and bucket fail.
+//! The archiver's status and `cairn backup list` report points as recoverable. Each such point must restore, with all
+//! writes that were acknowledged before it. Clients write while members, archiver, clocks and bucket fail.
 //!
-//! `CAIRN_ROUNDS` sets the number of rounds, `CAIRN_SEED` their faults. Seven rounds have every kind of fault. With an even
-//! seed the members keep a short log, so that the archiver falls behind it.
+//! `CAIRN_ROUNDS` sets the number of rounds, `CAIRN_SEED` their faults. Seven rounds cover every kind of fault. With
+//! an even seed the members truncate their raft logs early, so they may drop entries that the archiver still needs.
 
 mod world;
 
@@ -20,30 +20,34 @@ use rand::{
 use self::world::{Damage, Fault, World, now_millis};
 use super::*;
 
-/// How long status and list may claim what the bucket has lost. The archiver lists it every 10 seconds, and here reads
-/// each object within 4 seconds. The rest is for a busy machine.
+/// How long the status and the list may still offer a point that the bucket has lost. The archiver lists the bucket
+/// every 10 seconds, and here reads each object within 4 seconds. The remaining time allows for a busy machine.
 const MAX_DETECTION_TIME: Duration = Duration::from_secs(30);
 /// The resolution of a restore by time in milliseconds, as `docs/reference/archive.md` states it.
 const RESOLUTION_MS: i64 = 1_500;
-/// Without a warning, a restore has no write that was sent more milliseconds than this after its time.
-const MAX_LATER_MS: i64 = 3_000;
+/// A restore by time must print a warning if it contains a write that was sent more than this long after that time.
+const MAX_SILENT_OVERSHOOT_MS: i64 = 3_000;
+/// A Unix time that precedes every recoverable time.
+const ANY_TIME: i64 = 0;
 const FAULTS_PER_ROUND: usize = 2;
 
-/// A moment that is called recoverable.
+/// A point of a history that the archiver reports as recoverable.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Claim {
+struct RecoveryPoint {
     history: String,
     /// The value of `--to`.
-    to: String,
+    target: String,
 }
 
-struct Checker {
+/// Injects faults and damage, and restores the points that the archiver reports as recoverable.
+struct ChaosRun {
     world: World,
     rng: StdRng,
-    /// Times that are restored if a range has them: within faults, and within damaged objects.
-    risky_times: Vec<i64>,
-    /// The claims that have held since the last damage.
-    verified_claims: BTreeSet<Claim>,
+    /// The times at which a restore is most likely to be wrong, in Unix milliseconds: where a fault ended, or where a
+    /// damaged object ends. They are restored whenever a recoverable range contains them.
+    edge_times: Vec<i64>,
+    /// The points that were restored successfully since the last damage.
+    verified_points: BTreeSet<RecoveryPoint>,
 }
 
 #[test]
@@ -54,25 +58,26 @@ fn every_claimed_recovery_point_restores() {
     let mut rng = StdRng::seed_from_u64(seed);
     let faults = draw_evenly(&Fault::ALL, rounds as usize * FAULTS_PER_ROUND, &mut rng);
     let damages = draw_evenly(&Damage::ALL, rounds as usize, &mut rng);
-    let mut checker = Checker {
-        world: World::start(seed.is_multiple_of(2)),
+    let truncates_log_early = seed.is_multiple_of(2);
+    let mut chaos_run = ChaosRun {
+        world: World::start(truncates_log_early),
         rng,
-        risky_times: Vec::new(),
-        verified_claims: BTreeSet::new(),
+        edge_times: Vec::new(),
+        verified_points: BTreeSet::new(),
     };
 
-    checker.world.wait_recoverable(0);
+    chaos_run.world.wait_recoverable(ANY_TIME);
     for (faults, damage) in faults.chunks(FAULTS_PER_ROUND).zip(damages) {
         for fault in faults {
-            checker.inject(*fault);
+            chaos_run.inject(*fault);
         }
-        checker.world.wait_recoverable(now_millis());
-        checker.check().unwrap();
-        checker.damage(damage);
+        chaos_run.world.wait_recoverable(now_millis());
+        chaos_run.verify_recoverable_points().unwrap();
+        chaos_run.damage(damage);
     }
 }
 
-/// Draws from shuffled decks, so that no kind is left out for long.
+/// Draws `count` items at random. No kind is repeated before all kinds have been drawn.
 fn draw_evenly<T: Copy>(kinds: &[T], count: usize, rng: &mut StdRng) -> Vec<T> {
     std::iter::repeat_with(|| {
         let mut deck = kinds.to_vec();
@@ -92,26 +97,30 @@ fn parse_time(text: &str) -> Option<i64> {
     Some(text.parse::<Timestamp>().ok()?.as_millisecond())
 }
 
-impl Checker {
+impl ChaosRun {
+    /// Injects a fault for a random time, usually into the member that the archiver follows.
     fn inject(&mut self, fault: Fault) {
-        // Drawn before the followed member is looked up, so that a seed always means the same faults.
-        let is_followed = self.rng.random_bool(0.8);
-        let other = self.rng.random_range(0..3);
-        let length = Duration::from_millis(self.rng.random_range(3_000..8_000));
+        // All random values are drawn before the followed member is looked up, so a seed always means the same faults.
+        let hits_followed_member = self.rng.random_bool(0.8);
+        let random_member = self.rng.random_range(0..3);
+        let duration = Duration::from_millis(self.rng.random_range(3_000..8_000));
         let member = self
             .world
-            .followed()
-            .filter(|_| is_followed)
-            .unwrap_or(other);
-        println!("{} {fault:?}, member {member}, {length:?}", now());
+            .followed_member()
+            .filter(|_| hits_followed_member)
+            .unwrap_or(random_member);
+        println!("{} {fault:?}, member {member}, {duration:?}", now());
         let began = now_millis();
-        self.world.inject(fault, member, length);
-        let end = began + length.as_millis() as i64;
-        self.risky_times.extend([end - 200, end + 1_000]);
+        self.world.inject(fault, member, duration);
+        let end = began + duration.as_millis() as i64;
+        // Restore points just before the fault ends and just after it are the most likely to be wrong.
+        self.edge_times.extend([end - 200, end + 1_000]);
     }
 
+    /// Damages a random object, and checks that the archiver soon stops offering the points that need it.
     fn damage(&mut self, damage: Damage) {
         let takes_base = self.rng.random_bool(0.5);
+        // The number of objects varies from run to run. A separate generator keeps it from affecting later draws.
         let seed = self.rng.random();
         let mut rng = StdRng::seed_from_u64(seed);
         if takes_base {
@@ -123,17 +132,17 @@ impl Checker {
             return;
         };
         println!("{} {damage:?}: {}", now(), object.display());
-        // The third part of a log object's name has its times.
+        // The third part of a log object's name is its time range, `from-until`. Other objects have no such part.
         let name = object.file_name().unwrap().to_str().unwrap();
         let times = name.split('.').nth(2).and_then(|part| part.split_once('-'));
-        self.risky_times = Vec::from_iter(times.map(|(_, until)| until.parse::<i64>().unwrap()));
+        self.edge_times = Vec::from_iter(times.map(|(_, until)| until.parse::<i64>().unwrap()));
         self.world.damage(damage, object);
-        self.verified_claims.clear();
+        self.verified_points.clear();
 
         let damaged_at = Instant::now();
         loop {
             let waited = damaged_at.elapsed();
-            match self.check() {
+            match self.verify_recoverable_points() {
                 Ok(()) => break,
                 Err(error) => assert!(
                     waited < MAX_DETECTION_TIME,
@@ -142,29 +151,33 @@ impl Checker {
             }
             sleep(Duration::from_secs(2));
         }
-        // The next base must not make the damage forgotten.
-        self.world.wait_recoverable(0);
-        self.check().unwrap();
+        // The archiver must still know of the damage after it has taken the next base.
+        self.world.wait_recoverable(ANY_TIME);
+        self.verify_recoverable_points().unwrap();
     }
 
-    /// Restores the ends of each claimed range, and the risky times in it.
-    fn check(&mut self) -> Result<(), String> {
-        let mut claims = BTreeSet::new();
-        let mut add_claims = |history: &Value, ends: Vec<String>, from: i64, to: i64| {
-            let inside = self
-                .risky_times
+    /// Restores both ends of each range that is reported as recoverable, and the edge times within it.
+    fn verify_recoverable_points(&mut self) -> Result<(), String> {
+        let mut points = BTreeSet::new();
+        let mut add_points = |history: &Value, end_targets: Vec<String>, from: i64, to: i64| {
+            let edge_times_in_range = self
+                .edge_times
                 .iter()
                 .filter(|time| (from..=to).contains(time));
-            for to in inside.copied().map(format_time).chain(ends) {
+            for target in edge_times_in_range
+                .copied()
+                .map(format_time)
+                .chain(end_targets)
+            {
                 let history = history.as_str().unwrap().to_owned();
-                claims.insert(Claim { history, to });
+                points.insert(RecoveryPoint { history, target });
             }
         };
 
         let status = self.world.status();
         let range = ["recoverableFrom", "recoverableTo"].map(|end| status[end].as_i64());
         if let [Some(from), Some(to)] = range {
-            add_claims(
+            add_points(
                 &status["history"],
                 [from, to].map(format_time).into(),
                 from,
@@ -172,65 +185,72 @@ impl Checker {
             );
         }
 
-        // An empty bucket has no archive to list.
+        // For an empty bucket the command fails and prints no JSON.
         let list = self.world.store.run(&["list", "-o", "json"]).stdout;
         let list: Value = serde_json::from_slice(&list).unwrap_or_default();
         for history in list["histories"].as_array().into_iter().flatten() {
             for range in history["restorable"].as_array().unwrap() {
                 let times = ["from", "to"].map(|end| range[end]["time"].as_str().unwrap());
                 let [from, to] = times.map(|time| parse_time(time).unwrap());
-                let mut ends: Vec<String> = times.map(str::to_owned).into();
-                ends.push(format!("revision={}", range["to"]["revision"]));
-                add_claims(&history["history"], ends, from, to);
+                let mut end_targets: Vec<String> = times.map(str::to_owned).into();
+                end_targets.push(format!("revision={}", range["to"]["revision"]));
+                add_points(&history["history"], end_targets, from, to);
             }
         }
 
-        for claim in claims {
-            if !self.verified_claims.contains(&claim) {
-                let explain = |error| format!("{claim:?}: {error}\nstatus: {status}\nlist: {list}");
-                self.restore(&claim).map_err(explain)?;
-                self.verified_claims.insert(claim);
+        for point in points {
+            if !self.verified_points.contains(&point) {
+                let explain = |error| format!("{point:?}: {error}\nstatus: {status}\nlist: {list}");
+                self.restore_and_verify(&point).map_err(explain)?;
+                self.verified_points.insert(point);
             }
         }
         Ok(())
     }
 
-    fn restore(&self, Claim { history, to }: &Claim) -> Result<(), String> {
+    /// Restores a point to a snapshot file, and compares the keys in it with the clients' writes.
+    fn restore_and_verify(
+        &self,
+        RecoveryPoint { history, target }: &RecoveryPoint,
+    ) -> Result<(), String> {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("snapshot");
         let snapshot = format!("--snapshot={}", path.display());
-        let arguments = ["restore", &snapshot, "--history", history, "--to", to];
+        let arguments = ["restore", &snapshot, "--history", history, "--to", target];
         let output = self.world.store.run(&arguments);
-        let errors = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         if !output.status.success() {
-            return Err(errors.into_owned());
+            return Err(stderr.into_owned());
         }
 
         let database = bolt::Database::open(fs::File::open(path).unwrap()).unwrap();
         let rows = database.rows(b"key").unwrap();
-        let key = |row: Vec<u8>| KeyValue::decode(&row[..]).unwrap().key.to_vec();
-        let keys: BTreeSet<_> = rows.map(|row| key(row.unwrap().1.to_vec())).collect();
+        let decode_key = |row: Vec<u8>| KeyValue::decode(&row[..]).unwrap().key.to_vec();
+        let restored_keys: BTreeSet<_> = rows
+            .map(|row| decode_key(row.unwrap().1.to_vec()))
+            .collect();
 
-        let revision = to
+        let revision = target
             .strip_prefix("revision=")
             .map(|number| number.parse().unwrap());
-        let may_be_later = errors.contains("it may have writes up to");
+        let warns_of_later_writes = stderr.contains("it may have writes up to");
         for write in self.world.writes() {
-            let (is_due, is_later) = match (parse_time(to), revision) {
+            // The target is a time or a revision. A write close to that time, or without a response, may go either way.
+            let (must_be_present, must_be_absent) = match (parse_time(target), revision) {
                 (Some(time), _) => (
                     write
-                        .acknowledged
-                        .is_some_and(|acknowledged| acknowledged < time - RESOLUTION_MS),
-                    write.sent > time + MAX_LATER_MS && !may_be_later,
+                        .acknowledged_at
+                        .is_some_and(|acknowledged_at| acknowledged_at < time - RESOLUTION_MS),
+                    write.sent_at > time + MAX_SILENT_OVERSHOOT_MS && !warns_of_later_writes,
                 ),
                 (None, revision) => (
                     write.revision.is_some() && write.revision <= revision,
                     write.revision > revision,
                 ),
             };
-            match keys.contains(write.key.as_bytes()) {
-                false if is_due => return Err(format!("the restore lacks {write:?}")),
-                true if is_later => return Err(format!("the restore has {write:?}")),
+            match restored_keys.contains(write.key.as_bytes()) {
+                false if must_be_present => return Err(format!("the restore lacks {write:?}")),
+                true if must_be_absent => return Err(format!("the restore has {write:?}")),
                 _ => {}
             }
         }

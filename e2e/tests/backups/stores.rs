@@ -8,53 +8,64 @@ use std::{
 };
 
 use e2e::{
-    Authority, Issue, Volume,
+    Authority, CertificateSpec, Volume,
     process::{page, wait_for_page},
 };
 use parking_lot::Mutex;
 
 use super::*;
 
-/// What happens to a request.
+/// What the proxy does with a request.
 enum Action {
     Pass,
-    Slow,
+    Delay,
+    /// Responds with this HTTP status and body, without asking the S3 server.
     Respond(u16, &'static str),
-    CutRequest,
-    CutResponse,
+    TruncateRequest,
+    TruncateResponse,
     WrongETag,
 }
 
-const UNAVAILABLE: Action = Action::Respond(
+const RESPOND_SLOW_DOWN: Action = Action::Respond(
     503,
     "<Error><Code>SlowDown</Code><Message>Later.</Message></Error>",
 );
 
-/// Chooses an action from the head of a request and the number of earlier requests.
-type Rule = fn(&str, usize) -> Action;
+/// Chooses an action from a request's HTTP head and the number of requests so far, including this one.
+type FaultRule = fn(&str, usize) -> Action;
 
-/// The rule, and the heads of all requests so far.
+/// An HTTP proxy in front of the S3 server, which injects faults by a rule.
 #[derive(Clone)]
-struct Proxy(Arc<Mutex<(Rule, Vec<String>)>>);
+struct Proxy(Arc<Mutex<ProxyState>>);
+
+struct ProxyState {
+    rule: FaultRule,
+    /// The HTTP heads of all requests so far.
+    request_heads: Vec<String>,
+}
 
 impl Proxy {
     /// Routes all further requests to `store` through the proxy.
-    fn start_for(store: &mut Store, rule: Rule) -> Self {
+    fn start_for(store: &mut Store, rule: FaultRule) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let proxy_url = format!("http://{}", listener.local_addr().unwrap());
-        let server = store
-            .variables
-            .insert("AWS_ENDPOINT_URL", proxy_url)
-            .unwrap()
-            .replace("http://", "");
-        let proxy = Self(Arc::new(Mutex::new((rule, Vec::new()))));
-        let shared = Arc::downgrade(&proxy.0);
+        let server_address = store.variables["AWS_ENDPOINT_URL"].replace("http://", "");
+        store.variables.insert("AWS_ENDPOINT_URL", proxy_url);
+        let state = ProxyState {
+            rule,
+            request_heads: Vec::new(),
+        };
+        let proxy = Self(Arc::new(Mutex::new(state)));
+        // The thread holds a weak reference, so it ends when the test drops the proxy.
+        let weak_state = Arc::downgrade(&proxy.0);
         listener.set_nonblocking(true).unwrap();
         thread::spawn(move || {
-            while let Some(proxy) = shared.upgrade().map(Self) {
-                let server = server.clone();
+            while let Some(proxy) = weak_state.upgrade().map(Self) {
+                let server_address = server_address.clone();
                 match listener.accept() {
-                    Ok((client, _)) => drop(thread::spawn(move || proxy.serve(&client, &server))),
+                    Ok((client, _)) => {
+                        drop(thread::spawn(move || proxy.serve(&client, &server_address)))
+                    }
                     Err(_) => sleep(Duration::from_millis(5)),
                 }
             }
@@ -62,16 +73,20 @@ impl Proxy {
         proxy
     }
 
-    fn set(&self, rule: Rule) {
-        self.0.lock().0 = rule;
+    fn set_rule(&self, rule: FaultRule) {
+        self.0.lock().rule = rule;
     }
 
     fn has_seen(&self, substring: &str) -> bool {
-        self.0.lock().1.iter().any(|head| head.contains(substring))
+        self.0
+            .lock()
+            .request_heads
+            .iter()
+            .any(|head| head.contains(substring))
     }
 
-    /// One request for each connection.
-    fn serve(&self, mut client: &TcpStream, server: &str) -> io::Result<()> {
+    /// Serves one request, after which the connection closes.
+    fn serve(&self, mut client: &TcpStream, server_address: &str) -> io::Result<()> {
         let mut reader = BufReader::new(client);
         let head = read_head(&mut reader)?;
         let length = head
@@ -81,9 +96,12 @@ impl Proxy {
         reader.read_exact(&mut body)?;
 
         let action = {
-            let (rule, heads) = &mut *self.0.lock();
-            heads.push(head.clone());
-            rule(&head, heads.len())
+            let ProxyState {
+                rule,
+                request_heads,
+            } = &mut *self.0.lock();
+            request_heads.push(head.clone());
+            rule(&head, request_heads.len())
         };
         match action {
             Action::Respond(code, body) => {
@@ -93,25 +111,27 @@ impl Proxy {
                     body.len()
                 );
             }
-            Action::Slow => sleep(Duration::from_millis(300)),
+            Action::Delay => sleep(Duration::from_millis(300)),
             _ => {}
         }
 
-        let mut server = TcpStream::connect(server)?;
+        let mut server = TcpStream::connect(server_address)?;
         write!(server, "{head}connection: close\r\n\r\n")?;
-        if matches!(action, Action::CutRequest) {
+        if matches!(action, Action::TruncateRequest) {
             return server.write_all(&body[..body.len() / 2]);
         }
         server.write_all(&body)?;
         let mut response = Vec::new();
         server.read_to_end(&mut response)?;
 
-        let etag = response
-            .windows(7)
-            .position(|name| name.eq_ignore_ascii_case(b"etag: \""));
-        match (action, etag) {
-            (Action::CutResponse, _) => response.truncate(response.len().saturating_sub(9)),
-            (Action::WrongETag, Some(offset)) => response[offset + 7] = b'x',
+        let etag_prefix = b"etag: \"";
+        let etag_offset = response
+            .windows(etag_prefix.len())
+            .position(|window| window.eq_ignore_ascii_case(etag_prefix));
+        match (action, etag_offset) {
+            // The last few bytes of the response are lost.
+            (Action::TruncateResponse, _) => response.truncate(response.len().saturating_sub(9)),
+            (Action::WrongETag, Some(offset)) => response[offset + etag_prefix.len()] = b'x',
             _ => {}
         }
         client.write_all(&response)
@@ -127,7 +147,12 @@ fn read_head(reader: &mut impl BufRead) -> io::Result<String> {
         .collect()
 }
 
-fn start_with_status(store: &Store, server: &Server, folder: &Path) -> (Archiver, u16) {
+/// Starts an archiver, and returns it with the port of its status and metrics pages.
+fn start_archiver_with_status_port(
+    store: &Store,
+    server: &Server,
+    folder: &Path,
+) -> (Archiver, u16) {
     let port = free_port();
     let flag = format!("--listen-metrics-url=http://127.0.0.1:{port}");
     (
@@ -144,33 +169,40 @@ fn wait_healthy(port: u16) {
 fn flaky_store_loses_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let mut store = Store::s3(folder.path(), &[]);
-    let proxy = Proxy::start_for(&mut store, |head, count| match count % 7 {
-        0 => UNAVAILABLE,
-        2 | 3 if head.starts_with("PUT") => Action::CutRequest,
-        4 if head.starts_with("PUT") || head.contains(".enc HTTP") => Action::CutResponse,
-        5 => Action::Slow,
-        // The client sends the ETag of each part back to the store.
-        _ if head.contains("partNumber") => Action::Pass,
-        _ => Action::WrongETag,
+    // While the archiver runs, the requests rotate through all kinds of faults.
+    let proxy = Proxy::start_for(&mut store, |head, request_number| {
+        match request_number % 7 {
+            0 => RESPOND_SLOW_DOWN,
+            2 | 3 if head.starts_with("PUT") => Action::TruncateRequest,
+            4 if head.starts_with("PUT") || head.contains(".enc HTTP") => Action::TruncateResponse,
+            5 => Action::Delay,
+            // The client sends each part's ETag back to complete an upload, so a part must keep its true ETag.
+            _ if head.contains("partNumber") => Action::Pass,
+            _ => Action::WrongETag,
+        }
     });
 
     let (server, etcdctl) = start_single(Kind::Cairn, folder.path(), &[]);
-    let (archiver, port) = start_with_status(&store, &server, folder.path());
+    let (archiver, port) = start_archiver_with_status_port(&store, &server, folder.path());
     wait_healthy(port);
     put(&etcdctl, "key");
     wait_for_page(port, "/metrics", 200, "cairn_backup_log_objects_total 1");
     archiver.stop();
 
-    proxy.set(|_, count| {
-        if count % 3 == 0 {
-            UNAVAILABLE
+    // The restore must succeed although every third request fails and all ETags are wrong.
+    proxy.set_rule(|_, request_number| {
+        if request_number % 3 == 0 {
+            RESPOND_SLOW_DOWN
         } else {
             Action::WrongETag
         }
     });
-    let (_server, restored) = store.start_restored(&folder.path().join("restored"), &[]);
-    assert_eq!(ok(restored.run(&["get", "key"])), "key\n1\n");
-    // Some compatible stores reject these.
+    let (_server, restored_etcdctl) = store.start_restored(&folder.path().join("restored"), &[]);
+    assert_eq!(
+        assert_success(restored_etcdctl.run(&["get", "key"])),
+        "key\n1\n"
+    );
+    // Cairn must not send these headers, because some S3-compatible stores reject them.
     for header in ["x-amz-checksum", "x-amz-sdk-checksum", "if-none-match"] {
         assert!(!proxy.has_seen(header), "{header}");
     }
@@ -183,39 +215,37 @@ fn store_outage_is_reported_and_gap_closed() {
     let proxy = Proxy::start_for(&mut store, |_, _| Action::Pass);
     let flags = short_log_flags(Kind::Cairn);
     let (server, etcdctl) = start_single(Kind::Cairn, folder.path(), &[&flags[0], &flags[1]]);
-    let (_archiver, port) = start_with_status(&store, &server, folder.path());
+    let (_archiver, port) = start_archiver_with_status_port(&store, &server, folder.path());
     wait_healthy(port);
 
-    proxy.set(|_, _| UNAVAILABLE);
-    // More than the archiver may buffer: a gap shows that it stopped reading.
+    proxy.set_rule(|_, _| RESPOND_SLOW_DOWN);
+    // Write 60 MiB during the outage. That is more than the archiver may buffer, so it stops reading the journal.
     let value = "x".repeat(1 << 20);
     for _ in 0..60 {
-        ok(etcdctl.run_with(&["put", "long"], &value));
+        assert_success(etcdctl.run_with_input(&["put", "long"], &value));
     }
     wait_for_page(port, "/status", 200, "SlowDown");
 
+    // Write until the member has truncated its log twice, and so has lost entries that the archiver still needs.
     let truncations = || server.log().matches("compacted Raft logs").count();
     let before = truncations();
     wait_until("a truncated log", || {
-        ok(etcdctl.run_with(&["put", "long"], &value[..100_000]));
+        assert_success(etcdctl.run_with_input(&["put", "long"], &value[..100_000]));
         truncations() > before + 1
     });
 
-    let last = put(&etcdctl, "last");
-    proxy.set(|_, _| Action::Pass);
-    let history = store.wait_restorable(last);
+    // After the outage the archive has two ranges with a gap between them, and the gap is counted.
+    let last_revision = put(&etcdctl, "last");
+    proxy.set_rule(|_, _| Action::Pass);
+    let history = store.wait_restorable(last_revision);
     assert_eq!(
         history["restorable"].as_array().unwrap().len(),
         2,
         "{history}"
     );
     wait_healthy(port);
-    assert!(
-        !page(port, "/metrics")
-            .unwrap()
-            .1
-            .contains("cairn_backup_gaps_total 0")
-    );
+    let (_, metrics) = page(port, "/metrics").unwrap();
+    assert!(!metrics.contains("cairn_backup_gaps_total 0"));
 }
 
 #[test]
@@ -223,26 +253,28 @@ fn store_settings_apply_and_wrong_ones_fail() {
     let folder = tempfile::tempdir().unwrap();
     let mut store = Store::s3(folder.path(), &[]);
     let (server, _) = start_single(Kind::Cairn, folder.path(), &[]);
-    let now = ["now", "--endpoints", server.url()];
+    let backup_now = ["now", "--endpoints", server.url()];
+    // A store that denies access gives another error than a store without an archive.
     let proxy = Proxy::start_for(&mut store, |_, _| {
         Action::Respond(
             403,
             "<Error><Code>AccessDenied</Code><Message>No.</Message></Error>",
         )
     });
-    store.assert_fails(&now, "could not list s3://backups/clusters/a");
+    store.assert_fails(&backup_now, "could not list s3://backups/clusters/a");
 
-    proxy.set(|_, _| Action::Pass);
+    proxy.set_rule(|_, _| Action::Pass);
     store.assert_fails(&["list"], "there is no archive");
 
+    // Each request that creates an object must name the configured KMS key. Later steps of a multipart upload need not.
     store
         .variables
         .insert("AWS_SSE_KMS_KEY_ID", "alias/backups".to_owned());
-    store.ok(&now);
+    store.run_expecting_success(&backup_now);
     for head in proxy
         .0
         .lock()
-        .1
+        .request_heads
         .iter()
         .filter(|head| !head.starts_with("GET") && !head.contains("uploadId"))
     {
@@ -250,9 +282,9 @@ fn store_settings_apply_and_wrong_ones_fail() {
     }
 
     store.location = "s3://typo".to_owned();
-    store.assert_fails(&now, "NoSuchBucket");
+    store.assert_fails(&backup_now, "NoSuchBucket");
 
-    // A web identity. The proxy is the token service.
+    // With a web identity, Cairn exchanges its token for temporary credentials. The proxy plays the token service.
     let token = folder.path().join("token");
     fs::write(&token, "of-the-pod").unwrap();
     store
@@ -266,7 +298,7 @@ fn store_settings_apply_and_wrong_ones_fail() {
         ("AWS_WEB_IDENTITY_TOKEN_FILE", token.display().to_string()),
         ("AWS_ROLE_ARN", "arn:aws:iam::1:role/backups".to_owned()),
     ]);
-    proxy.set(|head, _| {
+    proxy.set_rule(|head, _| {
         if head.contains("WebIdentityToken=of-the-pod") {
             Action::Respond(200, "<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentityResult><Credentials>\
                  <AccessKeyId>temporary</AccessKeyId><SecretAccessKey>s</SecretAccessKey><SessionToken>session</SessionToken>\
@@ -276,6 +308,7 @@ fn store_settings_apply_and_wrong_ones_fail() {
             Action::Respond(200, "<ListBucketResult></ListBucketResult>")
         }
     });
+    // The login succeeds, so the command gets as far as finding the bucket empty.
     store.assert_fails(&["list"], "there is no archive");
     assert!(
         proxy.has_seen("Credential=temporary/") && proxy.has_seen("x-amz-security-token: session")
@@ -287,7 +320,8 @@ fn object_lock_uploads_work_and_errors_keep_reason() {
     let folder = tempfile::tempdir().unwrap();
     let mut store = Store::s3(folder.path(), &[]);
     let (server, _) = start_single(Kind::Cairn, folder.path(), &[]);
-    // Amazon's rule. The real store behind the proxy checks the sum and the signature.
+    // Like Amazon S3 with Object Lock, the proxy refuses uploads without a signed Content-MD5 header. The real store
+    // behind the proxy checks the checksum and the signature.
     let proxy = Proxy::start_for(&mut store, |head, _| {
         if head.starts_with("PUT") && !head.contains("SignedHeaders=content-md5;") {
             Action::Respond(400, "<Error><Code>InvalidRequest</Code></Error>")
@@ -296,19 +330,20 @@ fn object_lock_uploads_work_and_errors_keep_reason() {
         }
     });
     store.take_base(&server);
-    store.ok(&["verify"]);
+    store.run_expecting_success(&["verify"]);
 
-    let now = ["now", "--endpoints", server.url()];
-    proxy.set(|head, _| match head.split(' ').next() {
+    // Errors must include the store's reason, and a refused upload must be aborted.
+    let backup_now = ["now", "--endpoints", server.url()];
+    proxy.set_rule(|head, _| match head.split(' ').next() {
         Some("PUT") => Action::Respond(
             403,
             "<Error><Code>AccessDenied</Code><Message>No kms:GenerateDataKey</Message></Error>",
         ),
         _ => Action::Pass,
     });
-    store.assert_fails(&now, "No kms:GenerateDataKey (AccessDenied)");
+    store.assert_fails(&backup_now, "No kms:GenerateDataKey (AccessDenied)");
     assert!(proxy.has_seen("DELETE "), "the upload is not aborted");
-    proxy.set(|head, _| {
+    proxy.set_rule(|head, _| {
         if head.contains("history.json") {
             Action::Respond(404, "<Error><Code>NoSuchBucket</Code></Error>")
         } else {
@@ -317,9 +352,10 @@ fn object_lock_uploads_work_and_errors_keep_reason() {
     });
     store.assert_fails(&["list"], "NoSuchBucket");
 
-    // A policy that allows only the prefix as it was typed.
+    // Cairn also looks for an archive under the percent-encoded prefix of earlier releases: "a%7E", which a URL
+    // encodes again as "a%257E". A policy that denies that prefix must not fail the backup.
     store.location = "s3://backups/a~".to_owned();
-    proxy.set(|head, _| {
+    proxy.set_rule(|head, _| {
         if head.contains("a%257E") {
             Action::Respond(403, "<Error><Code>AccessDenied</Code></Error>")
         } else {
@@ -334,15 +370,16 @@ fn object_lock_uploads_work_and_errors_keep_reason() {
 fn store_with_private_ca_is_used_and_pruned() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Authority::new("private");
-    let pair = ca.issue(folder.path(), "s3", &Issue::default());
+    let key_files = ca.issue(folder.path(), "s3", &CertificateSpec::default());
     let flags = [
-        format!("--cert={}", pair.certificate.display()),
-        format!("--key={}", pair.key.display()),
+        format!("--cert={}", key_files.certificate.display()),
+        format!("--key={}", key_files.key.display()),
     ];
     let mut store = Store::s3(folder.path(), &flags);
     let bundle = folder.path().join("ca.crt");
     fs::write(&bundle, ca.pem()).unwrap();
 
+    // The store's certificate is refused until its CA is configured.
     store.replace_in_endpoint("http://", "https://");
     store.assert_fails(&["list"], "certificate");
     store
@@ -355,7 +392,7 @@ fn store_with_private_ca_is_used_and_pruned() {
         store.take_base(&server);
     }
 
-    // Retention also depends on the member's clock, which the member records once a second.
+    // Retention also depends on the member's clock. Wait until the member has recorded it, which it does every second.
     sleep(Duration::from_secs(2));
     let _archiver = Archiver::start(
         &store,
@@ -366,6 +403,7 @@ fn store_with_private_ca_is_used_and_pruned() {
     wait_until("two bases", || {
         store.histories()[0]["bases"].as_array().unwrap().len() == 2
     });
+    // The bases had revisions 2 to 5, so the older of the remaining two has revision 4.
     let bases = &store.histories()[0]["bases"];
     assert!(
         bases[0]["revision"] == 4 && bases[1]["verified"].is_string(),
@@ -379,12 +417,14 @@ fn full_disk_is_reported_without_partial_objects() {
     let volume = Volume::new(4 << 20);
     let store = Store::folder(volume.path());
     let (server, etcdctl) = start_single(Kind::Cairn, folder.path(), &[]);
-    let (_archiver, port) = start_with_status(&store, &server, folder.path());
+    let (_archiver, port) = start_archiver_with_status_port(&store, &server, folder.path());
     store.wait_restorable(1);
     wait_for_page(port, "/status", 200, "ArchiveNearlyFull");
+
+    // Fill the 4 MiB volume with a write that cannot fit. Backups and restores then fail with a clear message.
     let filler = volume.path().join("filler");
     fs::write(&filler, vec![0; 8 << 20]).unwrap_err();
-    let last = put(&etcdctl, "key");
+    let last_revision = put(&etcdctl, "key");
     store.assert_fails(&["now", "--endpoints", server.url()], "No space left");
     let target = volume.path().join("restored");
     store.assert_fails(
@@ -392,9 +432,11 @@ fn full_disk_is_reported_without_partial_objects() {
         "temporary files need",
     );
     wait_for_page(port, "/status", 200, "StoreFailing");
+
+    // With free space the archiver catches up. The failed backup and restore have left no base and no folder behind.
     fs::remove_file(filler).unwrap();
     assert_eq!(
-        store.wait_restorable(last)["bases"]
+        store.wait_restorable(last_revision)["bases"]
             .as_array()
             .unwrap()
             .len(),

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use e2e::{Etcdctl, Kind, Member, Server, etcdctl::ok, tool};
+use e2e::{Etcdctl, Kind, Member, Server, etcdctl::assert_success, tool};
 
 use crate::clients::libraries::{fetch_pinned, install_python_packages, write_tls_files};
 
@@ -22,7 +22,8 @@ const ROOT_PASSWORD: &str = "rootpw";
 /// Three members with TLS and users.
 struct Cluster {
     folder: tempfile::TempDir,
-    bundle: PathBuf,
+    /// The CA bundle with which clients verify the members.
+    ca_bundle: PathBuf,
     servers: Vec<Server>,
 }
 
@@ -30,21 +31,21 @@ impl Cluster {
     /// Starts a cluster with root and the user `name`, which has full access below `prefix`.
     fn start(name: &str, password: &str, prefix: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let (bundle, flags) = write_tls_files(folder.path());
+        let (ca_bundle, flags) = write_tls_files(folder.path());
         let members =
             ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name).with_tls(flags.clone()));
-        let servers = Server::found(folder.path(), &members);
+        let servers = Server::start_cluster(folder.path(), &members);
         let cluster = Self {
             folder,
-            bundle,
+            ca_bundle,
             servers,
         };
 
         let etcdctl = cluster.etcdctl(0);
-        let root = format!("--new-user-password={ROOT_PASSWORD}");
-        let user = format!("--new-user-password={password}");
+        let root_password_flag = format!("--new-user-password={ROOT_PASSWORD}");
+        let user_password_flag = format!("--new-user-password={password}");
         for command in [
-            &["user", "add", "root", &root][..],
+            &["user", "add", "root", &root_password_flag][..],
             &["user", "grant-role", "root", "root"],
             &["role", "add", name],
             &[
@@ -55,17 +56,17 @@ impl Cluster {
                 prefix,
                 "--prefix",
             ],
-            &["user", "add", name, &user],
+            &["user", "add", name, &user_password_flag],
             &["user", "grant-role", name, name],
             &["auth", "enable"],
         ] {
-            ok(etcdctl.run(command));
+            assert_success(etcdctl.run(command));
         }
         cluster
     }
 
     fn etcdctl(&self, member: usize) -> Etcdctl {
-        Etcdctl::new(&tool("etcdctl"), self.servers[member].url()).with_ca(&self.bundle)
+        Etcdctl::new(&tool("etcdctl"), self.servers[member].url()).with_ca(&self.ca_bundle)
     }
 
     /// The members' addresses without their scheme, separated by commas.
@@ -77,28 +78,32 @@ impl Cluster {
         hosts.collect::<Vec<&str>>().join(",")
     }
 
-    /// The index of the leader.
+    /// The position of the leader in `servers`.
     fn leader(&self) -> usize {
-        let user = format!("--user=root:{ROOT_PASSWORD}");
+        let user_flag = format!("--user=root:{ROOT_PASSWORD}");
         let is_leader = |member: &usize| {
-            let status = self.etcdctl(*member).status(&[&user]);
+            let status = self.etcdctl(*member).status(&[&user_flag]);
             status["leader"] == status["header"]["member_id"]
         };
         (0..self.servers.len()).find(is_leader).expect("a leader")
     }
 }
 
-/// A Python with the packages that the applications need.
-fn python() -> PathBuf {
+/// The `bin` folder of a Python virtual environment with the packages that the applications need.
+fn python_bin_folder() -> PathBuf {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("applications");
     fetch_pinned(&sources, &["requirements.txt"], install_python_packages).join("venv/bin")
 }
 
-/// Waits until `found` returns `expected`.
-fn wait_for<T: PartialEq + std::fmt::Debug>(what: &str, expected: T, mut found: impl FnMut() -> T) {
+/// Polls until `observe` returns `expected`.
+fn wait_for<T: PartialEq + std::fmt::Debug>(
+    what: &str,
+    expected: T,
+    mut observe: impl FnMut() -> T,
+) {
     let began = Instant::now();
     loop {
-        let found = found();
+        let found = observe();
         if found == expected {
             return;
         }

@@ -12,8 +12,8 @@ use std::{
 };
 
 use e2e::{
-    Authority, Etcdctl, Issue, KeyFiles, Kind, Member, Server, etcdctl::ok, replace, target_folder,
-    tool,
+    Authority, CertificateSpec, Etcdctl, KeyFiles, Kind, Member, Server, etcdctl::assert_success,
+    replace, target_folder, tool,
 };
 
 /// How long a program may take on a busy machine.
@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const ROOT_PASSWORD: &str = "rootpw";
 const APP_PASSWORD: &str = "apppw";
 
-/// A server with TLS, root, and the user `app`, which has full access below `app/`.
+/// A server with TLS and two users: `root`, and `app`, which has full access below `app/`.
 struct SecuredServer {
     folder: tempfile::TempDir,
     bundle: PathBuf,
@@ -37,7 +37,7 @@ pub(crate) fn write_tls_files(folder: &Path) -> (PathBuf, Vec<String>) {
     let ca = Authority::new("ca");
     let bundle = folder.join("ca.crt");
     replace(&bundle, ca.pem().as_bytes());
-    let KeyFiles { certificate, key } = ca.issue(folder, "server", &Issue::default());
+    let KeyFiles { certificate, key } = ca.issue(folder, "server", &CertificateSpec::default());
     let flag = |name: &str, path: &Path| format!("--{name}={}", path.display());
     let flags = vec![
         flag("cert-file", &certificate),
@@ -45,21 +45,21 @@ pub(crate) fn write_tls_files(folder: &Path) -> (PathBuf, Vec<String>) {
         flag("peer-cert-file", &certificate),
         flag("peer-key-file", &key),
         flag("peer-trusted-ca-file", &bundle),
-        // Cheap hashes: programs connect often.
+        // Password hashes must be cheap, because the programs authenticate often.
         "--bcrypt-cost=4".to_owned(),
     ];
     (bundle, flags)
 }
 
 impl SecuredServer {
-    fn start(kind: Kind, etcdctl: &Path) -> Self {
+    fn start(kind: Kind, etcdctl_binary: &Path) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let (bundle, flags) = write_tls_files(folder.path());
         let member = Member::new(kind, "m").with_tls(flags);
         let mut server = member.launch(folder.path(), &[&member], "new");
         server.wait_ready();
 
-        let etcdctl = Etcdctl::new(etcdctl, server.url()).with_ca(&bundle);
+        let etcdctl = Etcdctl::new(etcdctl_binary, server.url()).with_ca(&bundle);
         for command in [
             &[
                 "user",
@@ -86,7 +86,7 @@ impl SecuredServer {
             &["user", "grant-role", "app", "app"],
             &["auth", "enable"],
         ] {
-            ok(etcdctl.run(command));
+            assert_success(etcdctl.run(command));
         }
         Self {
             folder,
@@ -106,16 +106,17 @@ impl SecuredServer {
     }
 }
 
-/// Runs a command to its end and returns what it printed.
+/// Runs a command, which must succeed within `limit`, and returns its standard output. `folder` receives its output.
 pub(crate) fn run(mut command: Command, folder: &Path, limit: Duration) -> String {
-    let [output, errors] = ["output", "errors"].map(|name| folder.join(name));
+    let [output_path, errors_path] = ["output", "errors"].map(|name| folder.join(name));
     let mut child = command
         .stdin(Stdio::null())
-        .stdout(File::create(&output).unwrap())
-        .stderr(File::create(&errors).unwrap())
+        .stdout(File::create(&output_path).unwrap())
+        .stderr(File::create(&errors_path).unwrap())
         .spawn()
         .unwrap_or_else(|error| panic!("could not run {command:?}: {error}"));
-    let [output, errors] = [output, errors].map(|path| move || fs::read_to_string(&path).unwrap());
+    let read_output = || fs::read_to_string(&output_path).unwrap();
+    let read_errors = || fs::read_to_string(&errors_path).unwrap();
 
     let began = Instant::now();
     let status = loop {
@@ -123,37 +124,45 @@ pub(crate) fn run(mut command: Command, folder: &Path, limit: Duration) -> Strin
             break status;
         }
         if began.elapsed() > limit {
-            // It may have just exited.
+            // Errors are ignored, because the process may have just exited.
             let _ = child.kill();
             let _ = child.wait();
-            panic!("{command:?} does not end:\n{}\n{}", output(), errors());
+            panic!(
+                "{command:?} does not end:\n{}\n{}",
+                read_output(),
+                read_errors()
+            );
         }
         std::thread::sleep(POLL_INTERVAL);
     };
 
-    let output = output();
+    let output = read_output();
     assert!(
         status.success(),
         "{command:?}: {status}\n{output}\n{}",
-        errors()
+        read_errors()
     );
     output
 }
 
 /// Runs a program against both servers. It must print the same output, of at least `min_lines` lines.
-fn assert_same_output(program: impl Fn() -> Command, min_lines: usize) {
-    assert_same_transcript(|secured| secured.run_program(program()), min_lines);
+fn assert_command_matches_etcd(program: impl Fn() -> Command, min_lines: usize) {
+    assert_output_matches_etcd(
+        |secured_server| secured_server.run_program(program()),
+        min_lines,
+    );
 }
 
-fn assert_same_transcript(run_program: impl Fn(&SecuredServer) -> String, min_lines: usize) {
+/// Like `assert_command_matches_etcd`, for a function that runs the program and returns its output.
+fn assert_output_matches_etcd(run_program: impl Fn(&SecuredServer) -> String, min_lines: usize) {
     let etcdctl = tool("etcdctl");
     let [etcd, cairn] = [Kind::Etcd, Kind::Cairn].map(|kind| {
-        let secured = SecuredServer::start(kind, &etcdctl);
+        let secured_server = SecuredServer::start(kind, &etcdctl);
         let began = Instant::now();
-        let output = run_program(&secured);
+        let output = run_program(&secured_server);
         println!("{kind:?}: {:?}", began.elapsed());
-        let log = secured.server.log();
-        // etcd logs some rejected requests as errors.
+        let log = secured_server.server.log();
+        // Cairn must log no error. etcd's log is not checked, because it logs some rejected requests as errors.
         assert!(
             kind == Kind::Etcd || !log.contains("\"level\":\"error\""),
             "{log}"
@@ -171,28 +180,30 @@ fn sources(language: &str) -> PathBuf {
         .join(language)
 }
 
-/// A folder with the dependencies that the files in `sources` pin. `fetch` fills it whenever the pins have changed.
-pub(crate) fn fetch_pinned(sources: &Path, pins: &[&str], fetch: impl Fn(&Path)) -> PathBuf {
+/// Returns a cached folder with the dependencies that the `lock_files` in `sources` name. Whenever those files have
+/// changed, the folder is recreated with copies of them, and `fetch` fills it.
+pub(crate) fn fetch_pinned(sources: &Path, lock_files: &[&str], fetch: impl Fn(&Path)) -> PathBuf {
     let folder = target_folder()
         .join("clients")
         .join(sources.file_name().unwrap());
-    let pinned: String = pins
+    let lock_contents: String = lock_files
         .iter()
-        .map(|pin| fs::read_to_string(sources.join(pin)).unwrap())
+        .map(|lock_file| fs::read_to_string(sources.join(lock_file)).unwrap())
         .collect();
+    // The stamp file holds the contents of the lock files at the last successful fetch.
     let stamp = folder.join("done");
-    if fs::read_to_string(&stamp).is_ok_and(|installed| installed == pinned) {
+    if fs::read_to_string(&stamp).is_ok_and(|installed| installed == lock_contents) {
         return folder;
     }
 
-    // It may not be there.
+    // The error is ignored, because the folder may not exist yet.
     let _ = fs::remove_dir_all(&folder);
     fs::create_dir_all(&folder).unwrap();
-    for pin in pins {
-        fs::copy(sources.join(pin), folder.join(pin)).unwrap();
+    for lock_file in lock_files {
+        fs::copy(sources.join(lock_file), folder.join(lock_file)).unwrap();
     }
     fetch(&folder);
-    replace(&stamp, pinned.as_bytes());
+    replace(&stamp, lock_contents.as_bytes());
     folder
 }
 
@@ -217,10 +228,10 @@ pub(crate) fn install_npm_packages(folder: &Path) {
     run(install, folder, FETCH_TIMEOUT);
 }
 
-// The tests of `recipes` use these folders at the same time, so each one is filled only once.
+// The tests of `recipes` use the following folders concurrently. `LazyLock` makes sure that each is filled only once.
 
 /// The folder with the virtual environment of the Python client.
-pub(crate) static PYTHON: LazyLock<PathBuf> = LazyLock::new(|| {
+pub(crate) static PYTHON_FOLDER: LazyLock<PathBuf> = LazyLock::new(|| {
     fetch_pinned(
         &sources("python"),
         &["requirements.txt"],
@@ -229,7 +240,7 @@ pub(crate) static PYTHON: LazyLock<PathBuf> = LazyLock::new(|| {
 });
 
 /// The folder with the `node_modules` of the Node client.
-pub(crate) static NODE: LazyLock<PathBuf> = LazyLock::new(|| {
+pub(crate) static NODE_FOLDER: LazyLock<PathBuf> = LazyLock::new(|| {
     fetch_pinned(
         &sources("node"),
         &["package.json", "package-lock.json"],
@@ -238,7 +249,7 @@ pub(crate) static NODE: LazyLock<PathBuf> = LazyLock::new(|| {
 });
 
 /// The folder with the Java program and the client's libraries.
-pub(crate) static JAVA: LazyLock<PathBuf> = LazyLock::new(|| {
+pub(crate) static JAVA_FOLDER: LazyLock<PathBuf> = LazyLock::new(|| {
     fetch_pinned(&sources("java"), &["pom.xml", "Main.java"], |folder| {
         let mut build = Command::new("mvn");
         build
@@ -252,36 +263,39 @@ pub(crate) static JAVA: LazyLock<PathBuf> = LazyLock::new(|| {
 #[test]
 fn go_with_all_its_packages() {
     let binary = tool("clients/go");
-    assert_same_output(|| Command::new(&binary), 100);
+    let min_lines = 100;
+    assert_command_matches_etcd(|| Command::new(&binary), min_lines);
 }
 
 #[test]
 fn python() {
-    let folder = &*PYTHON;
+    let folder = &*PYTHON_FOLDER;
     let program = || {
         let mut command = Command::new(folder.join("venv/bin/python"));
         command.arg(sources("python").join("main.py"));
         command
     };
-    assert_same_output(program, 35);
+    let min_lines = 35;
+    assert_command_matches_etcd(program, min_lines);
 }
 
 #[test]
 fn node() {
-    let folder = &*NODE;
+    let folder = &*NODE_FOLDER;
     let program = || {
-        // Packages are looked for beside the program.
+        // Node looks for packages beside the program, so the program is copied next to `node_modules`.
         fs::copy(sources("node").join("main.js"), folder.join("main.js")).unwrap();
         let mut command = Command::new("node");
         command.arg(folder.join("main.js"));
         command
     };
-    assert_same_output(program, 35);
+    let min_lines = 35;
+    assert_command_matches_etcd(program, min_lines);
 }
 
 #[test]
 fn java() {
-    let folder = &*JAVA;
+    let folder = &*JAVA_FOLDER;
     let classes = folder.join("target/classes");
     let packages = folder.join("target/dependency/*");
     let program = || {
@@ -292,17 +306,19 @@ fn java() {
             .arg("Main");
         command
     };
-    assert_same_output(program, 35);
+    let min_lines = 35;
+    assert_command_matches_etcd(program, min_lines);
 }
 
 #[test]
 fn rust() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let run_program = |secured: &SecuredServer| {
+    let run_program = |secured_server: &SecuredServer| {
         runtime.block_on(async {
-            let output = rust::run(secured.server.url(), &secured.bundle);
-            tokio::time::timeout(TIMEOUT, output).await.unwrap()
+            let running = rust::run(secured_server.server.url(), &secured_server.bundle);
+            tokio::time::timeout(TIMEOUT, running).await.unwrap()
         })
     };
-    assert_same_transcript(run_program, 20);
+    let min_lines = 20;
+    assert_output_matches_etcd(run_program, min_lines);
 }

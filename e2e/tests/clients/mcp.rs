@@ -1,5 +1,5 @@
-//! `cairn mcp` against Cairn and real etcd. `harness.rs` has the client that most tests use; `clients.rs` and
-//! `conformance.rs` use those of the MCP project.
+//! Tests `cairn mcp` in front of Cairn and of real etcd. Most tests use the minimal client in `harness.rs`.
+//! `clients.rs` and `conformance.rs` use the MCP project's own clients.
 
 mod clients;
 mod conformance;
@@ -16,4 +16,4 @@ mod store;
 mod tools;
 mod waiting;
 
-pub(crate) use harness::until;
+pub(crate) use harness::wait_until;

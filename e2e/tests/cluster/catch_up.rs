@@ -1,5 +1,5 @@
-//! A member that fell behind receives a snapshot: engine files between two Cairns, etcd's database file with etcd and
-//! with Cairn's first release.
+//! A member that has fallen behind receives a snapshot. Between two Cairn members it consists of RocksDB files. If one
+//! side is etcd or Cairn's first release, it is etcd's database file.
 
 use std::time::{Duration, Instant};
 
@@ -11,30 +11,31 @@ use e2e::{
 
 use crate::cluster::lag::Lag;
 
-/// How long anything may take on a busy machine.
+/// The timeout of every wait, long enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(90);
-/// Ten keys are written in each round.
+/// The minimum number of rounds of ten puts that the stopped member misses.
 const ROUNDS: usize = 10;
-/// How a Cairn logs the format of a received snapshot.
+/// How Cairn logs the format of a received snapshot.
 const ENGINE_FILES_FORMAT: &str = r#""form":"EngineFiles""#;
 const DATABASE_FORMAT: &str = r#""form":"Database""#;
 
-/// Lets a member of kind `behind` fall behind two `others` and catch up. Returns its log.
-async fn catch_up(others: Kind, behind: Kind) -> String {
+/// Lets a member fall behind two others and catch up by a snapshot. Returns the receiver's log output.
+async fn catch_up(sender_kind: Kind, receiver_kind: Kind) -> String {
     let folder = tempfile::tempdir().unwrap();
-    let members = [("a", others), ("b", others), ("c", behind)]
+    let members = [("a", sender_kind), ("b", sender_kind), ("c", receiver_kind)]
         .map(|(name, kind)| Member::new(kind, name).with_flags(short_log_flags(kind)));
-    let mut servers = Server::found(folder.path(), &members);
+    let mut servers = Server::start_cluster(folder.path(), &members);
     let value = "v".repeat(8000);
     put(servers[0].url(), "first", &value).await;
 
+    // Stop the third member, and write until the others have dropped the log entries that it needs.
     servers[2].kill();
     let lag = Lag::begin(&servers[0]);
     let began = Instant::now();
     let mut round = 0;
-    // etcd does not log truncations. It truncates its log every 20 entries.
-    let logs_truncation = !matches!(others, Kind::Etcd | Kind::Etcd36);
-    while round < ROUNDS || logs_truncation && !lag.needs_snapshot(&servers[..2]) {
+    // Only Cairn reports its truncations. etcd truncates its raft log every 20 entries, so `ROUNDS` is enough there.
+    let reports_truncations = !matches!(sender_kind, Kind::Etcd | Kind::Etcd36);
+    while round < ROUNDS || (reports_truncations && !lag.needs_snapshot(&servers[..2])) {
         assert!(began.elapsed() < TIMEOUT, "the logs are not shortened");
         for key in 0..10 {
             put(servers[0].url(), &format!("{round}/{key}"), &value).await;
@@ -44,17 +45,18 @@ async fn catch_up(others: Kind, behind: Kind) -> String {
 
     // Writes continue while the snapshot is sent.
     let mut server = servers.remove(2);
-    let restarted = tokio::task::spawn_blocking(move || {
+    let restart_task = tokio::task::spawn_blocking(move || {
         server.restart();
         server
     });
     let mut key = 0;
-    while !restarted.is_finished() {
+    while !restart_task.is_finished() {
         put(servers[0].url(), &format!("meanwhile/{key}"), "1").await;
         key += 1;
     }
-    servers.push(restarted.await.unwrap());
+    servers.push(restart_task.await.unwrap());
 
+    // The member must reach the same revision and hash as the others.
     let revision_of = async |server: &Server| status(server.url()).await.header.unwrap().revision;
     let began = Instant::now();
     let expected = revision_of(&servers[0]).await;
@@ -104,13 +106,14 @@ async fn cairn_receives_database_from_etcd() {
 
 #[tokio::test]
 async fn released_cairn_sends_and_receives_snapshots() {
-    for release in previous::tried() {
+    for release in previous::releases_to_test() {
         if release.program("cairn").is_none() {
             println!("{} is not in this clone: not tried", release.commit());
             continue;
         }
-        // What this version logs, what it must not log, and what the release logs.
-        let (form, other_form, received) = if release == previous::oldest() {
+        // The oldest release exchanges only database files, and logs no format. Later releases exchange engine files.
+        let (expected_format, forbidden_format, release_log_line) = if release == previous::oldest()
+        {
             (
                 DATABASE_FORMAT,
                 ENGINE_FILES_FORMAT,
@@ -119,9 +122,13 @@ async fn released_cairn_sends_and_receives_snapshots() {
         } else {
             (ENGINE_FILES_FORMAT, DATABASE_FORMAT, ENGINE_FILES_FORMAT)
         };
-        let log = catch_up(Kind::CairnBefore(release), Kind::Cairn).await;
-        assert!(log.contains(form) && !log.contains(other_form), "{log}");
-        let log = catch_up(Kind::Cairn, Kind::CairnBefore(release)).await;
-        assert!(log.contains(received), "{log}");
+        // The release first sends a snapshot, and then receives one. The log is always the receiver's.
+        let log = catch_up(Kind::CairnRelease(release), Kind::Cairn).await;
+        assert!(
+            log.contains(expected_format) && !log.contains(forbidden_format),
+            "{log}"
+        );
+        let log = catch_up(Kind::Cairn, Kind::CairnRelease(release)).await;
+        assert!(log.contains(release_log_line), "{log}");
     }
 }

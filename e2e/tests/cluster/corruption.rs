@@ -24,12 +24,15 @@ use proto::etcdserverpb::{
     maintenance_client::MaintenanceClient,
 };
 
-/// How long anything may take on a busy machine.
+/// The value of the `serializable` argument of `get` that asks for a linearizable read.
+const LINEARIZABLE: bool = false;
+
+/// The timeout of every wait, long enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// How long healthy members are observed.
 const OBSERVATION_TIME: Duration = Duration::from_secs(20);
 const NAMES: [&str; 3] = ["a", "b", "c"];
-/// The value of a row, and its value on the corrupted member.
+/// The value of `KEY` on the intact members, and on the corrupted member.
 const INTACT_VALUE: &str = "the right value";
 const CORRUPT_VALUE: &str = "the wrong value";
 const KEY: &str = "a/key";
@@ -39,7 +42,9 @@ const COMPACTION_CHECK: &[&str] = &[
     "--feature-gates=CompactHashCheck=true",
     "--compact-hash-check-time=500ms",
 ];
+/// Flags for the check that a member runs at its start.
 const INITIAL_CHECK: &[&str] = &["--feature-gates=InitialCorruptCheck=true"];
+/// What a member logs when its initial check fails.
 const INCONSISTENT: &str = "found data inconsistency with peers";
 
 /// The data directories of a stopped three-member etcd cluster. One row differs on the last member.
@@ -53,12 +58,14 @@ impl CorruptedData {
         let folder = folder.join("prepared");
         std::fs::create_dir(&folder).unwrap();
         let members: Vec<Member> = NAMES.map(|name| Member::new(Kind::Etcd, name)).into();
-        let mut servers = Server::found(&folder, &members);
+        let mut servers = Server::start_cluster(&folder, &members);
+        // Build some history, with several versions of each key.
         for n in 0..20 {
             put(servers[0].url(), &format!("k{}", n % 7), &n.to_string()).await;
         }
         put(servers[0].url(), KEY, INTACT_VALUE).await;
 
+        // Let all members apply the last write before they stop.
         let revision = revision_of(servers[0].url()).await;
         for server in &servers {
             wait_until("the last revision", async || {
@@ -70,34 +77,35 @@ impl CorruptedData {
             server.stop();
         }
 
+        // Change the value directly in the last member's database file.
         let database = folder.join(NAMES[2]).join("member/snap/db");
         let replaced = Command::new(tool("bolttool"))
             .arg("replace")
             .arg(&database)
-            .args(["key", INTACT_VALUE, CORRUPT_VALUE])
+            .args(["key", INTACT_VALUE, CORRUPT_VALUE]) // Bucket, old value, new value.
             .output()
             .unwrap();
         assert!(replaced.status.success(), "{replaced:?}");
         Self { folder, members }
     }
 
-    /// A copy of the directories, to be run by servers of these kinds with these flags.
-    fn copy(&self, to: &Path, members: [(Kind, &[&str]); 3]) -> Cluster {
+    /// Copies the data directories to `to`. Returns a stopped cluster whose members have the given kinds and flags.
+    fn copy_to_cluster(&self, to: &Path, kinds_and_flags: [(Kind, &[&str]); 3]) -> Cluster {
         let copied = Command::new("cp")
             .arg("-a")
             .arg(&self.folder)
             .arg(to)
             .status();
         assert!(copied.unwrap().success());
-        let members = self
-            .members
-            .iter()
-            .cloned()
-            .zip(members)
-            .map(|(member, (kind, flags))| {
-                let flags = flags.iter().map(|&flag| flag.to_owned()).collect();
-                member.with_kind(kind).with_flags(flags)
-            });
+        let members =
+            self.members
+                .iter()
+                .cloned()
+                .zip(kinds_and_flags)
+                .map(|(member, (kind, flags))| {
+                    let flags = flags.iter().map(|&flag| flag.to_owned()).collect();
+                    member.with_kind(kind).with_flags(flags)
+                });
         Cluster {
             folder: to.to_owned(),
             members: members.collect(),
@@ -119,7 +127,7 @@ impl Cluster {
     }
 
     /// Starts the first `count` members.
-    fn start(&mut self, count: usize) {
+    fn start_first_members(&mut self, count: usize) {
         self.servers = (0..count).map(|member| self.launch(member)).collect();
         self.servers.iter_mut().for_each(Server::wait_ready);
     }
@@ -130,20 +138,18 @@ impl Cluster {
 
     /// Transfers leadership to a member.
     async fn transfer_leadership(&self, member: usize) {
-        let id = id_of(self.url(member)).await;
+        let target_id = id_of(self.url(member)).await;
         wait_until("the leader", async || {
             for server in &self.servers {
                 let status = status(server.url()).await;
                 let member_id = status.header.unwrap_or_default().member_id;
-                if status.leader == member_id && member_id != id {
+                if status.leader == member_id && member_id != target_id {
                     let mut client = MaintenanceClient::new(channel(server.url()));
-                    // The called member may no longer be the leader.
-                    let _ = client
-                        .move_leader(MoveLeaderRequest { target_id: id })
-                        .await;
+                    // The called member may no longer be the leader, so ignore an error and retry.
+                    let _ = client.move_leader(MoveLeaderRequest { target_id }).await;
                 }
             }
-            status(self.url(member)).await.leader == id
+            status(self.url(member)).await.leader == target_id
         })
         .await;
     }
@@ -153,6 +159,7 @@ impl Cluster {
     }
 }
 
+/// Polls until `holds` returns true. `what` names the condition in the timeout message.
 async fn wait_until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let began = Instant::now();
     while !holds().await {
@@ -169,7 +176,13 @@ async fn revision_of(url: &str) -> i64 {
     status(url).await.header.unwrap().revision
 }
 
-async fn alarms(url: &str, action: AlarmAction, member_id: u64) -> Vec<AlarmMember> {
+async fn list_alarms(url: &str) -> Vec<AlarmMember> {
+    let any_member = 0;
+    send_alarm(url, AlarmAction::Get, any_member).await
+}
+
+/// Lists all alarms, or changes the CORRUPT alarm of a member. Returns the alarms of the response.
+async fn send_alarm(url: &str, action: AlarmAction, member_id: u64) -> Vec<AlarmMember> {
     let kind = match action {
         AlarmAction::Get => AlarmType::None,
         _ => AlarmType::Corrupt,
@@ -197,47 +210,53 @@ async fn compact(url: &str) {
     let _ = kv.compact(request).await;
 }
 
-/// One of three members has a differing row. The first member is the leader, and the only one that runs the check.
+/// Asserts that the leader's check raises a CORRUPT alarm for member 2, which has a differing row. Member 0 is the
+/// leader, and the only member with the check's `flags`.
 async fn assert_alarm_raised(
-    corrupted: &CorruptedData,
-    to: &Path,
+    corrupted_data: &CorruptedData,
+    copy_path: &Path,
     kinds: [Kind; 3],
     flags: &[&str],
 ) {
     let case = format!("{kinds:?} {flags:?}");
-    let mut cluster = corrupted.copy(to, [(kinds[0], flags), (kinds[1], &[]), (kinds[2], &[])]);
-    cluster.start(3);
+    let mut cluster = corrupted_data.copy_to_cluster(
+        copy_path,
+        [(kinds[0], flags), (kinds[1], &[]), (kinds[2], &[])],
+    );
+    cluster.start_first_members(3);
+    // Member 0 is the leader and runs the check. Member 2 is corrupt.
     cluster.transfer_leadership(0).await;
     let corrupt_id = id_of(cluster.url(2)).await;
+    // A serializable read shows each member's own value.
+    let serializable = true;
     assert_eq!(
-        get(cluster.url(0), KEY, true).await.as_deref(),
+        get(cluster.url(0), KEY, serializable).await.as_deref(),
         Some(INTACT_VALUE)
     );
     assert_eq!(
-        get(cluster.url(2), KEY, true).await.as_deref(),
+        get(cluster.url(2), KEY, serializable).await.as_deref(),
         Some(CORRUPT_VALUE)
     );
 
-    let by_compaction = flags == COMPACTION_CHECK;
-    if by_compaction {
+    // The check of compaction hashes needs a compaction. After the check, every member must know the alarm.
+    let is_compaction_check = flags == COMPACTION_CHECK;
+    if is_compaction_check {
         compact(cluster.url(0)).await;
     }
     for member in 0..3 {
         wait_until(&case, async || {
-            !alarms(cluster.url(member), AlarmAction::Get, 0)
-                .await
-                .is_empty()
+            !list_alarms(cluster.url(member)).await.is_empty()
         })
         .await;
     }
 
-    let raised = alarms(cluster.url(1), AlarmAction::Get, 0).await;
+    let raised = list_alarms(cluster.url(1)).await;
     let expected = AlarmMember {
         member_id: corrupt_id,
         alarm: AlarmType::Corrupt as i32,
     };
     assert_eq!(raised, [expected], "{case}");
-    let expected_text = if by_compaction {
+    let expected_text = if is_compaction_check {
         "Detected compaction hash mismatch"
     } else {
         "same compact revision then hashes must match"
@@ -263,43 +282,53 @@ async fn assert_alarm_raised(
             ..DeleteRangeRequest::default()
         };
         assert!(kv.delete_range(delete).await.is_err(), "{case}");
-        assert!(get(cluster.url(member), KEY, false).await.is_some());
-        // Status is still served.
+        assert!(get(cluster.url(member), KEY, LINEARIZABLE).await.is_some());
+        // Status is still served, and lists the alarm as an error.
         assert_eq!(status(cluster.url(member)).await.errors.len(), 1, "{case}");
     }
 
-    // With that member stopped, the alarm can be disarmed and does not return.
+    // Once the corrupt member is stopped, the alarm can be disarmed and is not raised again.
     cluster.servers[2].kill();
-    let cleared = alarms(cluster.url(0), AlarmAction::Deactivate, corrupt_id).await;
+    let cleared = send_alarm(cluster.url(0), AlarmAction::Deactivate, corrupt_id).await;
     assert_eq!(cleared, [expected], "{case}");
     put(cluster.url(1), "written", "1").await;
     assert_eq!(
-        get(cluster.url(0), "written", false).await.as_deref(),
+        get(cluster.url(0), "written", LINEARIZABLE)
+            .await
+            .as_deref(),
         Some("1")
     );
-    assert!(alarms(cluster.url(1), AlarmAction::Get, 0).await.is_empty());
+    assert!(list_alarms(cluster.url(1)).await.is_empty());
 }
 
-/// One of three members has a differing row, and runs the initial check before it serves.
-async fn assert_start_refused(corrupted: &CorruptedData, to: &Path, kinds: [Kind; 3]) {
-    let mut cluster = corrupted.copy(
-        to,
+/// Asserts that member 2, which has a differing row, fails its initial check and exits.
+async fn assert_start_refused(corrupted_data: &CorruptedData, copy_path: &Path, kinds: [Kind; 3]) {
+    let mut cluster = corrupted_data.copy_to_cluster(
+        copy_path,
         [
             (kinds[0], &[]),
             (kinds[1], INITIAL_CHECK),
             (kinds[2], INITIAL_CHECK),
         ],
     );
-    cluster.start(2);
+    // Start the two intact members first, so that the corrupt one has peers to compare with.
+    cluster.start_first_members(2);
     assert_eq!(
-        get(cluster.url(0), KEY, false).await.as_deref(),
+        get(cluster.url(0), KEY, LINEARIZABLE).await.as_deref(),
         Some(INTACT_VALUE)
     );
 
     let mut corrupt = cluster.launch(2);
-    wait_until("an end", async || corrupt.ended().is_some()).await;
+    wait_until("the corrupt member's exit", async || {
+        corrupt.exit_status().is_some()
+    })
+    .await;
     let log = corrupt.log();
-    assert_eq!(corrupt.ended().unwrap().code(), Some(1), "{kinds:?}: {log}");
+    assert_eq!(
+        corrupt.exit_status().unwrap().code(),
+        Some(1),
+        "{kinds:?}: {log}"
+    );
     assert!(log.contains(INCONSISTENT), "{kinds:?}: {log}");
     assert!(
         log.contains("found different hash values from remote peer"),
@@ -322,8 +351,9 @@ async fn assert_start_refused(corrupted: &CorruptedData, to: &Path, kinds: [Kind
 async fn corrupt_member_is_detected_by_cairn_and_etcd() {
     use Kind::{Cairn, Etcd};
     let folder = tempfile::tempdir().unwrap();
-    let corrupted = CorruptedData::create(folder.path()).await;
-    for (n, kinds) in [
+    let corrupted_data = CorruptedData::create(folder.path()).await;
+    // The kinds of the leader, an intact follower and the corrupt member.
+    for (case_index, kinds) in [
         [Cairn, Cairn, Cairn],
         [Cairn, Cairn, Etcd],
         [Etcd, Cairn, Cairn],
@@ -331,12 +361,25 @@ async fn corrupt_member_is_detected_by_cairn_and_etcd() {
     .into_iter()
     .enumerate()
     {
-        let to = |name: &str| folder.path().join(format!("{name}{n}"));
-        assert_alarm_raised(&corrupted, &to("keys"), kinds, PERIODIC_CHECK).await;
-        assert_alarm_raised(&corrupted, &to("compactions"), kinds, COMPACTION_CHECK).await;
+        let folder_for = |check: &str| folder.path().join(format!("{check}{case_index}"));
+        assert_alarm_raised(
+            &corrupted_data,
+            &folder_for("periodic"),
+            kinds,
+            PERIODIC_CHECK,
+        )
+        .await;
+        assert_alarm_raised(
+            &corrupted_data,
+            &folder_for("compaction"),
+            kinds,
+            COMPACTION_CHECK,
+        )
+        .await;
     }
 
-    for (n, kinds) in [
+    // The initial check, with the corrupt member last.
+    for (case_index, kinds) in [
         [Cairn, Cairn, Cairn],
         [Etcd, Cairn, Cairn],
         [Cairn, Cairn, Etcd],
@@ -344,8 +387,8 @@ async fn corrupt_member_is_detected_by_cairn_and_etcd() {
     .into_iter()
     .enumerate()
     {
-        let to = folder.path().join(format!("initial{n}"));
-        assert_start_refused(&corrupted, &to, kinds).await;
+        let copy_path = folder.path().join(format!("initial{case_index}"));
+        assert_start_refused(&corrupted_data, &copy_path, kinds).await;
     }
 }
 
@@ -356,13 +399,14 @@ async fn peer_endpoints_respond_like_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let a = Member::new(Kind::Etcd, "a");
     let b = Member::new(Kind::Cairn, "b");
-    let cluster = [&a, &b];
-    let mut servers = cluster.map(|member| member.launch(folder.path(), &cluster, "new"));
+    let members = [&a, &b];
+    let mut servers = members.map(|member| member.launch(folder.path(), &members, "new"));
     servers.iter_mut().for_each(Server::wait_ready);
     for n in 0..10 {
         put(servers[0].url(), &format!("k{}", n % 3), "v").await;
     }
 
+    // Compact in the middle of the history, and wait until both members have applied everything.
     let mut kv = KvClient::new(channel(servers[0].url()));
     let request = CompactionRequest {
         revision: 5,
@@ -375,6 +419,7 @@ async fn peer_endpoints_respond_like_etcd() {
             revision_of(server.url()).await >= last_revision
         })
         .await;
+        // Wait until the compaction has stored its hash. Only that hash has the compact revision -1 (none before it).
         wait_until("the hash of the compaction", async || {
             let mut client = MaintenanceClient::new(channel(server.url()));
             let hash = client.hash_kv(HashKvRequest { revision: 5 }).await;
@@ -385,9 +430,10 @@ async fn peer_endpoints_respond_like_etcd() {
 
     let id = status(servers[0].url()).await.header.unwrap().cluster_id;
     let cluster_header = format!("x-etcd-cluster-id: {id:x}");
-    let hash_on_both = |method, header: &str, body| {
-        cluster.map(|to| send_peer_request(to, method, "/members/hashkv", header, body))
+    let request_hash_from_both = |method, header: &str, body| {
+        members.map(|to| send_peer_request(to, method, "/members/hashkv", header, body))
     };
+    // Hash requests: with a correct, missing or wrong cluster ID, then with valid and invalid revisions and bodies.
     for (header, body) in [
         (cluster_header.as_str(), "{}"),
         ("x-nothing: 1", "{}"),
@@ -401,34 +447,42 @@ async fn peer_endpoints_respond_like_etcd() {
         (&cluster_header, "nothing"),
         (&cluster_header, ""),
     ] {
-        let [etcd, cairn] = hash_on_both("GET", header, body);
+        let [etcd, cairn] = request_hash_from_both("GET", header, body);
         assert_eq!(etcd, cairn, "{header} {body}");
     }
-    let [etcd, cairn] = hash_on_both("POST", &cluster_header, "{}");
+    let [etcd, cairn] = request_hash_from_both("POST", &cluster_header, "{}");
     assert_eq!((etcd.status, cairn.status), (405, 405));
 
-    let version = "x-server-version: 3.7.0\r\nx-min-cluster-version: 3.0.0";
+    // Faulty requests for raft streams: (sender ID, headers). No member has the ID 1. In order: no version headers, no
+    // cluster ID, unknown sender, malformed sender, too high a minimum version, too old a server, a wrong recipient.
+    let version_headers = "x-server-version: 3.7.0\r\nx-min-cluster-version: 3.0.0";
     for (from, headers) in [
         ("1", cluster_header.clone()),
-        ("1", version.to_owned()),
-        ("1", format!("{cluster_header}\r\n{version}")),
-        ("x", format!("{cluster_header}\r\n{version}")),
+        ("1", version_headers.to_owned()),
+        ("1", format!("{cluster_header}\r\n{version_headers}")),
+        ("x", format!("{cluster_header}\r\n{version_headers}")),
         (
             "1",
-            format!("{cluster_header}\r\n{}", version.replace("3.0", "3.8")),
+            format!(
+                "{cluster_header}\r\n{}",
+                version_headers.replace("3.0", "3.8")
+            ),
         ),
         (
             "1",
-            format!("{cluster_header}\r\n{}", version.replace("3.7", "2.3")),
+            format!(
+                "{cluster_header}\r\n{}",
+                version_headers.replace("3.7", "2.3")
+            ),
         ),
         (
             "1",
-            format!("{cluster_header}\r\n{version}\r\nx-raft-to: 1"),
+            format!("{cluster_header}\r\n{version_headers}\r\nx-raft-to: 1"),
         ),
     ] {
         for stream in ["message", "msgapp"] {
             let path = format!("/raft/stream/{stream}/{from}");
-            let [etcd, cairn] = cluster.map(|to| send_peer_request(to, "GET", &path, &headers, ""));
+            let [etcd, cairn] = members.map(|to| send_peer_request(to, "GET", &path, &headers, ""));
             assert_eq!(etcd, cairn, "{path} {headers}");
         }
     }
@@ -438,13 +492,13 @@ async fn peer_endpoints_respond_like_etcd() {
     for (to, other) in [(&a, &servers[1]), (&b, &servers[0])] {
         let from = status(other.url()).await.header.unwrap().member_id;
         let path = format!("/raft/stream/message/{from:x}");
-        let headers = format!("{cluster_header}\r\n{version}\r\nx-raft-to: 1");
+        let headers = format!("{cluster_header}\r\n{version_headers}\r\nx-raft-to: 1");
         misaddressed.push(send_peer_request(to, "GET", &path, &headers, ""));
     }
     assert_eq!(misaddressed[0], misaddressed[1]);
 }
 
-/// The parts of a response that tools can see.
+/// The parts of a peer response that are compared.
 #[derive(Debug, PartialEq)]
 struct PeerResponse {
     status: u16,
@@ -457,7 +511,7 @@ fn send_peer_request(
     member: &Member,
     method: &str,
     path: &str,
-    header: &str,
+    header_lines: &str,
     body: &str,
 ) -> PeerResponse {
     let address = member.peer_url().strip_prefix("http://").unwrap();
@@ -465,13 +519,15 @@ fn send_peer_request(
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     // Use a single write: a server that responds without reading the body resets the connection when more arrives.
     let request = format!(
-        "{method} {path} HTTP/1.1\r\nhost: {address}\r\n{header}\r\n\
+        "{method} {path} HTTP/1.1\r\nhost: {address}\r\n{header_lines}\r\n\
          connection: close\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     );
     stream.write_all(request.as_bytes()).unwrap();
     let mut text = String::new();
     stream.read_to_string(&mut text).unwrap();
+
+    // Parse the status, and keep only the headers that must be equal.
     let (head, body) = text.split_once("\r\n\r\n").unwrap();
     let mut lines = head.lines();
     let status = lines.next().unwrap().split(' ').nth(1).unwrap();
@@ -488,8 +544,8 @@ fn send_peer_request(
     }
 }
 
-/// Members of both kinds with all checks enabled, and everything that changes revisions and hashes: writes, deletes,
-/// compactions, leader changes and a restart.
+/// No check may raise a false alarm. Cairn and etcd members run all checks during writes, deletes, compactions, leader
+/// changes and a restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn healthy_members_raise_no_alarm() {
     let folder = tempfile::tempdir().unwrap();
@@ -511,6 +567,7 @@ async fn healthy_members_raise_no_alarm() {
     cluster.servers = (0..3).map(|member| cluster.launch(member)).collect();
     cluster.servers.iter_mut().for_each(Server::wait_ready);
 
+    // Four writers change keys in the background for the whole test.
     let urls: Vec<String> = (0..3).map(|n| cluster.url(n).to_owned()).collect();
     let stop = Arc::new(AtomicBool::new(false));
     let writes = Arc::new(AtomicU64::new(0));
@@ -529,6 +586,7 @@ async fn healthy_members_raise_no_alarm() {
             && log.contains("successfully checked hash on whole cluster")
     };
     let began = Instant::now();
+    // Make each member the leader in turn, until it has run both checks. Every member leads at least once.
     for round in 0.. {
         if began.elapsed() > OBSERVATION_TIME && round >= 3 {
             break;
@@ -536,11 +594,12 @@ async fn healthy_members_raise_no_alarm() {
         let leader = round % 3;
         cluster.transfer_leadership(leader).await;
         wait_until("checks by this leader", async || {
-            // A member that has lost leadership stops checking.
+            // A member that has lost leadership stops checking, so make it the leader again.
             cluster.transfer_leadership(leader).await;
             has_run_checks(&cluster.servers[leader])
         })
         .await;
+        // Restart one member under load. It must pass its initial check.
         if round == 1 {
             cluster.servers[2].kill();
             tokio::time::sleep(Duration::from_millis(500)).await;
@@ -559,19 +618,21 @@ async fn healthy_members_raise_no_alarm() {
         writer.await.unwrap();
     }
     for url in &urls {
-        assert_eq!(alarms(url, AlarmAction::Get, 0).await, []);
+        assert_eq!(list_alarms(url).await, []);
     }
     let writes = writes.load(Ordering::Relaxed);
     assert!(writes > 200, "only {writes} writes");
     println!("{writes} writes in {:?}", began.elapsed());
 }
 
+/// Writes until `stop` is set, and counts the successful requests in `writes`. Every fifth request is a delete.
 async fn write_and_delete(writer: usize, urls: Vec<String>, stop: &AtomicBool, writes: &AtomicU64) {
     let clients: Vec<_> = urls.iter().map(|url| KvClient::new(channel(url))).collect();
     for n in 0.. {
         if stop.load(Ordering::Relaxed) {
             return;
         }
+        // Switch to another member every 50 requests, and reuse 17 keys.
         let mut kv = clients[(writer + n / 50) % clients.len()].clone();
         let key = format!("{writer}/{}", n % 17);
 
@@ -591,6 +652,7 @@ async fn write_and_delete(writer: usize, urls: Vec<String>, stop: &AtomicBool, w
                     ..PutRequest::default()
                 };
                 match kv.put(request).await {
+                    // One writer also compacts after every 20th request. Every second compaction is physical.
                     Ok(put) if writer == 0 && n % 20 == 0 => {
                         let request = CompactionRequest {
                             revision: put.into_inner().header.unwrap().revision,

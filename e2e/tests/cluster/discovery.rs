@@ -1,4 +1,5 @@
-//! Bootstrap by discovery: from SRV records and from keys in another cluster, compared and mixed with real etcd.
+//! Bootstrap by discovery, from SRV records or from keys in another cluster. Cairn is compared with real etcd, and also
+//! forms clusters together with it.
 
 use std::{
     net::Ipv4Addr,
@@ -8,9 +9,9 @@ use std::{
 };
 
 use e2e::{
-    Authority, Etcdctl, Issue, KeyFiles, Kind, NameServer, Process, Server,
+    Authority, CertificateSpec, Etcdctl, KeyFiles, Kind, NameServer, Process, Server,
     client::{self, eventually},
-    etcdctl::ok,
+    etcdctl::assert_success,
     free_port, program, replace, tool,
 };
 use proto::etcdserverpb::{MemberListRequest, cluster_client::ClusterClient};
@@ -23,7 +24,15 @@ use tokio::{
 
 use Kind::{Cairn, Etcd};
 
+/// The value of the `serializable` argument of `get` that asks for a linearizable read.
+const LINEARIZABLE: bool = false;
+
+/// What a member logs once it serves clients.
 const READY: &str = "ready to serve client requests";
+/// The discovery token under which the members register.
+const TOKEN: &str = "t";
+/// The priority of every SRV record.
+const SRV_PRIORITY: u16 = 0;
 
 /// A member that discovers its peers.
 struct Member {
@@ -45,15 +54,15 @@ impl Member {
         }
     }
 
-    /// Sets the member's own flags.
+    /// Adds flags to those that `launch` always passes.
     fn with_flags(mut self, flags: &[String]) -> Self {
         self.flags.extend_from_slice(flags);
         self
     }
 
     /// Starts the member with `command`, which runs Cairn or etcd.
-    fn launch(&self, command: Command, scheme: &str, env: &[(&str, &str)]) -> Process {
-        let peer_url = format!("{scheme}://127.0.0.1:{}", self.peer_port);
+    fn launch(&self, command: Command, peer_scheme: &str, env: &[(&str, &str)]) -> Process {
+        let peer_url = format!("{peer_scheme}://127.0.0.1:{}", self.peer_port);
         let mut arguments = vec![
             format!("--name={}", self.name),
             format!("--data-dir={}", self.folder.join(self.name).display()),
@@ -68,7 +77,7 @@ impl Member {
     }
 }
 
-/// Name, ID and peer URLs of each member, as the one at `url` knows them.
+/// Waits until all members have published their names. Returns `(name, ID, peer URLs)` of each, as listed at `url`.
 async fn list_members(url: &str) -> Vec<(String, u64, Vec<String>)> {
     let mut cluster = ClusterClient::new(client::channel(url));
     client::eventually("members with names", async || {
@@ -108,13 +117,13 @@ async fn assert_one_cluster(members: &[Member], processes: &mut [Process]) {
         assert_eq!(list_members(&member.client_url).await, expected);
         client::put(&member.client_url, member.name, &index.to_string()).await;
         for other in members {
-            let found = client::get(&other.client_url, member.name, false).await;
+            let found = client::get(&other.client_url, member.name, LINEARIZABLE).await;
             assert_eq!(found, Some(index.to_string()));
         }
     }
 }
 
-/// The error that a server exited with.
+/// The `error` field of the last error line in a server's JSON log, which is the reason for its exit.
 fn last_error(process: &Process) -> String {
     let log = process.log();
     log.lines()
@@ -123,7 +132,10 @@ fn last_error(process: &Process) -> String {
             let level = line["level"].as_str()?.to_owned();
             let is_fatal = ["fatal", "error"].contains(&level.as_str())
                 || line["msg"].as_str()?.starts_with("failed to bootstrap");
-            is_fatal.then(|| line["error"].as_str().map(str::to_owned))?
+            if !is_fatal {
+                return None;
+            }
+            line["error"].as_str().map(str::to_owned)
         })
         .next_back()
         .unwrap_or_else(|| panic!("no error:\n{log}"))
@@ -150,7 +162,7 @@ fn dns_with_srv_records(members: &[Member], service: &str) -> NameServer {
             &format!("{service}._tcp.example.test"),
             &host_of(member),
             member.peer_port,
-            0,
+            SRV_PRIORITY,
         );
     }
     dns
@@ -164,6 +176,7 @@ fn three_members(folder: &Path, flags: &[&str]) -> Vec<Member> {
 
 #[tokio::test]
 async fn members_are_discovered_by_srv_records() {
+    // (kinds of the three members, SRV service name, flag that selects that name)
     for (kinds, service, extra_flag) in [
         ([Cairn, Cairn, Cairn], "_etcd-server", None),
         (
@@ -198,22 +211,22 @@ async fn members_are_discovered_by_srv_records() {
     }
 }
 
-/// Without a configured CA, a dialed member must present a certificate for the discovery domain, whichever host the
-/// records name.
+/// Without a configured CA, a peer must present a certificate for the discovery domain. A certificate for the host that
+/// the SRV record names is not enough.
 #[tokio::test]
 async fn discovered_members_need_certificate_for_domain() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Authority::new("ca");
     let bundle = folder.path().join("ca.crt");
     replace(&bundle, ca.pem().as_bytes());
-    // In place of the system's CAs.
+    // Make the test's CA the only one that the system trusts.
     let env = [("SSL_CERT_FILE", bundle.to_str().unwrap())];
     let issue = |file: &str, host: &'static str| {
-        let issue = Issue {
+        let spec = CertificateSpec {
             hosts: vec![host],
-            ..Issue::default()
+            ..CertificateSpec::default()
         };
-        ca.issue(folder.path(), file, &issue)
+        ca.issue(folder.path(), file, &spec)
     };
     let flags = |files: &KeyFiles| {
         [
@@ -223,6 +236,7 @@ async fn discovered_members_need_certificate_for_domain() {
         ]
     };
 
+    // With certificates for the domain, a mixed cluster forms.
     let domain_flags = flags(&issue("domain", "example.test"));
     let members: Vec<Member> = three_members(folder.path(), &[])
         .into_iter()
@@ -237,18 +251,19 @@ async fn discovered_members_need_certificate_for_domain() {
         .collect();
     assert_one_cluster(&members, &mut processes).await;
 
-    // After a restart, etcd would no longer know which name to verify.
+    // Cairn still verifies the domain after a restart. etcd is not restarted, because it would forget the domain.
     processes[0].kill();
     processes[0] = members[0].launch(dns.command(&program(Cairn)), "https", &env);
     assert_one_cluster(&members, &mut processes).await;
     drop(processes);
 
-    // Certificates for only the hosts are rejected: neither kind forms a cluster.
+    // Certificates that name a member's host but not the domain are rejected, by both Cairn and etcd.
     for kind in [Cairn, Etcd] {
         let folder = tempfile::tempdir().unwrap();
         let members: Vec<Member> = ["a", "b"]
             .map(|name| {
                 let host = format!("{name}.example.test");
+                // A certificate spec needs a `'static` host name.
                 let files = issue(name, Box::leak(host.into_boxed_str()));
                 Member::new(name, folder.path()).with_flags(&flags(&files))
             })
@@ -270,25 +285,32 @@ type AddRecords<'a> = &'a dyn Fn(&NameServer, &Member);
 
 #[test]
 fn unusable_records_fail_with_etcds_errors() {
-    let exit_of = |kind: Kind, add_records: AddRecords<'_>| {
+    // Starts a member with the given DNS records. Returns its exit code and error, without the varying addresses.
+    let run_until_exit = |kind: Kind, add_records: AddRecords<'_>| {
         let folder = tempfile::tempdir().unwrap();
         let flags = ["--discovery-srv=example.test".to_owned()];
         let member = Member::new("a", folder.path()).with_flags(&flags);
         let dns = NameServer::new();
         add_records(&dns, &member);
         let mut process = member.launch(dns.command(&program(kind)), "http", &[]);
-        let status = process.wait_end();
+        let status = process.wait_for_exit();
         let error = last_error(&process)
             .replace(&dns.address(), "SERVER")
             .replace(&member.peer_port.to_string(), "PORT");
         (status.code(), error)
     };
 
+    // No case has a usable record for the member: there is none, or one for another address, or one only for TLS.
     let host = "a.example.test";
     let no_records = |_: &NameServer, _: &Member| {};
     let other_address = |dns: &NameServer, member: &Member| {
         dns.host(host, Ipv4Addr::new(127, 0, 0, 9));
-        dns.service("_etcd-server._tcp.example.test", host, member.peer_port, 0);
+        dns.service(
+            "_etcd-server._tcp.example.test",
+            host,
+            member.peer_port,
+            SRV_PRIORITY,
+        );
     };
     let tls_only = |dns: &NameServer, member: &Member| {
         dns.host(host, Ipv4Addr::LOCALHOST);
@@ -296,31 +318,34 @@ fn unusable_records_fail_with_etcds_errors() {
             "_etcd-server-ssl._tcp.example.test",
             host,
             member.peer_port,
-            0,
+            SRV_PRIORITY,
         );
     };
     let cases: [(&str, AddRecords<'_>); 3] = [
-        ("nothing", &no_records),
-        ("another", &other_address),
-        ("secure", &tls_only),
+        ("no records", &no_records),
+        ("other address", &other_address),
+        ("TLS only", &tls_only),
     ];
 
     for (case, add_records) in cases {
-        let ((code, found), (expected_code, expected)) =
-            (exit_of(Cairn, add_records), exit_of(Etcd, add_records));
-        assert_eq!(code, expected_code, "{case}");
-        assert!(found.starts_with(&expected), "{case}: {found} / {expected}");
+        let (cairn_code, cairn_error) = run_until_exit(Cairn, add_records);
+        let (etcd_code, etcd_error) = run_until_exit(Etcd, add_records);
+        assert_eq!(cairn_code, etcd_code, "{case}");
+        assert!(
+            cairn_error.starts_with(&etcd_error),
+            "{case}: {cairn_error} / {etcd_error}"
+        );
     }
 }
 
-/// The cluster that holds the registry.
-struct Registry {
+/// The discovery service: a separate cluster in which new members register under a token and find each other.
+struct DiscoveryCluster {
     server: Server,
     etcdctl: Etcdctl,
     _folder: tempfile::TempDir,
 }
 
-impl Registry {
+impl DiscoveryCluster {
     fn new(kind: Kind) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let server = Server::start(kind, folder.path(), &[]);
@@ -332,11 +357,13 @@ impl Registry {
         }
     }
 
-    fn set_size(&self, token: &str, set_size: &str) {
+    /// Sets the number of members that the cluster with this discovery token will have.
+    fn set_size(&self, token: &str, size: &str) {
         let key = format!("/_etcd/registry/{token}/_config/size");
-        ok(self.etcdctl.run(&["put", &key, set_size]));
+        assert_success(self.etcdctl.run(&["put", &key, size]));
     }
 
+    /// The flags with which a member uses this discovery cluster.
     fn flags(&self, token: &str) -> Vec<String> {
         vec![
             format!("--discovery-token={token}"),
@@ -355,28 +382,28 @@ fn launch_all(members: &[Member], kinds: &[Kind]) -> Vec<Process> {
 
 #[tokio::test]
 async fn members_are_discovered_through_registry() {
-    for (registry_kind, kinds) in [
+    for (discovery_kind, kinds) in [
         (Etcd, [Cairn, Cairn, Cairn]),
         (Cairn, [Cairn, Cairn, Cairn]),
         (Etcd, [Cairn, Etcd, Cairn]),
         (Cairn, [Etcd, Cairn, Etcd]),
     ] {
-        let registry = Registry::new(registry_kind);
-        registry.set_size("t", "3");
+        let discovery = DiscoveryCluster::new(discovery_kind);
+        discovery.set_size(TOKEN, "3");
         let folder = tempfile::tempdir().unwrap();
         let members: Vec<Member> = three_members(folder.path(), &[])
             .into_iter()
-            .map(|member| member.with_flags(&registry.flags("t")))
+            .map(|member| member.with_flags(&discovery.flags(TOKEN)))
             .collect();
         let mut processes = launch_all(&members, &kinds);
         assert_one_cluster(&members, &mut processes).await;
 
-        // The cluster is full for a further member of either kind.
+        // A fourth member is refused, whether it is etcd or Cairn, because the cluster is full.
         for kind in [Etcd, Cairn] {
             let folder = tempfile::tempdir().unwrap();
-            let late = Member::new("late", folder.path()).with_flags(&registry.flags("t"));
+            let late = Member::new("late", folder.path()).with_flags(&discovery.flags(TOKEN));
             let mut process = late.launch(Command::new(program(kind)), "http", &[]);
-            let status: ExitStatus = process.wait_end();
+            let status: ExitStatus = process.wait_for_exit();
             assert_eq!(status.code(), Some(1));
             let log = process.log();
             for line in [
@@ -387,8 +414,8 @@ async fn members_are_discovered_through_registry() {
             }
         }
 
-        // An existing member restarts without the registry.
-        drop(registry);
+        // An existing member restarts without the discovery cluster.
+        drop(discovery);
         processes[0].kill();
         processes[0] = members[0].launch(Command::new(program(kinds[0])), "http", &[]);
         assert_one_cluster(&members, &mut processes).await;
@@ -397,57 +424,63 @@ async fn members_are_discovered_through_registry() {
 
 #[tokio::test]
 async fn discovery_waits_for_restarted_registry() {
-    for registry_kind in [Etcd, Cairn] {
-        let mut registry = Registry::new(registry_kind);
-        registry.set_size("t", "3");
+    for discovery_kind in [Etcd, Cairn] {
+        let mut discovery = DiscoveryCluster::new(discovery_kind);
+        discovery.set_size(TOKEN, "3");
         let folder = tempfile::tempdir().unwrap();
         let members: Vec<Member> = three_members(folder.path(), &[])
             .into_iter()
-            .map(|member| member.with_flags(&registry.flags("t")))
+            .map(|member| member.with_flags(&discovery.flags(TOKEN)))
             .collect();
+        // Two members register and wait. The discovery cluster then goes down before the third member starts.
         let mut processes = launch_all(&members[..2], &[Cairn, Cairn]);
         for process in &mut processes {
             process.wait_for("waiting for peers from discovery service");
         }
-        registry.server.kill();
+        discovery.server.kill();
         processes.extend(launch_all(&members[2..], &[Cairn]));
         processes[2].wait_for("retry connecting to discovery service");
-        registry.server.restart();
+        discovery.server.restart();
         assert_one_cluster(&members, &mut processes).await;
     }
 }
 
 #[test]
 fn registry_without_size_fails_like_etcd() {
-    let registry = Registry::new(Etcd);
-    registry.set_size("bad", "three");
-    registry.set_size("none", "0");
-    let exit_of = |kind: Kind, token: &str| {
+    let discovery = DiscoveryCluster::new(Etcd);
+    discovery.set_size("size-not-a-number", "three");
+    discovery.set_size("size-zero", "0");
+    let run_until_exit = |kind: Kind, token: &str| {
         let folder = tempfile::tempdir().unwrap();
-        let member = Member::new("a", folder.path()).with_flags(&registry.flags(token));
+        let member = Member::new("a", folder.path()).with_flags(&discovery.flags(token));
         let mut process = member.launch(Command::new(program(kind)), "http", &[]);
-        (process.wait_end().code(), last_error(&process))
+        (process.wait_for_exit().code(), last_error(&process))
     };
-    for token in ["missing", "bad", "none"] {
-        assert_eq!(exit_of(Cairn, token), exit_of(Etcd, token), "{token}");
+    for token in ["size-missing", "size-not-a-number", "size-zero"] {
+        assert_eq!(
+            run_until_exit(Cairn, token),
+            run_until_exit(Etcd, token),
+            "{token}"
+        );
     }
 }
 
-/// The registry requires authentication and mutual TLS.
+/// The discovery cluster requires authentication and mutual TLS.
 #[tokio::test]
 async fn registry_with_auth_and_mutual_tls_works() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Authority::new("ca");
     let bundle = folder.path().join("ca.crt");
     replace(&bundle, ca.pem().as_bytes());
-    let server_files = ca.issue(folder.path(), "server", &Issue::default());
-    // Otherwise the certificate's common name would select a user.
-    let client_files = ca.issue(folder.path(), "shown", &Issue::default());
+    let server_files = ca.issue(folder.path(), "server", &CertificateSpec::default());
+    // Members present this certificate for TLS, but log in with a password.
+    let client_files = ca.issue(folder.path(), "client", &CertificateSpec::default());
     let path = |file: &Path| file.display().to_string();
     let port = free_port();
     let url = format!("https://127.0.0.1:{port}");
 
-    for registry_kind in [Etcd, Cairn] {
+    for discovery_kind in [Etcd, Cairn] {
+        // Start the discovery cluster with TLS.
         let data = tempfile::tempdir().unwrap();
         let arguments = [
             format!("--data-dir={}", path(&data.path().join("data"))),
@@ -458,11 +491,11 @@ async fn registry_with_auth_and_mutual_tls_works() {
             format!("--key-file={}", path(&server_files.key)),
             format!("--trusted-ca-file={}", path(&bundle)),
         ];
-        let command = Command::new(program(registry_kind));
+        let command = Command::new(program(discovery_kind));
         let mut server = Process::spawn(command, &data.path().join("log"), &arguments, &[]);
         server.wait_for(READY);
 
-        let etcdctl = |more: &[&str]| {
+        let etcdctl = |arguments: &[&str]| {
             let mut command = Command::new(tool("etcdctl"));
             command.args(["--endpoints", &url, "--cacert", &path(&bundle)]);
             command.args([
@@ -471,9 +504,10 @@ async fn registry_with_auth_and_mutual_tls_works() {
                 "--key",
                 &path(&client_files.key),
             ]);
-            let output = command.args(more).env_clear().output().unwrap();
-            assert!(output.status.success(), "{more:?}: {output:?}");
+            let output = command.args(arguments).env_clear().output().unwrap();
+            assert!(output.status.success(), "{arguments:?}: {output:?}");
         };
+        // Set the cluster size, and create the user `finder` (password `word`) with access to the registry's keys.
         etcdctl(&["put", "/_etcd/registry/t/_config/size", "3"]);
         etcdctl(&["user", "add", "root:pass"]);
         etcdctl(&["user", "grant-role", "root", "root"]);
@@ -492,11 +526,11 @@ async fn registry_with_auth_and_mutual_tls_works() {
 
         let trust_ca = format!("--discovery-cacert={}", path(&bundle));
         let skip_verify = "--discovery-insecure-skip-tls-verify".to_owned();
-        let flags = |password: &str, trust: &String| {
+        let flags = |password: &str, trust_flag: &String| {
             vec![
                 "--discovery-token=t".to_owned(),
                 format!("--discovery-endpoints=127.0.0.1:{port}"),
-                trust.clone(),
+                trust_flag.clone(),
                 format!("--discovery-cert={}", path(&client_files.certificate)),
                 format!("--discovery-key={}", path(&client_files.key)),
                 "--discovery-user=finder".to_owned(),
@@ -504,24 +538,27 @@ async fn registry_with_auth_and_mutual_tls_works() {
             ]
         };
 
+        // With a wrong password, both kinds must exit with the same code and error.
         let exit_with_wrong_password = |kind: Kind| {
             let member = Member::new("a", data.path()).with_flags(&flags("wrong", &trust_ca));
             let mut process = member.launch(Command::new(program(kind)), "http", &[]);
-            let status = process.wait_end();
+            let status = process.wait_for_exit();
             let error = last_error(&process);
-            // etcd's log begins with the whole command line.
+            // Cairn must not log the password. etcd does, because it logs its whole command line.
             assert!(kind == Etcd || !process.log().contains("wrong"));
             (status.code(), error)
         };
-        let found = exit_with_wrong_password(Cairn);
+        let cairn_exit = exit_with_wrong_password(Cairn);
+        // Each run must start without a data directory.
         std::fs::remove_dir_all(data.path().join("a")).ok();
-        assert_eq!(found, exit_with_wrong_password(Etcd));
+        assert_eq!(cairn_exit, exit_with_wrong_password(Etcd));
         std::fs::remove_dir_all(data.path().join("a")).ok();
 
+        // With the right password (`word`) the cluster forms, whether or not a member verifies the server certificate.
         let members: Vec<Member> = three_members(data.path(), &[])
             .into_iter()
             .zip([&trust_ca, &skip_verify, &skip_verify])
-            .map(|(member, trust)| member.with_flags(&flags("word", trust)))
+            .map(|(member, trust_flag)| member.with_flags(&flags("word", trust_flag)))
             .collect();
         let mut processes = launch_all(&members, &[Cairn, Etcd, Cairn]);
         assert_one_cluster(&members, &mut processes).await;
@@ -560,25 +597,29 @@ impl StalledDiscovery {
         }
     }
 
-    /// The times of the keepalive ping and of the disconnect, both since the member's start. A slow machine makes them
-    /// longer, never shorter.
+    /// Completes the HTTP/2 handshake and never answers a ping. Returns the times of the member's first keepalive ping
+    /// and of its disconnect, both since its start. A slow machine makes them longer, never shorter.
     async fn measure_keepalive(&mut self) -> (Duration, Duration) {
-        /// The initial SETTINGS frame of HTTP/2, and the acknowledgement of the peer's settings.
-        const SETTINGS: [u8; 18] = [0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 4, 1, 0, 0, 0, 0];
+        /// An empty SETTINGS frame (type 4), and one that acknowledges the peer's settings (flag 1).
+        const SETTINGS: [[u8; 9]; 2] = [[0, 0, 0, 4, 0, 0, 0, 0, 0], [0, 0, 0, 4, 1, 0, 0, 0, 0]];
         const PREFACE_BYTES: usize = 24;
         const PING_FRAME: u8 = 6;
 
-        self.connection.write_all(&SETTINGS).await.unwrap();
+        self.connection
+            .write_all(SETTINGS.as_flattened())
+            .await
+            .unwrap();
         let mut preface = [0; PREFACE_BYTES];
         self.connection.read_exact(&mut preface).await.unwrap();
 
         let mut pinged_after = None;
-        let mut head = [0; 9];
-        while self.connection.read_exact(&mut head).await.is_ok() {
-            let [a, b, c, kind, ..] = head;
-            let mut payload = vec![0; u32::from_be_bytes([0, a, b, c]) as usize];
+        // A frame header has nine bytes. The first three are the payload's length, and the fourth is the frame type.
+        let mut header = [0; 9];
+        while self.connection.read_exact(&mut header).await.is_ok() {
+            let [high, middle, low, frame_type, ..] = header;
+            let mut payload = vec![0; u32::from_be_bytes([0, high, middle, low]) as usize];
             self.connection.read_exact(&mut payload).await.unwrap();
-            if kind == PING_FRAME {
+            if frame_type == PING_FRAME {
                 pinged_after.get_or_insert_with(|| self.began.elapsed());
             }
         }
@@ -587,10 +628,11 @@ impl StalledDiscovery {
     }
 }
 
-/// Each configured timeout is longer than its default.
+/// Each configured timeout is longer than its default, so a member that waits that long has used the configured value.
 #[tokio::test]
 async fn discovery_timeout_flags_take_effect() {
-    let first_byte = async |kind, flag| {
+    // The first byte that a member sends shows whether it uses TLS.
+    let read_first_byte = async |kind, flag| {
         let mut stalled = StalledDiscovery::new(kind, &[flag]).await;
         timeout(client::LIMIT, stalled.connection.read_u8())
             .await
@@ -598,14 +640,15 @@ async fn discovery_timeout_flags_take_effect() {
             .unwrap()
     };
 
-    let dial_timeout = async |kind| {
+    // A member that cannot authenticate within the dial timeout exits.
+    let check_dial_timeout = async |kind| {
         let flags = [
             "--discovery-user=u",
             "--discovery-password=p",
             "--discovery-dial-timeout=5s",
         ];
         let mut stalled = StalledDiscovery::new(kind, &flags).await;
-        eventually("an end", async || {
+        eventually("the member's exit", async || {
             if stalled.process.is_running() {
                 Err(stalled.process.log())
             } else {
@@ -617,19 +660,20 @@ async fn discovery_timeout_flags_take_effect() {
         last_error(&stalled.process)
     };
 
-    let request_timeout = async |kind| {
+    // A request that gets no response fails after the request timeout.
+    let check_request_timeout = async |kind| {
         let stalled = StalledDiscovery::new(kind, &["--discovery-request-timeout=8s"]).await;
         eventually("a failure", async || {
             let log = stalled.process.log();
-            log.contains("failed to get cluster size from discovery service")
-                .then_some(())
-                .ok_or(log)
+            let has_failed = log.contains("failed to get cluster size from discovery service");
+            if has_failed { Ok(()) } else { Err(log) }
         })
         .await;
         assert!(stalled.began.elapsed() > Duration::from_secs(8), "{kind:?}");
     };
 
-    let keepalive = async |kind| {
+    // A member pings after the keepalive time, and disconnects when the keepalive timeout has passed too.
+    let check_keepalive = async |kind| {
         let flags = [
             "--discovery-request-timeout=1m",
             "--discovery-keepalive-time=13s",
@@ -650,18 +694,20 @@ async fn discovery_timeout_flags_take_effect() {
         );
     };
 
-    let both = [Cairn, Etcd].map(async |kind| {
-        let (plain, secured, error, (), ()) = tokio::join!(
-            first_byte(kind, "--discovery-insecure-transport=true"),
-            first_byte(kind, "--discovery-insecure-transport=false"),
-            dial_timeout(kind),
-            request_timeout(kind),
-            keepalive(kind),
+    // Run all cases at once, for both kinds, because they mostly wait.
+    let runs = [Cairn, Etcd].map(async |kind| {
+        let (plain_byte, tls_byte, dial_error, (), ()) = tokio::join!(
+            read_first_byte(kind, "--discovery-insecure-transport=true"),
+            read_first_byte(kind, "--discovery-insecure-transport=false"),
+            check_dial_timeout(kind),
+            check_request_timeout(kind),
+            check_keepalive(kind),
         );
-        (plain, secured, error)
+        (plain_byte, tls_byte, dial_error)
     });
-    let results = futures::future::join_all(both).await;
+    let results = futures::future::join_all(runs).await;
     assert_eq!(results[0], results[1]);
-    // The first bytes of HTTP/2 and of TLS.
-    assert_eq!((results[0].0, results[0].1), (b'P', 0x16));
+    // HTTP/2 begins with "PRI", and TLS with the record type of a handshake, 0x16.
+    let (plain_byte, tls_byte, _) = &results[0];
+    assert_eq!((*plain_byte, *tls_byte), (b'P', 0x16));
 }

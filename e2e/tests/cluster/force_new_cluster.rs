@@ -20,11 +20,14 @@ use proto::etcdserverpb::{
 use tokio::time::timeout;
 use wal::{Options, OsVfs, Wal};
 
-const FORCE: &str = "--force-new-cluster";
+/// The value of the `serializable` argument of `get` that asks for a linearizable read.
+const LINEARIZABLE: bool = false;
+
+const FORCE_FLAG: &str = "--force-new-cluster";
 /// How long members may take to learn that they were removed.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
-async fn members(url: &str) -> Vec<etcdserverpb::Member> {
+async fn list_members(url: &str) -> Vec<etcdserverpb::Member> {
     let mut client = ClusterClient::new(channel(url));
     let list = MemberListRequest { linearizable: true };
     eventually("list", async || client.member_list(list).await)
@@ -33,46 +36,50 @@ async fn members(url: &str) -> Vec<etcdserverpb::Member> {
         .members
 }
 
-/// A cluster of kind `before` loses two of its three members. The third one continues as `after`.
-async fn force_new_cluster(before: Kind, after: Kind, flags: &[String]) {
+/// A cluster of `old_kind` loses two of its three members. The third one is forced to continue alone, as `new_kind`.
+async fn force_new_cluster(old_kind: Kind, new_kind: Kind, flags: &[String]) {
     let folder = tempfile::tempdir().unwrap();
     let initial_members =
-        ["a", "b", "c"].map(|name| Member::new(before, name).with_flags(flags.to_owned()));
-    let servers = Server::found(folder.path(), &initial_members);
+        ["a", "b", "c"].map(|name| Member::new(old_kind, name).with_flags(flags.to_owned()));
+    let servers = Server::start_cluster(folder.path(), &initial_members);
+    // Write 20 keys three times each, through all members. The last value of `k<n>` is n + 40.
     for n in 0..60 {
         let key = format!("k{}", n % 20);
         put(servers[n % 3].url(), &key, &n.to_string()).await;
     }
-    let old_members = members(servers[0].url()).await;
+    let old_members = list_members(servers[0].url()).await;
     assert_eq!(old_members.len(), 3);
-    // The commit index is persisted with the next entry, so only the entries before this one count.
+    // A member persists the commit index only with the next entry. This write makes the earlier ones count as
+    // committed.
     put(servers[0].url(), "barrier", "1").await;
     wait_for_equal_hashes(&[servers[0].url(), servers[1].url()]).await;
     drop(servers);
 
-    let survivor = if before == after {
+    // Force a new cluster from member a. It must keep its ID, its peer URLs and all keys.
+    let survivor = if old_kind == new_kind {
+        // `with_kind` would drop the member's flags.
         Member::clone(&initial_members[0])
     } else {
-        Member::clone(&initial_members[0]).with_kind(after)
+        Member::clone(&initial_members[0]).with_kind(new_kind)
     };
-    let forced = survivor.clone().with_flags(vec![FORCE.to_owned()]);
+    let forced = survivor.clone().with_flags(vec![FORCE_FLAG.to_owned()]);
     let mut server = forced.launch(folder.path(), &[&survivor], "existing");
     server.wait_ready();
-    let remaining = members(server.url()).await;
+    let remaining = list_members(server.url()).await;
     assert_eq!(remaining.len(), 1, "{remaining:?}");
-    let old_entry = old_members
+    let old_member = old_members
         .iter()
         .find(|member| member.id == remaining[0].id);
-    assert_eq!(old_entry.unwrap().peer_ur_ls, remaining[0].peer_ur_ls);
+    assert_eq!(old_member.unwrap().peer_ur_ls, remaining[0].peer_ur_ls);
     assert_eq!(remaining[0].name, "a");
     for n in 0..20 {
         let value = (n + 40).to_string();
-        let found = get(server.url(), &format!("k{n}"), false).await;
+        let found = get(server.url(), &format!("k{n}"), LINEARIZABLE).await;
         assert_eq!(found.as_deref(), Some(value.as_str()));
     }
     put(server.url(), "alone", "1").await;
 
-    // Again with the flag, as a launcher that keeps it would, then without it.
+    // The member restarts with `FORCE_FLAG` still set, as under a service manager, and then without it.
     server.kill();
     server.restart();
     put(server.url(), "alone", "2").await;
@@ -80,15 +87,22 @@ async fn force_new_cluster(before: Kind, after: Kind, flags: &[String]) {
     let mut server = survivor.launch(folder.path(), &[&survivor], "existing");
     server.wait_ready();
     assert_eq!(
-        get(server.url(), "alone", false).await.as_deref(),
+        get(server.url(), "alone", LINEARIZABLE).await.as_deref(),
         Some("2")
     );
-    assert_eq!(members(server.url()).await.len(), 1);
+    assert_eq!(list_members(server.url()).await.len(), 1);
 
-    let fourth = Member::new(after, "d");
-    let (_, joined) = add_voter(server.url(), &fourth, &[&survivor, &fourth], folder.path()).await;
+    // The new cluster can grow again.
+    let new_member = Member::new(new_kind, "d");
+    let (_, joined) = add_voter(
+        server.url(),
+        &new_member,
+        &[&survivor, &new_member],
+        folder.path(),
+    )
+    .await;
     wait_for_equal_hashes(&[server.url(), joined.url()]).await;
-    assert_eq!(members(joined.url()).await.len(), 2);
+    assert_eq!(list_members(joined.url()).await.len(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -118,63 +132,69 @@ async fn members_removed_by_force_are_rejected() {
     let kind = Kind::Cairn;
     let folder = tempfile::tempdir().unwrap();
     let initial_members = ["a", "b", "c"].map(|name| Member::new(kind, name));
-    let mut servers = Server::found(folder.path(), &initial_members);
-    // The flag keeps the entries that a member knows to be committed, which it learns with the next entry.
+    let mut servers = Server::start_cluster(folder.path(), &initial_members);
+    // Forcing keeps only entries known to be committed. The second write persists the commit index of the first.
     for (key, value) in [("all", "1"), ("next", "1")] {
         put(servers[0].url(), key, value).await;
     }
     let urls: Vec<&str> = servers.iter().map(Server::url).collect();
     wait_for_equal_hashes(&urls).await;
+    // Stop member a. The other two keep their quorum and accept more writes.
     let mut others = servers.split_off(1);
     drop(servers);
     for n in 0..20 {
         put(others[n % 2].url(), &format!("theirs{n}"), "1").await;
     }
 
-    let first = &initial_members[0];
-    let forced = first.clone().with_flags(vec![FORCE.to_owned()]);
-    let mut survivor = forced.launch(folder.path(), &[first], "existing");
+    // Force a new cluster from member a, while the other two still run.
+    let member_a = &initial_members[0];
+    let forced = member_a.clone().with_flags(vec![FORCE_FLAG.to_owned()]);
+    let mut survivor = forced.launch(folder.path(), &[member_a], "existing");
     survivor.wait_ready();
     put(survivor.url(), "own", "1").await;
 
+    // Keep writing to the removed members until both have exited. These writes may fail.
     let began = Instant::now();
-    let mut written = 20;
-    while others.iter_mut().any(|other| other.ended().is_none()) {
+    // Continue the numbering of the 20 writes above.
+    let mut attempted_writes = 20;
+    while others.iter_mut().any(|other| other.exit_status().is_none()) {
         assert!(began.elapsed() < REMOVAL_TIMEOUT, "{}", others[0].log());
         let request = PutRequest {
-            key: format!("theirs{written}").into(),
+            key: format!("theirs{attempted_writes}").into(),
             ..PutRequest::default()
         };
-        let mut kv = KvClient::new(channel(others[written % 2].url()));
+        let mut kv = KvClient::new(channel(others[attempted_writes % 2].url()));
         let _ = timeout(Duration::from_millis(100), kv.put(request)).await;
-        written += 1;
+        attempted_writes += 1;
     }
 
     // A removed member that restarts with its data is rejected too.
     others[0].relaunch();
     let began = Instant::now();
-    while others[0].ended().is_none() {
+    while others[0].exit_status().is_none() {
         assert!(began.elapsed() < REMOVAL_TIMEOUT, "{}", others[0].log());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert!(others[0].log().contains("removed"), "{}", others[0].log());
 
+    // The survivor has its own writes, and none of those that went to the removed members.
     put(survivor.url(), "own", "2").await;
-    for n in 0..written {
-        let found = get(survivor.url(), &format!("theirs{n}"), false).await;
-        assert_eq!(found, None, "{n} of {written}");
+    for n in 0..attempted_writes {
+        let found = get(survivor.url(), &format!("theirs{n}"), LINEARIZABLE).await;
+        assert_eq!(found, None, "{n} of {attempted_writes}");
     }
     for (key, value) in [("all", "1"), ("own", "2")] {
         assert_eq!(
-            get(survivor.url(), key, false).await.as_deref(),
+            get(survivor.url(), key, LINEARIZABLE).await.as_deref(),
             Some(value)
         );
     }
-    assert_eq!(members(survivor.url()).await.len(), 1);
+    assert_eq!(list_members(survivor.url()).await.len(), 1);
 }
 
-/// To choose the surviving member, a user must know which one has the longest log (`docs/troubleshooting/lost-quorum.md`). The log can
-/// extend beyond the commit index: here it has an entry that no other member received.
+/// To choose the surviving member, a user must know which one has the longest log
+/// (`docs/troubleshooting/lost-quorum.md`). The log can extend beyond the commit index: here it has an entry that no
+/// other member received.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn surviving_member_reports_last_index() {
     let folder = tempfile::tempdir().unwrap();
@@ -182,13 +202,14 @@ async fn surviving_member_reports_last_index() {
     let flags = vec!["--election-timeout=5000".to_owned()];
     let initial_members =
         ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name).with_flags(flags.clone()));
-    let mut servers = Server::found(folder.path(), &initial_members);
+    let mut servers = Server::start_cluster(folder.path(), &initial_members);
     put(servers[0].url(), "all", "1").await;
 
+    // Stop both followers, and send the leader a put. It appends the entry but cannot commit it.
     let leader = leader(servers[0].url()).await;
     let ids = ids(&servers).await;
-    let leader_index = ids.iter().position(|id| *id == leader).unwrap();
-    let mut survivor = servers.remove(leader_index);
+    let survivor_position = ids.iter().position(|id| *id == leader).unwrap();
+    let mut survivor = servers.remove(survivor_position);
     drop(servers);
     let request = PutRequest {
         key: "alone".into(),
@@ -198,9 +219,9 @@ async fn surviving_member_reports_last_index() {
     let response = timeout(Duration::from_secs(1), kv.put(request)).await;
     assert!(!matches!(response, Ok(Ok(_))), "{response:?}");
 
-    // After that, its log no longer grows.
+    // Wait until the leader steps down, because its log then no longer grows. The leader ID 0 means no leader.
     let mut client = MaintenanceClient::new(channel(survivor.url()));
-    let status = eventually("it leads no more", async || {
+    let status = eventually("the leader steps down", async || {
         let status = client
             .status(StatusRequest {})
             .await
@@ -211,20 +232,24 @@ async fn surviving_member_reports_last_index() {
         }
     })
     .await;
-    let last_index = status.metadata().get("cairn-last-entry").unwrap();
+    let reported_last_entry = status.metadata().get("cairn-last-entry").unwrap();
 
+    // The reported `<term>/<index>` must be the last entry of the WAL, which is beyond the commit index.
     survivor.kill();
-    let log = folder
+    let wal_folder = folder
         .path()
-        .join(initial_members[leader_index].name())
+        .join(initial_members[survivor_position].name())
         .join("member/wal");
-    let (log, _) = Wal::open(Arc::new(OsVfs::new()), &log, 0, Options::default()).unwrap();
+    let (log, _) = Wal::open(Arc::new(OsVfs::new()), &wal_folder, 0, Options::default()).unwrap();
     let last = log.last_index();
     let term = log.reader().term(last).unwrap();
-    assert_eq!(last_index.to_str().unwrap(), format!("{term}/{last}"));
+    assert_eq!(
+        reported_last_entry.to_str().unwrap(),
+        format!("{term}/{last}")
+    );
     let commit_index = status.get_ref().raft_index;
     assert!(
         last > commit_index,
-        "{last} is committed up to {commit_index}"
+        "the last index {last} is not beyond the commit index {commit_index}"
     );
 }

@@ -1,4 +1,4 @@
-//! Tells when a stopped member can no longer catch up from the logs of the others.
+//! Detects when a stopped member can no longer catch up from the logs of the others, and so needs a snapshot.
 
 use std::time::{Duration, Instant};
 
@@ -6,46 +6,47 @@ use e2e::{Etcdctl, Server, tool};
 use serde_json::Value;
 
 /// How long an election may take on a busy machine.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
+const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where a stopped member is in the log.
-///
-/// The number of truncations says nothing about that: during an election several may drop only entries that it has.
+/// The position of a stopped member in the raft log.
 pub(crate) struct Lag {
-    /// The member has no entry of the cluster after this one.
-    index: u64,
+    /// The stopped member has no committed entry after this index.
+    commit_index_at_stop: u64,
 }
 
 impl Lag {
-    /// Asks one of the `running` members. Nothing may have been written since the other one stopped.
+    /// Records the position by asking a `running` member. Nothing may have been written since the other member stopped.
     pub(crate) fn begin(running: &Server) -> Self {
         let etcdctl = Etcdctl::new(&tool("etcdctl"), running.url());
         // After a linearizable read there is a leader, and this member knows all that is committed.
         let began = Instant::now();
         while etcdctl.run(&["get", "none"]).code != 0 {
             assert!(
-                began.elapsed() < ELECTION_TIMEOUT,
+                began.elapsed() < LEADER_WAIT_TIMEOUT,
                 "no leader: {}",
                 running.log()
             );
         }
-        let index = etcdctl.status(&[])["raftIndex"].as_u64().unwrap();
-        Self { index }
+        let commit_index_at_stop = etcdctl.status(&[])["raftIndex"].as_u64().unwrap();
+        Self {
+            commit_index_at_stop,
+        }
     }
 
-    /// Whether all these Cairns have dropped the next entry that the member needs.
+    /// Whether all of `others`, which must be Cairn members, have dropped the next entry that the stopped member needs.
     pub(crate) fn needs_snapshot(&self, others: &[Server]) -> bool {
         others
             .iter()
-            .all(|other| first_index(other) > self.index + 1)
+            .all(|other| first_index(other) > self.commit_index_at_stop + 1)
     }
 }
 
-/// The first entry in the WAL after the last truncation, or 0.
+/// The index of the first entry in the server's WAL, as logged at its last truncation, or 0 if there was none.
 fn first_index(server: &Server) -> u64 {
-    let log = server.log();
-    // The last line may be incomplete.
-    log.lines()
+    let log_output = server.log();
+    // Skip a line that does not parse: the server may still be writing its last line.
+    log_output
+        .lines()
         .rev()
         .filter(|line| line.contains("compacted Raft logs"))
         .find_map(|line| serde_json::from_str::<Value>(line).ok())

@@ -1,5 +1,5 @@
-//! Runs the commands of `docs/server/systemd.md`. Loopback addresses and folders stand in for the machines, and the
-//! `ExecStart` of the package's unit for systemd.
+//! Runs the commands of `docs/server/systemd.md`. Loopback addresses and folders stand in for the machines. Instead of
+//! systemd, the test runs the `ExecStart` line of the Debian package's unit.
 
 use std::{
     collections::BTreeMap,
@@ -9,23 +9,24 @@ use std::{
     time::{Duration, Instant},
 };
 
-use e2e::{Process, free_port, pages, programs, tool};
+use e2e::{Process, free_port, pages, programs_folder, tool};
 use tempfile::TempDir;
 
 const PAGE: &str = "docs/server/systemd.md";
 const UNIT: &str = "server/debian/cairn.service";
-/// A change of members is refused while a learner catches up, and shortly after a start or an election.
+/// How long a script is retried. Membership changes are refused while a learner catches up, and shortly after a start
+/// or an election.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The page's shell block that contains `words`.
-fn block(words: &str) -> String {
-    pages::block(PAGE, "sh", words)
+/// The shell block of the documentation page that contains `text`.
+fn documented_script(text: &str) -> String {
+    pages::block(PAGE, "sh", text)
 }
 
-/// The administrator's machine and those of the members.
+/// Stands in for the administrator's machine and the members' machines.
 struct Machines {
-    /// The running services, by member name. They are dropped before their folder.
+    /// The running services, by member name. This field comes first, so that they stop before the folder is deleted.
     services: BTreeMap<String, Process>,
     folder: TempDir,
     client_port: u16,
@@ -42,22 +43,24 @@ impl Machines {
         }
     }
 
-    /// Replaces the page's addresses and system folders. The folders are those of the member `$name`.
-    fn localize(&self, text: &str) -> String {
+    /// Replaces the documented addresses, ports and system folders with local ones. The folders contain `$name`, which
+    /// the shell or the caller replaces with a member's name.
+    fn with_local_addresses(&self, text: &str) -> String {
         let machine = format!("{}/machines/$name", self.folder.path().display());
         text.replace("10.0.0.", "127.0.1.")
+            // Use a placeholder, so that neither replacement can match the digits of the other's new port.
             .replace(":2380", ":PEER_PORT")
             .replace(":2379", &format!(":{}", self.client_port))
             .replace("PEER_PORT", &self.peer_port.to_string())
             .replace("/etc/cairn", &format!("{machine}/etc"))
             .replace("/var/lib/cairn", &format!("{machine}/data"))
-            // Members check the source address of a peer against its certificate, and on loopback it is this one.
+            // Members check a peer's source address against its certificate, and on loopback that is 127.0.0.1.
             .replace("subjectAltName=", "subjectAltName=IP:127.0.0.1,")
     }
 
-    /// Runs a script with the page's `ETCDCTL_` variables until it succeeds. Returns its output.
+    /// Runs a script with the documented `ETCDCTL_` variables until it succeeds. Returns its output.
     fn run(&self, script: &str) -> String {
-        let script = self.localize(&(block("export ETCDCTL_") + script));
+        let script = self.with_local_addresses(&(documented_script("export ETCDCTL_") + script));
         let etcdctl = tool("etcdctl");
         let tools = etcdctl.parent().unwrap().display();
         let mut shell = Command::new("sh");
@@ -67,7 +70,7 @@ impl Machines {
             .env_clear()
             .env(
                 "PATH",
-                format!("{}:{tools}:/usr/bin:/bin", programs().display()),
+                format!("{}:{tools}:/usr/bin:/bin", programs_folder().display()),
             );
 
         let began = Instant::now();
@@ -83,14 +86,18 @@ impl Machines {
 
     /// Installs the files of a member and starts its service.
     fn start_service(&mut self, name: &str) {
-        let commands = block("systemctl enable --now cairn");
+        // Run the documented install command for m1 with this name and without sudo. Skip the systemctl command.
+        let commands = documented_script("systemctl enable --now cairn");
         let (install, _systemctl) = commands.split_once('\n').unwrap();
         let install = install
             .replace("sudo install -g cairn", "install")
             .replace("m1/", "$name/");
         self.run(&format!("name={name}; mkdir -p /etc/cairn; {install}"));
 
-        let unit = self.localize(&pages::page(UNIT)).replace("$name", name);
+        // Start Cairn with the arguments of the unit's `ExecStart` line.
+        let unit = self
+            .with_local_addresses(&pages::page(UNIT))
+            .replace("$name", name);
         let arguments: Vec<&str> = unit
             .lines()
             .find_map(|line| line.strip_prefix("ExecStart=/usr/bin/cairn "))
@@ -118,41 +125,46 @@ impl Machines {
             .to_owned()
     }
 
-    /// Follows the section "Add a member", with another name and address in place of those of `m4`.
+    /// Follows the documented steps to add the member `m4`, with another name and address.
     fn add_member(&mut self, name: &str, address: &str) {
         self.run(
-            &block("member add")
+            &documented_script("member add")
                 .replace("m4", name)
                 .replace("10.0.0.4", address),
         );
         self.start_service(name);
         self.wait_for_services();
-        self.run(&block("member promote").replace("ID", &self.member_id(name)));
+        self.run(&documented_script("member promote").replace("ID", &self.member_id(name)));
     }
 }
 
 #[test]
 fn documented_cluster_starts_grows_and_replaces_member() {
     let mut machines = Machines::new();
-    machines.run(&block("/CN=root"));
-    let member_script = machines.localize(&block("cairn.yaml"));
+    // Run the scripts for the root certificates and for the three members' files. Then start them and write a key.
+    machines.run(&documented_script("/CN=root"));
+    let member_script = machines.with_local_addresses(&documented_script("cairn.yaml"));
     fs::write(machines.folder.path().join("member.sh"), member_script).unwrap();
-    machines.run(&block("for n in 1 2 3"));
+    machines.run(&documented_script("for n in 1 2 3"));
 
     for name in ["m1", "m2", "m3"] {
         machines.start_service(name);
     }
     machines.wait_for_services();
-    assert!(machines.run(&block("cairn put")).starts_with("OK\n"));
+    assert!(
+        machines
+            .run(&documented_script("cairn put"))
+            .starts_with("OK\n")
+    );
 
     machines.add_member("m4", "10.0.0.4");
 
-    // Dropping the service kills m3.
+    // Replace m3 with m5. Dropping its service kills m3.
     machines.services.remove("m3");
-    machines.run(&block("member remove").replace("ID", &machines.member_id("m3")));
+    machines.run(&documented_script("member remove").replace("ID", &machines.member_id("m3")));
     machines.add_member("m5", "10.0.0.5");
 
-    // The last column says whether a member is a learner.
+    // Four voters remain: the last column of the list says whether a member is a learner.
     let members = machines.run("etcdctl member list");
     assert_eq!(members.matches(", false\n").count(), 4, "{members}");
     assert!(!members.contains(", m3, "), "{members}");

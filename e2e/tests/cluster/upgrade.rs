@@ -11,7 +11,8 @@ use e2e::{
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn released_cluster_is_upgraded_under_load() {
-    for release in previous::tried() {
+    for release in previous::releases_to_test() {
+        // The release can be built only if this git checkout has its commit.
         match release.program("cairn") {
             Some(_) => upgrade(release).await,
             None => println!("{} is not in this clone: not tried", release.commit()),
@@ -19,14 +20,15 @@ async fn released_cluster_is_upgraded_under_load() {
     }
 }
 
+/// Upgrades a three-member cluster from `release` to this build, one member at a time.
 async fn upgrade(release: Release) {
     let folder = tempfile::tempdir().unwrap();
     let members = ["a", "b", "c"].map(|name| {
-        let member = Member::new(Kind::CairnBefore(release), name);
+        let member = Member::new(Kind::CairnRelease(release), name);
         member.with_flags(short_log_flags(Kind::Cairn))
     });
-    let all: Vec<&Member> = members.iter().collect();
-    let mut servers = Server::found(folder.path(), &members);
+    let all_members: Vec<&Member> = members.iter().collect();
+    let mut servers = Server::start_cluster(folder.path(), &members);
 
     let targets = Arc::new(Targets::default());
     for (member, server) in members.iter().zip(&servers) {
@@ -35,7 +37,7 @@ async fn upgrade(release: Release) {
     let load = Load::start(Arc::clone(&targets), Options::default()).await;
 
     for (member, server) in members.iter().zip(&mut servers) {
-        // Some work for each mix of versions.
+        // Let the clients complete 1000 operations on each mix of versions.
         let before = load.operations();
         while load.operations() < before + 1_000 {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
@@ -44,11 +46,12 @@ async fn upgrade(release: Release) {
         assert!(server.stop().success());
         let upgraded = member.clone().with_kind(Kind::Cairn);
         let upgraded = upgraded.with_flags(short_log_flags(Kind::Cairn));
-        *server = upgraded.launch(folder.path(), &all, "existing");
+        *server = upgraded.launch(folder.path(), &all_members, "existing");
         server.wait_ready();
         targets.set(member.name(), server);
     }
 
+    // `finish` panics if the clients' history is not consistent.
     let verdict = load.finish().await;
     println!("{verdict:?}");
     wait_for_equal_hashes(&urls_of(&servers)).await;

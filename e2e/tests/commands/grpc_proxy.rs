@@ -6,9 +6,9 @@ mod leasing;
 use std::{path::Path, process::Command, sync::Arc, time::Duration};
 
 use e2e::{
-    Authority, Etcdctl, Issue, Kind, Member, Process, Server,
+    Authority, CertificateSpec, Etcdctl, Kind, Member, Process, Server,
     client::{LIMIT, channel, eventually},
-    etcdctl::{Outcome, ok},
+    etcdctl::{Outcome, assert_success},
     free_port,
     load::{Load, Options, Targets},
     process::{page, run_subcommand, wait_for_page},
@@ -29,12 +29,14 @@ use tonic::{Streaming, transport::Channel};
 
 #[test]
 fn invalid_arguments_are_reported_like_etcd() {
+    // Each command line ends the program. Cairn must exit with etcd's code and print etcd's text.
     for arguments in [
         &["nonsense"][..],
         &[],
         &["--nonsense"],
         &["start", "--help"],
         &["start", "--nonsense"],
+        // The truncated address is invalid on purpose.
         &["--listen-addr=127.0.0", "start"],
         &["--listen-addr", "127.0.0", "start"],
         &["--debug", "start", "--listen-addr=127.0.0"],
@@ -45,6 +47,7 @@ fn invalid_arguments_are_reported_like_etcd() {
         &["start", "--self-signed-cert-validity=1.5"],
         &["start", "--debug=maybe"],
         &["start", "--dial-keepalive-time=5"],
+        // The resolver needs a prefix, a positive TTL and an advertised URL together.
         &["start", "--resolver-ttl=3"],
         &["start", "--resolver-prefix=p"],
         &["start", "--resolver-prefix=p", "--resolver-ttl=-1"],
@@ -78,14 +81,16 @@ fn invalid_arguments_are_reported_like_etcd() {
     }
 }
 
-/// etcd's proxy calls itself until it runs out of memory.
+/// Only Cairn is tested: with such an endpoint, etcd's proxy calls itself until it runs out of memory.
 #[test]
 fn own_address_as_endpoint_is_refused() {
-    for (listen, endpoint) in [("0.0.0.0", "127.0.0.1"), ("127.0.0.1", "http://localhost")] {
+    for (listen_host, endpoint_host) in
+        [("0.0.0.0", "127.0.0.1"), ("127.0.0.1", "http://localhost")]
+    {
         let port = free_port();
-        let listen = format!("--listen-addr={listen}:{port}");
-        let endpoint = format!("--endpoints=127.0.0.1:1,{endpoint}:{port}");
-        let arguments = ["grpc-proxy", "start", &listen, &endpoint];
+        let listen_flag = format!("--listen-addr={listen_host}:{port}");
+        let endpoints_flag = format!("--endpoints=127.0.0.1:1,{endpoint_host}:{port}");
+        let arguments = ["grpc-proxy", "start", &listen_flag, &endpoints_flag];
         let output = Command::new(program(Kind::Cairn))
             .args(arguments)
             .env_clear()
@@ -122,8 +127,10 @@ async fn loop_of_two_proxies_fails_calls() {
     };
     let refused = KvClient::new(channel(&url)).range(range).await.unwrap_err();
     assert!(refused.message().contains("lead back to it"), "{refused}");
-    assert_eq!(page(ports[0], "/metrics").unwrap().0, 500);
-    assert_eq!(page(ports[0], "/health").unwrap().0, 503);
+    // Both pages are fetched from the endpoint, so they run into the loop too.
+    let http_status = |path: &str| page(ports[0], path).map(|(status, _)| status).unwrap();
+    assert_eq!(http_status("/metrics"), 500);
+    assert_eq!(http_status("/health"), 503);
 }
 
 /// A running proxy.
@@ -167,10 +174,11 @@ struct ProxiedServer {
 }
 
 impl ProxiedServer {
-    fn start(proxy: Kind, extra_flags: &[&str]) -> Self {
+    /// Starts a Cairn server, and a proxy of the given kind with `extra_flags`.
+    fn start(proxy_kind: Kind, extra_flags: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let server = Server::start(Kind::Cairn, folder.path(), &["--bcrypt-cost=4"]);
-        let proxy = Proxy::start(proxy, folder.path(), server.url(), extra_flags);
+        let proxy = Proxy::start(proxy_kind, folder.path(), server.url(), extra_flags);
         Self {
             etcdctl: Etcdctl::new(&tool("etcdctl"), &proxy.url),
             folder,
@@ -179,6 +187,7 @@ impl ProxiedServer {
         }
     }
 
+    /// Starts two servers: the first behind Cairn's proxy, the second behind etcd's.
     fn start_pair(extra_flags: &[&str]) -> [Self; 2] {
         [Kind::Cairn, Kind::Etcd].map(|kind| Self::start(kind, extra_flags))
     }
@@ -187,6 +196,7 @@ impl ProxiedServer {
         self.masked(&self.etcdctl.run(arguments))
     }
 
+    /// Replaces the parts of the output that vary from run to run, such as the proxy's address, with placeholders.
     fn masked(&self, outcome: &Outcome) -> Outcome {
         let masked = self.etcdctl.masked(outcome);
         let address = self.proxy.url.trim_start_matches("http://");
@@ -199,24 +209,29 @@ impl ProxiedServer {
     }
 }
 
-fn compare(pair: &[ProxiedServer; 2], arguments: &[&str]) -> Outcome {
-    let [cairn, etcd] = pair.each_ref().map(|proxied| proxied.run_masked(arguments));
+/// Runs an etcdctl command through both proxies, checks that the outcomes are equal, and returns the outcome.
+fn compare(cairn_and_etcd: &[ProxiedServer; 2], arguments: &[&str]) -> Outcome {
+    let [cairn, etcd] = cairn_and_etcd
+        .each_ref()
+        .map(|proxied| proxied.run_masked(arguments));
     assert_eq!(cairn, etcd, "{arguments:?}: cairn left, etcd right");
     cairn
 }
 
-/// The same for a transaction, which etcdctl reads from its input.
-fn compare_txn(pair: &[ProxiedServer; 2]) {
+/// Runs a transaction through both proxies, and checks that the outcomes are equal. etcdctl reads it from its input.
+fn compare_txn(cairn_and_etcd: &[ProxiedServer; 2]) {
+    // Empty lines separate the comparisons, the requests for success, and the requests for failure.
     let txn = "value(\"b\") = \"1\"\n\nput b 2\n\nput b 3\nget b\n\n";
-    let [cairn, etcd] = pair
+    let [cairn, etcd] = cairn_and_etcd
         .each_ref()
-        .map(|proxied| proxied.masked(&proxied.etcdctl.run_with(&["txn"], txn)));
+        .map(|proxied| proxied.masked(&proxied.etcdctl.run_with_input(&["txn"], txn)));
     assert_eq!(cairn, etcd);
 }
 
 #[test]
 fn etcdctl_output_matches_etcd_proxy() {
-    let pair = ProxiedServer::start_pair(&[]);
+    let cairn_and_etcd = ProxiedServer::start_pair(&[]);
+    // The commands run in order through both proxies. Some fail on purpose, and the errors must match too.
     for arguments in [
         &["put", "a", "1"][..],
         &["put", "a", "2", "--prev-kv"],
@@ -232,6 +247,7 @@ fn etcdctl_output_matches_etcd_proxy() {
         &["compaction", "3"],
         &["compaction", "3"],
         &["get", "a", "--rev=2"],
+        // Lease 1234 does not exist.
         &["lease", "revoke", "1234"],
         &["lease", "timetolive", "1234"],
         &["lease", "keep-alive", "1234", "--once"],
@@ -250,6 +266,7 @@ fn etcdctl_output_matches_etcd_proxy() {
         &["defrag"],
         &["endpoint", "health"],
         &["endpoint", "hashkv"],
+        // Authentication: user "u" may access only the key "k".
         &["role", "add", "r"],
         &["role", "grant-permission", "r", "readwrite", "k"],
         &["user", "add", "root:pw"],
@@ -266,27 +283,33 @@ fn etcdctl_output_matches_etcd_proxy() {
         &["--user=root:pw", "auth", "disable"],
         &["lock", "l", "echo", "held"],
     ] {
-        compare(&pair, arguments);
+        compare(&cairn_and_etcd, arguments);
     }
-    compare_txn(&pair);
+    compare_txn(&cairn_and_etcd);
 
     // A denied watch gets the same error as from a member.
-    let etcdctl =
-        [pair[0].server.url(), &pair[0].proxy.url].map(|url| Etcdctl::new(&tool("etcdctl"), url));
-    let denied = etcdctl.map(|etcdctl| {
-        ok(etcdctl.run(&["--user=root:pw", "auth", "enable"]));
-        let received = etcdctl.run(&["--user=u:pw", "watch", "l"]);
-        ok(etcdctl.run(&["--user=root:pw", "auth", "disable"]));
-        received
+    let direct_and_proxied = [cairn_and_etcd[0].server.url(), &cairn_and_etcd[0].proxy.url]
+        .map(|url| Etcdctl::new(&tool("etcdctl"), url));
+    let [from_member, from_proxy] = direct_and_proxied.map(|etcdctl| {
+        assert_success(etcdctl.run(&["--user=root:pw", "auth", "enable"]));
+        let denied = etcdctl.run(&["--user=u:pw", "watch", "l"]);
+        assert_success(etcdctl.run(&["--user=root:pw", "auth", "disable"]));
+        denied
     });
-    assert_eq!(denied[0], denied[1]);
-    assert!(denied[0].errors.contains("permission denied"), "{denied:?}");
+    assert_eq!(from_member, from_proxy);
+    assert!(
+        from_member.errors.contains("permission denied"),
+        "{from_member:?}"
+    );
 
-    for proxied in &pair {
+    // A snapshot can be streamed through either proxy.
+    for proxied in &cairn_and_etcd {
         let snapshot = proxied.folder.path().join("snapshot");
-        ok(proxied
-            .etcdctl
-            .run(&["snapshot", "save", snapshot.to_str().unwrap()]));
+        assert_success(
+            proxied
+                .etcdctl
+                .run(&["snapshot", "save", snapshot.to_str().unwrap()]),
+        );
     }
 }
 
@@ -307,7 +330,7 @@ struct Watch {
 }
 
 impl Watch {
-    /// Opens a stream with its first watcher: etcd sends nothing before the first request.
+    /// Opens a stream and creates its first watcher at once, because etcd's headers arrive only after a first request.
     async fn open(url: &str, first: WatchCreateRequest) -> (Self, WatchResponse) {
         let (requests, receiver) = mpsc::channel(100);
         let request_union = Some(RequestUnion::CreateRequest(first));
@@ -334,7 +357,7 @@ impl Watch {
         next.unwrap().unwrap().unwrap()
     }
 
-    /// The next `count` events.
+    /// Receives at least `count` events, and returns each with its watch ID.
     async fn events(&mut self, count: usize) -> Vec<(i64, Event)> {
         let mut events = Vec::new();
         while events.len() < count {
@@ -347,8 +370,8 @@ impl Watch {
     }
 }
 
-/// A watcher of all keys that begin with these ASCII letters.
-fn watch(prefix: &str) -> WatchCreateRequest {
+/// A request to watch all keys with this prefix, which must be ASCII.
+fn watch_prefix(prefix: &str) -> WatchCreateRequest {
     let mut end = prefix.as_bytes().to_vec();
     *end.last_mut().unwrap() += 1;
     WatchCreateRequest {
@@ -358,6 +381,7 @@ fn watch(prefix: &str) -> WatchCreateRequest {
     }
 }
 
+/// Writes a key, with retries, and returns the revision.
 async fn put(kv: &mut KvClient<Channel>, key: &str, value: &str) -> i64 {
     let request = PutRequest {
         key: key.to_owned().into(),
@@ -376,40 +400,43 @@ async fn delete(kv: &mut KvClient<Channel>, key: &str) {
     eventually("delete", async || kv.delete_range(request.clone()).await).await;
 }
 
-/// The events that each kind of watcher receives through a proxy with this namespace.
+/// Creates six kinds of watchers through a proxy with this namespace. Returns each watch ID with the events it
+/// received.
 async fn collect_events(proxied: &ProxiedServer, namespace: &str) -> Vec<(i64, Vec<Event>)> {
     let mut kv = KvClient::new(channel(proxied.server.url()));
-    let put = async |kv: &mut KvClient<Channel>, key: &str, value: &str| {
+    let put_in_namespace = async |kv: &mut KvClient<Channel>, key: &str, value: &str| {
         put(kv, &format!("{namespace}{key}"), value).await
     };
-    let first = put(&mut kv, "w/a", "1").await;
-    put(&mut kv, "w/b", "1").await;
-    put(&mut kv, "x", "1").await;
+    // These writes precede all watchers. They go directly to the server, so their keys include the namespace.
+    let first_revision = put_in_namespace(&mut kv, "w/a", "1").await;
+    put_in_namespace(&mut kv, "w/b", "1").await;
+    put_in_namespace(&mut kv, "x", "1").await;
 
-    let (mut stream, created) = Watch::open(&proxied.proxy.url, watch("w/")).await;
+    // Watcher 0 starts at the current revision. Watchers 1 to 4 start in the past, and watcher 5 watches one key.
+    let (mut stream, created) = Watch::open(&proxied.proxy.url, watch_prefix("w/")).await;
     assert!(
         created.created && !created.canceled && created.watch_id == 0,
         "{created:?}"
     );
 
-    let from_first = WatchCreateRequest {
-        start_revision: first,
-        ..watch("w/")
+    let from_first_revision = WatchCreateRequest {
+        start_revision: first_revision,
+        ..watch_prefix("w/")
     };
     let other_watchers = [
-        from_first.clone(),
+        from_first_revision.clone(),
         WatchCreateRequest {
             prev_kv: true,
-            ..from_first.clone()
+            ..from_first_revision.clone()
         },
         WatchCreateRequest {
             filters: vec![FilterType::Noput as i32],
-            ..from_first.clone()
+            ..from_first_revision.clone()
         },
         WatchCreateRequest {
             filters: vec![FilterType::Nodelete as i32],
             prev_kv: true,
-            ..from_first
+            ..from_first_revision
         },
         WatchCreateRequest {
             key: "w/b".into(),
@@ -431,16 +458,18 @@ async fn collect_events(proxied: &ProxiedServer, namespace: &str) -> Vec<(i64, V
         }
     }
 
-    put(&mut kv, "w/a", "2").await;
+    put_in_namespace(&mut kv, "w/a", "2").await;
+    // Unlike the closure `put_in_namespace`, `delete` does not add the namespace.
     delete(&mut kv, &format!("{namespace}w/b")).await;
-    put(&mut kv, "w/b", "3").await;
+    put_in_namespace(&mut kv, "w/b", "3").await;
 
-    // The number of events for each watcher, by its ID.
-    let counts = [3, 5, 5, 1, 4, 2];
-    let count = |received: &[WatchResponse]| -> usize {
+    // Under "w/" there were two puts before the watchers were created, then two puts and a delete. By watch ID, the
+    // watchers see: only new events, all, all with prev_kv, only deletes, only puts, and only new ones of "w/b".
+    let expected_counts = [3, 5, 5, 1, 4, 2];
+    let count_events = |received: &[WatchResponse]| -> usize {
         received.iter().map(|response| response.events.len()).sum()
     };
-    while count(&received) < counts.iter().sum() {
+    while count_events(&received) < expected_counts.iter().sum() {
         received.push(stream.next().await);
     }
 
@@ -449,9 +478,10 @@ async fn collect_events(proxied: &ProxiedServer, namespace: &str) -> Vec<(i64, V
         let id = usize::try_from(response.watch_id).unwrap();
         by_watcher[id].1.extend(response.events);
     }
-    let found: Vec<usize> = by_watcher.iter().map(|(_, events)| events.len()).collect();
-    assert_eq!(found, counts);
+    let counts: Vec<usize> = by_watcher.iter().map(|(_, events)| events.len()).collect();
+    assert_eq!(counts, expected_counts);
 
+    // A cancellation is confirmed with the same watch ID.
     stream
         .send(RequestUnion::CancelRequest(WatchCancelRequest {
             watch_id: 3,
@@ -466,11 +496,12 @@ async fn collect_events(proxied: &ProxiedServer, namespace: &str) -> Vec<(i64, V
 async fn watch_events_match_etcd_proxy() {
     for namespace in ["", "n/"] {
         let flag = format!("--namespace={namespace}");
-        let pair = ProxiedServer::start_pair(&[&flag]);
-        let cairn = collect_events(&pair[0], namespace).await;
-        let etcd = collect_events(&pair[1], namespace).await;
+        let cairn_and_etcd = ProxiedServer::start_pair(&[&flag]);
+        let cairn = collect_events(&cairn_and_etcd[0], namespace).await;
+        let etcd = collect_events(&cairn_and_etcd[1], namespace).await;
         assert_eq!(cairn, etcd, "{namespace:?}");
 
+        // The namespace applies to reads, writes and deletes too.
         if !namespace.is_empty() {
             for arguments in [
                 &["put", "k", "1"][..],
@@ -480,20 +511,20 @@ async fn watch_events_match_etcd_proxy() {
                 &["put", "leased", "1", "--lease=1"],
                 &["del", "k", "--prev-kv"],
             ] {
-                compare(&pair, arguments);
+                compare(&cairn_and_etcd, arguments);
             }
         }
 
         // A watch of a compacted revision is canceled.
         let [cairn, etcd] = {
             let mut received = Vec::new();
-            for proxied in &pair {
-                ok(proxied.etcdctl.run(&["compaction", "4"]));
-                let old = WatchCreateRequest {
+            for proxied in &cairn_and_etcd {
+                assert_success(proxied.etcdctl.run(&["compaction", "4"]));
+                let from_compacted = WatchCreateRequest {
                     start_revision: 2,
-                    ..watch("w/")
+                    ..watch_prefix("w/")
                 };
-                let (mut stream, created) = Watch::open(&proxied.proxy.url, old).await;
+                let (mut stream, created) = Watch::open(&proxied.proxy.url, from_compacted).await;
                 assert!(created.created && !created.canceled, "{created:?}");
                 let canceled = stream.next().await;
                 received.push((
@@ -505,11 +536,12 @@ async fn watch_events_match_etcd_proxy() {
             [received[0], received[1]]
         };
         assert_eq!(cairn, etcd);
+        // (canceled, compact revision, watch ID)
         assert_eq!(cairn, (true, 4, 0));
     }
 }
 
-/// The value of one metric.
+/// Reads one metric from the page at `path`, and panics if it is missing.
 fn metric(port: u16, path: &str, name: &str) -> f64 {
     let (_, text) = page(port, path).unwrap();
     let line = text.lines().find_map(|line| line.strip_prefix(name));
@@ -519,8 +551,8 @@ fn metric(port: u16, path: &str, name: &str) -> f64 {
         .unwrap()
 }
 
-/// Many clients watch the same keys, and one does not read. The others receive all events, and the proxy opens only one
-/// or two watches on the server. After the member restarts, all watchers resume.
+/// Many clients watch the same keys through a shared watch on the server, and one client does not read. The others
+/// must receive all events. After the member restarts, all watchers resume.
 #[tokio::test]
 async fn coalesced_watchers_survive_member_restart() {
     const WATCHERS: usize = 300;
@@ -536,14 +568,15 @@ async fn coalesced_watchers_survive_member_restart() {
         .parse()
         .unwrap();
 
+    // All watchers share one watch on the server. `slow_stream` will not read until all puts are done.
     let mut streams = Vec::new();
     for _ in 0..WATCHERS {
-        streams.push(Watch::open(&proxied.proxy.url, watch("w/")).await.0);
+        streams.push(Watch::open(&proxied.proxy.url, watch_prefix("w/")).await.0);
     }
-    let (mut slow, _) = Watch::open(&proxied.proxy.url, watch("w/")).await;
-    let coalesced = "etcd_grpc_proxy_watchers_coalescing_total";
+    let (mut slow_stream, _) = Watch::open(&proxied.proxy.url, watch_prefix("w/")).await;
+    let coalesced_metric = "etcd_grpc_proxy_watchers_coalescing_total";
     assert_eq!(
-        metric(proxied.proxy.port, "/proxy/metrics", coalesced),
+        metric(proxied.proxy.port, "/proxy/metrics", coalesced_metric),
         WATCHERS as f64
     );
     assert_eq!(
@@ -551,6 +584,7 @@ async fn coalesced_watchers_survive_member_restart() {
         1.0
     );
 
+    // Keep three of the reading clients. They must get each event promptly, although `slow_stream` does not read.
     streams.truncate(3);
     let mut kv = KvClient::new(channel(proxied.server.url()));
     let value = "v".repeat(VALUE_BYTES);
@@ -565,32 +599,34 @@ async fn coalesced_watchers_survive_member_restart() {
     }
 
     // Events that did not fit in the buffers are fetched again when the client resumes reading.
-    let all = slow.events(PUTS).await;
-    let keys = all
+    let slow_events = slow_stream.events(PUTS).await;
+    let keys = slow_events
         .iter()
         .map(|(_, event)| event.kv.as_ref().unwrap().key.clone());
     assert!(keys.eq((0..PUTS).map(|n| format!("w/{n}"))));
 
+    // Every watcher resumes after the member restarts.
     proxied.server.kill();
     proxied.server.restart();
     put(&mut kv, "w/back", "1").await;
-    for stream in streams.iter_mut().chain([&mut slow]) {
+    for stream in streams.iter_mut().chain([&mut slow_stream]) {
         assert_eq!(
             stream.events(1).await[0].1.kv.as_ref().unwrap().key,
             "w/back"
         );
     }
 
-    // A progress request, as Kubernetes sends it. A watcher that is behind gets no response, and retries.
+    // Request progress, as Kubernetes does. A watcher that is behind gets no response, so the request is repeated.
     let revision = put(&mut kv, "elsewhere", "1").await;
     eventually("progress", async || {
         let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
-        slow.send(progress).await;
-        let received = timeout(Duration::from_secs(1), slow.next())
+        slow_stream.send(progress).await;
+        let received = timeout(Duration::from_secs(1), slow_stream.next())
             .await
             .map_err(|_| "no answer".to_owned())?;
-        let seen = received.header.unwrap().revision;
-        if received.watch_id == -1 && received.events.is_empty() && seen >= revision {
+        let progress_revision = received.header.unwrap().revision;
+        // The watch ID -1 marks a response for the whole stream.
+        if received.watch_id == -1 && received.events.is_empty() && progress_revision >= revision {
             Ok(())
         } else {
             Err(format!("{received:?}"))
@@ -599,8 +635,8 @@ async fn coalesced_watchers_survive_member_restart() {
     .await;
 }
 
-/// The history that clients and watchers see through a proxy is valid for etcd, also while the member behind it is
-/// killed and restarted.
+/// The history that clients and watchers see through a proxy meets etcd's guarantees, also while the member behind
+/// the proxy is killed and restarted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn histories_through_a_proxy_are_valid() {
     /// Operations between two kills, and after the last.
@@ -638,30 +674,30 @@ async fn renew(url: &str, id: i64) -> i64 {
     response.unwrap().unwrap().ttl
 }
 
-/// Only a renewal that reaches the member raises the remaining TTL there.
+/// Checks that renewals reach the member: the lease's remaining TTL must rise there, not only in the proxy's response.
 #[tokio::test]
 async fn leases_live_as_long_as_clients_renew_them() {
     const LEASE: i64 = 1;
     const TTL: i64 = 600;
     /// The member reports whole seconds, so the TTL must fall by more than one for a renewal to show.
-    const FALLEN_TTL: i64 = TTL - 3;
+    const RENEWAL_THRESHOLD_TTL: i64 = TTL - 3;
 
-    // A proxy that forwards only a lease's first renewal fails in the second round. etcd's proxy is not asked twice: it
-    // does not answer a second stream within the timeout of a call.
+    // The second round would catch a proxy that forwards only a lease's first renewal. etcd's proxy gets one round,
+    // because it does not answer a second stream in time.
     for (kind, rounds) in [(Kind::Cairn, 2), (Kind::Etcd, 1)] {
         let proxied = ProxiedServer::start(kind, &[]);
-        let member = LeaseClient::new(channel(proxied.server.url()));
+        let member_leases = LeaseClient::new(channel(proxied.server.url()));
         let grant = LeaseGrantRequest {
             id: LEASE,
             ttl: TTL,
         };
-        member.clone().lease_grant(grant).await.unwrap();
+        member_leases.clone().lease_grant(grant).await.unwrap();
         let ttl_at_member = async || {
             let request = LeaseTimeToLiveRequest {
                 id: LEASE,
                 keys: false,
             };
-            let response = member.clone().lease_time_to_live(request).await;
+            let response = member_leases.clone().lease_time_to_live(request).await;
             response.unwrap().into_inner().ttl
         };
 
@@ -669,14 +705,16 @@ async fn leases_live_as_long_as_clients_renew_them() {
             // On a busy machine the TTL may fall again before it is read, so the attempt is repeated.
             eventually(&format!("{kind:?}, round {round}"), async || {
                 let before = ttl_at_member().await;
-                if before > FALLEN_TTL {
+                if before > RENEWAL_THRESHOLD_TTL {
                     return Err(format!("the TTL has not fallen: {before}"));
                 }
                 assert_eq!(renew(&proxied.proxy.url, LEASE).await, TTL, "{kind:?}");
                 let after = ttl_at_member().await;
-                (after > before)
-                    .then_some(())
-                    .ok_or_else(|| format!("the TTL did not rise: {before}, then {after}"))
+                if after > before {
+                    Ok(())
+                } else {
+                    Err(format!("the TTL did not rise: {before}, then {after}"))
+                }
             })
             .await;
         }
@@ -694,6 +732,7 @@ async fn renewals_are_answered_in_request_order() {
             .unwrap();
     }
 
+    // Ten clients each send 50 renewals on one stream. They cycle through leases 1 to 4, each from another start.
     let renewals = |client: i64| {
         let ids = (0..50).map(move |n| (client + n) % 4 + 1);
         tokio_stream::iter(ids.map(|id| LeaseKeepAliveRequest { id }))
@@ -715,9 +754,9 @@ async fn renewals_are_answered_in_request_order() {
         }));
     }
 
-    for (client, received) in clients.into_iter().enumerate() {
-        let received = timeout(LIMIT, received).await.unwrap().unwrap();
-        // The fourth lease does not exist.
+    for (client, task) in clients.into_iter().enumerate() {
+        let received = timeout(LIMIT, task).await.unwrap().unwrap();
+        // Lease 4 was never granted, so its renewals return a TTL of 0.
         let ttl = |id| if id == 4 { 0 } else { 600 };
         let requested = (0..50).map(|n| (client as i64 + n) % 4 + 1);
         assert_eq!(
@@ -727,8 +766,7 @@ async fn renewals_are_answered_in_request_order() {
     }
 }
 
-/// Serializable reads are cached, but never shared with a user that lacks permission. A client always reads its own
-/// writes.
+/// Serializable reads are cached, but a client always reads its own writes.
 #[tokio::test]
 async fn cached_reads_see_own_writes() {
     let proxied = ProxiedServer::start(Kind::Cairn, &[]);
@@ -739,6 +777,7 @@ async fn cached_reads_see_own_writes() {
         ..RangeRequest::default()
     };
 
+    // Each put through the proxy must invalidate the cache. The repeated reads then hit it.
     for n in 0..20 {
         put(&mut kv, "k", &n.to_string()).await;
         for _ in 0..5 {
@@ -755,7 +794,7 @@ async fn cached_reads_see_own_writes() {
         ) > 0.0
     );
 
-    // Writes that bypass the proxy become visible soon.
+    // A write that bypasses the proxy cannot invalidate the cache, but must become visible eventually.
     let mut direct = KvClient::new(channel(proxied.server.url()));
     put(&mut direct, "k", "direct").await;
     eventually("the new value", async || {
@@ -771,15 +810,16 @@ async fn cached_reads_see_own_writes() {
 
 #[test]
 fn probes_and_metrics_match_etcd_proxy() {
-    let mut pair = ProxiedServer::start_pair(&[]);
+    let mut cairn_and_etcd = ProxiedServer::start_pair(&[]);
     for path in ["/health", "/proxy/health", "/none", "/"] {
-        let [cairn, etcd] = pair
+        let [cairn, etcd] = cairn_and_etcd
             .each_ref()
             .map(|proxied| page(proxied.proxy.port, path));
         assert_eq!(cairn, etcd, "{path}");
     }
 
-    for proxied in &pair {
+    // Both proxies export these metrics: `metric` panics if one is missing.
+    for proxied in &cairn_and_etcd {
         metric(proxied.proxy.port, "/metrics", "etcd_server_has_leader");
         for name in [
             "cache_hits",
@@ -792,14 +832,15 @@ fn probes_and_metrics_match_etcd_proxy() {
         }
     }
 
-    for proxied in &mut pair {
+    // Without its member, a proxy reports that it is unhealthy, but keeps running.
+    for proxied in &mut cairn_and_etcd {
         proxied.server.kill();
         wait_for_page(proxied.proxy.port, "/health", 503, "\"health\":\"false\"");
         assert!(proxied.proxy.process.is_running());
     }
 }
 
-/// A proxy that registers itself is known to one of the other kind.
+/// Cairn's and etcd's proxies register under one prefix. The member list of each must then contain both.
 #[test]
 fn registered_proxies_list_each_other() {
     let folder = tempfile::tempdir().unwrap();
@@ -815,7 +856,7 @@ fn registered_proxies_list_each_other() {
         let etcdctl = Etcdctl::new(&tool("etcdctl"), &proxy.url);
         let began = std::time::Instant::now();
         loop {
-            let list = ok(etcdctl.run(&["member", "list"]));
+            let list = assert_success(etcdctl.run(&["member", "list"]));
             if addresses.iter().all(|address| list.contains(address)) {
                 break;
             }
@@ -828,62 +869,74 @@ fn registered_proxies_list_each_other() {
 #[test]
 fn tls_works_toward_clients_and_members() {
     let folder = tempfile::tempdir().unwrap();
-    let files = folder.path();
+    let folder_path = folder.path();
     let ca = Authority::new("ca");
-    let bundle = files.join("ca.crt");
+    let bundle = folder_path.join("ca.crt");
     std::fs::write(&bundle, ca.pem()).unwrap();
-    let key_files = ca.issue(files, "member", &Issue::default());
-    let nameless = Issue {
+    let member_certificate = ca.issue(folder_path, "member", &CertificateSpec::default());
+    let nameless_spec = CertificateSpec {
         name: "",
-        ..Issue::default()
+        ..CertificateSpec::default()
     };
-    let nameless = ca.issue(files, "nameless", &nameless);
+    let nameless_certificate = ca.issue(folder_path, "nameless", &nameless_spec);
 
     let flag = |name: &str, path: &Path| format!("--{name}={}", path.display());
     let member = Member::new(Kind::Cairn, "m").with_tls(vec![
-        flag("cert-file", &key_files.certificate),
-        flag("key-file", &key_files.key),
+        flag("cert-file", &member_certificate.certificate),
+        flag("key-file", &member_certificate.key),
         flag("trusted-ca-file", &bundle),
         "--client-cert-auth".to_owned(),
-        flag("peer-cert-file", &key_files.certificate),
-        flag("peer-key-file", &key_files.key),
+        flag("peer-cert-file", &member_certificate.certificate),
+        flag("peer-key-file", &member_certificate.key),
         flag("peer-trusted-ca-file", &bundle),
     ]);
-    let mut server = member.launch(files, &[&member], "new");
+    let mut server = member.launch(folder_path, &[&member], "new");
     server.wait_ready();
 
-    let serving = [
-        flag("cert-file", &key_files.certificate),
-        flag("key-file", &key_files.key),
+    // The proxy serves TLS with the member's certificate, and calls the member with one that has no common name.
+    let serving_flags = [
+        flag("cert-file", &member_certificate.certificate),
+        flag("key-file", &member_certificate.key),
         flag("cacert", &bundle),
     ];
-    let calling = [
-        flag("cert", &nameless.certificate),
-        flag("key", &nameless.key),
+    let client_flags = [
+        flag("cert", &nameless_certificate.certificate),
+        flag("key", &nameless_certificate.key),
     ];
-    let all: Vec<&str> = serving.iter().chain(&calling).map(String::as_str).collect();
+    let proxy_flags: Vec<&str> = serving_flags
+        .iter()
+        .chain(&client_flags)
+        .map(String::as_str)
+        .collect();
 
     for kind in [Kind::Cairn, Kind::Etcd] {
-        let proxy = Proxy::start(kind, files, server.url(), &all);
+        let proxy = Proxy::start(kind, folder_path, server.url(), &proxy_flags);
         let url = proxy.url.replace("http", "https");
         let etcdctl = Etcdctl::new(&tool("etcdctl"), &url).with_ca(&bundle);
-        ok(etcdctl.run(&["put", "k", "v"]));
-        assert_eq!(ok(etcdctl.run(&["get", "k"])), "k\nv\n");
+        assert_success(etcdctl.run(&["put", "k", "v"]));
+        assert_eq!(assert_success(etcdctl.run(&["get", "k"])), "k\nv\n");
     }
 
-    // A certificate with a common name would make all clients that user.
+    // The proxy refuses a client certificate with a common name, which would give all its clients that user's rights.
     let port = free_port();
     let listen = format!("--listen-addr=127.0.0.1:{port}");
-    let named = [
-        flag("cert", &key_files.certificate),
-        flag("key", &key_files.key),
+    let common_name_flags = [
+        flag("cert", &member_certificate.certificate),
+        flag("key", &member_certificate.key),
     ];
-    let arguments = ["grpc-proxy", "start", &listen, &named[0], &named[1]];
+    let arguments = [
+        "grpc-proxy",
+        "start",
+        &listen,
+        &common_name_flags[0],
+        &common_name_flags[1],
+    ];
     let [cairn, etcd] =
         [Kind::Cairn, Kind::Etcd].map(|kind| run_subcommand(&program(kind), &arguments));
     assert_eq!(cairn, etcd);
+    let (_, _, stderr) = &cairn;
     assert!(
-        cairn.2.contains("cert has non empty Common Name"),
+        stderr.contains("cert has non empty Common Name"),
         "{cairn:?}"
     );
 }

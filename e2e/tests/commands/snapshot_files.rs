@@ -9,12 +9,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use e2e::{Etcdctl, Kind, Member, Server, etcdctl::ok, pages, process::signal, programs, tool};
+use e2e::{
+    Etcdctl, Kind, Member, Server, etcdctl::assert_success, pages, process::signal,
+    programs_folder, tool,
+};
 
-use crate::durability::snapshots::{revision, state, text, write_workload};
+use crate::durability::snapshots::{path_str, revision, state, write_workload};
 
 /// Restores `s.db` of the parent folder as the member that [`Server::start`] runs.
-const RESTORE: [&str; 6] = [
+const RESTORE_ARGUMENTS: [&str; 6] = [
     "restore",
     "../s.db",
     "--data-dir=data",
@@ -24,9 +27,13 @@ const RESTORE: [&str; 6] = [
 ];
 
 /// How long anything may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The length of the checksum at the end of a snapshot file.
 const SHA256_BYTES: usize = 32;
+/// The exit code with which etcdctl reports a failed save.
+const EXIT_SAVE_FAILED: i32 = 5;
+/// The exit code after SIGINT: 128 plus the signal's number.
+const EXIT_SIGINT: i32 = 130;
 
 /// The exit code and output of a command.
 #[derive(Debug, PartialEq)]
@@ -36,10 +43,15 @@ struct CommandResult {
     errors: String,
 }
 
-/// Runs `cairn snapshot`, or etcd's equivalent, in a folder.
-fn run(program: &str, folder: &Path, arguments: &[&str], env: &[(&str, &str)]) -> CommandResult {
+/// Runs the `snapshot` sub-command of `program` in a folder. `program` is "cairn", "etcdctl" or "etcdutl".
+fn run_snapshot_command(
+    program: &str,
+    folder: &Path,
+    arguments: &[&str],
+    env: &[(&str, &str)],
+) -> CommandResult {
     let binary = match program {
-        "cairn" => programs().join("cairn"),
+        "cairn" => programs_folder().join("cairn"),
         name => tool(name),
     };
     let output = Command::new(binary)
@@ -53,7 +65,7 @@ fn run(program: &str, folder: &Path, arguments: &[&str], env: &[(&str, &str)]) -
         .unwrap();
 
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    // etcd's tools log what they do.
+    // etcd's tools also write log lines to standard error, as JSON or starting with the year. They are not compared.
     let is_log = |line: &&str| line.starts_with('{') || line.starts_with("20");
     let stderr = text(&output.stderr);
     let errors: Vec<&str> = stderr.lines().filter(|line| !is_log(line)).collect();
@@ -64,12 +76,12 @@ fn run(program: &str, folder: &Path, arguments: &[&str], env: &[(&str, &str)]) -
     }
 }
 
-fn cairn(folder: &Path, arguments: &[&str]) -> CommandResult {
-    run("cairn", folder, arguments, &[])
+fn cairn_snapshot(folder: &Path, arguments: &[&str]) -> CommandResult {
+    run_snapshot_command("cairn", folder, arguments, &[])
 }
 
 /// The output of a command that must succeed.
-fn expect_success(result: CommandResult) -> String {
+fn stdout_of_success(result: CommandResult) -> String {
     assert_eq!(result.code, Some(0), "{result:?}");
     result.output
 }
@@ -78,13 +90,18 @@ fn etcdctl(server: &Server) -> Etcdctl {
     Etcdctl::new(&tool("etcdctl"), server.url())
 }
 
-/// A server with some of everything, and a snapshot of it.
+/// Starts a server, writes a mixed workload, and saves its snapshot as `s.db` in `folder`.
 fn start_and_save(kind: Kind, folder: &Path) -> Server {
     let server = Server::start(kind, folder, &[]);
     write_workload(&server, 1);
     write_workload(&server, 2);
     let env = [("ETCDCTL_ENDPOINTS", server.url())];
-    expect_success(run("cairn", folder, &["save", "s.db"], &env));
+    stdout_of_success(run_snapshot_command(
+        "cairn",
+        folder,
+        &["save", "s.db"],
+        &env,
+    ));
     server
 }
 
@@ -95,37 +112,44 @@ fn save_and_status_match_etcd_tools() {
         let folder = folder.path();
         let server = start_and_save(kind, folder);
         let env = [("ETCDCTL_ENDPOINTS", server.url())];
-        let theirs = run("etcdctl", folder, &["save", "s.db"], &env);
-        assert_eq!(run("cairn", folder, &["save", "s.db"], &env), theirs);
+        let from_etcd = run_snapshot_command("etcdctl", folder, &["save", "s.db"], &env);
+        assert_eq!(
+            run_snapshot_command("cairn", folder, &["save", "s.db"], &env),
+            from_etcd
+        );
         assert!(!folder.join("s.db.part").exists());
 
-        expect_success(cairn(folder, &["verify", "s.db"]));
+        stdout_of_success(cairn_snapshot(folder, &["verify", "s.db"]));
         for format in ["simple", "table", "json", "fields", "protobuf", "yaml"] {
             let status = ["status", "s.db", "-w", format];
-            let theirs = run("etcdutl", folder, &status, &[]);
-            assert_eq!(cairn(folder, &status), theirs, "{kind:?}");
+            let from_etcd = run_snapshot_command("etcdutl", folder, &status, &[]);
+            assert_eq!(cairn_snapshot(folder, &status), from_etcd, "{kind:?}");
         }
 
-        // Without its checksum, as a copy of the database.
+        // A snapshot without its checksum is what a plain copy of the database file looks like.
         let bytes = fs::read(folder.join("s.db")).unwrap();
         fs::write(folder.join("copy.db"), &bytes[..bytes.len() - SHA256_BYTES]).unwrap();
         let status = ["status", "copy.db"];
-        assert_eq!(cairn(folder, &status), run("etcdutl", folder, &status, &[]));
-        let checked = expect_success(cairn(folder, &["verify", "copy.db"]));
+        assert_eq!(
+            cairn_snapshot(folder, &status),
+            run_snapshot_command("etcdutl", folder, &status, &[])
+        );
+        let checked = stdout_of_success(cairn_snapshot(folder, &["verify", "copy.db"]));
         assert!(checked.contains("no SHA-256"), "{checked}");
     }
 }
 
-/// Command lines as Kubernetes' guide and backup jobs have them. etcd's tools show that they are right.
+/// Uses command lines from Kubernetes' guide and from backup jobs. Each also runs with etcd's tool, to show it is
+/// valid.
 #[test]
 fn command_lines_of_etcd_tools_work_unchanged() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
-    // Without this file the member counts no usage.
-    let limits = folder.join("limits.yaml");
-    fs::write(&limits, "").unwrap();
-    let limits = format!("--cairn-limits-file={}", limits.display());
-    let server = Server::start(Kind::Cairn, folder, &["--bcrypt-cost=4", &limits]);
+    // The member counts usage only if it has a limits file, and `cairn usage` runs below.
+    let limits_file = folder.join("limits.yaml");
+    fs::write(&limits_file, "").unwrap();
+    let limits_flag = format!("--cairn-limits-file={}", limits_file.display());
+    let server = Server::start(Kind::Cairn, folder, &["--bcrypt-cost=4", &limits_flag]);
     for line in [
         "user add root:secret",
         "user grant-role root root",
@@ -133,7 +157,7 @@ fn command_lines_of_etcd_tools_work_unchanged() {
         "user grant-role system:backup root",
         "auth enable",
     ] {
-        ok(etcdctl(&server).run(&line.split(' ').collect::<Vec<_>>()));
+        assert_success(etcdctl(&server).run(&line.split(' ').collect::<Vec<_>>()));
     }
 
     let run = |program: &Path, line: &str| {
@@ -142,14 +166,17 @@ fn command_lines_of_etcd_tools_work_unchanged() {
         command.args(line.split(' ')).current_dir(folder);
         command.env_clear().stdin(Stdio::null()).output().unwrap()
     };
-    let login = r#"-s --noproxy * URL/v3/auth/authenticate -d {"name":"root","password":"secret"}"#;
+    // Get root's token from the REST gateway.
+    let curl_line =
+        r#"-s --noproxy * URL/v3/auth/authenticate -d {"name":"root","password":"secret"}"#;
     let login: serde_json::Value =
-        serde_json::from_slice(&run(Path::new("curl"), login).stdout).unwrap();
-    let token = format!("--auth-jwt-token={}", login["token"].as_str().unwrap());
+        serde_json::from_slice(&run(Path::new("curl"), curl_line).stdout).unwrap();
+    let token_flag = format!("--auth-jwt-token={}", login["token"].as_str().unwrap());
 
-    let cairn = programs().join("cairn");
+    let cairn = programs_folder().join("cairn");
+    // Each line runs with etcd's tool and with Cairn. `run` replaces "URL" with the server's URL.
     for (etcd_tool, line, succeeds) in [
-        // The tool of etcd, its arguments, and whether it succeeds.
+        // (etcd's tool, arguments, whether the command succeeds)
         (
             "etcdctl",
             "--endpoints URL/ --user=system:backup --password word snapshot save s.db",
@@ -157,7 +184,7 @@ fn command_lines_of_etcd_tools_work_unchanged() {
         ),
         (
             "etcdctl",
-            &format!("snapshot --endpoints=URL {token} save s.db"),
+            &format!("snapshot --endpoints=URL {token_flag} save s.db"),
             true,
         ),
         (
@@ -191,50 +218,76 @@ fn command_lines_of_etcd_tools_work_unchanged() {
     }
 
     assert!(folder.join("restored/member/snap/db").exists());
+    // Cairn's own commands accept the same global flags.
     for command in ["usage", "backup now --archive=archive"] {
-        let output = run(&cairn, &format!("--endpoints=URL {token} {command}"));
+        let output = run(&cairn, &format!("--endpoints=URL {token_flag} {command}"));
         assert!(output.status.success(), "{command}: {output:?}");
     }
 }
 
-/// Values of half a page make leaves of many pages, which etcd itself never writes.
+/// With values of half a bbolt page, Cairn writes leaves that span many pages. etcd never writes those, but must read
+/// them.
 #[test]
 fn snapshot_is_dense_and_etcd_can_compact_it() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
+    // Writes 120 values of about half a page in round 0, and a tenth fewer in each later round. The empty lines
+    // around the puts end the transaction's other two sections.
     let overwrite = |server: &Server, round: usize| {
         let put = |key| format!("put key{key} {}\n", "v".repeat(2040 + round));
         let puts: String = (0..120).filter(|key| key % 10 >= round).map(put).collect();
         let txn = ["txn", "--interactive=false"];
-        ok(etcdctl(server).run_with(&txn, &format!("\n{puts}\n\n")));
+        assert_success(etcdctl(server).run_with_input(&txn, &format!("\n{puts}\n\n")));
     };
 
+    // The snapshot is less than 10 % larger than the data in use.
     let server = Server::start(Kind::Cairn, folder, &[]);
     (0..8).for_each(|round| overwrite(&server, round));
     let env = [("ETCDCTL_ENDPOINTS", server.url())];
-    expect_success(run("etcdctl", folder, &["save", "s.db"], &env));
+    stdout_of_success(run_snapshot_command(
+        "etcdctl",
+        folder,
+        &["save", "s.db"],
+        &env,
+    ));
     let in_use = etcdctl(&server).status(&[])["dbSizeInUse"]
         .as_u64()
         .unwrap();
     let length = fs::metadata(folder.join("s.db")).unwrap().len();
     assert!(length < in_use + in_use / 10, "{length} for {in_use}");
 
+    // etcd starts on the snapshot. After the same writes and compaction, both servers have the same hash.
     let restore_folder = folder.join("restored");
     fs::create_dir(&restore_folder).unwrap();
-    expect_success(run("etcdutl", &restore_folder, &RESTORE, &[]));
+    stdout_of_success(run_snapshot_command(
+        "etcdutl",
+        &restore_folder,
+        &RESTORE_ARGUMENTS,
+        &[],
+    ));
     let restored = Server::start(Kind::Etcd, &restore_folder, &[]);
-    let [ours, theirs] = [&server, &restored].map(|server| {
+    let [from_cairn, from_etcd] = [&server, &restored].map(|server| {
         overwrite(server, 8);
-        ok(etcdctl(server).run(&["compact", "--physical", "7"]));
+        assert_success(etcdctl(server).run(&["compact", "--physical", "7"]));
         overwrite(server, 9);
-        let hash = ok(etcdctl(server).run(&["endpoint", "hashkv"]));
+        let hash = assert_success(etcdctl(server).run(&["endpoint", "hashkv"]));
         hash.replace(server.url(), "")
     });
-    assert_eq!(ours, theirs);
-    // etcdutl checks all pages.
+    assert_eq!(from_cairn, from_etcd);
+    // etcd's database must still be valid: `etcdutl snapshot status` checks all its pages.
     let env = [("ETCDCTL_ENDPOINTS", restored.url())];
-    expect_success(run("etcdctl", &restore_folder, &["save", "s.db"], &env));
-    expect_success(run("etcdutl", &restore_folder, &["status", "s.db"], &[]));
+    stdout_of_success(run_snapshot_command(
+        "etcdctl",
+        &restore_folder,
+        &["save", "s.db"],
+        &env,
+    ));
+    stdout_of_success(run_snapshot_command(
+        "etcdutl",
+        &restore_folder,
+        &["status", "s.db"],
+        &[],
+    ));
 }
 
 #[test]
@@ -242,6 +295,8 @@ fn errors_match_etcd_tools_and_change_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     drop(start_and_save(Kind::Etcd, folder));
+
+    // Derive invalid files from a good snapshot: one without a checksum, one with a flipped bit, and so on.
     let bytes = fs::read(folder.join("s.db")).unwrap();
     let write_file = |name: &str, bytes: &[u8]| fs::write(folder.join(name), bytes).unwrap();
     write_file("copy.db", &bytes[..bytes.len() - SHA256_BYTES]);
@@ -252,10 +307,11 @@ fn errors_match_etcd_tools_and_change_nothing() {
 
     // The header of a gzip file.
     write_file("zipped.db", b"\x1f\x8b\x08\0\0\0\0\0\0\0\0\0");
+    // The first half of the file, cut at a page boundary.
     write_file("cut.db", &bytes[..bytes.len() / 2 / 4096 * 4096]);
     write_file("empty.db", b"");
 
-    let names = || {
+    let list_folder = || {
         let mut names: Vec<_> = fs::read_dir(folder)
             .unwrap()
             .map(|entry| entry.unwrap().file_name())
@@ -263,12 +319,13 @@ fn errors_match_etcd_tools_and_change_nothing() {
         names.sort();
         names
     };
-    let before = names();
+    let files_before = list_folder();
 
-    // Errors begin with the message of etcd's tools. Advice may follow.
+    // Each of Cairn's errors must begin with etcdutl's message, and may add advice.
     let peer_url = "http://127.0.0.1:5";
     let cluster = format!("--initial-cluster=default={peer_url}");
-    let twice = "--initial-cluster=default=http://localhost:2380,b=http://localhost:2380";
+    let duplicate_url_flag =
+        "--initial-cluster=default=http://localhost:2380,b=http://localhost:2380";
     for arguments in [
         &["status"][..],
         &["status", "s.db", "s.db"],
@@ -280,28 +337,33 @@ fn errors_match_etcd_tools_and_change_nothing() {
         &["restore", "s.db", "--mark-compacted"],
         &["restore", "s.db", "--name=other"],
         &["restore", "s.db", &cluster],
-        &["restore", "s.db", twice],
+        &["restore", "s.db", duplicate_url_flag],
         &["restore", "s.db", "--data-dir=data"],
         &["restore", "copy.db", "--data-dir=new"],
         &["restore", "changed.db", "--data-dir=new"],
     ] {
-        let ours = cairn(folder, arguments);
-        let theirs = run("etcdutl", folder, arguments, &[]);
+        let from_cairn = cairn_snapshot(folder, arguments);
+        let from_etcd = run_snapshot_command("etcdutl", folder, arguments, &[]);
         // etcd's tool leaves a partial directory.
         let _ = fs::remove_dir_all(folder.join("new"));
-        assert_eq!(ours.code, theirs.code, "{arguments:?}: {ours:?} {theirs:?}");
-        let first = theirs.errors.lines().next().unwrap();
-        assert!(
-            ours.errors
-                .replace("changed.db is damaged: ", "")
-                .starts_with(first.split(" (").next().unwrap()),
-            "{arguments:?}: {ours:?}, {first}"
+        assert_eq!(
+            from_cairn.code, from_etcd.code,
+            "{arguments:?}: {from_cairn:?} {from_etcd:?}"
         );
-        assert_eq!(names(), before, "{arguments:?}");
+        // Cairn adds the file's name, and words the details in parentheses differently.
+        let etcd_message = from_etcd.errors.lines().next().unwrap();
+        assert!(
+            from_cairn
+                .errors
+                .replace("changed.db is damaged: ", "")
+                .starts_with(etcd_message.split(" (").next().unwrap()),
+            "{arguments:?}: {from_cairn:?}, {etcd_message}"
+        );
+        assert_eq!(list_folder(), files_before, "{arguments:?}");
     }
 
-    // Cases in which etcd's tools give little information, or panic.
-    for (file, part) in [
+    // For these files etcd's tools give little information, or panic. Cairn must name the problem.
+    for (file, expected_message) in [
         ("zipped.db", "decompress it with gunzip"),
         ("cut.db", "is cut off"),
         ("empty.db", "is empty"),
@@ -309,56 +371,65 @@ fn errors_match_etcd_tools_and_change_nothing() {
         ("data", "is no file"),
     ] {
         for command in ["status", "verify", "restore"] {
-            let result = cairn(folder, &[command, file]);
+            let result = cairn_snapshot(folder, &[command, file]);
             assert_eq!(result.code, Some(1), "{result:?}");
-            assert!(result.errors.contains(part), "{command} {file}: {result:?}");
-            assert_eq!(names(), before, "{command} {file}");
+            assert!(
+                result.errors.contains(expected_message),
+                "{command} {file}: {result:?}"
+            );
+            assert_eq!(list_folder(), files_before, "{command} {file}");
         }
     }
 
-    let verified = cairn(folder, &["verify", "changed.db"]);
-    assert!(verified.errors.contains("is damaged"), "{verified:?}");
-    let several = ["save", "new.db", "--endpoints=a:1,b:1"];
-    let theirs = run("etcdctl", folder, &several, &[]);
-    let ours = cairn(folder, &several);
-    assert_eq!(ours.code, theirs.code);
+    let failed_verification = cairn_snapshot(folder, &["verify", "changed.db"]);
     assert!(
-        ours.errors.starts_with(&theirs.errors),
-        "{ours:?} {theirs:?}"
+        failed_verification.errors.contains("is damaged"),
+        "{failed_verification:?}"
+    );
+
+    // A snapshot is saved from exactly one endpoint.
+    let several_endpoints = ["save", "new.db", "--endpoints=a:1,b:1"];
+    let from_etcd = run_snapshot_command("etcdctl", folder, &several_endpoints, &[]);
+    let from_cairn = cairn_snapshot(folder, &several_endpoints);
+    assert_eq!(from_cairn.code, from_etcd.code);
+    assert!(
+        from_cairn.errors.starts_with(&from_etcd.errors),
+        "{from_cairn:?} {from_etcd:?}"
     );
 
     let unreachable = ["save", "new.db", "--endpoints=127.0.0.1:1"];
-    let result = cairn(folder, &unreachable);
-    assert_eq!(result.code, Some(5), "{result:?}");
-    assert_eq!(names(), before);
+    let result = cairn_snapshot(folder, &unreachable);
+    assert_eq!(result.code, Some(EXIT_SAVE_FAILED), "{result:?}");
+    assert_eq!(list_folder(), files_before);
 }
 
 #[test]
 fn interrupted_save_leaves_no_file() {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, folder.path(), &[]);
+    // With the server paused, the save hangs after it has created its temporary file.
     server.signal("STOP");
-    let mut save = Command::new(programs().join("cairn"))
+    let mut save = Command::new(programs_folder().join("cairn"))
         .args(["snapshot", "save", "s.db", "--endpoints", server.url()])
         .args(["--dial-timeout=60s"])
         .current_dir(folder.path())
         .spawn()
         .unwrap();
 
-    let part = folder.path().join("s.db.part");
+    let partial_file = folder.path().join("s.db.part");
     let began = Instant::now();
-    while !part.exists() {
-        assert!(began.elapsed() < LIMIT, "no file is begun");
+    while !partial_file.exists() {
+        assert!(began.elapsed() < TIMEOUT, "no file is begun");
         sleep(Duration::from_millis(10));
     }
 
     signal(save.id(), "INT");
-    assert_eq!(save.wait().unwrap().code(), Some(130));
-    assert!(!part.exists() && !folder.path().join("s.db").exists());
+    assert_eq!(save.wait().unwrap().code(), Some(EXIT_SIGINT));
+    assert!(!partial_file.exists() && !folder.path().join("s.db").exists());
     server.signal("CONT");
 }
 
-/// A single member with a separate log directory.
+/// Restores a single member with a separate WAL directory. etcd and Cairn must both start on it, and survive a kill.
 #[test]
 fn restored_member_has_same_state() {
     let folder = tempfile::tempdir().unwrap();
@@ -368,10 +439,13 @@ fn restored_member_has_same_state() {
     for kind in [Kind::Etcd, Kind::Cairn] {
         let restore_folder = folder.join(format!("{kind:?}"));
         fs::create_dir(&restore_folder).unwrap();
-        let wal = format!("--wal-dir={}", restore_folder.join("log-dir/wal").display());
-        let result = cairn(&restore_folder, &[&RESTORE[..], &[&wal]].concat());
-        expect_success(result);
-        let mut restored = Server::start(kind, &restore_folder, &[&wal]);
+        let wal_flag = format!("--wal-dir={}", restore_folder.join("log-dir/wal").display());
+        let result = cairn_snapshot(
+            &restore_folder,
+            &[&RESTORE_ARGUMENTS[..], &[&wal_flag]].concat(),
+        );
+        stdout_of_success(result);
+        let mut restored = Server::start(kind, &restore_folder, &[&wal_flag]);
         assert_eq!(state(&restored), expected, "{kind:?}");
         write_workload(&restored, 3);
         let later = state(&restored);
@@ -381,14 +455,15 @@ fn restored_member_has_same_state() {
     }
 }
 
-/// Users, three members of either kind that either tool restored, and a watcher of the old cluster.
+/// Restores a cluster with users into Cairn and etcd members, with `cairn` and etcdutl. The revision is bumped and
+/// marked as compacted, so a watch from a revision of the old cluster must fail.
 #[test]
 fn restore_with_revision_bump_cancels_old_watchers() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
-    let old = Server::start(Kind::Etcd, folder, &[]);
-    write_workload(&old, 1);
-    let old_revision = revision(&old);
+    let old_server = Server::start(Kind::Etcd, folder, &[]);
+    write_workload(&old_server, 1);
+    let old_revision = revision(&old_server);
     for command in [
         &["user", "add", "root:secret"][..],
         &["user", "grant-role", "root", "root"],
@@ -405,26 +480,28 @@ fn restore_with_revision_bump_cancels_old_watchers() {
         &["user", "grant-role", "ann", "reader"],
         &["auth", "enable"],
     ] {
-        ok(etcdctl(&old).run(command));
+        assert_success(etcdctl(&old_server).run(command));
     }
 
-    let endpoint = ["--endpoints", old.url()];
-    let refused = cairn(folder, &[&["save", "s.db"], &endpoint[..]].concat());
-    assert_eq!(refused.code, Some(5), "{refused:?}");
-    let user = ["--user", "root:secret"];
-    expect_success(cairn(
+    // With authentication enabled, saving needs root's credentials.
+    let endpoint = ["--endpoints", old_server.url()];
+    let refused = cairn_snapshot(folder, &[&["save", "s.db"], &endpoint[..]].concat());
+    assert_eq!(refused.code, Some(EXIT_SAVE_FAILED), "{refused:?}");
+    let root_flags = ["--user", "root:secret"];
+    stdout_of_success(cairn_snapshot(
         folder,
-        &[&["save", "s.db"], &endpoint[..], &user].concat(),
+        &[&["save", "s.db"], &endpoint[..], &root_flags].concat(),
     ));
-    drop(old);
+    drop(old_server);
 
     let members = [
         Member::new(Kind::Cairn, "a"),
         Member::new(Kind::Cairn, "b"),
         Member::new(Kind::Etcd, "c"),
     ];
-    let pairs: Vec<String> = members.iter().map(Member::pair).collect();
-    let cluster = format!("--initial-cluster={}", pairs.join(","));
+    let cluster_entries: Vec<String> = members.iter().map(Member::initial_cluster_entry).collect();
+    let initial_cluster_flag = format!("--initial-cluster={}", cluster_entries.join(","));
+    // Either tool must be able to restore either kind of member.
     for (member, program) in members.iter().zip(["cairn", "etcdutl", "cairn"]) {
         let name = member.name();
         let arguments = [
@@ -433,17 +510,19 @@ fn restore_with_revision_bump_cancels_old_watchers() {
             &format!("--name={name}"),
             &format!("--data-dir={name}"),
             &format!("--initial-advertise-peer-urls={}", member.peer_url()),
-            &cluster,
+            &initial_cluster_flag,
             "--initial-cluster-token=new",
             "--bump-revision=1000000",
             "--mark-compacted",
         ];
-        expect_success(run(program, folder, &arguments, &[]));
+        stdout_of_success(run_snapshot_command(program, folder, &arguments, &[]));
     }
 
-    let servers = Server::found(folder, &members);
-    let as_root =
-        |server: &Server, command: &[&str]| ok(etcdctl(server).run(&[command, &user].concat()));
+    // All members must have the same hash, whichever tool restored them.
+    let servers = Server::start_cluster(folder, &members);
+    let as_root = |server: &Server, command: &[&str]| {
+        assert_success(etcdctl(server).run(&[command, &root_flags].concat()))
+    };
     let hash = |server: &Server| {
         let result = as_root(server, &["endpoint", "hashkv"]);
         let (_, hash) = result.trim().split_once(", ").unwrap();
@@ -452,18 +531,20 @@ fn restore_with_revision_bump_cancels_old_watchers() {
     let hashes: Vec<String> = servers.iter().map(hash).collect();
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
 
+    // Each member has the old keys and permissions, and refuses a watch from the old revision.
     for server in &servers {
         let value = as_root(server, &["get", "k/01", "--print-value-only"]);
         assert_eq!(value, "late 1\n");
         let from = format!("--rev={old_revision}");
-        let watched = etcdctl(server).run(&[&["watch", "k/01", &from], &user[..]].concat());
+        let watched = etcdctl(server).run(&[&["watch", "k/01", &from], &root_flags[..]].concat());
         assert!(watched.errors.contains("has been compacted"), "{watched:?}");
         let as_ann = ["--user", "ann:hers"];
-        ok(etcdctl(server).run(&[&["get", "k/01"], &as_ann[..]].concat()));
+        assert_success(etcdctl(server).run(&[&["get", "k/01"], &as_ann[..]].concat()));
         let refused = etcdctl(server).run(&[&["put", "k/01", "x"], &as_ann[..]].concat());
         assert!(refused.errors.contains("permission denied"), "{refused:?}");
     }
 
+    // New writes get revisions above the bump.
     as_root(&servers[2], &["put", "k/01", "new"]);
     let json = as_root(&servers[0], &["get", "k/01", "-w", "json"]);
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
@@ -476,21 +557,25 @@ fn commands_in_backup_manual_work() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     let server = Server::start(Kind::Cairn, folder, &[]);
-    ok(etcdctl(&server).run(&["put", "k", "v"]));
-    let path = format!("{}:/usr/bin:/bin", text(&programs()));
+    assert_success(etcdctl(&server).run(&["put", "k", "v"]));
+    let path_variable = format!("{}:/usr/bin:/bin", path_str(&programs_folder()));
 
-    let run_documented = |page: &str, words: &str| {
+    // Runs the command on `page` that contains `snippet` in a shell, and returns its standard output.
+    let run_documented = |page: &str, snippet: &str| {
         let output = Command::new("sh")
-            .args(["-ec", &pages::command(page, words)])
+            .args(["-ec", &pages::command(page, snippet)])
             .current_dir(folder)
             .env_clear()
-            .envs([("PATH", &path[..]), ("ETCDCTL_ENDPOINTS", server.url())])
+            .envs([
+                ("PATH", &path_variable[..]),
+                ("ETCDCTL_ENDPOINTS", server.url()),
+            ])
             .output()
             .unwrap();
-        let result = String::from_utf8_lossy(&output.stdout).into_owned();
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         let errors = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success(), "{words}: {result}{errors}");
-        result
+        assert!(output.status.success(), "{snippet}: {stdout}{errors}");
+        stdout
     };
 
     run_documented("docs/server/backups.md", "snapshot save");

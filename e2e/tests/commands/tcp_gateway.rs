@@ -11,7 +11,7 @@ use std::{
 use e2e::{
     Etcdctl, Kind, NameServer, Process, Server,
     client::LIMIT,
-    etcdctl::ok,
+    etcdctl::assert_success,
     free_port,
     process::{log_messages, run_subcommand},
     program, tool,
@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 
 #[test]
 fn invalid_arguments_are_reported_like_etcd() {
+    // Each command line makes the gateway exit at once. Cairn must exit with etcd's code and print etcd's text.
     for arguments in [
         &["gateway"][..],
         &["gateway", "nonsense"],
@@ -51,6 +52,7 @@ fn invalid_arguments_are_reported_like_etcd() {
         &["gateway", "start", "--retry-delay=5x"],
         &["gateway", "start", "--retry-delay=x"],
         &["gateway", "start", "--insecure-discovery=maybe"],
+        // Addresses that are invalid, do not resolve, or point to the gateway itself.
         &["gateway", "start", "--endpoints="],
         &["gateway", "start", "--endpoints=a"],
         &["gateway", "start", "--endpoints=http://a"],
@@ -73,51 +75,53 @@ fn invalid_arguments_are_reported_like_etcd() {
         &["gateway", "start", "--listen-addr=:5"],
         &["gateway", "start", "--listen-addr=nothing.invalid:5"],
     ] {
-        let [expected, found] =
+        let [from_etcd, from_cairn] =
             [Kind::Etcd, Kind::Cairn].map(|kind| run_subcommand(&program(kind), arguments));
-        assert_eq!(found, expected, "{arguments:?}");
+        assert_eq!(from_cairn, from_etcd, "{arguments:?}");
     }
 }
 
-/// etcd checks only its exact listen address, and otherwise forwards to itself.
+/// Only Cairn is tested: etcd refuses only its exact listen address, and would forward these endpoints to itself.
 #[test]
 fn own_address_as_endpoint_is_refused() {
     let port = free_port();
-    for (listen, endpoint) in [
+    for (listen_host, endpoint_host) in [
         ("0.0.0.0", "127.0.0.1"),
         ("0.0.0.0", "localhost"),
         ("[::]", "127.0.0.2"),
         ("127.0.0.1", "0.0.0.0"),
         ("0.0.0.0", "[::1]"),
     ] {
-        let listen = format!("--listen-addr={listen}:{port}");
-        let endpoint = format!("--endpoints={endpoint}:{port}");
-        let arguments = ["gateway", &listen, &endpoint, "start"];
-        let (code, output, _) = run_subcommand(&program(Kind::Cairn), &arguments);
+        let listen_flag = format!("--listen-addr={listen_host}:{port}");
+        let endpoints_flag = format!("--endpoints={endpoint_host}:{port}");
+        let arguments = ["gateway", &listen_flag, &endpoints_flag, "start"];
+        let (code, stdout, _) = run_subcommand(&program(Kind::Cairn), &arguments);
         assert_eq!(code, Some(1), "{arguments:?}");
         assert!(
-            output.contains("should not resolve to the gateway listen addr"),
-            "{output}"
+            stdout.contains("should not resolve to the gateway listen addr"),
+            "{stdout}"
         );
     }
 }
 
-/// Connections that a port has accepted and not closed.
+/// Counts the connections that a local port has accepted and not closed.
 fn open_connections(port: u16) -> usize {
     const TCP_LISTEN: &str = "0A";
     const TCP_TIME_WAIT: &str = "06";
 
-    let all = std::fs::read_to_string("/proc/net/tcp").unwrap();
+    let socket_table = std::fs::read_to_string("/proc/net/tcp").unwrap();
     let port_suffix = format!(":{port:04X}");
-    // Neither the listener nor closed connections that the kernel still lists.
+    // The listener does not count, nor do closed connections that the kernel still lists.
     let is_open = |line: &&str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        fields[1].ends_with(&port_suffix) && ![TCP_LISTEN, TCP_TIME_WAIT].contains(&fields[3])
+        let (local_address, state) = (fields[1], fields[3]);
+        local_address.ends_with(&port_suffix) && ![TCP_LISTEN, TCP_TIME_WAIT].contains(&state)
     };
-    all.lines().skip(1).filter(is_open).count()
+    socket_table.lines().skip(1).filter(is_open).count()
 }
 
-/// A loop of two gateways cannot be detected at the start. Only Cairn: etcd's gateways use up all file descriptors.
+/// Two gateways that point to each other cannot detect the loop at startup. Only Cairn is tested, because etcd's
+/// gateways use up all file descriptors.
 #[test]
 fn loop_of_two_gateways_opens_few_connections() {
     let folder = tempfile::tempdir().unwrap();
@@ -136,20 +140,25 @@ fn loop_of_two_gateways_opens_few_connections() {
         gateway.wait_for("ready to proxy client requests");
     }
 
+    // One client connection circles through both gateways. They must log a warning before the connections pile up.
     let mut client = TcpStream::connect(("127.0.0.1", ports[0])).unwrap();
     client.write_all(b"PRI * HTTP/2.0\r\n").unwrap();
-    let expected = "the endpoint does not answer its connections";
+    let expected_warning = "the endpoint does not answer its connections";
     let began = Instant::now();
     while !gateways
         .iter()
-        .any(|gateway| gateway.log().contains(expected))
+        .any(|gateway| gateway.log().contains(expected_warning))
     {
-        let open = ports.map(open_connections);
-        assert!(open.iter().all(|open| *open < 600), "{open:?}");
+        let connection_counts = ports.map(open_connections);
+        assert!(
+            connection_counts.iter().all(|count| *count < 600),
+            "{connection_counts:?}"
+        );
         assert!(began.elapsed() < LIMIT, "nothing is noticed");
         std::thread::sleep(Duration::from_millis(20));
     }
 
+    // When the client leaves, the whole chain of connections closes.
     drop(client);
     while ports.map(open_connections) != [0, 0] {
         assert!(began.elapsed() < LIMIT, "{:?}", ports.map(open_connections));
@@ -157,7 +166,7 @@ fn loop_of_two_gateways_opens_few_connections() {
     }
 }
 
-/// Starts a gateway and waits until it serves.
+/// Starts a gateway and waits until it serves. Returns its process and its listen address.
 fn start_gateway(
     kind: Kind,
     log: &Path,
@@ -176,25 +185,27 @@ fn start_gateway(
     let mut process = Process::spawn(command, log, &arguments, &[]);
     process.wait_for("ready to proxy client requests");
 
-    let log = process.log();
-    let ready = log.lines().find(|line| line.contains("ready to proxy"));
-    let ready: Value = serde_json::from_str(ready.unwrap()).unwrap();
-    let named: Vec<&str> = endpoints
+    // The log line must list the endpoints without their scheme.
+    let output = process.log();
+    let ready_line = output.lines().find(|line| line.contains("ready to proxy"));
+    let ready: Value = serde_json::from_str(ready_line.unwrap()).unwrap();
+    let addresses: Vec<&str> = endpoints
         .split(',')
         .map(|url| url.trim_start_matches("http://"))
         .collect();
-    assert_eq!(ready["endpoints"], json!(named), "{kind:?}");
+    assert_eq!(ready["endpoints"], json!(addresses), "{kind:?}");
     (process, address)
 }
 
-/// A gateway forwards clients to the first member, to the other one when the first dies, and to the first again when it
-/// returns.
+/// Checks that a gateway spreads clients over two servers, avoids one while it is down, and uses it again when it
+/// returns. Returns the gateway's log messages.
 fn run_failover(gateway_kind: Kind, member_kind: Kind) -> Vec<String> {
     let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let mut servers = [0, 1].map(|index| Server::start(member_kind, folders[index].path(), &[]));
+    // The servers are independent. Each stores its index under the key "name", so a read shows which one answered.
     for (index, server) in servers.iter().enumerate() {
         let direct = Etcdctl::new(&tool("etcdctl"), server.url());
-        ok(direct.run(&["put", "name", &index.to_string()]));
+        assert_success(direct.run(&["put", "name", &index.to_string()]));
     }
 
     let log = folders[0].path().join("gateway.log");
@@ -202,38 +213,43 @@ fn run_failover(gateway_kind: Kind, member_kind: Kind) -> Vec<String> {
     let (mut gateway, address) =
         start_gateway(gateway_kind, &log, &endpoints, &["--retry-delay=200ms"]);
     let via_gateway = Etcdctl::new(&tool("etcdctl"), &format!("http://{address}"));
-    let names = || -> Vec<String> {
-        let name = |_| ok(via_gateway.run(&["get", "name", "--print-value-only"]));
+    let answering_servers = || -> Vec<String> {
+        let name = |_| assert_success(via_gateway.run(&["get", "name", "--print-value-only"]));
         (0..4)
             .map(name)
             .map(|name| name.trim().to_owned())
             .collect()
     };
 
-    let found = names();
+    let server_indexes = answering_servers();
     assert!(
-        found.contains(&"0".to_owned()) && found.contains(&"1".to_owned()),
-        "{found:?}"
+        server_indexes.contains(&"0".to_owned()) && server_indexes.contains(&"1".to_owned()),
+        "{server_indexes:?}"
     );
-    // A watch is one long connection, to whichever member the gateway chose.
+    // A watch is one long connection, to whichever member the gateway chose. Its first event takes three lines.
     let watched = via_gateway.run_until(&["watch", "name", "--rev=1"], 3);
     assert!(watched.starts_with("PUT\nname\n"), "{watched}");
 
+    // While server 0 is down, server 1 answers all four reads.
     servers[0].kill();
-    assert_eq!(names(), ["1"; 4]);
+    assert_eq!(answering_servers(), ["1"; 4]);
     gateway.wait_for("deactivated endpoint");
     gateway.wait_for("failed to activate endpoint");
 
     servers[0].restart();
     gateway.wait_for("\"activated\"");
-    let found = names();
-    assert!(found.contains(&"0".to_owned()), "{found:?}");
+    let server_indexes = answering_servers();
+    assert!(
+        server_indexes.contains(&"0".to_owned()),
+        "{server_indexes:?}"
+    );
     assert!(gateway.is_running());
     log_messages(&gateway.log())
 }
 
 #[test]
 fn clients_avoid_dead_member_until_it_returns() {
+    // The first argument is the kind of the gateway, the second that of the members.
     let expected = run_failover(Kind::Etcd, Kind::Cairn);
     assert_eq!(run_failover(Kind::Cairn, Kind::Etcd), expected);
     assert_eq!(run_failover(Kind::Cairn, Kind::Cairn), expected);
@@ -250,38 +266,45 @@ fn systemd_is_notified() {
     let env = [("NOTIFY_SOCKET", path.to_str().unwrap())];
     let _gateway = Process::spawn(command, &folder.path().join("log"), &arguments, &env);
     let mut datagram = [0; 64];
-    let n = socket.recv(&mut datagram).unwrap();
-    assert_eq!(&datagram[..n], b"READY=1");
+    let length = socket.recv(&mut datagram).unwrap();
+    assert_eq!(&datagram[..length], b"READY=1");
 }
 
-/// SRV records name the members. Members without TLS and unreachable members are skipped.
+/// SRV records name the members. Unreachable members are skipped. The suffix "-x" is a custom service name.
 #[test]
 fn endpoints_are_discovered_from_srv_records() {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, folder.path(), &[]);
     let port = server.url().rsplit(':').next().unwrap().parse().unwrap();
-    let names = NameServer::new();
-    names.host("a.example.test", Ipv4Addr::LOCALHOST);
+    let name_server = NameServer::new();
+    name_server.host("a.example.test", Ipv4Addr::LOCALHOST);
     for (service, port) in [
         ("_etcd-client-ssl._tcp.example.test", port),
         ("_etcd-client-ssl._tcp.example.test", free_port()),
         ("_etcd-client-x._tcp.example.test", port),
     ] {
-        names.service(service, "a.example.test", port, 0);
+        name_server.service(service, "a.example.test", port, 0);
     }
 
+    // Starts a gateway. Returns its log messages, and whether its last log line names the discovered member.
     let run = |kind: Kind, arguments: &[&str]| {
         let address = format!("127.0.0.1:{}", free_port());
         let listen = format!("--listen-addr={address}");
-        let mut all = vec!["gateway", "start", &listen, "--discovery-srv=example.test"];
-        all.extend(arguments);
+        let mut all_arguments = vec!["gateway", "start", &listen, "--discovery-srv=example.test"];
+        all_arguments.extend(arguments);
         let log = folder.path().join("gateway.log");
-        let mut process = Process::spawn(names.command(&program(kind)), &log, &all, &[]);
+        let mut process = Process::spawn(
+            name_server.command(&program(kind)),
+            &log,
+            &all_arguments,
+            &[],
+        );
         process.wait_for("ready to proxy client requests");
         let via_gateway = Etcdctl::new(&tool("etcdctl"), &format!("http://{address}"));
         let log = process.log();
+        // A gateway that fell back to the default endpoint has no server behind it.
         if !log.contains("127.0.0.1:2379") {
-            ok(via_gateway.run(&["put", "k", "v"]));
+            assert_success(via_gateway.run(&["put", "k", "v"]));
         }
         let last = log.lines().last().unwrap().to_owned();
         (
@@ -293,23 +316,24 @@ fn endpoints_are_discovered_from_srv_records() {
     for arguments in [
         &[][..],
         &["--insecure-discovery", "--discovery-srv-name=x"],
-        // None of these supports TLS, so only the default endpoint remains.
+        // The only member of this service has no TLS, so the gateway falls back to the default endpoint.
         &["--discovery-srv-name=x"],
     ] {
         let expected = run(Kind::Etcd, arguments);
         assert_eq!(run(Kind::Cairn, arguments), expected, "{arguments:?}");
     }
 
+    // For a domain without SRV records, both gateways exit with the same code and message.
     let without_records = |kind: Kind| {
-        let mut command = names.command(&program(kind));
+        let mut command = name_server.command(&program(kind));
         command.args(["gateway", "start", "--discovery-srv=nosuch.test"]);
         let output = command.env_clear().output().unwrap();
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
-        let last = text.lines().last().unwrap().to_owned();
-        (output.status.code(), last)
+        let last_line = text.lines().last().unwrap().to_owned();
+        (output.status.code(), last_line)
     };
-    let ((expected_code, expected), (code, found)) =
-        (without_records(Kind::Etcd), without_records(Kind::Cairn));
+    let (expected_code, expected) = without_records(Kind::Etcd);
+    let (code, found) = without_records(Kind::Cairn);
     assert_eq!(code, expected_code);
     assert!(found.ends_with(&expected), "{found} / {expected}");
 }

@@ -22,15 +22,20 @@ use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
 use serde_json::Value;
 
 /// The number of files that each test with random rows creates.
-const FILES: u64 = 8;
+const FILE_COUNT: u64 = 8;
 
-/// Rows of all buckets.
+/// The rows of a database: bucket name, then key, then value.
 type Content = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
 
 /// Runs `bolttool` on a file. The error is bbolt's message.
-fn bolttool(command: &str, file: &Path, more: &[&str]) -> Result<Vec<u8>, String> {
+fn bolttool(command: &str, file: &Path, extra_arguments: &[&str]) -> Result<Vec<u8>, String> {
     let mut tool = Command::new(tool("bolttool"));
-    let output = tool.arg(command).arg(file).args(more).output().unwrap();
+    let output = tool
+        .arg(command)
+        .arg(file)
+        .args(extra_arguments)
+        .output()
+        .unwrap();
     if output.status.success() {
         Ok(output.stdout)
     } else {
@@ -46,22 +51,29 @@ struct BboltView {
 }
 
 fn read_with_bbolt(file: &Path) -> Result<BboltView, String> {
-    let found: Value = serde_json::from_slice(&bolttool("read", file, &[])?).unwrap();
-    let bytes = |value: &Value| STANDARD.decode(value.as_str().unwrap()).unwrap();
-    let row = |row: &Value| (bytes(&row["key"]), bytes(&row["value"]));
-    let rows = |bucket: &Value| bucket["rows"].as_array().unwrap().iter().map(row).collect();
-    let buckets = found["buckets"].as_array().unwrap().iter();
+    let report: Value = serde_json::from_slice(&bolttool("read", file, &[])?).unwrap();
+    let decode_base64 = |value: &Value| STANDARD.decode(value.as_str().unwrap()).unwrap();
+    let parse_row = |row: &Value| (decode_base64(&row["key"]), decode_base64(&row["value"]));
+    let rows = |bucket: &Value| {
+        bucket["rows"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(parse_row)
+            .collect()
+    };
+    let buckets = report["buckets"].as_array().unwrap().iter();
     Ok(BboltView {
         content: buckets
-            .map(|bucket| (bytes(&bucket["name"]), rows(bucket)))
+            .map(|bucket| (decode_base64(&bucket["name"]), rows(bucket)))
             .collect(),
-        page_bytes: found["page_bytes"].as_u64().unwrap(),
-        free_pages: found["free_pages"].as_u64().unwrap(),
+        page_bytes: report["page_bytes"].as_u64().unwrap(),
+        free_pages: report["free_pages"].as_u64().unwrap(),
     })
 }
 
-/// What we find, after our own check.
-fn read(file: &Path) -> Result<Content, Error> {
+/// Reads a file with Cairn's `bolt` crate, after checking all its pages.
+fn read_with_cairn(file: &Path) -> Result<Content, Error> {
     let database = Database::open(File::open(file).unwrap())?;
     database.check()?;
     let mut content = Content::new();
@@ -75,29 +87,33 @@ fn read(file: &Path) -> Result<Content, Error> {
 }
 
 /// Asserts that both readers find `content`.
-fn assert_both_read(file: &Path, content: &Content) {
+fn assert_bbolt_and_cairn_read(file: &Path, content: &Content) {
     let bbolt_view = read_with_bbolt(file).unwrap();
     // Not assert_eq: its message would be megabytes long.
     assert!(&bbolt_view.content == content, "bbolt found other rows");
-    assert!(&read(file).unwrap() == content, "we found other rows");
+    assert!(
+        &read_with_cairn(file).unwrap() == content,
+        "we found other rows"
+    );
 }
 
 /// The size of bbolt's page header, and of each element header that follows it.
 const HEADER_BYTES: usize = 16;
 /// The maximum length of a key in etcd's bucket `key`: a revision and a tombstone mark.
-const REVISION_KEY_BYTES: usize = 18;
+const MAX_REVISION_KEY_BYTES: usize = 18;
 
-/// Writes `content` with our writer. Long buckets with short keys are reserved, as `key` is in a snapshot.
-fn write(file: &Path, content: &Content) {
+/// Writes `content` with Cairn's writer, which first plans the file's layout. A snapshot announces the bucket `key`
+/// only by its total size. To cover that path too, large buckets with short keys are announced in the same way.
+fn write_with_cairn(file: &Path, content: &Content) {
     let mut planner = Planner::new();
     for (name, rows) in content {
-        if rows.len() > 10_000 && rows.keys().all(|key| key.len() <= REVISION_KEY_BYTES) {
-            let bytes = rows
+        if rows.len() > 10_000 && rows.keys().all(|key| key.len() <= MAX_REVISION_KEY_BYTES) {
+            let row_sizes = rows
                 .iter()
                 .map(|(key, value)| HEADER_BYTES + key.len() + value.len());
-            let bytes = bytes.sum::<usize>() as u64;
+            let bucket_bytes = row_sizes.sum::<usize>() as u64;
             planner
-                .reserve_bucket(name, bytes, REVISION_KEY_BYTES)
+                .reserve_bucket(name, bucket_bytes, MAX_REVISION_KEY_BYTES)
                 .unwrap();
             continue;
         }
@@ -108,7 +124,7 @@ fn write(file: &Path, content: &Content) {
     }
 
     let plan = planner.finish().unwrap();
-    let length = plan.file_bytes();
+    let planned_bytes = plan.file_bytes();
     let sink = BufWriter::new(File::create(file).unwrap());
     let mut writer = Writer::new(plan, sink).unwrap();
     for (name, rows) in content {
@@ -118,11 +134,12 @@ fn write(file: &Path, content: &Content) {
         }
     }
     writer.finish().unwrap();
-    assert_eq!(fs::metadata(file).unwrap().len(), length);
+    assert_eq!(fs::metadata(file).unwrap().len(), planned_bytes);
 }
 
-/// Rows of all lengths, with keys that `bolttool change` modifies.
-fn random_rows(rng: &mut StdRng, rows: usize) -> BTreeMap<Vec<u8>, Vec<u8>> {
+/// Random rows, mostly short, with some long keys and some empty or multi-page values. `bolttool change` modifies keys
+/// of this form.
+fn random_rows(rng: &mut StdRng, row_count: usize) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let row = |_| {
         let mut key = format!("key{:04}", rng.random_range(0..2000)).into_bytes();
         if rng.random_range(0..40) == 0 {
@@ -137,72 +154,81 @@ fn random_rows(rng: &mut StdRng, rows: usize) -> BTreeMap<Vec<u8>, Vec<u8>> {
         rng.fill_bytes(&mut value);
         (key, value)
     };
-    (0..rows).map(row).collect()
+    (0..row_count).map(row).collect()
 }
 
+/// One empty bucket, and three buckets with few or many random rows.
 fn random_content(seed: u64) -> Content {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut content = Content::new();
     content.insert(b"empty".to_vec(), BTreeMap::new());
     for name in ["first", "second", "third"] {
-        let rows = [1, 30, 3000][rng.random_range(0..3)];
-        content.insert(name.into(), random_rows(&mut rng, rows));
+        let row_count = [1, 30, 3000][rng.random_range(0..3)];
+        content.insert(name.into(), random_rows(&mut rng, row_count));
     }
     content
 }
 
 /// Trees of all heights: many short rows, branches with a few of the longest keys, and branches that fit only one key
-/// each. With the last kind, bbolt's deletes reveal a branch that has a single child.
+/// each. The last kind would make bbolt's deletes fail if our writer produced a branch with a single child.
 fn deep_trees() -> Content {
-    let short = |i: u64| (i.to_be_bytes().to_vec(), vec![i as u8; 30]);
-    let long = |i: u8| {
+    let short_row = |i: u64| (i.to_be_bytes().to_vec(), vec![i as u8; 30]);
+    let longest_key_row = |i: u8| {
         let mut key = vec![1; MAX_KEY_BYTES];
         key[0] = i;
         (key, vec![i; 100])
     };
-    let mixed = |i: usize| {
+    let alternating_row = |i: usize| {
         let mut key = format!("key{i:04}").into_bytes();
-        key.resize([3000, key.len()][i % 2], 0);
+        if i.is_multiple_of(2) {
+            key.resize(3000, 0);
+        }
         (key, vec![i as u8; 400])
     };
     Content::from([
         (b"empty".to_vec(), BTreeMap::new()),
-        (b"first".to_vec(), (0..40_000).map(short).collect()),
-        (b"second".to_vec(), (0..60).map(long).collect()),
-        (b"third".to_vec(), (0..2000).map(mixed).collect()),
+        (b"first".to_vec(), (0..40_000).map(short_row).collect()),
+        (b"second".to_vec(), (0..60).map(longest_key_row).collect()),
+        (b"third".to_vec(), (0..2000).map(alternating_row).collect()),
     ])
 }
 
 #[test]
 fn bbolt_reads_and_modifies_our_files() {
     let folder = tempfile::tempdir().unwrap();
-    for seed in 0..FILES {
+    for seed in 0..FILE_COUNT {
         let file = folder.path().join(format!("{seed}.db"));
         let content = match seed {
             0 => Content::new(),
             1 => deep_trees(),
             seed => random_content(seed),
         };
-        write(&file, &content);
+        write_with_cairn(&file, &content);
         println!("seed {seed}, {} bytes", fs::metadata(&file).unwrap().len());
-        assert_both_read(&file, &content);
-        // bbolt checks all pages after each of these transactions.
+        assert_bbolt_and_cairn_read(&file, &content);
+        // bbolt changes the file in 25 random transactions, and checks all pages after each.
         bolttool("change", &file, &[&seed.to_string(), "25"]).unwrap();
         let changed = read_with_bbolt(&file).unwrap();
-        assert_both_read(&file, &changed.content);
+        assert_bbolt_and_cairn_read(&file, &changed.content);
+        // Only the file without buckets stays the same.
         assert_eq!(changed.content == content, seed == 0);
         // Write the result again with our writer.
-        write(&file, &changed.content);
-        assert_both_read(&file, &changed.content);
+        write_with_cairn(&file, &changed.content);
+        assert_bbolt_and_cairn_read(&file, &changed.content);
     }
 }
 
 #[test]
 fn we_read_files_of_bbolt() {
     let folder = tempfile::tempdir().unwrap();
-    for seed in 0..FILES {
-        let sizes = ["1024", "4096", "16384", "65536"];
-        for (page_bytes, options) in sizes.into_iter().zip([&[][..], &[], &["unsynced"], &[]]) {
+    for seed in 0..FILE_COUNT {
+        // (page size, further options of bolttool)
+        for (page_bytes, options) in [
+            ("1024", &[][..]),
+            ("4096", &[]),
+            ("16384", &["unsynced"]),
+            ("65536", &[]),
+        ] {
             let file = folder.path().join(format!("{seed}-{page_bytes}.db"));
             let transactions = (seed * 6).to_string();
             let seed = seed.to_string();
@@ -215,20 +241,21 @@ fn we_read_files_of_bbolt() {
                 bbolt_view.free_pages > 0,
                 "there is nothing in the freelist"
             );
-            assert_both_read(&file, &bbolt_view.content);
+            assert_bbolt_and_cairn_read(&file, &bbolt_view.content);
         }
     }
 }
 
-/// Such a freelist has another encoding, and spans many pages.
+/// A freelist of more than 65,535 pages has another encoding, and itself spans many pages.
 #[test]
 fn we_read_freelist_above_65535_pages() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("db");
+    // Seed 1, 10 transactions, pages of 1024 bytes. "longfree" makes the freelist very long.
     bolttool("write", &file, &["1", "10", "1024", "longfree"]).unwrap();
     let bbolt_view = read_with_bbolt(&file).unwrap();
     assert!(bbolt_view.free_pages > u64::from(u16::MAX));
-    assert_both_read(&file, &bbolt_view.content);
+    assert_bbolt_and_cairn_read(&file, &bbolt_view.content);
 }
 
 /// etcd has no nested buckets. Their pages are checked, and their rows are not mistaken for the parent's.
@@ -236,11 +263,13 @@ fn we_read_freelist_above_65535_pages() {
 fn nested_buckets_are_checked_but_not_read() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("db");
+    // Seed 1, 10 transactions, pages of 4096 bytes. "nested" adds buckets inside the bucket "outer".
     bolttool("write", &file, &["1", "10", "4096", "nested"]).unwrap();
     read_with_bbolt(&file).unwrap();
     let database = Database::open(File::open(&file).unwrap()).unwrap();
     database.check().unwrap();
     assert!(database.buckets().unwrap().contains(&b"outer".to_vec()));
+    // Reading the rows of "outer" fails at its first nested bucket, "inline".
     let error = database
         .rows(b"outer")
         .unwrap()
@@ -250,7 +279,7 @@ fn nested_buckets_are_checked_but_not_read() {
     assert!(error.to_string().contains(r#""inline""#), "{error}");
 }
 
-/// The comparison would prove nothing if bbolt's side accepted anything.
+/// A control test: comparing with bbolt would prove nothing if `bolttool` accepted every file.
 #[test]
 fn bbolt_and_we_refuse_damaged_files() {
     // Offsets in a page of bbolt.
@@ -262,23 +291,24 @@ fn bbolt_and_we_refuse_damaged_files() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("db");
     let content = random_content(2);
-    write(&file, &content);
+    write_with_cairn(&file, &content);
     let good = fs::read(&file).unwrap();
 
-    let both_refuse = |bytes: &[u8], expected_text: &str| {
+    let assert_bbolt_and_cairn_refuse = |bytes: &[u8], expected_text: &str| {
         fs::write(&file, bytes).unwrap();
         assert!(read_with_bbolt(&file).is_err());
-        let error = read(&file).unwrap_err().to_string();
+        let error = read_with_cairn(&file).unwrap_err().to_string();
         assert!(error.contains(expected_text), "{error}");
     };
 
-    // Keys out of order, in the first leaf that has two or more keys of the same length.
-    let pages = good.chunks(PAGE_BYTES).position(|page| {
+    // Put keys out of order: find a leaf whose first two keys have the same length, and copy the second over the first.
+    let leaf_page = good.chunks(PAGE_BYTES).position(|page| {
         let count = u16::from_le_bytes([page[COUNT_OFFSET], page[COUNT_OFFSET + 1]]);
+        // Elements are as long as the page header. Bytes 8 to 12 of an element are the length of its key.
         let key_length = |element: usize| &page[HEADER_BYTES * (element + 1)..][8..12];
         page[FLAGS_OFFSET] == LEAF_FLAG && count > 2 && key_length(0) == key_length(1)
     });
-    let page_start = pages.unwrap() * PAGE_BYTES;
+    let page_start = leaf_page.unwrap() * PAGE_BYTES;
     // Bytes 4 to 8 of an element are the distance from the element to its key.
     let key_offset = |element: usize| {
         let offset = page_start + HEADER_BYTES * (element + 1);
@@ -288,22 +318,22 @@ fn bbolt_and_we_refuse_damaged_files() {
     let mut bytes = good.clone();
     let second_key = &good[key_offset(1)..][.."key0000".len()];
     bytes[key_offset(0)..][..second_key.len()].copy_from_slice(second_key);
-    both_refuse(&bytes, "is not behind");
+    assert_bbolt_and_cairn_refuse(&bytes, "is not behind");
 
     // A page that is free and in use: the freelist on page 2 gets one entry, page 3.
     let mut bytes = good.clone();
     bytes[2 * PAGE_BYTES + COUNT_OFFSET] = 1;
     bytes[2 * PAGE_BYTES + HEADER_BYTES] = 3;
-    both_refuse(&bytes, "page 3 is damaged: is in use and in the freelist");
+    assert_bbolt_and_cairn_refuse(&bytes, "page 3 is damaged: is in use and in the freelist");
 
-    // The checksums of both meta pages.
+    // Wrong checksums in both meta pages.
     let mut bytes = good.clone();
     bytes[META_CHECKSUM_OFFSET] ^= 1;
     bytes[PAGE_BYTES + META_CHECKSUM_OFFSET] ^= 1;
-    both_refuse(&bytes, "checksum");
+    assert_bbolt_and_cairn_refuse(&bytes, "checksum");
 
     fs::write(&file, &good).unwrap();
-    assert_both_read(&file, &content);
+    assert_bbolt_and_cairn_read(&file, &content);
 }
 
 async fn hash(url: &str) -> HashKvResponse {
@@ -315,10 +345,11 @@ async fn hash(url: &str) -> HashKvResponse {
 }
 
 /// Runs puts, overwrites, deletes, leases and a compaction, so that the file is a realistic etcd database.
-async fn fill(url: &str, leases: RangeInclusive<i64>) {
+async fn write_keys_and_leases(url: &str, lease_ids: RangeInclusive<i64>) {
     let mut kv = KvClient::new(client::channel(url));
     let mut revision = 0;
     for i in 0..1500 {
+        // Every hundredth value spans many pages, and each of the 700 keys is overwritten.
         let value = match i % 100 {
             0 => "long".repeat(20_000),
             i => i.to_string(),
@@ -341,7 +372,7 @@ async fn fill(url: &str, leases: RangeInclusive<i64>) {
     }
 
     let mut lease = LeaseClient::new(client::channel(url));
-    for id in leases {
+    for id in lease_ids {
         let grant = LeaseGrantRequest { id, ttl: 10_000 };
         lease.lease_grant(grant).await.unwrap();
     }
@@ -357,37 +388,38 @@ async fn fill(url: &str, leases: RangeInclusive<i64>) {
 async fn etcd_runs_on_our_rewrite_of_its_file() {
     let folder = tempfile::tempdir().unwrap();
     let mut etcd = Server::start(Kind::Etcd, folder.path(), &[]);
-    fill(etcd.url(), 1..=20).await;
-    let before = hash(etcd.url()).await;
+    write_keys_and_leases(etcd.url(), 1..=20).await;
+    let hash_before = hash(etcd.url()).await;
     etcd.stop();
 
+    // Both readers find etcd's keys, leases and metadata in its file.
     let file = folder.path().join("data/member/snap/db");
     let content = read_with_bbolt(&file).unwrap().content;
-    assert_both_read(&file, &content);
+    assert_bbolt_and_cairn_read(&file, &content);
     assert!(content[b"key".as_slice()].len() > 500);
     assert_eq!(content[b"lease".as_slice()].len(), 20);
     assert!(content[b"meta".as_slice()].contains_key(b"consistent_index".as_slice()));
 
     // Replace etcd's file with a file of ours that has the same rows.
-    let ours = folder.path().join("ours");
-    write(&ours, &content);
-    assert_both_read(&ours, &content);
-    assert!(fs::metadata(&ours).unwrap().len() <= fs::metadata(&file).unwrap().len());
-    fs::rename(&ours, &file).unwrap();
+    let rewritten = folder.path().join("ours");
+    write_with_cairn(&rewritten, &content);
+    assert_bbolt_and_cairn_read(&rewritten, &content);
+    assert!(fs::metadata(&rewritten).unwrap().len() <= fs::metadata(&file).unwrap().len());
+    fs::rename(&rewritten, &file).unwrap();
     etcd.restart();
-    let after = hash(etcd.url()).await;
-    assert_eq!(after.hash, before.hash);
-    assert_eq!(after.hash_revision, before.hash_revision);
-    assert_eq!(after.compact_revision, before.compact_revision);
+    let hash_after = hash(etcd.url()).await;
+    assert_eq!(hash_after.hash, hash_before.hash);
+    assert_eq!(hash_after.hash_revision, hash_before.hash_revision);
+    assert_eq!(hash_after.compact_revision, hash_before.compact_revision);
     let last = client::get(etcd.url(), "/last", false).await;
     assert_eq!(last.as_deref(), Some("word"));
 
-    // etcd can also write to it.
-    fill(etcd.url(), 21..=30).await;
-    let before = hash(etcd.url()).await;
+    // etcd can also write to the rewritten file, and restart from it.
+    write_keys_and_leases(etcd.url(), 21..=30).await;
+    let hash_before = hash(etcd.url()).await;
     etcd.stop();
     let content = read_with_bbolt(&file).unwrap().content;
-    assert_both_read(&file, &content);
+    assert_bbolt_and_cairn_read(&file, &content);
     etcd.restart();
-    assert_eq!(hash(etcd.url()).await.hash, before.hash);
+    assert_eq!(hash(etcd.url()).await.hash, hash_before.hash);
 }

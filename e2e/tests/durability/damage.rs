@@ -35,16 +35,22 @@ use crate::cluster::lag::Lag;
 
 /// How long anything may take on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The number of flips in addition to one in every file. `CAIRN_FLIPS` overrides it.
+/// The number of bit flips in random files, in addition to one in every file. `CAIRN_FLIPS` overrides it.
 const FLIPS: usize = 25;
 /// Flags that produce several log segments and engine files.
-const SHORT_LOG: [&str; 2] = [
+const SHORT_LOG_FLAGS: [&str; 2] = [
     "--cairn-wal-segment-bytes=65536",
     "--snapshot-catchup-entries=10",
 ];
-/// Fragments of the advice in error messages.
+// The exit codes of `cairn check`.
+const EXIT_INTACT: i32 = 0;
+const EXIT_DAMAGED: i32 = 1;
+const EXIT_CANNOT_CHECK: i32 = 2;
+/// The advice for a member whose data cannot be repaired.
+const REPLACE_DATA_ADVICE: &str = "delete its data directory and add it again";
+/// Each fatal error must contain one of these pieces of advice.
 const ADVICE: [&str; 5] = [
-    "delete its data directory and add it again",
+    REPLACE_DATA_ADVICE,
     "remove this member and add a new one",
     "start the newer cairn that wrote it",
     "put the right folder back",
@@ -58,7 +64,7 @@ struct State {
     hash: (u32, i64, i64),
     /// Key, value, revision of the last change, and lease.
     keys: Vec<(Vec<u8>, Vec<u8>, i64, i64)>,
-    /// The same, 30 revisions earlier.
+    /// The keys as they were 30 revisions earlier.
     old_keys: Vec<(Vec<u8>, Vec<u8>, i64, i64)>,
     leases: Vec<i64>,
 }
@@ -73,7 +79,7 @@ async fn state(url: &str) -> Result<State, tonic::Status> {
     let revision = hash.header.unwrap().revision;
 
     let mut kv = KvClient::new(channel(url));
-    let mut list = async |revision| {
+    let mut list_at_revision = async |revision| {
         let request = RangeRequest {
             key: vec![0].into(),
             range_end: vec![0].into(),
@@ -88,8 +94,8 @@ async fn state(url: &str) -> Result<State, tonic::Status> {
         });
         Ok::<_, tonic::Status>(keys.collect::<Vec<_>>())
     };
-    let keys = list(0).await?;
-    let old_keys = list(revision - 30).await?;
+    let keys = list_at_revision(0).await?;
+    let old_keys = list_at_revision(revision - 30).await?;
 
     let mut lease = LeaseClient::new(channel(url));
     let leases = lease
@@ -106,7 +112,7 @@ async fn state(url: &str) -> Result<State, tonic::Status> {
     })
 }
 
-/// Some of everything: short and long values, history, tombstones, leases, a compaction.
+/// Writes a mixed workload: short and long values, overwrites, deletes, a lease and a compaction.
 async fn write_workload(url: &str, round: usize) {
     let mut lease = LeaseClient::new(channel(url));
     let id = 100 + round as i64;
@@ -114,6 +120,7 @@ async fn write_workload(url: &str, round: usize) {
     lease.lease_grant(grant).await.unwrap();
     let mut kv = KvClient::new(channel(url));
     for n in 0..120_usize {
+        // 90 keys in a scattered order. Every ninth value is long, and every eleventh key has the lease.
         let request = PutRequest {
             key: format!("k/{:03}", n * 7 % 90).into(),
             value: vec![b'a' + (n % 26) as u8; if n % 9 == 0 { 3000 } else { 150 }].into(),
@@ -122,6 +129,7 @@ async fn write_workload(url: &str, round: usize) {
         };
         let put = kv.put(request).await.unwrap().into_inner();
         let revision = put.header.unwrap().revision;
+        // Halfway through, compact the history and delete a range.
         if n == 60 {
             let request = CompactionRequest {
                 revision: revision - 40,
@@ -140,9 +148,10 @@ async fn write_workload(url: &str, round: usize) {
 
 /// Creates a data directory whose member was killed. Returns its state.
 async fn create_data(folder: &Path) -> State {
-    let mut server = Server::start(Kind::Cairn, folder, &SHORT_LOG);
+    let mut server = Server::start(Kind::Cairn, folder, &SHORT_LOG_FLAGS);
     for round in 0..4 {
         write_workload(server.url(), round).await;
+        // One clean restart, so that the directory has data from before a shutdown and from before a kill.
         if round == 2 {
             server.stop();
             server.restart();
@@ -153,12 +162,12 @@ async fn create_data(folder: &Path) -> State {
     state
 }
 
-/// All files below a folder, by their path in it.
+/// The sorted paths of all files below `folder`, relative to it.
 fn files(folder: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut folders = vec![folder.to_owned()];
-    while let Some(next) = folders.pop() {
-        for entry in fs::read_dir(next).unwrap() {
+    while let Some(current_folder) = folders.pop() {
+        for entry in fs::read_dir(current_folder).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
                 folders.push(path)
@@ -171,25 +180,25 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Flips one bit of a file and returns its position. Half of the flips are in the first pages, which hold headers and
-/// all of a small file.
-fn flip(file: &Path, rng: &mut StdRng) -> Option<String> {
+/// Flips a random bit of a file and describes its position, or returns `None` for an empty file. Half of the flips are
+/// in the first 8 KiB, which hold the headers, or all of a small file.
+fn flip_random_bit(file: &Path, rng: &mut StdRng) -> Option<String> {
     let length = fs::metadata(file).unwrap().len();
     if length == 0 {
         return None;
     }
-    let within = if rng.random_bool(0.5) {
+    let offset_limit = if rng.random_bool(0.5) {
         length.min(8192)
     } else {
         length
     };
-    let offset = rng.random_range(0..within);
+    let offset = rng.random_range(0..offset_limit);
     let bit = rng.random_range(0..8);
-    flip_at(file, offset, bit);
+    flip_bit(file, offset, bit);
     Some(format!("bit {bit} of byte {offset} of {}", file.display()))
 }
 
-fn flip_at(file: &Path, offset: u64, bit: u32) {
+fn flip_bit(file: &Path, offset: u64, bit: u32) {
     let opened = fs::OpenOptions::new()
         .read(true)
         .write(true)
@@ -203,22 +212,27 @@ fn flip_at(file: &Path, offset: u64, bit: u32) {
 }
 
 /// Runs `cairn check` as `docs/start/migration.md` shows it.
-fn check(data: &Path, more: &[&str]) -> Output {
+fn run_cairn_check(data: &Path, extra_flags: &[&str]) -> Output {
     let command_line = pages::command("docs/start/migration.md", "cairn check --data-dir")
         .replace("DIRECTORY", &data.display().to_string());
     Command::new(target_folder().join("cairn"))
+        // The first word is the program's name.
         .args(command_line.split(' ').skip(1))
-        .args(more)
+        .args(extra_flags)
         .env_clear()
         .output()
         .unwrap()
 }
 
-/// Runs `cairn check`, which must exit with `code`: 0 for intact data, 1 for damage, 2 if it cannot check. Returns
-/// its output.
+/// Runs `cairn check`, which must exit with `code` and print all of `expected_texts`. Returns its output.
 #[track_caller]
-fn assert_check(data: &Path, more: &[&str], code: i32, expected_texts: &[&str]) -> Output {
-    let output = check(data, more);
+fn assert_cairn_check(
+    data: &Path,
+    extra_flags: &[&str],
+    code: i32,
+    expected_texts: &[&str],
+) -> Output {
+    let output = run_cairn_check(data, extra_flags);
     let text = output_text(&output);
     assert_eq!(output.status.code(), Some(code), "{text}");
     for expected in expected_texts {
@@ -252,22 +266,24 @@ enum Outcome {
     Exited(String),
 }
 
+/// Starts a server on damaged data. It must either serve the `expected` state or exit with code 1.
 async fn serve_damaged(data: &Path, expected: &State, case: &str) -> Outcome {
     let log = data.with_extension("log");
-    let mut server = Server::launch_single(Kind::Cairn, data, log, &SHORT_LOG);
+    let mut server = Server::launch_single(Kind::Cairn, data, log, &SHORT_LOG_FLAGS);
     let began = Instant::now();
-    while !server.is_ready() && server.ended().is_none() {
+    while !server.is_ready() && server.exit_status().is_none() {
         assert!(began.elapsed() < TIMEOUT, "{case}: {}", server.log());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    if server.ended().is_none() {
+    if server.exit_status().is_none() {
         match state(server.url()).await {
             Ok(state) => {
                 assert!(state == *expected, "{case}: served something else");
                 return Outcome::Unchanged;
             }
+            // A failed read is acceptable only if the server then exits.
             Err(error) => {
-                while server.ended().is_none() {
+                while server.exit_status().is_none() {
                     assert!(
                         began.elapsed() < TIMEOUT,
                         "{case}: {error}: {}",
@@ -278,7 +294,7 @@ async fn serve_damaged(data: &Path, expected: &State, case: &str) -> Outcome {
             }
         }
     }
-    let code = server.ended().unwrap().code();
+    let code = server.exit_status().unwrap().code();
     assert_eq!(code, Some(1), "{case}: {}", server.log());
     Outcome::Exited(fatal_line(&server))
 }
@@ -286,66 +302,66 @@ async fn serve_damaged(data: &Path, expected: &State, case: &str) -> Outcome {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bit_flips_are_refused_or_harmless() {
     let seed = setting("CAIRN_SEED", 1);
-    let flips = setting("CAIRN_FLIPS", FLIPS as u64) as usize;
+    let extra_flips = setting("CAIRN_FLIPS", FLIPS as u64) as usize;
     println!("CAIRN_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
 
     let folder = tempfile::tempdir().unwrap();
     let expected = create_data(folder.path()).await;
     let data = folder.path().join("data");
-    assert_check(&data, &[], 0, &[]);
+    assert_cairn_check(&data, &[], EXIT_INTACT, &[]);
 
-    let all = files(&data);
-    let extra = (0..flips).map(|_| all[rng.random_range(0..all.len())].clone());
-    let chosen: Vec<PathBuf> = all
-        .iter()
-        .cloned()
-        .chain(extra.collect::<Vec<_>>())
+    // Damage every file once, and some random files again.
+    let all_files = files(&data);
+    let random_files: Vec<PathBuf> = (0..extra_flips)
+        .map(|_| all_files[rng.random_range(0..all_files.len())].clone())
         .collect();
+    let chosen = [all_files, random_files].concat();
 
     let mut unchanged = 0;
     let mut refused = 0;
     for (n, file) in chosen.into_iter().enumerate() {
-        let damaged = folder.path().join(format!("flip{n}"));
-        copy(&data, &damaged);
-        let Some(flipped) = flip(&damaged.join(&file), &mut rng) else {
-            fs::remove_dir_all(&damaged).unwrap();
+        let damaged_copy = folder.path().join(format!("flip{n}"));
+        copy(&data, &damaged_copy);
+        let Some(flip_position) = flip_random_bit(&damaged_copy.join(&file), &mut rng) else {
+            fs::remove_dir_all(&damaged_copy).unwrap();
             continue;
         };
-        let case = format!("CAIRN_SEED={seed}: {flipped}");
-        let checked = check(&damaged, &[]);
-        match serve_damaged(&damaged, &expected, &case).await {
+        let case = format!("CAIRN_SEED={seed}: {flip_position}");
+        let checked = run_cairn_check(&damaged_copy, &[]);
+        match serve_damaged(&damaged_copy, &expected, &case).await {
             Outcome::Unchanged => unchanged += 1,
             Outcome::Exited(message) => {
                 refused += 1;
                 let name = file.file_name().unwrap().to_str().unwrap();
                 let parent = file.parent().unwrap().to_str().unwrap();
-                // If a file name is damaged, the message names the folder.
+                // The error must name the damaged file. If the flip hit a stored file name, the folder is enough.
                 assert!(
                     message.contains(name) || message.contains(parent),
                     "{case}: {message}"
                 );
                 let has_advice = ADVICE.iter().any(|advice| message.contains(advice));
                 assert!(has_advice, "{case}: {message}");
+                // `cairn check` must not accept data that the server refuses.
                 assert_ne!(
                     checked.status.code(),
-                    Some(0),
+                    Some(EXIT_INTACT),
                     "{case}: {}",
                     output_text(&checked)
                 );
             }
         }
-        fs::remove_dir_all(&damaged).unwrap();
+        fs::remove_dir_all(&damaged_copy).unwrap();
     }
     println!("{unchanged} changed nothing, {refused} were refused");
     assert!(refused > 5, "only {refused} were refused");
 }
 
-/// The damaged block has not been read since the start.
+/// Damages table blocks that the running server has not read since its start. Reading them must stop the server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_block_stops_server_on_read() {
     let folder = tempfile::tempdir().unwrap();
-    let mut server = Server::start(Kind::Cairn, folder.path(), &SHORT_LOG);
+    let mut server = Server::start(Kind::Cairn, folder.path(), &SHORT_LOG_FLAGS);
     for round in 0..4 {
         write_workload(server.url(), round).await;
     }
@@ -359,30 +375,39 @@ async fn damaged_block_stops_server_on_read() {
         .map(|file| engine.join(file))
         .collect();
     tables.sort_by_key(|file| fs::metadata(file).unwrap().len());
-    // The first block of each, which holds rows.
+    // Byte 20 is in each table's first block, which holds rows.
     for table in &tables {
-        flip_at(table, 20, 3);
+        flip_bit(table, 20, 3);
     }
 
     let served = state(server.url()).await;
     assert!(served.is_err(), "{served:?}");
     let began = Instant::now();
-    while server.ended().is_none() {
+    while server.exit_status().is_none() {
         assert!(began.elapsed() < TIMEOUT, "{}", server.log());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    assert_eq!(server.ended().unwrap().code(), Some(1));
+    assert_eq!(server.exit_status().unwrap().code(), Some(1));
     let message = fatal_line(&server);
     assert!(
-        message.contains(".sst") && message.contains(ADVICE[0]),
+        message.contains(".sst") && message.contains(REPLACE_DATA_ADVICE),
         "{message}"
     );
-    assert_check(&folder.path().join("data"), &[], 1, &["engine is DAMAGED"]);
+    assert_cairn_check(
+        &folder.path().join("data"),
+        &[],
+        EXIT_DAMAGED,
+        &["engine is DAMAGED"],
+    );
 }
 
 /// Keeps hard links to a received snapshot (a database, or a folder of engine files), because the member removes it
 /// right after the installation.
-fn keep_received(snapshots: PathBuf, kept: PathBuf, stop: Arc<AtomicBool>) -> JoinHandle<()> {
+fn spawn_snapshot_linker(
+    snapshots: PathBuf,
+    links_folder: PathBuf,
+    stop: Arc<AtomicBool>,
+) -> JoinHandle<()> {
     std::thread::spawn(move || {
         while !stop.load(Ordering::Relaxed) {
             for entry in fs::read_dir(&snapshots).into_iter().flatten().flatten() {
@@ -390,11 +415,11 @@ fn keep_received(snapshots: PathBuf, kept: PathBuf, stop: Arc<AtomicBool>) -> Jo
                 let text = name.to_string_lossy();
                 // An error means that the file is already linked, or gone.
                 if text.ends_with(".snap.db") {
-                    let _ = fs::hard_link(entry.path(), kept.join(name));
+                    let _ = fs::hard_link(entry.path(), links_folder.join(name));
                 } else if text.ends_with(".snap.engine") {
-                    let _ = fs::create_dir(kept.join(&name));
+                    let _ = fs::create_dir(links_folder.join(&name));
                     for file in fs::read_dir(entry.path()).into_iter().flatten().flatten() {
-                        let target = kept.join(&name).join(file.file_name());
+                        let target = links_folder.join(&name).join(file.file_name());
                         let _ = fs::hard_link(file.path(), target);
                     }
                 }
@@ -404,41 +429,50 @@ fn keep_received(snapshots: PathBuf, kept: PathBuf, stop: Arc<AtomicBool>) -> Jo
     })
 }
 
-/// A crash after a snapshot was received and before it was installed: the log already begins at the snapshot, and the
-/// engine is still the old one.
+/// A member crashes after it has received a snapshot and before it has installed it. Its WAL already begins at the
+/// snapshot, while its storage engine still holds the earlier state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn received_engine_files_install_only_if_intact() {
     assert_only_intact_snapshot_installs(Kind::Cairn).await;
 }
 
-/// The first release sends a database instead of the engine's files.
+/// Cairn's first release sends a database instead of the engine's files. Without its binary, the test is skipped.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn received_database_installs_only_if_intact() {
-    let before = previous::oldest();
-    if before.program("cairn").is_some() {
-        assert_only_intact_snapshot_installs(Kind::CairnBefore(before)).await;
+    let oldest_release = previous::oldest();
+    if oldest_release.program("cairn").is_some() {
+        assert_only_intact_snapshot_installs(Kind::CairnRelease(oldest_release)).await;
     }
 }
 
+/// Recreates a crash of member "c" between receiving a snapshot and installing it. `others` is the kind of the senders.
 async fn assert_only_intact_snapshot_installs(others: Kind) {
     let folder = tempfile::tempdir().unwrap();
-    let flags = || SHORT_LOG.iter().map(|&flag| flag.to_owned()).collect();
+    let flags = || {
+        SHORT_LOG_FLAGS
+            .iter()
+            .map(|&flag| flag.to_owned())
+            .collect()
+    };
     let members = [("a", others), ("b", others), ("c", Kind::Cairn)]
         .map(|(name, kind)| Member::new(kind, name).with_flags(flags()));
-    let mut servers = Server::found(folder.path(), &members);
+    let mut servers = Server::start_cluster(folder.path(), &members);
+
+    // Wait until "c" has applied a first write.
     put(servers[0].url(), "first", "1").await;
-    let last = status(servers[0].url()).await.header.unwrap().revision;
+    let first_revision = status(servers[0].url()).await.header.unwrap().revision;
     let began = Instant::now();
-    while status(servers[2].url()).await.header.unwrap().revision < last {
+    while status(servers[2].url()).await.header.unwrap().revision < first_revision {
         assert!(began.elapsed() < TIMEOUT, "behind");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 
+    // Stop "c", and keep a copy of its data with the old engine.
     servers[2].kill();
     let data = folder.path().join("c");
-    let old = folder.path().join("old");
-    copy(&data, &old);
-    // Write until both other members have truncated the entries that this one lacks.
+    let old_data = folder.path().join("old");
+    copy(&data, &old_data);
+    // Write until both other members have truncated the entries that "c" lacks.
     let lag = Lag::begin(&servers[0]);
     let began = Instant::now();
     let mut round = 0;
@@ -449,10 +483,15 @@ async fn assert_only_intact_snapshot_installs(others: Kind) {
         round += 1;
     }
 
-    let kept = folder.path().join("kept");
+    // Let "c" catch up by a snapshot, and keep hard links to the snapshot's files.
+    let links_folder = folder.path().join("kept");
     let stop = Arc::new(AtomicBool::new(false));
-    fs::create_dir(&kept).unwrap();
-    let keeper = keep_received(data.join("member/snap"), kept.clone(), Arc::clone(&stop));
+    fs::create_dir(&links_folder).unwrap();
+    let linker = spawn_snapshot_linker(
+        data.join("member/snap"),
+        links_folder.clone(),
+        Arc::clone(&stop),
+    );
     servers[2].relaunch();
     let began = Instant::now();
     while !servers[2].log().contains("applied snapshot") {
@@ -461,28 +500,35 @@ async fn assert_only_intact_snapshot_installs(others: Kind) {
     }
     servers.iter_mut().for_each(Server::kill);
     stop.store(true, Ordering::Relaxed);
-    keeper.join().unwrap();
-    let received = fs::read_dir(&kept)
+    linker.join().unwrap();
+    let snapshot_name = fs::read_dir(&links_folder)
         .unwrap()
         .next()
         .expect("a received snapshot")
         .unwrap()
         .file_name();
 
-    // Recreate what the crash would have left.
+    // Recreate a crash just before the installation: the new log, the received snapshot, and the old engine.
     let snapshots = data.join("member/snap");
     fs::create_dir_all(&snapshots).unwrap();
-    copy(&kept.join(&received), &snapshots.join(&received));
+    copy(
+        &links_folder.join(&snapshot_name),
+        &snapshots.join(&snapshot_name),
+    );
     fs::remove_dir_all(data.join("member/engine")).unwrap();
-    copy(&old.join("member/engine"), &data.join("member/engine"));
-    assert_check(&data, &[], 0, &[]);
-    assert_damaged_copies_are_refused(folder.path(), &data, &received).await;
+    copy(&old_data.join("member/engine"), &data.join("member/engine"));
+    assert_cairn_check(&data, &[], EXIT_INTACT, &[]);
+    assert_damaged_copies_are_refused(folder.path(), &data, &snapshot_name).await;
 
-    // The undamaged snapshot is installed.
+    // The undamaged snapshot is installed at the next start, and "c" reaches the same state as "a".
     servers.iter_mut().for_each(Server::relaunch);
     servers.iter_mut().for_each(Server::wait_ready);
-    let installed = "installing a snapshot that was received";
-    assert!(servers[2].log().contains(installed), "{}", servers[2].log());
+    let install_message = "installing a snapshot that was received";
+    assert!(
+        servers[2].log().contains(install_message),
+        "{}",
+        servers[2].log()
+    );
     put(servers[2].url(), "last", "1").await;
     let began = Instant::now();
     loop {
@@ -497,41 +543,41 @@ async fn assert_only_intact_snapshot_installs(others: Kind) {
     }
 }
 
-/// Flips a bit of the snapshot `received` in copies of `data`. The server and the check must refuse each copy.
-async fn assert_damaged_copies_are_refused(folder: &Path, data: &Path, received: &OsStr) {
+/// Flips a bit of the received snapshot in copies of `data`. The server and `cairn check` must refuse each copy.
+async fn assert_damaged_copies_are_refused(folder: &Path, data: &Path, snapshot_name: &OsStr) {
     let seed = setting("CAIRN_SEED", 1);
     let mut rng = StdRng::seed_from_u64(seed);
     for _ in 0..6 {
-        let damaged = folder.join("c-damaged");
-        copy(data, &damaged);
-        let mut target = damaged.join("member/snap").join(received);
+        let damaged_copy = folder.join("c-damaged");
+        copy(data, &damaged_copy);
+        let mut target = damaged_copy.join("member/snap").join(snapshot_name);
         if target.is_dir() {
             let names = files(&target);
             target = target.join(&names[rng.random_range(0..names.len())]);
         }
-        let flipped = flip(&target, &mut rng).unwrap();
-        let mut server = Server::launch_single(Kind::Cairn, &damaged, folder.join("log"), &[]);
+        let flip_position = flip_random_bit(&target, &mut rng).unwrap();
+        let mut server = Server::launch_single(Kind::Cairn, &damaged_copy, folder.join("log"), &[]);
         let began = Instant::now();
-        while server.ended().is_none() {
+        while server.exit_status().is_none() {
             assert!(
                 began.elapsed() < TIMEOUT,
-                "{seed} {flipped}: {}",
+                "{seed} {flip_position}: {}",
                 server.log()
             );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         let message = fatal_line(&server);
-        let names_snapshot = message.contains(received.to_str().unwrap());
+        let names_snapshot = message.contains(snapshot_name.to_str().unwrap());
         assert!(
-            names_snapshot && message.contains(ADVICE[0]),
-            "{seed} {flipped}: {message}"
+            names_snapshot && message.contains(REPLACE_DATA_ADVICE),
+            "{seed} {flip_position}: {message}"
         );
-        assert_check(&damaged, &[], 1, &[]);
-        fs::remove_dir_all(&damaged).unwrap();
+        assert_cairn_check(&damaged_copy, &[], EXIT_DAMAGED, &[]);
+        fs::remove_dir_all(&damaged_copy).unwrap();
     }
 }
 
-/// Everything about a folder that a check could change.
+/// The content and modification time (seconds, nanoseconds) of each file, to show that a check changed nothing.
 fn fingerprint(folder: &Path) -> BTreeMap<PathBuf, (Vec<u8>, i64, i64)> {
     let describe = |file: PathBuf| {
         let path = folder.join(&file);
@@ -545,16 +591,18 @@ fn fingerprint(folder: &Path) -> BTreeMap<PathBuf, (Vec<u8>, i64, i64)> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn check_reads_everything_and_changes_nothing() {
     let folder = tempfile::tempdir().unwrap();
-    let mut server = Server::start(Kind::Cairn, folder.path(), &SHORT_LOG[..1]);
+    let mut server = Server::start(Kind::Cairn, folder.path(), &SHORT_LOG_FLAGS[..1]);
     for round in 0..3 {
         write_workload(server.url(), round).await;
     }
     let data = folder.path().join("data");
+
+    // The directory of a running server cannot be checked.
     let in_use = [
         "could not be checked",
         "end the server that runs on it first",
     ];
-    assert_check(&data, &[], 2, &in_use);
+    assert_cairn_check(&data, &[], EXIT_CANNOT_CHECK, &in_use);
 
     let saved = folder.path().join("saved.db");
     let save = ["snapshot", "save", saved.to_str().unwrap()];
@@ -564,31 +612,40 @@ async fn check_reads_everything_and_changes_nothing() {
     let revision = status(server.url()).await.header.unwrap().revision;
     server.stop();
 
-    let before = fingerprint(&data);
-    let checked = assert_check(&data, &["-w", "json"], 0, &[]);
-    assert!(fingerprint(&data) == before, "a check changed something");
+    // The stopped member's directory is intact, and the check changes no file.
+    let files_before = fingerprint(&data);
+    let checked = assert_cairn_check(&data, &["-w", "json"], EXIT_INTACT, &[]);
+    assert!(
+        fingerprint(&data) == files_before,
+        "a check changed something"
+    );
     let report: Value = serde_json::from_slice(&checked.stdout).unwrap();
     assert_eq!(report["verdict"], "whole");
     let engine = &report["parts"][1];
     assert_eq!(engine["name"], "engine");
     // The log may be ahead of the engine's last flush.
-    let found = engine["facts"]["revision"].as_i64().unwrap();
-    assert!(found > 1 && found <= revision, "{report}");
-    assert!(output_text(&check(&data, &[])).contains("log is whole"));
+    let engine_revision = engine["facts"]["revision"].as_i64().unwrap();
+    assert!(
+        engine_revision > 1 && engine_revision <= revision,
+        "{report}"
+    );
+    assert!(output_text(&run_cairn_check(&data, &[])).contains("log is whole"));
 
-    check_taken_over_data(folder.path(), &saved, revision).await;
-    check_received_snapshot(&data, &saved);
-    check_incomplete_copies(folder.path(), &data);
-    assert_check(&folder.path().join("nothing"), &[], 2, &[]);
-    assert_check(&data, &["-w", "table"], 2, &[]);
+    assert_taken_over_data_matches(folder.path(), &saved, revision).await;
+    assert_snapshot_checksum_is_verified(&data, &saved);
+    assert_incomplete_copies_are_reported(folder.path(), &data);
+    // A missing directory and an unsupported output format are errors of usage.
+    assert_cairn_check(&folder.path().join("nothing"), &[], EXIT_CANNOT_CHECK, &[]);
+    assert_cairn_check(&data, &["-w", "table"], EXIT_CANNOT_CHECK, &[]);
 
     // The member's state is unchanged.
     server.restart();
     assert!(state(server.url()).await.unwrap() == state_before);
 }
 
-/// After a takeover the whole state is durable, so the check reports all of it.
-async fn check_taken_over_data(folder: &Path, snapshot: &Path, revision: i64) {
+/// Checks a data directory that Cairn took over from `snapshot`. Its whole state is durable, so the check must report
+/// the hash, revision and keys that the server served.
+async fn assert_taken_over_data_matches(folder: &Path, snapshot: &Path, revision: i64) {
     let restored = folder.join("restored");
     fs::create_dir(&restored).unwrap();
     let output = Command::new(tool("etcdutl"))
@@ -608,33 +665,40 @@ async fn check_taken_over_data(folder: &Path, snapshot: &Path, revision: i64) {
     let served = state(server.url()).await.unwrap();
     server.stop();
 
-    let checked = assert_check(&restored.join("data"), &["-w", "json"], 0, &[]);
+    let checked = assert_cairn_check(&restored.join("data"), &["-w", "json"], EXIT_INTACT, &[]);
     let report: Value = serde_json::from_slice(&checked.stdout).unwrap();
     let engine = &report["parts"][1]["facts"];
-    assert_eq!(engine["hash"], served.hash.0);
+    let (served_hash, _, _) = served.hash;
+    assert_eq!(engine["hash"], served_hash);
     assert_eq!(engine["revision"], revision);
     assert_eq!(engine["keys"], served.keys.len());
 }
 
-/// The check verifies the checksum of a received snapshot that is not installed yet.
-fn check_received_snapshot(data: &Path, snapshot: &Path) {
+/// `cairn check` verifies the checksum of a received snapshot that is not installed yet.
+fn assert_snapshot_checksum_is_verified(data: &Path, snapshot: &Path) {
     let received = data.join("member/snap/00000000000000ff.snap.db");
     fs::create_dir_all(received.parent().unwrap()).unwrap();
     fs::copy(snapshot, &received).unwrap();
-    assert_check(data, &[], 0, &["checksum \"fits\""]);
+    assert_cairn_check(data, &[], EXIT_INTACT, &["checksum \"fits\""]);
 
-    let bytes = fs::metadata(&received).unwrap().len();
-    for offset in [9000, bytes / 2, bytes - 40, bytes - 1] {
+    let length = fs::metadata(&received).unwrap().len();
+    // Flip a bit near the start, in the middle, at the end of the database, and in the checksum. Then undo the flip.
+    for offset in [9000, length / 2, length - 40, length - 1] {
         println!("flipping a bit at offset {offset}");
-        flip_at(&received, offset, 2);
-        assert_check(data, &[], 1, &["received snapshot is DAMAGED", ADVICE[0]]);
-        flip_at(&received, offset, 2);
+        flip_bit(&received, offset, 2);
+        assert_cairn_check(
+            data,
+            &[],
+            EXIT_DAMAGED,
+            &["received snapshot is DAMAGED", REPLACE_DATA_ADVICE],
+        );
+        flip_bit(&received, offset, 2);
     }
     fs::remove_file(&received).unwrap();
 }
 
 /// Checks copies of `data` in which a part is missing, moved, newer, or of another member.
-fn check_incomplete_copies(folder: &Path, data: &Path) {
+fn assert_incomplete_copies_are_reported(folder: &Path, data: &Path) {
     let copy_data = |name: &str| {
         let target = folder.join(name);
         copy(data, &target);
@@ -645,46 +709,54 @@ fn check_incomplete_copies(folder: &Path, data: &Path) {
     for file in files(&without_log.join("member/wal")) {
         fs::remove_file(without_log.join("member/wal").join(file)).unwrap();
     }
-    assert_check(&without_log, &[], 2, &[]);
+    assert_cairn_check(&without_log, &[], EXIT_CANNOT_CHECK, &[]);
 
     let without_engine = copy_data("stateless");
     fs::remove_dir_all(without_engine.join("member/engine")).unwrap();
-    assert_check(&without_engine, &[], 2, &[]);
+    assert_cairn_check(&without_engine, &[], EXIT_CANNOT_CHECK, &[]);
 
+    // The engine belongs to another member.
     let foreign = copy_data("foreign");
     fs::write(
         foreign.join("member/engine/CAIRN_OWNER"),
         "member 1 of cluster 2\n",
     )
     .unwrap();
-    assert_check(&foreign, &[], 1, &["is that of \"member 1 of cluster 2\""]);
+    assert_cairn_check(
+        &foreign,
+        &[],
+        EXIT_DAMAGED,
+        &["is that of \"member 1 of cluster 2\""],
+    );
 
+    // The engine has the format of a future release.
     let newer = copy_data("newer");
     for file in files(&newer.join("member/engine")) {
         if file.ends_with("CAIRN_FORMAT") {
             fs::write(newer.join("member/engine").join(file), "2\n").unwrap();
         }
     }
-    assert_check(&newer, &[], 2, &["start the newer cairn"]);
+    assert_cairn_check(&newer, &[], EXIT_CANNOT_CHECK, &["start the newer cairn"]);
 
+    // The log is in a separate directory, which the check finds only with a flag.
     let moved = copy_data("moved");
     let wal_dir = folder.join("elsewhere");
     fs::rename(moved.join("member/wal"), &wal_dir).unwrap();
-    assert_check(&moved, &[], 2, &[]);
-    assert_check(
+    assert_cairn_check(&moved, &[], EXIT_CANNOT_CHECK, &[]);
+    assert_cairn_check(
         &moved,
         &[&format!("--wal-dir={}", wal_dir.display())],
-        0,
+        EXIT_INTACT,
         &[],
     );
 
-    // The last segment but one is gone.
+    // The second to last segment is missing.
     let gap = copy_data("gap");
     let mut segments = files(&gap.join("member/wal"));
     segments.retain(|name| name.extension() == Some("wal".as_ref()));
     assert!(segments.len() > 2, "{segments:?}");
     fs::remove_file(gap.join("member/wal").join(&segments[segments.len() - 2])).unwrap();
-    assert_check(&gap, &[], 1, &["has a hole"]);
+    assert_cairn_check(&gap, &[], EXIT_DAMAGED, &["has a hole"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -700,29 +772,34 @@ async fn check_reads_etcd_data() {
         put(etcd.url(), &format!("k{}", n % 50), &"v".repeat(500)).await;
     }
     let data = folder.path().join("data");
-    assert_check(&data, &[], 2, &[]);
+    // The directory cannot be checked while etcd runs.
+    assert_cairn_check(&data, &[], EXIT_CANNOT_CHECK, &[]);
 
     etcd.stop();
-    let before = fingerprint(&data);
-    assert_check(&data, &[], 0, &["etcd's database is whole"]);
-    assert!(fingerprint(&data) == before, "a check changed something");
+    let files_before = fingerprint(&data);
+    assert_cairn_check(&data, &[], EXIT_INTACT, &["etcd's database is whole"]);
+    assert!(
+        fingerprint(&data) == files_before,
+        "a check changed something"
+    );
 
     let database = data.join("member/snap/db");
     let intact = fs::read(&database).unwrap();
-    // Damage the flags of each leaf page in turn. Values have no checksum.
+    // After the two meta pages, flip a flag of each leaf page and flip it back. Damage to a free page goes unnoticed.
     let mut detected = 0;
     for page in 2..intact.len() / PAGE_BYTES {
         let offset = page * PAGE_BYTES + FLAGS_OFFSET;
         if intact[offset] != LEAF_FLAG {
             continue;
         }
-        flip_at(&database, offset as u64, 4);
-        detected += usize::from(check(&data, &[]).status.code() == Some(1));
-        flip_at(&database, offset as u64, 4);
+        flip_bit(&database, offset as u64, 4);
+        detected += usize::from(run_cairn_check(&data, &[]).status.code() == Some(EXIT_DAMAGED));
+        flip_bit(&database, offset as u64, 4);
     }
     assert!(detected > 3, "only {detected} pages");
 
+    // A truncated database is reported with its path.
     let file = fs::OpenOptions::new().write(true).open(&database).unwrap();
     file.set_len(5 * PAGE_BYTES as u64).unwrap();
-    assert_check(&data, &[], 1, &["member/snap/db"]);
+    assert_cairn_check(&data, &[], EXIT_DAMAGED, &["member/snap/db"]);
 }

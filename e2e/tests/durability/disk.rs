@@ -18,13 +18,15 @@ use tonic::Status;
 
 use crate::cluster::lag::Lag;
 
-/// The size of a disk, and the free space that a member needs with segments of 1 MiB.
 const DISK_BYTES: u64 = 96 << 20;
+/// With less free space than this, a member with 1 MiB segments raises the NOSPACE alarm.
 const MIN_FREE_BYTES: u64 = 16 << 20;
-const FLAGS: [&str; 2] = [
-    "--cairn-wal-segment-bytes=1048576",
-    "--snapshot-catchup-entries=10",
-];
+const SMALL_SEGMENTS_FLAG: &str = "--cairn-wal-segment-bytes=1048576";
+const SHORT_CATCH_UP_FLAG: &str = "--snapshot-catchup-entries=10";
+const SHORT_LOG_FLAGS: [&str; 2] = [SMALL_SEGMENTS_FLAG, SHORT_CATCH_UP_FLAG];
+// The values of the last argument of `get`.
+const LINEARIZABLE: bool = false;
+const SERIALIZABLE: bool = true;
 /// How long anything may take on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -39,7 +41,7 @@ async fn try_put(url: &str, key: &str, value: Vec<u8>) -> Result<(), Status> {
     KvClient::new(channel(url)).put(request).await.map(drop)
 }
 
-/// Waits until writes are rejected with etcd's error.
+/// Waits until writes are rejected with etcd's NOSPACE error.
 async fn wait_writes_refused(url: &str) {
     let began = Instant::now();
     loop {
@@ -95,9 +97,9 @@ async fn revision(url: &str) -> i64 {
 }
 
 /// Checks the requests that etcd allows under NOSPACE: reads, deletes and compactions.
-async fn assert_serves_all_but_puts(url: &str, key_to_delete: &str) {
-    assert_eq!(get(url, "k", false).await.as_deref(), Some("v"));
-    assert_eq!(get(url, "k", true).await.as_deref(), Some("v"));
+async fn assert_can_read_delete_and_compact(url: &str, key_to_delete: &str) {
+    assert_eq!(get(url, "k", LINEARIZABLE).await.as_deref(), Some("v"));
+    assert_eq!(get(url, "k", SERIALIZABLE).await.as_deref(), Some("v"));
     let mut kv = KvClient::new(channel(url));
     let delete = DeleteRangeRequest {
         key: key_to_delete.to_owned().into(),
@@ -127,46 +129,48 @@ async fn wait_for_log(server: &Server, text: &str) {
 #[tokio::test]
 async fn nearly_full_disk_refuses_writes_until_freed() {
     let volume = Volume::new(DISK_BYTES);
-    let mut server = Server::start(Kind::Cairn, volume.path(), &FLAGS);
+    let mut server = Server::start(Kind::Cairn, volume.path(), &SHORT_LOG_FLAGS);
     let url = server.url().to_owned();
     put(&url, "k", "v").await;
     put(&url, "gone", "v").await;
     put(&url, "gone later", "v").await;
     assert!(alarms(&url).await.is_empty());
 
+    // The disk gets nearly full. The member raises NOSPACE with its own member ID.
     volume.fill(MIN_FREE_BYTES / 2);
     wait_writes_refused(&url).await;
     wait_for_log(&server, "the disk is nearly full").await;
-    let id = status(&url).await.header.unwrap().member_id;
-    let raised = AlarmMember {
-        member_id: id,
+    let own_id = status(&url).await.header.unwrap().member_id;
+    let expected_alarm = AlarmMember {
+        member_id: own_id,
         alarm: AlarmType::Nospace as i32,
     };
-    assert_eq!(alarms(&url).await, [raised]);
-    assert_serves_all_but_puts(&url, "gone").await;
+    assert_eq!(alarms(&url).await, [expected_alarm]);
+    assert_can_read_delete_and_compact(&url, "gone").await;
 
     // A user may disarm the alarm. It is raised again while the disk is still full.
     let mut client = MaintenanceClient::new(channel(&url));
     let disarm = AlarmRequest {
         action: AlarmAction::Deactivate as i32,
-        member_id: id,
+        member_id: own_id,
         alarm: AlarmType::Nospace as i32,
     };
     client.alarm(disarm).await.unwrap();
     wait_writes_refused(&url).await;
 
-    // The alarm survives a kill, and the restarted member knows that it raised the alarm itself.
+    // The alarm survives a kill.
     server.kill();
     server.restart();
-    assert_eq!(alarms(&url).await, [raised]);
+    assert_eq!(alarms(&url).await, [expected_alarm]);
     wait_writes_refused(&url).await;
-    assert_serves_all_but_puts(&url, "gone later").await;
+    assert_can_read_delete_and_compact(&url, "gone later").await;
 
+    // With enough free space, the member disarms its alarm itself.
     volume.clear();
     wait_writes_accepted(&url).await;
     assert!(alarms(&url).await.is_empty());
-    assert_eq!(get(&url, "k", false).await.as_deref(), Some("v"));
-    assert_eq!(get(&url, "gone", false).await, None);
+    assert_eq!(get(&url, "k", LINEARIZABLE).await.as_deref(), Some("v"));
+    assert_eq!(get(&url, "gone", LINEARIZABLE).await, None);
     wait_for_log(&server, "the disk has enough free space again").await;
 }
 
@@ -174,10 +178,11 @@ async fn nearly_full_disk_refuses_writes_until_freed() {
 #[tokio::test]
 async fn quota_alarm_is_not_disarmed_automatically() {
     let volume = Volume::new(DISK_BYTES);
-    let more = [&FLAGS[..], &["--quota-backend-bytes=1048576"]].concat();
-    let mut server = Server::start(Kind::Cairn, volume.path(), &more);
+    let flags = [&SHORT_LOG_FLAGS[..], &["--quota-backend-bytes=1048576"]].concat();
+    let mut server = Server::start(Kind::Cairn, volume.path(), &flags);
     let url = server.url().to_owned();
     put(&url, "k", "v").await;
+    // Exceed the quota of 1 MiB.
     for number in 0.. {
         let key = format!("fill{}", number % 4);
         if try_put(&url, &key, vec![b'x'; 200 << 10]).await.is_err() {
@@ -185,6 +190,9 @@ async fn quota_alarm_is_not_disarmed_automatically() {
         }
     }
     wait_writes_refused(&url).await;
+
+    // The disk gets nearly full and is freed again. Each pause spans a disk check. The quota's alarm survives that,
+    // and a restart.
     volume.fill(MIN_FREE_BYTES / 2);
     tokio::time::sleep(Duration::from_millis(2500)).await;
     volume.clear();
@@ -195,7 +203,7 @@ async fn quota_alarm_is_not_disarmed_automatically() {
     assert_eq!(alarms(&url).await.len(), 1);
 }
 
-/// Bytes of all files in a folder.
+/// The total size of the files in a folder.
 fn bytes_in(folder: &std::path::Path) -> u64 {
     let files = std::fs::read_dir(folder).unwrap();
     // Files may be removed meanwhile.
@@ -207,9 +215,11 @@ fn bytes_in(folder: &std::path::Path) -> u64 {
 #[tokio::test]
 async fn full_disk_stops_member_without_data_loss() {
     let volume = Volume::new(DISK_BYTES);
-    let mut server = Server::start(Kind::Cairn, volume.path(), &FLAGS);
+    let mut server = Server::start(Kind::Cairn, volume.path(), &SHORT_LOG_FLAGS);
     let url = server.url().to_owned();
     put(&url, "k", "v").await;
+
+    // Write 12 MiB of incompressible values.
     let mut rng = StdRng::seed_from_u64(1);
     for number in 0..40 {
         let mut value = vec![0; 300 << 10];
@@ -218,23 +228,23 @@ async fn full_disk_stops_member_without_data_loss() {
         eventually("put", async || try_put(&url, &key, value.clone()).await).await;
     }
     let revision = revision(&url).await;
-    let before = hash(&url, revision).await;
+    let hash_before = hash(&url, revision).await;
 
-    // Segments that are dropped later would free enough space for writes.
-    let log = volume.path().join("data/member/wal");
+    // Wait until the log is truncated, because a truncation after the disk is filled would free space again.
+    let wal_dir = volume.path().join("data/member/wal");
     let began = Instant::now();
-    while bytes_in(&log) > MIN_FREE_BYTES / 2 {
+    while bytes_in(&wal_dir) > MIN_FREE_BYTES / 2 {
         assert!(began.elapsed() < TIMEOUT, "the log stays long");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 
     volume.fill(0);
-    // The engine rewrites all rows, and runs out of space.
+    // A defragmentation rewrites all rows, so the engine runs out of space and the member must exit.
     let mut client = MaintenanceClient::new(channel(&url));
     let began = Instant::now();
     let status = loop {
         let _ = client.defragment(DefragmentRequest {}).await;
-        if let Some(status) = server.ended() {
+        if let Some(status) = server.exit_status() {
             break status;
         }
         assert!(began.elapsed() < TIMEOUT, "it goes on:\n{}", server.log());
@@ -246,84 +256,98 @@ async fn full_disk_stops_member_without_data_loss() {
         log.contains("the disk is full") || log.contains("could not write to its disk");
     assert!(is_reported, "{log}");
 
-    // After a restart the member has the space of the ballast file, and serves everything except writes.
+    // The member had reserved space in a file. It frees that space to restart, and serves everything except writes.
     server.restart();
     wait_writes_refused(&url).await;
-    assert_eq!(get(&url, "k", false).await.as_deref(), Some("v"));
-    assert_eq!(hash(&url, revision).await, before);
+    assert_eq!(get(&url, "k", LINEARIZABLE).await.as_deref(), Some("v"));
+    assert_eq!(hash(&url, revision).await, hash_before);
     volume.clear();
     wait_writes_accepted(&url).await;
-    assert_eq!(hash(&url, revision).await, before);
+    assert_eq!(hash(&url, revision).await, hash_before);
 }
 
-/// The log grows while writes are rejected, because deletes and compactions are entries too. No segment is preallocated
-/// then, and a preallocation that failed then does not stop the member later.
+/// The log grows even under NOSPACE, because deletes and compactions are entries too. The member must not use its last
+/// free space to preallocate a segment, and must keep working once there is space again.
 #[tokio::test]
 async fn log_preallocation_leaves_last_space_to_engine() {
-    const SEGMENT: u64 = 16 << 20;
+    const SEGMENT_BYTES: u64 = 16 << 20;
     /// Nearly the largest request.
-    const LARGE: usize = 1 << 20;
-    let volume = Volume::new(40 * SEGMENT);
-    let flag = format!("--cairn-wal-segment-bytes={SEGMENT}");
-    let mut server = Server::start(Kind::Cairn, volume.path(), &[&flag, FLAGS[1]]);
+    const LARGE_VALUE_BYTES: usize = 1 << 20;
+    let volume = Volume::new(40 * SEGMENT_BYTES);
+    let flag = format!("--cairn-wal-segment-bytes={SEGMENT_BYTES}");
+    let mut server = Server::start(Kind::Cairn, volume.path(), &[&flag, SHORT_CATCH_UP_FLAG]);
     let url = server.url().to_owned();
     put(&url, "k", "v").await;
 
-    let log = volume.path().join("data/member/wal");
+    let wal_dir = volume.path().join("data/member/wal");
     let preallocated_count = || {
-        let mut names: Vec<_> = std::fs::read_dir(&log)
+        let mut paths: Vec<_> = std::fs::read_dir(&wal_dir)
             .unwrap()
             .map(|entry| entry.unwrap().path())
             .collect();
-        names.retain(|path| path.extension().is_some_and(|extension| extension == "tmp"));
-        names.len()
+        paths.retain(|path| path.extension().is_some_and(|extension| extension == "tmp"));
+        paths.len()
     };
     // A segment is preallocated when the previous one comes into use.
     let wait_for_preallocation = async || {
         let began = Instant::now();
         while preallocated_count() == 0 {
             assert!(began.elapsed() < TIMEOUT, "nothing is ready");
-            try_put(&url, "ready", vec![b'x'; LARGE]).await.unwrap();
+            try_put(&url, "ready", vec![b'x'; LARGE_VALUE_BYTES])
+                .await
+                .unwrap();
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
 
     wait_for_preallocation().await;
-    let free = 3 * SEGMENT / 4;
-    volume.fill(free);
+    let remaining_bytes = 3 * SEGMENT_BYTES / 4;
+    volume.fill(remaining_bytes);
     wait_writes_refused(&url).await;
-    // One cut uses the preallocated segment, and there is no space for another.
+    // NOSPACE allows deletes, so use them to fill a segment. The log moves on to the preallocated one, and must not
+    // allocate another.
     let mut kv = KvClient::new(channel(&url));
-    for _ in 0..SEGMENT as usize / LARGE {
+    for _ in 0..SEGMENT_BYTES as usize / LARGE_VALUE_BYTES {
         let delete = DeleteRangeRequest {
-            key: vec![b'x'; LARGE].into(),
+            key: vec![b'x'; LARGE_VALUE_BYTES].into(),
             ..DeleteRangeRequest::default()
         };
         kv.delete_range(delete).await.unwrap();
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert!(volume.free() > free / 2, "{} are left", volume.free());
+    assert!(
+        volume.free() > remaining_bytes / 2,
+        "{} are left",
+        volume.free()
+    );
 
+    // With free space, the log can grow by several segments again.
     volume.clear();
     wait_writes_accepted(&url).await;
-    for number in 0..4 * SEGMENT as usize / LARGE {
+    for number in 0..4 * SEGMENT_BYTES as usize / LARGE_VALUE_BYTES {
         let key = format!("large{}", number % 8);
-        try_put(&url, &key, vec![b'x'; LARGE]).await.unwrap();
+        try_put(&url, &key, vec![b'x'; LARGE_VALUE_BYTES])
+            .await
+            .unwrap();
     }
 
-    // A restart first deletes the old preallocated segment, and creates no new one.
+    // A restart on a nearly full disk deletes the preallocated segment, and creates no new one.
     wait_for_preallocation().await;
-    volume.fill(free);
+    volume.fill(remaining_bytes);
     server.kill();
     server.restart();
     wait_writes_refused(&url).await;
     assert_eq!(preallocated_count(), 0);
-    assert!(volume.free() > free, "{} are left", volume.free());
+    assert!(
+        volume.free() > remaining_bytes,
+        "{} are left",
+        volume.free()
+    );
     volume.clear();
     wait_writes_accepted(&url).await;
 }
 
-/// Three members, of which the first has its data on `disk`.
+/// Starts three members, of which the first has its data on `disk`.
 async fn start_cluster(
     disk: &std::path::Path,
     folder: &std::path::Path,
@@ -336,24 +360,33 @@ async fn start_cluster(
     )
 }
 
-/// The same with a given first member.
+/// Starts a cluster of `first` and two more members, all with `flags`.
 fn start_cluster_with(first: Member, folder: &std::path::Path, flags: &[&str]) -> Vec<Server> {
     let flags: Vec<String> = flags.iter().map(|&flag| flag.to_owned()).collect();
-    let others = ["b", "c"].map(|name| Member::new(Kind::Cairn, name));
-    let [second, third] = others;
+    let [second, third] = ["b", "c"].map(|name| Member::new(Kind::Cairn, name));
     let members = [first, second, third].map(|member| member.with_flags(flags.clone()));
-    Server::found(folder, &members)
+    Server::start_cluster(folder, &members)
 }
 
-/// Transfers leadership to the first member, or away from it.
-async fn move_leadership(servers: &[Server], to_first: bool) {
+/// The direction of a leadership transfer. The first member is the one with the faulty disk.
+#[derive(PartialEq)]
+enum TransferDirection {
+    ToFirstMember,
+    AwayFromFirstMember,
+}
+
+/// Transfers leadership, and waits until the first member knows the result.
+async fn move_leadership(servers: &[Server], direction: TransferDirection) {
     let began = Instant::now();
-    let id = status(servers[0].url()).await.header.unwrap().member_id;
-    let other = status(servers[1].url()).await.header.unwrap().member_id;
-    let target_id = if to_first { id } else { other };
+    let first_must_lead = direction == TransferDirection::ToFirstMember;
+    let first_id = status(servers[0].url()).await.header.unwrap().member_id;
+    let second_id = status(servers[1].url()).await.header.unwrap().member_id;
+    let target_id = if first_must_lead { first_id } else { second_id };
     loop {
         let leader = status(servers[0].url()).await.leader;
-        if leader != 0 && (leader == id) == to_first {
+        let has_leader = leader != 0;
+        let first_leads = leader == first_id;
+        if has_leader && first_leads == first_must_lead {
             return;
         }
         for server in servers {
@@ -370,16 +403,20 @@ async fn move_leadership(servers: &[Server], to_first: bool) {
 async fn full_follower_disk_blocks_cluster_writes() {
     let volume = Volume::new(DISK_BYTES);
     let folder = tempfile::tempdir().unwrap();
-    let servers = start_cluster(volume.path(), folder.path(), &FLAGS).await;
-    move_leadership(&servers, false).await;
+    let servers = start_cluster(volume.path(), folder.path(), &SHORT_LOG_FLAGS).await;
+    move_leadership(&servers, TransferDirection::AwayFromFirstMember).await;
     let url = servers[1].url();
     put(url, "k", "v").await;
     put(url, "gone", "v").await;
+
+    // The follower's alarm rejects writes at the other members too.
     volume.fill(MIN_FREE_BYTES / 2);
     wait_writes_refused(url).await;
-    let id = status(servers[0].url()).await.header.unwrap().member_id;
-    assert_eq!(alarms(url).await[0].member_id, id);
-    assert_serves_all_but_puts(url, "gone").await;
+    let follower_id = status(servers[0].url()).await.header.unwrap().member_id;
+    assert_eq!(alarms(url).await[0].member_id, follower_id);
+    assert_can_read_delete_and_compact(url, "gone").await;
+
+    // With free space the alarm is disarmed, and all members have the same data.
     volume.clear();
     wait_writes_accepted(url).await;
     assert!(alarms(url).await.is_empty());
@@ -390,13 +427,14 @@ async fn full_follower_disk_blocks_cluster_writes() {
     }
 }
 
-/// At its start, the member has not applied its own alarm yet.
+/// A member that restarts with enough space must disarm its alarm, although it has not applied that alarm yet at
+/// startup.
 #[tokio::test]
 async fn alarm_clears_when_member_restarts_with_space() {
     let volume = Volume::new(DISK_BYTES);
     let folder = tempfile::tempdir().unwrap();
-    let mut servers = start_cluster(volume.path(), folder.path(), &FLAGS).await;
-    move_leadership(&servers, false).await;
+    let mut servers = start_cluster(volume.path(), folder.path(), &SHORT_LOG_FLAGS).await;
+    move_leadership(&servers, TransferDirection::AwayFromFirstMember).await;
     for _ in 0..3 {
         volume.fill(MIN_FREE_BYTES / 2);
         wait_writes_refused(servers[1].url()).await;
@@ -422,36 +460,36 @@ async fn wait_for_leader_other_than(id: u64, url: &str) {
 
 #[tokio::test]
 async fn leader_with_hung_disk_loses_leadership() {
-    let power = PowerFs::new(1);
+    let disk = PowerFs::new(1);
     let folder = tempfile::tempdir().unwrap();
-    let servers = start_cluster(power.path(), folder.path(), &FLAGS).await;
+    let servers = start_cluster(disk.path(), folder.path(), &SHORT_LOG_FLAGS).await;
     put(servers[1].url(), "k", "v").await;
-    move_leadership(&servers, true).await;
-    let id = status(servers[0].url()).await.header.unwrap().member_id;
+    move_leadership(&servers, TransferDirection::ToFirstMember).await;
+    let old_leader_id = status(servers[0].url()).await.header.unwrap().member_id;
 
-    let hang = power.hang();
+    let hang_guard = disk.hang();
     // The hang goes unnoticed until something is written. The other members are a quorum meanwhile.
     put(servers[1].url(), "it hangs", "v").await;
-    wait_for_leader_other_than(id, servers[1].url()).await;
+    wait_for_leader_other_than(old_leader_id, servers[1].url()).await;
     for (number, server) in servers[1..].iter().enumerate() {
         put(server.url(), &format!("while it hangs {number}"), "v").await;
     }
     assert_eq!(
-        get(servers[2].url(), "while it hangs 0", false)
+        get(servers[2].url(), "while it hangs 0", LINEARIZABLE)
             .await
             .as_deref(),
         Some("v")
     );
 
-    drop(hang);
+    drop(hang_guard);
     // The member continues as a follower, without a restart.
     assert_eq!(
-        get(servers[0].url(), "while it hangs 1", false)
+        get(servers[0].url(), "while it hangs 1", LINEARIZABLE)
             .await
             .as_deref(),
         Some("v")
     );
-    wait_for_leader_other_than(id, servers[0].url()).await;
+    wait_for_leader_other_than(old_leader_id, servers[0].url()).await;
     let revision = revision(servers[1].url()).await;
     let expected = hash(servers[1].url(), revision).await;
     for server in &servers {
@@ -459,18 +497,22 @@ async fn leader_with_hung_disk_loses_leadership() {
     }
 }
 
-/// With its log on a separate disk, a leader keeps committing entries that it cannot apply.
+/// With its log on a separate disk, a leader can commit entries that it cannot apply. It must step down.
 #[tokio::test]
 async fn leader_with_hung_data_disk_loses_leadership() {
     use proto::etcdserverpb::{MemberAddRequest, cluster_client::ClusterClient};
-    let power = PowerFs::new(1);
+    let disk = PowerFs::new(1);
     let folder = tempfile::tempdir().unwrap();
-    let log = format!("--wal-dir={}", folder.path().join("log").display());
-    let first = Member::new(Kind::Cairn, "a").with_data_on(power.path());
-    let servers = start_cluster_with(first.with_flags(vec![log]), folder.path(), &FLAGS);
-    move_leadership(&servers, true).await;
-    let id = status(servers[0].url()).await.header.unwrap().member_id;
-    let hang = power.hang();
+    let wal_flag = format!("--wal-dir={}", folder.path().join("log").display());
+    let first = Member::new(Kind::Cairn, "a").with_data_on(disk.path());
+    let servers = start_cluster_with(
+        first.with_flags(vec![wal_flag]),
+        folder.path(),
+        &SHORT_LOG_FLAGS,
+    );
+    move_leadership(&servers, TransferDirection::ToFirstMember).await;
+    let old_leader_id = status(servers[0].url()).await.header.unwrap().member_id;
+    let hang_guard = disk.hang();
     // Applying a membership change waits for the disk.
     let mut cluster = ClusterClient::new(channel(servers[1].url()));
     let learner = MemberAddRequest {
@@ -481,86 +523,102 @@ async fn leader_with_hung_data_disk_loses_leadership() {
         cluster.member_add(learner.clone()).await
     })
     .await;
-    wait_for_leader_other_than(id, servers[1].url()).await;
-    drop(hang);
-    wait_for_leader_other_than(id, servers[0].url()).await;
+    wait_for_leader_other_than(old_leader_id, servers[1].url()).await;
+    drop(hang_guard);
+    wait_for_leader_other_than(old_leader_id, servers[0].url()).await;
     put(servers[0].url(), "k", "v").await;
 }
 
-/// The new leader expires leases that are not renewed there. So a renewal at the old leader must fail, and the old
-/// leader must not expire leases that are renewed at the new one.
+/// Once another member leads, only renewals at that member count. So a renewal at the old leader must fail, and
+/// the old leader must not expire leases that are renewed at the new one.
 #[tokio::test]
 async fn leader_with_hung_disk_stops_managing_leases() {
     const TTL: u64 = 5;
-    let id = 7;
-    let power = PowerFs::new(1);
+    let lease_id = 7;
+    let disk = PowerFs::new(1);
     let folder = tempfile::tempdir().unwrap();
-    let servers = start_cluster(power.path(), folder.path(), &FLAGS).await;
+    let servers = start_cluster(disk.path(), folder.path(), &SHORT_LOG_FLAGS).await;
     let url = servers[1].url();
     let grant = LeaseGrantRequest {
-        id,
+        id: lease_id,
         ttl: TTL as i64,
     };
-    move_leadership(&servers, true).await;
-    let leader = status(servers[0].url()).await.leader;
+    move_leadership(&servers, TransferDirection::ToFirstMember).await;
+    let old_leader_id = status(servers[0].url()).await.leader;
 
     LeaseClient::new(channel(url))
         .lease_grant(grant)
         .await
         .unwrap();
-    let leased = PutRequest {
+    let leased_put = PutRequest {
         key: "leased".into(),
         value: "v".into(),
-        lease: id,
+        lease: lease_id,
         ..PutRequest::default()
     };
-    KvClient::new(channel(url)).put(leased).await.unwrap();
+    KvClient::new(channel(url)).put(leased_put).await.unwrap();
 
-    let hang = power.hang();
+    // The leader's disk hangs. The lease is renewed only at the new leader, for twice its TTL.
+    let hang_guard = disk.hang();
     put(url, "it hangs", "v").await;
-    wait_for_leader_other_than(leader, url).await;
-    let renewal = renew(channel(servers[0].url()), id).await;
+    wait_for_leader_other_than(old_leader_id, url).await;
+    let renewal = renew(channel(servers[0].url()), lease_id).await;
     assert_eq!(renewal.unwrap_err().message(), "not a primary lessor");
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(2 * TTL) {
-        assert_eq!(renew(channel(url), id).await.unwrap(), TTL as i64);
+        assert_eq!(renew(channel(url), lease_id).await.unwrap(), TTL as i64);
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 
-    drop(hang);
-    wait_for_leader_other_than(leader, servers[0].url()).await;
-    // An overdue revocation by the old leader would be applied by now.
+    drop(hang_guard);
+    wait_for_leader_other_than(old_leader_id, servers[0].url()).await;
+    // If the old leader had proposed to revoke the lease, that would be applied before this put returns.
     put(servers[0].url(), "it goes on", "v").await;
     assert_eq!(
-        renew(channel(servers[0].url()), id).await.unwrap(),
+        renew(channel(servers[0].url()), lease_id).await.unwrap(),
         TTL as i64
     );
-    assert_eq!(get(url, "leased", false).await.as_deref(), Some("v"));
+    assert_eq!(get(url, "leased", LINEARIZABLE).await.as_deref(), Some("v"));
 }
 
 #[tokio::test]
 async fn wal_dir_works_on_separate_disk() {
     let volume = Volume::new(DISK_BYTES);
     let folder = tempfile::tempdir().unwrap();
-    let log = volume.path().join("log.m");
-    let flag = format!("--wal-dir={}", log.display());
-    let mut server = Server::start(Kind::Cairn, folder.path(), &[&flag, FLAGS[0]]);
+    let wal_dir = volume.path().join("log.m");
+    let wal_flag = format!("--wal-dir={}", wal_dir.display());
+    let mut server = Server::start(
+        Kind::Cairn,
+        folder.path(),
+        &[&wal_flag, SMALL_SEGMENTS_FLAG],
+    );
     put(server.url(), "k", "v").await;
     server.kill();
     server.restart();
-    assert_eq!(get(server.url(), "k", false).await.as_deref(), Some("v"));
-    assert!(log.join("0000000000000000-0000000000000000.wal").exists());
+    assert_eq!(
+        get(server.url(), "k", LINEARIZABLE).await.as_deref(),
+        Some("v")
+    );
+    assert!(
+        wal_dir
+            .join("0000000000000000-0000000000000000.wal")
+            .exists()
+    );
     assert!(!folder.path().join("data/member/wal").exists());
 
-    // A new log directory is renamed into place, which fails for a mount point.
+    // A mount point is refused as the WAL directory, because a new WAL directory is renamed into place.
     let other = tempfile::tempdir().unwrap();
-    let flag = format!("--wal-dir={}", volume.path().display());
+    let wal_flag = format!("--wal-dir={}", volume.path().display());
     let log_file = other.path().join("log");
-    let mut refused =
-        Server::launch_single(Kind::Cairn, &other.path().join("data"), log_file, &[&flag]);
+    let mut refused = Server::launch_single(
+        Kind::Cairn,
+        &other.path().join("data"),
+        log_file,
+        &[&wal_flag],
+    );
     wait_for_log(&refused, "is a mount point").await;
     let began = Instant::now();
-    while refused.ended().is_none() {
+    while refused.exit_status().is_none() {
         assert!(began.elapsed() < TIMEOUT, "{}", refused.log());
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -571,45 +629,47 @@ async fn wal_dir_works_on_separate_disk() {
 async fn disk_alarm_of_absent_member_blocks_no_writes() {
     let volume = Volume::new(DISK_BYTES);
     let folder = tempfile::tempdir().unwrap();
-    let mut servers = start_cluster(volume.path(), folder.path(), &FLAGS).await;
+    let mut servers = start_cluster(volume.path(), folder.path(), &SHORT_LOG_FLAGS).await;
     let url = servers[1].url().to_owned();
     put(&url, "k", "v").await;
-    let id = status(servers[0].url()).await.header.unwrap().member_id;
+    let full_member_id = status(servers[0].url()).await.header.unwrap().member_id;
+
+    // The first member raises its alarm and dies. The others disarm the alarm after a waiting period.
     volume.fill(MIN_FREE_BYTES / 4);
     wait_writes_refused(&url).await;
     servers[0].kill();
     wait_writes_accepted(&url).await;
     assert!(alarms(&url).await.is_empty());
 
-    // The member restarts, and its disk is still full.
+    // The member restarts with its disk still full, and raises the alarm again.
     volume.fill(MIN_FREE_BYTES / 8);
     servers[0].relaunch();
     wait_writes_refused(&url).await;
-    assert_eq!(alarms(&url).await[0].member_id, id);
+    assert_eq!(alarms(&url).await[0].member_id, full_member_id);
 
-    // A removed member never returns, so there is no waiting period.
+    // A removed member never returns, so its alarm is disarmed without a waiting period.
     servers[0].kill();
-    remove_member(&url, id).await;
+    remove_member(&url, full_member_id).await;
     wait_writes_accepted(&url).await;
     assert!(alarms(&url).await.is_empty());
 }
 
-/// An incompressible value.
+/// An incompressible value of 1 MiB.
 fn random_value(rng: &mut StdRng) -> Vec<u8> {
     let mut value = vec![0; 1 << 20];
     rng.fill_bytes(&mut value);
     value
 }
 
-/// Three members with about 24 MiB of state. The first one, on `volume`, is stopped, has an older state of the same
-/// size, and supports failpoints. The others have truncated their logs since.
+/// Starts three members with about 24 MiB of data. The first one is on `volume` and supports failpoints. It is killed,
+/// and the others overwrite all data and truncate their logs, so it will need a snapshot.
 async fn start_cluster_with_lagging_member(
     volume: &Volume,
     folder: &std::path::Path,
 ) -> Vec<Server> {
     const KEYS: usize = 24;
     let first = Member::new(Kind::Cairn, "a").with_data_on(volume.path());
-    let mut servers = start_cluster_with(first.with_failpoints(""), folder, &FLAGS);
+    let mut servers = start_cluster_with(first.with_failpoints(""), folder, &SHORT_LOG_FLAGS);
     let mut rng = StdRng::seed_from_u64(2);
     let url = servers[1].url().to_owned();
     for key in 0..KEYS {
@@ -637,29 +697,32 @@ async fn start_cluster_with_lagging_member(
     };
     let mut kv = KvClient::new(channel(&url));
     eventually("compact", async || kv.compact(compact).await).await;
-    // The hash at the last compacted revision covers more than the keys, so write a later revision.
+    // Write one more revision, so that the tests do not compare hashes at the compacted revision itself.
     put(&url, "later", "v").await;
     servers
 }
 
-/// Once its log is reset to such a snapshot, a member has nothing else to start from.
+/// A member must refuse a snapshot that does not fit on its disk. Accepting it would reset the log, and leave the
+/// member without a state to start from.
 #[tokio::test]
 async fn snapshot_waits_for_enough_disk_space() {
     let volume = Volume::new(2 * DISK_BYTES);
     let folder = tempfile::tempdir().unwrap();
     let mut servers = start_cluster_with_lagging_member(&volume, folder.path()).await;
     let url = servers[1].url().to_owned();
-    // Less than the engine's files take, and enough for the log.
+    // The free space is enough for the log, but not for the snapshot's files.
     volume.fill(MIN_FREE_BYTES + MIN_FREE_BYTES / 4);
     servers[0].relaunch();
     wait_for_log(&servers[0], "not enough disk space for its files").await;
+
+    // The member keeps running without raising an alarm, so the cluster still accepts writes.
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(5) {
         assert!(alarms(&url).await.is_empty());
         try_put(&url, "meanwhile", b"v".to_vec()).await.unwrap();
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    assert!(servers[0].ended().is_none(), "{}", servers[0].log());
+    assert!(servers[0].exit_status().is_none(), "{}", servers[0].log());
     volume.clear();
     wait_for_log(&servers[0], "applied snapshot").await;
     wait_for_equal_hashes(&[servers[0].url(), &url]).await;
@@ -671,15 +734,19 @@ async fn snapshot_installs_without_space_for_two_states() {
     let folder = tempfile::tempdir().unwrap();
     let mut servers = start_cluster_with_lagging_member(&volume, folder.path()).await;
     let url = servers[1].url().to_owned();
-    let point = "applyBeforeOpenSnapshot=panic";
-    servers[0].failpoints().at_start(point);
+
+    // Crash the member after it has saved the received snapshot, and before it installs it.
+    let failpoint = "applyBeforeOpenSnapshot=panic";
+    servers[0].failpoints().at_start(failpoint);
     servers[0].relaunch();
     let began = Instant::now();
-    while servers[0].ended().is_none() {
+    while servers[0].exit_status().is_none() {
         assert!(began.elapsed() < TIMEOUT, "{}", servers[0].log());
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     assert!(servers[0].log().contains("saved a received snapshot"));
+
+    // The next start must install the snapshot, with too little free space for another copy of the data.
     servers[0].failpoints().at_start("");
     volume.fill(MIN_FREE_BYTES / 2);
     servers[0].restart();

@@ -1,5 +1,5 @@
-//! Requests that are short, and touch much data. `memory.rs` checks what they take. The tests here check that others do
-//! not wait for them.
+//! Small requests that touch much data. `memory.rs` checks how much memory they take. The tests here check that
+//! other requests do not wait for them.
 
 mod memory;
 
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use e2e::{
     Etcdctl, Kind, Member, Server,
     client::{LIMIT, channel, eventually, put, status},
-    etcdctl::ok,
+    etcdctl::assert_success,
     process::Memory,
     tool,
 };
@@ -19,21 +19,21 @@ use proto::etcdserverpb::{
 };
 use tonic::{Request, service::interceptor::InterceptedService};
 
-fn with_failpoints(folder: &std::path::Path) -> Server {
+fn start_with_failpoints(folder: &std::path::Path) -> Server {
     let member = Member::new(Kind::Cairn, "a").with_failpoints("");
-    Server::found(folder, &[member]).remove(0)
+    Server::start_cluster(folder, &[member]).remove(0)
 }
 
-/// A failpoint stands for the large delete. It takes twice as long as the lease lives.
+/// A failpoint simulates a large delete: it delays the apply thread for 6 seconds, twice the TTL of the lease.
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_apply_blocks_no_renewal_or_read() {
     const LEASE: i64 = 7;
     let folder = tempfile::tempdir().unwrap();
-    let mut server = with_failpoints(folder.path());
+    let mut server = start_with_failpoints(folder.path());
     // With users, a renewal also checks the permissions for the keys of its lease.
     let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url());
-    ok(etcdctl.run(&["user", "add", "root:secret"]));
-    ok(etcdctl.run(&["auth", "enable"]));
+    assert_success(etcdctl.run(&["user", "add", "root:secret"]));
+    assert_success(etcdctl.run(&["auth", "enable"]));
     let login = AuthenticateRequest {
         name: "root".into(),
         password: "secret".into(),
@@ -42,7 +42,7 @@ async fn slow_apply_blocks_no_renewal_or_read() {
         .authenticate(login)
         .await;
     let token = login.unwrap().into_inner().token;
-    let connect = || {
+    let connect_as_root = || {
         let token = token.clone();
         InterceptedService::new(channel(server.url()), move |mut request: Request<()>| {
             request
@@ -51,11 +51,15 @@ async fn slow_apply_blocks_no_renewal_or_read() {
             Ok(request)
         })
     };
-    let (mut deleter, mut reader) = (KvClient::new(connect()), KvClient::new(connect()));
-    let mut leases = LeaseClient::new(connect());
+    let (mut deleter, mut reader) = (
+        KvClient::new(connect_as_root()),
+        KvClient::new(connect_as_root()),
+    );
+    let mut leases = LeaseClient::new(connect_as_root());
 
     let grant = LeaseGrantRequest { id: LEASE, ttl: 3 };
     leases.lease_grant(grant).await.unwrap();
+    // Stall one apply for 6 seconds, twice the lease's TTL.
     assert!(
         server
             .failpoints()
@@ -68,9 +72,10 @@ async fn slow_apply_blocks_no_renewal_or_read() {
     };
     let delete = tokio::spawn(async move { deleter.delete_range(delete).await });
 
-    let mut is_applied = false;
-    while !is_applied {
-        is_applied = delete.is_finished();
+    // Renewals and serializable reads must succeed for as long as the delete is being applied.
+    let mut is_delete_applied = false;
+    while !is_delete_applied {
+        is_delete_applied = delete.is_finished();
         let renewal = tokio_stream::once(LeaseKeepAliveRequest { id: LEASE });
         let mut renewed = leases.lease_keep_alive(renewal).await.unwrap().into_inner();
         assert_eq!(renewed.message().await.unwrap().unwrap().ttl, 3);
@@ -82,46 +87,52 @@ async fn slow_apply_blocks_no_renewal_or_read() {
         reader.range(get).await.unwrap();
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    // A scan for expired leases that waited for the entry would have taken the wait for a pause of the process.
+    // The scan for expired leases must not have waited for the delete. It would have mistaken the wait for a pause of
+    // the process, and extended all leases.
     assert!(!server.log().contains("extending all leases"));
 }
 
+/// The first compaction's hash is delayed by 6 seconds. Some of the hashes that queue up behind it must be skipped.
 #[tokio::test(flavor = "multi_thread")]
 async fn hashes_of_compactions_do_not_pile_up() {
     const COMPACTIONS: usize = 12;
     let folder = tempfile::tempdir().unwrap();
-    let mut server = with_failpoints(folder.path());
+    let mut server = start_with_failpoints(folder.path());
     assert!(
         server
             .failpoints()
             .enable("compactBeforeHash", "1*sleep(6000)")
     );
     let mut kv = KvClient::new(channel(server.url()));
-    let count = |text: &str| server.log().matches(text).count();
+    let count_in_log = |text: &str| server.log().matches(text).count();
 
-    for done in 1..=COMPACTIONS {
+    for round in 1..=COMPACTIONS {
         put(server.url(), "key", "value").await;
         let revision = status(server.url()).await.header.unwrap().revision;
-        let physical = done == COMPACTIONS;
+        let physical = round == COMPACTIONS;
         kv.compact(CompactionRequest { revision, physical })
             .await
             .unwrap();
-        // A compaction that overlaps the one before has no hash at all.
-        let finished = async || {
-            let finished = count("finished scheduled compaction");
-            (finished == done).then_some(()).ok_or(finished)
+        // Wait for each compaction. One that overlaps the last would neither store a hash nor log that it skips it.
+        let has_finished = async || {
+            let finished = count_in_log("finished scheduled compaction");
+            if finished == round {
+                Ok(())
+            } else {
+                Err(finished)
+            }
         };
-        eventually("the end of the compaction", finished).await;
+        eventually("the end of the compaction", has_finished).await;
     }
 
-    // The physical compaction has waited for its own hash.
+    // The last compaction was physical, so it returned only after storing its hash. Each round added one revision.
     let log = server.log();
     let newest = log.lines().rfind(|line| line.contains("storing new hash"));
     let newest: serde_json::Value = serde_json::from_str(newest.unwrap()).unwrap();
     assert_eq!(newest["revision"], COMPACTIONS + 1);
-    let skipped = count("skipping the hash");
+    let skipped = count_in_log("skipping the hash");
     assert!(skipped > 0);
-    assert_eq!(count("storing new hash") + skipped, COMPACTIONS);
+    assert_eq!(count_in_log("storing new hash") + skipped, COMPACTIONS);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -129,7 +140,7 @@ async fn hashes_of_compactions_do_not_pile_up() {
 async fn short_lease_outlives_large_delete() {
     const KEYS: usize = 600_000;
     const KEYS_PER_TXN: usize = 100;
-    /// As `docs/server/limits.md` states it.
+    /// The memory that a delete may take for each key, as `docs/server/limits.md` states it.
     const MAX_BYTES_PER_KEY: usize = 1 << 10;
     const LEASE: i64 = 7;
     let folder = tempfile::tempdir().unwrap();
@@ -149,35 +160,38 @@ async fn short_lease_outlives_large_delete() {
     let mut leases = LeaseClient::new(channel(server.url()));
     let grant = LeaseGrantRequest { id: LEASE, ttl: 2 };
     leases.lease_grant(grant).await.unwrap();
-    let memory = Memory::of(server.pid());
-    memory.reset_peak();
-    let (before, began) = (memory.now(), Instant::now());
+    let server_memory = Memory::of(server.pid());
+    server_memory.reset_peak();
+    let memory_before = server_memory.now();
+    let began = Instant::now();
     let delete = DeleteRangeRequest {
         key: "k".into(),
         range_end: "l".into(),
         prev_kv: false,
     };
-    // Its answer may time out on a busy machine. The reads show when it is applied.
+    // The delete's response may time out on a busy machine, so the reads below detect when it is applied.
     tokio::spawn(async move { writer.delete_range(delete).await });
 
-    let (mut is_applied, mut slowest) = (false, Duration::ZERO);
-    while !is_applied {
+    // The lease has a TTL of 2 seconds, and must stay renewable during the whole delete.
+    let mut is_delete_applied = false;
+    let mut slowest = Duration::ZERO;
+    while !is_delete_applied {
         assert!(began.elapsed() < LIMIT, "the keys are still there");
         tokio::time::sleep(Duration::from_millis(100)).await;
-        let asked = Instant::now();
+        let round_began = Instant::now();
         let get = RangeRequest {
             key: memory::key(0),
             serializable: true,
             ..RangeRequest::default()
         };
-        is_applied = reader.range(get).await.unwrap().into_inner().count == 0;
+        is_delete_applied = reader.range(get).await.unwrap().into_inner().count == 0;
         let renewal = tokio_stream::once(LeaseKeepAliveRequest { id: LEASE });
         let mut renewed = leases.lease_keep_alive(renewal).await.unwrap().into_inner();
         assert_eq!(renewed.message().await.unwrap().unwrap().ttl, 2);
-        slowest = slowest.max(asked.elapsed());
+        slowest = slowest.max(round_began.elapsed());
     }
 
-    let bytes_per_key = memory.peak().saturating_sub(before) / KEYS;
+    let bytes_per_key = server_memory.peak().saturating_sub(memory_before) / KEYS;
     println!(
         "the delete took {:?} and {bytes_per_key} bytes for each key; a get and a renewal together at most {slowest:?}",
         began.elapsed()

@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use e2e::{
     Kind, Server,
-    powerfs::{Moment, PowerFs},
+    powerfs::{CutTrigger, PowerFs},
     setting,
 };
 use proto::etcdserverpb::{
@@ -30,27 +30,28 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-/// Cuts in the gate.
+/// The default number of power cuts.
 const CUTS: u64 = 40;
-/// Cuts for each disk. After them, replaying only its log must give the same state.
+/// The number of cuts on each disk. Afterwards, replaying the WAL from scratch must reproduce the engine's state.
 const CUTS_PER_DISK: u64 = 20;
 /// On every second disk, this many of the first cuts happen during the bootstrap.
 const BOOTSTRAP_CUTS: u64 = 6;
 /// The approximate number of file system calls of the first start.
 const BOOTSTRAP_CALLS: u64 = 300;
-/// The cut of each disk that happens while the log switches to its next segment.
+/// On each disk, the cut with this number happens while the log switches to its next segment.
 const SEGMENT_SWITCH_CUT: u64 = 9;
 /// A member that does not sync must be caught within this many cuts.
 const MAX_CONTROL_CUTS: u64 = 20;
-/// Writers, each with keys of its own.
+/// The number of writers, each with its own keys.
 const WRITERS: u64 = 6;
-/// Writers in every third run with small values. Their batches are so large that the log thread takes turns with raft.
+/// Every third run uses this many writers if its values are small. Their batches are large enough to be written by
+/// the log thread, instead of by the raft thread.
 const MANY_WRITERS: u64 = 100;
-/// Keys of one writer.
-const KEYS: u64 = 12;
+/// The number of keys of each writer.
+const KEYS_PER_WRITER: u64 = 12;
 /// Every nth operation on a key deletes it.
 const DELETE_EVERY: u64 = 6;
-/// Bytes of values: a few sectors, or many pages.
+/// The maximum sizes of values: a few sectors, or many pages.
 const SMALL_VALUE_BYTES: usize = 3000;
 const LARGE_VALUE_BYTES: usize = 100_000;
 /// Timeout for a start, or for reaching the moment of a cut, on a busy machine.
@@ -68,20 +69,20 @@ enum Failure {
     Unavailable(String),
 }
 
-/// A key, as far as its writer knows. Its operations have numbers from 1 on.
+/// What a writer knows about one of its keys. The operations on a key are numbered from 1.
 #[derive(Clone, Debug, Default)]
 struct KeyState {
-    /// The last operation that is known to be done.
-    done: u64,
-    /// Its revision, when it was a put.
+    /// The last operation that is known to be applied.
+    last_applied: u64,
+    /// The revision of operation `last_applied`, if it was a put.
     revision: i64,
     /// The last operation that was sent.
-    sent: u64,
-    /// An operation since the last start whose outcome is unknown.
+    last_sent: u64,
+    /// The operation that was sent since the member's last start and got no response.
     in_flight: Option<u64>,
 }
 
-/// What is known of a step of a lease's life.
+/// How far a request has got: the grant of a lease, the put of its key, or its revocation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Progress {
     #[default]
@@ -90,59 +91,68 @@ enum Progress {
     Done,
 }
 
+/// What the client knows about a lease.
 #[derive(Clone, Debug, Default)]
 struct Lease {
-    granted: Progress,
-    /// The key that is attached to the lease.
-    key: Progress,
-    revoked: Progress,
+    grant: Progress,
+    /// The put that attaches a key to the lease.
+    key_put: Progress,
+    revocation: Progress,
 }
 
-/// What clients know.
+/// The clients' record of what they sent and what was acknowledged. The member's state is checked against it.
 #[derive(Default)]
-struct Ledger {
+struct ClientRecords {
     keys: HashMap<String, KeyState>,
     leases: BTreeMap<i64, Lease>,
     /// The highest revision that was compacted.
-    compacted: i64,
+    compact_revision: i64,
     /// The highest revision in a response.
     revision: i64,
-    acknowledged: u64,
+    /// The number of acknowledged writes.
+    acknowledged_count: u64,
 }
 
-impl Ledger {
+impl ClientRecords {
+    /// Records an acknowledged write, and returns its revision.
     fn acknowledge(&mut self, header: Option<ResponseHeader>) -> i64 {
         let revision = header.unwrap().revision;
         self.revision = self.revision.max(revision);
-        self.acknowledged += 1;
+        self.acknowledged_count += 1;
         revision
     }
 }
 
-type SharedLedger = Arc<Mutex<Ledger>>;
+type SharedRecords = Arc<Mutex<ClientRecords>>;
 
+/// Whether the operation with this number is a delete. Operation 0, the state before any write, counts as one.
 fn is_delete(operation: u64) -> bool {
     operation.is_multiple_of(DELETE_EVERY)
 }
 
-/// The value that an operation puts. It is unique to the key and the operation.
+/// The value that an operation puts: a text header, and `size` random bytes that depend on the key and the operation.
 fn value(key: &str, operation: u64, size: usize) -> Bytes {
     let mut value = format!("{operation} {size} {key} ").into_bytes();
-    let from = value.len();
-    value.resize(from + size, 0);
+    let header_length = value.len();
+    value.resize(header_length + size, 0);
     let seed = key.bytes().fold(operation, |seed, byte| {
         seed.wrapping_mul(31).wrapping_add(byte.into())
     });
-    StdRng::seed_from_u64(seed).fill_bytes(&mut value[from..]);
+    StdRng::seed_from_u64(seed).fill_bytes(&mut value[header_length..]);
     value.into()
 }
 
-/// The operation that put a value, if one of this key did.
+/// The number of the operation that put `found` into `key`, or `None` if no operation writes these bytes.
 fn operation_of(key: &str, found: &[u8]) -> Option<u64> {
-    let mut words = found.split(|byte| *byte == b' ');
-    let mut number = || std::str::from_utf8(words.next()?).ok()?.parse::<u64>().ok();
-    let operation = number()?;
-    let size = number()?;
+    let mut header_fields = found.split(|byte| *byte == b' ');
+    let mut next_number = || {
+        std::str::from_utf8(header_fields.next()?)
+            .ok()?
+            .parse::<u64>()
+            .ok()
+    };
+    let operation = next_number()?;
+    let size = next_number()?;
     (value(key, operation, size as usize) == found).then_some(operation)
 }
 
@@ -159,32 +169,32 @@ fn kv(channel: &Channel) -> KvClient<Channel> {
 }
 
 /// Flags of a member whose log is truncated continuously.
-const SHORT_LOG: [&str; 2] = [
+const SHORT_LOG_FLAGS: [&str; 2] = [
     "--cairn-wal-segment-bytes=65536",
     "--snapshot-catchup-entries=10",
 ];
 
-/// Puts and deletes until the member stops responding.
-async fn write(
+/// Puts and deletes until a request fails, and returns that error.
+async fn write_until_error(
     channel: Channel,
-    ledger: SharedLedger,
+    records: SharedRecords,
     writer: u64,
     seed: u64,
-    size: usize,
+    max_value_bytes: usize,
 ) -> Status {
-    let mut rng = StdRng::seed_from_u64(seed ^ writer << 32);
+    let mut rng = StdRng::seed_from_u64(seed ^ (writer << 32));
     let mut client = kv(&channel);
     loop {
-        let key = format!("w{writer}/{}", rng.random_range(0..KEYS));
+        let key = format!("w{writer}/{}", rng.random_range(0..KEYS_PER_WRITER));
         let operation = {
-            let mut ledger = ledger.lock().unwrap();
-            let key_state = ledger.keys.entry(key.clone()).or_default();
-            key_state.sent += 1;
-            key_state.in_flight = Some(key_state.sent);
-            key_state.sent
+            let mut records = records.lock().unwrap();
+            let key_state = records.keys.entry(key.clone()).or_default();
+            key_state.last_sent += 1;
+            key_state.in_flight = Some(key_state.last_sent);
+            key_state.last_sent
         };
 
-        let done = if is_delete(operation) {
+        let result = if is_delete(operation) {
             let delete = DeleteRangeRequest {
                 key: key.clone().into(),
                 ..DeleteRangeRequest::default()
@@ -196,7 +206,7 @@ async fn write(
         } else {
             let put = PutRequest {
                 key: key.clone().into(),
-                value: value(&key, operation, rng.random_range(0..size)),
+                value: value(&key, operation, rng.random_range(0..max_value_bytes)),
                 ..PutRequest::default()
             };
             client
@@ -205,50 +215,53 @@ async fn write(
                 .map(|response| response.into_inner().header)
         };
 
-        let header = match done {
+        let header = match result {
             Ok(header) => header,
             Err(status) => return status,
         };
-        let mut ledger = ledger.lock().unwrap();
-        let revision = ledger.acknowledge(header);
-        let key_state = ledger.keys.get_mut(&key).unwrap();
-        (key_state.done, key_state.revision, key_state.in_flight) = (operation, revision, None);
+        let mut records = records.lock().unwrap();
+        let revision = records.acknowledge(header);
+        let key_state = records.keys.get_mut(&key).unwrap();
+        key_state.last_applied = operation;
+        key_state.revision = revision;
+        key_state.in_flight = None;
     }
 }
 
-/// Grants and revokes leases, compacts and defragments until the member stops responding.
+/// Grants and revokes leases, compacts and defragments until a request fails, and returns that error.
 async fn run_maintenance(
     channel: Channel,
-    ledger: SharedLedger,
+    records: SharedRecords,
     seed: u64,
     defragment: bool,
 ) -> Status {
     let mut rng = StdRng::seed_from_u64(seed);
     loop {
-        let done = match rng.random_range(0..10) {
-            0..4 => grant(&channel, &ledger, rng.random_range(1..i64::MAX)).await,
-            4..6 => revoke(&channel, &ledger).await,
-            6..9 => compact(&channel, &ledger).await,
-            // RocksDB writes its memtables to new files first.
+        let result = match rng.random_range(0..10) {
+            0..4 => grant(&channel, &records, rng.random_range(1..i64::MAX)).await,
+            4..6 => revoke(&channel, &records).await,
+            6..9 => compact(&channel, &records).await,
+            // A defragmentation makes RocksDB flush its memtables to new files.
             _ if defragment => MaintenanceClient::new(channel.clone())
                 .defragment(DefragmentRequest {})
                 .await
                 .map(drop),
             _ => Ok(()),
         };
-        if let Err(status) = done {
+        if let Err(status) = result {
             return status;
         }
         tokio::time::sleep(Duration::from_millis(rng.random_range(1..30))).await;
     }
 }
 
-async fn grant(channel: &Channel, ledger: &SharedLedger, id: i64) -> Result<(), Status> {
+/// Grants a lease and attaches a key to it. Each request is recorded before it is sent and after its response.
+async fn grant(channel: &Channel, records: &SharedRecords, id: i64) -> Result<(), Status> {
     let update_lease = |change: fn(&mut Lease)| {
-        let mut ledger = ledger.lock().unwrap();
-        change(ledger.leases.entry(id).or_default());
+        let mut records = records.lock().unwrap();
+        change(records.leases.entry(id).or_default());
     };
-    update_lease(|lease| lease.granted = Progress::Sent);
+    update_lease(|lease| lease.grant = Progress::Sent);
     let grant = LeaseGrantRequest {
         id,
         ttl: LEASE_SECONDS,
@@ -256,8 +269,8 @@ async fn grant(channel: &Channel, ledger: &SharedLedger, id: i64) -> Result<(), 
     let mut client = LeaseClient::new(channel.clone());
     client.lease_grant(grant).await?;
     update_lease(|lease| {
-        lease.granted = Progress::Done;
-        lease.key = Progress::Sent;
+        lease.grant = Progress::Done;
+        lease.key_put = Progress::Sent;
     });
     let put = PutRequest {
         key: lease_key(id).into(),
@@ -266,46 +279,49 @@ async fn grant(channel: &Channel, ledger: &SharedLedger, id: i64) -> Result<(), 
         ..PutRequest::default()
     };
     let header = kv(channel).put(put).await?.into_inner().header;
-    update_lease(|lease| lease.key = Progress::Done);
-    ledger.lock().unwrap().acknowledge(header);
+    update_lease(|lease| lease.key_put = Progress::Done);
+    records.lock().unwrap().acknowledge(header);
     Ok(())
 }
 
-async fn revoke(channel: &Channel, ledger: &SharedLedger) -> Result<(), Status> {
-    let oldest = {
-        let mut ledger = ledger.lock().unwrap();
-        let mut granted = ledger.leases.iter_mut();
-        granted
-            .find(|(_, lease)| lease.granted == Progress::Done)
+/// Revokes the granted lease with the lowest ID, if there is one.
+async fn revoke(channel: &Channel, records: &SharedRecords) -> Result<(), Status> {
+    let lowest_id = {
+        let mut records = records.lock().unwrap();
+        let mut leases = records.leases.iter_mut();
+        leases
+            .find(|(_, lease)| lease.grant == Progress::Done)
             .map(|(id, lease)| {
-                lease.revoked = Progress::Sent;
+                lease.revocation = Progress::Sent;
                 *id
             })
     };
-    let Some(id) = oldest else {
+    let Some(id) = lowest_id else {
         return Ok(());
     };
     let mut client = LeaseClient::new(channel.clone());
     let revoked = client.lease_revoke(LeaseRevokeRequest { id }).await;
     match revoked {
-        // It may have been revoked already, since the start.
+        // `NotFound` is accepted: the lease may have been revoked already.
         Err(status) if status.code() != Code::NotFound => return Err(status),
         _ => {}
     }
-    let mut ledger = ledger.lock().unwrap();
-    let lease = ledger.leases.get_mut(&id).unwrap();
-    lease.revoked = Progress::Done;
-    lease.granted = Progress::NotSent;
+    let mut records = records.lock().unwrap();
+    let lease = records.leases.get_mut(&id).unwrap();
+    lease.revocation = Progress::Done;
+    // The lease no longer counts as granted, so it is not revoked again.
+    lease.grant = Progress::NotSent;
     Ok(())
 }
 
-async fn compact(channel: &Channel, ledger: &SharedLedger) -> Result<(), Status> {
+/// Compacts all but the last 20 revisions. A compaction at an even revision is physical.
+async fn compact(channel: &Channel, records: &SharedRecords) -> Result<(), Status> {
     let revision = {
-        let ledger = ledger.lock().unwrap();
-        ledger.revision - 20
+        let records = records.lock().unwrap();
+        records.revision - 20
     };
-    let compacted = ledger.lock().unwrap().compacted;
-    if revision <= compacted {
+    let compact_revision = records.lock().unwrap().compact_revision;
+    if revision <= compact_revision {
         return Ok(());
     }
     let request = CompactionRequest {
@@ -313,8 +329,8 @@ async fn compact(channel: &Channel, ledger: &SharedLedger) -> Result<(), Status>
         physical: revision % 2 == 0,
     };
     match kv(channel).compact(request).await {
-        Ok(_) => ledger.lock().unwrap().compacted = revision,
-        // A compaction before the last cut was applied without a response.
+        Ok(_) => records.lock().unwrap().compact_revision = revision,
+        // This revision is already compacted: a power cut lost the response to an earlier compaction.
         Err(status) if status.code() == Code::OutOfRange => {}
         Err(status) => return Err(status),
     }
@@ -328,20 +344,22 @@ fn lease_key(id: i64) -> String {
 /// The state that a member reports.
 struct MemberState {
     revision: i64,
+    /// Each key's value and revision.
     keys: HashMap<String, (Bytes, i64)>,
     leases: Vec<i64>,
     /// The result of a read just below the compacted revision.
-    compacted: Option<Result<(), Status>>,
+    read_below_compaction: Option<Result<(), Status>>,
 }
 
-async fn read_state(channel: &Channel, compacted: i64) -> Result<MemberState, Status> {
-    let all = RangeRequest {
+/// Reads all keys and leases, and tries a read below the revision `compact_revision`.
+async fn read_state(channel: &Channel, compact_revision: i64) -> Result<MemberState, Status> {
+    let all_keys = RangeRequest {
         key: "\0".into(),
         range_end: "\0".into(),
         ..RangeRequest::default()
     };
-    let all = kv(channel).range(all).await?.into_inner();
-    let keys = all.kvs.into_iter().map(|kv| {
+    let response = kv(channel).range(all_keys).await?.into_inner();
+    let keys = response.kvs.into_iter().map(|kv| {
         let key = String::from_utf8_lossy(&kv.key).into_owned();
         (key, (kv.value, kv.mod_revision))
     });
@@ -352,32 +370,35 @@ async fn read_state(channel: &Channel, compacted: i64) -> Result<MemberState, St
         .await?
         .into_inner()
         .leases;
-    let read_below_compaction = match compacted {
+    let read_below_compaction = match compact_revision {
+        // Revisions start at 1, so nothing can be read below a compaction at 0 or 1.
         0..=1 => None,
         _ => {
-            let read_below_compaction = RangeRequest {
+            let request = RangeRequest {
                 key: "w".into(),
-                revision: compacted - 1,
+                revision: compact_revision - 1,
                 ..RangeRequest::default()
             };
-            Some(kv(channel).range(read_below_compaction).await.map(drop))
+            Some(kv(channel).range(request).await.map(drop))
         }
     };
     Ok(MemberState {
-        revision: all.header.unwrap().revision,
+        revision: response.header.unwrap().revision,
         keys: keys.collect(),
         leases: leases.into_iter().map(|lease| lease.id).collect(),
-        compacted: read_below_compaction,
+        read_below_compaction,
     })
 }
 
-impl Ledger {
+impl ClientRecords {
     /// Compares the member's state with the expected one, and adopts it as the new expectation.
-    fn check(&mut self, found: &MemberState) -> Result<(), String> {
+    fn check_and_adopt(&mut self, found: &MemberState) -> Result<(), String> {
         if found.revision < self.revision {
-            let now = found.revision;
-            let before = self.revision;
-            return Err(format!("revision {now} after an answer at {before}"));
+            let found_revision = found.revision;
+            let acknowledged_revision = self.revision;
+            return Err(format!(
+                "revision {found_revision} after an answer at {acknowledged_revision}"
+            ));
         }
 
         let is_known = |key: &String| {
@@ -389,37 +410,41 @@ impl Ledger {
         }
 
         for (key, key_state) in &mut self.keys {
-            key_state.check(key, found.keys.get(key))?;
+            key_state.check_and_adopt(key, found.keys.get(key))?;
         }
         for (id, lease) in &mut self.leases {
-            let key = found.keys.contains_key(&lease_key(*id));
+            let exists = found.leases.contains(id);
+            let has_key = found.keys.contains_key(&lease_key(*id));
             lease
-                .check(found.leases.contains(id), key)
-                .map_err(|what| format!("lease {id}: {what}; {lease:?}"))?;
+                .check_and_adopt(exists, has_key)
+                .map_err(|problem| format!("lease {id}: {problem}; {lease:?}"))?;
         }
-        self.leases
-            .retain(|_, lease| lease.granted == Progress::Done);
+        // Forget the leases that no longer exist.
+        self.leases.retain(|_, lease| lease.grant == Progress::Done);
 
-        match &found.compacted {
+        // An acknowledged compaction must have survived, so the read below it must fail.
+        match &found.read_below_compaction {
             None => Ok(()),
             Some(Err(status)) if status.code() == Code::OutOfRange => Ok(()),
             Some(other) => Err(format!(
                 "below a compaction at {}: {other:?}",
-                self.compacted
+                self.compact_revision
             )),
         }
     }
 }
 
 impl KeyState {
-    fn check(&mut self, key: &str, found: Option<&(Bytes, i64)>) -> Result<(), String> {
+    /// Checks that the key has the result of its last applied operation, or of the one in flight, and adopts that
+    /// result.
+    fn check_and_adopt(&mut self, key: &str, found: Option<&(Bytes, i64)>) -> Result<(), String> {
         let matches_found = |operation: u64| match found {
             None => is_delete(operation),
             Some((value, _)) => {
                 !is_delete(operation) && operation_of(key, value) == Some(operation)
             }
         };
-        let candidates = [Some(self.done), self.in_flight];
+        let candidates = [Some(self.last_applied), self.in_flight];
         let Some(operation) = candidates
             .into_iter()
             .flatten()
@@ -432,24 +457,27 @@ impl KeyState {
             return Err(format!("{key} is {found:?}, but known is {self:?}"));
         };
         let revision = found.map_or(0, |(_, revision)| *revision);
-        if operation == self.done && !is_delete(operation) && revision != self.revision {
+        if operation == self.last_applied && !is_delete(operation) && revision != self.revision {
             return Err(format!(
                 "{key} is at revision {revision}, but known is {self:?}"
             ));
         }
-        (self.done, self.revision, self.in_flight) = (operation, revision, None);
+        self.last_applied = operation;
+        self.revision = revision;
+        self.in_flight = None;
         Ok(())
     }
 }
 
 impl Lease {
-    fn check(&mut self, exists: bool, has_key: bool) -> Result<(), &'static str> {
+    /// Checks whether the lease and its key may exist, given what was acknowledged, and adopts what was found.
+    fn check_and_adopt(&mut self, exists: bool, has_key: bool) -> Result<(), &'static str> {
         match (exists, has_key) {
-            (true, _) if self.revoked == Progress::Done => return Err("revoked and there"),
-            (false, _) if self.granted == Progress::Done && self.revoked == Progress::NotSent => {
+            (true, _) if self.revocation == Progress::Done => return Err("revoked and there"),
+            (false, _) if self.grant == Progress::Done && self.revocation == Progress::NotSent => {
                 return Err("granted and gone");
             }
-            (true, false) if self.key == Progress::Done => return Err("its key is gone"),
+            (true, false) if self.key_put == Progress::Done => return Err("its key is gone"),
             (false, true) => return Err("it is gone and its key is there"),
             _ => {}
         }
@@ -460,58 +488,61 @@ impl Lease {
                 Progress::NotSent
             }
         };
-        (self.granted, self.key, self.revoked) =
-            (progress(exists), progress(has_key), Progress::NotSent);
+        self.grant = progress(exists);
+        self.key_put = progress(has_key);
+        self.revocation = Progress::NotSent;
         Ok(())
     }
 }
 
 /// One run of a member: its workload, and when the power is cut.
 #[derive(Clone, Copy, Debug)]
-struct Run {
-    moment: Moment,
+struct RunPlan {
+    /// When the power is cut.
+    cut_trigger: CutTrigger,
     /// How long the load runs if the moment is not reached.
-    limit: Duration,
-    /// The maximum size of values in bytes.
-    size: usize,
+    max_duration: Duration,
+    max_value_bytes: usize,
     /// Whether the engine is defragmented, which flushes its memtables.
     defragment: bool,
 }
 
 /// A moment that is never reached.
-const NEVER: Moment = Moment::Calls(u64::MAX);
+const NEVER: CutTrigger = CutTrigger::AfterCalls(u64::MAX);
 
-/// The run of the control test. It does not flush the engine, which always syncs: a member whose engine is ahead of its
-/// log refuses to start, before a client could see the lost writes.
-const CONTROL_RUN: Run = Run {
-    moment: NEVER,
-    limit: Duration::from_millis(300),
-    size: SMALL_VALUE_BYTES,
+/// The run of the control test, which must lose writes because fsync is off. It avoids defragmenting, which would
+/// sync the engine ahead of the log. The member would then refuse to start, and no client would see the loss.
+const CONTROL_RUN: RunPlan = RunPlan {
+    cut_trigger: NEVER,
+    max_duration: Duration::from_millis(300),
+    max_value_bytes: SMALL_VALUE_BYTES,
     defragment: false,
 };
 
 /// A run that lasts until well after the second log segment was renamed into place.
-const SECOND_SEGMENT: Run = Run {
-    moment: Moment::Name(".wal", 1000),
-    limit: TIMEOUT,
-    size: LARGE_VALUE_BYTES,
+const RUN_UNTIL_SECOND_SEGMENT: RunPlan = RunPlan {
+    cut_trigger: CutTrigger::AfterNameChange(".wal", 1000),
+    max_duration: TIMEOUT,
+    max_value_bytes: LARGE_VALUE_BYTES,
     defragment: false,
 };
 
-/// One disk and its member.
+/// One simulated disk, the member that runs on it, and the clients' records.
 struct World {
     server: Option<Server>,
-    power: PowerFs,
+    disk: PowerFs,
     logs: tempfile::TempDir,
     flags: &'static [&'static str],
-    ledger: SharedLedger,
+    records: SharedRecords,
     rng: StdRng,
     seed: u64,
+    /// The number of power cuts so far.
     cuts: u64,
     /// Whether the first cuts happen during the bootstrap.
-    cuts_bootstrap: bool,
-    run: Option<Run>,
-    /// Cuts before the member served.
+    interrupts_bootstrap: bool,
+    /// The latest run, which is printed if the test fails.
+    run: Option<RunPlan>,
+    /// The number of cuts that happened before the member was ready.
     cuts_during_start: u64,
 }
 
@@ -519,21 +550,21 @@ impl World {
     fn new(seed: u64, flags: &'static [&'static str]) -> Self {
         Self {
             server: None,
-            power: PowerFs::new(seed),
+            disk: PowerFs::new(seed),
             logs: tempfile::tempdir().unwrap(),
             flags,
-            ledger: SharedLedger::default(),
+            records: SharedRecords::default(),
             rng: StdRng::seed_from_u64(seed),
             seed,
             cuts: 0,
-            cuts_bootstrap: seed.is_multiple_of(2),
+            interrupts_bootstrap: seed.is_multiple_of(2),
             run: None,
             cuts_during_start: 0,
         }
     }
 
-    fn ledger(&self) -> MutexGuard<'_, Ledger> {
-        self.ledger.lock().unwrap()
+    fn records(&self) -> MutexGuard<'_, ClientRecords> {
+        self.records.lock().unwrap()
     }
 
     fn server(&mut self) -> &mut Server {
@@ -544,23 +575,23 @@ impl World {
         match &mut self.server {
             Some(server) => server.relaunch(),
             None => {
-                let data = self.power.path().join("data");
+                let data = self.disk.path().join("data");
                 let log = self.logs.path().join("log");
                 self.server = Some(Server::launch_single(Kind::Cairn, &data, log, self.flags));
             }
         }
     }
 
-    /// Starts the member and waits until it serves, or the power is cut: `false`.
+    /// Starts the member. Returns `true` when it serves, and `false` if the power is cut first.
     async fn start(&mut self) -> Result<bool, Failure> {
         self.launch();
         let began = Instant::now();
         loop {
-            let ended = self.server().ended();
-            if self.power.is_cut() {
+            let exit_status = self.server().exit_status();
+            if self.disk.is_cut() {
                 return Ok(false);
             }
-            if let Some(status) = ended {
+            if let Some(status) = exit_status {
                 let log = self.server().log();
                 return Err(Failure::Unavailable(format!("{status}: {log}")));
             }
@@ -579,7 +610,7 @@ impl World {
 
     /// Checks that a call failed because of a power cut. Any other cause fails the test.
     fn expect_power_cut(&mut self, status: &Status) -> Result<(), Failure> {
-        if self.power.is_cut() {
+        if self.disk.is_cut() {
             Ok(())
         } else {
             Err(Failure::Unavailable(format!(
@@ -589,18 +620,20 @@ impl World {
         }
     }
 
-    /// Checks that the member has all expected data. `None` if the power was cut during the check.
-    async fn check(&mut self) -> Result<Option<Channel>, Failure> {
-        let compacted = self.ledger().compacted;
+    /// Checks that the member has all expected data. Returns the connection, or `None` if the power was cut meanwhile.
+    async fn check_and_adopt(&mut self) -> Result<Option<Channel>, Failure> {
+        let compact_revision = self.records().compact_revision;
         let result = match connect(self.server().url()).await {
-            Ok(channel) => read_state(&channel, compacted)
+            Ok(channel) => read_state(&channel, compact_revision)
                 .await
                 .map(|found| (channel, found)),
             Err(error) => Err(Status::unavailable(error.to_string())),
         };
         match result {
             Ok((channel, found)) => {
-                self.ledger().check(&found).map_err(Failure::Lost)?;
+                self.records()
+                    .check_and_adopt(&found)
+                    .map_err(Failure::Lost)?;
                 Ok(Some(channel))
             }
             Err(status) => self.expect_power_cut(&status).map(|()| None),
@@ -608,53 +641,67 @@ impl World {
     }
 
     /// Lets the member start, checks it, and puts it under load until the power is cut.
-    async fn run_until_cut(&mut self, run: Run) -> Result<(), Failure> {
+    async fn run_until_cut(&mut self, run: RunPlan) -> Result<(), Failure> {
         self.run = Some(run);
-        self.power.arm(run.moment);
-        let served = self.start().await?;
-        self.cuts_during_start += u64::from(!served);
-        let channel = if served { self.check().await? } else { None };
+        self.disk.arm(run.cut_trigger);
+        let became_ready = self.start().await?;
+        self.cuts_during_start += u64::from(!became_ready);
+        let channel = if became_ready {
+            self.check_and_adopt().await?
+        } else {
+            None
+        };
         if let Some(channel) = channel {
-            self.load(&channel, run).await?;
+            self.run_load(&channel, run).await?;
         }
-        self.power.cut();
+        self.disk.cut();
         self.server().kill();
-        self.power.power_on();
+        self.disk.power_on();
         self.cuts += 1;
         Ok(())
     }
 
-    async fn load(&mut self, channel: &Channel, run: Run) -> Result<(), Failure> {
+    /// Runs the writers and the maintenance task until the power is cut or the run's time is up, then kills the member.
+    async fn run_load(&mut self, channel: &Channel, run: RunPlan) -> Result<(), Failure> {
         let seed = self.rng.random();
-        let ledger = || Arc::clone(&self.ledger);
-        let has_many_writers = run.size == SMALL_VALUE_BYTES && self.cuts % 3 == 2;
+        let records = || Arc::clone(&self.records);
+        let has_many_writers = run.max_value_bytes == SMALL_VALUE_BYTES && self.cuts % 3 == 2;
         let writers = if has_many_writers {
             MANY_WRITERS
         } else {
             WRITERS
         };
         let mut tasks: Vec<_> = (0..writers)
-            .map(|writer| write(channel.clone(), ledger(), writer, seed, run.size))
+            .map(|writer| {
+                write_until_error(
+                    channel.clone(),
+                    records(),
+                    writer,
+                    seed,
+                    run.max_value_bytes,
+                )
+            })
             .map(tokio::spawn)
             .collect();
         tasks.push(tokio::spawn(run_maintenance(
             channel.clone(),
-            ledger(),
+            records(),
             seed,
             run.defragment,
         )));
 
         let began = Instant::now();
-        while !self.power.is_cut() && began.elapsed() < run.limit {
-            let stopped = tasks.iter().position(|task| task.is_finished());
-            if let Some(stopped) = stopped {
-                let status = tasks.swap_remove(stopped).await.unwrap();
+        while !self.disk.is_cut() && began.elapsed() < run.max_duration {
+            // A task ends only with an error, and only a power cut may cause one.
+            let finished_index = tasks.iter().position(|task| task.is_finished());
+            if let Some(finished_index) = finished_index {
+                let status = tasks.swap_remove(finished_index).await.unwrap();
                 self.expect_power_cut(&status)?;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
 
-        self.power.cut();
+        self.disk.cut();
         self.server().kill();
         for task in tasks {
             task.await.unwrap();
@@ -672,8 +719,9 @@ impl World {
             .into_inner()
     }
 
-    fn segments(&self) -> usize {
-        let wal = self.power.path().join("data/member/wal");
+    /// The number of WAL segments.
+    fn segment_count(&self) -> usize {
+        let wal = self.disk.path().join("data/member/wal");
         fs::read_dir(wal)
             .unwrap()
             .map(|entry| entry.unwrap().file_name())
@@ -682,22 +730,23 @@ impl World {
     }
 
     /// Replaying only the log must give the same state as the engine that survived all cuts.
-    async fn replay(&mut self) -> Result<(), Failure> {
-        // The cut near the rename of the second segment may have undone that rename.
-        while self.segments() < 2 {
-            self.run_until_cut(SECOND_SEGMENT).await?;
+    async fn check_wal_replay(&mut self) -> Result<(), Failure> {
+        // The replay must cross a segment boundary, but a cut may have undone the rename of the second segment.
+        while self.segment_count() < 2 {
+            self.run_until_cut(RUN_UNTIL_SECOND_SEGMENT).await?;
         }
         assert!(self.start().await?);
-        self.check().await?;
+        self.check_and_adopt().await?;
         let before = self.hash().await;
         assert_eq!(self.server().stop().code(), Some(0));
-        // After a clean shutdown, too, the member needs no unsynced data.
-        self.power.cut();
-        self.power.power_on();
-        let engine = self.power.path().join("data/member/engine");
+        // Cut the power after a clean shutdown too, and delete the engine, so that the next start replays the whole
+        // log.
+        self.disk.cut();
+        self.disk.power_on();
+        let engine = self.disk.path().join("data/member/engine");
         fs::remove_dir_all(engine).unwrap();
         assert!(self.start().await?);
-        self.check().await?;
+        self.check_and_adopt().await?;
         let after = self.hash().await;
         assert_eq!(
             (before.hash, before.hash_revision, before.compact_revision),
@@ -708,31 +757,36 @@ impl World {
     }
 
     /// Chooses the run for the next cut.
-    fn next_run(&mut self) -> Run {
+    fn next_run(&mut self) -> RunPlan {
         let rng = &mut self.rng;
-        let mut run = Run {
-            moment: NEVER,
-            limit: Duration::from_millis(rng.random_range(30..500)),
-            size: SMALL_VALUE_BYTES,
+        let mut run = RunPlan {
+            cut_trigger: NEVER,
+            max_duration: Duration::from_millis(rng.random_range(30..500)),
+            max_value_bytes: SMALL_VALUE_BYTES,
             defragment: true,
         };
+        // Some cuts are fixed by their position in the sequence. For the others, a roll from 0 to 9 picks the trigger.
         match (self.cuts, rng.random_range(0..10)) {
-            (0..BOOTSTRAP_CUTS, _) if self.cuts_bootstrap => {
-                run.moment = Moment::Calls(rng.random_range(0..BOOTSTRAP_CALLS));
+            (0..BOOTSTRAP_CUTS, _) if self.interrupts_bootstrap => {
+                run.cut_trigger = CutTrigger::AfterCalls(rng.random_range(0..BOOTSTRAP_CALLS));
             }
-            // Data that the bootstrap did not sync must not survive the first cut by luck.
+            // The first cut follows a short load, so that it catches files that the bootstrap failed to sync.
             (0, _) => {}
             (SEGMENT_SWITCH_CUT, _) => {
-                run.moment = Moment::Name(".wal", rng.random_range(0..8));
-                run.limit = TIMEOUT;
-                run.size = LARGE_VALUE_BYTES;
+                run.cut_trigger = CutTrigger::AfterNameChange(".wal", rng.random_range(0..8));
+                run.max_duration = TIMEOUT;
+                run.max_value_bytes = LARGE_VALUE_BYTES;
             }
+            // A cut under load, when the run's time is up.
             (_, 0..3) => {}
-            (_, 3..6) => run.moment = Moment::Calls(rng.random_range(0..3000)),
-            (_, 6) => run.moment = Moment::Name("CURRENT", rng.random_range(0..6)),
+            (_, 3..6) => run.cut_trigger = CutTrigger::AfterCalls(rng.random_range(0..3000)),
+            // The remaining cuts follow a switch of the engine's `CURRENT` file, or a new table file.
+            (_, 6) => {
+                run.cut_trigger = CutTrigger::AfterNameChange("CURRENT", rng.random_range(0..6))
+            }
             (_, _) => {
-                run.moment = Moment::Name(".sst", rng.random_range(0..30));
-                run.limit = Duration::from_secs(2);
+                run.cut_trigger = CutTrigger::AfterNameChange(".sst", rng.random_range(0..30));
+                run.max_duration = Duration::from_secs(2);
             }
         }
         run
@@ -749,7 +803,7 @@ impl Drop for World {
         let run = self.run;
         eprintln!("a disk with seed {seed}, after {cuts} cuts; the last run: {run:?}");
         if let Some(folder) = std::env::var_os("CAIRN_KEEP") {
-            eprintln!("the disk is kept: {:?}", self.power.save(folder.as_ref()));
+            eprintln!("the disk is kept: {:?}", self.disk.save(folder.as_ref()));
         }
     }
 }
@@ -767,31 +821,31 @@ async fn power_cuts_lose_no_acknowledged_write() {
     let cuts = setting("CAIRN_CUTS", CUTS);
     let seed = setting("CAIRN_SEED", 1);
     println!("CAIRN_CUTS={cuts} CAIRN_SEED={seed}");
-    let mut done = 0;
+    let mut cuts_done = 0;
     let mut cuts_during_start = 0;
-    let mut acknowledged = 0;
+    let mut acknowledged_count = 0;
     for disk in 0..cuts.div_ceil(CUTS_PER_DISK) {
-        // Every second member truncates its log continuously, so its log alone cannot rebuild the state.
+        // On odd disks the member truncates its log continuously, so its log alone cannot rebuild the state.
         let has_short_log = disk % 2 == 1;
-        let flags: &[&str] = if has_short_log { &SHORT_LOG } else { &[] };
+        let flags: &[&str] = if has_short_log { &SHORT_LOG_FLAGS } else { &[] };
         let mut world = World::new(seed.wrapping_add(disk), flags);
         for _ in 0..CUTS_PER_DISK {
             let run = world.next_run();
             assert_no_failure(world.run_until_cut(run).await);
         }
         if !has_short_log {
-            assert_no_failure(world.replay().await);
+            assert_no_failure(world.check_wal_replay().await);
         }
-        done += world.cuts;
+        cuts_done += world.cuts;
         cuts_during_start += world.cuts_during_start;
-        acknowledged += world.ledger().acknowledged;
+        acknowledged_count += world.records().acknowledged_count;
     }
     assert!(
         cuts_during_start > 0,
         "no cut came before the member served"
     );
     println!(
-        "{done} power cuts, {cuts_during_start} of them during the start; {acknowledged} acknowledged \
+        "{cuts_done} power cuts, {cuts_during_start} of them during the start; {acknowledged_count} acknowledged \
          writes, none lost"
     );
 }
@@ -816,10 +870,10 @@ async fn member_without_fsync_is_caught() {
     let lost = loop {
         match world.run_until_cut(CONTROL_RUN).await {
             Ok(()) => cuts += 1,
-            Err(Failure::Lost(what)) => break what,
-            Err(Failure::Unavailable(why)) => {
-                // This is also a failure, but not the one that the test looks for.
-                println!("refused: {}", why.lines().last().unwrap_or_default());
+            Err(Failure::Lost(description)) => break description,
+            Err(Failure::Unavailable(reason)) => {
+                // A refused start is a failure too, but this test needs a lost write. Try again on a new disk.
+                println!("refused: {}", reason.lines().last().unwrap_or_default());
                 refused += 1;
                 world = world_without_fsync(seed.wrapping_add(refused)).await;
             }

@@ -1,7 +1,7 @@
 //! Power cuts while a whole state is transferred: a snapshot installation, a takeover of an etcd data directory, and an
-//! export. `power.rs` covers cuts under load.
+//! export. `disk.rs` covers cuts under load.
 //!
-//! `CAIRN_CUTS` sets the number of cuts, a third for each kind, and `CAIRN_SEED` their positions.
+//! `CAIRN_CUTS` sets the total number of cuts, which the three tests share. `CAIRN_SEED` decides when they happen.
 
 use std::{
     fs::{self, File},
@@ -12,7 +12,7 @@ use std::{
 use e2e::{
     Kind, Member, Server,
     client::{channel, eventually},
-    powerfs::{Moment, PowerFs},
+    powerfs::{CutTrigger, PowerFs},
     previous,
     process::export,
     setting,
@@ -25,33 +25,35 @@ use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
 
 use crate::cluster::lag::Lag;
 
-/// Cuts in the gate.
+/// The default number of power cuts.
 const CUTS: u64 = 9;
-/// The maximum number of cuts for one transfer. The next attempt may finish.
+/// The maximum number of cuts for one transfer. After them, the transfer is allowed to finish.
 const MAX_CUTS_IN_A_ROW: u64 = 3;
 const KEYS: usize = 40;
-/// Bytes of a value: enough for several pieces and segments.
+/// The size of a value. All values together fill several snapshot pieces and WAL segments.
 const VALUE_BYTES: usize = 10_000;
 /// How long anything may take on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// A trigger that never fires. Setting it cancels the pending power cut.
+const NEVER: CutTrigger = CutTrigger::AfterCalls(u64::MAX);
 /// The name of the exported directory.
 const EXPORTED: &str = "exported";
-const SHORT_LOG: [&str; 2] = [
+const SHORT_LOG_FLAGS: [&str; 2] = [
     "--cairn-wal-segment-bytes=65536",
     "--snapshot-catchup-entries=10",
 ];
 
-/// Returns a third of the cuts, and the generator for their positions.
-fn read_settings(kind: &str) -> (u64, StdRng) {
-    let cuts = setting("CAIRN_CUTS", CUTS);
+/// Returns the number of power cuts for one of the three tests, and the random generator that chooses their moments.
+fn cut_count_and_rng(test_name: &str) -> (u64, StdRng) {
+    let cut_count = setting("CAIRN_CUTS", CUTS);
     let seed = setting("CAIRN_SEED", 1);
-    println!("{kind}: CAIRN_CUTS={cuts} CAIRN_SEED={seed}");
-    (cuts.div_ceil(3), StdRng::seed_from_u64(seed))
+    println!("{test_name}: CAIRN_CUTS={cut_count} CAIRN_SEED={seed}");
+    (cut_count.div_ceil(3), StdRng::seed_from_u64(seed))
 }
 
 /// Overwrites all keys. Returns the resulting revision.
-async fn write(url: &str, rng: &mut StdRng) -> i64 {
+async fn overwrite_keys(url: &str, rng: &mut StdRng) -> i64 {
     let mut revision = 0;
     for key in 0..KEYS {
         let mut value = vec![0; VALUE_BYTES];
@@ -68,6 +70,7 @@ async fn write(url: &str, rng: &mut StdRng) -> i64 {
     revision
 }
 
+/// The hash of the keys at `revision` (0 for the newest), and the revision that it covers.
 async fn hash(url: &str, revision: i64) -> (u32, i64) {
     let mut client = MaintenanceClient::new(channel(url));
     let request = HashKvRequest { revision };
@@ -81,15 +84,16 @@ async fn hash(url: &str, revision: i64) -> (u32, i64) {
 }
 
 /// Waits until the power is cut or the member serves. Returns whether it was cut, in which case the member is dead.
-fn wait_for_cut_or_ready(power: &mut PowerFs, server: &mut Server) -> bool {
+fn is_cut_before_ready(disk: &mut PowerFs, server: &mut Server) -> bool {
     let began = Instant::now();
-    while !power.is_cut() {
+    while !disk.is_cut() {
         if server.is_ready() {
             return false;
         }
-        if server.ended().is_some() && !power.is_cut() {
+        // Check for a cut again: one that has just happened explains the exit.
+        if server.exit_status().is_some() && !disk.is_cut() {
             let log = server.log();
-            // Another process on this machine may have used its port for a moment.
+            // The only accepted reason for an exit is that another process briefly used the member's port.
             assert!(
                 log.contains("Address already in use"),
                 "it ended with power on:\n{log}"
@@ -104,18 +108,18 @@ fn wait_for_cut_or_ready(power: &mut PowerFs, server: &mut Server) -> bool {
         std::thread::sleep(POLL_INTERVAL);
     }
     server.kill();
-    power.power_on();
+    disk.power_on();
     true
 }
 
-/// Ends the cuts, and leaves the member running. A cut may have come after it was ready.
-fn run_without_cuts(power: &mut PowerFs, server: &mut Server) {
-    power.arm(Moment::Calls(u64::MAX));
-    if power.is_cut() {
+/// Cancels the pending power cut. If the cut has already happened, restores power and restarts the member.
+fn run_without_cuts(disk: &mut PowerFs, server: &mut Server) {
+    disk.arm(NEVER);
+    if disk.is_cut() {
         server.kill();
-        power.power_on();
+        disk.power_on();
     }
-    if server.ended().is_some() {
+    if server.exit_status().is_some() {
         server.restart();
     }
 }
@@ -143,9 +147,9 @@ async fn create_member_data(folder: &Path, rng: &mut StdRng) -> (u32, i64) {
     let member = Member::new(Kind::Cairn, "m");
     let mut server = member.launch(folder, &[&member], "new");
     server.wait_ready();
-    let revision = write(server.url(), rng).await;
+    let revision = overwrite_keys(server.url(), rng).await;
     let hash = hash(server.url(), revision).await;
-    // Flush the engine, so that an export has rows.
+    // A defragmentation flushes the engine, so that an export has rows.
     let mut client = MaintenanceClient::new(channel(server.url()));
     let defragment = async || client.defragment(DefragmentRequest {}).await;
     eventually("defragment", defragment).await;
@@ -155,9 +159,9 @@ async fn create_member_data(folder: &Path, rng: &mut StdRng) -> (u32, i64) {
 
 #[tokio::test]
 async fn takeover_survives_power_cuts() {
-    let (cuts, mut rng) = read_settings("takeover");
+    let (cut_count, mut rng) = cut_count_and_rng("takeover");
     let folder = tempfile::tempdir().unwrap();
-    let expected = create_member_data(folder.path(), &mut rng).await;
+    let expected_hash = create_member_data(folder.path(), &mut rng).await;
     let etcd_data = folder.path().join("of-etcd");
     assert!(
         export(&folder.path().join("m"), &etcd_data)
@@ -165,39 +169,40 @@ async fn takeover_survives_power_cuts() {
             .success()
     );
 
-    let mut power = PowerFs::new(rng.random());
+    let mut disk = PowerFs::new(rng.random());
     let logs = tempfile::tempdir().unwrap();
-    // `calls` is the number of file system calls of a takeover, so that cuts hit all of its parts.
     let mut cuts_done = 0;
     let mut takeovers = 0;
-    let mut calls = 300;
-    while cuts_done < cuts {
-        let data = power.path().join(format!("t{takeovers}"));
+    // An estimate of the file system calls of one takeover, so that cuts hit all its parts. Measurements replace it.
+    let mut expected_calls = 300;
+    while cuts_done < cut_count {
+        let data = disk.path().join(format!("t{takeovers}"));
         copy_synced(&etcd_data, &data);
         takeovers += 1;
 
         let log = logs.path().join("log");
-        let before = power.calls();
+        let calls_before = disk.calls();
         let mut server = None;
+        // Interrupt the takeover up to three times in a row. It must then complete with all data.
         for _ in 0..rng.random_range(1..=MAX_CUTS_IN_A_ROW) {
-            power.arm(Moment::Calls(rng.random_range(0..calls)));
+            disk.arm(CutTrigger::AfterCalls(rng.random_range(0..expected_calls)));
             let server = server
                 .get_or_insert_with(|| Server::launch_single(Kind::Cairn, &data, log.clone(), &[]));
-            if server.ended().is_some() {
+            if server.exit_status().is_some() {
                 server.relaunch();
             }
-            if !wait_for_cut_or_ready(&mut power, server) {
-                calls = (power.calls() - before).max(50);
+            if !is_cut_before_ready(&mut disk, server) {
+                expected_calls = (disk.calls() - calls_before).max(50);
                 break;
             }
             cuts_done += 1;
         }
 
         let mut server = server.unwrap();
-        run_without_cuts(&mut power, &mut server);
+        run_without_cuts(&mut disk, &mut server);
         assert_eq!(
             hash(server.url(), 0).await,
-            expected,
+            expected_hash,
             "takeover {takeovers}"
         );
         assert!(data.join("member/snap/db.superseded").exists());
@@ -209,140 +214,167 @@ async fn takeover_survives_power_cuts() {
 
 #[tokio::test]
 async fn export_survives_power_cuts() {
-    let (cuts, mut rng) = read_settings("export");
+    let (cut_count, mut rng) = cut_count_and_rng("export");
     let folder = tempfile::tempdir().unwrap();
-    let expected = create_member_data(folder.path(), &mut rng).await;
-    let mut power = PowerFs::new(rng.random());
-    let data = power.path().join("m");
+    let expected_hash = create_member_data(folder.path(), &mut rng).await;
+    let mut disk = PowerFs::new(rng.random());
+    let data = disk.path().join("m");
     copy_synced(&folder.path().join("m"), &data);
 
     let mut cuts_done = 0;
     let mut exports = 0;
-    let mut completed = 0;
-    let mut calls = 300;
-    while cuts_done < cuts {
-        let output = power.path().join(EXPORTED);
+    let mut complete_despite_cut = 0;
+    // An estimate of the file system calls of one export, so that cuts hit all its parts. Measurements replace it.
+    let mut expected_calls = 300;
+    while cuts_done < cut_count {
+        let output = disk.path().join(EXPORTED);
         exports += 1;
         for _ in 0..rng.random_range(1..=MAX_CUTS_IN_A_ROW) {
-            let before = power.calls();
-            let moment = match rng.random_range(0..4) {
-                // At the final rename.
-                0 => Moment::Name(EXPORTED, rng.random_range(0..2)),
-                _ => Moment::Calls(rng.random_range(0..calls)),
+            let calls_before = disk.calls();
+            let cut_trigger = match rng.random_range(0..4) {
+                // A quarter of the cuts happen right after the final rename.
+                0 => CutTrigger::AfterNameChange(EXPORTED, rng.random_range(0..2)),
+                _ => CutTrigger::AfterCalls(rng.random_range(0..expected_calls)),
             };
-            power.arm(moment);
+            disk.arm(cut_trigger);
             let status = export(&data, &output).status;
-            if !power.is_cut() {
+            if !disk.is_cut() {
                 assert!(status.success());
-                calls = power.calls() - before;
+                expected_calls = disk.calls() - calls_before;
                 break;
             }
-            power.power_on();
+            disk.power_on();
             cuts_done += 1;
             if output.exists() {
-                completed += 1;
+                complete_despite_cut += 1;
                 break;
             }
         }
 
-        power.arm(Moment::Calls(u64::MAX));
+        // Whether it was interrupted or repeated, the export must start and have all data.
+        disk.arm(NEVER);
         if !output.exists() {
             assert!(export(&data, &output).status.success());
         }
         let log = folder.path().join("log");
         let mut server = Server::launch_single(Kind::Cairn, &output, log, &[]);
         server.wait_ready();
-        assert_eq!(hash(server.url(), 0).await, expected, "export {exports}");
+        assert_eq!(
+            hash(server.url(), 0).await,
+            expected_hash,
+            "export {exports}"
+        );
         server.kill();
         fs::remove_dir_all(&output).unwrap();
-        // Otherwise a later cut could undo the removal.
-        File::open(power.path()).unwrap().sync_all().unwrap();
+        // Sync the removal, or a later cut could undo it.
+        File::open(disk.path()).unwrap().sync_all().unwrap();
     }
-    println!("{cuts_done} power cuts in {exports} exports, {completed} of them whole after a cut");
+    println!(
+        "{cuts_done} power cuts in {exports} exports, {complete_despite_cut} of them whole after a cut"
+    );
 }
 
 #[tokio::test]
 async fn snapshot_install_survives_power_cuts() {
-    let (cuts, mut rng) = read_settings("install");
-    let files = r#""form":"EngineFiles""#;
-    cut_during_installs(Kind::Cairn, files, cuts.div_ceil(2), &mut rng).await;
-    // The first release sends a database.
-    let before = previous::oldest();
-    if before.program("cairn").is_some() {
-        let database = r#""form":"Database""#;
-        cut_during_installs(Kind::CairnBefore(before), database, cuts / 2, &mut rng).await;
+    let (cut_count, mut rng) = cut_count_and_rng("install");
+    let engine_files_format = r#""form":"EngineFiles""#;
+    cut_during_installs(
+        Kind::Cairn,
+        engine_files_format,
+        cut_count.div_ceil(2),
+        &mut rng,
+    )
+    .await;
+    // The first release sends a database instead of the engine's files.
+    let oldest_release = previous::oldest();
+    if oldest_release.program("cairn").is_some() {
+        let database_format = r#""form":"Database""#;
+        cut_during_installs(
+            Kind::CairnRelease(oldest_release),
+            database_format,
+            cut_count / 2,
+            &mut rng,
+        )
+        .await;
     }
 }
 
-/// Cuts the power of a member while it installs a snapshot from `others`. `format` is the snapshot format that its log
-/// must name.
-async fn cut_during_installs(others: Kind, format: &str, cuts: u64, rng: &mut StdRng) {
+/// Cuts the power of a member while it installs a snapshot from members of `sender_kind`. `format` is the text with
+/// which its log must name the snapshot's format.
+async fn cut_during_installs(
+    sender_kind: Kind,
+    format_log_text: &str,
+    cut_count: u64,
+    rng: &mut StdRng,
+) {
     let folder = tempfile::tempdir().unwrap();
-    let mut power = PowerFs::new(rng.random());
+    let mut disk = PowerFs::new(rng.random());
     let member = |kind, name| {
-        let flags = SHORT_LOG.map(str::to_owned).to_vec();
+        let flags = SHORT_LOG_FLAGS.map(str::to_owned).to_vec();
         Member::new(kind, name).with_flags(flags)
     };
     let members = [
-        member(others, "a"),
-        member(others, "b"),
-        member(Kind::Cairn, "c").with_data_on(power.path()),
+        member(sender_kind, "a"),
+        member(sender_kind, "b"),
+        member(Kind::Cairn, "c").with_data_on(disk.path()),
     ];
-    let all: Vec<&Member> = members.iter().collect();
-    let launch = |index: usize| members[index].launch(folder.path(), &all, "new");
+    let all_members: Vec<&Member> = members.iter().collect();
+    let launch = |index: usize| members[index].launch(folder.path(), &all_members, "new");
     let mut others = [launch(0), launch(1)];
-    let mut behind = launch(2);
+    let mut lagging = launch(2);
     others.iter_mut().for_each(Server::wait_ready);
-    behind.wait_ready();
+    lagging.wait_ready();
 
     let mut cuts_done = 0;
-    let mut received = 0;
+    let mut snapshots_received = 0;
     let mut installs = 0;
-    // Each start of a process begins a new log file.
-    let count = |server: &Server, line: &str| server.log().matches(line).count();
-    while cuts_done < cuts {
-        // Acknowledged entries are durable on its disk. It receives the rest again.
-        power.cut();
-        behind.kill();
-        power.power_on();
+    // Each start begins a new output file, so the counts are added up after each run.
+    let count_in_log = |server: &Server, line: &str| server.log().matches(line).count();
+    while cuts_done < cut_count {
+        // Stop the member by a power cut, and write until it needs a snapshot.
+        disk.cut();
+        lagging.kill();
+        disk.power_on();
         let lag = Lag::begin(&others[0]);
-        let mut revision = write(others[0].url(), rng).await;
+        let mut revision = overwrite_keys(others[0].url(), rng).await;
         let began = Instant::now();
         while !lag.needs_snapshot(&others) {
             assert!(began.elapsed() < TIMEOUT, "the log is not shortened");
-            revision = write(others[0].url(), rng).await;
-            // Earlier releases delete only eight segments a second. The writes slow down, or they would never catch up.
+            revision = overwrite_keys(others[0].url(), rng).await;
+            // Old versions of Cairn delete only eight segments a second. Write ever more slowly, so that they keep up.
             tokio::time::sleep(10 * POLL_INTERVAL + began.elapsed() / 4).await;
         }
 
         for _ in 0..rng.random_range(1..=MAX_CUTS_IN_A_ROW) {
-            // The start, the body, the log, the import, the switch.
-            let moment = match rng.random_range(0..5) {
-                0 => Moment::Name(".snap.db", rng.random_range(0..30)),
-                4 => Moment::Name(".snap.engine", rng.random_range(0..30)),
-                1 => Moment::Name("CURRENT", rng.random_range(0..20)),
-                2 => Moment::Name(".sst", rng.random_range(0..20)),
-                _ => Moment::Calls(rng.random_range(0..400)),
+            // Cut a few file system calls after a file of the snapshot or the new engine appears, or at a random call.
+            let cut_trigger = match rng.random_range(0..5) {
+                0 => CutTrigger::AfterNameChange(".snap.db", rng.random_range(0..30)),
+                4 => CutTrigger::AfterNameChange(".snap.engine", rng.random_range(0..30)),
+                1 => CutTrigger::AfterNameChange("CURRENT", rng.random_range(0..20)),
+                2 => CutTrigger::AfterNameChange(".sst", rng.random_range(0..20)),
+                _ => CutTrigger::AfterCalls(rng.random_range(0..400)),
             };
-            power.arm(moment);
-            behind.relaunch();
-            if !wait_for_cut_or_ready(&mut power, &mut behind) {
+            disk.arm(cut_trigger);
+            lagging.relaunch();
+            if !is_cut_before_ready(&mut disk, &mut lagging) {
                 break;
             }
             cuts_done += 1;
-            received += count(&behind, format);
+            snapshots_received += count_in_log(&lagging, format_log_text);
         }
 
-        run_without_cuts(&mut power, &mut behind);
+        run_without_cuts(&mut disk, &mut lagging);
         let expected = hash(others[0].url(), revision).await;
         assert_eq!(
-            hash(behind.url(), revision).await,
+            hash(lagging.url(), revision).await,
             expected,
             "after {cuts_done} cuts"
         );
-        received += count(&behind, format);
-        installs += count(&behind, "applied snapshot");
+        snapshots_received += count_in_log(&lagging, format_log_text);
+        installs += count_in_log(&lagging, "applied snapshot");
     }
-    println!("{cuts_done} power cuts, {received} snapshots came, {installs} of them without a cut");
-    assert!(received > 0, "all came by the log");
+    println!(
+        "{cuts_done} power cuts, {snapshots_received} snapshots came, {installs} of them without a cut"
+    );
+    assert!(snapshots_received > 0, "all came by the log");
 }

@@ -26,6 +26,7 @@ fn assert_success(output: &Output) {
     assert!(output.status.success(), "{error}");
 }
 
+/// Reads the log from the snapshot record `start` with etcd's package. Returns `waltool`'s JSON, or its error message.
 fn read_with_etcd(dir: &Path, start: SnapshotMark) -> Result<Value, String> {
     let SnapshotMark { index, term } = start;
     let [index, term] = [index, term].map(|n| n.to_string());
@@ -39,40 +40,44 @@ fn read_with_etcd(dir: &Path, start: SnapshotMark) -> Result<Value, String> {
 
 const BEGINNING: SnapshotMark = SnapshotMark { index: 0, term: 0 };
 
-/// Reads the log for an applied index of `applied_index`, also in the output format of `waltool`.
+/// Reads the log as a member with this applied index would. Also returns the result in `waltool`'s JSON format.
 fn read_with_cairn(dir: &Path, applied_index: u64) -> (Recovered, Value) {
     let (wal, recovered) = open(dir, applied_index);
     let from = recovered.start.mark.index + 1;
     let to = wal.last_index() + 1;
     let entries = wal.reader().read(from, to, usize::MAX).unwrap();
-    // Recovery returns the newest of these entries.
+    // The entries that recovery returns must be a suffix of the whole log.
     assert!(entries.ends_with(&recovered.entries));
     assert_eq!(wal.metadata(), recovered.metadata);
     drop(wal);
-    let owner = retry_while_locked(|| Wal::metadata_of(&OsVfs::new(), dir)).unwrap();
-    assert_eq!(owner, recovered.metadata);
-    let entry = |entry: &Entry| {
+    let metadata = retry_while_locked(|| Wal::metadata_of(&OsVfs::new(), dir)).unwrap();
+    assert_eq!(metadata, recovered.metadata);
+    let entry_json = |entry: &Entry| {
         let data = entry.data.clone().unwrap_or_default();
         let sum = hex::encode(Sha256::digest(&data));
         json!({"term": entry.term, "index": entry.index, "size": data.len(), "sum": sum})
     };
-    let mark = |mark: &SnapshotMark| json!({"index": mark.index, "term": mark.term});
-    let all = json!({
+    let mark_json = |mark: &SnapshotMark| json!({"index": mark.index, "term": mark.term});
+    let log_json = json!({
         "node_id": recovered.metadata.node_id,
         "cluster_id": recovered.metadata.cluster_id,
         "term": recovered.hard_state.term,
         "vote": recovered.hard_state.vote,
         "commit": recovered.hard_state.commit,
-        "entries": entries.iter().map(entry).collect::<Vec<_>>(),
-        "marks": recovered.marks.iter().map(mark).collect::<Vec<_>>(),
+        "entries": entries.iter().map(entry_json).collect::<Vec<_>>(),
+        "marks": recovered.marks.iter().map(mark_json).collect::<Vec<_>>(),
     });
-    (recovered, all)
+    (recovered, log_json)
 }
 
-/// Asserts that both sides read the same, from the snapshot that we choose for an applied index of `applied_index`.
-fn both_read(dir: &Path, applied_index: u64) -> Recovered {
-    let (recovered, ours) = read_with_cairn(dir, applied_index);
-    assert_eq!(read_with_etcd(dir, recovered.start.mark).unwrap(), ours);
+/// Reads the log with Cairn and with etcd, from the snapshot record that Cairn chooses for `applied_index`. Asserts
+/// that both read the same, and returns it.
+fn read_with_cairn_and_etcd_at(dir: &Path, applied_index: u64) -> Recovered {
+    let (recovered, cairn_json) = read_with_cairn(dir, applied_index);
+    assert_eq!(
+        read_with_etcd(dir, recovered.start.mark).unwrap(),
+        cairn_json
+    );
     recovered
 }
 
@@ -82,15 +87,18 @@ const OPTIONS: Options = Options {
 };
 
 fn open(dir: &Path, applied_index: u64) -> (Wal<OsVfs>, Recovered) {
-    try_open(dir, applied_index).unwrap()
+    try_open_at_applied_index(dir, applied_index).unwrap()
 }
 
-fn try_open(dir: &Path, applied_index: u64) -> Result<(Wal<OsVfs>, Recovered), wal::Error> {
+fn try_open_at_applied_index(
+    dir: &Path,
+    applied_index: u64,
+) -> Result<(Wal<OsVfs>, Recovered), wal::Error> {
     retry_while_locked(|| Wal::open(Arc::new(OsVfs::new()), dir, applied_index, OPTIONS))
 }
 
-/// Retries while a file is locked. Other tests in this process start programs, which hold our open files between fork
-/// and exec, even those that we close meanwhile.
+/// Retries while a file is locked. When another test forks, the child inherits our file locks until it calls exec,
+/// so a lock can outlive the `Wal` that we have closed.
 fn retry_while_locked<T>(call: impl Fn() -> Result<T, wal::Error>) -> Result<T, wal::Error> {
     let began = Instant::now();
     loop {
@@ -106,10 +114,11 @@ fn retry_while_locked<T>(call: impl Fn() -> Result<T, wal::Error>) -> Result<T, 
     }
 }
 
+/// Appends entries with these indexes. Each entry is longer than the last, and half of the log counts as committed.
 fn append(wal: &mut Wal<OsVfs>, indexes: std::ops::RangeInclusive<u64>, term: u64) {
     for index in indexes {
         let entry = Entry {
-            r#type: Some(0),
+            r#type: Some(proto::raftpb::EntryType::EntryNormal as i32),
             term: Some(term),
             index: Some(index),
             data: Some(format!("{index} ").repeat(index as usize).into()),
@@ -119,11 +128,12 @@ fn append(wal: &mut Wal<OsVfs>, indexes: std::ops::RangeInclusive<u64>, term: u6
             vote: Some(3),
             commit: Some(index / 2),
         };
-        wal.append(&[entry], Some(&state), true).unwrap();
+        let must_sync = true;
+        wal.append(&[entry], Some(&state), must_sync).unwrap();
     }
 }
 
-fn segments(dir: &Path) -> usize {
+fn segment_count(dir: &Path) -> usize {
     fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().path())
@@ -131,24 +141,25 @@ fn segments(dir: &Path) -> usize {
         .count()
 }
 
-const OWNER: Metadata = Metadata {
+/// The member and cluster that the logs belong to.
+const METADATA: Metadata = Metadata {
     node_id: 0x8e9e_05c5_2164_694d,
     cluster_id: 0xcdf8_1819_4e3a_8c32,
 };
 
 fn create(dir: &Path) -> Wal<OsVfs> {
-    Wal::create(Arc::new(OsVfs::new()), dir, OWNER, OPTIONS).unwrap()
+    Wal::create(Arc::new(OsVfs::new()), dir, METADATA, OPTIONS).unwrap()
 }
 
 fn members() -> ConfState {
     ConfState {
-        voters: vec![OWNER.node_id],
+        voters: vec![METADATA.node_id],
         auto_leave: Some(false),
         ..ConfState::default()
     }
 }
 
-fn mark(index: u64, term: u64) -> SnapshotMark {
+fn snapshot_mark(index: u64, term: u64) -> SnapshotMark {
     SnapshotMark { index, term }
 }
 
@@ -160,17 +171,22 @@ fn etcd_reads_our_log() {
     append(&mut wal, 1..=120, 1);
     // A new leader replaces the tail, a snapshot covers the first entries, and the process restarts.
     append(&mut wal, 100..=130, 2);
-    wal.save_snapshot_mark(mark(60, 1), members()).unwrap();
+    wal.save_snapshot_mark(snapshot_mark(60, 1), members())
+        .unwrap();
     drop(wal);
     let (mut wal, _) = open(&dir, 0);
     append(&mut wal, 131..=140, 3);
     drop(wal);
-    assert!(segments(&dir) > 3, "the log was never cut");
+    assert!(segment_count(&dir) > 3, "the log was never cut");
 
-    let ours = both_read(&dir, 0);
-    assert_eq!(ours.entries.len(), 140);
-    assert_eq!(ours.marks.len(), 2);
-    assert_eq!(both_read(&dir, 60).entries.len(), 80);
+    // The whole log has 140 entries and two snapshot records: the initial one, and the one at index 60.
+    let recovered = read_with_cairn_and_etcd_at(&dir, 0);
+    assert_eq!(recovered.entries.len(), 140);
+    assert_eq!(recovered.marks.len(), 2);
+    assert_eq!(
+        read_with_cairn_and_etcd_at(&dir, 60).entries.len(),
+        140 - 60
+    );
 }
 
 /// The log is truncated repeatedly between restarts, and reset twice: at a snapshot beyond its end, and at one that
@@ -181,32 +197,40 @@ fn etcd_reads_our_truncated_and_reset_log() {
     let dir = folder.path().join("wal");
     let mut wal = create(&dir);
     let path = dir.to_str().unwrap();
-    for round in 1..=5 {
+    for round_term in 1..=5 {
         let first = wal.last_index() + 1;
-        append(&mut wal, first..=first + 59, round);
-        // Not committed, and replaced.
-        append(&mut wal, first + 40..=first + 69, round + 1);
-        let snapshot = mark(first + 20, round);
-        let before = segments(&dir);
+        append(&mut wal, first..=first + 59, round_term);
+        // A new leader replaces the last 20 entries with 30 of its own. Then a snapshot allows a truncation.
+        append(&mut wal, first + 40..=first + 69, round_term + 1);
+        let snapshot = snapshot_mark(first + 20, round_term);
+        let before = segment_count(&dir);
         wal.save_snapshot_mark(snapshot, members()).unwrap();
         let released = wal.release(snapshot.index - 3).unwrap();
-        assert!(released.segments > 0 || round == 1, "nothing to drop");
-        assert_eq!(segments(&dir), before - released.segments);
+        assert!(released.segments > 0 || round_term == 1, "nothing to drop");
+        assert_eq!(segment_count(&dir), before - released.segments);
         drop(wal);
-        let ours = both_read(&dir, snapshot.index + 5);
+        let recovered = read_with_cairn_and_etcd_at(&dir, snapshot.index + 5);
         assert_eq!(
-            (ours.start.mark, ours.start.conf_state),
+            (recovered.start.mark, recovered.start.conf_state),
             (snapshot, members())
         );
-        assert_eq!(ours.entries.len(), 49);
+        // The snapshot is at `first + 20`, and the log ends at `first + 69`.
+        assert_eq!(recovered.entries.len(), 49);
 
+        // etcd appends 7 entries.
         let [index, term] = [snapshot.index, snapshot.term].map(|n| n.to_string());
         assert_success(&waltool(&["append", path, &index, &term, "7"]));
-        assert_eq!(both_read(&dir, snapshot.index).entries.len(), 56);
+        assert_eq!(
+            read_with_cairn_and_etcd_at(&dir, snapshot.index)
+                .entries
+                .len(),
+            49 + 7
+        );
         wal = open(&dir, snapshot.index).0;
     }
 
     let last = wal.last_index();
+    // Restarts the log at a snapshot, checks that both sides read no entries after it, and reopens it.
     let reset_to = |mut wal: Wal<OsVfs>, snapshot: SnapshotMark| {
         let state = HardState {
             term: Some(snapshot.term),
@@ -215,124 +239,170 @@ fn etcd_reads_our_truncated_and_reset_log() {
         };
         wal.restart_at(snapshot, members(), &state).unwrap();
         drop(wal);
-        let ours = both_read(&dir, snapshot.index);
-        assert_eq!((ours.start.mark, ours.entries.len()), (snapshot, 0));
-        assert_eq!(ours.start.conf_state, members());
+        let recovered = read_with_cairn_and_etcd_at(&dir, snapshot.index);
+        assert_eq!(
+            (recovered.start.mark, recovered.entries.len()),
+            (snapshot, 0)
+        );
+        assert_eq!(recovered.start.conf_state, members());
         open(&dir, snapshot.index).0
     };
 
-    let beyond_end = mark(last + 500, 8);
-    let mut wal = reset_to(wal, beyond_end);
-    append(&mut wal, beyond_end.index + 1..=last + 560, beyond_end.term);
-
-    // The entries that this snapshot replaces are still in the log, but are not visible.
-    let divergent = mark(last + 520, 9);
-    let mut wal = reset_to(wal, divergent);
-    assert!(segments(&dir) > 3);
+    let snapshot_beyond_end = snapshot_mark(last + 500, 8);
+    let mut wal = reset_to(wal, snapshot_beyond_end);
     append(
         &mut wal,
-        divergent.index + 1..=divergent.index + 2,
-        divergent.term,
+        snapshot_beyond_end.index + 1..=last + 560,
+        snapshot_beyond_end.term,
+    );
+
+    // The entries that this snapshot replaces are still in the log, but are not visible.
+    let divergent_snapshot = snapshot_mark(last + 520, 9);
+    let mut wal = reset_to(wal, divergent_snapshot);
+    assert!(segment_count(&dir) > 3);
+    append(
+        &mut wal,
+        divergent_snapshot.index + 1..=divergent_snapshot.index + 2,
+        divergent_snapshot.term,
     );
     drop(wal);
-    assert_eq!(both_read(&dir, divergent.index).entries.len(), 2);
+    assert_eq!(
+        read_with_cairn_and_etcd_at(&dir, divergent_snapshot.index)
+            .entries
+            .len(),
+        2
+    );
 
-    let (mut wal, _) = open(&dir, divergent.index);
-    while wal.release(divergent.index).unwrap().more {}
-    assert_eq!(segments(&dir), 1);
+    // Delete all older segments. The two entries remain, and etcd appends 40 more.
+    let (mut wal, _) = open(&dir, divergent_snapshot.index);
+    while wal.release(divergent_snapshot.index).unwrap().more {}
+    assert_eq!(segment_count(&dir), 1);
     drop(wal);
-    assert_eq!(both_read(&dir, divergent.index).entries.len(), 2);
-    let [index, term] = [divergent.index, divergent.term].map(|n| n.to_string());
+    assert_eq!(
+        read_with_cairn_and_etcd_at(&dir, divergent_snapshot.index)
+            .entries
+            .len(),
+        2
+    );
+    let [index, term] = [divergent_snapshot.index, divergent_snapshot.term].map(|n| n.to_string());
     assert_success(&waltool(&["append", path, &index, &term, "40"]));
-    assert_eq!(both_read(&dir, u64::MAX).entries.len(), 42);
+    assert_eq!(
+        read_with_cairn_and_etcd_at(&dir, u64::MAX).entries.len(),
+        2 + 40
+    );
 }
 
 #[test]
 fn we_read_and_append_to_etcd_log() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("wal");
+    // etcd writes 150 entries, and Cairn appends 50.
     assert_success(&waltool(&["write", dir.to_str().unwrap(), "150"]));
-    assert!(segments(&dir) > 3, "etcd never cut it");
+    assert!(segment_count(&dir) > 3, "etcd never cut it");
 
-    assert_eq!(both_read(&dir, u64::MAX).entries.len(), 150);
+    assert_eq!(
+        read_with_cairn_and_etcd_at(&dir, u64::MAX).entries.len(),
+        150
+    );
     let (mut wal, _) = open(&dir, u64::MAX);
     append(&mut wal, 151..=200, 4);
     drop(wal);
-    assert_eq!(both_read(&dir, u64::MAX).entries.len(), 200);
+    assert_eq!(
+        read_with_cairn_and_etcd_at(&dir, u64::MAX).entries.len(),
+        200
+    );
 }
 
-/// The last snapshot record is far ahead of the log: the hard state that would have committed it was never written.
+/// etcd's log ends with a snapshot record far ahead of its entries. The hard state that would have committed that
+/// record was never written, so it must be ignored.
 #[test]
 fn we_read_truncated_etcd_log() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("wal");
     let path = dir.to_str().unwrap();
+    // etcd writes 230 entries with snapshot records, and purges the oldest segments.
     assert_success(&waltool(&["truncate", path, "230"]));
-    let first = fs::read_dir(&dir)
+    let oldest_segment = fs::read_dir(&dir)
         .unwrap()
-        .map(|f| f.unwrap().file_name())
+        .map(|entry| entry.unwrap().file_name())
         .min()
         .unwrap();
+    // A segment's name begins with its sequence number in 16 hex digits.
     assert!(
-        !first.to_str().unwrap().starts_with(&"0".repeat(16)),
-        "never purged: {first:?}"
+        !oldest_segment
+            .to_str()
+            .unwrap()
+            .starts_with(&"0".repeat(16)),
+        "never purged: {oldest_segment:?}"
     );
 
-    let newest = both_read(&dir, u64::MAX);
-    assert_eq!(newest.start.mark, mark(215, 5));
+    // `waltool` wrote 230 entries, and its last valid snapshot records are at 195 and 215. Index 100 is purged.
+    let newest = read_with_cairn_and_etcd_at(&dir, u64::MAX);
+    assert_eq!(newest.start.mark, snapshot_mark(215, 5));
     assert_eq!(newest.start.conf_state.voters, [7, 215]);
     assert_eq!(newest.entries.len(), 15);
-    assert_eq!(both_read(&dir, 214).start.mark, mark(195, 4));
-    let refused = try_open(&dir, 100).err().unwrap();
+    assert_eq!(
+        read_with_cairn_and_etcd_at(&dir, 214).start.mark,
+        snapshot_mark(195, 4)
+    );
+    let refused = try_open_at_applied_index(&dir, 100).err().unwrap();
     assert!(
         refused.to_string().contains("snapshot not found"),
         "{refused}"
     );
 
-    // Append past the index of the ignored record.
+    // Append past the index of the ignored record. Both sides must then start at Cairn's new snapshot record.
     let (mut wal, _) = open(&dir, 230);
     append(&mut wal, 231..=300, 6);
-    wal.save_snapshot_mark(mark(250, 6), members()).unwrap();
+    wal.save_snapshot_mark(snapshot_mark(250, 6), members())
+        .unwrap();
     while wal.release(250).unwrap().more {}
     drop(wal);
-    assert_eq!(both_read(&dir, u64::MAX).start.mark, mark(250, 6));
+    assert_eq!(
+        read_with_cairn_and_etcd_at(&dir, u64::MAX).start.mark,
+        snapshot_mark(250, 6)
+    );
 }
 
 #[test]
 fn we_read_etcd_log_after_received_snapshot() {
     let folder = tempfile::tempdir().unwrap();
-    // A log of 60 entries, then a snapshot of term 3, then more entries.
-    let receive = |name: String, index: u64, entries: &str| {
+    // Lets etcd write 60 entries, then a received snapshot of term 3 at `index`, then `entry_count` more entries.
+    let write_log = |name: String, index: u64, entry_count: &str| {
         let dir = folder.path().join(name);
         let index = index.to_string();
         let path = dir.to_str().unwrap();
-        assert_success(&waltool(&["receive", path, "60", &index, "3", entries]));
+        assert_success(&waltool(&["receive", path, "60", &index, "3", entry_count]));
         dir
     };
 
     // Snapshots just after the end of the log, and far beyond it.
     for index in [61, 400] {
-        let dir = receive(format!("wal{index}"), index, "10");
-        let ours = both_read(&dir, index);
-        assert_eq!((ours.start.mark, ours.entries.len()), (mark(index, 3), 10));
-        let refused = try_open(&dir, index - 1);
+        let dir = write_log(format!("wal{index}"), index, "10");
+        let recovered = read_with_cairn_and_etcd_at(&dir, index);
+        assert_eq!(
+            (recovered.start.mark, recovered.entries.len()),
+            (snapshot_mark(index, 3), 10)
+        );
+        let refused = try_open_at_applied_index(&dir, index - 1);
         assert!(refused.is_err(), "entries are missing");
     }
 
     // A snapshot that replaces the last entries.
-    let dir = receive("wal".to_owned(), 45, "10");
-    let ours = both_read(&dir, 45);
-    let terms: Vec<_> = ours.entries.iter().map(|e| e.term.unwrap()).collect();
+    let dir = write_log("wal".to_owned(), 45, "10");
+    let recovered = read_with_cairn_and_etcd_at(&dir, 45);
+    let terms: Vec<_> = recovered.entries.iter().map(|e| e.term.unwrap()).collect();
     assert_eq!(terms, [3; 10]);
 
-    // Until new entries are written, etcd returns the stale ones after the snapshot, which raft must not see.
-    let dir = receive("none".to_owned(), 45, "0");
-    let read_by_etcd = read_with_etcd(&dir, mark(45, 3)).unwrap();
+    // Until new entries are written, etcd returns the stale entries 46 to 60. Cairn hides them, as raft must not see
+    // them.
+    let dir = write_log("none".to_owned(), 45, "0");
+    let read_by_etcd = read_with_etcd(&dir, snapshot_mark(45, 3)).unwrap();
     assert_eq!(read_by_etcd["entries"].as_array().unwrap().len(), 15);
     let (_, recovered) = open(&dir, 45);
     assert_eq!(
         (recovered.start.mark, recovered.entries.len()),
-        (mark(45, 3), 0)
+        (snapshot_mark(45, 3), 0)
     );
 }
 
@@ -343,18 +413,18 @@ async fn we_read_log_of_real_etcd() {
     let flags = ["--snapshot-count=10", "--max-wals=1", "--unsafe-no-fsync"];
     let mut server = e2e::Server::start(e2e::Kind::Etcd, folder.path(), &flags);
     let dir = folder.path().join("data/member/wal");
-    // Three segments of 64,000,000 bytes and a part of the fourth.
+    // 220 MiB fill three of etcd's segments of 64,000,000 bytes, and a part of the fourth.
     let value = "x".repeat(1 << 20);
     for n in 0..220 {
         e2e::client::put(server.url(), &format!("key{}", n % 4), &value).await;
     }
 
     server.stop();
-    let before = segments(&dir);
+    let segments_before = segment_count(&dir);
     // etcd purges segments when it starts, and then every 30 s.
     server.restart();
     let began = std::time::Instant::now();
-    while segments(&dir) == before {
+    while segment_count(&dir) == segments_before {
         assert!(
             began.elapsed() < std::time::Duration::from_secs(60),
             "nothing is purged"
@@ -368,30 +438,32 @@ async fn we_read_log_of_real_etcd() {
     // Kill it, so that the end of the log is not closed cleanly.
     server.kill();
 
-    let newest = both_read(&dir, u64::MAX);
+    // With a snapshot every 10 entries, the newest one is near the end of the 340 puts.
+    let newest = read_with_cairn_and_etcd_at(&dir, u64::MAX);
     assert!(
         newest.marks.len() == 1 && newest.start.mark.index > 300,
         "{:?}",
         newest.start
     );
     assert!(!newest.start.conf_state.voters.is_empty());
-    let older = both_read(&dir, newest.start.mark.index - 1);
+    let older = read_with_cairn_and_etcd_at(&dir, newest.start.mark.index - 1);
     assert!(older.start.mark.index < newest.start.mark.index);
-    let refused = try_open(&dir, 0);
+    let refused = try_open_at_applied_index(&dir, 0);
     assert!(refused.is_err(), "the beginning was purged");
 
+    // Cairn appends to etcd's log and truncates it, and etcd still reads the result.
     let snapshot = newest.start.mark;
     let (mut wal, _) = open(&dir, snapshot.index);
     let last = wal.last_index();
     append(&mut wal, last + 1..=last + 50, snapshot.term);
-    wal.save_snapshot_mark(mark(last, snapshot.term), members())
+    wal.save_snapshot_mark(snapshot_mark(last, snapshot.term), members())
         .unwrap();
     while wal.release(last).unwrap().more {}
     drop(wal);
-    assert_eq!(both_read(&dir, last).entries.len(), 50);
+    assert_eq!(read_with_cairn_and_etcd_at(&dir, last).entries.len(), 50);
 }
 
-/// The comparison would prove nothing if etcd's side accepted anything.
+/// A control test: comparing with etcd would prove nothing if `waltool` accepted every log.
 #[test]
 fn etcd_and_we_refuse_damaged_log() {
     let folder = tempfile::tempdir().unwrap();
@@ -399,14 +471,18 @@ fn etcd_and_we_refuse_damaged_log() {
     waltool(&["write", dir.to_str().unwrap(), "30"]);
     let file = dir.join("0000000000000000-0000000000000000.wal");
     let mut bytes = fs::read(&file).unwrap();
-    // Damage the data of the last entry, so that only its CRC detects it.
-    let data = [b'a' + 10; 90];
-    let offset = bytes.windows(90).position(|window| window == data).unwrap();
+    // Flip a bit in the data of the last entry, which only its CRC can detect. `waltool` fills that entry with these
+    // bytes.
+    let last_entry_data = [b'a' + 10; 90];
+    let offset = bytes
+        .windows(last_entry_data.len())
+        .position(|window| window == last_entry_data)
+        .unwrap();
     bytes[offset + 45] ^= 1;
     fs::write(&file, bytes).unwrap();
     let error = read_with_etcd(&dir, BEGINNING).unwrap_err();
     assert!(error.contains("crc mismatch"), "{error}");
-    let ours = try_open(&dir, 0);
-    let error = ours.err().unwrap().to_string();
+    let opened = try_open_at_applied_index(&dir, 0);
+    let error = opened.err().unwrap().to_string();
     assert!(error.contains("crc mismatch"), "{error}");
 }

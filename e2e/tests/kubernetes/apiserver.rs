@@ -20,11 +20,10 @@ use tokio::time::{Instant, sleep};
 /// The namespace of all objects.
 const NAMESPACE: &str = "default";
 /// The number of concurrent creates.
-const CREATORS: usize = 16;
-/// The poll interval.
+const CONCURRENT_CREATES: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A client of a kube-apiserver, as soon as that is ready.
+/// Waits until a kube-apiserver is ready, and returns a client for it.
 async fn wait_ready(server: &mut ApiServer) -> Result<Client> {
     let config = Kubeconfig::read_from(server.kubeconfig())?;
     let mut config = Config::from_custom_kubeconfig(config, &KubeConfigOptions::default()).await?;
@@ -61,7 +60,7 @@ async fn start_apiserver(
     Ok((server, client))
 }
 
-/// An object with a label and a value.
+/// A ConfigMap with the label `step=<label>` and the data `v: <value>`.
 fn config_map(name: &str, label: &str, value: &str) -> ConfigMap {
     ConfigMap {
         metadata: ObjectMeta {
@@ -74,23 +73,26 @@ fn config_map(name: &str, label: &str, value: &str) -> ConfigMap {
     }
 }
 
-/// Creates objects, `CREATORS` at once, and retries each until it exists. Returns the number of failed attempts.
+/// Creates objects concurrently, and retries each until it exists. Returns the number of failed attempts.
 async fn create_all(objects: &Api<ConfigMap>, all: Vec<ConfigMap>) -> Result<usize> {
     stream::iter(all)
         .map(async |item: ConfigMap| create(objects, &item).await)
-        .buffer_unordered(CREATORS)
-        .try_fold(0, async |sum, n| Ok(sum + n))
+        .buffer_unordered(CONCURRENT_CREATES)
+        .try_fold(0, async |sum, failed| Ok(sum + failed))
         .await
 }
 
+/// Creates one object, with retries. Returns the number of failed attempts.
 async fn create(objects: &Api<ConfigMap>, item: &ConfigMap) -> Result<usize> {
     let began = Instant::now();
-    for failed in 0.. {
+    for failed_attempts in 0.. {
         match objects.create(&PostParams::default(), item).await {
-            Ok(_) => return Ok(failed),
+            Ok(_) => return Ok(failed_attempts),
             // An earlier attempt with an unknown outcome has succeeded.
-            Err(kube::Error::Api(status)) if failed > 0 && status.reason == "AlreadyExists" => {
-                return Ok(failed);
+            Err(kube::Error::Api(status))
+                if failed_attempts > 0 && status.reason == "AlreadyExists" =>
+            {
+                return Ok(failed_attempts);
             }
             Err(error) if began.elapsed() > LIMIT => {
                 return Err(error).context("an object cannot be created");
@@ -98,5 +100,5 @@ async fn create(objects: &Api<ConfigMap>, item: &ConfigMap) -> Result<usize> {
             Err(_) => sleep(POLL_INTERVAL).await,
         }
     }
-    bail!("unreachable: the loop has no end")
+    bail!("unreachable: the loop never breaks")
 }

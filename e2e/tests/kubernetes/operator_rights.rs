@@ -11,7 +11,7 @@ use std::{
 
 use e2e::{
     Collector, Kind, Process, Server, free_port,
-    k8s::{ApiServer, helm},
+    k8s::{ApiServer, build_helm},
     process::page,
     root, target_folder,
 };
@@ -28,29 +28,33 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 /// Timeout for any successful step on a busy machine.
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-async fn eventually<T>(what: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
+/// Polls until there is a result, and panics with `failure_message` on timeout.
+async fn eventually<T>(failure_message: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
     let began = Instant::now();
     loop {
         if let Some(found) = poll().await {
             return found;
         }
-        assert!(began.elapsed() < LIMIT, "{what}");
+        assert!(began.elapsed() < TIMEOUT, "{failure_message}");
         sleep(POLL_INTERVAL).await;
     }
 }
 
-struct Cluster {
+/// A kube-apiserver without nodes, and an administrator's client for it.
+struct ControlPlane {
     server: ApiServer,
     client: Client,
 }
 
-impl Cluster {
+impl ControlPlane {
     async fn start(folder: &Path, store: &Server) -> Self {
-        let owners = "--enable-admission-plugins=OwnerReferencesPermissionEnforcement";
-        let server = ApiServer::start(folder, &[store.url()], &[owners]).unwrap();
+        let enforce_owner_permissions =
+            "--enable-admission-plugins=OwnerReferencesPermissionEnforcement";
+        let server =
+            ApiServer::start(folder, &[store.url()], &[enforce_owner_permissions]).unwrap();
         let config = Kubeconfig::read_from(server.kubeconfig()).unwrap();
         let options = KubeConfigOptions::default();
         let config = Config::from_custom_kubeconfig(config, &options)
@@ -65,9 +69,10 @@ impl Cluster {
         Self { server, client }
     }
 
+    /// Posts an object to `path`, and retries until the API server accepts it.
     async fn create(&self, path: &str, object: Value) {
-        let what = format!("{path} takes no {object}");
-        eventually(&what, async || {
+        let failure_message = format!("{path} rejects {object}");
+        eventually(&failure_message, async || {
             let body = serde_json::to_vec(&object).unwrap();
             let request = http::Request::post(path)
                 .header("content-type", "application/json")
@@ -78,10 +83,11 @@ impl Cluster {
         .await;
     }
 
-    /// Installs the chart, and runs the operator with the chart's service account.
+    /// Installs the chart, and runs the operator locally with the chart's ServiceAccount. Returns the process
+    /// and its metrics port.
     async fn start_operator(&self, folder: &Path, namespace: &str, values: &str) -> (Process, u16) {
         let chart = root().join("charts/cairn-operator");
-        let installed = Command::new(helm().unwrap())
+        let installed = Command::new(build_helm().unwrap())
             .args(["install", "cairn-operator", "--namespace", namespace])
             .args(["--set", values])
             .arg(chart)
@@ -92,6 +98,7 @@ impl Cluster {
         let errors = String::from_utf8_lossy(&installed.stderr);
         assert!(installed.status.success(), "{errors}");
 
+        // Write a kubeconfig in which the administrator impersonates the Deployment's ServiceAccount.
         let deployments: Api<Deployment> = Api::namespaced(self.client.clone(), namespace);
         let deployment = deployments.get("cairn-operator").await.unwrap();
         let pod = deployment.spec.unwrap().template.spec.unwrap();
@@ -103,6 +110,7 @@ impl Cluster {
         let kubeconfig = folder.join(format!("{namespace}.kubeconfig"));
         fs::write(&kubeconfig, config.to_string()).unwrap();
 
+        // Give the process the container's environment, with a local metrics address.
         let port = free_port();
         let variables = pod.containers[0]
             .env
@@ -132,7 +140,7 @@ impl Cluster {
         )
     }
 
-    /// Creates an EtcdCluster.
+    /// Creates the EtcdCluster `db`, which accepts the tokens of ServiceAccounts.
     async fn create_etcd_cluster(&self, namespace: &str) {
         let path = format!("/apis/cairn.dev/v1alpha1/namespaces/{namespace}/etcdclusters");
         let cluster = json!({
@@ -142,8 +150,8 @@ impl Cluster {
         self.create(&path, cluster).await;
     }
 
-    /// Waits until the members of a cluster have the keys of ServiceAccounts.
-    async fn wait_for_keys(&self, namespace: &str) {
+    /// Waits until the operator has copied the keys that sign ServiceAccount tokens into the cluster's ConfigMap.
+    async fn wait_for_service_account_keys(&self, namespace: &str) {
         let maps: Api<ConfigMap> = Api::namespaced(self.client.clone(), namespace);
         eventually("the keys of ServiceAccounts are not copied", async || {
             maps.get_opt("db-access")
@@ -166,9 +174,9 @@ impl Cluster {
     }
 }
 
-/// Requests that were rejected for lack of permission.
-fn forbidden_requests(port: u16) -> Vec<String> {
-    let (_, metrics) = page(port, "/metrics").unwrap();
+/// The operator's metrics lines that count requests which the API server rejected with 403 Forbidden.
+fn forbidden_requests(metrics_port: u16) -> Vec<String> {
+    let (_, metrics) = page(metrics_port, "/metrics").unwrap();
     assert!(
         metrics.contains("cairn_operator_api_requests_total"),
         "{metrics}"
@@ -184,77 +192,83 @@ fn forbidden_requests(port: u16) -> Vec<String> {
 async fn chart_permissions_allow_every_request() {
     let folder = tempfile::tempdir().unwrap();
     let store = Server::start(Kind::Cairn, folder.path(), &[]);
-    let cluster = Cluster::start(&folder.path().join("kubernetes"), &store).await;
+    let control_plane = ControlPlane::start(&folder.path().join("kubernetes"), &store).await;
     for name in ["everywhere", "named", "orders", "shop"] {
         let namespace = json!({
             "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name },
         });
-        cluster.create("/api/v1/namespaces", namespace).await;
+        control_plane.create("/api/v1/namespaces", namespace).await;
     }
 
-    let (mut first, port) = cluster
+    // The first operator has permissions in all namespaces.
+    let (mut cluster_wide_operator, metrics_port) = control_plane
         .start_operator(folder.path(), "everywhere", "replicas=1")
         .await;
-    first.wait_for("acquired the lease");
-    cluster.create_etcd_cluster("orders").await;
-    let what = "no member is made with the ClusterRole";
-    eventually(what, async || {
-        (cluster.count_stateful_sets("orders").await == 1).then_some(())
+    cluster_wide_operator.wait_for("acquired the lease");
+    control_plane.create_etcd_cluster("orders").await;
+    let failure_message = "no member was created with the ClusterRole";
+    eventually(failure_message, async || {
+        (control_plane.count_stateful_sets("orders").await == 1).then_some(())
     })
     .await;
-    cluster.wait_for_keys("orders").await;
+    control_plane.wait_for_service_account_keys("orders").await;
     assert_eq!(
-        forbidden_requests(port),
+        forbidden_requests(metrics_port),
         Vec::<String>::new(),
         "{}",
-        first.log()
+        cluster_wide_operator.log()
     );
 
     // The series of a deleted cluster are removed. Otherwise its alerts would keep firing.
     let has_series = || {
-        page(port, "/metrics")
-            .unwrap()
-            .1
-            .contains("namespace=\"orders\"")
+        let (_, metrics) = page(metrics_port, "/metrics").unwrap();
+        metrics.contains("namespace=\"orders\"")
     };
     assert!(has_series());
-    let clusters = "/apis/cairn.dev/v1alpha1/namespaces/orders/etcdclusters/db";
-    let delete = http::Request::delete(clusters).body(Vec::new()).unwrap();
-    cluster.client.request::<Value>(delete).await.unwrap();
-    eventually("its series stay", async || (!has_series()).then_some(())).await;
-    first.kill();
+    let cluster_path = "/apis/cairn.dev/v1alpha1/namespaces/orders/etcdclusters/db";
+    let delete = http::Request::delete(cluster_path)
+        .body(Vec::new())
+        .unwrap();
+    control_plane.client.request::<Value>(delete).await.unwrap();
+    eventually("its metrics are still exported", async || {
+        (!has_series()).then_some(())
+    })
+    .await;
+    cluster_wide_operator.kill();
 
     // A second operator, which has permissions in one namespace and ignores the others. It works without the CRDs of
     // users and roles, which an administrator may not have installed yet.
     for kind in ["etcdusers", "etcdroles"] {
         let crd =
             format!("/apis/apiextensions.k8s.io/v1/customresourcedefinitions/{kind}.cairn.dev");
-        eventually("a CRD stays", async || {
+        eventually("a CRD still exists", async || {
             let delete = http::Request::delete(&crd).body(Vec::new()).unwrap();
-            let deleted = cluster.client.request::<Value>(delete).await;
+            let deleted = control_plane.client.request::<Value>(delete).await;
             matches!(deleted, Err(kube::Error::Api(status)) if status.is_not_found()).then_some(())
         })
         .await;
     }
 
     let values = "crds.enabled=false,watchNamespaces={shop}";
-    let (mut second, port) = cluster.start_operator(folder.path(), "named", values).await;
-    second.wait_for("acquired the lease");
-    cluster.create_etcd_cluster("named").await;
-    cluster.create_etcd_cluster("shop").await;
-    let what = "no member is made with the Role";
-    eventually(what, async || {
-        (cluster.count_stateful_sets("shop").await == 1).then_some(())
+    let (mut namespaced_operator, metrics_port) = control_plane
+        .start_operator(folder.path(), "named", values)
+        .await;
+    namespaced_operator.wait_for("acquired the lease");
+    control_plane.create_etcd_cluster("named").await;
+    control_plane.create_etcd_cluster("shop").await;
+    let failure_message = "no member was created with the Role";
+    eventually(failure_message, async || {
+        (control_plane.count_stateful_sets("shop").await == 1).then_some(())
     })
     .await;
-    cluster.wait_for_keys("shop").await;
+    control_plane.wait_for_service_account_keys("shop").await;
     assert_eq!(
-        forbidden_requests(port),
+        forbidden_requests(metrics_port),
         Vec::<String>::new(),
         "{}",
-        second.log()
+        namespaced_operator.log()
     );
-    assert_eq!(cluster.count_stateful_sets("named").await, 0);
+    assert_eq!(control_plane.count_stateful_sets("named").await, 0);
 }
 
 /// An attribute of a span, as text.
@@ -272,27 +286,27 @@ fn attribute_text(span: &Span, key: &str) -> String {
 async fn reconciliations_are_traced_to_collector() {
     let folder = tempfile::tempdir().unwrap();
     let store = Server::start(Kind::Cairn, folder.path(), &[]);
-    let cluster = Cluster::start(&folder.path().join("kubernetes"), &store).await;
+    let control_plane = ControlPlane::start(&folder.path().join("kubernetes"), &store).await;
     let namespace =
         json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": "traced" } });
-    cluster.create("/api/v1/namespaces", namespace).await;
-    let port = free_port();
-    let (collector, serving) = Collector::serve(port).await.unwrap();
-    let values = format!("replicas=1,tracing.address=127.0.0.1:{port}");
-    let (mut operator, _) = cluster
+    control_plane.create("/api/v1/namespaces", namespace).await;
+    let collector_port = free_port();
+    let (collector, collector_task) = Collector::serve(collector_port).await.unwrap();
+    let values = format!("replicas=1,tracing.address=127.0.0.1:{collector_port}");
+    let (mut operator, _) = control_plane
         .start_operator(folder.path(), "traced", &values)
         .await;
     operator.wait_for("acquired the lease");
-    cluster.create_etcd_cluster("traced").await;
+    control_plane.create_etcd_cluster("traced").await;
 
-    eventually("no member is made", async || {
-        (cluster.count_stateful_sets("traced").await == 1).then_some(())
+    eventually("no member was created", async || {
+        (control_plane.count_stateful_sets("traced").await == 1).then_some(())
     })
     .await;
     // The operator flushes its last traces when it exits.
     operator.signal("TERM");
-    assert!(operator.wait_end().success(), "{}", operator.log());
-    serving.abort();
+    assert!(operator.wait_for_exit().success(), "{}", operator.log());
+    collector_task.abort();
     let scopes = collector
         .take()
         .into_iter()
@@ -305,6 +319,7 @@ async fn reconciliations_are_traced_to_collector() {
             .unwrap_or_else(|| panic!("{span:?} is part of nothing"))
     };
 
+    // The request that creates the StatefulSet is a child of its step, which is a child of a reconciliation.
     let path = "/apis/apps/v1/namespaces/traced/statefulsets";
     let is_creation =
         |span: &&Span| span.name == "POST" && attribute_text(span, "url.path") == path;

@@ -15,7 +15,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::k8s::{self, Kubernetes, Layout, Store};
 
 /// Timeout for any step on a busy machine. Most steps take seconds.
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// The pods of the StatefulSet.
 const PODS: [&str; 3] = ["web-0", "web-1", "web-2"];
 /// Three pods with a volume each, one on each node, and a pod with tools.
@@ -80,13 +80,13 @@ spec:
     securityContext: $CONTAINER
 ";
 /// The security context that the namespace requires of a pod, for `$POD`.
-const POD: &str = "{runAsNonRoot: true, runAsUser: 65532, fsGroup: 65532, \
+const POD_SECURITY_CONTEXT: &str = "{runAsNonRoot: true, runAsUser: 65532, fsGroup: 65532, \
     seccompProfile: {type: RuntimeDefault}}";
-/// The same for a container, for `$CONTAINER`.
-const CONTAINER: &str = "{allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, \
+/// The security context that the namespace requires of a container, for `$CONTAINER`.
+const CONTAINER_SECURITY_CONTEXT: &str = "{allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, \
     capabilities: {drop: [ALL]}}";
 /// kubeadm's manifest for etcd, with `$FOLDER` for its data. Only the certificates are left out.
-const MANIFEST: &str = r"
+const KUBEADM_MANIFEST: &str = r"
 apiVersion: v1
 kind: Pod
 metadata: {name: etcd, namespace: kube-system, labels: {component: etcd, tier: control-plane}}
@@ -116,7 +116,7 @@ spec:
   - {name: etcd-data, hostPath: {path: $FOLDER, type: DirectoryOrCreate}}
 ";
 /// A pod that the namespace must reject.
-const PRIVILEGED: &str = r"
+const PRIVILEGED_POD: &str = r"
 apiVersion: v1
 kind: Pod
 metadata: {name: privileged, namespace: proof}
@@ -128,6 +128,7 @@ spec:
 #[test]
 #[ignore = "three minutes on a whole Kubernetes: make full SHARD=kubernetes"]
 fn kubernetes_runs_workloads_on_cairn() {
+    // A new instance removes the files that a killed one has left behind.
     let leftovers = kill_starting_supervisor();
     let began = Instant::now();
     let kubernetes = Kubernetes::start(3, Store::from_env().unwrap()).unwrap();
@@ -136,12 +137,13 @@ fn kubernetes_runs_workloads_on_cairn() {
         assert!(!path.exists(), "{} was not swept", path.display());
     }
     run_scenarios(&kubernetes).unwrap();
-    let traces = kubernetes.traces().unwrap();
-    for path in &traces {
+    // An instance that is dropped removes its own files.
+    let instance_paths = kubernetes.leftover_paths().unwrap();
+    for path in &instance_paths {
         assert!(path.exists(), "{} is no trace", path.display());
     }
     drop(kubernetes);
-    for path in &traces {
+    for path in &instance_paths {
         assert!(!path.exists(), "{} is left", path.display());
     }
     println!("all of it took {:.1} s", began.elapsed().as_secs_f32());
@@ -149,16 +151,19 @@ fn kubernetes_runs_workloads_on_cairn() {
 
 fn run_scenarios(kubernetes: &Kubernetes) -> Result<()> {
     for number in 1..=3 {
-        ensure!(kubernetes.node_ready(number)?, "node {number} is not ready");
+        ensure!(
+            kubernetes.is_node_ready(number)?,
+            "node {number} is not ready"
+        );
     }
     let etcdctl = e2e::tool("etcdctl");
-    kubernetes.load_image(&k8s::tools(&etcdctl)?)?;
+    kubernetes.load_image(&k8s::tools_image(&etcdctl)?)?;
     let objects = OBJECTS
-        .replace("$POD", POD)
-        .replace("$CONTAINER", CONTAINER);
+        .replace("$POD", POD_SECURITY_CONTEXT)
+        .replace("$CONTAINER", CONTAINER_SECURITY_CONTEXT);
     kubernetes.apply(&objects)?;
     wait_pods(kubernetes)?;
-    kubernetes.wait_pod("proof", "tools", LIMIT)?;
+    kubernetes.wait_for_ready_pod("proof", "tools", TIMEOUT)?;
     report_step("three pods with volumes are ready");
 
     check_pod_security(kubernetes)?;
@@ -184,7 +189,7 @@ fn report_step(done: &str) {
 
 fn wait_pods(kubernetes: &Kubernetes) -> Result<()> {
     for pod in PODS {
-        kubernetes.wait_pod("proof", pod, LIMIT)?;
+        kubernetes.wait_for_ready_pod("proof", pod, TIMEOUT)?;
     }
     Ok(())
 }
@@ -201,8 +206,9 @@ fn shell(kubernetes: &Kubernetes, pod: &str, script: &str) -> Result<String> {
     kubernetes.kubectl_ok(&[&exec[..], &command].concat())
 }
 
+/// The namespace rejects a privileged pod. Its pods run as the user 65532, with a read-only root file system.
 fn check_pod_security(kubernetes: &Kubernetes) -> Result<()> {
-    let refused = kubernetes.apply(PRIVILEGED).unwrap_err().to_string();
+    let refused = kubernetes.apply(PRIVILEGED_POD).unwrap_err().to_string();
     ensure!(refused.contains("violates PodSecurity"), "{refused}");
     let identity = shell(kubernetes, "web-0", "id -u; touch /x 2>&1 || true")?;
     ensure!(
@@ -212,6 +218,7 @@ fn check_pod_security(kubernetes: &Kubernetes) -> Result<()> {
     Ok(())
 }
 
+/// Each pod is reachable by its DNS name, and the Service reaches one of the pods.
 fn check_dns_and_services(kubernetes: &Kubernetes) -> Result<()> {
     let nodes: BTreeSet<String> = PODS
         .iter()
@@ -222,7 +229,7 @@ fn check_dns_and_services(kubernetes: &Kubernetes) -> Result<()> {
         let address = pod_field(kubernetes, name, ".status.podIP")?;
         let host_name = format!("{name}.web.proof.svc.cluster.local");
         // CoreDNS learns about a pod a moment later than other components.
-        kubernetes.wait_for(&host_name, LIMIT, || {
+        kubernetes.wait_for(&host_name, TIMEOUT, || {
             let found = shell(
                 kubernetes,
                 "tools",
@@ -241,25 +248,26 @@ fn check_dns_and_services(kubernetes: &Kubernetes) -> Result<()> {
 
 fn check_deleted_pod_keeps_data(kubernetes: &Kubernetes) -> Result<()> {
     shell(kubernetes, "web-0", "echo kept > /data/more")?;
-    let before = pod_field(kubernetes, "web-0", ".metadata.uid")?;
+    let old_uid = pod_field(kubernetes, "web-0", ".metadata.uid")?;
     kubernetes.kubectl_ok(&["delete", "pod", "--namespace=proof", "web-0"])?;
-    kubernetes.wait_pod("proof", "web-0", LIMIT)?;
-    let after = pod_field(kubernetes, "web-0", ".metadata.uid")?;
-    ensure!(before != after, "the pod is still the same");
+    kubernetes.wait_for_ready_pod("proof", "web-0", TIMEOUT)?;
+    let new_uid = pod_field(kubernetes, "web-0", ".metadata.uid")?;
+    ensure!(old_uid != new_uid, "the pod is still the same");
     let data = shell(kubernetes, "web-0", "cat /data/name /data/more")?;
     ensure!(data == "web-0\nkept\n", "{data}");
     Ok(())
 }
 
-/// Only the image name differs from etcd's manifest: root owns the folder, and probes call etcdctl.
+/// kubeadm's manifest for etcd runs Cairn once only its image is changed. Root owns the data folder, and the image has
+/// an `etcdctl` for probes.
 fn check_kubeadm_manifest(kubernetes: &Kubernetes) -> Result<()> {
-    let image = kubernetes.load_image(&k8s::cairn(&e2e::programs().join("cairn"))?)?;
+    let image = kubernetes.load_image(&k8s::cairn_image(&e2e::programs_folder().join("cairn"))?)?;
     let folder = tempfile::tempdir()?;
-    let manifest = MANIFEST
+    let manifest = KUBEADM_MANIFEST
         .replace("$IMAGE", &image)
         .replace("$FOLDER", &folder.path().display().to_string());
     kubernetes.apply(&manifest)?;
-    kubernetes.wait_pod("kube-system", "etcd", LIMIT)?;
+    kubernetes.wait_for_ready_pod("kube-system", "etcd", TIMEOUT)?;
     let exec = ["exec", "--namespace=kube-system", "etcd", "--", "etcdctl"];
     let healthy = kubernetes.kubectl_ok(&[&exec[..], &["endpoint", "health"]].concat())?;
     ensure!(healthy.contains("is healthy"), "{healthy}");
@@ -280,14 +288,19 @@ fn check_disruption_budget(kubernetes: &Kubernetes) -> Result<()> {
         "--timeout=4s",
     ];
     let refused = kubernetes.kubectl(&drain)?;
-    ensure!(!refused.ok, "the budget did not hold: {}", refused.stdout);
+    ensure!(
+        !refused.success,
+        "the budget did not hold: {}",
+        refused.stdout
+    );
     ensure!(
         refused.stderr.contains("disruption budget"),
         "{}",
         refused.stderr
     );
-    let before = pod_field(kubernetes, "web-1", ".metadata.uid")?;
+    let old_uid = pod_field(kubernetes, "web-1", ".metadata.uid")?;
 
+    // Once the budget allows one unavailable pod, the drain succeeds.
     let allow = r#"{"spec": {"maxUnavailable": 1}}"#;
     kubernetes.kubectl_ok(&["patch", "pdb", "web", "--namespace=proof", "--patch", allow])?;
     let drain = [
@@ -298,40 +311,45 @@ fn check_disruption_budget(kubernetes: &Kubernetes) -> Result<()> {
         "--timeout=60s",
     ];
     kubernetes.kubectl_ok(&drain)?;
-    // Its volume binds it to this node.
+    // The pod's local volume binds it to this node, so it can only return when the node is uncordoned.
     kubernetes.kubectl_ok(&["uncordon", &node])?;
-    kubernetes.wait_pod("proof", "web-1", LIMIT)?;
-    let after = pod_field(kubernetes, "web-1", ".metadata.uid")?;
-    ensure!(before != after, "the pod was not evicted");
+    kubernetes.wait_for_ready_pod("proof", "web-1", TIMEOUT)?;
+    let new_uid = pod_field(kubernetes, "web-1", ".metadata.uid")?;
+    ensure!(old_uid != new_uid, "the pod was not evicted");
     Ok(())
 }
 
+/// A crashed node and its pod become not ready. When the node returns, the container restarts with its data.
 fn check_node_crash(kubernetes: &Kubernetes) -> Result<()> {
     let node = pod_field(kubernetes, "web-2", ".spec.nodeName")?;
-    let number: usize = node.trim_start_matches("node-").parse()?;
-    let restarts = ".status.containerStatuses[0].restartCount";
-    let before: u32 = pod_field(kubernetes, "web-2", restarts)?.parse()?;
-    kubernetes.crash_node(number)?;
-    kubernetes.wait_for("the node to be missed", LIMIT, || {
-        Ok((!kubernetes.node_ready(number)?).then_some(()))
+    let node_number: usize = node.trim_start_matches("node-").parse()?;
+    let restart_count_field = ".status.containerStatuses[0].restartCount";
+    let restarts_before: u32 = pod_field(kubernetes, "web-2", restart_count_field)?.parse()?;
+    kubernetes.crash_node(node_number)?;
+    kubernetes.wait_for("the node to be missed", TIMEOUT, || {
+        Ok((!kubernetes.is_node_ready(node_number)?).then_some(()))
     })?;
     let path = "jsonpath={.status.conditions[?(@.type==\"Ready\")].status}";
-    kubernetes.wait_for("its pod to be missed", LIMIT, || {
+    kubernetes.wait_for("its pod to be missed", TIMEOUT, || {
         let arguments = ["get", "pod", "--namespace=proof", "web-2", "--output", path];
         Ok((kubernetes.kubectl_ok(&arguments)? == "False").then_some(()))
     })?;
-    kubernetes.return_node(number)?;
-    kubernetes.wait_for("the node to return", LIMIT, || {
-        Ok(kubernetes.node_ready(number)?.then_some(()))
+    kubernetes.restart_node(node_number)?;
+    kubernetes.wait_for("the node to return", TIMEOUT, || {
+        Ok(kubernetes.is_node_ready(node_number)?.then_some(()))
     })?;
     wait_pods(kubernetes)?;
-    let after: u32 = pod_field(kubernetes, "web-2", restarts)?.parse()?;
-    ensure!(after > before, "its container survived a crash");
+    let restarts_after: u32 = pod_field(kubernetes, "web-2", restart_count_field)?.parse()?;
+    ensure!(
+        restarts_after > restarts_before,
+        "its container survived a crash"
+    );
     let data = shell(kubernetes, "web-2", "cat /data/name")?;
     ensure!(data == "web-2\n", "{data}");
     Ok(())
 }
 
+/// When their PVCs are deleted, the volumes are emptied and become available again.
 fn check_volume_recycling(kubernetes: &Kubernetes) -> Result<()> {
     let pvc = kubernetes.get(&["pvc", "--namespace=proof", "data-web-0"])?;
     let name = pvc["spec"]["volumeName"].as_str().context("no volume")?;
@@ -339,13 +357,14 @@ fn check_volume_recycling(kubernetes: &Kubernetes) -> Result<()> {
     let folder = volume["spec"]["local"]["path"]
         .as_str()
         .context("no path")?;
+    // `check_deleted_pod_keeps_data` wrote the file `more` into this volume.
     ensure!(
         Path::new(folder).join("more").exists(),
         "{folder} is not its volume"
     );
     kubernetes.kubectl_ok(&["delete", "statefulset", "--namespace=proof", "web"])?;
     kubernetes.kubectl_ok(&["delete", "pvc", "--namespace=proof", "--all"])?;
-    kubernetes.wait_for("the volumes", LIMIT, || {
+    kubernetes.wait_for("the volumes", TIMEOUT, || {
         let path = "jsonpath={.items[*].status.phase}";
         let phases = kubernetes.kubectl_ok(&["get", "pv", "--output", path])?;
         Ok(phases
@@ -358,21 +377,21 @@ fn check_volume_recycling(kubernetes: &Kubernetes) -> Result<()> {
     Ok(())
 }
 
-fn program() -> &'static str {
+fn k8s_program() -> &'static str {
     env!("CARGO_BIN_EXE_k8s")
 }
 
 /// Kills the supervisor of a starting instance, and with it all its processes. Returns the paths of its files, which
 /// the next instance removes at its start.
 fn kill_starting_supervisor() -> Vec<PathBuf> {
-    k8s::kubernetes(Store::Cairn).unwrap();
+    k8s::build_kubernetes(Store::Cairn).unwrap();
     let folder = tempfile::Builder::new()
         .prefix("cairn-k8s-")
         .tempdir()
         .unwrap();
     let folder = folder.keep();
     let layout = Layout::new(&folder).unwrap();
-    let mut supervisor = Command::new(program())
+    let mut supervisor = Command::new(k8s_program())
         .args([
             "supervise",
             "--nodes=1",
@@ -385,38 +404,37 @@ fn kill_starting_supervisor() -> Vec<PathBuf> {
         .spawn()
         .unwrap();
 
+    // Wait until the supervisor has started its node and its store.
     let began = Instant::now();
     let store_pid = loop {
-        assert!(began.elapsed() < LIMIT, "no store was started");
+        assert!(began.elapsed() < TIMEOUT, "no store was started");
         assert!(supervisor.try_wait().unwrap().is_none(), "it ended");
-        let running = layout.node_running(1).exists();
-        if let (true, Some(pid)) = (running, pid_with_data_dir(&folder.join("store"))) {
+        let is_node_running = layout.node_running_marker(1).exists();
+        let found_pid = pid_with_data_dir(&folder.join("store"));
+        if is_node_running && let Some(pid) = found_pid {
             break pid;
         }
         thread::sleep(Duration::from_millis(50));
     };
 
-    let traces = layout.traces().unwrap();
+    // The store must die with its supervisor, and the instance's files must remain.
+    let instance_paths = layout.leftover_paths().unwrap();
     supervisor.kill().unwrap();
     supervisor.wait().unwrap();
     while Path::new(&format!("/proc/{store_pid}")).exists() {
         assert!(
-            began.elapsed() < LIMIT,
+            began.elapsed() < TIMEOUT,
             "process {store_pid} outlived its supervisor"
         );
         thread::sleep(Duration::from_millis(50));
     }
-    for trace in &traces {
-        assert!(
-            trace.exists(),
-            "{} is not there to be swept",
-            trace.display()
-        );
+    for path in &instance_paths {
+        assert!(path.exists(), "{} is not there to be swept", path.display());
     }
-    traces
+    instance_paths
 }
 
-/// The process that was started with a data folder.
+/// The ID of the process that has `data` as its data directory on its command line.
 fn pid_with_data_dir(data: &Path) -> Option<u32> {
     let flag = format!("--data-dir={}", data.display());
     fs::read_dir("/proc")
@@ -430,6 +448,7 @@ fn pid_with_data_dir(data: &Path) -> Option<u32> {
         })
 }
 
+/// Runs a command that must fail, and returns its standard error.
 fn error_output(command: &mut Command) -> String {
     let output = command.stdin(Stdio::null()).output().unwrap();
     assert!(!output.status.success(), "{command:?} succeeded");
@@ -440,14 +459,14 @@ fn error_output(command: &mut Command) -> String {
 fn usage_errors_explain_remedy() {
     let home = tempfile::tempdir().unwrap();
     let k8s = || {
-        let mut command = Command::new(program());
+        let mut command = Command::new(k8s_program());
         command.env("XDG_CACHE_HOME", home.path());
         command
     };
     let not_running = error_output(k8s().args(["kubectl", "get", "nodes"]));
     assert!(not_running.contains("make k8s-up"), "{not_running}");
-    let even = error_output(k8s().args(["up", "--nodes=2"]));
-    assert!(even.contains("use 1 or 3"), "{even}");
+    let even_nodes = error_output(k8s().args(["up", "--nodes=2"]));
+    assert!(even_nodes.contains("use 1 or 3"), "{even_nodes}");
 
     let folder = format!("/tmp/{}", "long".repeat(40));
     let supervise = [
@@ -457,13 +476,16 @@ fn usage_errors_explain_remedy() {
         "--logs=/dev/null",
         "--dir",
     ];
-    let long = error_output(k8s().args(supervise).arg(folder));
-    assert!(long.contains("choose a shorter folder"), "{long}");
+    let folder_too_long = error_output(k8s().args(supervise).arg(folder));
+    assert!(
+        folder_too_long.contains("choose a shorter folder"),
+        "{folder_too_long}"
+    );
 
-    // Other users may have no access to cargo's target folder.
+    // Run as an unprivileged user (65534). It needs a copy of the program: cargo's target folder may be closed to it.
     fs::set_permissions(home.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let copy = home.path().join("k8s");
-    fs::copy(program(), &copy).unwrap();
+    fs::copy(k8s_program(), &copy).unwrap();
     let mut user = Command::new("setpriv");
     user.args(["--reuid=65534", "--clear-groups"]).arg(copy);
     user.args(supervise).arg(home.path().join("x"));
@@ -476,9 +498,10 @@ fn second_kubernetes_of_user_is_refused() {
     let home = tempfile::tempdir().unwrap();
     let folder = home.path().join("cairn/k8s");
     fs::create_dir_all(&folder).unwrap();
+    // Hold the lock, as a running instance does.
     let lock = fs::File::create(folder.join("lock")).unwrap();
     lock.lock().unwrap();
-    let mut up = Command::new(program());
+    let mut up = Command::new(k8s_program());
     up.args(["up", "--nodes=1"])
         .env("XDG_CACHE_HOME", home.path());
     let second = error_output(&mut up);

@@ -11,48 +11,50 @@ use std::{
 
 use e2e::{
     Etcdctl, Kind, Server,
-    etcdctl::ok,
+    etcdctl::assert_success,
     process::{copy, export},
     target_folder, tool,
 };
 
 /// How long anything may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
-/// Time for a server's own work after its start.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a test lets a server do its background work after a start.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Small segments: the log is soon truncated, and etcd cannot start on it.
+/// With these flags the log is truncated early, so that etcd cannot start from it.
 const SHORT_LOG_FLAGS: [&str; 2] = [
     "--cairn-wal-segment-bytes=65536",
     "--snapshot-catchup-entries=10",
 ];
 const KEYS: usize = 60;
 
-fn run(server: &Server, arguments: &[&str]) -> String {
-    ok(Etcdctl::new(&tool("etcdctl"), server.url()).run(arguments))
+/// Runs an etcdctl command that must succeed.
+fn etcdctl_output(server: &Server, arguments: &[&str]) -> String {
+    assert_success(Etcdctl::new(&tool("etcdctl"), server.url()).run(arguments))
 }
 
-fn fill(server: &Server, round: usize) {
+/// Overwrites `KEYS` keys with values of 10 kB.
+fn overwrite_keys(server: &Server, round: usize) {
     let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url());
     let value = format!("{round}").repeat(10_000);
     for key in 0..KEYS {
-        ok(etcdctl.run_with(&["put", &format!("k{key}")], &value));
+        assert_success(etcdctl.run_with_input(&["put", &format!("k{key}")], &value));
     }
 }
 
-/// All keys with their values and revisions.
-fn keys(server: &Server) -> String {
-    run(server, &["get", "", "--prefix", "-w", "fields"])
+/// All keys with their values and revisions, as text. The Raft term is left out, because a restart changes it.
+fn dump_keys(server: &Server) -> String {
+    etcdctl_output(server, &["get", "", "--prefix", "-w", "fields"])
         .lines()
         .filter(|line| !line.contains("RaftTerm"))
         .collect::<Vec<_>>()
         .join("\n")
 }
 
-fn wait(what: &str, server: &Server, mut condition: impl FnMut() -> bool) {
+fn wait_until(what: &str, server: &Server, mut condition: impl FnMut() -> bool) {
     let began = Instant::now();
     while !condition() {
-        assert!(began.elapsed() < LIMIT, "{what}:\n{}", server.log());
+        assert!(began.elapsed() < TIMEOUT, "{what}:\n{}", server.log());
         std::thread::sleep(POLL_INTERVAL);
     }
 }
@@ -60,15 +62,16 @@ fn wait(what: &str, server: &Server, mut condition: impl FnMut() -> bool) {
 /// Waits until a server has exited, and returns its log. The server must not have served clients.
 fn wait_for_refusal(mut server: Server) -> String {
     let began = Instant::now();
-    while server.ended().is_none() {
-        assert!(began.elapsed() < LIMIT, "it runs on:\n{}", server.log());
+    while server.exit_status().is_none() {
+        assert!(began.elapsed() < TIMEOUT, "it runs on:\n{}", server.log());
         std::thread::sleep(POLL_INTERVAL);
     }
     assert!(!server.is_ready(), "it served:\n{}", server.log());
     server.log()
 }
 
-fn database(data: &Path) -> PathBuf {
+/// The path of etcd's bbolt file in a data directory.
+fn database_path(data: &Path) -> PathBuf {
     data.join("member/snap/db")
 }
 
@@ -76,23 +79,23 @@ fn database(data: &Path) -> PathBuf {
 fn etcd_cannot_open_directory_of_running_cairn() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("data");
-    // The log is complete, so an etcd could start on it.
+    // Cairn's WAL is still complete, so etcd could start from it. Only the lock prevents that.
     let mut cairn = Server::start(Kind::Cairn, folder.path(), &[]);
-    run(&cairn, &["put", "k", "v"]);
+    etcdctl_output(&cairn, &["put", "k", "v"]);
     for kind in [Kind::Etcd, Kind::Etcd36] {
-        let keys_before = keys(&cairn);
+        let keys_before = dump_keys(&cairn);
         let log = folder.path().join(format!("{kind:?}.log"));
         let output = wait_for_refusal(Server::launch_single(kind, &data, log, &[]));
         assert!(output.contains("file already locked"), "{output}");
-        assert_eq!(keys(&cairn), keys_before);
+        assert_eq!(dump_keys(&cairn), keys_before);
 
-        // The etcd created its database before it failed.
-        assert!(database(&data).exists());
+        // etcd created an empty database before it failed. Cairn's next start must discard it.
+        assert!(database_path(&data).exists());
         cairn.kill();
         cairn.restart();
-        assert_eq!(keys(&cairn), keys_before);
-        assert!(!database(&data).exists());
-        run(&cairn, &["put", "k", &format!("{kind:?}")]);
+        assert_eq!(dump_keys(&cairn), keys_before);
+        assert!(!database_path(&data).exists());
+        etcdctl_output(&cairn, &["put", "k", &format!("{kind:?}")]);
     }
 }
 
@@ -101,57 +104,69 @@ fn cairn_cannot_open_directory_of_running_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("data");
     let mut etcd = Server::start(Kind::Etcd, folder.path(), &[]);
-    run(&etcd, &["put", "k", "v"]);
-    let keys_before = keys(&etcd);
+    etcdctl_output(&etcd, &["put", "k", "v"]);
+    let keys_before = dump_keys(&etcd);
 
     let log = || folder.path().join("cairn.log");
     let output = wait_for_refusal(Server::launch_single(Kind::Cairn, &data, log(), &[]));
     assert!(output.contains("another process has it open"), "{output}");
     assert!(output.contains("member/snap/db"), "{output}");
 
-    // The lock on the log is enough.
-    let flag = format!("--wal-dir={}", data.join("member/wal").display());
+    // Cairn also refuses another data directory that uses etcd's locked WAL directory.
+    let wal_flag = format!("--wal-dir={}", data.join("member/wal").display());
     let other = folder.path().join("other");
-    let output = wait_for_refusal(Server::launch_single(Kind::Cairn, &other, log(), &[&flag]));
+    let output = wait_for_refusal(Server::launch_single(
+        Kind::Cairn,
+        &other,
+        log(),
+        &[&wal_flag],
+    ));
     assert!(
         output.contains("another process uses this data directory"),
         "{output}"
     );
+    // An export of the locked directory is refused too.
     assert!(!export(&data, &folder.path().join("out")).status.success());
 
-    run(&etcd, &["put", "k2", "v"]);
+    // etcd is unaffected.
+    etcdctl_output(&etcd, &["put", "k2", "v"]);
     etcd.kill();
     etcd.restart();
-    assert!(keys(&etcd).len() > keys_before.len());
+    assert!(dump_keys(&etcd).len() > keys_before.len());
 }
 
-/// Each failed start of etcd leaves a different kind of database.
+/// Each failed start of etcd leaves a different kind of database. Cairn must report it, clear it away and keep its
+/// data.
 #[test]
 fn cairn_restarts_after_failed_etcd_start() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("data");
     let mut cairn = Server::start(Kind::Cairn, folder.path(), &SHORT_LOG_FLAGS);
-    fill(&cairn, 0);
-    wait("a short log", &cairn, || {
+    overwrite_keys(&cairn, 0);
+    wait_until("a short log", &cairn, || {
         !data
             .join("member/wal/0000000000000000-0000000000000000.wal")
             .exists()
     });
 
+    // A real etcd database, from which one case below makes a truncated file.
     let etcd_folder = folder.path().join("real");
     fs::create_dir(&etcd_folder).unwrap();
     let mut etcd = Server::start(Kind::Etcd, &etcd_folder, &[]);
-    run(&etcd, &["put", "k", "v"]);
+    etcdctl_output(&etcd, &["put", "k", "v"]);
     etcd.stop();
-    let etcd_database = database(&etcd_folder.join("data"));
+    let etcd_database = database_path(&etcd_folder.join("data"));
 
-    type LeaveDatabase<'a> = &'a dyn Fn();
-    let failed_starts: [(&str, LeaveDatabase<'_>); 5] = [
+    type CreateLeftover<'a> = &'a dyn Fn();
+    let failed_starts: [(&str, CreateLeftover<'_>); 5] = [
+        // (expected log message, function that creates the leftover database)
         ("no entry was applied", &|| {
             let log = folder.path().join("etcd.log");
             wait_for_refusal(Server::launch_single(Kind::Etcd, &data, log, &[]));
         }),
-        ("it is empty", &|| fs::write(database(&data), "").unwrap()),
+        ("it is empty", &|| {
+            fs::write(database_path(&data), "").unwrap()
+        }),
         ("no entry was applied", &|| {
             let log = folder.path().join("etcd36.log");
             wait_for_refusal(Server::launch_single(Kind::Etcd36, &data, log, &[]));
@@ -159,23 +174,28 @@ fn cairn_restarts_after_failed_etcd_start() {
         // A truncated file.
         ("damaged database of etcd", &|| {
             let bytes = fs::read(&etcd_database).unwrap();
-            fs::write(database(&data), &bytes[..5000]).unwrap();
+            fs::write(database_path(&data), &bytes[..5000]).unwrap();
         }),
+        // A file of zeros.
         ("damaged database of etcd", &|| {
-            fs::write(database(&data), vec![0; 16 << 10]).unwrap();
+            fs::write(database_path(&data), vec![0; 16 << 10]).unwrap();
         }),
     ];
 
-    for (round, (message, leave_database)) in failed_starts.into_iter().enumerate() {
-        let keys_before = keys(&cairn);
+    for (round, (expected_message, create_leftover)) in failed_starts.into_iter().enumerate() {
+        let keys_before = dump_keys(&cairn);
         cairn.stop();
 
+        // Create the database and temporary files that etcd leaves behind. `cairn check` must report them as harmless.
         fs::create_dir_all(data.join("member/snap")).unwrap();
         for unfinished in ["tmp123", "db.tmp.456"] {
             fs::write(data.join("member/snap").join(unfinished), "x").unwrap();
         }
-        leave_database();
-        assert!(database(&data).exists(), "{message}: nothing is left");
+        create_leftover();
+        assert!(
+            database_path(&data).exists(),
+            "{expected_message}: nothing is left"
+        );
         let check = Command::new(target_folder().join("cairn"))
             .arg("check")
             .arg(format!("--data-dir={}", data.display()))
@@ -185,13 +205,14 @@ fn cairn_restarts_after_failed_etcd_start() {
         assert!(check.status.success(), "{checked}");
         assert!(checked.contains("no start needs"), "{checked}");
 
+        // Cairn starts with its own data. It has deleted each leftover, or renamed it to "….superseded".
         cairn.restart();
         let log = cairn.log();
         assert!(
-            log.contains(message) && log.contains("member/snap/db"),
-            "{message}: {log}"
+            log.contains(expected_message) && log.contains("member/snap/db"),
+            "{expected_message}: {log}"
         );
-        assert_eq!(keys(&cairn), keys_before, "{message}");
+        assert_eq!(dump_keys(&cairn), keys_before, "{expected_message}");
 
         let leftovers: Vec<String> = fs::read_dir(data.join("member/snap"))
             .unwrap()
@@ -199,11 +220,11 @@ fn cairn_restarts_after_failed_etcd_start() {
             .filter(|name| !name.ends_with("superseded"))
             .collect();
         assert!(leftovers.is_empty(), "{leftovers:?}");
-        fill(&cairn, round + 1);
+        overwrite_keys(&cairn, round + 1);
     }
 }
 
-/// An etcd that finds no cluster to join leaves a database and no log.
+/// An etcd that finds no cluster to join leaves a database and no WAL. Cairn must bootstrap over it.
 #[test]
 fn bootstrap_succeeds_after_failed_etcd_join() {
     let folder = tempfile::tempdir().unwrap();
@@ -211,15 +232,15 @@ fn bootstrap_succeeds_after_failed_etcd_join() {
     let log = folder.path().join("etcd.log");
     let join_flags = ["--initial-cluster-state=existing"];
     wait_for_refusal(Server::launch_single(Kind::Etcd, &data, log, &join_flags));
-    assert!(database(&data).exists());
+    assert!(database_path(&data).exists());
     let cairn = Server::start(Kind::Cairn, folder.path(), &[]);
-    run(&cairn, &["put", "k", "v"]);
+    etcdctl_output(&cairn, &["put", "k", "v"]);
 
-    // A database with a state is refused: its log may be in another folder.
+    // A database with data but without a log is refused, because its log may be in another folder.
     let other = folder.path().join("other");
     fs::create_dir(&other).unwrap();
     let mut etcd = Server::start(Kind::Etcd, &other, &[]);
-    run(&etcd, &["put", "k", "v"]);
+    etcdctl_output(&etcd, &["put", "k", "v"]);
     etcd.stop();
     let data = other.join("data");
     fs::rename(data.join("member/wal"), other.join("wal")).unwrap();
@@ -228,31 +249,35 @@ fn bootstrap_succeeds_after_failed_etcd_join() {
     assert!(output.contains("there is no log in"), "{output}");
 }
 
-/// An etcd that is started without `--wal-dir` finds no log and bootstraps a new cluster with the same IDs.
+/// An etcd on Cairn's data directory does not find the separate WAL, and bootstraps a new cluster with the same IDs.
 #[test]
 fn database_of_another_log_is_ignored() {
     let folder = tempfile::tempdir().unwrap();
     let flag = format!("--wal-dir={}", folder.path().join("wal").display());
     let mut cairn = Server::start(Kind::Cairn, folder.path(), &[&flag]);
-    run(&cairn, &["put", "k", "cairn"]);
-    let keys_before = keys(&cairn);
+    etcdctl_output(&cairn, &["put", "k", "cairn"]);
+    let keys_before = dump_keys(&cairn);
     cairn.stop();
 
     let mut etcd = Server::start(Kind::Etcd, folder.path(), &[]);
-    fill(&etcd, 1);
+    overwrite_keys(&etcd, 1);
     etcd.stop();
 
+    // Cairn ignores that cluster's database, and keeps its own data.
     cairn.restart();
     assert!(
         cairn.log().contains("belongs to another log"),
         "{}",
         cairn.log()
     );
-    assert_eq!(keys(&cairn), keys_before);
-    run(&cairn, &["put", "k", "later"]);
+    assert_eq!(dump_keys(&cairn), keys_before);
+    etcdctl_output(&cairn, &["put", "k", "later"]);
     cairn.kill();
     cairn.restart();
-    assert_eq!(run(&cairn, &["get", "k", "--print-value-only"]), "later\n");
+    assert_eq!(
+        etcdctl_output(&cairn, &["get", "k", "--print-value-only"]),
+        "later\n"
+    );
 }
 
 /// All files and folders below a folder, with their modes.
@@ -260,7 +285,7 @@ fn modes(folder: &Path) -> Vec<(PathBuf, u32)> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
-        // The engine removes files meanwhile.
+        // The engine may have removed the file meanwhile.
         let Ok(metadata) = fs::metadata(&path) else {
             continue;
         };
@@ -281,9 +306,10 @@ fn written_files_are_private_to_owner() {
         |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
     set_mode(&data, 0o755);
 
-    let warning = |kind, log: &str| {
-        let log = folder.path().join(log);
-        let mut server = Server::launch_single(kind, &data, log, &[]);
+    // Starts and stops a server. Returns the level and text of its warning about the directory's mode.
+    let start_and_read_warning = |kind, log_name: &str| {
+        let log_path = folder.path().join(log_name);
+        let mut server = Server::launch_single(kind, &data, log_path, &[]);
         server.wait_ready();
         let log = server.log();
         let line = log
@@ -294,31 +320,34 @@ fn written_files_are_private_to_owner() {
         (line["level"].clone(), line["error"].clone())
     };
 
-    let first_warning = warning(Kind::Cairn, "1");
+    let first_warning = start_and_read_warning(Kind::Cairn, "1");
+    // Neither the group nor others have any permission on what the server or an export writes.
     for (path, mode) in modes(&data) {
         assert_eq!(mode & 0o077, 0, "{}: {mode:o}", path.display());
     }
-    let out = folder.path().join("out");
-    assert!(export(&data, &out).status.success());
-    for (path, mode) in modes(&out) {
+    let export_dir = folder.path().join("out");
+    assert!(export(&data, &export_dir).status.success());
+    for (path, mode) in modes(&export_dir) {
         assert_eq!(mode & 0o077, 0, "{}: {mode:o}", path.display());
     }
 
-    // The modes of earlier versions, and of Kubernetes for a pod's `fsGroup`.
+    // A start revokes the access of others. Earlier versions created the mode 0o755. Kubernetes sets 0o2775 for a
+    // pod's `fsGroup`, and then the group keeps its access.
     let engine = data.join("member/engine");
-    for (before, after) in [(0o755, 0o700), (0o2775, 0o2770)] {
-        set_mode(&engine, before);
-        assert_eq!(warning(Kind::Cairn, "2"), first_warning);
+    for (initial_mode, expected_mode) in [(0o755, 0o700), (0o2775, 0o2770)] {
+        set_mode(&engine, initial_mode);
+        assert_eq!(start_and_read_warning(Kind::Cairn, "2"), first_warning);
         let mode = fs::metadata(&engine).unwrap().permissions().mode() & 0o7777;
-        assert_eq!(mode, after);
+        assert_eq!(mode, expected_mode);
     }
 
+    // etcd gives the same warning for a directory with the same path and mode.
     let copied = folder.path().join("copied");
-    copy(&out, &copied);
+    copy(&export_dir, &copied);
     fs::remove_dir_all(&data).unwrap();
     fs::rename(&copied, &data).unwrap();
     set_mode(&data, 0o755);
-    assert_eq!(warning(Kind::Etcd, "3"), first_warning);
+    assert_eq!(start_and_read_warning(Kind::Etcd, "3"), first_warning);
 }
 
 /// Bytes that a process has written to disks.
@@ -335,8 +364,9 @@ fn start_writes_few_bytes() {
     const MAX_BYTES: u64 = 4 << 20;
     let folder = tempfile::tempdir().unwrap();
     let mut cairn = Server::start(Kind::Cairn, folder.path(), &[]);
+    // Measure the first start, and a restart.
     for _ in 0..2 {
-        run(&cairn, &["put", "k", "v"]);
+        etcdctl_output(&cairn, &["put", "k", "v"]);
         std::thread::sleep(SETTLE_TIME);
         let bytes = written_bytes(&cairn);
         assert!(bytes < MAX_BYTES, "{bytes}");

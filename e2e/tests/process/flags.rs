@@ -5,7 +5,7 @@ use std::{
 };
 
 use e2e::{
-    Authority, Issue, KeyFiles, Kind, Member, Process, Server,
+    Authority, CertificateSpec, KeyFiles, Kind, Member, Process, Server,
     client::{LIMIT, channel, eventually},
     etcd_file, free_port,
     process::page,
@@ -70,11 +70,12 @@ async fn cluster_token_and_max_learners_match_etcd() {
     let flags = ["--initial-cluster-token=another", "--max-learners=2"];
     let mut outcomes = Vec::new();
     for kind in [Kind::Cairn, Kind::Etcd] {
-        let kind_folder = folder.path().join(format!("{kind:?}"));
-        fs::create_dir(&kind_folder).unwrap();
-        let server = Server::start(kind, &kind_folder, &flags);
+        let server_folder = folder.path().join(format!("{kind:?}"));
+        fs::create_dir(&server_folder).unwrap();
+        let server = Server::start(kind, &server_folder, &flags);
         let mut cluster = ClusterClient::new(channel(server.url()));
 
+        // Try to add three learners. Each result is the cluster ID, or the error.
         let mut results = Vec::new();
         for port in 11..14 {
             let add = MemberAddRequest {
@@ -90,9 +91,11 @@ async fn cluster_token_and_max_learners_match_etcd() {
         outcomes.push(results);
     }
 
-    assert_eq!(outcomes[0], outcomes[1]);
-    assert_eq!(outcomes[0][0], outcomes[0][1]);
-    assert!(outcomes[0][2].contains("too many learner"), "{outcomes:?}");
+    let (cairn, etcd) = (&outcomes[0], &outcomes[1]);
+    assert_eq!(cairn, etcd);
+    // The first two learners are accepted, so both results are the cluster ID. The third is refused.
+    assert_eq!(cairn[0], cairn[1]);
+    assert!(cairn[2].contains("too many learner"), "{outcomes:?}");
 }
 
 /// Whether a server accepts a client that supports only this TLS version.
@@ -116,16 +119,16 @@ async fn accepts_tls_version(port: u16, ca: &Path, version: Version) -> bool {
 async fn tls_version_flags_limit_handshakes() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Authority::new("ca");
-    let bundle = folder.path().join("ca.pem");
-    fs::write(&bundle, ca.pem()).unwrap();
-    let key_files = ca.issue(folder.path(), "server", &Issue::default());
-    let pair = [
+    let ca_bundle = folder.path().join("ca.pem");
+    fs::write(&ca_bundle, ca.pem()).unwrap();
+    let key_files = ca.issue(folder.path(), "server", &CertificateSpec::default());
+    let certificate_flags = [
         format!("--cert-file={}", key_files.certificate.display()),
         format!("--key-file={}", key_files.key.display()),
     ];
 
     for kind in [Kind::Cairn, Kind::Etcd] {
-        // Each flag with whether TLS 1.2 and TLS 1.3 are accepted.
+        // (flag, [accepts TLS 1.2, accepts TLS 1.3])
         for (index, (flag, expected)) in [
             ("--tls-min-version=TLS1.2", [true, true]),
             ("--tls-min-version=TLS1.3", [false, true]),
@@ -134,25 +137,22 @@ async fn tls_version_flags_limit_handshakes() {
         .into_iter()
         .enumerate()
         {
-            let flags = [&pair[..], &[flag.to_owned()]].concat();
             let port = free_port();
             let url = format!("https://127.0.0.1:{port}");
-            let flags = [
-                flags,
-                vec![
-                    format!("--listen-client-urls={url}"),
-                    format!("--advertise-client-urls={url}"),
-                ],
-            ]
-            .concat();
+            let mut flags = certificate_flags.to_vec();
+            flags.extend([
+                flag.to_owned(),
+                format!("--listen-client-urls={url}"),
+                format!("--advertise-client-urls={url}"),
+            ]);
             let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
 
-            let kind_folder = folder.path().join(format!("{kind:?}-{index}"));
-            fs::create_dir(&kind_folder).unwrap();
-            let _server = Server::start(kind, &kind_folder, &flags);
+            let server_folder = folder.path().join(format!("{kind:?}-{index}"));
+            fs::create_dir(&server_folder).unwrap();
+            let _server = Server::start(kind, &server_folder, &flags);
             let accepted = [
-                accepts_tls_version(port, &bundle, Version::Tls12).await,
-                accepts_tls_version(port, &bundle, Version::Tls13).await,
+                accepts_tls_version(port, &ca_bundle, Version::Tls12).await,
+                accepts_tls_version(port, &ca_bundle, Version::Tls13).await,
             ];
             assert_eq!(accepted, expected, "{kind:?} {flag}");
         }
@@ -168,26 +168,27 @@ fn reuse_port_lets_servers_share_port() {
         let listen = format!("--listen-client-urls={url}");
         let advertise = format!("--advertise-client-urls={url}");
         let launch = |name: &str, extra_flags: &[&str]| {
-            let kind_folder = folder.path().join(format!("{kind:?}-{name}"));
-            fs::create_dir(&kind_folder).unwrap();
+            let server_folder = folder.path().join(format!("{kind:?}-{name}"));
+            fs::create_dir(&server_folder).unwrap();
             let flags = [&[listen.as_str(), advertise.as_str()], extra_flags].concat();
             Server::launch_single(
                 kind,
-                &kind_folder.join("data"),
-                kind_folder.join("log"),
+                &server_folder.join("data"),
+                server_folder.join("log"),
                 &flags,
             )
         };
 
-        let shared = ["--socket-reuse-port=true"];
-        let mut first = launch("first", &shared);
+        let reuse_port = ["--socket-reuse-port=true"];
+        let mut first = launch("first", &reuse_port);
         first.wait_ready();
-        launch("second", &shared).wait_ready();
+        launch("second", &reuse_port).wait_ready();
 
+        // A server without the flag cannot bind the port.
         let mut third = launch("third", &[]);
         let began = std::time::Instant::now();
         let status = loop {
-            match third.ended() {
+            match third.exit_status() {
                 Some(status) => break status,
                 None if began.elapsed() > LIMIT => panic!("{kind:?}: {}", third.log()),
                 None => std::thread::sleep(std::time::Duration::from_millis(20)),
@@ -200,21 +201,22 @@ fn reuse_port_lets_servers_share_port() {
 /// The number of requests that a fake member received, by path.
 type RequestCounts = Arc<Mutex<BTreeMap<String, usize>>>;
 
-/// A fake member that accepts streams and sends nothing on them.
-async fn silent_member() -> (String, RequestCounts) {
+/// Starts a fake member that accepts Raft streams and sends nothing on them. Returns its URL and its request counts.
+async fn start_silent_peer() -> (String, RequestCounts) {
     let listener = TcpListener::bind(("127.0.0.1", free_port())).await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let counts = RequestCounts::default();
-    let shared_counts = Arc::clone(&counts);
+    let stream_opens = RequestCounts::default();
+    let shared_counts = Arc::clone(&stream_opens);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             tokio::spawn(serve_silent_stream(stream, Arc::clone(&shared_counts)));
         }
     });
-    (url, counts)
+    (url, stream_opens)
 }
 
-async fn serve_silent_stream(mut stream: TcpStream, counts: RequestCounts) {
+/// Answers one request. A Raft stream is counted, opened and left silent. Any other path gets a 404.
+async fn serve_silent_stream(mut stream: TcpStream, stream_opens: RequestCounts) {
     let mut head = Vec::new();
     let mut chunk = [0; 4096];
     while !head.windows(4).any(|end| end == b"\r\n\r\n") {
@@ -232,70 +234,80 @@ async fn serve_silent_stream(mut stream: TcpStream, counts: RequestCounts) {
         return;
     }
 
-    *counts.lock().entry(path).or_default() += 1;
-    let opened = b"HTTP/1.1 200 OK\r\nX-Server-Version: 3.7.3\r\nX-Min-Cluster-Version: 3.0.0\r\n\
+    *stream_opens.lock().entry(path).or_default() += 1;
+    let stream_response =
+        b"HTTP/1.1 200 OK\r\nX-Server-Version: 3.7.3\r\nX-Min-Cluster-Version: 3.0.0\r\n\
                    Transfer-Encoding: chunked\r\n\r\n";
-    let _ = stream.write_all(opened).await;
+    let _ = stream.write_all(stream_response).await;
     // Read until the peer closes the connection.
     while let Ok(1..) = stream.read(&mut chunk).await {}
 }
 
-/// etcd logs the same message for a timeout below 5 s, but never closes a silent stream: the timeout is set on a dialer
-/// that its streams do not use.
+/// Cairn and etcd both increase a shorter read timeout to 5 s, and log that. Only Cairn closes a silent stream: etcd
+/// sets the timeout on a dialer that its streams do not use.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn silent_peer_stream_is_reopened_after_read_timeout() {
     let folder = tempfile::tempdir().unwrap();
     let start = |kind, name: &str, timeout: &str| {
-        let kind_folder = folder.path().join(name);
-        fs::create_dir(&kind_folder).unwrap();
+        let server_folder = folder.path().join(name);
+        fs::create_dir(&server_folder).unwrap();
         let flag = format!("--raft-read-timeout={timeout}");
-        Server::start(kind, &kind_folder, &[&flag])
+        Server::start(kind, &server_folder, &[&flag])
     };
     let etcd = start(Kind::Etcd, "etcd", "1s");
 
+    // Each Cairn server gets a silent peer. With the short timeout it must open its streams again and again.
     let mut members = Vec::new();
     for (name, timeout, min_opens) in [("short", "1s", 3), ("long", "1h", 1)] {
         let server = start(Kind::Cairn, name, timeout);
-        let (url, counts) = silent_member().await;
+        let (url, stream_opens) = start_silent_peer().await;
         let add = MemberAddRequest {
             peer_ur_ls: vec![url],
             is_learner: true,
         };
         let mut cluster = ClusterClient::new(channel(server.url()));
         cluster.member_add(add).await.unwrap();
-        members.push((server, counts, min_opens));
+        members.push((server, stream_opens, min_opens));
     }
 
-    for (_, counts, min_opens) in &members {
+    for (_, stream_opens, min_opens) in &members {
         eventually("streams", async || {
-            let counts = counts.lock().clone();
-            let is_enough = counts.len() == 2 && counts.values().all(|times| times >= min_opens);
-            is_enough.then_some(()).ok_or(counts)
+            let stream_opens = stream_opens.lock().clone();
+            // A member opens two streams to each peer.
+            let is_enough =
+                stream_opens.len() == 2 && stream_opens.values().all(|times| times >= min_opens);
+            if is_enough { Ok(()) } else { Err(stream_opens) }
         })
         .await;
     }
 
-    let (_, long, _) = &members[1];
-    let long = long.lock().clone();
-    assert!(long.values().all(|times| *times == 1), "{long:?}");
-    for server in [&etcd, &members[0].0] {
+    // In the same time, the server with the long timeout has opened each stream only once.
+    let (short_timeout_server, _, _) = &members[0];
+    let (_, long_timeout_counts, _) = &members[1];
+    let stream_opens = long_timeout_counts.lock().clone();
+    assert!(
+        stream_opens.values().all(|times| *times == 1),
+        "{stream_opens:?}"
+    );
+    for server in [&etcd, short_timeout_server] {
         let warning = "raft-read-timeout increased to minimum value: 5s";
         assert!(server.log().contains(warning));
     }
 }
 
-/// Sends requests for the member list to a peer port and reads no response. Returns when the member closes the
-/// connection.
+/// Starts a member with this write timeout, sends requests to its peer port, and reads no response. Returns when the
+/// member closes the connection.
 async fn request_without_reading(kind: Kind, folder: &Path, timeout: &str) {
-    let kind_folder = folder.join(format!("{kind:?}-{timeout}"));
-    fs::create_dir(&kind_folder).unwrap();
+    let server_folder = folder.join(format!("{kind:?}-{timeout}"));
+    fs::create_dir(&server_folder).unwrap();
     let port = free_port();
     let flags = [
         format!("--listen-peer-urls=http://127.0.0.1:{port}"),
         format!("--raft-write-timeout={timeout}"),
     ];
-    let _server = Server::start(kind, &kind_folder, &[&flags[0], &flags[1]]);
+    let _server = Server::start(kind, &server_folder, &[&flags[0], &flags[1]]);
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+    // The unread responses fill the socket's buffers, until the member's write blocks.
     let requests = b"GET /version HTTP/1.1\r\nhost: x\r\n\r\n".repeat(1000);
     while stream.write_all(&requests).await.is_ok() {}
 }
@@ -304,6 +316,7 @@ async fn request_without_reading(kind: Kind, folder: &Path, timeout: &str) {
 async fn stalled_peer_is_disconnected_after_write_timeout() {
     let folder = tempfile::tempdir().unwrap();
     for kind in [Kind::Cairn, Kind::Etcd] {
+        // The member with the short timeout must be the first to close its connection.
         tokio::select! {
             biased;
             () = request_without_reading(kind, folder.path(), "5s") => {}
@@ -313,15 +326,16 @@ async fn stalled_peer_is_disconnected_after_write_timeout() {
     }
 }
 
-/// Also when it was the server that closed the last connections.
+/// A server can restart on its port, although a connection that it closed itself is still in TIME_WAIT.
 #[test]
 fn port_can_be_rebound_after_stop() {
     let folder = tempfile::tempdir().unwrap();
     for kind in [Kind::Cairn, Kind::Etcd] {
-        let kind_folder = folder.path().join(format!("{kind:?}"));
-        fs::create_dir(&kind_folder).unwrap();
-        let mut server = Server::start(kind, &kind_folder, &["--socket-reuse-address=true"]);
+        let server_folder = folder.path().join(format!("{kind:?}"));
+        fs::create_dir(&server_folder).unwrap();
+        let mut server = Server::start(kind, &server_folder, &["--socket-reuse-address=true"]);
         let port = server.url().rsplit_once(':').unwrap().1.parse().unwrap();
+        // The server closes this connection, which leaves it in TIME_WAIT. `restart` panics if the port is blocked.
         assert_eq!(page(port, "/version").unwrap().0, 200);
         server.stop();
         server.restart();
@@ -352,26 +366,24 @@ fn can_put(url: &str, ca: &Path, key_files: &KeyFiles) -> bool {
 async fn allowed_cn_in_config_file_limits_clients() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Authority::new("ca");
-    let bundle = folder.path().join("ca.pem");
-    fs::write(&bundle, ca.pem()).unwrap();
+    let ca_bundle = folder.path().join("ca.pem");
+    fs::write(&ca_bundle, ca.pem()).unwrap();
     let issue = |name: &'static str| {
-        let issue = Issue {
+        let spec = CertificateSpec {
             name,
-            ..Issue::default()
+            ..CertificateSpec::default()
         };
-        ca.issue(folder.path(), name, &issue)
+        ca.issue(folder.path(), name, &spec)
     };
     let server = issue("server");
-    let good = issue("good");
-    let other = issue("other");
-    let bad = issue("stranger");
+    let first_allowed = issue("good");
+    let second_allowed = issue("other");
+    let not_allowed = issue("stranger");
 
     for kind in [Kind::Cairn, Kind::Etcd] {
         let name = format!("{kind:?}");
-        let client = free_port();
-        let peer = free_port();
-        let url = format!("https://127.0.0.1:{client}");
-        let peer = format!("http://127.0.0.1:{peer}");
+        let url = format!("https://127.0.0.1:{}", free_port());
+        let peer = format!("http://127.0.0.1:{}", free_port());
         let config = serde_json::json!({
             "name": name,
             "data-dir": folder.path().join(&name),
@@ -384,8 +396,8 @@ async fn allowed_cn_in_config_file_limits_clients() {
                 "cert-file": server.certificate,
                 "key-file": server.key,
                 "client-cert-auth": true,
-                "trusted-ca-file": bundle,
-                // The server's own, by which etcd's gateway calls it.
+                "trusted-ca-file": ca_bundle,
+                // "server" is needed because etcd's REST gateway calls the server with the server's own certificate.
                 "allowed-cn": ["server", "good", "other"],
             },
         });
@@ -396,8 +408,16 @@ async fn allowed_cn_in_config_file_limits_clients() {
         let flag = format!("--config-file={}", file.display());
         let mut process = Process::spawn(Command::new(program(kind)), &log, &[flag], &[]);
         process.wait_for("ready to serve client requests");
-        for (key_files, expected) in [(&good, true), (&other, true), (&bad, false)] {
-            assert_eq!(can_put(&url, &bundle, key_files), expected, "{kind:?}");
+        for (key_files, is_accepted) in [
+            (&first_allowed, true),
+            (&second_allowed, true),
+            (&not_allowed, false),
+        ] {
+            assert_eq!(
+                can_put(&url, &ca_bundle, key_files),
+                is_accepted,
+                "{kind:?}"
+            );
         }
     }
 }
@@ -407,12 +427,12 @@ async fn allowed_cn_in_config_file_limits_clients() {
 async fn http_listener_can_use_tls_alone() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Authority::new("ca");
-    let bundle = folder.path().join("ca.pem");
-    fs::write(&bundle, ca.pem()).unwrap();
-    let key_files = ca.issue(folder.path(), "server", &Issue::default());
+    let ca_bundle = folder.path().join("ca.pem");
+    fs::write(&ca_bundle, ca.pem()).unwrap();
+    let key_files = ca.issue(folder.path(), "server", &CertificateSpec::default());
     for kind in [Kind::Cairn, Kind::Etcd] {
-        let kind_folder = folder.path().join(format!("{kind:?}"));
-        fs::create_dir(&kind_folder).unwrap();
+        let server_folder = folder.path().join(format!("{kind:?}"));
+        fs::create_dir(&server_folder).unwrap();
         let port = free_port();
         let flags = [
             format!("--cert-file={}", key_files.certificate.display()),
@@ -420,10 +440,10 @@ async fn http_listener_can_use_tls_alone() {
             format!("--listen-client-http-urls=https://127.0.0.1:{port}"),
         ];
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-        let server = Server::start(kind, &kind_folder, &flags);
+        let server = Server::start(kind, &server_folder, &flags);
         eventually("secured HTTP", async || {
-            let accepted = accepts_tls_version(port, &bundle, Version::Tls13).await;
-            accepted.then_some(()).ok_or_else(|| server.log())
+            let accepted = accepts_tls_version(port, &ca_bundle, Version::Tls13).await;
+            if accepted { Ok(()) } else { Err(server.log()) }
         })
         .await;
     }
@@ -435,12 +455,12 @@ fn clients_connect_over_unix_sockets() {
     let folder = tempfile::tempdir().unwrap();
     for kind in [Kind::Cairn, Kind::Etcd] {
         for (name, scheme) in [("short", "unix:"), ("long", "unix://")] {
-            let kind_folder = folder.path().join(format!("{kind:?}-{name}"));
-            fs::create_dir(&kind_folder).unwrap();
-            let path = kind_folder.join("socket");
+            let server_folder = folder.path().join(format!("{kind:?}-{name}"));
+            fs::create_dir(&server_folder).unwrap();
+            let path = server_folder.join("socket");
             let listen = format!("--listen-client-urls={scheme}{}", path.display());
             let advertise = format!("--advertise-client-urls={scheme}{}", path.display());
-            let _server = Server::start(kind, &kind_folder, &[&listen, &advertise]);
+            let _server = Server::start(kind, &server_folder, &[&listen, &advertise]);
             let output = Command::new(tool("etcdctl"))
                 .env_clear()
                 .arg(format!("--endpoints=unix://{}", path.display()))
@@ -457,47 +477,51 @@ fn clients_connect_over_unix_sockets() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wildcard_listener_advertises_machine_address() {
     let folder = tempfile::tempdir().unwrap();
-    let mut results = Vec::new();
+    let mut advertised_urls = Vec::new();
     for kind in [Kind::Cairn, Kind::Etcd] {
-        let client = free_port().to_string();
-        let peer = free_port().to_string();
+        let client_port = free_port().to_string();
+        let peer_port = free_port().to_string();
         let data = folder.path().join(format!("{kind:?}"));
         let flags = [
             "--name=m".to_owned(),
             format!("--data-dir={}", data.display()),
-            format!("--listen-client-urls=http://0.0.0.0:{client}"),
+            format!("--listen-client-urls=http://0.0.0.0:{client_port}"),
             "--advertise-client-urls=http://localhost:2379".to_owned(),
-            format!("--listen-peer-urls=http://0.0.0.0:{peer}"),
+            format!("--listen-peer-urls=http://0.0.0.0:{peer_port}"),
         ];
         let log = folder.path().join(format!("{kind:?}.log"));
         let mut process = Process::spawn(Command::new(program(kind)), &log, &flags, &[]);
         process.wait_for("ready to serve client requests");
 
-        let url = format!("http://127.0.0.1:{client}");
+        let url = format!("http://127.0.0.1:{client_port}");
         let mut cluster = ClusterClient::new(channel(&url));
         let members = eventually("members", async || {
             cluster.member_list(MemberListRequest::default()).await
         });
         let member = members.await.into_inner().members.remove(0);
         let urls = [member.client_ur_ls, member.peer_ur_ls].concat().join(" ");
-        results.push(urls.replace(&client, "CLIENT").replace(&peer, "PEER"));
+        advertised_urls.push(
+            urls.replace(&client_port, "CLIENT")
+                .replace(&peer_port, "PEER"),
+        );
     }
 
-    assert_eq!(results[0], results[1]);
-    // The machine has such an address only if it has a default route.
+    // Cairn advertises the same URLs as etcd.
+    assert_eq!(advertised_urls[0], advertised_urls[1]);
+    // The machine has such an address only if it has a default route, whose destination is 0.0.0.0 in hex.
     let routes = fs::read_to_string("/proc/net/route").unwrap();
     let has_default_route = routes.lines().any(|line| {
-        let mut fields = line.split_whitespace().skip(1);
-        fields.next() == Some("00000000")
+        let destination = line.split_whitespace().nth(1);
+        destination == Some("00000000")
     });
+    let advertises_machine_address = !advertised_urls[0].contains("localhost");
     assert_eq!(
-        !results[0].contains("localhost"),
-        has_default_route,
-        "{results:?}"
+        advertises_machine_address, has_default_route,
+        "{advertised_urls:?}"
     );
 }
 
-/// Right after a start, no member has been connected long enough, so the strict check rejects new members.
+/// Right after a start, no member has been connected for long enough, so the strict check would reject this new member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_add_succeeds_without_strict_reconfig_check() {
     let folder = tempfile::tempdir().unwrap();
@@ -505,7 +529,7 @@ async fn member_add_succeeds_without_strict_reconfig_check() {
         let flags = vec!["--strict-reconfig-check=false".to_owned()];
         let member = |name: &str| Member::new(kind, name).with_flags(flags.clone());
         let members = ["a", "b", "c"].map(|name| member(&format!("{kind:?}-{name}")));
-        let servers = Server::found(folder.path(), &members);
+        let servers = Server::start_cluster(folder.path(), &members);
         let add = MemberAddRequest {
             peer_ur_ls: vec!["http://127.0.0.1:9".to_owned()],
             is_learner: true,
@@ -529,7 +553,7 @@ fn etcd_sample_config_file_starts_server() {
                 "\ndata-dir:\n",
                 &format!("\ndata-dir: {}\n", data.display()),
             )
-            // The default value has the standard port.
+            // The default of this setting has the standard peer port, which the test must not use.
             .replace(
                 "\ninitial-cluster:\n",
                 &format!("\ninitial-cluster: default=http://{peer}\n"),
@@ -546,7 +570,7 @@ fn etcd_sample_config_file_starts_server() {
     }
 }
 
-/// Flags for a separate data directory and free ports.
+/// Flags for the data directory `data` and for free ports.
 fn base_flags(data: &Path) -> [String; 4] {
     let url = format!("http://127.0.0.1:{}", free_port());
     [
@@ -562,14 +586,15 @@ fn base_flags(data: &Path) -> [String; 4] {
 fn empty_settings_in_config_file_use_defaults() {
     let folder = tempfile::tempdir().unwrap();
     for kind in [Kind::Cairn, Kind::Etcd] {
+        // Turn the flags into YAML lines of the form `name: value`.
         let mut lines = base_flags(&folder.path().join(format!("{kind:?}"))).to_vec();
         for line in &mut lines {
             *line = line.trim_start_matches('-').replacen('=', ": ", 1);
         }
-        let empty = "cors: ''\nhost-whitelist: ''\nlisten-metrics-urls: ''\nlog-outputs: []\n\
+        let empty_settings = "cors: ''\nhost-whitelist: ''\nlisten-metrics-urls: ''\nlog-outputs: []\n\
                      listen-client-http-urls: ''\ninitial-advertise-peer-urls: ''\n";
         let file = folder.path().join(format!("{kind:?}.yaml"));
-        fs::write(&file, format!("{}\n{empty}", lines.join("\n"))).unwrap();
+        fs::write(&file, format!("{}\n{empty_settings}", lines.join("\n"))).unwrap();
         let log = folder.path().join(format!("{kind:?}.log"));
         let flag = format!("--config-file={}", file.display());
         let mut process = Process::spawn(Command::new(program(kind)), &log, &[flag], &[]);
@@ -590,14 +615,14 @@ fn systemd_is_notified_when_ready() {
         let log = folder.path().join(format!("{kind:?}.log"));
         let process = Process::spawn(Command::new(program(kind)), &log, &flags, &env);
         let mut datagram = [0; 64];
-        let n = socket.recv(&mut datagram).unwrap();
-        assert_eq!(&datagram[..n], b"READY=1", "{kind:?}");
-        // etcd notifies and logs in either order.
+        let length = socket.recv(&mut datagram).unwrap();
+        assert_eq!(&datagram[..length], b"READY=1", "{kind:?}");
+        // Cairn logs that it is ready before it notifies. etcd does both in either order.
         assert!(kind == Kind::Etcd || process.log().contains("ready to serve client requests"));
     }
 }
 
-/// Platforms set variables that look like flags, and some are left from older versions. These do not prevent a start.
+/// Container platforms set `ETCD_*` variables that are not flags, and others are obsolete. Neither prevents a start.
 #[test]
 fn recognized_and_unknown_variables_are_logged() {
     let folder = tempfile::tempdir().unwrap();
@@ -615,12 +640,13 @@ fn recognized_and_unknown_variables_are_logged() {
 
         let log = process.log();
         for (name, value) in env {
+            // Only `ETCD_NAME` stands for a flag. The others must be logged as unrecognized.
             let is_logged = |line: &str| match name {
                 "ETCD_NAME" => {
-                    let value =
+                    let fields =
                         format!("\"variable-name\":\"{name}\",\"variable-value\":\"{value}\"");
                     line.contains("recognized and used environment variable")
-                        && line.contains(&value)
+                        && line.contains(&fields)
                 }
                 _ => line.contains("unrecognized environment variable") && line.contains(name),
             };
@@ -629,7 +655,7 @@ fn recognized_and_unknown_variables_are_logged() {
     }
 }
 
-/// Peer URLs as users write them. The first list is accepted, and member IDs are derived from its URLs.
+/// Peer URLs that etcd accepts. Member IDs are derived from them, so Cairn must normalize them in the same way.
 const VALID_URLS: [&str; 8] = [
     "http://x:80",
     "HTTP://X:80",
@@ -640,6 +666,7 @@ const VALID_URLS: [&str; 8] = [
     "http://x:80?a=b#c",
     "unix://x:1",
 ];
+/// Peer URLs that etcd refuses.
 const INVALID_URLS: [&str; 9] = [
     "http://x",
     "http://x:80/",
@@ -683,20 +710,26 @@ fn url_parsing_matches_etcd() {
         assert_eq!(cairn, etcd, "{url}");
     }
 
+    // Both servers exit with the same code, and Cairn's error contains etcd's.
     for url in INVALID_URLS {
         let [cairn, etcd] = [Kind::Cairn, Kind::Etcd].map(|kind| {
             let mut process = start(kind, url);
-            let code = process.wait_end().code();
+            let code = process.wait_for_exit().code();
             let log = process.log();
             let line = log.lines().find(|line| line.contains("invalid value"));
             (code, line.unwrap_or(&log).to_owned())
         });
-        assert_eq!(cairn.0, etcd.0, "{url}");
-        assert!(cairn.1.contains(&etcd.1), "{cairn:?} {etcd:?}");
+        let (cairn_code, cairn_error) = &cairn;
+        let (etcd_code, etcd_error) = &etcd;
+        assert_eq!(cairn_code, etcd_code, "{url}");
+        assert!(
+            cairn_error.contains(etcd_error.as_str()),
+            "{cairn:?} {etcd:?}"
+        );
     }
 }
 
-/// The list comes from etcd 3.6 itself.
+/// Cairn starts with every experimental flag that etcd 3.6 lists in its help, and warns that each is deprecated.
 #[test]
 fn experimental_flags_of_etcd_3_6_only_warn() {
     let help = Command::new(program(Kind::Etcd36))
@@ -711,19 +744,22 @@ fn experimental_flags_of_etcd_3_6_only_warn() {
         .collect();
     assert!(names.len() > 20, "{names:?}");
 
-    let value = |name: &str| match name.rsplit('-').next().unwrap() {
+    // The last word of a flag's name tells which kind of value it takes.
+    let valid_value = |name: &str| match name.rsplit('-').next().unwrap() {
         "time" | "interval" | "duration" => "5s",
         "address" => "127.0.0.1:1",
+        // These two stay off: they need a privilege or a collector.
         "mlock" | "tracing" => "false",
         _ => "1",
     };
     let flags: Vec<String> = names
         .iter()
-        .map(|name| format!("{name}={}", value(name)))
+        .map(|name| format!("{name}={}", valid_value(name)))
         .collect();
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
 
     let folder = tempfile::tempdir().unwrap();
+    // etcd 3.6 starts first, which shows that the values are valid.
     Server::start(Kind::Etcd36, folder.path(), &flags).stop();
     let log = Server::start(Kind::Cairn, folder.path(), &flags).log();
     for name in names {

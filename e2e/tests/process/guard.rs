@@ -1,5 +1,5 @@
-//! The bootstrap guard in the real process, for each combination of disk contents and record. A folder simulates the
-//! pod: its volume, the mounted record and the emptyDir.
+//! The bootstrap guard decides from the disk's contents and the operator's bootstrap record whether a member may start.
+//! These tests run the real process. A folder simulates the pod: its volume, the mounted record and the emptyDir.
 
 use std::{
     fs,
@@ -21,28 +21,31 @@ use proto::etcdserverpb::{
 use serde_json::{Value, json};
 use wal::{Metadata, OsVfs, Wal};
 
-const READY: &str = "ready to serve client requests";
-const WAITING: &str = "waiting for the bootstrap record";
-const CLUSTER: &str = "2f1a-cluster";
+const READY_MESSAGE: &str = "ready to serve client requests";
+const WAITING_MESSAGE: &str = "waiting for the bootstrap record";
+const CLUSTER_UID: &str = "2f1a-cluster";
 
-/// The exit codes that the operator acts on.
-const DATA_LOST: i32 = 64;
-const FOREIGN_DATA: i32 = 65;
-const MEMBER_REMOVED: i32 = 66;
-const NOT_SUPPORTED: i32 = 67;
-const DATA_DAMAGED: i32 = 68;
-const NOT_FORCED: i32 = 69;
-const DISK_FAILED: i32 = 70;
+// The exit codes that the operator acts on.
+const EXIT_DATA_LOST: i32 = 64;
+const EXIT_FOREIGN_DATA: i32 = 65;
+const EXIT_MEMBER_REMOVED: i32 = 66;
+const EXIT_NOT_SUPPORTED: i32 = 67;
+const EXIT_DATA_DAMAGED: i32 = 68;
+const EXIT_NOT_FORCED: i32 = 69;
+const EXIT_DISK_FAILED: i32 = 70;
 
+// The values of the last argument of `get`.
+const LINEARIZABLE: bool = false;
+const SERIALIZABLE: bool = true;
 /// One member in its pod.
 struct Pod {
     folder: tempfile::TempDir,
     name: &'static str,
     uid: &'static str,
-    cluster: &'static str,
-    client: u16,
-    peer: u16,
-    metrics: u16,
+    cluster_uid: &'static str,
+    client_port: u16,
+    peer_port: u16,
+    metrics_port: u16,
     flags: Vec<String>,
 }
 
@@ -52,10 +55,10 @@ impl Pod {
             folder: tempfile::tempdir().unwrap(),
             name,
             uid: "pod-1",
-            cluster: CLUSTER,
-            client: free_port(),
-            peer: free_port(),
-            metrics: free_port(),
+            cluster_uid: CLUSTER_UID,
+            client_port: free_port(),
+            peer_port: free_port(),
+            metrics_port: free_port(),
             flags: Vec::new(),
         };
         fs::create_dir(pod.path("record")).unwrap();
@@ -72,14 +75,14 @@ impl Pod {
     }
 
     fn url(&self) -> String {
-        format!("http://127.0.0.1:{}", self.client)
+        format!("http://127.0.0.1:{}", self.client_port)
     }
 
     fn peer_url(&self) -> String {
-        format!("http://127.0.0.1:{}", self.peer)
+        format!("http://127.0.0.1:{}", self.peer_port)
     }
 
-    fn pair(&self) -> String {
+    fn initial_cluster_entry(&self) -> String {
         format!("{}={}", self.name, self.peer_url())
     }
 
@@ -88,50 +91,59 @@ impl Pod {
         std::os::unix::fs::symlink(disk, self.path("disk")).unwrap();
     }
 
-    /// A record for this member, as the operator writes it.
-    fn record(&self, id: &str, action: &str, pod: Option<&str>, cluster: &[String]) -> Value {
+    /// A bootstrap record for this member, as the operator writes it. `pod_uid` names the pod that may act on it.
+    fn record(
+        &self,
+        id: &str,
+        action: &str,
+        pod_uid: Option<&str>,
+        initial_cluster: &[String],
+    ) -> Value {
         json!({
             "recordID": id,
-            "clusterUID": CLUSTER,
+            "clusterUID": CLUSTER_UID,
             "member": self.name,
             "action": action,
-            "memberPodUID": pod,
-            "initialCluster": cluster.join(","),
+            "memberPodUID": pod_uid,
+            "initialCluster": initial_cluster.join(","),
             "token": "a-token",
         })
     }
 
     /// Mounts a record atomically, as the kubelet does.
-    fn mount(&self, record: &str) {
+    fn mount_record(&self, record: &str) {
         let temporary = self.path("record/beside");
         fs::write(&temporary, record).unwrap();
         fs::rename(temporary, self.path("record/record.json")).unwrap();
     }
 
-    fn unmount(&self) {
+    fn unmount_record(&self) {
         fs::remove_file(self.path("record/record.json")).unwrap();
     }
 
     /// Mounts a record that lets this pod bootstrap a new cluster.
-    fn mount_new(&self, id: &str) {
-        let record = self.record(id, "new", Some(self.uid), &[self.pair()]);
-        self.mount(&record.to_string());
+    fn mount_record_to_bootstrap(&self, id: &str) {
+        let record = self.record(id, "new", Some(self.uid), &[self.initial_cluster_entry()]);
+        self.mount_record(&record.to_string());
     }
 
     /// Starts the container.
     fn start(&self) -> Process {
         fs::create_dir_all(self.path("disk")).unwrap();
         fs::write(self.path("termination"), "").unwrap();
-        let client = self.url();
-        let peer = self.peer_url();
+        let client_url = self.url();
+        let peer_url = self.peer_url();
         let arguments = [
             format!("--name={}", self.name),
             format!("--data-dir={}", self.data().display()),
-            format!("--listen-client-urls={client}"),
-            format!("--advertise-client-urls={client}"),
-            format!("--listen-peer-urls={peer}"),
-            format!("--initial-advertise-peer-urls={peer}"),
-            format!("--listen-metrics-urls=http://127.0.0.1:{}", self.metrics),
+            format!("--listen-client-urls={client_url}"),
+            format!("--advertise-client-urls={client_url}"),
+            format!("--listen-peer-urls={peer_url}"),
+            format!("--initial-advertise-peer-urls={peer_url}"),
+            format!(
+                "--listen-metrics-urls=http://127.0.0.1:{}",
+                self.metrics_port
+            ),
             format!(
                 "--cairn-termination-log={}",
                 self.path("termination").display()
@@ -145,7 +157,7 @@ impl Pod {
             ("CAIRN_BOOTSTRAP_RECORD", record.as_str()),
             ("CAIRN_BOOTSTRAP_MARKS", marks.as_str()),
             ("CAIRN_POD_UID", self.uid),
-            ("CAIRN_CLUSTER_UID", self.cluster),
+            ("CAIRN_CLUSTER_UID", self.cluster_uid),
         ];
         Process::cairn(
             &self.path("log"),
@@ -155,38 +167,39 @@ impl Pod {
     }
 
     /// Starts the container and waits until it serves.
-    fn serve(&self) -> Process {
+    fn start_until_ready(&self) -> Process {
         let mut process = self.start();
-        process.wait_for(READY);
+        process.wait_for(READY_MESSAGE);
         process
     }
 
-    /// The pod is replaced by another one: the disk stays, the emptyDir does not.
-    fn replace(&mut self, uid: &'static str) {
+    /// Recreates the pod with another UID. The volume stays, and the emptyDir with the marks of used records is
+    /// emptied.
+    fn recreate_with_uid(&mut self, uid: &'static str) {
         self.uid = uid;
         fs::remove_dir_all(self.path("marks")).unwrap();
         fs::create_dir(self.path("marks")).unwrap();
     }
 
     /// Asserts that the member waits: it is alive, is not ready, and changes nothing on its disk.
-    fn assert_waits(&self, process: &mut Process, reason: &str) {
+    fn assert_waits(&self, process: &mut Process, expected_text: &str) {
         let before = contents(&self.path("disk"));
-        process.wait_for(reason);
-        wait_for_page(self.metrics, "/readyz", 503, reason);
+        process.wait_for(expected_text);
+        wait_for_page(self.metrics_port, "/readyz", 503, expected_text);
         assert_eq!(
-            page(self.metrics, "/livez"),
+            page(self.metrics_port, "/livez"),
             Some((200, "ok\n".to_owned())),
             "{}",
             process.log()
         );
-        // Prometheus sees it as up, with no metrics yet.
-        let metrics = page(self.metrics, "/metrics");
+        // Prometheus must see the member as up, although it has no metrics yet.
+        let metrics = page(self.metrics_port, "/metrics");
         assert_eq!(metrics, Some((200, String::new())));
-        let health = page(self.metrics, "/health").unwrap();
-        assert_eq!(health.0, 503);
-        assert!(health.1.contains(r#""health":"false""#), "{health:?}");
+        let (health_status, health) = page(self.metrics_port, "/health").unwrap();
+        assert_eq!(health_status, 503);
+        assert!(health.contains(r#""health":"false""#), "{health:?}");
         assert!(process.is_running(), "{}", process.log());
-        assert!(!process.log().contains(READY));
+        assert!(!process.log().contains(READY_MESSAGE));
         assert_eq!(before, contents(&self.path("disk")));
     }
 
@@ -194,7 +207,7 @@ impl Pod {
     fn assert_refuses(&self, code: i32, reason: &str, expected_text: &str) {
         let before = contents(&self.path("disk"));
         let mut process = self.start();
-        let status = process.wait_end();
+        let status = process.wait_for_exit();
         let log = process.log();
         assert_eq!(status.code(), Some(code), "{log}");
         assert!(log.contains(expected_text), "{log}");
@@ -212,6 +225,7 @@ impl Pod {
         serde_json::from_str(&termination).unwrap()
     }
 
+    /// The identity file, in which the member records which cluster and member its data belongs to.
     fn identity(&self) -> Value {
         let text = fs::read_to_string(self.data().join("cairn-identity.json")).unwrap();
         serde_json::from_str(&text).unwrap()
@@ -222,84 +236,93 @@ impl Pod {
 async fn empty_disk_waits_for_own_record_and_bootstraps_once() {
     let pod = Pod::new("db-1");
     let mut process = pod.start();
-    process.wait_for(WAITING);
+    process.wait_for(WAITING_MESSAGE);
     pod.assert_waits(&mut process, "there is no record yet");
 
     // Termination signals are handled while the member waits.
     for signal in ["TERM", "INT"] {
         process.signal(signal);
-        assert!(process.wait_end().success(), "{}", process.log());
+        assert!(process.wait_for_exit().success(), "{}", process.log());
         process = pod.start();
-        process.wait_for(WAITING);
+        process.wait_for(WAITING_MESSAGE);
     }
 
-    let cluster = [pod.pair()];
-    let hold = pod.record("r1", "hold", None, &cluster);
-    pod.mount(&hold.to_string());
+    // The member keeps waiting if the record's action is `hold`, or if the record is for another pod or member.
+    let initial_cluster = [pod.initial_cluster_entry()];
+    let hold = pod.record("r1", "hold", None, &initial_cluster);
+    pod.mount_record(&hold.to_string());
     pod.assert_waits(&mut process, "the operator has not said yet how to begin");
-    for other in [None, Some("pod-0")] {
-        let record = pod.record("r2", "new", other, &cluster);
-        pod.mount(&record.to_string());
+    for other_pod_uid in [None, Some("pod-0")] {
+        let record = pod.record("r2", "new", other_pod_uid, &initial_cluster);
+        pod.mount_record(&record.to_string());
         pod.assert_waits(&mut process, "the record is for another pod");
     }
-    let mut for_other_member = pod.record("r3", "new", Some(pod.uid), &cluster);
+    let mut for_other_member = pod.record("r3", "new", Some(pod.uid), &initial_cluster);
     for_other_member["member"] = json!("db-2");
-    pod.mount(&for_other_member.to_string());
+    pod.mount_record(&for_other_member.to_string());
     pod.assert_waits(&mut process, "the record is for member db-2");
 
-    // Records that cannot be parsed or acted on.
-    pod.mount("{\"recordID\":");
+    // It also keeps waiting for a record that it cannot parse or act on.
+    pod.mount_record("{\"recordID\":");
     pod.assert_waits(&mut process, "the record cannot be read");
-    let mut unknown = pod.record("r4", "rebuild", Some(pod.uid), &cluster);
-    pod.mount(&unknown.to_string());
+    let mut invalid_record = pod.record("r4", "rebuild", Some(pod.uid), &initial_cluster);
+    pod.mount_record(&invalid_record.to_string());
     pod.assert_waits(&mut process, "unknown variant `rebuild`");
-    unknown["action"] = json!("new");
-    unknown["initialCluster"] = json!("db-2=http://127.0.0.1:1");
-    pod.mount(&unknown.to_string());
+    invalid_record["action"] = json!("new");
+    invalid_record["initialCluster"] = json!("db-2=http://127.0.0.1:1");
+    pod.mount_record(&invalid_record.to_string());
     pod.assert_waits(&mut process, "the record cannot be acted on");
 
-    // Finally the record for this pod, with a field that a later version may add.
-    let mut record = pod.record("r5", "new", Some(pod.uid), &cluster);
+    // The record for this pod starts the bootstrap, although it has a field that only a later version knows.
+    let mut record = pod.record("r5", "new", Some(pod.uid), &initial_cluster);
     record["later"] = json!({"a": [1]});
-    pod.mount(&record.to_string());
-    process.wait_for(READY);
-    wait_for_page(pod.metrics, "/readyz", 200, "ok");
+    pod.mount_record(&record.to_string());
+    process.wait_for(READY_MESSAGE);
+    wait_for_page(pod.metrics_port, "/readyz", 200, "ok");
     put(&pod.url(), "k", "v").await;
 
-    let id = status(&pod.url()).await.header.unwrap().cluster_id;
+    // The identity file names the new cluster, and the record is marked as used.
+    let cluster_id = status(&pod.url()).await.header.unwrap().cluster_id;
     let identity = pod.identity();
-    assert_eq!(identity["clusterID"], format!("{id:x}"));
-    assert_eq!(identity["clusterUID"], CLUSTER);
+    assert_eq!(identity["clusterID"], format!("{cluster_id:x}"));
+    assert_eq!(identity["clusterUID"], CLUSTER_UID);
     assert_eq!(identity["member"], "db-1");
     assert_eq!(identity["lastRecordID"], "r5");
     assert!(pod.path("marks/r5").exists());
     drop(process);
 
-    // The data is deleted by hand while the pod exists: everything, or everything except the identity file.
+    // Delete the data, first keeping the identity file and then without it. The used record must not bootstrap again.
     fs::remove_dir_all(pod.data().join("member")).unwrap();
-    pod.assert_refuses(DATA_LOST, "DataLost", "this member's data are gone");
+    pod.assert_refuses(EXIT_DATA_LOST, "DataLost", "this member's data are gone");
     fs::remove_dir_all(pod.data()).unwrap();
-    pod.assert_refuses(DATA_LOST, "DataLost", "the record says 'done'");
+    pod.assert_refuses(EXIT_DATA_LOST, "DataLost", "the record says 'done'");
     assert!(!pod.data().exists());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_with_data_starts_unless_held() {
     let mut pod = Pod::new("db-1");
-    pod.mount_new("r1");
-    let mut process = pod.serve();
+    pod.mount_record_to_bootstrap("r1");
+    let mut process = pod.start_until_ready();
     put(&pod.url(), "k", "v").await;
-    let id = status(&pod.url()).await.header.unwrap().cluster_id;
+    let cluster_id = status(&pod.url()).await.header.unwrap().cluster_id;
 
-    // A power cycle while the operator is down: another pod, no ConfigMap, no marks.
+    // The node restarts while the operator is down, so a new pod has neither the record's ConfigMap nor any marks.
     process.kill();
-    pod.unmount();
-    pod.replace("pod-2");
-    let cluster = [pod.pair()];
+    pod.unmount_record();
+    pod.recreate_with_uid("pod-2");
+    let initial_cluster = [pod.initial_cluster_entry()];
+    // A member with data must start with any of these: no record, records to bootstrap, and unreadable ones.
     let records = [
         None,
-        Some(pod.record("r1", "new", Some("pod-1"), &cluster).to_string()),
-        Some(pod.record("r2", "new", Some("pod-2"), &cluster).to_string()),
+        Some(
+            pod.record("r1", "new", Some("pod-1"), &initial_cluster)
+                .to_string(),
+        ),
+        Some(
+            pod.record("r2", "new", Some("pod-2"), &initial_cluster)
+                .to_string(),
+        ),
         Some(pod.record("r3", "run", None, &[]).to_string()),
         Some("no record at all".to_owned()),
         Some("x".repeat(70 << 10)),
@@ -307,48 +330,52 @@ async fn member_with_data_starts_unless_held() {
 
     for record in records {
         if let Some(record) = &record {
-            pod.mount(record);
+            pod.mount_record(record);
         }
-        let mut process = pod.serve();
-        let found = get(&pod.url(), "k", false).await;
+        let mut process = pod.start_until_ready();
+        let found = get(&pod.url(), "k", LINEARIZABLE).await;
         assert_eq!(found.as_deref(), Some("v"), "{record:?}");
-        let now = status(&pod.url()).await.header.unwrap().cluster_id;
-        assert_eq!(now, id, "{record:?}");
+        let current_cluster_id = status(&pod.url()).await.header.unwrap().cluster_id;
+        assert_eq!(current_cluster_id, cluster_id, "{record:?}");
         process.kill();
     }
     // A `new` record for this pod is marked as used, because data already exists.
     assert!(pod.path("marks/r2").exists());
 
     // On hold, the member is alive and not ready until it is released.
-    let hold = pod.record("r4", "hold", None, &cluster).to_string();
-    pod.mount(&hold);
+    let hold = pod.record("r4", "hold", None, &initial_cluster).to_string();
+    pod.mount_record(&hold);
     let mut process = pod.start();
     pod.assert_waits(&mut process, "the operator holds this member");
-    pod.mount(&pod.record("r5", "run", None, &[]).to_string());
-    process.wait_for(READY);
-    assert_eq!(get(&pod.url(), "k", false).await.as_deref(), Some("v"));
+    pod.mount_record(&pod.record("r5", "run", None, &[]).to_string());
+    process.wait_for(READY_MESSAGE);
+    assert_eq!(
+        get(&pod.url(), "k", LINEARIZABLE).await.as_deref(),
+        Some("v")
+    );
     process.signal("TERM");
-    assert!(process.wait_end().success());
+    assert!(process.wait_for_exit().success());
 
     // An unsupported action is refused before anything changes.
-    pod.mount(&pod.record("r6", "restore", Some("pod-2"), &[]).to_string());
-    pod.assert_refuses(NOT_SUPPORTED, "NotSupported", "restore");
+    pod.mount_record(&pod.record("r6", "restore", Some("pod-2"), &[]).to_string());
+    pod.assert_refuses(EXIT_NOT_SUPPORTED, "NotSupported", "restore");
 
     // A member with data starts even without a folder for the marks.
-    pod.mount_new("r7");
+    pod.mount_record_to_bootstrap("r7");
     fs::remove_dir_all(pod.path("marks")).unwrap();
-    let process = pod.serve();
+    let process = pod.start_until_ready();
     assert!(process.log().contains("could not mark the record as used"));
 }
 
+/// An earlier release accepted a `*` in a prefix, so such a limits file must load with only a warning.
 #[test]
 fn limits_of_earlier_release_still_load() {
     let mut pod = Pod::new("db-0");
     let file = pod.path("limits.json");
     fs::write(&file, r#"{"prefixes": [{"prefix": "/events/*"}]}"#).unwrap();
     pod.flags = vec![format!("--cairn-limits-file={}", file.display())];
-    pod.mount_new("r1");
-    let mut process = pod.serve();
+    pod.mount_record_to_bootstrap("r1");
+    let mut process = pod.start_until_ready();
     process.wait_for("loaded the limits");
     assert!(process.log().contains("may never match"));
 }
@@ -356,26 +383,28 @@ fn limits_of_earlier_release_still_load() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_disk_with_run_record_reports_data_loss() {
     let pod = Pod::new("db-1");
+    // A `run` record says that the member had data, whichever pod it names.
     for uid in [None, Some("pod-1"), Some("pod-0")] {
-        pod.mount(&pod.record("r1", "run", uid, &[]).to_string());
-        pod.assert_refuses(DATA_LOST, "DataLost", "the record says 'run'");
+        pod.mount_record(&pod.record("r1", "run", uid, &[]).to_string());
+        pod.assert_refuses(EXIT_DATA_LOST, "DataLost", "the record says 'run'");
     }
     assert!(!pod.data().exists());
-    // An unreadable folder does not count as empty, so no data loss is reported.
+    // A file in place of the WAL folder makes it unreadable. That does not count as empty, so no data loss is reported.
     fs::create_dir_all(pod.data().join("member")).unwrap();
     fs::write(pod.data().join("member/wal"), "a file").unwrap();
     let mut process = pod.start();
-    assert_eq!(process.wait_end().code(), Some(1), "{}", process.log());
+    assert_eq!(process.wait_for_exit().code(), Some(1), "{}", process.log());
     assert!(process.log().contains("could not read the log's folder"));
 }
 
+/// Without the folder for marks, the member could not remember that it used the record, and might bootstrap twice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bootstrap_fails_without_marks_folder() {
     let pod = Pod::new("db-1");
-    pod.mount_new("r1");
+    pod.mount_record_to_bootstrap("r1");
     fs::remove_dir_all(pod.path("marks")).unwrap();
     let mut process = pod.start();
-    assert_eq!(process.wait_end().code(), Some(1), "{}", process.log());
+    assert_eq!(process.wait_for_exit().code(), Some(1), "{}", process.log());
     assert!(
         process.log().contains("nothing was touched"),
         "{}",
@@ -387,28 +416,35 @@ async fn bootstrap_fails_without_marks_folder() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn foreign_data_is_refused_with_its_owner() {
     let mut pod = Pod::new("db-1");
-    pod.mount_new("r1");
-    let mut process = pod.serve();
-    let id = status(&pod.url()).await.header.unwrap().cluster_id;
+    pod.mount_record_to_bootstrap("r1");
+    let mut process = pod.start_until_ready();
+    let cluster_id = status(&pod.url()).await.header.unwrap().cluster_id;
     process.kill();
 
-    let owner = format!("member db-1 of the cluster with UID {CLUSTER} (cluster ID {id:x})");
+    let owner =
+        format!("member db-1 of the cluster with UID {CLUSTER_UID} (cluster ID {cluster_id:x})");
+    // The data is refused under another member name, with any record, and in another cluster.
     pod.name = "db-2";
-    pod.assert_refuses(FOREIGN_DATA, "ForeignData", &owner);
-    pod.mount(&pod.record("r2", "run", None, &[]).to_string());
-    pod.assert_refuses(FOREIGN_DATA, "ForeignData", &owner);
+    pod.assert_refuses(EXIT_FOREIGN_DATA, "ForeignData", &owner);
+    pod.mount_record(&pod.record("r2", "run", None, &[]).to_string());
+    pod.assert_refuses(EXIT_FOREIGN_DATA, "ForeignData", &owner);
     pod.name = "db-1";
-    pod.cluster = "another-cluster";
-    pod.assert_refuses(FOREIGN_DATA, "ForeignData", &owner);
-    pod.cluster = CLUSTER;
+    pod.cluster_uid = "another-cluster";
+    pod.assert_refuses(EXIT_FOREIGN_DATA, "ForeignData", &owner);
+    pod.cluster_uid = CLUSTER_UID;
 
+    // Data without an identity file is refused too.
     let identity = pod.data().join("cairn-identity.json");
     fs::remove_file(&identity).unwrap();
-    pod.assert_refuses(FOREIGN_DATA, "ForeignData", "data without an identity file");
+    pod.assert_refuses(
+        EXIT_FOREIGN_DATA,
+        "ForeignData",
+        "data without an identity file",
+    );
     // A damaged identity file does not prove that the data is foreign.
     fs::write(&identity, "{").unwrap();
     let mut process = pod.start();
-    assert_eq!(process.wait_end().code(), Some(1));
+    assert_eq!(process.wait_for_exit().code(), Some(1));
     assert!(process.log().contains("Restore it, or remove this member"));
 }
 
@@ -416,13 +452,14 @@ async fn foreign_data_is_refused_with_its_owner() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_data_has_own_exit_code() {
     let pod = Pod::new("db-1");
-    pod.mount_new("r1");
-    let mut process = pod.serve();
+    pod.mount_record_to_bootstrap("r1");
+    let mut process = pod.start_until_ready();
     for key in ["first", "second"] {
         put(&pod.url(), key, "a-value-to-find").await;
     }
     process.kill();
 
+    // Flip a bit in the first put's value, in the middle of the log.
     let folder = fs::read_dir(pod.data().join("member/wal")).unwrap();
     let mut segments = folder.map(|entry| entry.unwrap().path());
     let segment = segments
@@ -436,8 +473,8 @@ async fn damaged_data_has_own_exit_code() {
 
     let mut process = pod.start();
     assert_eq!(
-        process.wait_end().code(),
-        Some(DATA_DAMAGED),
+        process.wait_for_exit().code(),
+        Some(EXIT_DATA_DAMAGED),
         "{}",
         process.log()
     );
@@ -448,9 +485,9 @@ async fn damaged_data_has_own_exit_code() {
 }
 
 /// Adds a learner to the cluster behind `url`.
-async fn add_learner(url: &str, peer: &str) -> MemberAddResponse {
+async fn add_learner(url: &str, peer_url: &str) -> MemberAddResponse {
     let request = MemberAddRequest {
-        peer_ur_ls: vec![peer.to_owned()],
+        peer_ur_ls: vec![peer_url.to_owned()],
         is_learner: true,
     };
     let mut client = ClusterClient::new(channel(url));
@@ -463,65 +500,77 @@ async fn member_joins_by_record_and_exits_on_removal() {
     let folder = tempfile::tempdir().unwrap();
     let seed = Member::new(Kind::Cairn, "seed");
     let pod = Pod::new("db-2");
-    let cluster = [seed.pair(), pod.pair()];
-    let record = pod.record("r1", "join", Some(pod.uid), &cluster);
-    pod.mount(&record.to_string());
+    let initial_cluster = [seed.initial_cluster_entry(), pod.initial_cluster_entry()];
+    let record = pod.record("r1", "join", Some(pod.uid), &initial_cluster);
+    pod.mount_record(&record.to_string());
 
-    // No member is reachable yet, so it retries.
+    // The cluster is not running yet, so the joining member stays alive and retries.
     let mut process = pod.start();
     process.wait_for("no member of the cluster to join responds yet; retrying");
-    wait_for_page(pod.metrics, "/readyz", 503, "could not ask");
-    assert_eq!(page(pod.metrics, "/livez").unwrap().0, 200);
+    wait_for_page(pod.metrics_port, "/readyz", 503, "could not ask");
+    let (live_status, _) = page(pod.metrics_port, "/livez").unwrap();
+    assert_eq!(live_status, 200);
     assert!(!pod.data().join("member").exists());
     process.kill();
 
-    let mut first = seed.launch(folder.path(), &[&seed], "new");
-    first.wait_ready();
-    put(first.url(), "k", "v").await;
-    let id = add_learner(first.url(), &pod.peer_url())
+    // Once the cluster runs and has added the member as a learner, the join succeeds.
+    let mut seed_server = seed.launch(folder.path(), &[&seed], "new");
+    seed_server.wait_ready();
+    put(seed_server.url(), "k", "v").await;
+    let learner_id = add_learner(seed_server.url(), &pod.peer_url())
         .await
         .member
         .unwrap()
         .id;
-    let mut process = pod.serve();
-    assert_eq!(get(&pod.url(), "k", true).await.as_deref(), Some("v"));
+    let mut process = pod.start_until_ready();
+    assert_eq!(
+        get(&pod.url(), "k", SERIALIZABLE).await.as_deref(),
+        Some("v")
+    );
     assert!(pod.path("marks/r1").exists());
 
-    // It restarts without a record, and with the same record.
+    // The member restarts while its used record is still mounted.
     process.kill();
-    let mut process = pod.serve();
+    let mut process = pod.start_until_ready();
     process.kill();
 
     // A learner cannot force a new cluster. It reports that, and stays a learner.
     let force = pod.record("r2", "force-new", None, &[]);
-    pod.mount(&force.to_string());
+    pod.mount_record(&force.to_string());
     let mut process = pod.start();
     assert_eq!(
-        process.wait_end().code(),
-        Some(NOT_FORCED),
+        process.wait_for_exit().code(),
+        Some(EXIT_NOT_FORCED),
         "{}",
         process.log()
     );
     let termination = pod.termination();
     assert_eq!(termination["reason"], "NotForced", "{termination}");
+    // The identity file must not record an unfinished attempt to force a new cluster.
     assert!(pod.identity()["forcing"].is_null());
-    pod.unmount();
-    let mut process = pod.serve();
+    pod.unmount_record();
+    let mut process = pod.start_until_ready();
     let member_id = status(&pod.url()).await.header.unwrap().member_id;
-    assert_eq!(member_id, id);
+    assert_eq!(member_id, learner_id);
 
-    let mut client = ClusterClient::new(channel(first.url()));
-    let remove = MemberRemoveRequest { id };
+    // The removed member exits with its own code, and does so again at each later start.
+    let mut client = ClusterClient::new(channel(seed_server.url()));
+    let remove = MemberRemoveRequest { id: learner_id };
     eventually("remove", async || client.member_remove(remove).await).await;
-    let ended = process.wait_end();
-    assert_eq!(ended.code(), Some(MEMBER_REMOVED), "{}", process.log());
+    let exit_status = process.wait_for_exit();
+    assert_eq!(
+        exit_status.code(),
+        Some(EXIT_MEMBER_REMOVED),
+        "{}",
+        process.log()
+    );
     for _ in 0..2 {
         let termination = pod.termination();
         assert_eq!(termination["reason"], "MemberRemoved", "{termination}");
         let mut process = pod.start();
         assert_eq!(
-            process.wait_end().code(),
-            Some(MEMBER_REMOVED),
+            process.wait_for_exit().code(),
+            Some(EXIT_MEMBER_REMOVED),
             "{}",
             process.log()
         );
@@ -531,10 +580,10 @@ async fn member_joins_by_record_and_exits_on_removal() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn force_new_record_takes_effect_once() {
     let mut pod = Pod::new("db-1");
-    pod.mount_new("r1");
-    let mut process = pod.serve();
+    pod.mount_record_to_bootstrap("r1");
+    let mut process = pod.start_until_ready();
     put(&pod.url(), "k", "v").await;
-    let id = status(&pod.url()).await.header.unwrap().cluster_id;
+    let cluster_id = status(&pod.url()).await.header.unwrap().cluster_id;
 
     // Add a voter that never starts, so that the quorum is lost.
     let request = MemberAddRequest {
@@ -545,17 +594,24 @@ async fn force_new_record_takes_effect_once() {
     eventually("add", async || client.member_add(request.clone()).await).await;
     process.kill();
 
-    pod.replace("pod-2");
+    // The record makes the member the only voter. It keeps its data and its cluster ID.
+    pod.recreate_with_uid("pod-2");
     let force = pod.record("r2", "force-new", None, &[]).to_string();
-    pod.mount(&force);
-    let mut process = pod.serve();
+    pod.mount_record(&force);
+    let mut process = pod.start_until_ready();
     assert!(
         process.log().contains("forcing a new cluster as"),
         "{}",
         process.log()
     );
-    assert_eq!(get(&pod.url(), "k", true).await.as_deref(), Some("v"));
-    assert_eq!(status(&pod.url()).await.header.unwrap().cluster_id, id);
+    assert_eq!(
+        get(&pod.url(), "k", SERIALIZABLE).await.as_deref(),
+        Some("v")
+    );
+    assert_eq!(
+        status(&pod.url()).await.header.unwrap().cluster_id,
+        cluster_id
+    );
     assert_eq!(pod.identity()["lastRecordID"], "r2");
     assert!(pod.identity()["forcing"].is_null());
     put(&pod.url(), "k", "later").await;
@@ -563,26 +619,30 @@ async fn force_new_record_takes_effect_once() {
 
     // The same record has no further effect, in this pod or in the next one.
     for uid in ["pod-2", "pod-3"] {
-        pod.replace(uid);
-        let mut process = pod.serve();
+        pod.recreate_with_uid(uid);
+        let mut process = pod.start_until_ready();
         let log = process.log();
         assert_eq!(log.matches("forcing a new cluster as").count(), 0, "{log}");
-        assert_eq!(get(&pod.url(), "k", true).await.as_deref(), Some("later"));
+        assert_eq!(
+            get(&pod.url(), "k", SERIALIZABLE).await.as_deref(),
+            Some("later")
+        );
         process.kill();
     }
 
     // A member without data cannot force a new cluster.
     fs::remove_dir_all(pod.data().join("member")).unwrap();
-    pod.assert_refuses(DATA_LOST, "DataLost", "the record says 'force-new'");
+    pod.assert_refuses(EXIT_DATA_LOST, "DataLost", "the record says 'force-new'");
 }
 
-/// Creates what a crash leaves: the identity file, and a log that holds only its metadata.
-fn leave_an_empty_log(pod: &Pod, join: bool, cluster: &[String], metadata: Metadata) {
+/// Creates what a crash before the first entry leaves: the identity file, and a log that holds only its metadata.
+/// `is_joining` tells whether the member was joining a cluster, or bootstrapping one.
+fn create_empty_wal(pod: &Pod, is_joining: bool, initial_cluster: &[String], metadata: Metadata) {
     let identity = json!({
-        "clusterUID": CLUSTER,
+        "clusterUID": CLUSTER_UID,
         "member": pod.name,
         "lastRecordID": "r1",
-        "begun": {"join": join, "initialCluster": cluster.join(","), "token": "a-token"},
+        "begun": {"join": is_joining, "initialCluster": initial_cluster.join(","), "token": "a-token"},
     });
     let member = pod.data().join("member");
     fs::create_dir_all(&member).unwrap();
@@ -600,58 +660,67 @@ fn leave_an_empty_log(pod: &Pod, join: bool, cluster: &[String], metadata: Metad
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn crash_before_first_entry_recovers_without_record() {
-    // A bootstrapping member. The same flags give the same IDs, so a first start reveals them.
+    // Bootstrap a member normally to learn its IDs. The same flags always give the same IDs.
     let mut pod = Pod::new("db-1");
-    pod.mount_new("r1");
-    let mut process = pod.serve();
+    pod.mount_record_to_bootstrap("r1");
+    let mut process = pod.start_until_ready();
     let header = status(&pod.url()).await.header.unwrap();
     process.kill();
 
+    // Recreate the crashed state in a new pod without a record. The member must complete its bootstrap.
     fs::remove_dir_all(pod.path("disk")).unwrap();
-    pod.unmount();
-    pod.replace("pod-2");
+    pod.unmount_record();
+    pod.recreate_with_uid("pod-2");
     let metadata = Metadata {
         node_id: header.member_id,
         cluster_id: header.cluster_id,
     };
-    leave_an_empty_log(&pod, false, &[pod.pair()], metadata);
+    let is_joining = false;
+    create_empty_wal(&pod, is_joining, &[pod.initial_cluster_entry()], metadata);
 
-    let process = pod.serve();
+    let process = pod.start_until_ready();
     put(&pod.url(), "k", "v").await;
-    let now = status(&pod.url()).await.header.unwrap();
-    assert_eq!(now.cluster_id, header.cluster_id);
-    assert_eq!(now.member_id, header.member_id);
+    let new_header = status(&pod.url()).await.header.unwrap();
+    assert_eq!(new_header.cluster_id, header.cluster_id);
+    assert_eq!(new_header.member_id, header.member_id);
 
-    // A joining member.
-    let joining = Pod::new("db-2");
-    let added = add_learner(&pod.url(), &joining.peer_url()).await;
+    // A joining member recovers from the same crash.
+    let joining_pod = Pod::new("db-2");
+    let added = add_learner(&pod.url(), &joining_pod.peer_url()).await;
     let metadata = Metadata {
         node_id: added.member.unwrap().id,
         cluster_id: header.cluster_id,
     };
-    let cluster = [pod.pair(), joining.pair()];
-    leave_an_empty_log(&joining, true, &cluster, metadata);
-    let second = joining.serve();
-    assert_eq!(get(&joining.url(), "k", true).await.as_deref(), Some("v"));
+    let initial_cluster = [
+        pod.initial_cluster_entry(),
+        joining_pod.initial_cluster_entry(),
+    ];
+    let is_joining = true;
+    create_empty_wal(&joining_pod, is_joining, &initial_cluster, metadata);
+    let joining_process = joining_pod.start_until_ready();
     assert_eq!(
-        status(&joining.url()).await.header.unwrap().member_id,
+        get(&joining_pod.url(), "k", SERIALIZABLE).await.as_deref(),
+        Some("v")
+    );
+    assert_eq!(
+        status(&joining_pod.url()).await.header.unwrap().member_id,
         metadata.node_id
     );
-    drop((process, second));
+    drop((process, joining_process));
 }
 
-/// The operator can have the volume remounted, which a container restart does not do.
+/// With this exit code the operator can have the volume remounted, which a container restart does not do.
 #[tokio::test]
 async fn failing_disk_has_own_exit_code() {
     let disk = PowerFs::new(1);
     let pod = Pod::new("db-1");
     pod.use_volume(disk.path());
-    pod.mount_new("r1");
-    let mut process = pod.serve();
+    pod.mount_record_to_bootstrap("r1");
+    let mut process = pod.start_until_ready();
     put(&pod.url(), "k", "v").await;
 
+    // From now on every call to the disk fails. The member notices at its next write.
     disk.cut();
-    // The member serves reads until its next write.
     let mut writer = KvClient::new(channel(&pod.url()));
     let write = PutRequest {
         key: "k".into(),
@@ -659,10 +728,11 @@ async fn failing_disk_has_own_exit_code() {
     };
     writer.put(write).await.unwrap_err();
 
+    // The running member exits, and so does its restart on the same disk.
     for _ in 0..2 {
         assert_eq!(
-            process.wait_end().code(),
-            Some(DISK_FAILED),
+            process.wait_for_exit().code(),
+            Some(EXIT_DISK_FAILED),
             "{}",
             process.log()
         );

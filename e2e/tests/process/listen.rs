@@ -1,4 +1,4 @@
-//! Listen addresses, and the file descriptors that remain when clients open all the connections they can.
+//! Listen addresses, and the limit that keeps client connections from using up all file descriptors.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpStream},
@@ -16,15 +16,16 @@ use proto::etcdserverpb::{PutRequest, kv_client::KvClient};
 
 /// The server's limit of open files. Clients may use three eighths of it.
 const MAX_OPEN_FILES: u64 = 400;
-/// Writes that fill about sixty log segments.
+/// The number of puts with large values. They fill about sixty log segments.
 const WRITES: usize = 200;
-/// Connections that send no request.
+/// The number of connections that send no request. It exceeds the clients' share of `MAX_OPEN_FILES`.
 const IDLE_CONNECTIONS: usize = 250;
 
 #[test]
 fn wildcard_listener_accepts_ipv4_and_ipv6() {
     let folder = tempfile::tempdir().unwrap();
-    let reached = [Kind::Etcd, Kind::Cairn].map(|kind| {
+    // For each wildcard listener, records whether it is reachable by IPv4 and by IPv6.
+    let [etcd, cairn] = [Kind::Etcd, Kind::Cairn].map(|kind| {
         let ports = [free_port(), free_port()];
         let listen = format!(
             "--listen-client-urls=http://0.0.0.0:{},http://[::]:{}",
@@ -39,53 +40,57 @@ fn wildcard_listener_accepts_ipv4_and_ipv6() {
         ];
         ports.map(|port| loopback.map(|address| TcpStream::connect((address, port)).is_ok()))
     });
-    assert_eq!(reached[1], reached[0]);
-    assert!(reached[1][0][0], "not even at 127.0.0.1");
+    assert_eq!(cairn, etcd);
+    let [[ipv4_reaches_ipv4_wildcard, _], _] = cairn;
+    assert!(ipv4_reaches_ipv4_wildcard, "not even at 127.0.0.1");
 }
 
-/// Only Cairn: etcd accepts connections until it has no file descriptors left for its log.
+/// Only Cairn is tested: etcd accepts connections until it has no file descriptors left for its log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_clients_cannot_exhaust_file_descriptors() {
     let folder = tempfile::tempdir().unwrap();
     let port = free_port();
-    let metrics = free_port();
+    let metrics_port = free_port();
     let url = format!("http://127.0.0.1:{port}");
     let flags = [
         format!("--data-dir={}", folder.path().join("data").display()),
         format!("--listen-client-urls={url}"),
         format!("--advertise-client-urls={url}"),
         format!("--listen-peer-urls=http://127.0.0.1:{}", free_port()),
-        format!("--listen-metrics-urls=http://127.0.0.1:{metrics}"),
-        // The log is cut often.
+        format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}"),
+        // With small segments, the server often needs to open a new file.
         "--cairn-wal-segment-bytes=65536".to_owned(),
-        // Each segment stays open until it is deleted.
+        // Delete old segments early, because each one stays open until then.
         "--snapshot-catchup-entries=10".to_owned(),
     ];
 
-    // Do not limit this process: other tests run in it.
+    // Use prlimit, because a limit on this process would also affect the other tests.
     let mut limited = Command::new("/usr/bin/prlimit");
     limited.arg(format!("--nofile={MAX_OPEN_FILES}:{MAX_OPEN_FILES}"));
     limited.arg(program(Kind::Cairn));
     let mut server = Process::spawn(limited, &folder.path().join("log"), &flags, &[]);
     server.wait_for("ready to serve client requests");
 
+    // One client connects before the idle ones, and must be able to keep writing.
     let mut kv = KvClient::new(channel(&url));
-    kv.put(long_put()).await.unwrap();
+    kv.put(large_put()).await.unwrap();
     let idle: Vec<TcpStream> = (0..IDLE_CONNECTIONS)
         .map(|_| TcpStream::connect(("127.0.0.1", port)).unwrap())
         .collect();
-    // The engine is flushed with each log segment, which creates many small files.
+    // Each new log segment flushes the engine to new files, for which the server needs spare file descriptors.
     for _ in 0..WRITES {
-        kv.put(long_put()).await.unwrap();
+        kv.put(large_put()).await.unwrap();
     }
 
-    assert_eq!(page(metrics, "/readyz").unwrap().0, 200);
+    // The probes still work, and new clients are served once the idle ones have left.
+    let (ready_status, _) = page(metrics_port, "/readyz").unwrap();
+    assert_eq!(ready_status, 200);
     drop(idle);
     put(&url, "later", "1").await;
     assert!(get(&url, "later", false).await.is_some());
 }
 
-fn long_put() -> PutRequest {
+fn large_put() -> PutRequest {
     PutRequest {
         key: "long".into(),
         value: vec![b'v'; 20_000].into(),
@@ -93,28 +98,28 @@ fn long_put() -> PutRequest {
     }
 }
 
-/// Members on one machine can connect over unix sockets. etcd names these by host and port, and creates them in the
-/// working directory. Between Cairns they may have any path.
+/// Members on one machine can connect over unix sockets. etcd's sockets have names of the form `host:port` in the
+/// working directory. Between Cairn members, a socket may have any path.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peers_connect_over_unix_sockets() {
     let folder = tempfile::tempdir().unwrap();
-    let any_paths =
+    let absolute_paths =
         ["a", "b"].map(|name| format!("unix://{}/{name}.sock", folder.path().display()));
-    let named = ["unix://a:2380", "unix://b:2380"].map(str::to_owned);
+    let host_port_names = ["unix://a:2380", "unix://b:2380"].map(str::to_owned);
     for (kinds, sockets) in [
-        ([Kind::Etcd, Kind::Etcd], &named),
-        ([Kind::Cairn, Kind::Etcd], &named),
-        ([Kind::Cairn, Kind::Cairn], &any_paths),
+        ([Kind::Etcd, Kind::Etcd], &host_port_names),
+        ([Kind::Cairn, Kind::Etcd], &host_port_names),
+        ([Kind::Cairn, Kind::Cairn], &absolute_paths),
     ] {
         let working_folder = folder.path().join(format!("{kinds:?}"));
         std::fs::create_dir(&working_folder).unwrap();
         let cluster = format!("--initial-cluster=a={},b={}", sockets[0], sockets[1]);
-        let clients = [free_port(), free_port()].map(|port| format!("http://127.0.0.1:{port}"));
+        let client_urls = [free_port(), free_port()].map(|port| format!("http://127.0.0.1:{port}"));
 
         let mut members = [0, 1].map(|index| {
             let name = ["a", "b"][index];
             let socket = &sockets[index];
-            let client = &clients[index];
+            let client = &client_urls[index];
             let flags = [
                 format!("--name={name}"),
                 format!("--data-dir={name}"),
@@ -137,13 +142,17 @@ async fn peers_connect_over_unix_sockets() {
         for member in &mut members {
             member.wait_for("ready to serve client requests");
         }
-        put(&clients[0], "k", "v").await;
-        assert!(get(&clients[1], "k", false).await.is_some(), "{kinds:?}");
+        put(&client_urls[0], "k", "v").await;
+        assert!(
+            get(&client_urls[1], "k", false).await.is_some(),
+            "{kinds:?}"
+        );
     }
 }
 
-/// Two members with link-local addresses, which need an interface name. The script runs in its own network namespace,
-/// and all processes exit with the first one.
+/// Starts two members with link-local addresses, which need an interface name, and writes a key. The script runs in its
+/// own network and PID namespaces, so the members exit with it. `member` takes the program, the name, the client port,
+/// the peer listen URL and the advertised peer port.
 const LINK_LOCAL_SCRIPT: &str = r#"
 ip link set lo up && ip -6 addr add fe80::1/64 dev lo || exit 3
 host='[fe80::1%25lo]'
@@ -164,7 +173,7 @@ exit 1
 
 #[test]
 fn peers_connect_over_ipv6_link_local() {
-    for other in [Kind::Cairn, Kind::Etcd] {
+    for second_kind in [Kind::Cairn, Kind::Etcd] {
         let folder = tempfile::tempdir().unwrap();
         let output = Command::new("unshare")
             .args([
@@ -178,11 +187,11 @@ fn peers_connect_over_ipv6_link_local() {
             ])
             .current_dir(folder.path())
             .env("CAIRN", program(Kind::Cairn))
-            .env("OTHER", program(other))
+            .env("OTHER", program(second_kind))
             .env("ETCDCTL", tool("etcdctl"))
             .output()
             .unwrap();
         let printed = String::from_utf8_lossy(&output.stdout);
-        assert!(output.status.success(), "{other:?}: {printed}");
+        assert!(output.status.success(), "{second_kind:?}: {printed}");
     }
 }

@@ -23,11 +23,12 @@ use proto::etcdserverpb::{
 };
 use serde_json::{Map, Value};
 
+/// With these flags every request is logged as slow.
 const FLAGS: [&str; 2] = [
     "--warning-apply-duration=1ns",
     "--warning-unary-request-duration=1ns",
 ];
-/// Fields whose values are the same for all servers.
+/// The fields of a slow request's log line whose values must be equal for Cairn and etcd.
 const FIELDS: [&str; 5] = [
     "prefix",
     "response type",
@@ -36,7 +37,7 @@ const FIELDS: [&str; 5] = [
     "response count",
 ];
 
-/// Sends a fixed set of requests.
+/// Sends one request of each kind that is logged. Some keys need escaping, and no value may appear in the log.
 async fn send_requests(url: &str) {
     let mut kv = KvClient::new(channel(url));
     let put = |key: &str, lease| PutRequest {
@@ -56,15 +57,16 @@ async fn send_requests(url: &str) {
     };
 
     kv.put(put("k\n\u{1}\"\u{e9}", 0)).await.unwrap();
+    // Lease 77 does not exist, so this put fails.
     kv.put(put("no lease", 77)).await.unwrap_err();
     kv.range(range.clone()).await.unwrap();
 
-    let reads = TxnRequest {
+    let read_txn = TxnRequest {
         success: vec![op(Request::RequestRange(range.clone()))],
         ..TxnRequest::default()
     };
-    kv.txn(reads.clone()).await.unwrap();
-    let writes = TxnRequest {
+    kv.txn(read_txn.clone()).await.unwrap();
+    let write_txn = TxnRequest {
         compare: vec![Compare {
             target: CompareTarget::Value.into(),
             key: "none".into(),
@@ -74,10 +76,10 @@ async fn send_requests(url: &str) {
         success: Vec::new(),
         failure: vec![
             op(Request::RequestPut(put("t", 0))),
-            op(Request::RequestTxn(reads)),
+            op(Request::RequestTxn(read_txn)),
         ],
     };
-    kv.txn(writes).await.unwrap();
+    kv.txn(write_txn).await.unwrap();
 
     let delete = DeleteRangeRequest {
         key: "t".into(),
@@ -97,8 +99,8 @@ async fn send_requests(url: &str) {
         .unwrap();
 }
 
-/// The lines of a log, without what differs from run to run.
-fn lines(log: &str) -> BTreeSet<String> {
+/// The log's lines about slow requests, without the parts that differ from run to run.
+fn slow_request_lines(log: &str) -> BTreeSet<String> {
     let lines = log.lines().filter_map(|line| {
         let line: Value = serde_json::from_str(line).ok()?;
         let msg = line["msg"].as_str()?;
@@ -110,7 +112,7 @@ fn lines(log: &str) -> BTreeSet<String> {
                     line["took"].is_string() && line["expected-duration"] == "1ns",
                     "{line}"
                 );
-                // The header's ID differs.
+                // Drop the request's header, whose ID differs from run to run.
                 if request.starts_with("header:") {
                     request.split_once(' ').unwrap().1
                 } else {
@@ -121,12 +123,12 @@ fn lines(log: &str) -> BTreeSet<String> {
         };
 
         let fields = FIELDS.map(|field| format!("{field}={}", line[field]));
-        // Go's text has one space between fields, or two.
-        let content: Vec<&str> = content.split_whitespace().collect();
-        let content = content.join(" ").replace(" >", ">");
+        // The spacing of Go's protobuf text varies, between fields and before ">", so normalize it.
+        let words: Vec<&str> = content.split_whitespace().collect();
+        let content = words.join(" ").replace(" >", ">");
         Some(format!("{msg}: {content} {}", fields.join(" ")))
     });
-    // Ignore the members' internal requests.
+    // Ignore the members' internal requests, whose names start with "cluster_".
     lines.filter(|line| !line.contains("cluster_")).collect()
 }
 
@@ -142,9 +144,9 @@ async fn slow_request_logs_match_etcd() {
         send_requests(server.url()).await;
     }
 
-    // A request may be logged after its response is sent.
-    let logged = eventually("lines", async || {
-        let lines = lines(&etcd.log());
+    // A request may be logged after its response is sent, so wait for the last one, the lease grant.
+    let etcd_lines = eventually("lines", async || {
+        let lines = slow_request_lines(&etcd.log());
         if lines.iter().any(|line| line.contains("LeaseGrant")) {
             Ok(lines)
         } else {
@@ -152,14 +154,12 @@ async fn slow_request_logs_match_etcd() {
         }
     })
     .await;
-    assert!(logged.len() > 14, "{logged:#?}");
+    assert!(etcd_lines.len() > 14, "{etcd_lines:#?}");
 
     eventually("the same", async || {
-        let cairn_lines = lines(&cairn.log());
-        let (only_cairn, only_etcd): (Vec<_>, Vec<_>) = (
-            cairn_lines.difference(&logged).collect(),
-            logged.difference(&cairn_lines).collect(),
-        );
+        let cairn_lines = slow_request_lines(&cairn.log());
+        let only_cairn: Vec<_> = cairn_lines.difference(&etcd_lines).collect();
+        let only_etcd: Vec<_> = etcd_lines.difference(&cairn_lines).collect();
         if only_cairn.is_empty() && only_etcd.is_empty() {
             Ok(())
         } else {
@@ -170,6 +170,7 @@ async fn slow_request_logs_match_etcd() {
     })
     .await;
 
+    // Neither server logs values.
     for server in [&cairn, &etcd] {
         assert!(!server.log().contains("a secret"));
     }
@@ -182,6 +183,7 @@ async fn slow_sync_is_logged_like_etcd() {
     let member = Member::new(Kind::Cairn, "m").with_failpoints("");
     let mut server = member.launch(folder.path(), &[&member], "new");
     server.wait_ready();
+    // One sync takes 1.1 seconds, just above the threshold for the warning.
     server.failpoints().enable("walBeforeSync", "1*sleep(1100)");
     put(server.url(), "k", "v").await;
     let log = server.log();
@@ -193,15 +195,15 @@ async fn slow_sync_is_logged_like_etcd() {
 }
 
 /// The arguments that a server logs at its start, without the program name.
-fn arguments(server: &Server) -> Vec<Value> {
+fn logged_arguments(server: &Server) -> Vec<Value> {
     let log = server.log();
     let logged = log.lines().find(|line| line.contains("\"Running: \""));
     let logged: Value = serde_json::from_str(logged.unwrap()).unwrap();
     logged["args"].as_array().unwrap()[1..].to_vec()
 }
 
-/// Settings of etcd that Cairn does not need, or that are specific to Go.
-const NOT_LOGGED: [&str; 10] = [
+/// Fields of etcd's log line that are not compared: they vary, are specific to Go, or are settings that Cairn lacks.
+const IGNORED_FIELDS: [&str; 10] = [
     "caller",
     "compact-check-time-interval",
     "git-sha",
@@ -214,8 +216,8 @@ const NOT_LOGGED: [&str; 10] = [
     "v2-deprecation",
 ];
 
-/// The settings that a server logs at its start, with placeholders for its own values.
-fn settings(server: &Server, folder: &str) -> Map<String, Value> {
+/// The settings that a server logs at its start, with placeholders for its folder and URLs.
+fn logged_settings(server: &Server, folder: &str) -> Map<String, Value> {
     let log = server.log();
     let mut lines = log
         .lines()
@@ -230,21 +232,22 @@ fn settings(server: &Server, folder: &str) -> Map<String, Value> {
         .replace(server.url(), "CLIENT")
         .replace(&peer, "PEER");
     let mut settings: Map<String, Value> = serde_json::from_str(&text).unwrap();
-    keep_comparable(&mut settings);
+    remove_ignored_settings(&mut settings);
     settings
 }
 
-fn keep_comparable(settings: &mut Map<String, Value>) {
+/// Removes the settings that Cairn need not log like etcd, including those of the Go runtime and of discovery.
+fn remove_ignored_settings(settings: &mut Map<String, Value>) {
     settings.retain(|name, _| {
-        let is_go_specific = name.starts_with("go-") || name.starts_with("discovery-");
-        !is_go_specific && !NOT_LOGGED.contains(&name.as_str())
+        let has_ignored_prefix = name.starts_with("go-") || name.starts_with("discovery-");
+        !has_ignored_prefix && !IGNORED_FIELDS.contains(&name.as_str())
     });
 }
 
 #[test]
 fn logged_settings_match_etcd() {
     let folder = tempfile::tempdir().unwrap();
-    let other = [
+    let non_default_flags = [
         "--logger=zap",
         "--log-level=INFO",
         "--auto-compaction-mode=revision",
@@ -256,15 +259,16 @@ fn logged_settings_match_etcd() {
         "--initial-election-tick-advance=false",
         "--max-learners=2",
     ];
-    let numbers = [
+    // Go's flags accept hexadecimal, octal and binary numbers, signs and underscores.
+    let number_flags = [
         "--heartbeat-interval=0x10",
         "--election-timeout=0_400",
         "--max-concurrent-streams=0b1_00",
         "--max-learners=+2",
         "--quota-backend-bytes=8_589_934_592",
     ];
-    // What a launcher passes when its variables are not set.
-    let empty = [
+    // A launch script passes such flags when its variables are not set.
+    let empty_flags = [
         "--advertise-client-urls=",
         "--auto-compaction-retention=",
         "--config-file=",
@@ -282,9 +286,9 @@ fn logged_settings_match_etcd() {
 
     let cases = [
         ("default", &[][..]),
-        ("other", &other[..]),
-        ("numbers", &numbers[..]),
-        ("empty", &empty[..]),
+        ("other", &non_default_flags[..]),
+        ("numbers", &number_flags[..]),
+        ("empty", &empty_flags[..]),
     ];
     for (name, flags) in cases {
         let mut servers = [Kind::Cairn, Kind::Etcd].map(|kind| {
@@ -294,6 +298,7 @@ fn logged_settings_match_etcd() {
             (Server::start(kind, &kind_folder, flags), folder)
         });
 
+        // Compare the first start, and a restart with existing data.
         for is_restart in [false, true] {
             if is_restart {
                 for (server, _) in &mut servers {
@@ -301,11 +306,13 @@ fn logged_settings_match_etcd() {
                     server.restart();
                 }
             }
+            // The arguments contain different ports and folders, so only their number is compared.
+            let [cairn_count, etcd_count] = servers
+                .each_ref()
+                .map(|(server, _)| logged_arguments(server).len());
+            assert_eq!(cairn_count, etcd_count, "{name}");
             let [cairn, etcd] =
-                [&servers[0], &servers[1]].map(|(server, _)| arguments(server).len());
-            assert_eq!(cairn, etcd, "{name}");
-            let [cairn, etcd] =
-                [&servers[0], &servers[1]].map(|(server, folder)| settings(server, folder));
+                [&servers[0], &servers[1]].map(|(server, folder)| logged_settings(server, folder));
             assert_eq!(etcd["member-initialized"], is_restart);
             for (setting, value) in &etcd {
                 assert_eq!(cairn.get(setting), Some(value), "{name}: {setting}");
@@ -314,7 +321,8 @@ fn logged_settings_match_etcd() {
     }
 }
 
-/// Named config files, as programs and users write them. The test appends its own settings.
+/// Config files with the YAML features that programs and users write, as (name of the case, text). The test appends the
+/// settings that a member needs.
 const CONFIG_FILES: [(&str, &str); 10] = [
     (
         "helm",
@@ -370,9 +378,9 @@ fn settings_of_file(
     let mut process = Process::spawn(Command::new(program(kind)), &log, &[flag], &[]);
     process.wait_for("ready to serve client requests");
     let log = process.log();
-    let loaded = "loaded server configuration, other configuration command line flags and environment \
+    let loaded_message = "loaded server configuration, other configuration command line flags and environment \
                   variables will be ignored if provided";
-    assert!(log.contains(loaded), "{log}");
+    assert!(log.contains(loaded_message), "{log}");
 
     let line = log
         .lines()
@@ -381,7 +389,7 @@ fn settings_of_file(
         .replace(&client, "CLIENT")
         .replace(&peer, "PEER");
     let mut settings: Map<String, Value> = serde_json::from_str(&line).unwrap();
-    keep_comparable(&mut settings);
+    remove_ignored_settings(&mut settings);
     settings
 }
 
@@ -389,15 +397,15 @@ fn settings_of_file(
 #[test]
 fn config_file_parsing_matches_etcd() {
     let utf8: fn(&str) -> Vec<u8> = |text| text.as_bytes().to_vec();
-    let marked: fn(&str) -> Vec<u8> = |text| format!("\u{feff}{text}").into_bytes();
+    let utf8_with_bom: fn(&str) -> Vec<u8> = |text| format!("\u{feff}{text}").into_bytes();
     let utf16: fn(&str) -> Vec<u8> = |text| {
-        let marked = format!("\u{feff}{text}");
-        marked.encode_utf16().flat_map(u16::to_le_bytes).collect()
+        let with_bom = format!("\u{feff}{text}");
+        with_bom.encode_utf16().flat_map(u16::to_le_bytes).collect()
     };
     let folder = tempfile::tempdir().unwrap();
     for (name, text) in CONFIG_FILES {
         let encodings = match name {
-            "windows" => &[utf8, marked, utf16][..],
+            "windows" => &[utf8, utf8_with_bom, utf16][..],
             _ => &[utf8],
         };
         for encode in encodings {
@@ -414,10 +422,11 @@ fn config_file_parsing_matches_etcd() {
 #[test]
 fn lost_peer_logs_match_etcd() {
     let folder = tempfile::tempdir().unwrap();
-    let members = [Kind::Cairn, Kind::Etcd, Kind::Cairn];
-    let members = [0, 1, 2].map(|index| Member::new(members[index], ["a", "b", "c"][index]));
-    let mut servers = Server::found(folder.path(), &members);
+    let members = [(Kind::Cairn, "a"), (Kind::Etcd, "b"), (Kind::Cairn, "c")]
+        .map(|(kind, name)| Member::new(kind, name));
+    let mut servers = Server::start_cluster(folder.path(), &members);
 
+    // Kill the third member. The first (Cairn) and the second (etcd) must log its loss alike.
     let log = servers[2].log();
     let id_line = log
         .lines()
@@ -426,9 +435,9 @@ fn lost_peer_logs_match_etcd() {
     let lost_id = id_line["local-member-id"].clone();
     servers[2].kill();
 
-    let last_message = "peer became inactive (message send to peer failed)";
-    // Finds a message with the ID of the lost member.
-    let find = |server: &Server, msg: &str| -> Option<Vec<String>> {
+    let inactive_message = "peer became inactive (message send to peer failed)";
+    // Finds the line with this message and the lost member's ID. Returns its fields, without the values that vary.
+    let find_fields = |server: &Server, msg: &str| -> Option<Vec<String>> {
         let log = server.log();
         let mut lines = log
             .lines()
@@ -445,7 +454,7 @@ fn lost_peer_logs_match_etcd() {
     let began = Instant::now();
     while !servers[..2]
         .iter()
-        .all(|server| find(server, last_message).is_some())
+        .all(|server| find_fields(server, inactive_message).is_some())
     {
         assert!(began.elapsed() < LIMIT, "{}", servers[0].log());
         std::thread::sleep(Duration::from_millis(20));
@@ -456,12 +465,12 @@ fn lost_peer_logs_match_etcd() {
         "peer became active",
         "established TCP streaming connection with remote peer",
         "lost TCP streaming connection with remote peer",
-        last_message,
+        inactive_message,
     ] {
-        let [cairn, etcd] = [0, 1].map(|index| find(&servers[index], msg));
+        let [cairn, etcd] = [0, 1].map(|index| find_fields(&servers[index], msg));
         let mut cairn = cairn.unwrap();
         let mut etcd = etcd.unwrap();
-        // Either stream may come first, and etcd logs both ends of them.
+        // A peer has two streams, which are logged in any order, so ignore the fields that name the stream.
         let is_comparable = |field: &String| !field.starts_with("stream-");
         cairn.retain(is_comparable);
         etcd.retain(is_comparable);
@@ -469,7 +478,7 @@ fn lost_peer_logs_match_etcd() {
     }
 }
 
-/// Launchers pass these warnings on to their users.
+/// Programs that run etcd pass these warnings on to their users.
 #[test]
 fn deprecated_flags_are_logged_like_etcd() {
     let folder = tempfile::tempdir().unwrap();
@@ -493,19 +502,21 @@ fn deprecated_flags_are_logged_like_etcd() {
     assert_eq!(logged[0].len(), flags.len());
 }
 
-/// Digits of a time before its offset.
+/// The length of a timestamp up to its time zone offset.
 const TIME_LENGTH: usize = "2026-12-20T15:00:00.000000".len();
 
 #[test]
 fn timestamps_use_local_time_zone() {
     let folder = tempfile::tempdir().unwrap();
+    // Both servers must log the same offset, also for an unknown or empty zone.
     for zone in ["UTC", "Asia/Kolkata", "America/New_York", "Nowhere", ""] {
         let [cairn, etcd] = [Kind::Cairn, Kind::Etcd].map(|kind| {
             let command = Command::new(program(kind));
             let log = folder.path().join("log");
-            let wrong = ["--heartbeat-interval=0"];
-            let mut process = Process::spawn(command, &log, &wrong, &[("TZ", zone)]);
-            process.wait_end();
+            // An invalid flag makes the server log one line and exit.
+            let invalid_flags = ["--heartbeat-interval=0"];
+            let mut process = Process::spawn(command, &log, &invalid_flags, &[("TZ", zone)]);
+            process.wait_for_exit();
             let log = process.log();
             let line: Value = serde_json::from_str(log.lines().last().unwrap()).unwrap();
             line["ts"].as_str().unwrap()[TIME_LENGTH..].to_owned()
@@ -523,15 +534,16 @@ fn console_format_matches_etcd() {
         fs::create_dir(&kind_folder).unwrap();
         let server = Server::start(kind, &kind_folder, &["--log-format=console"]);
         let log = server.log();
-        let line = |text: &str| -> Vec<String> {
+        let columns_of_line = |text: &str| -> Vec<String> {
             let line = log.lines().find(|line| line.contains(text)).unwrap();
             line.split('\t').map(str::to_owned).collect()
         };
 
-        let ready = line("ready to serve client requests");
+        // A message without fields has four columns. With fields, it has a fifth.
+        let ready = columns_of_line("ready to serve client requests");
         assert_eq!(ready.len(), 4, "{kind:?}: {ready:?}");
         assert!(ready[0].starts_with("20") && ready[1] == "info" && ready[2].contains(':'));
-        let published = line("published local member to cluster through raft");
+        let published = columns_of_line("published local member to cluster through raft");
         let rest: Value = serde_json::from_str(&published[4]).unwrap();
         assert!(rest["local-member-id"].is_string(), "{published:?}");
         assert!(

@@ -36,9 +36,9 @@ use tonic::{
     codec::{Codec, EncodeBuf, Encoder},
 };
 
-/// Counters that must be equal after the same requests. `grpc_server_msg_*` are not: Go's library also counts the
-/// receive at the end of a stream, and error responses.
-const EQUAL_COUNTERS: &[&str] = &[
+/// Counters and gauges that must be equal after the same requests. `grpc_server_msg_*` are left out, because Go's
+/// library also counts the end of a stream and error responses as messages.
+const FAMILIES_WITH_EQUAL_VALUES: &[&str] = &[
     "etcd_debugging_lease_granted_total",
     "etcd_debugging_lease_renewed_total",
     "etcd_debugging_lease_revoked_total",
@@ -82,7 +82,7 @@ const UNTRIGGERED_FAMILIES: &[&str] = &[
     "etcd_server_learner_promote_failures",
 ];
 
-/// Families that appear only after their first event, and must have been compared.
+/// Families that appear only after their first event. The scenario must trigger them in both Cairn and etcd.
 const TRIGGERED_FAMILIES: &[&str] = &[
     "etcd_network_peer_round_trip_time_seconds",
     "etcd_network_snapshot_receive_inflights_total",
@@ -95,10 +95,10 @@ const TRIGGERED_FAMILIES: &[&str] = &[
     "grpc_server_handling_seconds",
 ];
 
-/// Longer than two heartbeats, and shorter than the election timeout.
-const PAUSE: Duration = Duration::from_millis(500);
+/// How long the leader is paused: longer than two heartbeats, and shorter than the election timeout.
+const LEADER_PAUSE: Duration = Duration::from_millis(500);
 
-/// One family: its type, and its values by their labels.
+/// A metric family: its type, such as `counter`, and the value of each series, keyed by its sorted labels.
 #[derive(Debug, Default)]
 struct Family {
     kind: String,
@@ -106,30 +106,31 @@ struct Family {
 }
 
 impl Family {
-    /// The names of labels that occur, with the bounds of buckets.
-    fn shape(&self) -> BTreeSet<String> {
-        let mut shape = BTreeSet::new();
+    /// The family's label names, and the bound of each histogram bucket as `le="…"`.
+    fn labels_and_buckets(&self) -> BTreeSet<String> {
+        let mut labels_and_buckets = BTreeSet::new();
         for labels in self.values.keys() {
             for pair in labels.split(',').filter(|pair| !pair.is_empty()) {
                 let (name, _) = pair.split_once('=').unwrap();
-                shape.insert(match name {
+                labels_and_buckets.insert(match name {
                     "le" => pair.to_owned(),
                     name => name.to_owned(),
                 });
             }
         }
-        shape
+        labels_and_buckets
     }
 }
 
-fn parse(text: &str) -> BTreeMap<String, Family> {
+/// Parses Prometheus text into families by name.
+fn parse_families(text: &str) -> BTreeMap<String, Family> {
     let mut families: BTreeMap<String, Family> = BTreeMap::new();
-    let mut current = String::new();
+    let mut family_name = String::new();
     for line in text.lines() {
         if let Some(declared) = line.strip_prefix("# TYPE ") {
             let (name, kind) = declared.split_once(' ').unwrap();
-            current = name.to_owned();
-            let family = families.entry(current.clone()).or_default();
+            family_name = name.to_owned();
+            let family = families.entry(family_name.clone()).or_default();
             assert_eq!(family.kind, "", "{name} is declared twice");
             family.kind = kind.to_owned();
             continue;
@@ -144,26 +145,29 @@ fn parse(text: &str) -> BTreeMap<String, Family> {
             Some((name, labels)) => (name, labels.trim_end_matches('}')),
             None => (series, ""),
         };
-        assert!(name.starts_with(&current), "{line} is not of {current}");
+        assert!(
+            name.starts_with(&family_name),
+            "{line} is not of {family_name}"
+        );
 
         let mut labels: Vec<&str> = labels
             .split(',')
             .filter(|label| !label.is_empty())
             .collect();
         labels.sort_unstable();
-        // The parts of a histogram differ in their name suffix.
-        let part = &name[current.len()..];
-        let labels = match part {
+        // A histogram's `_sum` and `_count` series get their suffix as a label `part`, to keep them apart.
+        let suffix = &name[family_name.len()..];
+        let labels = match suffix {
             "" | "_bucket" => labels.join(","),
-            part => format!("part={part},{}", labels.join(",")),
+            suffix => format!("part={suffix},{}", labels.join(",")),
         };
-        let family = families.get_mut(&current).unwrap();
+        let family = families.get_mut(&family_name).unwrap();
         assert_eq!(family.values.insert(labels, value), None, "{line} twice");
     }
     families
 }
 
-fn port(server: &Server) -> u16 {
+fn client_port(server: &Server) -> u16 {
     server.url().rsplit_once(':').unwrap().1.parse().unwrap()
 }
 
@@ -175,7 +179,7 @@ fn put_request(key: &str) -> PutRequest {
     }
 }
 
-/// Sends one request of each counted kind.
+/// Sends requests of each kind that the metrics count. Some are repeated, so that they fail or change nothing.
 async fn send_each_request(url: &str) {
     let channel = channel(url);
     let mut kv = KvClient::new(channel.clone());
@@ -204,12 +208,13 @@ async fn send_each_request(url: &str) {
         ..TxnRequest::default()
     };
     kv.txn(txn).await.unwrap();
-    let single = TxnRequest {
+    let single_put_txn = TxnRequest {
         success: vec![op(Request::RequestPut(put_request("t3")))],
         ..TxnRequest::default()
     };
-    kv.txn(single).await.unwrap();
+    kv.txn(single_put_txn).await.unwrap();
 
+    // The second delete changes nothing, and the second range and compaction fail. Those must be counted alike too.
     kv.delete_range(delete.clone()).await.unwrap();
     kv.delete_range(delete).await.unwrap();
     kv.range(range).await.unwrap();
@@ -222,6 +227,7 @@ async fn send_each_request(url: &str) {
     kv.compact(compact).await.unwrap();
     kv.compact(compact).await.unwrap_err();
 
+    // Lease 71 gets a key and is revoked. Lease 72 is renewed.
     let mut leases = LeaseClient::new(channel.clone());
     for (id, ttl) in [(71, 60), (72, 5000)] {
         let grant = LeaseGrantRequest { id, ttl };
@@ -231,8 +237,8 @@ async fn send_each_request(url: &str) {
     leased.lease = 71;
     kv.put(leased).await.unwrap();
     let renewal = tokio_stream::once(LeaseKeepAliveRequest { id: 72 });
-    let mut renewal = leases.lease_keep_alive(renewal).await.unwrap().into_inner();
-    while renewal.message().await.unwrap().is_some() {}
+    let mut responses = leases.lease_keep_alive(renewal).await.unwrap().into_inner();
+    while responses.message().await.unwrap().is_some() {}
     let revoke = LeaseRevokeRequest { id: 71 };
     leases.lease_revoke(revoke).await.unwrap();
     leases.lease_revoke(revoke).await.unwrap_err();
@@ -248,17 +254,18 @@ async fn send_each_request(url: &str) {
 /// Opens a watch, then drops the client's connection and all its tasks.
 fn watch_and_disconnect(url: &str) {
     let url = url.to_owned();
-    let client = std::thread::spawn(move || {
+    let client_thread = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .unwrap();
-        runtime.block_on(watch_once(&url));
+        runtime.block_on(create_watcher(&url));
     });
-    client.join().unwrap();
+    client_thread.join().unwrap();
 }
 
-async fn watch_once(url: &str) {
+/// Creates a watcher just after the revision that `send_each_request` compacts, and waits for the confirmation.
+async fn create_watcher(url: &str) {
     let mut watch = WatchClient::new(channel(url));
     let create = WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
@@ -275,7 +282,7 @@ async fn watch_once(url: &str) {
     assert!(responses.message().await.unwrap().unwrap().created);
 }
 
-/// Sends bytes as they are.
+/// A gRPC codec that sends bytes without encoding them, so that a test can send a malformed message.
 #[derive(Default)]
 struct RawCodec;
 
@@ -320,67 +327,72 @@ async fn send_malformed_stream_messages(url: &str) {
         );
         let path = http::uri::PathAndQuery::from_static(method);
         let request = tonic::Request::new(requests);
-        let ended = match client.streaming(request, path, RawCodec).await {
+        let first_response = match client.streaming(request, path, RawCodec).await {
             Ok(mut responses) => responses.get_mut().message().await,
             Err(status) => Err(status),
         };
-        let ended = ended.map_err(|status| status.code()).map(|_| ());
-        assert_eq!(ended, Err(Code::Internal), "{method}");
+        let outcome = first_response.map_err(|status| status.code()).map(|_| ());
+        assert_eq!(outcome, Err(Code::Internal), "{method}");
     }
 }
 
-/// The metrics of a leader with a learner beside it, after the same requests.
-async fn metrics_of(kind: Kind, names: [&str; 2]) -> BTreeMap<String, Family> {
+/// Runs a fixed scenario on a leader and a learner of this kind, and returns their metrics.
+async fn run_scenario_and_scrape(kind: Kind, names: [&str; 2]) -> BTreeMap<String, Family> {
     let folder = tempfile::tempdir().unwrap();
     let members = names.map(|name| {
         let extensive = vec!["--metrics=extensive".to_owned()];
         Member::new(kind, name).with_flags([short_log_flags(kind), extensive].concat())
     });
-    let mut first = members[0].launch(folder.path(), &[&members[0]], "new");
-    first.wait_ready();
-    send_each_request(first.url()).await;
+    let mut leader = members[0].launch(folder.path(), &[&members[0]], "new");
+    leader.wait_ready();
+    send_each_request(leader.url()).await;
 
-    // Write enough that the second member needs a snapshot.
-    let mut kv = KvClient::new(channel(first.url()));
+    // Write enough that the log is truncated, so that the learner will need a snapshot.
+    let mut kv = KvClient::new(channel(leader.url()));
     for n in 0..80 {
         let mut put = put_request(&format!("long{n}"));
         put.value = vec![b'v'; 3000].into();
         kv.put(put).await.unwrap();
     }
     eventually("a shorter log", async || {
-        let log = first.log();
-        (log.contains("compacted Raft logs") || log.contains("saved snapshot"))
-            .then_some(())
-            .ok_or(log)
+        let log = leader.log();
+        let is_truncated = log.contains("compacted Raft logs") || log.contains("saved snapshot");
+        if is_truncated { Ok(()) } else { Err(log) }
     })
     .await;
 
-    watch_and_disconnect(first.url());
+    // Trigger the metrics for canceled watches and for health checks.
+    watch_and_disconnect(leader.url());
     for path in ["/health", "/readyz", "/readyz/non_learner", "/livez"] {
-        assert_eq!(page(port(&first), path).unwrap().0, 200, "{path}");
+        let (http_status, _) = page(client_port(&leader), path).unwrap();
+        assert_eq!(http_status, 200, "{path}");
     }
 
-    let mut cluster = ClusterClient::new(channel(first.url()));
+    let mut cluster = ClusterClient::new(channel(leader.url()));
     let add = MemberAddRequest {
         peer_ur_ls: vec![members[1].peer_url().to_owned()],
         is_learner: true,
     };
     cluster.member_add(add).await.unwrap();
-    let mut second = members[1].launch(folder.path(), &[&members[0], &members[1]], "existing");
-    second.wait_ready();
-    assert!(get(second.url(), "k2", true).await.is_some());
+    let mut learner = members[1].launch(folder.path(), &[&members[0], &members[1]], "existing");
+    learner.wait_ready();
+    assert!(get(learner.url(), "k2", true).await.is_some());
 
     // Wait until the end of the watch is counted, and the peer streams are established.
-    let canceled = "grpc_server_handled_total{grpc_code=\"Canceled\",grpc_method=\"Watch\",\
+    let canceled_watch_line = "grpc_server_handled_total{grpc_code=\"Canceled\",grpc_method=\"Watch\",\
                     grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"} 1";
     eventually("canceled", async || {
-        let (_, text) = page(port(&first), "/metrics").unwrap();
-        let active = text
+        let (_, text) = page(client_port(&leader), "/metrics").unwrap();
+        let has_active_peer = text
             .lines()
             .any(|line| line.starts_with("etcd_network_active_peers{") && line.ends_with(" 1"));
-        let sent = text.contains("etcd_network_peer_received_bytes_total{");
-        let probed = text.contains("etcd_network_peer_round_trip_time_seconds_count{");
-        if active && sent && probed && text.contains(canceled) {
+        let has_received_bytes = text.contains("etcd_network_peer_received_bytes_total{");
+        let has_round_trip_time = text.contains("etcd_network_peer_round_trip_time_seconds_count{");
+        if has_active_peer
+            && has_received_bytes
+            && has_round_trip_time
+            && text.contains(canceled_watch_line)
+        {
             Ok(())
         } else {
             Err(text)
@@ -388,15 +400,15 @@ async fn metrics_of(kind: Kind, names: [&str; 2]) -> BTreeMap<String, Family> {
     })
     .await;
 
-    // A paused leader sends no heartbeats.
-    first.signal("STOP");
-    tokio::time::sleep(PAUSE).await;
-    first.signal("CONT");
+    // Pause the leader, so that it counts late heartbeats.
+    leader.signal("STOP");
+    tokio::time::sleep(LEADER_PAUSE).await;
+    leader.signal("CONT");
     let counter = "\netcd_server_heartbeat_send_failures_total ";
     eventually("late heartbeats", async || {
-        let (_, text) = page(port(&first), "/metrics").unwrap();
-        let count = text.split_once(counter).map(|(_, rest)| rest.to_owned());
-        if count.is_some_and(|count| !count.starts_with('0')) {
+        let (_, text) = page(client_port(&leader), "/metrics").unwrap();
+        let text_after_name = text.split_once(counter).map(|(_, rest)| rest.to_owned());
+        if text_after_name.is_some_and(|value| !value.starts_with('0')) {
             Ok(())
         } else {
             Err(text)
@@ -404,12 +416,12 @@ async fn metrics_of(kind: Kind, names: [&str; 2]) -> BTreeMap<String, Family> {
     })
     .await;
 
-    let (status, text) = page(port(&first), "/metrics").unwrap();
+    let (status, text) = page(client_port(&leader), "/metrics").unwrap();
     assert_eq!(status, 200);
-    let mut families = parse(&text);
-    // Metrics that only the receiver of a snapshot has.
-    let (_, text) = page(port(&second), "/metrics").unwrap();
-    for (name, family) in parse(&text) {
+    let mut families = parse_families(&text);
+    // Add the families that only the learner has, as the receiver of the snapshot.
+    let (_, text) = page(client_port(&learner), "/metrics").unwrap();
+    for (name, family) in parse_families(&text) {
         families.entry(name).or_insert(family);
     }
     families
@@ -417,14 +429,16 @@ async fn metrics_of(kind: Kind, names: [&str; 2]) -> BTreeMap<String, Family> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn families_and_counts_match_etcd() {
-    let cairn = metrics_of(Kind::Cairn, ["a", "b"]).await;
-    let etcd = metrics_of(Kind::Etcd, ["c", "d"]).await;
+    let cairn_families = run_scenario_and_scrape(Kind::Cairn, ["a", "b"]).await;
+    let etcd_families = run_scenario_and_scrape(Kind::Etcd, ["c", "d"]).await;
     let mut mismatches = Vec::new();
     let mut compared = 0;
-    let is_excused = |name: &str| MISSING.iter().any(|(prefix, _)| name.starts_with(prefix));
-    for (name, theirs) in &etcd {
-        let Some(ours) = cairn.get(name) else {
-            if !is_excused(name) {
+    let is_listed_as_missing =
+        |name: &str| MISSING.iter().any(|(prefix, _)| name.starts_with(prefix));
+    // Each of etcd's families must exist in Cairn with the same type and labels, unless it is listed as missing.
+    for (name, etcd_family) in &etcd_families {
+        let Some(cairn_family) = cairn_families.get(name) else {
+            if !is_listed_as_missing(name) {
                 mismatches.push(format!("{name} is missing"));
             }
             continue;
@@ -434,68 +448,76 @@ async fn families_and_counts_match_etcd() {
         if !FAMILIES.iter().any(|(known, _)| known == name) {
             mismatches.push(format!("{name} is not in the table of what there is"));
         }
-        if is_excused(name) {
+        if is_listed_as_missing(name) {
             mismatches.push(format!("{name} is there, and in the table of what is not"));
         }
-        if ours.kind != theirs.kind {
-            mismatches.push(format!("{name} is a {}, not a {}", ours.kind, theirs.kind));
+        if cairn_family.kind != etcd_family.kind {
+            mismatches.push(format!(
+                "{name} is a {}, not a {}",
+                cairn_family.kind, etcd_family.kind
+            ));
         }
-        let shape = ours.shape();
-        let expected_shape = theirs.shape();
-        if shape != expected_shape {
-            mismatches.push(format!("{name} has {shape:?}, not {expected_shape:?}"));
+        let labels_and_buckets = cairn_family.labels_and_buckets();
+        let expected_shape = etcd_family.labels_and_buckets();
+        if labels_and_buckets != expected_shape {
+            mismatches.push(format!(
+                "{name} has {labels_and_buckets:?}, not {expected_shape:?}"
+            ));
         }
 
-        if EQUAL_COUNTERS.contains(&name.as_str()) {
-            let ours = counts(&ours.values);
-            let theirs = counts(&theirs.values);
-            if ours != theirs {
-                let differences: Vec<_> = ours
-                    .iter()
-                    .filter(|(key, value)| theirs.get(*key) != Some(value))
-                    .chain(theirs.iter().filter(|(key, _)| !ours.contains_key(*key)))
-                    .collect();
-                let both_values = |key: &String| (ours.get(key).copied(), theirs.get(key).copied());
-                let differences: Vec<_> = differences
-                    .iter()
-                    .map(|(key, _)| (key, both_values(key)))
+        if FAMILIES_WITH_EQUAL_VALUES.contains(&name.as_str()) {
+            let cairn_counts = non_zero_values(&cairn_family.values);
+            let etcd_counts = non_zero_values(&etcd_family.values);
+            if cairn_counts != etcd_counts {
+                let all_labels: BTreeSet<&String> =
+                    cairn_counts.keys().chain(etcd_counts.keys()).collect();
+                let differences: Vec<_> = all_labels
+                    .into_iter()
+                    .map(|labels| (labels, cairn_counts.get(labels), etcd_counts.get(labels)))
+                    .filter(|(_, in_cairn, in_etcd)| in_cairn != in_etcd)
                     .collect();
                 mismatches.push(format!("{name}: {differences:?} (cairn, etcd)"));
             }
         }
     }
 
-    // The tables must agree with what the servers export.
+    // The scenario must have triggered these families in both servers.
     for name in TRIGGERED_FAMILIES {
-        if !etcd.contains_key(*name) || !cairn.contains_key(*name) {
+        if !etcd_families.contains_key(*name) || !cairn_families.contains_key(*name) {
             mismatches.push(format!("{name} was not compared"));
         }
     }
 
-    for name in cairn.keys() {
+    // Cairn must not invent families under etcd's prefixes.
+    for name in cairn_families.keys() {
         let etcd_prefixes = ["etcd_", "grpc_", "os_", "go_", "process_"];
         let is_etcd_name = etcd_prefixes.iter().any(|prefix| name.starts_with(prefix));
-        if is_etcd_name && !etcd.contains_key(name) && !LAZY_FAMILIES.contains(&name.as_str()) {
+        if is_etcd_name
+            && !etcd_families.contains_key(name)
+            && !LAZY_FAMILIES.contains(&name.as_str())
+        {
             mismatches.push(format!("{name} is none of etcd's"));
         }
     }
 
+    // Each supported family must have been exported by both, unless the scenario does not trigger it.
     for (name, _) in FAMILIES {
         let is_optional = LAZY_FAMILIES.contains(name) || UNTRIGGERED_FAMILIES.contains(name);
-        let is_exported = cairn.contains_key(*name) && etcd.contains_key(*name);
+        let is_exported = cairn_families.contains_key(*name) && etcd_families.contains_key(*name);
         if !is_optional && !is_exported {
             mismatches.push(format!("{name} is in the table and was not met"));
         }
-        if UNTRIGGERED_FAMILIES.contains(name) && etcd.contains_key(*name) {
+        if UNTRIGGERED_FAMILIES.contains(name) && etcd_families.contains_key(*name) {
             mismatches.push(format!(
                 "etcd shows {name} now: its row of UNTRIGGERED_FAMILIES can go"
             ));
         }
     }
 
+    // Each family that is listed as missing must exist in etcd.
     for (prefix, _) in MISSING {
-        let seen = etcd.keys().any(|name| name.starts_with(prefix));
-        if !seen && *prefix != "etcd_server_go_version" {
+        let etcd_exports_it = etcd_families.keys().any(|name| name.starts_with(prefix));
+        if !etcd_exports_it && *prefix != "etcd_server_go_version" {
             mismatches.push(format!("etcd has no {prefix} either: its row can go"));
         }
     }
@@ -505,14 +527,14 @@ async fn families_and_counts_match_etcd() {
     println!("{compared} families of metrics are etcd's");
 }
 
-/// The non-zero values. Which zero values are exported is random.
-fn counts(values: &BTreeMap<String, f64>) -> BTreeMap<String, f64> {
-    let counted = values.iter().filter(|(_, value)| **value != 0.0);
-    counted.map(|(key, value)| (key.clone(), *value)).collect()
+/// The series whose value is not zero. Which zero values a server exports varies from run to run.
+fn non_zero_values(values: &BTreeMap<String, f64>) -> BTreeMap<String, f64> {
+    let non_zero = values.iter().filter(|(_, value)| **value != 0.0);
+    non_zero.map(|(key, value)| (key.clone(), *value)).collect()
 }
 
-/// Clients get the same error. etcd's gRPC library cancels such a stream before etcd sees the message, and counts it as
-/// canceled by the client.
+/// Both servers return the same error for a malformed stream message, but only Cairn counts a stream failure. etcd's
+/// gRPC library cancels the stream before etcd sees the message, and counts it as canceled by the client.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_stream_messages_are_counted() {
     let folder = tempfile::tempdir().unwrap();
@@ -523,6 +545,7 @@ async fn malformed_stream_messages_are_counted() {
     });
     send_malformed_stream_messages(etcd.url()).await;
     send_malformed_stream_messages(cairn.url()).await;
+    // A client that simply disconnects must not count as a failure.
     watch_and_disconnect(cairn.url());
 
     let name = "etcd_network_server_stream_failures_total";
@@ -531,8 +554,8 @@ async fn malformed_stream_messages_are_counted() {
             .map(|stream| (format!("API=\"{stream}\",Type=\"receive\""), 1.0)),
     );
     eventually("counted", async || {
-        let (_, text) = page(port(&cairn), "/metrics").unwrap();
-        let families = parse(&text);
+        let (_, text) = page(client_port(&cairn), "/metrics").unwrap();
+        let families = parse_families(&text);
         let found = families.get(name).map(|family| family.values.clone());
         if found.as_ref() == Some(&expected) {
             Ok(())
@@ -543,8 +566,8 @@ async fn malformed_stream_messages_are_counted() {
     .await;
 }
 
-/// The series that the alerts and the dashboard of etcd's mixin query: all words in its files that look like server
-/// metrics.
+/// The series that etcd's monitoring mixin uses in its alerts and dashboard: all words in its files that look like
+/// server metrics.
 fn mixin_series() -> BTreeSet<String> {
     let mixin = etcd_file("contrib/mixin");
     let mut names = BTreeSet::new();
@@ -558,7 +581,7 @@ fn mixin_series() -> BTreeSet<String> {
                     .iter()
                     .any(|prefix| word.starts_with(prefix))
             });
-            // Names of the mixin's own settings.
+            // These words are the mixin's own settings, not metrics.
             let series =
                 series.filter(|word| !["etcd_selector", "etcd_instance_labels"].contains(word));
             names.extend(series.map(str::to_owned));
@@ -567,7 +590,7 @@ fn mixin_series() -> BTreeSet<String> {
     names
 }
 
-/// Every series that the alerts and the dashboard of etcd's mixin query exists.
+/// Cairn exports every series that etcd's monitoring mixin uses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mixin_series_all_exist() {
     let names = mixin_series();
@@ -576,14 +599,14 @@ async fn mixin_series_all_exist() {
     let members = ["a", "b", "c"].map(|name| {
         Member::new(Kind::Cairn, name).with_flags(vec!["--metrics=extensive".to_owned()])
     });
-    let servers = Server::found(folder.path(), &members);
+    let servers = Server::start_cluster(folder.path(), &members);
 
     let mut kv = KvClient::new(channel(servers[0].url()));
     for n in 0..20 {
         kv.put(put_request(&format!("k{n}"))).await.unwrap();
     }
     eventually("all series", async || {
-        let (_, text) = page(port(&servers[0]), "/metrics").unwrap();
+        let (_, text) = page(client_port(&servers[0]), "/metrics").unwrap();
         let missing: Vec<&String> = names
             .iter()
             .filter(|name| {
@@ -602,52 +625,56 @@ async fn mixin_series_all_exist() {
     })
     .await;
 
-    // The histogram of the slow commit alert also has samples.
-    let (_, text) = page(port(&servers[0]), "/metrics").unwrap();
-    let families = parse(&text);
+    // The histograms that the latency alerts use must also have samples.
+    let (_, text) = page(client_port(&servers[0]), "/metrics").unwrap();
+    let families = parse_families(&text);
     for name in [
         "etcd_disk_backend_commit_duration_seconds",
         "etcd_disk_wal_fsync_duration_seconds",
         "grpc_server_handling_seconds",
     ] {
-        let counted = families[name]
+        // `parse_families` gives a histogram's `_count` series the label `part=_count`.
+        let sample_counts = families[name]
             .values
             .iter()
             .filter(|(labels, _)| labels.starts_with("part=_count"));
-        assert!(counted.map(|(_, count)| count).sum::<f64>() > 0.0, "{name}");
+        assert!(
+            sample_counts.map(|(_, count)| count).sum::<f64>() > 0.0,
+            "{name}"
+        );
     }
 }
 
-/// Requests that fail without a quorum are counted. A membership change is not.
+/// Without a quorum, a failed put counts as a failed proposal. A failed membership change does not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_proposals_count_only_client_requests() {
     let folder = tempfile::tempdir().unwrap();
-    let mut failed = Vec::new();
+    let mut outcomes = Vec::new();
     for (kind, names) in [(Kind::Etcd, ["a", "b"]), (Kind::Cairn, ["c", "d"])] {
         let members = names.map(|name| {
             let not_strict = "--strict-reconfig-check=false";
             Member::new(kind, name).with_flags(vec![not_strict.to_owned()])
         });
-        let mut servers = Server::found(folder.path(), &members);
+        let mut servers = Server::start_cluster(folder.path(), &members);
 
-        // Members propose the cluster and storage versions by themselves.
+        // Wait until the cluster and storage versions are set. Otherwise those proposals could fail and be counted.
         eventually("the versions are noted", async || {
-            let (_, versions) = page(port(&servers[0]), "/version").unwrap();
+            let (_, versions) = page(client_port(&servers[0]), "/version").unwrap();
             let is_stored = versions.contains(r#""storage":"3.7.0""#);
-            is_stored.then_some(()).ok_or(versions)
+            if is_stored { Ok(()) } else { Err(versions) }
         })
         .await;
 
         servers[1].kill();
         let url = servers[0].url();
-        // A proposal that raft accepted is lost with its leader. Without a leader, raft accepts none.
+        // Wait until the remaining member has no leader, so that raft accepts no proposal.
         eventually("no leader", async || match status(url).await.leader {
             0 => Ok(()),
             leader => Err(leader),
         })
         .await;
 
-        let put = KvClient::new(channel(url))
+        let put_error = KvClient::new(channel(url))
             .put(put_request("a"))
             .await
             .unwrap_err();
@@ -658,17 +685,19 @@ async fn failed_proposals_count_only_client_requests() {
         let add = ClusterClient::new(channel(url)).member_add(add).await;
         assert!(add.is_err());
 
-        let (_, text) = page(port(&servers[0]), "/metrics").unwrap();
-        let metrics = parse(&text);
+        let (_, text) = page(client_port(&servers[0]), "/metrics").unwrap();
+        let metrics = parse_families(&text);
         let counted = metrics["etcd_server_proposals_failed_total"].values.clone();
-        failed.push((put.code(), put.message().to_owned(), counted));
+        outcomes.push((put_error.code(), put_error.message().to_owned(), counted));
     }
-    assert_eq!(failed[1], failed[0]);
-    assert_eq!(failed[0].2.values().sum::<f64>(), 1.0);
+    // Cairn's error and count equal etcd's, and only the put is counted.
+    assert_eq!(outcomes[1], outcomes[0]);
+    let (_, _, etcd_counts) = &outcomes[0];
+    assert_eq!(etcd_counts.values().sum::<f64>(), 1.0);
 }
 
-/// One of each request about users and roles, and some that are refused.
-async fn use_auth(url: &str) {
+/// Sends each kind of request about users, roles and authentication, so that each gets its series in the metrics.
+async fn send_auth_requests(url: &str) {
     let mut auth = AuthClient::new(channel(url));
     let role = || "r".to_owned();
     let user = || "root".to_owned();
@@ -706,6 +735,7 @@ async fn use_auth(url: &str) {
     };
     auth.role_revoke_permission(revoke).await.unwrap();
 
+    // Authentication can be enabled only if the user "root" has the role "root".
     for role in ["r", "root"] {
         let grant = AuthUserGrantRoleRequest {
             user: user(),
@@ -746,14 +776,14 @@ async fn use_auth(url: &str) {
         .unwrap();
 }
 
-/// A member's series after these requests and after the removal of another member. Each has its family and labels, with
-/// roles in place of member IDs. Series about known peers also have their values.
-async fn series_of(kind: Kind, names: [&str; 2]) -> BTreeSet<String> {
+/// The series of a member after the authentication requests, and after a learner was added and removed. Each is a
+/// family name with labels, in which "own" and "other" replace the member IDs.
+async fn run_scenario_and_list_series(kind: Kind, names: [&str; 2]) -> BTreeSet<String> {
     let folder = tempfile::tempdir().unwrap();
     let members = names.map(|name| Member::new(kind, name));
-    let first = Server::found(folder.path(), &members[..1]);
-    let url = first[0].url();
-    use_auth(url).await;
+    let leader_cluster = Server::start_cluster(folder.path(), &members[..1]);
+    let url = leader_cluster[0].url();
+    send_auth_requests(url).await;
 
     let mut cluster = ClusterClient::new(channel(url));
     let add = MemberAddRequest {
@@ -761,28 +791,29 @@ async fn series_of(kind: Kind, names: [&str; 2]) -> BTreeSet<String> {
         is_learner: true,
     };
     let added = cluster.member_add(add).await.unwrap().into_inner();
-    let other_id = added.member.unwrap().id;
-    let mut second = members[1].launch(folder.path(), &[&members[0], &members[1]], "existing");
-    second.wait_ready();
+    let learner_id = added.member.unwrap().id;
+    let mut learner = members[1].launch(folder.path(), &[&members[0], &members[1]], "existing");
+    learner.wait_ready();
 
-    let own_id = status(url).await.header.unwrap().member_id;
+    let leader_id = status(url).await.header.unwrap().member_id;
     eventually("both ways are measured", async || {
-        let (_, text) = page(port(&first[0]), "/metrics").unwrap();
-        let measured = text.contains("etcd_network_peer_received_bytes_total{")
+        let (_, text) = page(client_port(&leader_cluster[0]), "/metrics").unwrap();
+        let has_peer_metrics = text.contains("etcd_network_peer_received_bytes_total{")
             && text.contains("etcd_network_peer_round_trip_time_seconds_count{");
-        measured.then_some(()).ok_or(text)
+        if has_peer_metrics { Ok(()) } else { Err(text) }
     })
     .await;
 
+    // After the removal, the gauges of known and active peers must fall to 0 for the learner.
     cluster
-        .member_remove(MemberRemoveRequest { id: other_id })
+        .member_remove(MemberRemoveRequest { id: learner_id })
         .await
         .unwrap();
     let removed_peer_lines = ["known", "active"].map(|which| {
-        format!("etcd_network_{which}_peers{{Local=\"{own_id:x}\",Remote=\"{other_id:x}\"}} 0")
+        format!("etcd_network_{which}_peers{{Local=\"{leader_id:x}\",Remote=\"{learner_id:x}\"}} 0")
     });
     let text = eventually("the member is gone", async || {
-        let (_, text) = page(port(&first[0]), "/metrics").unwrap();
+        let (_, text) = page(client_port(&leader_cluster[0]), "/metrics").unwrap();
         if removed_peer_lines.iter().all(|line| text.contains(line)) {
             Ok(text)
         } else {
@@ -792,17 +823,17 @@ async fn series_of(kind: Kind, names: [&str; 2]) -> BTreeSet<String> {
     .await;
 
     let mut series = BTreeSet::new();
-    for (name, family) in parse(&text) {
+    for (name, family) in parse_families(&text) {
         for labels in family.values.keys() {
             let labels: Vec<&str> = labels
                 .split(',')
                 .filter(|label| !label.starts_with("le=") && !label.starts_with("part="))
                 .filter(|label| !label.is_empty())
                 .collect();
-            let labels = labels.join(",").replace(&format!("{own_id:x}"), "own");
+            let labels = labels.join(",").replace(&format!("{leader_id:x}"), "own");
             series.insert(format!(
                 "{name}{{{}}}",
-                labels.replace(&format!("{other_id:x}"), "other")
+                labels.replace(&format!("{learner_id:x}"), "other")
             ));
         }
     }
@@ -812,14 +843,14 @@ async fn series_of(kind: Kind, names: [&str; 2]) -> BTreeSet<String> {
 /// Dashboards sum over series, so Cairn must have every series that etcd has.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn same_requests_export_same_series() {
-    let cairn = series_of(Kind::Cairn, ["a", "b"]).await;
-    let etcd = series_of(Kind::Etcd, ["c", "d"]).await;
+    let cairn = run_scenario_and_list_series(Kind::Cairn, ["a", "b"]).await;
+    let etcd = run_scenario_and_list_series(Kind::Etcd, ["c", "d"]).await;
     let is_compared = |series: &String| {
         let (name, _) = series.split_once('{').unwrap();
-        let is_missing = MISSING.iter().any(|(prefix, _)| name.starts_with(prefix));
-        // etcd attributes stream heartbeats to member 0. It has one series for each status code, and some series only
-        // after their first event.
-        !is_missing
+        let is_known_omission = MISSING.iter().any(|(prefix, _)| name.starts_with(prefix));
+        // Skip the series that differ for known reasons. etcd attributes stream heartbeats to member 0, has a gRPC
+        // series for each status code, and has some series only after their first event.
+        !is_known_omission
             && !series.contains("From=\"0\"")
             && !name.starts_with("grpc_server_")
             && !LAZY_FAMILIES.contains(&name)
@@ -840,6 +871,7 @@ async fn same_requests_export_same_series() {
         .filter(|series| series.starts_with("etcd_"))
         .collect();
     assert!(extra.is_empty(), "not in etcd: {extra:#?}");
+    // Guard against an empty comparison: the kinds of authentication requests must have their series.
     let requests = cairn.iter().filter(|series| series.contains("type=\"Auth"));
     assert!(requests.count() >= 17, "{cairn:#?}");
 }

@@ -6,7 +6,7 @@ use std::{
     net::TcpListener,
 };
 
-use e2e::{Authority, Issue, Kind, Server, free_port, pages, process};
+use e2e::{Authority, CertificateSpec, Kind, Server, free_port, pages, process};
 
 /// The names of the labels of each metric.
 type Metrics<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
@@ -17,6 +17,7 @@ fn documented_metrics(page: &str) -> Metrics<'_> {
         .filter_map(|line| line.strip_prefix("| `")?.split_once("` |"))
         .map(|(name, other_cells)| {
             let (labels, _meaning) = other_cells.split_once('|').unwrap();
+            // Every second piece between backticks is a label.
             (name, labels.split('`').skip(1).step_by(2).collect())
         })
         .collect()
@@ -30,7 +31,7 @@ fn served_metrics(text: &str) -> Metrics<'_> {
             let (name, rest) = line.split_once(['{', ' ']).unwrap();
             let labels = rest
                 .split(',')
-                .filter_map(|pair| Some(pair.split_once('=')?.0));
+                .filter_map(|pair| pair.split_once('=').map(|(label, _value)| label));
             (name, labels.collect())
         })
         .collect()
@@ -47,7 +48,7 @@ fn page_lists_each_cairn_metric() {
 
     // Some metrics exist only with TLS, OIDC, limits or audit. The issuer need not respond for that.
     let ca = Authority::new("ca");
-    let peer = ca.issue(folder.path(), "peer", &Issue::default());
+    let peer = ca.issue(folder.path(), "peer", &CertificateSpec::default());
     let silent_issuer = TcpListener::bind("127.0.0.1:0").unwrap();
     let issuer_address = silent_issuer.local_addr().unwrap();
     let issuers =

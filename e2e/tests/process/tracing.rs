@@ -27,24 +27,26 @@ use proto::etcdserverpb::{
 use tokio_stream::StreamExt;
 use tonic::Request;
 
-/// Makes requests that are each part of a trace of their own, numbered in their order.
+/// Gives each request its own trace. Trace IDs count up from 1, so both servers get the same IDs.
 #[derive(Default)]
-struct Caller {
-    traces: AtomicU64,
+struct TraceSource {
+    last_trace_id: AtomicU64,
 }
 
-/// The span of the test in each trace.
+/// The ID of the test's own span, which is the parent in each trace.
 const CALLER_SPAN_ID: u64 = 0x00f0_67aa_0ba9_02b7;
 
-impl Caller {
-    fn traced<T>(&self, message: T) -> Request<T> {
-        self.traced_with(message, true)
+impl TraceSource {
+    fn with_new_trace<T>(&self, message: T) -> Request<T> {
+        let is_sampled = true;
+        self.traced_with_sampling(message, is_sampled)
     }
 
-    fn traced_with<T>(&self, message: T, sampled: bool) -> Request<T> {
-        let trace = self.traces.fetch_add(1, Ordering::Relaxed) + 1;
-        let flags = u8::from(sampled);
-        let parent = format!("00-{trace:032x}-{CALLER_SPAN_ID:016x}-{flags:02x}");
+    fn traced_with_sampling<T>(&self, message: T, is_sampled: bool) -> Request<T> {
+        let trace_id = self.last_trace_id.fetch_add(1, Ordering::Relaxed) + 1;
+        let flags = u8::from(is_sampled);
+        // The W3C header has four parts: version, trace ID, parent span ID and flags.
+        let parent = format!("00-{trace_id:032x}-{CALLER_SPAN_ID:016x}-{flags:02x}");
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
         metadata.insert("traceparent", parent.parse().unwrap());
@@ -61,12 +63,14 @@ struct ComparableSpan {
     scope: String,
     attributes: BTreeMap<String, String>,
     events: Vec<String>,
+    /// The status code and its message.
     status: (i32, String),
     flags: u32,
 }
 
-fn text(value: &KeyValue) -> (String, String) {
-    let found = value.value.as_ref().and_then(|value| value.value.as_ref());
+/// An attribute's name, and its value as text.
+fn attribute_text(attribute: &KeyValue) -> (String, String) {
+    let found = attribute.value.as_ref().and_then(|any| any.value.as_ref());
     let text = match found {
         Some(Value::StringValue(text)) => format!("{text:?}"),
         Some(Value::IntValue(number)) => number.to_string(),
@@ -74,25 +78,26 @@ fn text(value: &KeyValue) -> (String, String) {
         other => format!("{other:?}"),
     };
     // Each server has a port of its own.
-    let text = match value.key.as_str() {
+    let text = match attribute.key.as_str() {
         "server.port" => "a port".to_owned(),
         _ => text,
     };
-    (value.key.clone(), text)
+    (attribute.key.clone(), text)
 }
 
-/// The spans of each trace, in the order of their names.
-fn spans(resources: &[ResourceSpans]) -> BTreeMap<Vec<u8>, Vec<ComparableSpan>> {
+/// Groups the exported spans by trace ID, and sorts each trace's spans by name.
+fn spans_by_trace(resources: &[ResourceSpans]) -> BTreeMap<Vec<u8>, Vec<ComparableSpan>> {
     let scopes = resources.iter().flat_map(|resource| &resource.scope_spans);
-    let all: Vec<(String, &Span)> = scopes
+    let scoped_spans: Vec<(String, &Span)> = scopes
         .flat_map(|scope| {
             let name = scope.scope.as_ref().unwrap().name.clone();
             scope.spans.iter().map(move |span| (name.clone(), span))
         })
         .collect();
 
+    // Span IDs are random, so a parent is compared by its name.
     let name_of = |id: &[u8]| {
-        let known = all.iter().find(|(_, span)| span.span_id == id);
+        let known = scoped_spans.iter().find(|(_, span)| span.span_id == id);
         match known {
             Some((_, span)) => span.name.clone(),
             None if id == CALLER_SPAN_ID.to_be_bytes() => "the caller".to_owned(),
@@ -101,7 +106,7 @@ fn spans(resources: &[ResourceSpans]) -> BTreeMap<Vec<u8>, Vec<ComparableSpan>> 
     };
 
     let mut traces: BTreeMap<Vec<u8>, Vec<ComparableSpan>> = BTreeMap::new();
-    for (scope, span) in &all {
+    for (scope, span) in &scoped_spans {
         assert!(span.end_time_unix_nano >= span.start_time_unix_nano);
         let status = span.status.clone().unwrap_or_default();
         traces
@@ -112,7 +117,7 @@ fn spans(resources: &[ResourceSpans]) -> BTreeMap<Vec<u8>, Vec<ComparableSpan>> 
                 parent: name_of(&span.parent_span_id),
                 kind: span.kind(),
                 scope: scope.clone(),
-                attributes: span.attributes.iter().map(text).collect(),
+                attributes: span.attributes.iter().map(attribute_text).collect(),
                 events: span.events.iter().map(|event| event.name.clone()).collect(),
                 status: (status.code, status.message),
                 flags: span.flags,
@@ -125,7 +130,7 @@ fn spans(resources: &[ResourceSpans]) -> BTreeMap<Vec<u8>, Vec<ComparableSpan>> 
     traces
 }
 
-fn put(key: &str) -> PutRequest {
+fn put_request(key: &str) -> PutRequest {
     PutRequest {
         key: key.to_owned().into(),
         value: "v".into(),
@@ -133,71 +138,101 @@ fn put(key: &str) -> PutRequest {
     }
 }
 
-fn range(key: &str) -> RangeRequest {
+fn range_request(key: &str) -> RangeRequest {
     RangeRequest {
         key: key.to_owned().into(),
         ..RangeRequest::default()
     }
 }
 
-async fn send_key_requests(url: &str, caller: &Caller) {
+async fn send_key_requests(url: &str, trace_source: &TraceSource) {
     let mut kv = KvClient::new(channel(url));
-    kv.put(caller.traced(put("k"))).await.unwrap();
-    kv.put(caller.traced_with(put("k"), false)).await.unwrap();
-    kv.put(caller.traced(put(""))).await.unwrap_err();
+    // A sampled put, one that is not sampled, and one that fails for its empty key.
+    kv.put(trace_source.with_new_trace(put_request("k")))
+        .await
+        .unwrap();
+    let is_sampled = false;
+    kv.put(trace_source.traced_with_sampling(put_request("k"), is_sampled))
+        .await
+        .unwrap();
+    kv.put(trace_source.with_new_trace(put_request("")))
+        .await
+        .unwrap_err();
 
-    kv.range(caller.traced(range("k"))).await.unwrap();
-    let future = RangeRequest {
+    kv.range(trace_source.with_new_trace(range_request("k")))
+        .await
+        .unwrap();
+    let future_revision_read = RangeRequest {
         range_end: "z".into(),
         revision: 100,
         limit: 5,
         keys_only: true,
-        ..range("k")
+        ..range_request("k")
     };
-    kv.range(caller.traced(future)).await.unwrap_err();
-    let stream = kv.range_stream(caller.traced(range("k"))).await.unwrap();
+    kv.range(trace_source.with_new_trace(future_revision_read))
+        .await
+        .unwrap_err();
+    let stream = kv
+        .range_stream(trace_source.with_new_trace(range_request("k")))
+        .await
+        .unwrap();
     let chunks: Vec<_> = stream.into_inner().collect().await;
     assert_eq!(chunks.len(), 1);
 
     let op = |operation| RequestOp {
         request: Some(operation),
     };
-    let written = TxnRequest {
+    let write_txn = TxnRequest {
         compare: vec![Compare {
             key: "k".into(),
             ..Compare::default()
         }],
-        success: vec![op(Operation::RequestPut(put("t")))],
-        failure: vec![op(Operation::RequestRange(range("u")))],
+        success: vec![op(Operation::RequestPut(put_request("t")))],
+        failure: vec![op(Operation::RequestRange(range_request("u")))],
     };
-    kv.txn(caller.traced(written)).await.unwrap();
-    let read = TxnRequest {
-        success: vec![op(Operation::RequestRange(range("u")))],
+    kv.txn(trace_source.with_new_trace(write_txn))
+        .await
+        .unwrap();
+    let read_only_txn = TxnRequest {
+        success: vec![op(Operation::RequestRange(range_request("u")))],
         ..TxnRequest::default()
     };
-    kv.txn(caller.traced(read)).await.unwrap();
+    kv.txn(trace_source.with_new_trace(read_only_txn))
+        .await
+        .unwrap();
 
     let delete = DeleteRangeRequest {
         key: "k".into(),
         range_end: "l".into(),
         ..DeleteRangeRequest::default()
     };
-    kv.delete_range(caller.traced(delete)).await.unwrap();
+    kv.delete_range(trace_source.with_new_trace(delete))
+        .await
+        .unwrap();
     let compact = CompactionRequest {
         revision: 2,
         physical: true,
     };
-    kv.compact(caller.traced(compact)).await.unwrap();
-    kv.compact(caller.traced(compact)).await.unwrap_err();
+    kv.compact(trace_source.with_new_trace(compact))
+        .await
+        .unwrap();
+    // Repeating the compaction fails, which gives a span with an error.
+    kv.compact(trace_source.with_new_trace(compact))
+        .await
+        .unwrap_err();
 }
 
-async fn send_lease_requests(url: &str, caller: &Caller) {
+/// Grants, renews and revokes a lease, revokes it again to get an error, and asks for the authentication status.
+async fn send_lease_requests(url: &str, trace_source: &TraceSource) {
     let mut leases = LeaseClient::new(channel(url));
     let grant = LeaseGrantRequest { id: 7, ttl: 100 };
-    leases.lease_grant(caller.traced(grant)).await.unwrap();
+    leases
+        .lease_grant(trace_source.with_new_trace(grant))
+        .await
+        .unwrap();
     let renewals = tokio_stream::iter([LeaseKeepAliveRequest { id: 7 }; 2]);
     let renewed: Vec<_> = leases
-        .lease_keep_alive(caller.traced(renewals))
+        .lease_keep_alive(trace_source.with_new_trace(renewals))
         .await
         .unwrap()
         .into_inner()
@@ -205,19 +240,22 @@ async fn send_lease_requests(url: &str, caller: &Caller) {
         .await;
     assert_eq!(renewed.len(), 2);
     let revoke = LeaseRevokeRequest { id: 7 };
-    leases.lease_revoke(caller.traced(revoke)).await.unwrap();
     leases
-        .lease_revoke(caller.traced(revoke))
+        .lease_revoke(trace_source.with_new_trace(revoke))
+        .await
+        .unwrap();
+    leases
+        .lease_revoke(trace_source.with_new_trace(revoke))
         .await
         .unwrap_err();
     let mut auth = AuthClient::new(channel(url));
-    auth.auth_status(caller.traced(AuthStatusRequest {}))
+    auth.auth_status(trace_source.with_new_trace(AuthStatusRequest {}))
         .await
         .unwrap();
 }
 
-/// Two watchers: one is cancelled, one ends with its stream.
-async fn send_watch_requests(url: &str, caller: &Caller) {
+/// Creates a watcher of one key (ID 0), which is canceled, and one of all later keys, which ends with its stream.
+async fn send_watch_requests(url: &str, trace_source: &TraceSource) {
     let request = |union| WatchRequest {
         request_union: Some(union),
     };
@@ -236,16 +274,20 @@ async fn send_watch_requests(url: &str, caller: &Caller) {
     let requests =
         tokio_stream::iter([create(""), create("\0"), cancel]).chain(tokio_stream::pending());
     let mut watch = WatchClient::new(channel(url));
-    let responses = watch.watch(caller.traced(requests)).await.unwrap();
-    // Created twice, cancelled once; then the client goes away.
+    let responses = watch
+        .watch(trace_source.with_new_trace(requests))
+        .await
+        .unwrap();
+    // Read the responses to both creations and the cancellation. Then the client closes the stream.
     let responses: Vec<_> = responses.into_inner().take(3).collect().await;
     assert!(responses.iter().all(Result::is_ok), "{responses:?}");
 }
 
-fn start(kind: Kind, folder: &Path, port: u16, extra_flags: &[&str]) -> Server {
+/// Starts a server that exports its spans to the collector on `collector_port`.
+fn start(kind: Kind, folder: &Path, collector_port: u16, extra_flags: &[&str]) -> Server {
     let folder = folder.join(format!("{kind:?}"));
     std::fs::create_dir_all(&folder).unwrap();
-    let address = format!("--distributed-tracing-address=127.0.0.1:{port}");
+    let address = format!("--distributed-tracing-address=127.0.0.1:{collector_port}");
     let mut flags = vec!["--enable-distributed-tracing", &address];
     flags.extend(extra_flags);
     Server::start(kind, &folder, &flags)
@@ -254,45 +296,48 @@ fn start(kind: Kind, folder: &Path, port: u16, extra_flags: &[&str]) -> Server {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn spans_match_etcd() {
     let folder = tempfile::tempdir().unwrap();
-    let mut both = Vec::new();
+    let mut exports = Vec::new();
     for kind in [Kind::Etcd, Kind::Cairn] {
-        let port = free_port();
-        let (collector, serving) = Collector::serve(port).await.unwrap();
+        let collector_port = free_port();
+        let (collector, collector_task) = Collector::serve(collector_port).await.unwrap();
         let mut server = start(
             kind,
             folder.path(),
-            port,
+            collector_port,
             &[
                 "--distributed-tracing-service-name=store",
                 "--distributed-tracing-instance-id=one",
             ],
         );
 
-        let caller = Caller::default();
-        send_key_requests(server.url(), &caller).await;
-        send_lease_requests(server.url(), &caller).await;
-        send_watch_requests(server.url(), &caller).await;
-        // The server flushes its last spans. etcd then kills itself with the same signal.
+        let trace_source = TraceSource::default();
+        send_key_requests(server.url(), &trace_source).await;
+        send_lease_requests(server.url(), &trace_source).await;
+        send_watch_requests(server.url(), &trace_source).await;
+        // Stopping the server flushes its last spans. The exit status is ignored: etcd kills itself with the signal.
         server.stop();
-        serving.abort();
+        collector_task.abort();
 
-        let resources = collector.take();
-        let resource_list: Vec<Resource> = resources
+        let batches = collector.take();
+        let resource_list: Vec<Resource> = batches
             .iter()
             .filter_map(|batch| batch.resource.clone())
             .collect();
-        let attributes = resource_list[0].attributes.iter().map(text);
-        both.push((attributes.collect::<BTreeMap<_, _>>(), spans(&resources)));
+        let attributes = resource_list[0].attributes.iter().map(attribute_text);
+        exports.push((
+            attributes.collect::<BTreeMap<_, _>>(),
+            spans_by_trace(&batches),
+        ));
     }
 
-    let [(etcd_resource, etcd), (cairn_resource, cairn)] = &both[..] else {
+    let [(etcd_resource, etcd_traces), (cairn_resource, cairn_traces)] = &exports[..] else {
         panic!("both")
     };
     assert_eq!(cairn_resource, etcd_resource);
-    for (trace, expected) in etcd {
-        assert_eq!(cairn.get(trace), Some(expected), "{trace:?}");
+    for (trace, expected) in etcd_traces {
+        assert_eq!(cairn_traces.get(trace), Some(expected), "{trace:?}");
     }
-    assert_eq!(cairn.len(), etcd.len());
+    assert_eq!(cairn_traces.len(), etcd_traces.len());
 }
 
 /// The log messages for a failed export of spans, and for the recovery.
@@ -303,42 +348,44 @@ const EXPORT_RECOVERED: &str = "the collector takes spans again";
 async fn export_recovers_when_collector_returns() {
     let folder = tempfile::tempdir().unwrap();
     let log = folder.path().join("log");
-    let [client, peer, port] = [free_port(), free_port(), free_port()];
-    let client = format!("http://127.0.0.1:{client}");
-    let peer = format!("http://127.0.0.1:{peer}");
+    let [client_url, peer_url] =
+        [free_port(), free_port()].map(|port| format!("http://127.0.0.1:{port}"));
+    let collector_port = free_port();
     let flags = [
         format!("--data-dir={}", folder.path().join("data").display()),
-        format!("--listen-client-urls={client}"),
-        format!("--advertise-client-urls={client}"),
-        format!("--listen-peer-urls={peer}"),
-        format!("--initial-advertise-peer-urls={peer}"),
-        format!("--initial-cluster=default={peer}"),
+        format!("--listen-client-urls={client_url}"),
+        format!("--advertise-client-urls={client_url}"),
+        format!("--listen-peer-urls={peer_url}"),
+        format!("--initial-advertise-peer-urls={peer_url}"),
+        format!("--initial-cluster=default={peer_url}"),
         "--enable-distributed-tracing".to_owned(),
-        format!("--distributed-tracing-address=127.0.0.1:{port}"),
+        format!("--distributed-tracing-address=127.0.0.1:{collector_port}"),
+        // The rate is per million, so every call is sampled.
         "--distributed-tracing-sampling-rate=1000000".to_owned(),
     ];
 
-    // OpenTelemetry's own variable: export batches early.
+    // This OpenTelemetry variable makes the server export a batch every 50 ms.
     let short_delay = [("OTEL_BSP_SCHEDULE_DELAY", "50")];
     let mut server = Process::cairn(&log, &flags, &short_delay);
     server.wait_for("ready to serve client requests");
 
-    // Many batches fail, and only one failure is logged.
+    // No collector is listening yet. Many batches fail, but only one failure may be logged.
     for n in 0..20 {
-        e2e::client::put(&client, &format!("k{n}"), "v").await;
+        e2e::client::put(&client_url, &format!("k{n}"), "v").await;
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     server.wait_for(EXPORT_FAILED);
 
-    let (collector, serving) = Collector::serve(port).await.unwrap();
+    // Once the collector listens, the spans of new puts arrive.
+    let (collector, collector_task) = Collector::serve(collector_port).await.unwrap();
     eventually("spans", async || {
-        e2e::client::put(&client, "k", "v").await;
-        let seen = spans(&collector.spans());
-        let mut put = seen
+        e2e::client::put(&client_url, "k", "v").await;
+        let traces = spans_by_trace(&collector.spans());
+        traces
             .into_values()
             .flatten()
-            .filter(|span| span.name == "etcdserverpb.KV/Put");
-        put.next().ok_or("none")
+            .find(|span| span.name == "etcdserverpb.KV/Put")
+            .ok_or("none")
     })
     .await;
     server.wait_for(EXPORT_RECOVERED);
@@ -348,5 +395,5 @@ async fn export_recovers_when_collector_returns() {
         "{}",
         server.log()
     );
-    serving.abort();
+    collector_task.abort();
 }

@@ -1,6 +1,6 @@
-//! Generates `docs/reference/compatibility.md`: the supported parts of etcd's interface, each with the test that covers it. The
-//! inputs are the .proto files, the tables of flags, REST paths and metrics, and the test names. The test compares the
-//! page, or writes it with `CAIRN_WRITE=1`.
+//! Generates `docs/reference/compatibility.md`: the supported parts of etcd's interface, each with the test that covers
+//! it. The inputs are the .proto files, the tables of flags, REST paths and metrics, and the test names. The test
+//! compares the result with the committed page, or writes the page with `CAIRN_WRITE=1`.
 
 mod tables;
 
@@ -13,12 +13,12 @@ use std::{
 
 use config::{Effect, FLAGS, Flag};
 use e2e::{
-    etcd_metrics::{FAMILIES, Has, MISSING},
+    etcd_metrics::{FAMILIES, MISSING, Meaning},
     root, setting,
 };
 use prost_reflect::DescriptorPool;
 
-use tables::{CLIENTS, COMMANDS, ENDPOINT_TESTS, METRICS, PATHS, RPCS, Test};
+use tables::{CLIENTS, COMMANDS, ENDPOINT_TESTS, METRICS_TEST, REST_PATH_TESTS, RPCS, Test};
 
 /// The maximum number of test files that the page lists for one flag.
 const MAX_FILES_PER_FLAG: usize = 3;
@@ -28,24 +28,28 @@ const SETUP_FILES: [&str; 3] = ["guard", "charts", "operator"];
 /// Files whose flags mostly belong to a sub-command and only share their names with server flags.
 const SUB_COMMAND_FILES: [&str; 4] = ["backups", "grpc_proxy", "key_commands", "snapshot_files"];
 
-/// The sources of the tests, by the name of the file or folder.
+/// The source text of the tests, by module name. `tls` stands for `security/tls.rs` and all files in `security/tls/`.
 fn sources() -> BTreeMap<String, String> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
     let mut sources = BTreeMap::new();
     for path in rust_files_below(&folder) {
         let relative = path.strip_prefix(&folder).unwrap();
-        // `backups` is one subject. The other folders hold several.
-        let depth = usize::from(!relative.starts_with("backups"));
-        let Some(subject) = relative.components().nth(depth) else {
+        // Most modules are one level down, as in `security/tls.rs`. Only `backups` is at the top level.
+        let module_depth = if relative.starts_with("backups") {
+            0
+        } else {
+            1
+        };
+        let Some(module) = relative.components().nth(module_depth) else {
             continue;
         };
-        let name = Path::new(subject.as_os_str()).with_extension("");
+        let name = Path::new(module.as_os_str()).with_extension("");
         let text: &mut String = sources
             .entry(name.to_str().unwrap().to_owned())
             .or_default();
         *text += &fs::read_to_string(path).unwrap();
     }
-    // This module mentions every name and tests none.
+    // Leave this module out: its tables mention every test and REST path, so searches would always match here.
     sources.remove("compatibility");
     sources
 }
@@ -69,12 +73,12 @@ fn has_test(sources: &BTreeMap<String, String>, (file, name): Test) -> bool {
     let Some(text) = sources.get(file) else {
         return false;
     };
-    let function = format!("fn {name}()");
-    let Some((before, _)) = text.split_once(&function) else {
+    let signature = format!("fn {name}()");
+    let Some((text_before, _)) = text.split_once(&signature) else {
         return false;
     };
-    // The attribute is on the line above `fn`.
-    before
+    // The attribute must be on the line above `fn`. The last line of `text_before` may be the `async` before `fn`.
+    text_before
         .lines()
         .rev()
         .take(2)
@@ -85,7 +89,7 @@ fn format_test((file, name): Test) -> String {
     format!("`{file}::{name}`")
 }
 
-/// The test for a name, by the longest matching prefix in the table.
+/// Finds the test for `name` in the first row of `table` that is `name` itself, or a prefix of it up to a `separator`.
 fn find_test(table: &[(&str, Test)], name: &str, separator: &str) -> Option<Test> {
     let matches_name =
         |prefix: &str| name == prefix || name.starts_with(&format!("{prefix}{separator}"));
@@ -96,13 +100,14 @@ fn find_test(table: &[(&str, Test)], name: &str, separator: &str) -> Option<Test
 }
 
 /// The test files that use a flag.
-fn files_with<'a>(sources: &'a BTreeMap<String, String>, flag: &Flag) -> Vec<&'a str> {
-    let ends_flag = |c: char| !(c.is_ascii_alphanumeric() || c == '-');
+fn files_using_flag<'a>(sources: &'a BTreeMap<String, String>, flag: &Flag) -> Vec<&'a str> {
+    // A flag is used if its whole name follows two dashes or a quote, and is not just the start of a longer name.
+    let is_flag_boundary = |c: char| !(c.is_ascii_alphanumeric() || c == '-');
     let uses_flag = |text: &str| {
-        ["--", "\""].into_iter().any(|before| {
-            let word = format!("{before}{}", flag.name);
+        ["--", "\""].into_iter().any(|lead_in| {
+            let word = format!("{lead_in}{}", flag.name);
             text.match_indices(&word)
-                .any(|(offset, _)| text[offset + word.len()..].starts_with(ends_flag))
+                .any(|(offset, _)| text[offset + word.len()..].starts_with(is_flag_boundary))
         })
     };
     let files = sources
@@ -110,15 +115,17 @@ fn files_with<'a>(sources: &'a BTreeMap<String, String>, flag: &Flag) -> Vec<&'a
         .filter(|(_, text)| uses_flag(text))
         .map(|(file, _)| file.as_str())
         .filter(|file| !SUB_COMMAND_FILES.contains(file));
-    let (setup_files, others): (Vec<&str>, Vec<&str>) =
+    let (setup_files, other_files): (Vec<&str>, Vec<&str>) =
         files.partition(|file| SETUP_FILES.contains(file));
-    if others.is_empty() {
+    // Files that use the flag only for their setup are weak evidence, so they are listed only as a fallback.
+    if other_files.is_empty() {
         setup_files
     } else {
-        others
+        other_files
     }
 }
 
+/// Appends the table of gRPC methods to the page. Each method must have a test that exists.
 fn write_rpcs(page: &mut String, sources: &BTreeMap<String, String>) {
     let pool = DescriptorPool::decode(proto::DESCRIPTORS).unwrap();
     *page += "## RPCs\n\n| method | test |\n|---|---|\n";
@@ -131,35 +138,33 @@ fn write_rpcs(page: &mut String, sources: &BTreeMap<String, String>) {
             let _ = writeln!(page, "| `{name}` | {} |", format_test(test));
         }
     }
+
+    // Each row of `RPCS` must name a service or method that exists.
     for (name, _) in RPCS {
-        let known = pool.services().any(|service| {
+        let is_known = pool.services().any(|service| {
             let mut methods = service.methods();
             service.full_name() == *name || methods.any(|method| method.full_name() == *name)
         });
-        assert!(known, "{name} is not a method of etcd");
+        assert!(is_known, "{name} is not a method of etcd");
     }
 }
 
+/// Appends the tables of REST paths and other HTTP endpoints. Each path must occur in the file of its test.
 fn write_rest_paths(page: &mut String, sources: &BTreeMap<String, String>) {
     *page += "\n## REST paths\n\n| path | method | test |\n|---|---|---|\n";
     for (path, method) in rest::PATHS {
-        let test = PATHS
+        let &(_, test) = REST_PATH_TESTS
             .iter()
             .find(|(prefix, _)| path.starts_with(prefix))
             .unwrap_or_else(|| panic!("no test shows {path}: see tables.rs"));
+        assert!(has_test(sources, test), "{path}: there is no {test:?}");
+        let (test_file, _) = test;
+        let quoted_path = format!("\"{path}\"");
         assert!(
-            has_test(sources, test.1),
-            "{path}: there is no {:?}",
-            test.1
+            sources[test_file].contains(&quoted_path),
+            "{path}: {test_file} does not ask for it"
         );
-        let text = &sources[test.1.0];
-        let quoted = format!("\"{path}\"");
-        assert!(
-            text.contains(&quoted),
-            "{path}: {} does not ask for it",
-            test.1.0
-        );
-        let _ = writeln!(page, "| `{path}` | `{method}` | {} |", format_test(test.1));
+        let _ = writeln!(page, "| `{path}` | `{method}` | {} |", format_test(test));
     }
 
     *page += "\n## Other endpoints\n\n| path | test |\n|---|---|\n";
@@ -168,11 +173,13 @@ fn write_rest_paths(page: &mut String, sources: &BTreeMap<String, String>) {
             has_test(sources, *test),
             "{path}: there is no test {test:?}"
         );
-        assert!(sources[test.0].contains(path), "{path} in {test:?}");
+        let (test_file, _) = *test;
+        assert!(sources[test_file].contains(path), "{path} in {test:?}");
         let _ = writeln!(page, "| `{path}` | {} |", format_test(*test));
     }
 }
 
+/// Appends the table of flags, each with the test files that use it.
 fn write_flags(page: &mut String, sources: &BTreeMap<String, String>) {
     *page += "\n## Flags\n\nAll are read as etcd reads them, from the command line, the environment \
               and the config file, and checked in the tests of the crate `config`. The last column \
@@ -180,12 +187,12 @@ fn write_flags(page: &mut String, sources: &BTreeMap<String, String>) {
               | flag | state | tests |\n|---|---|---|\n";
     for flag in FLAGS {
         let state = match flag.effect {
-            Effect::Full => "works",
-            Effect::Never => "accepted, has no effect",
+            Effect::Works => "works",
+            Effect::Ignored => "accepted, has no effect",
             Effect::Refused => "rejected: etcd's help lists it, but etcd rejects it too",
         };
         let files = match flag.effect {
-            Effect::Full => files_with(sources, flag),
+            Effect::Works => files_using_flag(sources, flag),
             _ => Vec::new(),
         };
         let files: Vec<String> = files
@@ -193,28 +200,29 @@ fn write_flags(page: &mut String, sources: &BTreeMap<String, String>) {
             .take(MAX_FILES_PER_FLAG)
             .map(|file| format!("`{file}`"))
             .collect();
-        let shown = match (flag.effect, files.is_empty()) {
-            (Effect::Full, true) => "none yet".to_owned(),
+        let tests_column = match flag.effect {
+            Effect::Works if files.is_empty() => "none yet".to_owned(),
             _ => files.join(", "),
         };
-        let _ = writeln!(page, "| `--{}` | {state} | {shown} |", flag.name);
+        let _ = writeln!(page, "| `--{}` | {state} | {tests_column} |", flag.name);
     }
 }
 
+/// Appends the tables of the metrics that Cairn exports, and of those that it does not.
 fn write_metrics(page: &mut String, sources: &BTreeMap<String, String>) {
-    assert!(has_test(sources, METRICS));
+    assert!(has_test(sources, METRICS_TEST));
     let _ = write!(
         page,
         "\n## Metrics\n\nEach is compared with etcd's by name, type, labels and buckets in {}.\n\n\
          | metric | meaning in Cairn, if different |\n|---|---|\n",
-        format_test(METRICS)
+        format_test(METRICS_TEST)
     );
     let names: BTreeSet<&str> = FAMILIES.iter().map(|(name, _)| *name).collect();
     assert_eq!(names.len(), FAMILIES.len(), "a metric is listed twice");
-    for (name, has) in FAMILIES {
-        let meaning = match has {
-            Has::Same => "",
-            Has::Near(meaning) => meaning,
+    for (name, meaning_in_cairn) in FAMILIES {
+        let meaning = match meaning_in_cairn {
+            Meaning::Same => "",
+            Meaning::Differs(meaning) => meaning,
         };
         let _ = writeln!(page, "| `{name}` | {meaning} |");
     }
@@ -265,9 +273,9 @@ fn page_is_up_to_date() {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, &page).unwrap();
     }
-    let found = fs::read_to_string(&path).unwrap_or_default();
+    let committed_page = fs::read_to_string(&path).unwrap_or_default();
     assert!(
-        found == page,
+        committed_page == page,
         "docs/reference/compatibility.md is not what the tables say: run this test with CAIRN_WRITE=1"
     );
 }
@@ -275,10 +283,12 @@ fn page_is_up_to_date() {
 #[test]
 fn missing_test_is_detected() {
     let sources = sources();
-    assert!(has_test(&sources, METRICS));
+    assert!(has_test(&sources, METRICS_TEST));
+    let (_, metrics_test) = METRICS_TEST;
     for test in [
+        // A missing function, and an existing function in the wrong file.
         ("metrics", "no_such_test"),
-        ("nowhere", METRICS.1),
+        ("nowhere", metrics_test),
         // A function that is not a test.
         ("metrics", "mixin_series"),
     ] {

@@ -9,7 +9,7 @@ use serde_json::Value;
 enum Layer {
     /// Plain structs: no runtime, no RPC library, no API client, no engine.
     Core,
-    /// May use what the core may not.
+    /// Crates that may use runtimes, sockets and the storage engine.
     Io,
 }
 
@@ -34,6 +34,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("state", Core, "failpoint mvcc proto"),
     ("watch", Core, "mvcc proto"),
     ("snapshot", Core, "bolt failpoint mvcc proto state wal"),
+    // (crate, layer, the workspace crates that it may depend on)
     ("audit", Io, ""),
     ("budget", Io, ""),
     ("http2", Io, ""),
@@ -53,6 +54,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("mtls", Io, "contract planner tls"),
     ("oidc", Io, "address jwt reload tls"),
     ("proxy", Io, "address metrics proto tls"),
+    // (crate, layer, the workspace crates that it may depend on)
     ("api", Io, "audit budget failpoint http2 limiter logging metrics proto rest spans state"),
     ("mcp", Io, "oidc proto"),
     ("peer", Io, "address failpoint proto state tls"),
@@ -75,7 +77,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
 ];
 
 /// Dependencies that no core crate may have, even transitively.
-const NOT_IN_THE_CORE: &[&str] = &[
+const FORBIDDEN_IN_CORE: &[&str] = &[
     "tokio",
     "tonic",
     "kube-client",
@@ -90,10 +92,11 @@ const NOT_IN_THE_CORE: &[&str] = &[
     "rand",
 ];
 
-/// Allowed exceptions that have no effect: raft-rs draws random election timeouts, from a range that the driver narrows
-/// to one value.
-const EXCEPT: &[(&str, &str)] = &[("consensus", "rand")];
+/// Exceptions to [`FORBIDDEN_IN_CORE`], as (core crate, dependency). raft-rs uses `rand` for election timeouts, but
+/// `consensus` narrows their range to one value, so nothing is random.
+const CORE_EXCEPTIONS: &[(&str, &str)] = &[("consensus", "rand")];
 
+/// Runs cargo in the workspace, without network access, and returns its output.
 fn cargo(arguments: &[&str]) -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let output = Command::new(env!("CARGO"))
@@ -108,16 +111,16 @@ fn cargo(arguments: &[&str]) -> String {
 }
 
 /// The direct dependencies of each workspace crate, without dev-dependencies.
-fn workspace() -> BTreeMap<String, Vec<String>> {
+fn workspace_dependencies() -> BTreeMap<String, Vec<String>> {
     let metadata = cargo(&["metadata", "--format-version=1", "--no-deps"]);
     let metadata: Value = serde_json::from_str(&metadata).unwrap();
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     let packages = metadata["packages"].as_array().unwrap().iter();
     packages
         .map(|package| {
-            let all = package["dependencies"].as_array().unwrap().iter();
-            let ours = all.filter(|dependency| dependency["kind"] != "dev");
-            let names = ours.map(|dependency| text(&dependency["name"]));
+            let dependencies = package["dependencies"].as_array().unwrap().iter();
+            let non_dev = dependencies.filter(|dependency| dependency["kind"] != "dev");
+            let names = non_dev.map(|dependency| text(&dependency["name"]));
             (text(&package["name"]), names.collect())
         })
         .collect()
@@ -125,20 +128,24 @@ fn workspace() -> BTreeMap<String, Vec<String>> {
 
 #[test]
 fn crates_depend_on_each_other_in_one_direction() {
-    let workspace = workspace();
+    let workspace = workspace_dependencies();
     for (name, dependencies) in &workspace {
-        let rule = CRATES.iter().find(|(ruled, ..)| ruled == name);
-        let (_, _, allowed) =
-            rule.unwrap_or_else(|| panic!("crate {name} has no row in the table of this test"));
+        let row = CRATES.iter().find(|(crate_name, ..)| crate_name == name);
+        let (_, _, allowed_crates) =
+            row.unwrap_or_else(|| panic!("crate {name} has no row in the table of this test"));
         for dependency in dependencies {
-            let is_ours = workspace.contains_key(dependency);
+            let is_workspace_crate = workspace.contains_key(dependency);
             assert!(
-                !is_ours || allowed.split(' ').any(|allowed| allowed == dependency),
+                !is_workspace_crate
+                    || allowed_crates
+                        .split(' ')
+                        .any(|allowed| allowed == dependency),
                 "{name} depends on {dependency}, which its row does not allow"
             );
         }
     }
 
+    // Each row must name a crate that still exists.
     for (name, ..) in CRATES {
         assert!(
             workspace.contains_key(*name),
@@ -150,21 +157,25 @@ fn crates_depend_on_each_other_in_one_direction() {
 #[test]
 fn core_has_no_runtime_or_engine() {
     for (name, layer, _) in CRATES {
+        // The core is every layer other than `Io`.
         if *layer == Io {
             continue;
         }
         let tree = cargo(&["tree", "--package", name, "--edges=normal", "--prefix=none"]);
         for line in tree.lines() {
-            let found = line.split(' ').next().unwrap();
+            // Each line of the tree is `name version`.
+            let dependency = line.split(' ').next().unwrap();
             assert!(
-                !NOT_IN_THE_CORE.contains(&found) || EXCEPT.contains(&(*name, found)),
-                "{name} is built with {found}"
+                !FORBIDDEN_IN_CORE.contains(&dependency)
+                    || CORE_EXCEPTIONS.contains(&(*name, dependency)),
+                "{name} is built with {dependency}"
             );
         }
     }
 }
 
-/// The test above would always pass if it inspected the wrong dependency tree.
+/// `core_has_no_runtime_or_engine` would always pass if `cargo tree` did not show indirect dependencies. This checks
+/// that it does.
 #[test]
 fn engine_would_not_pass_as_core() {
     let tree = cargo(&[

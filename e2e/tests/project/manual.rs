@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, fs, path::Path};
 
 use e2e::{
-    pages::{manual, page},
+    pages::{manual_pages, page},
     root,
 };
 
@@ -18,8 +18,9 @@ const OTHER_PAGES: [&str; 6] = [
     "charts/cairn-cluster/README.md",
 ];
 
-/// Links that released messages, charts and `kubectl cairn explain` print, relative to `docs`.
-const RELEASED_LINKS: &[&str] = &[
+/// The links that released versions print in messages, charts and `kubectl cairn explain`, relative to `docs`. They
+/// must keep working after a page has moved.
+const LINKS_IN_OLD_RELEASES: &[&str] = &[
     "alerts.md#etcdbackuplost",
     "alerts.md#etcdclusterunavailable",
     "archive.md#buckets",
@@ -44,11 +45,13 @@ const RELEASED_LINKS: &[&str] = &[
 
 /// The lines of a page outside of its code blocks.
 fn prose_lines(text: &str) -> impl Iterator<Item = &str> {
+    // After a split at the fences, every second piece is a code block.
     text.split("```").step_by(2).flat_map(str::lines)
 }
 
 /// The targets of a page's links, without those to other sites.
 fn local_links(text: &str) -> Vec<&str> {
+    // A Markdown link is `[text](target)`.
     prose_lines(text)
         .flat_map(|line| line.split("](").skip(1))
         .filter_map(|rest| rest.split(')').next())
@@ -72,10 +75,11 @@ fn anchors(text: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// Whether the file and the heading exist that `link` on the page `source` names.
-fn is_alive(source: &Path, link: &str) -> bool {
+/// Whether the target of `link` on the page `source` exists: the file and, if the link has an anchor, the heading.
+fn link_resolves(source: &Path, link: &str) -> bool {
     let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
     let target = match file {
+        // A link with only an anchor points into its own page.
         "" => source.to_owned(),
         file => source.parent().unwrap().join(file),
     };
@@ -87,10 +91,11 @@ fn is_alive(source: &Path, link: &str) -> bool {
 
 #[test]
 fn no_link_or_anchor_is_dead() {
-    let forwarding_pages = RELEASED_LINKS
+    // Old releases link to pages that now only forward to the current ones. Check the links on those pages too.
+    let forwarding_pages = LINKS_IN_OLD_RELEASES
         .iter()
         .filter_map(|link| link.split('#').next());
-    let sources: BTreeSet<_> = manual()
+    let sources: BTreeSet<_> = manual_pages()
         .iter()
         .map(String::as_str)
         .chain(forwarding_pages)
@@ -99,23 +104,23 @@ fn no_link_or_anchor_is_dead() {
         .chain(OTHER_PAGES.map(|path| root().join(path)))
         .collect();
 
-    let mut dead = Vec::new();
+    let mut dead_links = Vec::new();
     for source in sources {
         let text = fs::read_to_string(&source).unwrap();
         for link in local_links(&text) {
-            if !is_alive(&source, link) {
-                dead.push(format!("{}: {link}", source.display()));
+            if !link_resolves(&source, link) {
+                dead_links.push(format!("{}: {link}", source.display()));
             }
         }
     }
-    assert!(dead.is_empty(), "{dead:#?}");
+    assert!(dead_links.is_empty(), "{dead_links:#?}");
 }
 
 #[test]
 fn index_lists_each_page() {
     let index = page("docs/README.md");
     let links = local_links(&index);
-    for path in manual() {
+    for path in manual_pages() {
         assert!(
             links.contains(&path.as_str()),
             "add {path} to docs/README.md"
@@ -126,19 +131,20 @@ fn index_lists_each_page() {
 #[test]
 fn released_links_keep_working() {
     let index = root().join("docs/README.md");
-    for link in RELEASED_LINKS {
-        assert!(is_alive(&index, link), "docs/{link}");
+    for link in LINKS_IN_OLD_RELEASES {
+        assert!(link_resolves(&index, link), "docs/{link}");
     }
 }
 
-/// The chart appends an alert's name to `runbookURL`, which may still name the old page.
+/// The chart appends an alert's name to `runbookURL`, which may still name the old page `docs/alerts.md`. So that page
+/// needs a heading for each alert.
 #[test]
 fn old_alerts_page_forwards_each_alert() {
-    let forwarded = anchors(&page("docs/alerts.md"));
+    let old_page_anchors = anchors(&page("docs/alerts.md"));
     let runbooks = page("docs/troubleshooting/alerts.md");
     for alert in runbooks.lines().filter_map(|line| line.strip_prefix("## ")) {
         assert!(
-            forwarded.contains(&alert.to_lowercase()),
+            old_page_anchors.contains(&alert.to_lowercase()),
             "add {alert} to docs/alerts.md"
         );
     }

@@ -2,12 +2,12 @@
 
 use std::process::Command;
 
-use e2e::{programs, root};
+use e2e::{programs_folder, root};
 
 #[test]
 fn installed_package_serves_and_keeps_data() {
     let folder = tempfile::tempdir().unwrap();
-    // With a PID namespace, the server ends with the script, also when that fails.
+    // In a PID namespace, the server that the script starts is killed when the script exits, even if it fails.
     let output = Command::new("unshare")
         .args([
             "--mount",
@@ -18,7 +18,7 @@ fn installed_package_serves_and_keeps_data() {
             "--mount-proc",
         ])
         .arg(root().join("e2e/install/package.sh"))
-        .arg(programs())
+        .arg(programs_folder())
         .arg(folder.path())
         .output()
         .unwrap();

@@ -31,35 +31,38 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::sync::mpsc;
 use tonic::{Code, Request, Status, Streaming, transport::Channel};
 
-/// Requests to each server in the gate.
+/// The default number of random requests to each server.
 const REQUESTS: usize = 6000;
 /// Response timeout, long enough for a busy machine.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Names of users. The third one is sometimes a user without a password.
+/// The names of users. `Actor::User` holds an index into this list.
 const USERS: [&str; 4] = ["root", "ann", "bob", "cat"];
+/// The index of root in `USERS`.
+const ROOT_INDEX: usize = 0;
 const ROLES: [&str; 4] = ["root", "r1", "r2", "r3"];
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "\u{7f}"];
 const PASSWORDS: [&str; 3] = ["one", "two", ""];
 
 /// One server's clients, and the tokens that its users hold.
-struct Target {
+struct TestedServer {
     auth: AuthClient<Channel>,
     kv: KvClient<Channel>,
     lease: LeaseClient<Channel>,
     cluster: ClusterClient<Channel>,
     maintenance: MaintenanceClient<Channel>,
     watch: WatchClient<Channel>,
+    /// The token of each user that has logged in, by its index in `USERS`.
     tokens: HashMap<usize, String>,
     server: Server,
     _folder: tempfile::TempDir,
 }
 
-impl Target {
-    async fn start(kind: Kind, more: &[&str]) -> Self {
+impl TestedServer {
+    async fn start(kind: Kind, extra_flags: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let flags = ["--unsafe-no-fsync=true", "--bcrypt-cost=4"];
-        let server = Server::start(kind, folder.path(), &[&flags[..], more].concat());
+        let server = Server::start(kind, folder.path(), &[&flags[..], extra_flags].concat());
         let channel = Channel::from_shared(server.url().to_owned())
             .unwrap()
             .timeout(RESPONSE_TIMEOUT)
@@ -90,6 +93,7 @@ impl Target {
                 None => return request,
             },
         };
+        // etcd accepts a token in either header. Choose by the token's length, so that both headers are tested.
         let (key, token) = match token.len() % 2 {
             0 => ("token", token.to_owned()),
             _ => ("authorization", format!("Bearer {token}")),
@@ -98,13 +102,13 @@ impl Target {
         request
     }
 
-    /// The first response of a watch.
+    /// Opens a watch, and returns its first response.
     async fn watch(&mut self, actor: Actor, create: &WatchCreateRequest) -> WatchResponse {
         let request = WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(create.clone())),
         };
-        let (_keep, open) = tokio::sync::oneshot::channel::<()>();
-        let requests = open_stream_of(request, open);
+        let (_keep_open, closed) = tokio::sync::oneshot::channel::<()>();
+        let requests = single_request_stream(request, closed);
         let request = self.request(actor, requests);
         let response = async {
             self.watch
@@ -122,15 +126,15 @@ impl Target {
     }
 }
 
-/// A stream with one request. It stays open until the other end of `open` is dropped.
-fn open_stream_of<T: Send + 'static>(
+/// A stream with one request. It stays open until the sender of `closed` is dropped.
+fn single_request_stream<T: Send + 'static>(
     request: T,
-    open: tokio::sync::oneshot::Receiver<()>,
+    closed: tokio::sync::oneshot::Receiver<()>,
 ) -> impl tokio_stream::Stream<Item = T> + Send + 'static {
     let (sender, receiver) = tokio::sync::mpsc::channel(1);
     tokio::spawn(async move {
         let _ = sender.send(request).await;
-        let _ = open.await;
+        let _ = closed.await;
     });
     tokio_stream::wrappers::ReceiverStream::new(receiver)
 }
@@ -141,6 +145,7 @@ enum Actor {
     Anonymous,
     /// Sends an invalid token.
     InvalidToken(&'static str),
+    /// Sends the token of the user with this index in `USERS`, if that user has logged in.
     User(usize),
 }
 
@@ -153,16 +158,19 @@ fn to_result<T>(result: Result<tonic::Response<T>, Status>) -> CallResult<T> {
     }
 }
 
-/// Both servers.
-struct Pair {
-    cairn: Target,
-    etcd: Target,
+/// A Cairn and an etcd that get the same requests, and the generator of these requests.
+struct ServerPair {
+    cairn: TestedServer,
+    etcd: TestedServer,
     rng: StdRng,
+    /// The store's revision at the last `sync_revision`.
     revision: i64,
+    /// The numbers of calls that etcd has refused and answered.
     refused: usize,
     answered: usize,
 }
 
+/// Sends a request to both servers. Evaluates to (the request, Cairn's result, etcd's result).
 macro_rules! call_both {
     ($pair:ident, $actor:ident, $client:ident . $call:ident ( $message:expr )) => {{
         let message = $message;
@@ -202,11 +210,11 @@ fn assert_same_result<T: PartialEq + Debug>(
     );
 }
 
-impl Pair {
+impl ServerPair {
     async fn start(seed: u64) -> Self {
         Self {
-            cairn: Target::start(Kind::Cairn, &[]).await,
-            etcd: Target::start(Kind::Etcd, &[]).await,
+            cairn: TestedServer::start(Kind::Cairn, &[]).await,
+            etcd: TestedServer::start(Kind::Etcd, &[]).await,
             rng: StdRng::seed_from_u64(seed),
             revision: 1,
             refused: 0,
@@ -218,13 +226,14 @@ impl Pair {
         choices[self.rng.random_range(0..choices.len())]
     }
 
-    fn user(&mut self) -> String {
+    /// A user name: usually a known one, sometimes an unknown or empty one.
+    fn random_user(&mut self) -> String {
         self.pick(&["root", "ann", "bob", "cat", "ann", "bob", "nosuch", ""])
             .to_owned()
     }
 
-    /// Root always keeps a password that it can log in with.
-    fn password_of(&mut self, user: &str) -> String {
+    /// A random password for `user`. Root never gets the empty one, so that it can always log in.
+    fn random_password_for(&mut self, user: &str) -> String {
         if user == USERS[0] {
             self.pick(&PASSWORDS[..2]).to_owned()
         } else {
@@ -232,95 +241,101 @@ impl Pair {
         }
     }
 
-    fn role(&mut self) -> String {
+    /// A role name: usually a known one, sometimes an unknown or empty one.
+    fn random_role(&mut self) -> String {
         self.pick(&["root", "r1", "r2", "r3", "r1", "r2", "none", ""])
             .to_owned()
     }
 
-    fn key(&mut self) -> Bytes {
+    fn random_key(&mut self) -> Bytes {
         self.pick(&KEYS).into()
     }
 
-    fn range_end(&mut self) -> Bytes {
+    /// Empty for a single key, a zero byte for all following keys, or another key.
+    fn random_range_end(&mut self) -> Bytes {
         match self.rng.random_range(0..8) {
             0..4 => Bytes::new(),
             4 => Bytes::from_static(b"\0"),
-            _ => self.key(),
+            _ => self.random_key(),
         }
     }
 
-    fn actor(&mut self) -> Actor {
+    fn random_actor(&mut self) -> Actor {
         match self.rng.random_range(0..20) {
             0 => Actor::Anonymous,
             1 => Actor::InvalidToken(self.pick(&["x.1", "x", "x.y", "a.b.1", "x.-1"])),
-            2..8 => Actor::User(0),
+            2..8 => Actor::User(ROOT_INDEX),
             _ => Actor::User(self.rng.random_range(1..USERS.len())),
         }
     }
 
-    fn permission(&mut self) -> Permission {
+    fn random_permission(&mut self) -> Permission {
         Permission {
+            // READ, WRITE or READWRITE.
             perm_type: self.rng.random_range(0..3),
             key: match self.rng.random_range(0..15) {
                 0 => Bytes::new(),
-                _ => self.key(),
+                _ => self.random_key(),
             },
-            range_end: self.range_end(),
+            range_end: self.random_range_end(),
         }
     }
 
-    fn put(&mut self) -> PutRequest {
+    fn random_put(&mut self) -> PutRequest {
         PutRequest {
-            key: self.key(),
+            key: self.random_key(),
             value: "v".into(),
+            // Most puts have no lease (0). The others have one of the IDs 1 to 5, which `call_lease` grants.
             lease: self.rng.random_range(-8..6).max(0),
             prev_kv: self.rng.random_bool(0.3),
             ..PutRequest::default()
         }
     }
 
-    fn range(&mut self) -> RangeRequest {
+    fn random_range_request(&mut self) -> RangeRequest {
         RangeRequest {
-            key: self.key(),
-            range_end: self.range_end(),
+            key: self.random_key(),
+            range_end: self.random_range_end(),
             serializable: self.rng.random(),
             ..RangeRequest::default()
         }
     }
 
-    fn delete(&mut self) -> DeleteRangeRequest {
+    fn random_delete(&mut self) -> DeleteRangeRequest {
         DeleteRangeRequest {
-            key: self.key(),
-            range_end: self.range_end(),
+            key: self.random_key(),
+            range_end: self.random_range_end(),
             prev_kv: self.rng.random_bool(0.3),
         }
     }
 
-    fn txn(&mut self, depth: u32) -> TxnRequest {
+    /// A transaction that is nested `depth` levels deep in others.
+    fn random_txn(&mut self, depth: u32) -> TxnRequest {
         let compares = self.rng.random_range(0..2);
         TxnRequest {
             compare: (0..compares)
                 .map(|_| Compare {
+                    // EQUAL, GREATER, LESS or NOT_EQUAL.
                     result: self.rng.random_range(0..4),
-                    key: self.key(),
-                    range_end: self.range_end(),
+                    key: self.random_key(),
+                    range_end: self.random_range_end(),
                     ..Compare::default()
                 })
                 .collect(),
-            success: self.ops(depth),
-            failure: self.ops(depth),
+            success: self.random_ops(depth),
+            failure: self.random_ops(depth),
         }
     }
 
-    fn ops(&mut self, depth: u32) -> Vec<RequestOp> {
+    fn random_ops(&mut self, depth: u32) -> Vec<RequestOp> {
         let count = self.rng.random_range(0..3);
         (0..count)
             .map(|_| RequestOp {
                 request: Some(match self.rng.random_range(0..8) {
-                    0..3 => Op::RequestRange(self.range()),
-                    3..6 => Op::RequestPut(self.put()),
-                    6 if depth < 3 => Op::RequestTxn(self.txn(depth + 1)),
-                    _ => Op::RequestDeleteRange(self.delete()),
+                    0..3 => Op::RequestRange(self.random_range_request()),
+                    3..6 => Op::RequestPut(self.random_put()),
+                    6 if depth < 3 => Op::RequestTxn(self.random_txn(depth + 1)),
+                    _ => Op::RequestDeleteRange(self.random_delete()),
                 }),
             })
             .collect()
@@ -335,14 +350,15 @@ impl Pair {
             password: self.pick(&PASSWORDS).to_owned(),
         };
         let (message, mut cairn, mut etcd) = call_both!(self, actor, auth.authenticate(message));
-        let token = |response: &mut CallResult<proto::etcdserverpb::AuthenticateResponse>| {
+        // Tokens are random, so check their form and take them out of the responses before the comparison.
+        let take_token = |response: &mut CallResult<proto::etcdserverpb::AuthenticateResponse>| {
             let response = response.as_mut().ok()?;
             let token = std::mem::take(&mut response.token);
             let (letters, _) = token.split_once('.').unwrap();
             assert_eq!(letters.len(), 16, "{token}");
             Some(token)
         };
-        let tokens = (token(&mut cairn), token(&mut etcd));
+        let tokens = (take_token(&mut cairn), take_token(&mut etcd));
         assert_same_result(actor, &message, &cairn, &etcd);
         if let (Some(cairn), Some(etcd)) = tokens {
             self.cairn.tokens.insert(user, cairn);
@@ -350,12 +366,13 @@ impl Pair {
         }
     }
 
+    /// Sends a random request about users to both servers, and compares the responses.
     async fn change_users(&mut self, actor: Actor) {
         match self.rng.random_range(0..9) {
             0..2 => {
-                let name = self.user();
+                let name = self.random_user();
                 let message = AuthUserAddRequest {
-                    password: self.password_of(&name),
+                    password: self.random_password_for(&name),
                     options: match self.rng.random_range(0..5) {
                         0 if name != USERS[0] => Some(UserAddOptions { no_password: true }),
                         1 => Some(UserAddOptions { no_password: false }),
@@ -367,78 +384,91 @@ impl Pair {
                 assert_same!(self, actor, auth.user_add(message));
             }
             2 if self.rng.random_bool(0.4) => {
-                let message = AuthUserDeleteRequest { name: self.user() };
+                let message = AuthUserDeleteRequest {
+                    name: self.random_user(),
+                };
                 assert_same!(self, actor, auth.user_delete(message));
             }
             2..4 => {
-                let name = self.user();
+                let name = self.random_user();
                 let message = AuthUserChangePasswordRequest {
-                    password: self.password_of(&name),
+                    password: self.random_password_for(&name),
                     name,
+                    // Sometimes send a hash that is not valid.
                     hashed_password: self.pick(&["", "", "", "*"]).to_owned(),
                 };
                 assert_same!(self, actor, auth.user_change_password(message));
             }
             4..6 => {
-                let user = self.user();
-                let role = self.role();
+                let user = self.random_user();
+                let role = self.random_role();
                 let message = AuthUserGrantRoleRequest { user, role };
                 assert_same!(self, actor, auth.user_grant_role(message));
             }
             6 => {
-                let name = self.user();
-                let role = self.role();
+                let name = self.random_user();
+                let role = self.random_role();
                 let message = AuthUserRevokeRoleRequest { name, role };
                 assert_same!(self, actor, auth.user_revoke_role(message));
             }
             7 => {
-                let message = AuthUserGetRequest { name: self.user() };
+                let message = AuthUserGetRequest {
+                    name: self.random_user(),
+                };
                 assert_same!(self, actor, auth.user_get(message));
             }
             _ => assert_same!(self, actor, auth.user_list(AuthUserListRequest {})),
         }
     }
 
+    /// Sends a random request about roles to both servers, and compares the responses.
     async fn change_roles(&mut self, actor: Actor) {
         match self.rng.random_range(0..12) {
             0 => assert_same!(
                 self,
                 actor,
-                auth.role_add(AuthRoleAddRequest { name: self.role() })
+                auth.role_add(AuthRoleAddRequest {
+                    name: self.random_role()
+                })
             ),
             1 if self.rng.random_bool(0.3) => {
-                let message = AuthRoleDeleteRequest { role: self.role() };
+                let message = AuthRoleDeleteRequest {
+                    role: self.random_role(),
+                };
                 assert_same!(self, actor, auth.role_delete(message));
             }
             1..6 => {
                 let message = AuthRoleGrantPermissionRequest {
-                    name: self.role(),
-                    perm: self.rng.random_bool(0.97).then(|| self.permission()),
+                    name: self.random_role(),
+                    perm: self.rng.random_bool(0.97).then(|| self.random_permission()),
                 };
                 assert_same!(self, actor, auth.role_grant_permission(message));
             }
             6..9 => {
                 let message = AuthRoleRevokePermissionRequest {
-                    role: self.role(),
-                    key: self.key(),
-                    range_end: self.range_end(),
+                    role: self.random_role(),
+                    key: self.random_key(),
+                    range_end: self.random_range_end(),
                 };
                 assert_same!(self, actor, auth.role_revoke_permission(message));
             }
             9..11 => {
-                let message = AuthRoleGetRequest { role: self.role() };
+                let message = AuthRoleGetRequest {
+                    role: self.random_role(),
+                };
                 assert_same!(self, actor, auth.role_get(message));
             }
             _ => assert_same!(self, actor, auth.role_list(AuthRoleListRequest {})),
         }
     }
 
+    /// Sends a random KV request to both servers, and compares the responses.
     async fn call_kv(&mut self, actor: Actor) {
         match self.rng.random_range(0..14) {
-            0..4 => assert_same!(self, actor, kv.put(self.put())),
-            4..7 => assert_same!(self, actor, kv.range(self.range())),
-            7..9 => assert_same!(self, actor, kv.delete_range(self.delete())),
-            9..12 => assert_same!(self, actor, kv.txn(self.txn(0))),
+            0..4 => assert_same!(self, actor, kv.put(self.random_put())),
+            4..7 => assert_same!(self, actor, kv.range(self.random_range_request())),
+            7..9 => assert_same!(self, actor, kv.delete_range(self.random_delete())),
+            9..12 => assert_same!(self, actor, kv.txn(self.random_txn(0))),
             12 => {
                 let revision = self.revision - self.rng.random_range(0..50);
                 let physical = true;
@@ -447,8 +477,8 @@ impl Pair {
             }
             _ => {
                 let message = RangeRequest {
-                    key: self.key(),
-                    range_end: self.range_end(),
+                    key: self.random_key(),
+                    range_end: self.random_range_end(),
                     ..RangeRequest::default()
                 };
                 let (cairn, etcd) = tokio::join!(
@@ -460,6 +490,7 @@ impl Pair {
         }
     }
 
+    /// Sends a random request about one of five leases to both servers, and compares the responses.
     async fn call_lease(&mut self, actor: Actor) {
         let id = self.rng.random_range(1..6);
         match self.rng.random_range(0..8) {
@@ -476,6 +507,7 @@ impl Pair {
                 let message = LeaseTimeToLiveRequest { id, keys };
                 let (message, mut cairn, mut etcd) =
                     call_both!(self, actor, lease.lease_time_to_live(message));
+                // The order of the keys and the exact remaining time may differ between the servers.
                 for response in [&mut cairn, &mut etcd].into_iter().flatten() {
                     response.keys.sort();
                     response.ttl = response.ttl.min(1);
@@ -501,6 +533,7 @@ impl Pair {
         }
     }
 
+    /// Sends a random maintenance or membership request to both servers. None of them changes the membership.
     async fn call_maintenance(&mut self, actor: Actor) {
         let unknown_id = 99;
         match self.rng.random_range(0..12) {
@@ -517,6 +550,7 @@ impl Pair {
             2 => {
                 let (message, cairn, etcd) =
                     call_both!(self, actor, maintenance.status(StatusRequest {}));
+                // The content of a status differs between the servers, so compare only success or the error.
                 let normalize =
                     |result: CallResult<_>| result.map(|_: proto::etcdserverpb::StatusResponse| ());
                 assert_same_result(actor, &message, &normalize(cairn), &normalize(etcd));
@@ -573,8 +607,9 @@ impl Pair {
         }
     }
 
-    async fn step(&mut self) {
-        let actor = self.actor();
+    /// Sends one random request as a random actor. The ranges are the shares of each kind of request, in percent.
+    async fn send_random_request(&mut self) {
+        let actor = self.random_actor();
         match self.rng.random_range(0..100) {
             0..8 => self.authenticate().await,
             8..20 => self.change_users(actor).await,
@@ -586,9 +621,10 @@ impl Pair {
                 let create = WatchCreateRequest {
                     key: match self.rng.random_range(0..10) {
                         0 => Bytes::new(),
-                        _ => self.key(),
+                        _ => self.random_key(),
                     },
-                    range_end: self.range_end(),
+                    range_end: self.random_range_end(),
+                    // -1 is invalid, and 0 means the current revision.
                     start_revision: self.rng.random_range(-1..1),
                     ..WatchCreateRequest::default()
                 };
@@ -608,7 +644,7 @@ impl Pair {
 
     /// Creates all users with one role each, and enables authentication.
     async fn create_users_and_enable_auth(&mut self) {
-        let actor = Actor::User(0);
+        let actor = Actor::User(ROOT_INDEX);
         for name in USERS {
             let message = AuthUserAddRequest {
                 name: name.to_owned(),
@@ -638,9 +674,9 @@ impl Pair {
     }
 }
 
-/// Joins all chunks of a streamed range.
+/// Reads all chunks of a streamed range. Returns their keys, and the count in the last chunk.
 async fn read_range_stream(
-    target: &Target,
+    target: &TestedServer,
     actor: Actor,
     message: RangeRequest,
 ) -> CallResult<(Vec<Bytes>, i64)> {
@@ -659,8 +695,8 @@ async fn read_range_stream(
     to_result(read.await)
 }
 
-/// Whether the actor may take a snapshot.
-async fn take_snapshot(target: &Target, actor: Actor) -> CallResult<()> {
+/// Reads a whole snapshot and discards it, to find out whether the actor may take one.
+async fn take_snapshot(target: &TestedServer, actor: Actor) -> CallResult<()> {
     let request = target.request(actor, SnapshotRequest {});
     let read = async {
         let mut stream = target
@@ -675,9 +711,10 @@ async fn take_snapshot(target: &Target, actor: Actor) -> CallResult<()> {
     to_result(read.await)
 }
 
-async fn renew_lease(target: &Target, actor: Actor, id: i64) -> CallResult<(i64, i64)> {
-    let (_keep, open) = tokio::sync::oneshot::channel::<()>();
-    let requests = open_stream_of(LeaseKeepAliveRequest { id }, open);
+/// Sends one keep-alive, and returns the lease ID and the TTL of the response.
+async fn renew_lease(target: &TestedServer, actor: Actor, id: i64) -> CallResult<(i64, i64)> {
+    let (_keep_open, closed) = tokio::sync::oneshot::channel::<()>();
+    let requests = single_request_stream(LeaseKeepAliveRequest { id }, closed);
     let request = target.request(actor, requests);
     let renew = async {
         let stream = target.lease.clone().lease_keep_alive(request).await?;
@@ -693,27 +730,29 @@ async fn users_and_roles_behave_as_in_etcd() {
     let seed = setting("CAIRN_SEED", 1);
     let requests = setting("CAIRN_AUTH_REQUESTS", REQUESTS as u64);
     println!("CAIRN_SEED={seed} CAIRN_AUTH_REQUESTS={requests}");
-    let mut pair = Pair::start(seed).await;
+    let mut pair = ServerPair::start(seed).await;
     pair.create_users_and_enable_auth().await;
-    for done in 0..requests {
-        if done % 50 == 0 {
-            // Restore root's permissions, whatever the round has changed.
+    for sent in 0..requests {
+        if sent % 50 == 0 {
+            // Random requests may have locked root out, so restore its password and its role.
             pair.sync_revision().await;
             pair.restore_root().await;
         }
-        pair.step().await;
+        pair.send_random_request().await;
     }
     println!("{} answered, {} refused", pair.answered, pair.refused);
+    // Both outcomes must be common, or the comparison proves little.
     assert!(pair.answered > requests as usize / 5);
     assert!(pair.refused > requests as usize / 10);
     let log = pair.cairn.server.log();
     assert!(pair.cairn.tokens.values().all(|token| !log.contains(token)));
 }
 
-impl Pair {
-    /// Restores root's password and permissions, with authentication disabled if necessary.
+impl ServerPair {
+    /// Logs in as root with whichever password it has. Then recreates root and its role, and enables authentication,
+    /// in case random requests have undone any of these.
     async fn restore_root(&mut self) {
-        let actor = Actor::User(0);
+        let actor = Actor::User(ROOT_INDEX);
         for password in PASSWORDS {
             let message = AuthenticateRequest {
                 name: "root".to_owned(),
@@ -722,8 +761,8 @@ impl Pair {
             let anonymous = Actor::Anonymous;
             let (_, cairn, etcd) = call_both!(self, anonymous, auth.authenticate(message));
             if let (Ok(cairn), Ok(etcd)) = (cairn, etcd) {
-                self.cairn.tokens.insert(0, cairn.token);
-                self.etcd.tokens.insert(0, etcd.token);
+                self.cairn.tokens.insert(ROOT_INDEX, cairn.token);
+                self.etcd.tokens.insert(ROOT_INDEX, etcd.token);
                 break;
             }
         }
@@ -743,7 +782,7 @@ impl Pair {
 }
 
 /// Creates the root user, and enables authentication.
-async fn enable_auth(target: &mut Target) {
+async fn enable_auth(target: &mut TestedServer) {
     let add = AuthUserAddRequest {
         name: "root".to_owned(),
         password: "one".to_owned(),
@@ -758,7 +797,7 @@ async fn enable_auth(target: &mut Target) {
     target.auth.auth_enable(AuthEnableRequest {}).await.unwrap();
 }
 
-async fn log_in(target: &mut Target) -> CallResult<String> {
+async fn log_in_as_root(target: &mut TestedServer) -> CallResult<String> {
     let message = AuthenticateRequest {
         name: "root".to_owned(),
         password: "one".to_owned(),
@@ -770,11 +809,12 @@ async fn log_in(target: &mut Target) -> CallResult<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unused_token_expires() {
     for kind in [Kind::Cairn, Kind::Etcd] {
-        let mut target = Target::start(kind, &["--auth-token-ttl=4"]).await;
+        let mut target = TestedServer::start(kind, &["--auth-token-ttl=4"]).await;
         enable_auth(&mut target).await;
-        for user in 0..2 {
-            let token = log_in(&mut target).await.unwrap();
-            target.tokens.insert(user, token);
+        // Get two tokens with a TTL of four seconds. Token 0 is used for eight seconds, and token 1 stays unused.
+        for token_index in 0..2 {
+            let token = log_in_as_root(&mut target).await.unwrap();
+            target.tokens.insert(token_index, token);
         }
 
         let range = RangeRequest {
@@ -783,13 +823,13 @@ async fn unused_token_expires() {
         };
         let began = std::time::Instant::now();
         let mut is_late = false;
-        // The first token is used continuously. Which responses are valid depends on how late this task runs.
+        // Token 0 must stay valid, unless a busy machine has delayed a call so much that it could expire.
         while began.elapsed() < Duration::from_secs(8) {
             let before = std::time::Instant::now();
             let request = target.request(Actor::User(0), range.clone());
-            let used = target.kv.clone().range(request).await;
+            let result = target.kv.clone().range(request).await;
             is_late |= before.elapsed() > Duration::from_secs(2);
-            assert!(is_late || used.is_ok(), "{kind:?}: {used:?}");
+            assert!(is_late || result.is_ok(), "{kind:?}: {result:?}");
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
 
@@ -800,21 +840,21 @@ async fn unused_token_expires() {
         if kind == Kind::Cairn {
             // The token names a log index that does not exist. etcd waits for that index until the caller gives up.
             let request = target.request(Actor::InvalidToken("x.18446744073709551615"), range);
-            let refused = to_result(target.kv.clone().range(request).await).unwrap_err();
-            assert_eq!(refused.0, Code::Unauthenticated);
+            let (code, _) = to_result(target.kv.clone().range(request).await).unwrap_err();
+            assert_eq!(code, Code::Unauthenticated);
         }
     }
 }
 
-/// One stream of watches.
-struct Watches {
+/// A watch stream with several watchers.
+struct WatchStream {
     requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
 }
 
-impl Watches {
+impl WatchStream {
     /// Creates a watcher for each prefix. Watcher IDs start at 0.
-    async fn open(target: &Target, actor: Actor, prefixes: &[&'static str]) -> Self {
+    async fn open(target: &TestedServer, actor: Actor, prefixes: &[&'static str]) -> Self {
         let (requests, outbound) = mpsc::channel(prefixes.len());
         for prefix in prefixes {
             let create = WatchCreateRequest {
@@ -849,28 +889,28 @@ impl Watches {
     }
 
     /// Asserts that the next response has one event, for this watcher and this key.
-    async fn assert_event(&mut self, id: i64, key: &str) {
+    async fn assert_event(&mut self, watch_id: i64, key: &str) {
         let response = self.next().await;
         let keys: Vec<&[u8]> = response
             .events
             .iter()
             .map(|event| &event.kv.as_ref().unwrap().key[..])
             .collect();
-        assert_eq!((response.watch_id, keys), (id, vec![key.as_bytes()]));
+        assert_eq!((response.watch_id, keys), (watch_id, vec![key.as_bytes()]));
     }
 
     /// Asserts that the next response cancels this watcher, with etcd's message for a denied watch.
-    async fn assert_revoked(&mut self, id: i64) {
+    async fn assert_revoked(&mut self, watch_id: i64) {
         let response = self.next().await;
         let reason = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
         assert!(
             response.canceled && response.events.is_empty(),
             "{response:?}"
         );
-        assert_eq!(response.watch_id, id);
+        assert_eq!(response.watch_id, watch_id);
         assert_eq!(response.cancel_reason, reason);
-        // Go's client does this for each canceled watcher.
-        let cancel = WatchCancelRequest { watch_id: id };
+        // Send a cancel request, as Go's client does for each watcher that the server has canceled.
+        let cancel = WatchCancelRequest { watch_id };
         let request_union = Some(RequestUnion::CancelRequest(cancel));
         let request = WatchRequest { request_union };
         self.requests.send(request).await.unwrap();
@@ -879,12 +919,13 @@ impl Watches {
 
 /// The range end for a prefix of letters and slashes.
 fn prefix_end(prefix: &str) -> Bytes {
-    let (last, before) = prefix.as_bytes().split_last().unwrap();
-    [before, &[last + 1]].concat().into()
+    let (last, leading_bytes) = prefix.as_bytes().split_last().unwrap();
+    [leading_bytes, &[last + 1]].concat().into()
 }
 
-/// Creates root and other users. The roles `a`, `b` and `c` grant read access to the keys with that prefix.
-async fn create_readers(target: &mut Target, users: &[(&str, &[&str])]) {
+/// Creates the roles `a`, `b` and `c`, which grant read access to the keys with that prefix, and `users` with their
+/// roles.
+async fn create_readers(target: &mut TestedServer, users: &[(&str, &[&str])]) {
     for role in ["a", "b", "c"] {
         let name = role.to_owned();
         target
@@ -895,7 +936,7 @@ async fn create_readers(target: &mut Target, users: &[(&str, &[&str])]) {
         let grant = AuthRoleGrantPermissionRequest {
             name: role.to_owned(),
             perm: Some(Permission {
-                perm_type: 0,
+                perm_type: 0, // READ
                 key: format!("{role}/").into(),
                 range_end: prefix_end(&format!("{role}/")),
             }),
@@ -920,20 +961,21 @@ async fn create_readers(target: &mut Target, users: &[(&str, &[&str])]) {
     }
 }
 
-/// etcd checks permissions only once, when a watch is created.
+/// Cairn cancels a watcher whose user loses the permission. etcd checks permissions only when a watch is created.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_is_canceled_when_permission_is_revoked() {
-    let root = Actor::User(0);
+    let root = Actor::User(ROOT_INDEX);
     let ann = Actor::User(1);
     let bob = Actor::User(2);
-    let mut target = Target::start(Kind::Cairn, &[]).await;
+    let mut target = TestedServer::start(Kind::Cairn, &[]).await;
     create_readers(
         &mut target,
         &[("ann", &["a", "b"]), ("bob", &["a", "b", "c"])],
     )
     .await;
-    // Opened while authentication is disabled: its client may have credentials, but had no reason to send them.
-    let mut earlier = Watches::open(&target, Actor::Anonymous, &["a/"]).await;
+    // This stream is opened while authentication is disabled, and is never canceled: its client may have credentials,
+    // but had no reason to send them.
+    let mut pre_auth_watches = WatchStream::open(&target, Actor::Anonymous, &["a/"]).await;
     enable_auth(&mut target).await;
     for (index, name) in ["root", "ann", "bob"].into_iter().enumerate() {
         let message = AuthenticateRequest {
@@ -944,9 +986,11 @@ async fn watch_is_canceled_when_permission_is_revoked() {
         target.tokens.insert(index, token.into_inner().token);
     }
 
-    let mut ann_watches = Watches::open(&target, ann, &["a/", "b/"]).await;
-    let mut bob_watches = Watches::open(&target, bob, &["a/", "b/"]).await;
-    let put = async |target: &Target, key: &'static str| {
+    // Watcher IDs follow the order of the prefixes.
+    let (watcher_of_a, watcher_of_b) = (0, 1);
+    let mut ann_watches = WatchStream::open(&target, ann, &["a/", "b/"]).await;
+    let mut bob_watches = WatchStream::open(&target, bob, &["a/", "b/"]).await;
+    let put = async |target: &TestedServer, key: &'static str| {
         let put = PutRequest {
             key: key.into(),
             ..PutRequest::default()
@@ -970,25 +1014,25 @@ async fn watch_is_canceled_when_permission_is_revoked() {
     };
 
     put(&target, "a/1").await;
-    for watches in [&mut ann_watches, &mut bob_watches, &mut earlier] {
-        watches.assert_event(0, "a/1").await;
+    for watches in [&mut ann_watches, &mut bob_watches, &mut pre_auth_watches] {
+        watches.assert_event(watcher_of_a, "a/1").await;
     }
 
+    // ann loses access to `a/`. Not even a write that follows immediately is delivered, but `b/` still is.
     by_root!(user_revoke_role(revoke("ann", "a")));
-    // Not even a write that follows immediately is delivered.
     put(&target, "a/2").await;
-    ann_watches.assert_revoked(0).await;
+    ann_watches.assert_revoked(watcher_of_a).await;
     put(&target, "b/1").await;
-    ann_watches.assert_event(1, "b/1").await;
+    ann_watches.assert_event(watcher_of_b, "b/1").await;
     // A user that keeps the permission is not affected by other changes.
     by_root!(user_revoke_role(revoke("bob", "c")));
-    bob_watches.assert_event(0, "a/2").await;
-    bob_watches.assert_event(1, "b/1").await;
+    bob_watches.assert_event(watcher_of_a, "a/2").await;
+    bob_watches.assert_event(watcher_of_b, "b/1").await;
 
     // The watcher is also canceled when nothing is written.
     let name = "ann".to_owned();
     by_root!(user_delete(AuthUserDeleteRequest { name }));
-    ann_watches.assert_revoked(1).await;
+    ann_watches.assert_revoked(watcher_of_b).await;
 
     // Changes made while authentication is disabled take effect when it is enabled again.
     by_root!(auth_disable(AuthDisableRequest {}));
@@ -998,24 +1042,24 @@ async fn watch_is_canceled_when_permission_is_revoked() {
         .await
         .unwrap();
     put(&target, "b/2").await;
-    bob_watches.assert_event(1, "b/2").await;
+    bob_watches.assert_event(watcher_of_b, "b/2").await;
     target.auth.auth_enable(AuthEnableRequest {}).await.unwrap();
-    bob_watches.assert_revoked(1).await;
-    let token = log_in(&mut target).await.unwrap();
-    target.tokens.insert(0, token);
+    bob_watches.assert_revoked(watcher_of_b).await;
+    let token = log_in_as_root(&mut target).await.unwrap();
+    target.tokens.insert(ROOT_INDEX, token);
     put(&target, "a/3").await;
-    bob_watches.assert_event(0, "a/3").await;
-    earlier.assert_event(0, "a/2").await;
-    earlier.assert_event(0, "a/3").await;
+    bob_watches.assert_event(watcher_of_a, "a/3").await;
+    pre_auth_watches.assert_event(watcher_of_a, "a/2").await;
+    pre_auth_watches.assert_event(watcher_of_a, "a/3").await;
 }
 
-/// Otherwise the response time would reveal which users exist. The test compares CPU work, because elapsed time depends
-/// on the machine's load.
+/// A failed login costs the same for every name, or else the response time would reveal which users exist. The test
+/// compares CPU work, because elapsed time depends on the machine's load.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn login_cost_hides_unknown_users() {
     const LOGINS: usize = 8;
-    // The last cost flag wins. With this cost, hashing is nearly all the work of a login.
-    let mut target = Target::start(Kind::Cairn, &["--bcrypt-cost=10"]).await;
+    // This bcrypt cost overrides the low one of `TestedServer::start`, so hashing is nearly all the work of a login.
+    let mut target = TestedServer::start(Kind::Cairn, &["--bcrypt-cost=10"]).await;
     let add = AuthUserAddRequest {
         name: "tls".to_owned(),
         options: Some(UserAddOptions { no_password: true }),
@@ -1024,6 +1068,7 @@ async fn login_cost_hides_unknown_users() {
     target.auth.user_add(add).await.unwrap();
     enable_auth(&mut target).await;
 
+    // Measure a user with a password, an unknown user, and a user without a password.
     let mut cpu_seconds = HashMap::new();
     for name in ["root", "nosuch", "tls"] {
         let before = target.server.cpu();
@@ -1048,7 +1093,7 @@ async fn login_cost_hides_unknown_users() {
 async fn invalid_token_is_logged_by_fingerprint() {
     const TOKEN: &str = "nonsense.1";
     for kind in [Kind::Cairn, Kind::Etcd] {
-        let mut target = Target::start(kind, &[]).await;
+        let mut target = TestedServer::start(kind, &[]).await;
         enable_auth(&mut target).await;
         let range = RangeRequest {
             key: "a".into(),
@@ -1075,7 +1120,7 @@ async fn invalid_token_is_logged_by_fingerprint() {
             assert_eq!(
                 lines.len(),
                 1,
-                "a client that goes on fills no log: {lines:?}"
+                "repeated failures must not flood the log: {lines:?}"
             );
         }
     }

@@ -1,5 +1,5 @@
-//! Logins with the tokens of a real OIDC issuer. `mcp/oauth.rs` has those of `cairn mcp`, and `server/frontend/oidc/tests` the
-//! cases that a real issuer does not produce.
+//! Logins with the tokens of a real OIDC issuer. `mcp/oauth.rs` tests the logins of `cairn mcp`, and
+//! `server/frontend/oidc/tests` has the cases that a real issuer does not produce.
 
 mod clients;
 mod clusters;
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use e2e::{
     Etcdctl, Kind, Server,
-    etcdctl::{Outcome, ok},
+    etcdctl::{Outcome, assert_success},
     process::page,
     tool,
 };
@@ -20,7 +20,7 @@ use tonic::Request;
 
 use self::issuer::{AUDIENCE, Issuer, refusals};
 
-const ROOT: &str = "--user=root:pw";
+const ROOT_USER_FLAG: &str = "--user=root:pw";
 const INVALID_TOKEN_ERROR: &str = "Error: etcdserver: invalid auth token\n";
 
 /// One member that trusts one issuer, with the users of [`enable_auth`].
@@ -31,12 +31,18 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// `entry` has more lines for the issuer's entry in the file.
-    fn start(key: &str, entry: &[&str], flags: &[&str]) -> Self {
+    /// Starts an issuer that signs with `key` (see [`Issuer::start`]), and a member with default settings.
+    fn with_signing_key(key: &str) -> Self {
+        let (entry_lines, flags) = (&[], &[]);
+        Self::start_with(key, entry_lines, flags)
+    }
+
+    /// Like `with_signing_key`, with more YAML lines for the issuer's entry in the OIDC file, and more member flags.
+    fn start_with(key: &str, entry_lines: &[&str], flags: &[&str]) -> Self {
         let issuer = Issuer::start(&[key]);
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("oidc.yaml");
-        issuer.write_file(&file, AUDIENCE, entry);
+        issuer.write_file(&file, AUDIENCE, entry_lines);
         let common = [&*oidc_flag(&file), "--bcrypt-cost=4"];
         let server = Server::start(Kind::Cairn, folder.path(), &[&common, flags].concat());
         enable_auth(&server);
@@ -51,27 +57,24 @@ impl Fixture {
         self.folder.path().join("oidc.yaml")
     }
 
-    fn put(&self, token: &str) -> Outcome {
-        with_token(&self.server, token, "put app/k v")
+    /// Writes `app/k` with a token.
+    fn put_with_token(&self, token: &str) -> Outcome {
+        etcdctl_with_token(&self.server, token, "put app/k v")
     }
 
-    /// Checks that the client learns only that a token is invalid, and the log why.
+    /// Asserts that the client learns only that the token is invalid, and that the log has `reason` but not the claims.
     #[track_caller]
     fn assert_refused(&self, token: &str, reason: &str) {
-        assert_eq!(self.put(token).errors, INVALID_TOKEN_ERROR);
+        assert_eq!(self.put_with_token(token).errors, INVALID_TOKEN_ERROR);
         let log = self.server.log();
         assert_eq!(refusals(&log).last().unwrap()["reason"], reason, "{log}");
-        assert!(!log.contains(token.split('.').nth(1).unwrap()));
+        let claims = token.split('.').nth(1).unwrap();
+        assert!(!log.contains(claims));
     }
 
     fn port(&self) -> u16 {
-        self.server
-            .url()
-            .rsplit_once(':')
-            .unwrap()
-            .1
-            .parse()
-            .unwrap()
+        let (_, port) = self.server.url().rsplit_once(':').unwrap();
+        port.parse().unwrap()
     }
 
     #[track_caller]
@@ -89,6 +92,7 @@ fn oidc_flag(file: &Path) -> String {
     format!("--cairn-oidc-file={}", file.display())
 }
 
+/// Runs etcdctl with a command line that is split at spaces.
 fn etcdctl(server: &Server, line: &str) -> Outcome {
     let arguments: Vec<&str> = line
         .split(' ')
@@ -97,11 +101,12 @@ fn etcdctl(server: &Server, line: &str) -> Outcome {
     Etcdctl::new(&tool("etcdctl"), server.url()).run(&arguments)
 }
 
-fn with_token(server: &Server, token: &str, line: &str) -> Outcome {
+fn etcdctl_with_token(server: &Server, token: &str, line: &str) -> Outcome {
     etcdctl(server, &format!("--auth-jwt-token={token} {line}"))
 }
 
-/// `corp:app` may use `app/`, and `corp:admin` everything. `corp:locked` has a password, and `corp:guest` is missing.
+/// Creates users and enables authentication. `corp:app` may use `app/`, and `corp:admin` everything. `corp:locked` has
+/// a password, so no OIDC token may act as it. There is no user `corp:guest`.
 fn enable_auth(server: &Server) {
     for line in [
         "user add root:pw",
@@ -116,7 +121,7 @@ fn enable_auth(server: &Server) {
         "user grant-role corp:locked app",
         "auth enable",
     ] {
-        ok(etcdctl(server, line));
+        assert_success(etcdctl(server, line));
     }
 }
 

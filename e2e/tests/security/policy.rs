@@ -8,20 +8,20 @@ use std::{
     net::TcpStream,
 };
 
-use e2e::{Etcdctl, Server, etcdctl::ok, tool};
+use e2e::{Etcdctl, Server, etcdctl::assert_success, tool};
 use serde_json::Value;
 
-const ROOT: &str = "--user=root:root-password";
-const ANN: &str = "--user=ann:ann-password";
-const BOB: &str = "--user=bob:bob-password";
+const AS_ROOT: &str = "--user=root:root-password";
+const AS_ANN: &str = "--user=ann:ann-password";
+const AS_BOB: &str = "--user=bob:bob-password";
 /// Makes a login cheap.
-const CHEAP_HASHES: &str = "--bcrypt-cost=4";
+const LOW_BCRYPT_COST_FLAG: &str = "--bcrypt-cost=4";
 
 fn etcdctl(server: &Server) -> Etcdctl {
     Etcdctl::new(&tool("etcdctl"), server.url())
 }
 
-/// Runs etcdctl with words that contain no spaces.
+/// Runs etcdctl with a command line that is split at spaces.
 fn run(etcdctl: &Etcdctl, line: &str) -> e2e::etcdctl::Outcome {
     etcdctl.run(&line.split(' ').collect::<Vec<_>>())
 }
@@ -29,15 +29,15 @@ fn run(etcdctl: &Etcdctl, line: &str) -> e2e::etcdctl::Outcome {
 /// Enables authentication. The users ann and bob may use the keys under `ann/` and `bob/`.
 fn add_users(etcdctl: &Etcdctl) {
     for name in ["root", "ann", "bob"] {
-        ok(run(etcdctl, &format!("user add {name}:{name}-password")));
-        ok(run(etcdctl, &format!("role add {name}")));
-        ok(run(
+        assert_success(run(etcdctl, &format!("user add {name}:{name}-password")));
+        assert_success(run(etcdctl, &format!("role add {name}")));
+        assert_success(run(
             etcdctl,
             &format!("role grant-permission {name} readwrite {name}/ --prefix"),
         ));
-        ok(run(etcdctl, &format!("user grant-role {name} {name}")));
+        assert_success(run(etcdctl, &format!("user grant-role {name} {name}")));
     }
-    ok(run(etcdctl, "auth enable"));
+    assert_success(run(etcdctl, "auth enable"));
 }
 
 fn port(server: &Server) -> u16 {

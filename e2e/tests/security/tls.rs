@@ -12,7 +12,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use e2e::{Authority, Issue, KeyFiles, Kind, Member, Server, free_port, program, replace, tool};
+use e2e::{
+    Authority, CertificateSpec, KeyFiles, Kind, Member, Server, free_port, program, replace, tool,
+};
 use hyper_util::rt::TokioIo;
 use proto::etcdserverpb::{
     HashKvRequest, MoveLeaderRequest, PutRequest, RangeRequest, StatusRequest, kv_client::KvClient,
@@ -86,20 +88,21 @@ fn channel(client: &Client, url: &str) -> Channel {
 }
 
 /// Retries a call until it succeeds.
-async fn eventually<T, E: std::fmt::Debug>(
-    what: &str,
+async fn retry_until_ok<T, E: std::fmt::Debug>(
+    description: &str,
     mut call: impl AsyncFnMut() -> Result<T, E>,
 ) -> T {
     let began = Instant::now();
     loop {
         match call().await {
             Ok(response) => return response,
-            Err(error) => assert!(began.elapsed() < TIMEOUT, "{what}: {error:?}"),
+            Err(error) => assert!(began.elapsed() < TIMEOUT, "{description}: {error:?}"),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
+/// Writes a key over a new connection, and returns the revision.
 async fn put(client: &Client, url: &str, key: &str) -> Result<i64, tonic::Status> {
     let request = PutRequest {
         key: key.to_owned().into(),
@@ -110,8 +113,9 @@ async fn put(client: &Client, url: &str, key: &str) -> Result<i64, tonic::Status
     Ok(response.into_inner().header.unwrap().revision)
 }
 
-async fn count(client: &Client, url: &str) -> Result<i64, tonic::Status> {
+async fn count_keys(client: &Client, url: &str) -> Result<i64, tonic::Status> {
     let request = RangeRequest {
+        // A zero byte as both key and range end selects all keys.
         key: vec![0].into(),
         range_end: vec![0].into(),
         count_only: true,
@@ -121,7 +125,7 @@ async fn count(client: &Client, url: &str) -> Result<i64, tonic::Status> {
     Ok(response.into_inner().count)
 }
 
-/// Runs etcdctl.
+/// Runs etcdctl with the client's TLS files.
 fn etcdctl(client: &Client, url: &str, arguments: &[&str]) -> Output {
     let mut command = Command::new(tool("etcdctl"));
     command.env_clear();
@@ -148,7 +152,7 @@ fn etcdctl_ok(client: &Client, url: &str, arguments: &[&str]) -> String {
 }
 
 /// The response body of a GET over HTTP/1.1.
-async fn get(client: &Client, port: u16, path: &str) -> std::io::Result<String> {
+async fn http_get(client: &Client, port: u16, path: &str) -> std::io::Result<String> {
     let mut stream = connect(client, port, "http/1.1").await?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
@@ -163,11 +167,11 @@ async fn get(client: &Client, port: u16, path: &str) -> std::io::Result<String> 
 }
 
 /// A flag that names a file.
-fn flag(name: &str, path: &Path) -> String {
+fn file_flag(name: &str, path: &Path) -> String {
     format!("--{name}={}", path.display())
 }
 
-/// Files of a cluster: one CA for clients and members, as etcd's guides have it.
+/// The TLS files of a cluster: one CA for clients and members, as in etcd's guides.
 struct Pki {
     folder: tempfile::TempDir,
     ca: Authority,
@@ -187,16 +191,17 @@ impl Pki {
         self.folder.path()
     }
 
-    fn issue(&self, file: &str, issue: &Issue) -> KeyFiles {
-        self.ca.issue(self.path(), file, issue)
+    /// Issues a certificate from the cluster's CA, and writes it to `<file>.crt` and `<file>.key`.
+    fn issue(&self, file: &str, spec: &CertificateSpec) -> KeyFiles {
+        self.ca.issue(self.path(), file, spec)
     }
 
     /// A client that the cluster accepts.
     fn client(&self) -> Client {
-        let root = Issue {
+        let root = CertificateSpec {
             name: "root",
             hosts: vec!["client.example"],
-            ..Issue::default()
+            ..CertificateSpec::default()
         };
         Client {
             ca: self.bundle.clone(),
@@ -204,20 +209,21 @@ impl Pki {
         }
     }
 
+    /// Issues a certificate that a member can use as a server and as a client.
     fn certificate(&self, name: &str) -> KeyFiles {
-        self.issue(name, &Issue::default())
+        self.issue(name, &CertificateSpec::default())
     }
 
     /// All flags for mutual TLS with clients and peers.
     fn mutual_tls_flags(&self, identity: &KeyFiles) -> Vec<String> {
         vec![
-            flag("cert-file", &identity.certificate),
-            flag("key-file", &identity.key),
-            flag("trusted-ca-file", &self.bundle),
+            file_flag("cert-file", &identity.certificate),
+            file_flag("key-file", &identity.key),
+            file_flag("trusted-ca-file", &self.bundle),
             "--client-cert-auth".to_owned(),
-            flag("peer-cert-file", &identity.certificate),
-            flag("peer-key-file", &identity.key),
-            flag("peer-trusted-ca-file", &self.bundle),
+            file_flag("peer-cert-file", &identity.certificate),
+            file_flag("peer-key-file", &identity.key),
+            file_flag("peer-trusted-ca-file", &self.bundle),
             "--peer-client-cert-auth".to_owned(),
             // A busy machine must not change leaders while requests are counted.
             "--heartbeat-interval=500".to_owned(),
@@ -226,20 +232,20 @@ impl Pki {
     }
 }
 
-fn start(member: &Member, folder: &Path) -> Server {
+fn start_single_member(member: &Member, folder: &Path) -> Server {
     let mut server = member.launch(folder, &[member], "new");
     server.wait_ready();
     server
 }
 
-/// Waits until all members are at one revision with one hash.
-async fn agree(client: &Client, urls: &[&str]) {
-    let revision = eventually("barrier", async || put(client, urls[0], "barrier").await).await;
+/// Writes a key, and asserts that all members have the same hash at the revision of that write.
+async fn assert_members_agree(client: &Client, urls: &[&str]) {
+    let revision = retry_until_ok("barrier", async || put(client, urls[0], "barrier").await).await;
     let mut hashes = Vec::new();
     for url in urls {
         let mut maintenance = MaintenanceClient::new(channel(client, url));
         let request = HashKvRequest { revision };
-        let hash = eventually("hash", async || maintenance.hash_kv(request).await).await;
+        let hash = retry_until_ok("hash", async || maintenance.hash_kv(request).await).await;
         hashes.push(hash.into_inner().hash);
     }
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:x?}");
@@ -254,16 +260,17 @@ async fn mutual_tls_rejects_untrusted_clients_and_peers() {
         flags.push("--peer-cert-allowed-cn=member".to_owned());
         Member::new(Kind::Cairn, name).with_tls(flags)
     });
-    let servers = Server::found(pki.path(), &members);
+    let servers = Server::start_cluster(pki.path(), &members);
     let urls: Vec<&str> = servers.iter().map(Server::url).collect();
     for url in &urls {
         put(&client, url, url).await.unwrap();
     }
-    assert_eq!(count(&client, urls[2]).await.unwrap(), 3);
-    let list = urls.join(",");
-    etcdctl_ok(&client, &list, &["endpoint", "health"]);
-    etcdctl_ok(&client, &list, &["put", "by", "etcdctl"]);
-    agree(&client, &urls).await;
+    assert_eq!(count_keys(&client, urls[2]).await.unwrap(), 3);
+    let endpoints = urls.join(",");
+    etcdctl_ok(&client, &endpoints, &["endpoint", "health"]);
+    etcdctl_ok(&client, &endpoints, &["put", "by", "etcdctl"]);
+    assert_members_agree(&client, &urls).await;
+    // No member has rejected a valid client or peer.
     for server in &servers {
         let log = server.log();
         assert!(log.contains("serving client traffic securely"));
@@ -286,22 +293,22 @@ async fn mutual_tls_rejects_untrusted_clients_and_peers() {
         identity: None,
         ..client.clone()
     };
-    let other = Authority::new("ca");
+    let other_ca = Authority::new("ca");
     let foreign = Client {
-        identity: Some(other.issue(pki.path(), "foreign", &Issue::default())),
+        identity: Some(other_ca.issue(pki.path(), "foreign", &CertificateSpec::default())),
         ..client.clone()
     };
-    for refused in [&anonymous, &foreign] {
-        put(refused, urls[0], "k").await.unwrap_err();
+    for refused_client in [&anonymous, &foreign] {
+        put(refused_client, urls[0], "k").await.unwrap_err();
         assert!(
-            !etcdctl(refused, urls[0], &["put", "k", "v"])
+            !etcdctl(refused_client, urls[0], &["put", "k", "v"])
                 .status
                 .success()
         );
     }
-    let plain = Endpoint::from_shared(urls[0].replacen("https", "http", 1)).unwrap();
-    let mut plain = KvClient::new(plain.timeout(CALL_TIMEOUT).connect_lazy());
-    plain.put(PutRequest::default()).await.unwrap_err();
+    let plain_endpoint = Endpoint::from_shared(urls[0].replacen("https", "http", 1)).unwrap();
+    let mut plain_kv = KvClient::new(plain_endpoint.timeout(CALL_TIMEOUT).connect_lazy());
+    plain_kv.put(PutRequest::default()).await.unwrap_err();
     assert!(
         servers[0]
             .log()
@@ -309,16 +316,16 @@ async fn mutual_tls_rejects_untrusted_clients_and_peers() {
     );
 
     // A member whose common name is not allowed is rejected, and logs why it does not start.
-    let stranger = Issue {
+    let stranger_spec = CertificateSpec {
         name: "stranger",
-        ..Issue::default()
+        ..CertificateSpec::default()
     };
-    let identity = pki.issue("d", &stranger);
+    let identity = pki.issue("d", &stranger_spec);
     let stranger = Member::new(Kind::Cairn, "d").with_tls(pki.mutual_tls_flags(&identity));
     let with_stranger: Vec<&Member> = members.iter().chain([&stranger]).collect();
-    let stranger = stranger.launch(pki.path(), &with_stranger, "existing");
+    let stranger_server = stranger.launch(pki.path(), &with_stranger, "existing");
     wait_for_log(
-        &stranger,
+        &stranger_server,
         "could not ask the existing cluster for its members",
     )
     .await;
@@ -330,13 +337,13 @@ async fn mutual_tls_rejects_untrusted_clients_and_peers() {
     assert!(rejected, "{}", servers[0].log());
 }
 
-/// The operator's steps to enable TLS: each member accepts both schemes, all learn the new URLs, and each member
-/// accepts only TLS. Both schemes work until the last step.
+/// Follows the operator's three steps to enable TLS: each member accepts both schemes, the peer URLs change to https,
+/// and each member accepts only TLS. Both schemes work until the last step.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_switch_to_tls_one_by_one() {
     let pki = Pki::new();
     let client = pki.client();
-    let plain = async |port: u16| {
+    let put_plaintext = async |port: u16| {
         let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{port}")).unwrap();
         let request = PutRequest {
             key: "plain".into(),
@@ -349,11 +356,11 @@ async fn members_switch_to_tls_one_by_one() {
 
     let names = ["a", "b", "c"];
     let members = names.map(|name| (Member::new(Kind::Cairn, name), free_port()));
-    let all: Vec<&Member> = members.iter().map(|(member, _)| member).collect();
-    // If a flag is given twice, the last value wins.
+    let all_members: Vec<&Member> = members.iter().map(|(member, _)| member).collect();
+    // Launches a member that listens with each of `schemes`. These flags come last, so they override the member's own.
     let launch = |index: usize, schemes: &[&str]| {
         let (member, client_port) = &members[index];
-        let listen = |port: u16| {
+        let listen_urls = |port: u16| {
             let urls: Vec<String> = schemes
                 .iter()
                 .map(|scheme| format!("{scheme}://127.0.0.1:{port}"))
@@ -361,12 +368,15 @@ async fn members_switch_to_tls_one_by_one() {
             urls.join(",")
         };
         let mut flags = vec![
-            format!("--listen-client-urls={}", listen(*client_port)),
+            format!("--listen-client-urls={}", listen_urls(*client_port)),
             format!(
                 "--advertise-client-urls={}://127.0.0.1:{client_port}",
                 schemes[0]
             ),
-            format!("--listen-peer-urls={}", listen(port(member.peer_url()))),
+            format!(
+                "--listen-peer-urls={}",
+                listen_urls(port(member.peer_url()))
+            ),
         ];
         if schemes != ["http"] {
             flags.extend(pki.mutual_tls_flags(&pki.certificate(names[index])));
@@ -374,7 +384,7 @@ async fn members_switch_to_tls_one_by_one() {
         member
             .clone()
             .with_flags(flags)
-            .launch(pki.path(), &all, "new")
+            .launch(pki.path(), &all_members, "new")
     };
 
     let mut servers: Vec<Server> = (0..3).map(|index| launch(index, &["http"])).collect();
@@ -383,41 +393,46 @@ async fn members_switch_to_tls_one_by_one() {
         .each_ref()
         .map(|(_, port)| format!("https://127.0.0.1:{port}"));
 
+    // Step 1: restart each member with both schemes.
     for index in 0..3 {
         servers[index].stop();
         servers[index] = launch(index, &["http", "https"]);
         servers[index].wait_ready();
         for (_, port) in &members {
-            eventually("plain", async || plain(*port).await).await;
+            retry_until_ok("plain", async || put_plaintext(*port).await).await;
         }
         put(&client, &urls[index], "secured").await.unwrap();
     }
 
+    // Step 2: change each member's peer URL to https.
     let list = etcdctl_ok(&client, &urls[0], &["member", "list"]);
     for line in list.lines() {
         let fields: Vec<&str> = line.split(", ").collect();
-        let secured = format!("--peer-urls={}", fields[3].replacen("http", "https", 1));
+        let (member_id, peer_url) = (fields[0], fields[3]);
+        let https_peer_flag = format!("--peer-urls={}", peer_url.replacen("http", "https", 1));
         etcdctl_ok(
             &client,
             &urls[0],
-            &["member", "update", fields[0], &secured],
+            &["member", "update", member_id, &https_peer_flag],
         );
         for ((_, port), url) in members.iter().zip(&urls) {
-            plain(*port).await.unwrap();
+            put_plaintext(*port).await.unwrap();
             put(&client, url, "secured").await.unwrap();
         }
     }
 
+    // Step 3: restart each member with TLS only.
     for index in 0..3 {
         servers[index].stop();
         servers[index] = launch(index, &["https"]);
         servers[index].wait_ready();
         for url in &urls {
-            eventually("secured", async || put(&client, url, "secured").await).await;
+            retry_until_ok("secured", async || put(&client, url, "secured").await).await;
         }
-        plain(members[index].1).await.unwrap_err();
+        let (_, client_port) = &members[index];
+        put_plaintext(*client_port).await.unwrap_err();
     }
-    agree(&client, &urls.each_ref().map(String::as_str)).await;
+    assert_members_agree(&client, &urls.each_ref().map(String::as_str)).await;
     for server in &servers {
         let log = server.log();
         assert!(!log.contains("rejected connection on peer"), "{log}");
@@ -446,15 +461,15 @@ async fn cairn_and_etcd_form_mutual_tls_cluster() {
         flags.push("--peer-cert-allowed-hostname=localhost".to_owned());
         Member::new(kind, name).with_tls(flags)
     });
-    let servers = Server::found(pki.path(), &members);
+    let servers = Server::start_cluster(pki.path(), &members);
     let urls: Vec<&str> = servers.iter().map(Server::url).collect();
     for url in &urls {
         put(&client, url, url).await.unwrap();
     }
-    assert_eq!(count(&client, urls[2]).await.unwrap(), 3);
-    agree(&client, &urls).await;
+    assert_eq!(count_keys(&client, urls[2]).await.unwrap(), 3);
+    assert_members_agree(&client, &urls).await;
 
-    // Cairn becomes leader: it dials the etcds, and they dial it.
+    // Make Cairn (the third member) the leader, so that it dials the etcd members and they dial it.
     let mut maintenance = MaintenanceClient::new(channel(&client, urls[2]));
     let status = maintenance
         .status(StatusRequest {})
@@ -474,22 +489,22 @@ async fn cairn_and_etcd_form_mutual_tls_cluster() {
                 .unwrap()
                 .member_id
         };
-        let mut leader = urls[0];
+        let mut leader_url = urls[0];
         if member_id_of(urls[1]).await == status.leader {
-            leader = urls[1];
+            leader_url = urls[1];
         }
-        let mut maintenance = MaintenanceClient::new(channel(&client, leader));
-        let to = MoveLeaderRequest {
+        let mut maintenance = MaintenanceClient::new(channel(&client, leader_url));
+        let transfer = MoveLeaderRequest {
             target_id: cairn_id,
         };
-        eventually("move", async || maintenance.move_leader(to).await).await;
+        retry_until_ok("move", async || maintenance.move_leader(transfer).await).await;
     }
     for url in &urls {
-        eventually("put", async || put(&client, url, "after").await).await;
+        retry_until_ok("put", async || put(&client, url, "after").await).await;
     }
     let table = etcdctl_ok(&client, &urls.join(","), &["endpoint", "status"]);
     assert_eq!(table.lines().count(), 3, "{table}");
-    agree(&client, &urls).await;
+    assert_members_agree(&client, &urls).await;
     for server in &servers {
         let log = server.log();
         assert!(
@@ -507,7 +522,7 @@ async fn auto_tls_works_in_mixed_cluster() {
         .to_vec();
     let members = [("a", Kind::Etcd), ("b", Kind::Cairn)]
         .map(|(name, kind)| Member::new(kind, name).with_tls(flags.clone()));
-    let mut servers = Server::found(pki.path(), &members);
+    let mut servers = Server::start_cluster(pki.path(), &members);
 
     // Clients find the certificate where etcd's charts look for it.
     for (server, name) in servers.iter().zip(["a", "b"]) {
@@ -528,7 +543,7 @@ async fn auto_tls_works_in_mixed_cluster() {
         }
     }
 
-    // The same certificate after a restart.
+    // Cairn keeps its generated certificate across a restart.
     let path = pki.path().join("b/fixtures/client/cert.pem");
     let before = fs::read(&path).unwrap();
     servers[1].stop();
@@ -539,72 +554,74 @@ async fn auto_tls_works_in_mixed_cluster() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_certificates_are_accepted_as_by_etcd() {
     let pki = Pki::new();
-    let good = Issue {
+    let valid_spec = CertificateSpec {
         name: "root",
         hosts: vec!["allowed.example", "b.example"],
         serial: 5,
-        ..Issue::default()
+        ..CertificateSpec::default()
     };
+    // (file name, certificate, whether a server accepts it)
     let cases = [
-        ("good", good.clone(), true),
+        ("good", valid_spec.clone(), true),
         (
             "revoked",
-            Issue {
+            CertificateSpec {
                 serial: 200,
-                ..good.clone()
+                ..valid_spec.clone()
             },
             false,
         ),
         (
             "expired",
-            Issue {
-                until: 2021,
-                ..good.clone()
+            CertificateSpec {
+                expiry_year: 2021,
+                ..valid_spec.clone()
             },
             false,
         ),
         (
             "servers-only",
-            Issue {
+            CertificateSpec {
                 for_clients: false,
-                ..good.clone()
+                ..valid_spec.clone()
             },
             false,
         ),
         (
             "other-name",
-            Issue {
+            CertificateSpec {
                 hosts: vec!["c.example"],
-                ..good.clone()
+                ..valid_spec.clone()
             },
             false,
         ),
         (
             "no-name",
-            Issue {
+            CertificateSpec {
                 hosts: vec![],
-                ..good.clone()
+                ..valid_spec.clone()
             },
             false,
         ),
     ];
 
+    // The revocation list has the serial number of the case "revoked", and one that no case has.
     let crl = pki.path().join("crl");
     replace(&crl, &pki.ca.revoke(&[200, 201]));
     for kind in [Kind::Etcd, Kind::Cairn] {
         let name = format!("{kind:?}");
         let mut flags = pki.mutual_tls_flags(&pki.certificate(&name));
-        flags.push(flag("client-crl-file", &crl));
+        flags.push(file_flag("client-crl-file", &crl));
         flags.push("--client-cert-allowed-hostname=x.example,allowed.example".to_owned());
-        let server = start(&Member::new(kind, &name).with_tls(flags), pki.path());
-        for (file, issue, expected) in &cases {
+        let server = start_single_member(&Member::new(kind, &name).with_tls(flags), pki.path());
+        for (file, spec, should_accept) in &cases {
             let client = Client {
                 ca: pki.bundle.clone(),
-                identity: Some(pki.issue(file, issue)),
+                identity: Some(pki.issue(file, spec)),
             };
-            let response = get(&client, port(server.url()), "/version").await;
+            let response = http_get(&client, port(server.url()), "/version").await;
             let is_accepted = response.is_ok_and(|response| response.contains("etcdserver"));
-            assert_eq!(is_accepted, *expected, "{file} at {kind:?}");
+            assert_eq!(is_accepted, *should_accept, "{file} at {kind:?}");
         }
     }
 }
@@ -613,45 +630,46 @@ async fn client_certificates_are_accepted_as_by_etcd() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn separate_peer_client_certificate_works() {
     let pki = Pki::new();
-    let serving = Issue {
+    let server_only_spec = CertificateSpec {
         for_clients: false,
-        ..Issue::default()
+        ..CertificateSpec::default()
     };
-    let serving = pki.issue("answers", &serving);
+    let serving = pki.issue("answers", &server_only_spec);
     let dialing = pki.certificate("calls");
     let flags = vec![
-        flag("cert-file", &serving.certificate),
-        flag("key-file", &serving.key),
-        flag("peer-cert-file", &serving.certificate),
-        flag("peer-key-file", &serving.key),
-        flag("peer-client-cert-file", &dialing.certificate),
-        flag("peer-client-key-file", &dialing.key),
-        flag("peer-trusted-ca-file", &pki.bundle),
+        file_flag("cert-file", &serving.certificate),
+        file_flag("key-file", &serving.key),
+        file_flag("peer-cert-file", &serving.certificate),
+        file_flag("peer-key-file", &serving.key),
+        file_flag("peer-client-cert-file", &dialing.certificate),
+        file_flag("peer-client-key-file", &dialing.key),
+        file_flag("peer-trusted-ca-file", &pki.bundle),
         "--peer-client-cert-auth".to_owned(),
     ];
     let members = [("a", Kind::Etcd), ("b", Kind::Cairn), ("c", Kind::Cairn)]
         .map(|(name, kind)| Member::new(kind, name).with_tls(flags.clone()));
-    let servers = Server::found(pki.path(), &members);
+    let servers = Server::start_cluster(pki.path(), &members);
     let client = Client {
         ca: pki.bundle.clone(),
         identity: None,
     };
     let urls: Vec<&str> = servers.iter().map(Server::url).collect();
-    agree(&client, &urls).await;
+    assert_members_agree(&client, &urls).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peer_certificates_are_accepted_as_by_etcd() {
     let pki = Pki::new();
     let issue = |file, serial, hosts| {
-        let issue = Issue {
+        let spec = CertificateSpec {
             serial,
             hosts,
-            ..Issue::default()
+            ..CertificateSpec::default()
         };
-        pki.issue(file, &issue)
+        pki.issue(file, &spec)
     };
-    let identity = [
+    // The arguments are the file name, the serial number, and the addresses in the certificate.
+    let identities = [
         issue("good", 5, vec!["127.0.0.1"]),
         issue("revoked", 200, vec!["127.0.0.1"]),
         issue("from-elsewhere", 6, vec!["10.1.2.3"]),
@@ -659,24 +677,25 @@ async fn peer_certificates_are_accepted_as_by_etcd() {
 
     let crl = pki.path().join("crl");
     replace(&crl, &pki.ca.revoke(&[200]));
+    // (whether the address check is skipped, whether each of the three identities is accepted)
     for (skips_san_check, expected) in [(false, [true, false, false]), (true, [true, false, true])]
     {
         for kind in [Kind::Etcd, Kind::Cairn] {
             let name = format!("{kind:?}-{skips_san_check}");
             let mut flags = pki.mutual_tls_flags(&pki.certificate(&name));
-            flags.push(flag("peer-crl-file", &crl));
+            flags.push(file_flag("peer-crl-file", &crl));
             flags.push(format!(
                 "--peer-skip-client-san-verification={skips_san_check}"
             ));
             let member = Member::new(kind, &name).with_tls(flags);
-            let _server = start(&member, pki.path());
+            let _server = start_single_member(&member, pki.path());
             let mut accepted = Vec::new();
-            for identity in &identity {
+            for identity in &identities {
                 let client = Client {
                     ca: pki.bundle.clone(),
                     identity: Some(identity.clone()),
                 };
-                let response = get(&client, port(member.peer_url()), "/version").await;
+                let response = http_get(&client, port(member.peer_url()), "/version").await;
                 accepted.push(response.is_ok_and(|response| response.contains("etcdserver")));
             }
             assert_eq!(accepted, expected, "{name}");
@@ -684,15 +703,15 @@ async fn peer_certificates_are_accepted_as_by_etcd() {
     }
 }
 
-/// Starts a server that should not start, and returns what it wrote.
+/// Starts a server that must exit with code 1, and returns its output.
 fn failed_start_log(kind: Kind, folder: &Path, flags: &[String]) -> String {
     let data = folder.join("refused");
     let _ = fs::remove_dir_all(&data);
-    let log = folder.join("refused.log");
-    let file = fs::File::create(&log).unwrap();
+    let log_path = folder.join("refused.log");
+    let file = fs::File::create(&log_path).unwrap();
     let mut child = Command::new(program(kind))
         .env_clear()
-        .arg(flag("data-dir", &data))
+        .arg(file_flag("data-dir", &data))
         .args(flags)
         .stdout(file.try_clone().unwrap())
         .stderr(file)
@@ -709,27 +728,27 @@ fn failed_start_log(kind: Kind, folder: &Path, flags: &[String]) -> String {
             let _ = child.wait();
             panic!(
                 "{kind:?} goes on with {flags:?}: {}",
-                fs::read_to_string(&log).unwrap()
+                fs::read_to_string(&log_path).unwrap()
             );
         }
         std::thread::sleep(Duration::from_millis(20));
     };
-    let log = fs::read_to_string(&log).unwrap();
+    let log = fs::read_to_string(&log_path).unwrap();
     assert_eq!(status.code(), Some(1), "{kind:?} with {flags:?}: {log}");
     log
 }
 
 /// The flags of a single member on free ports, with these schemes for clients and peers.
-fn listen_flags(clients: &str, peers: &str) -> Vec<String> {
-    let client = free_port();
-    let peer = free_port();
+fn listen_flags(client_scheme: &str, peer_scheme: &str) -> Vec<String> {
+    let client_port = free_port();
+    let peer_port = free_port();
     vec![
         "--name=m".to_owned(),
-        format!("--listen-client-urls={clients}://127.0.0.1:{client}"),
-        format!("--advertise-client-urls={clients}://127.0.0.1:{client}"),
-        format!("--listen-peer-urls={peers}://127.0.0.1:{peer}"),
-        format!("--initial-advertise-peer-urls={peers}://127.0.0.1:{peer}"),
-        format!("--initial-cluster=m={peers}://127.0.0.1:{peer}"),
+        format!("--listen-client-urls={client_scheme}://127.0.0.1:{client_port}"),
+        format!("--advertise-client-urls={client_scheme}://127.0.0.1:{client_port}"),
+        format!("--listen-peer-urls={peer_scheme}://127.0.0.1:{peer_port}"),
+        format!("--initial-advertise-peer-urls={peer_scheme}://127.0.0.1:{peer_port}"),
+        format!("--initial-cluster=m={peer_scheme}://127.0.0.1:{peer_port}"),
     ]
 }
 
@@ -737,12 +756,12 @@ fn listen_flags(clients: &str, peers: &str) -> Vec<String> {
 fn invalid_tls_flags_fail_with_etcd_messages() {
     let pki = Pki::new();
     let identity = pki.certificate("server");
-    let cert = flag("cert-file", &identity.certificate);
-    let key = flag("key-file", &identity.key);
+    let cert = file_flag("cert-file", &identity.certificate);
+    let key = file_flag("key-file", &identity.key);
     let owned = str::to_owned;
 
-    // The schemes for clients and for peers, the flags, and etcd's message.
-    for (clients, peers, flags, expected) in [
+    // (client scheme, peer scheme, flags, etcd's error message)
+    for (client_scheme, peer_scheme, flags, expected) in [
         (
             "https",
             "http",
@@ -767,16 +786,17 @@ fn invalid_tls_flags_fail_with_etcd_messages() {
             vec![
                 cert.clone(),
                 key.clone(),
-                flag("client-cert-file", &identity.certificate),
+                file_flag("client-cert-file", &identity.certificate),
             ],
             "ClientKeyFile and ClientCertFile must both be present or both absent",
         ),
+        // (client scheme, peer scheme, flags, etcd's error message)
         (
             "http",
             "https",
             vec![
-                flag("peer-cert-file", &identity.certificate),
-                flag("peer-key-file", &identity.key),
+                file_flag("peer-cert-file", &identity.certificate),
+                file_flag("peer-key-file", &identity.key),
                 owned("--peer-cert-allowed-cn=a"),
                 owned("--peer-cert-allowed-hostname=b"),
             ],
@@ -805,7 +825,7 @@ fn invalid_tls_flags_fail_with_etcd_messages() {
         ),
     ] {
         for kind in [Kind::Etcd, Kind::Cairn] {
-            let flags = [listen_flags(clients, peers), flags.clone()].concat();
+            let flags = [listen_flags(client_scheme, peer_scheme), flags.clone()].concat();
             let log = failed_start_log(kind, pki.path(), &flags);
             assert!(log.contains(expected), "{kind:?} with {flags:?}: {log}");
         }
@@ -819,48 +839,58 @@ fn unusable_tls_files_fail_start_with_advice() {
     let pki = Pki::new();
     let identity = pki.certificate("server");
     let other = pki.certificate("other");
-    let text = pki.path().join("text");
-    replace(&text, b"no certificate");
+    let garbage = pki.path().join("text");
+    replace(&garbage, b"no certificate");
     let missing = pki.path().join("missing");
 
-    let pair = |certificate: &Path, key: &Path| {
-        vec![flag("cert-file", certificate), flag("key-file", key)]
+    let key_pair_flags = |certificate: &Path, key: &Path| {
+        vec![
+            file_flag("cert-file", certificate),
+            file_flag("key-file", key),
+        ]
     };
-    let with = |more: String| [pair(&identity.certificate, &identity.key), vec![more]].concat();
+    let valid_pair_and = |extra_flag: String| {
+        [
+            key_pair_flags(&identity.certificate, &identity.key),
+            vec![extra_flag],
+        ]
+        .concat()
+    };
+    // (flags, the file that the error must name, a part of the error)
     for (flags, path, expected) in [
         (
-            pair(&missing, &identity.key),
+            key_pair_flags(&missing, &identity.key),
             &missing,
             "could not read the certificate",
         ),
         (
-            pair(&text, &identity.key),
-            &text,
+            key_pair_flags(&garbage, &identity.key),
+            &garbage,
             "it holds no certificate in PEM form",
         ),
         (
-            pair(&identity.certificate, &missing),
+            key_pair_flags(&identity.certificate, &missing),
             &missing,
             "could not read the key",
         ),
         (
-            pair(&identity.certificate, &other.key),
+            key_pair_flags(&identity.certificate, &other.key),
             &other.key,
             "give the key that the certificate was made for",
         ),
         (
-            with(flag("trusted-ca-file", &text)),
-            &text,
+            valid_pair_and(file_flag("trusted-ca-file", &garbage)),
+            &garbage,
             "it holds no certificate in PEM form",
         ),
         (
-            with(flag("trusted-ca-file", &missing)),
+            valid_pair_and(file_flag("trusted-ca-file", &missing)),
             &missing,
             "is the path right, and may this user read it?",
         ),
         (
-            with(flag("client-crl-file", &text)),
-            &text,
+            valid_pair_and(file_flag("client-crl-file", &garbage)),
+            &garbage,
             "it holds no revocation list",
         ),
     ] {
@@ -871,9 +901,13 @@ fn unusable_tls_files_fail_start_with_advice() {
         );
         assert!(log.contains(expected), "{log}");
         assert!(log.contains(&path.display().to_string()), "{log}");
-        assert!(!pki.path().join("refused").exists(), "data were made");
+        assert!(
+            !pki.path().join("refused").exists(),
+            "a data directory was created"
+        );
     }
 
+    // Self-signed certificates cannot be combined with client certificate authentication.
     let flags = [
         listen_flags("https", "http"),
         vec!["--auto-tls".to_owned(), "--client-cert-auth".to_owned()],
@@ -887,17 +921,17 @@ async fn one_port_serves_all_protocols_despite_silent_clients() {
     let pki = Pki::new();
     let identity = pki.certificate("m");
     let port = free_port();
-    let metrics = free_port();
-    let plain_metrics = free_port();
-    let clients = format!("http://127.0.0.1:{port},https://127.0.0.1:{port}");
+    let tls_metrics_port = free_port();
+    let plain_metrics_port = free_port();
+    let client_urls = format!("http://127.0.0.1:{port},https://127.0.0.1:{port}");
     let flags: [&str; 5] = [
-        &format!("--listen-client-urls={clients}"),
-        &format!("--advertise-client-urls={clients}"),
+        &format!("--listen-client-urls={client_urls}"),
+        &format!("--advertise-client-urls={client_urls}"),
         &format!(
-            "--listen-metrics-urls=https://127.0.0.1:{metrics},http://127.0.0.1:{plain_metrics}"
+            "--listen-metrics-urls=https://127.0.0.1:{tls_metrics_port},http://127.0.0.1:{plain_metrics_port}"
         ),
-        &flag("cert-file", &identity.certificate),
-        &flag("key-file", &identity.key),
+        &file_flag("cert-file", &identity.certificate),
+        &file_flag("key-file", &identity.key),
     ];
     let server = Server::start(Kind::Cairn, pki.path(), &flags);
 
@@ -905,8 +939,8 @@ async fn one_port_serves_all_protocols_despite_silent_clients() {
         ca: pki.bundle.clone(),
         identity: None,
     };
-    let plain = format!("http://127.0.0.1:{port}");
-    let secured = format!("https://127.0.0.1:{port}");
+    let plain_url = format!("http://127.0.0.1:{port}");
+    let tls_url = format!("https://127.0.0.1:{port}");
 
     // These clients connect and send nothing, or stop after the header of a TLS record.
     let silent: Vec<StdTcpStream> = (0..200)
@@ -914,16 +948,17 @@ async fn one_port_serves_all_protocols_despite_silent_clients() {
             let mut stream = StdTcpStream::connect(("127.0.0.1", port)).unwrap();
             if n % 2 == 0 {
                 use std::io::Write;
+                // A handshake record (0x16) of TLS 1.0 (3, 1) that announces 512 bytes (2, 0).
                 stream.write_all(&[0x16, 3, 1, 2, 0]).unwrap();
             }
             stream
         })
         .collect();
 
-    put(&client, &secured, "by h2 and TLS").await.unwrap();
-    etcdctl_ok(&client, &secured, &["put", "by", "etcdctl"]);
-    etcdctl_ok(&client, &plain, &["put", "by", "plain etcdctl"]);
-    let health = get(&client, port, "/health").await.unwrap();
+    put(&client, &tls_url, "by h2 and TLS").await.unwrap();
+    etcdctl_ok(&client, &tls_url, &["put", "by", "etcdctl"]);
+    etcdctl_ok(&client, &plain_url, &["put", "by", "plain etcdctl"]);
+    let health = http_get(&client, port, "/health").await.unwrap();
     assert_eq!(health, "{\"health\":\"true\",\"reason\":\"\"}");
     drop(silent);
     for expected in [
@@ -933,11 +968,14 @@ async fn one_port_serves_all_protocols_despite_silent_clients() {
         assert!(server.log().contains(expected), "{}", server.log());
     }
 
-    let text = get(&client, metrics, "/metrics").await.unwrap();
+    // Both metrics listeners work. The certificate expires on 2100-01-01, given in seconds since 1970.
+    let text = http_get(&client, tls_metrics_port, "/metrics")
+        .await
+        .unwrap();
     assert!(
         text.contains("cairn_tls_certificate_not_after_seconds{listener=\"client\"} 4102444800")
     );
-    let mut stream = TcpStream::connect(("127.0.0.1", plain_metrics))
+    let mut stream = TcpStream::connect(("127.0.0.1", plain_metrics_port))
         .await
         .unwrap();
     let request = b"GET /livez HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n";
@@ -947,10 +985,10 @@ async fn one_port_serves_all_protocols_despite_silent_clients() {
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }
 
-/// Waits until a member's metrics hold a row.
-async fn wait_metric(client: &Client, url: &str, row: &str) {
-    eventually(row, async || {
-        let text = get(client, port(url), "/metrics")
+/// Waits until a member's metrics contain `row`.
+async fn wait_for_metric(client: &Client, url: &str, row: &str) {
+    retry_until_ok(row, async || {
+        let text = http_get(client, port(url), "/metrics")
             .await
             .map_err(|error| error.to_string())?;
         if text.contains(row) {
@@ -976,26 +1014,26 @@ async fn certificate_and_ca_rotation_fails_no_request() {
         let flags = pki.mutual_tls_flags(&pki.certificate(name));
         Member::new(Kind::Cairn, name).with_tls(flags)
     });
-    let mut servers = Server::found(pki.path(), &members);
+    let mut servers = Server::start_cluster(pki.path(), &members);
     let urls: Vec<String> = servers
         .iter()
         .map(|server| server.url().to_owned())
         .collect();
 
-    // Clients trust the members' CA bundle, and present their current certificate.
+    // Three writers and an etcdctl loop write throughout. They reread their TLS files for each connection.
     let stop = Arc::new(AtomicBool::new(false));
     let puts = Arc::new(AtomicUsize::new(0));
     let writers: Vec<_> = (0..3)
-        .map(|n| {
+        .map(|writer_id| {
             let client = client.clone();
             let urls = urls.clone();
             let stop = Arc::clone(&stop);
             let puts = Arc::clone(&puts);
             tokio::spawn(async move {
-                let mut index = n;
+                let mut index = writer_id;
                 while !stop.load(Ordering::Relaxed) {
-                    // A new connection for each: every put is a handshake.
-                    put(&client, &urls[index % 3], &format!("w{n}"))
+                    // Each put opens a new connection, so it needs a handshake.
+                    put(&client, &urls[index % 3], &format!("w{writer_id}"))
                         .await
                         .unwrap();
                     puts.fetch_add(1, Ordering::Relaxed);
@@ -1018,10 +1056,10 @@ async fn certificate_and_ca_rotation_fails_no_request() {
         })
     };
 
-    // Each member's certificate is renewed by the same CA. The metric is the expiry in seconds since 1970.
-    let renewed = Issue {
-        until: 2101,
-        ..Issue::default()
+    // Renew each member's certificate with the same CA. The metric is the new expiry, 2101-01-01, in Unix seconds.
+    let renewed = CertificateSpec {
+        expiry_year: 2101,
+        ..CertificateSpec::default()
     };
     for name in names {
         pki.issue(name, &renewed);
@@ -1030,13 +1068,12 @@ async fn certificate_and_ca_rotation_fails_no_request() {
         for listener in ["client", "peer"] {
             let name = "cairn_tls_certificate_not_after_seconds";
             let row = format!("{name}{{listener=\"{listener}\"}} 4133980800");
-            wait_metric(&client, url, &row).await;
+            wait_for_metric(&client, url, &row).await;
         }
     }
 
-    // CA rotation: first both CAs are trusted, then all present certificates of the new one, then the old one is
-    // removed.
-    let new = Authority::new("new");
+    // Rotate the CA in three steps: trust both CAs, present certificates of the new one, and remove the old one.
+    let new_ca = Authority::new("new");
     let install_bundle = async |text: &str| {
         replace(&pki.bundle, text.as_bytes());
         let hash = sha256(&pki.bundle);
@@ -1044,38 +1081,39 @@ async fn certificate_and_ca_rotation_fails_no_request() {
             for listener in ["client", "peer"] {
                 let row =
                     format!("cairn_tls_bundle_info{{listener=\"{listener}\",sha256=\"{hash}\"}} 1");
-                wait_metric(&client, url, &row).await;
+                wait_for_metric(&client, url, &row).await;
             }
         }
     };
-    install_bundle(&format!("{}{}", pki.ca.pem(), new.pem())).await;
+    install_bundle(&format!("{}{}", pki.ca.pem(), new_ca.pem())).await;
 
-    let reissued = Issue {
-        until: 2102,
-        ..Issue::default()
+    let reissued = CertificateSpec {
+        expiry_year: 2102,
+        ..CertificateSpec::default()
     };
     let old_client = Client {
         ca: pki.bundle.clone(),
-        identity: Some(pki.issue("old-client", &Issue::default())),
+        identity: Some(pki.issue("old-client", &CertificateSpec::default())),
     };
     for name in names {
-        new.issue(pki.path(), name, &reissued);
+        new_ca.issue(pki.path(), name, &reissued);
     }
-    // A reader may see an old certificate with a new key. Servers wait for a matching pair, but these clients would
-    // fail, so they stop before their files change.
+    // Wait until the members use the certificates that expire on 2102-01-01.
     for url in &urls {
         let row = "cairn_tls_certificate_not_after_seconds{listener=\"peer\"} 4165516800";
-        wait_metric(&client, url, row).await;
+        wait_for_metric(&client, url, row).await;
     }
 
+    // Stop the writers before their own files change. They could read an old certificate with a new key, and fail.
+    // Only servers wait for a matching pair.
     stop.store(true, Ordering::Relaxed);
     for writer in writers {
         writer.await.unwrap();
     }
     let calls = etcdctl_writer.await.unwrap();
 
-    new.issue(pki.path(), "client", &reissued);
-    install_bundle(&new.pem()).await;
+    new_ca.issue(pki.path(), "client", &reissued);
+    install_bundle(&new_ca.pem()).await;
     for url in &urls {
         put(&client, url, "by the new CA").await.unwrap();
         put(&old_client, url, "by the old CA").await.unwrap_err();
@@ -1088,12 +1126,12 @@ async fn certificate_and_ca_rotation_fails_no_request() {
     servers[1].kill();
     servers[1].restart();
     let urls: Vec<&str> = urls.iter().map(String::as_str).collect();
-    agree(&client, &urls).await;
+    assert_members_agree(&client, &urls).await;
 
-    // A broken file is reported and not used.
+    // A broken key file is reported, and the member keeps serving with its previous key.
     replace(&pki.path().join("a.key"), b"broken");
     let row = "cairn_tls_reload_failing{listener=\"client\"} 1";
-    wait_metric(&client, urls[0], row).await;
+    wait_for_metric(&client, urls[0], row).await;
     wait_for_log(&servers[0], "new TLS files cannot be used").await;
     put(&client, urls[0], "still").await.unwrap();
 }
@@ -1103,31 +1141,31 @@ async fn connected_clients_are_listed_with_their_ca() {
     let pki = Pki::new();
     let member =
         Member::new(Kind::Cairn, "m").with_tls(pki.mutual_tls_flags(&pki.certificate("m")));
-    let server = Server::found(pki.path(), &[member]).remove(0);
+    let server = Server::start_cluster(pki.path(), &[member]).remove(0);
     let admin = pki.client();
     let wait_for_list = async |names: &[&str]| {
         let entry = |name| serde_json::json!({ "ca": "ca", "name": name, "address": "127.0.0.1" });
         let expected: serde_json::Value = names.iter().map(entry).collect();
-        eventually("the list of clients", async || {
-            let page = get(&admin, port(server.url()), "/debug/clients")
+        retry_until_ok("the list of clients", async || {
+            let page = http_get(&admin, port(server.url()), "/debug/clients")
                 .await
                 .map_err(|error| error.to_string())?;
-            serde_json::from_str(&page)
-                .is_ok_and(|list: serde_json::Value| list == expected)
-                .then_some(())
-                .ok_or(page)
+            let has_expected_list =
+                serde_json::from_str(&page).is_ok_and(|list: serde_json::Value| list == expected);
+            if has_expected_list { Ok(()) } else { Err(page) }
         })
         .await;
     };
     wait_for_list(&["root"]).await;
 
-    let shop = Issue {
+    // A client with two connections is listed once, until both are closed.
+    let shop_spec = CertificateSpec {
         name: "shop",
-        ..Issue::default()
+        ..CertificateSpec::default()
     };
     let shop = Client {
         ca: pki.bundle.clone(),
-        identity: Some(pki.issue("shop", &shop)),
+        identity: Some(pki.issue("shop", &shop_spec)),
     };
     let mut connections = Vec::new();
     for _ in 0..2 {

@@ -7,7 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use e2e::{Etcdctl, Kind, Member, Process, Server, client::channel, etcdctl::ok, replace, tool};
+use e2e::{
+    Etcdctl, Kind, Member, Process, Server, client::channel, etcdctl::assert_success, replace, tool,
+};
 use proto::{
     authpb::{Permission, permission::Type},
     etcdserverpb::{
@@ -23,7 +25,7 @@ use tonic::{Code, Request, Status};
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The signing methods. `None` means a shared secret.
+/// Each signing method with the algorithm that generates its key pair. `None` means a shared secret.
 const METHODS: [(&str, Option<&SignatureAlgorithm>); 13] = [
     ("RS256", Some(&rcgen::PKCS_RSA_SHA256)),
     ("RS384", Some(&rcgen::PKCS_RSA_SHA256)),
@@ -40,26 +42,26 @@ const METHODS: [(&str, Option<&SignatureAlgorithm>); 13] = [
     ("HS512", None),
 ];
 
-/// The files of a key.
+/// The files of a signing key. A shared secret is stored in `private`.
 struct Keys {
     public: PathBuf,
     private: PathBuf,
 }
 
 impl Keys {
-    fn new(folder: &Path, algorithm: Option<&'static SignatureAlgorithm>, number: u8) -> Self {
+    fn new(folder: &Path, algorithm: Option<&'static SignatureAlgorithm>) -> Self {
         let keys = Self {
             public: folder.join("token.pub"),
             private: folder.join("token.key"),
         };
-        keys.generate(algorithm, number);
+        keys.generate(algorithm);
         keys
     }
 
-    /// Writes a new key to the files. `number` makes secrets differ.
-    fn generate(&self, algorithm: Option<&'static SignatureAlgorithm>, number: u8) {
+    /// Writes a new key pair to the files, or a fixed shared secret of 64 bytes if there is no algorithm.
+    fn generate(&self, algorithm: Option<&'static SignatureAlgorithm>) {
         let Some(algorithm) = algorithm else {
-            return replace(&self.private, &[number; 64]);
+            return replace(&self.private, &[1; 64]);
         };
         let pair = if algorithm == &rcgen::PKCS_RSA_SHA256 {
             KeyPair::generate_rsa_for(algorithm, rcgen::RsaKeySize::_2048)
@@ -85,7 +87,8 @@ impl Keys {
     }
 }
 
-/// Creates root, and ann with read and write access to the prefix `a/`.
+/// Creates root, and ann with read and write access to the prefix `a/`, and enables authentication. Each user's
+/// password is its name.
 async fn create_users(server: &Server) {
     let mut auth = AuthClient::new(channel(server.url()));
     for name in ["root", "ann"] {
@@ -155,7 +158,7 @@ async fn put_and_get(server: &Server, token: &str, key: &'static str) -> Result<
     Ok(())
 }
 
-/// Code and text of an error.
+/// The code and the message of a result that must be an error.
 fn code_and_message<T: Debug>(result: Result<T, Status>) -> (Code, String) {
     let status = result.unwrap_err();
     (status.code(), status.message().to_owned())
@@ -183,7 +186,7 @@ async fn cairn_and_etcd_accept_each_others_tokens() {
     let etcdctl = tool("etcdctl");
     for (method, algorithm) in METHODS {
         let folder = tempfile::tempdir().unwrap();
-        let keys = Keys::new(folder.path(), algorithm, 1);
+        let keys = Keys::new(folder.path(), algorithm);
         let flag = keys.flag(method);
         let servers = [Kind::Cairn, Kind::Etcd].map(|kind| {
             let folder = folder.path().join(format!("{kind:?}"));
@@ -195,12 +198,13 @@ async fn cairn_and_etcd_accept_each_others_tokens() {
             create_users(server).await;
         }
 
+        // Both servers accept the token of either, and enforce ann's permissions. A JWT has three parts.
         for signer in &servers {
             let token = login(signer, "ann", "ann").await.unwrap();
             assert_eq!(token.split('.').count(), 3, "{method}: {token}");
             for verifier in &servers {
-                let used = put_and_get(verifier, &token, "a/1").await;
-                used.unwrap_or_else(|error| panic!("{method}: {error:?}"));
+                let result = put_and_get(verifier, &token, "a/1").await;
+                result.unwrap_or_else(|error| panic!("{method}: {error:?}"));
                 let denied = (
                     Code::PermissionDenied,
                     "etcdserver: permission denied".to_owned(),
@@ -212,10 +216,10 @@ async fn cairn_and_etcd_accept_each_others_tokens() {
                 );
             }
 
-            // Change one character of the claims.
+            // Change one character of the claims, 20 bytes after the first dot. Both servers refuse that alike.
             let mut tampered = token.into_bytes();
-            let claims = tampered.iter().position(|&c| c == b'.').unwrap() + 20;
-            tampered[claims] ^= 1;
+            let claims_offset = tampered.iter().position(|&c| c == b'.').unwrap() + 20;
+            tampered[claims_offset] ^= 1;
             let tampered = String::from_utf8(tampered).unwrap();
             let [cairn, etcd] = [&servers[0], &servers[1]].map(|server| {
                 let tampered = tampered.clone();
@@ -224,18 +228,19 @@ async fn cairn_and_etcd_accept_each_others_tokens() {
             let cairn = cairn.await;
             let etcd = etcd.await;
             assert_eq!(cairn, etcd, "{method}");
-            assert_eq!(cairn.0, Code::Unauthenticated);
+            let (code, _) = cairn;
+            assert_eq!(code, Code::Unauthenticated);
         }
 
-        // A token is bound to its auth revision.
+        // A token carries the revision of the auth store, so any later change of roles makes it outdated.
         for server in &servers {
             let token = login(server, "ann", "ann").await.unwrap();
-            let root = login(server, "root", "root").await.unwrap();
+            let root_token = login(server, "root", "root").await.unwrap();
             let role = AuthRoleAddRequest {
                 name: "late".to_owned(),
             };
             let mut auth = AuthClient::new(channel(server.url()));
-            auth.role_add(with_token(&root, role)).await.unwrap();
+            auth.role_add(with_token(&root_token, role)).await.unwrap();
             let outdated = (
                 Code::InvalidArgument,
                 "etcdserver: revision of auth store is old".to_owned(),
@@ -245,9 +250,9 @@ async fn cairn_and_etcd_accept_each_others_tokens() {
                 outdated,
                 "{method}"
             );
-            // Go's client asks for a new one by itself.
+            // etcdctl still works with a password, because Go's client gets a new token by itself.
             let etcdctl = Etcdctl::new(&etcdctl, server.url());
-            ok(etcdctl.run(&["put", "a/2", "v", "--user=ann:ann"]));
+            assert_success(etcdctl.run(&["put", "a/2", "v", "--user=ann:ann"]));
         }
     }
 }
@@ -256,11 +261,11 @@ async fn cairn_and_etcd_accept_each_others_tokens() {
 async fn mixed_cluster_accepts_tokens_of_all_members() {
     let folder = tempfile::tempdir().unwrap();
     let algorithm = Some(&rcgen::PKCS_ECDSA_P256_SHA256);
-    let keys = Keys::new(folder.path(), algorithm, 1);
+    let keys = Keys::new(folder.path(), algorithm);
     let flags = vec![keys.flag("ES256"), "--bcrypt-cost=4".to_owned()];
     let members = [(Kind::Etcd, "a"), (Kind::Cairn, "b"), (Kind::Cairn, "c")]
         .map(|(kind, name)| Member::new(kind, name).with_flags(flags.clone()));
-    let servers = Server::found(folder.path(), &members);
+    let servers = Server::start_cluster(folder.path(), &members);
     create_users(&servers[0]).await;
     for signer in &servers {
         let token = retry_until(
@@ -271,13 +276,13 @@ async fn mixed_cluster_accepts_tokens_of_all_members() {
         .await
         .unwrap();
         for verifier in &servers {
-            // This member may lag.
-            let used = retry_until(
+            // Retry, because this member may not have applied the users yet.
+            let accepted = retry_until(
                 "use",
                 async || put_and_get(verifier, &token, "a/1").await,
                 Result::is_ok,
             );
-            used.await.unwrap();
+            accepted.await.unwrap();
         }
     }
 }
@@ -286,14 +291,14 @@ async fn mixed_cluster_accepts_tokens_of_all_members() {
 async fn keys_rotate_without_restart() {
     let folder = tempfile::tempdir().unwrap();
     let algorithm = Some(&rcgen::PKCS_ED25519);
-    let keys = Keys::new(folder.path(), algorithm, 1);
+    let keys = Keys::new(folder.path(), algorithm);
     let flags = [&keys.flag("EdDSA"), "--bcrypt-cost=4"];
     let server = Server::start(Kind::Cairn, folder.path(), &flags);
     create_users(&server).await;
-    let old = login(&server, "ann", "ann").await.unwrap();
-    put_and_get(&server, &old, "a/1").await.unwrap();
+    let old_token = login(&server, "ann", "ann").await.unwrap();
+    put_and_get(&server, &old_token, "a/1").await.unwrap();
 
-    // Keys that do not match are reported and not used.
+    // A private key that does not match the public key is reported and not used.
     let private = std::fs::read(&keys.private).unwrap();
     let other = KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
     replace(&keys.private, other.serialize_pem().as_bytes());
@@ -302,13 +307,14 @@ async fn keys_rotate_without_restart() {
         assert!(began.elapsed() < TIMEOUT, "{}", server.log());
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    put_and_get(&server, &old, "a/1").await.unwrap();
+    put_and_get(&server, &old_token, "a/1").await.unwrap();
     replace(&keys.private, &private);
 
-    keys.generate(algorithm, 2);
+    // With a new key pair, the old token becomes invalid and a new one works.
+    keys.generate(algorithm);
     let refused = retry_until(
         "the old token",
-        async || put_and_get(&server, &old, "a/1").await,
+        async || put_and_get(&server, &old_token, "a/1").await,
         Result::is_err,
     );
     let invalid = (
@@ -316,18 +322,18 @@ async fn keys_rotate_without_restart() {
         "etcdserver: invalid auth token".to_owned(),
     );
     assert_eq!(code_and_message(refused.await), invalid);
-    let new = login(&server, "ann", "ann").await.unwrap();
-    put_and_get(&server, &new, "a/1").await.unwrap();
+    let new_token = login(&server, "ann", "ann").await.unwrap();
+    put_and_get(&server, &new_token, "a/1").await.unwrap();
     assert!(server.log().contains("reloaded the JWT keys"));
-    assert!(!server.log().contains(&new), "a token is in the log");
+    assert!(!server.log().contains(&new_token), "a token is in the log");
 }
 
 #[tokio::test]
 async fn member_without_private_key_only_verifies() {
     let folder = tempfile::tempdir().unwrap();
-    let keys = Keys::new(folder.path(), Some(&rcgen::PKCS_ECDSA_P384_SHA384), 1);
-    let signing = keys.flag("ES384");
-    let checking = format!(
+    let keys = Keys::new(folder.path(), Some(&rcgen::PKCS_ECDSA_P384_SHA384));
+    let signing_flag = keys.flag("ES384");
+    let verify_only_flag = format!(
         "--auth-token=jwt,pub-key={},sign-method=ES384",
         keys.public.display()
     );
@@ -336,30 +342,33 @@ async fn member_without_private_key_only_verifies() {
         let folder = folder.path().join(format!("{kind:?}"));
         std::fs::create_dir(&folder).unwrap();
         let start = |flag: &str| Server::start(kind, &folder, &[flag, "--bcrypt-cost=4"]);
-        let mut server = start(&signing);
+        let mut server = start(&signing_flag);
         create_users(&server).await;
         let token = login(&server, "ann", "ann").await.unwrap();
+        // After a restart with only the public key, the token still works, but a login fails.
         server.stop();
-        let server = start(&checking);
+        let server = start(&verify_only_flag);
         put_and_get(&server, &token, "a/1").await.unwrap();
         refusals.push(code_and_message(login(&server, "ann", "ann").await));
     }
     assert_eq!(refusals[0], refusals[1], "cairn left, etcd right");
-    assert!(refusals[0].1.contains("verify-only key"), "{refusals:?}");
+    let (_, message) = &refusals[0];
+    assert!(message.contains("verify-only key"), "{refusals:?}");
 }
 
 #[test]
 fn unusable_keys_fail_start() {
     let folder = tempfile::tempdir().unwrap();
-    let keys = Keys::new(folder.path(), Some(&rcgen::PKCS_ECDSA_P256_SHA256), 1);
+    let keys = Keys::new(folder.path(), Some(&rcgen::PKCS_ECDSA_P256_SHA256));
     let public = keys.public.display();
     let private = keys.private.display();
-    let other = folder.path().join("other");
-    std::fs::create_dir(&other).unwrap();
-    let other = Keys::new(&other, Some(&rcgen::PKCS_ECDSA_P256_SHA256), 1);
+    let other_folder = folder.path().join("other");
+    std::fs::create_dir(&other_folder).unwrap();
+    let other_keys = Keys::new(&other_folder, Some(&rcgen::PKCS_ECDSA_P256_SHA256));
     let empty = folder.path().join("empty");
     std::fs::write(&empty, "").unwrap();
 
+    // (JWT options, a part of the expected error)
     for (options, expected) in [
         (format!("pub-key={public}"), "sign-method must be one of"),
         (
@@ -377,7 +386,7 @@ fn unusable_keys_fail_start() {
         (
             format!(
                 "pub-key={public},priv-key={},sign-method=ES256",
-                other.private.display()
+                other_keys.private.display()
             ),
             "pub-key and priv-key do not match",
         ),
@@ -399,8 +408,8 @@ fn unusable_keys_fail_start() {
             "--listen-peer-urls=http://127.0.0.1:0".to_owned(),
         ];
         let mut process = Process::cairn(&folder.path().join("log"), &flags, &[]);
-        let ended = process.wait_end();
-        assert!(!ended.success(), "{options}: {ended}");
+        let exit_status = process.wait_for_exit();
+        assert!(!exit_status.success(), "{options}: {exit_status}");
         assert!(
             process.log().contains(expected),
             "{options}: {}",

@@ -31,7 +31,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
-use crate::issue::{OWN_LIFE, Use, sign};
+use crate::issue::{OPERATOR_CERTIFICATE_LIFETIME, Use, sign};
 
 /// Common name of the operator's client certificate. With authentication enabled, etcd treats it as the user `root`.
 pub const ROOT: &str = "root";
@@ -40,13 +40,14 @@ const MAX_PAGE_BYTES: usize = 8 << 20;
 /// Timeout for connecting to a member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The metric with the hash of a member's CA bundle.
-const BUNDLE_METRIC: &str = "cairn_tls_bundle_info{";
+const BUNDLE_METRIC_PREFIX: &str = "cairn_tls_bundle_info{";
 
 /// The connection settings for the members of one cluster. The default is without TLS.
 #[derive(Clone, Debug, Default)]
 pub struct ConnectionSettings {
-    secure: Option<Arc<TlsSettings>>,
-    /// Whether members are called without TLS although some have certificates, while TLS is switched on or off.
+    /// The certificates and host names for TLS; `None` if no member has certificates.
+    tls_settings: Option<Arc<TlsSettings>>,
+    /// Whether members are called without TLS although some have certificates, during a switch to or from TLS.
     use_plaintext: bool,
 }
 
@@ -54,54 +55,69 @@ pub struct ConnectionSettings {
 struct TlsSettings {
     /// Members' DNS names by pod IP.
     hosts: BTreeMap<String, String>,
-    client: Signers,
-    peer: Signers,
+    client: TlsMaterial,
+    peer: TlsMaterial,
 }
 
-/// The sources of the operator's client certificate for one side.
+/// The trusted CAs for the client or the peer port, and the sources of the operator's certificate for that port.
 #[derive(Debug, Default)]
-struct Signers {
+struct TlsMaterial {
     /// The CA bundle, in PEM form.
-    trusted: String,
+    ca_bundle: String,
     /// The newest usable external certificate.
-    external: Option<Pair>,
+    newest_external: Option<Pair>,
     /// An external certificate that all members accept. It is used when the cluster has no CA of its own.
-    accepted: Option<Pair>,
-    current: Option<Issuer>,
-    /// The newest CA. A member that accepts its certificate trusts it.
-    newest: Option<Issuer>,
+    current_external: Option<Pair>,
+    /// The CA that signs now, which all members trust.
+    current_ca: Option<Issuer>,
+    /// The newest CA. Connecting with a certificate of it tests whether a member already trusts it.
+    newest_ca: Option<Issuer>,
 }
 
-impl Signers {
+/// Which of the operator's client certificates to present.
+#[derive(Clone, Copy, Debug)]
+enum Credential {
+    /// The certificate that all members accept, for ordinary requests.
+    Current,
+    /// The newest certificate, to test whether a member has loaded the newest CA bundle.
+    Newest,
+}
+
+impl TlsMaterial {
     fn of(pki: &Pki, side: Side) -> Self {
-        let trusted = pki.bundle(side).unwrap_or_default();
+        let desired_bundle = pki.bundle(side).unwrap_or_default();
         if let Some(external) = pki.external.get(&side) {
-            // Also trust the published CAs: members present their certificates until they get new ones.
-            let published = pki.ca_bundles.as_ref().map(|trust| trust.for_side(side));
+            // Also trust the published CAs, because members keep their old certificates until they get new ones.
+            let published_bundle = pki
+                .ca_bundles
+                .as_ref()
+                .map(|bundles| bundles.for_side(side));
             let own_ca = pki
                 .authority(side)
                 .and_then(|authority| authority.current.clone());
-            // External certificates may change before members can follow. Members then accept only the previous one.
-            let last_accepted = pki
+            // The external certificate may change before members trust its CA. They then accept only the previous one.
+            let saved_certificate = pki
                 .operator_client
                 .as_ref()
                 .filter(|_| side == Side::Client)
-                .and_then(|caller| caller.pair.as_ref());
-            let only_choice = own_ca.is_none().then_some(&external.operator_client);
-            let newest = if external.problem.is_none() {
+                .and_then(|secret| secret.pair.as_ref());
+            // Without a CA of the cluster's own, the external certificate is used even if it has a problem.
+            let last_resort = own_ca.is_none().then_some(&external.operator_client);
+            let newest_usable = if external.problem.is_none() {
                 Some(&external.operator_client)
             } else {
-                last_accepted.or(only_choice)
+                saved_certificate.or(last_resort)
             };
             return Self {
-                trusted: trusted + published.unwrap_or_default(),
-                external: newest.cloned(),
-                accepted: last_accepted
-                    .or(only_choice)
+                ca_bundle: desired_bundle + published_bundle.unwrap_or_default(),
+                newest_external: newest_usable.cloned(),
+                // While the cluster still has its own CA, that CA signs the certificate for ordinary requests.
+                current_external: saved_certificate
+                    .or(last_resort)
                     .filter(|_| own_ca.is_none())
                     .cloned(),
-                current: own_ca.clone(),
-                newest: own_ca,
+                current_ca: own_ca.clone(),
+                newest_ca: own_ca,
             };
         }
 
@@ -111,11 +127,11 @@ impl Signers {
         let current = &authority.current;
         let next = &authority.next;
         Self {
-            trusted,
-            external: None,
-            accepted: None,
-            current: current.as_ref().or(next.as_ref()).cloned(),
-            newest: next.as_ref().or(current.as_ref()).cloned(),
+            ca_bundle: desired_bundle,
+            newest_external: None,
+            current_external: None,
+            current_ca: current.as_ref().or(next.as_ref()).cloned(),
+            newest_ca: next.as_ref().or(current.as_ref()).cloned(),
         }
     }
 }
@@ -132,33 +148,38 @@ impl ConnectionSettings {
             Some((address, names.host(*number)))
         });
         Self {
-            use_plaintext: !names.secure,
+            use_plaintext: !names.uses_tls,
             ..Self::new(hosts.collect(), &observed.pki)
         }
     }
 
     /// Settings for members with certificates. `hosts` has their DNS names by pod IP.
     pub fn new(hosts: BTreeMap<String, String>, pki: &Pki) -> Self {
-        let secure = TlsSettings {
+        let tls_settings = TlsSettings {
             hosts,
-            client: Signers::of(pki, Side::Client),
-            peer: Signers::of(pki, Side::Peer),
+            client: TlsMaterial::of(pki, Side::Client),
+            peer: TlsMaterial::of(pki, Side::Peer),
         };
         Self {
-            secure: Some(Arc::new(secure)),
+            tls_settings: Some(Arc::new(tls_settings)),
             use_plaintext: false,
         }
     }
 
     /// Whether members are called with TLS.
     pub fn is_secure(&self) -> bool {
-        self.secure.is_some() && !self.use_plaintext
+        self.tls_settings.is_some() && !self.use_plaintext
     }
 
-    /// The etcd user that the operator is with authentication: the common name of its client certificate.
+    /// The etcd user as which the operator authenticates: the common name of its client certificate.
     pub fn user(&self) -> String {
-        let signers = self.secure.as_ref().map(|secure| &secure.client);
-        let Some(external) = signers.and_then(|signers| signers.external_pair(false)) else {
+        let material = self
+            .tls_settings
+            .as_ref()
+            .map(|tls_settings| &tls_settings.client);
+        let Some(external) =
+            material.and_then(|material| material.external_pair(Credential::Current))
+        else {
             return ROOT.to_owned();
         };
         let presented = Certificate::read(&external.certificates).into_iter().next();
@@ -168,19 +189,24 @@ impl ConnectionSettings {
     }
 
     /// The name of the CA that signs the operator's certificate for one side: the current CA, or the newest.
-    pub fn issuer(&self, side: Side, newest: bool) -> Option<String> {
-        let signers = self.secure.as_ref()?.signers(side);
-        if let Some(external) = signers.external_pair(newest) {
+    pub fn issuer(&self, side: Side, newest_ca: bool) -> Option<String> {
+        let material = self.tls_settings.as_ref()?.material(side);
+        let credential = if newest_ca {
+            Credential::Newest
+        } else {
+            Credential::Current
+        };
+        if let Some(external) = material.external_pair(credential) {
             let presented = Certificate::read(&external.certificates).into_iter().next();
             return presented.map(|presented| presented.issuer);
         }
-        let issuer = signers.issuer(newest)?;
+        let issuer = material.issuer(credential)?;
         Some(issuer.certificate.name.clone())
     }
 }
 
 impl TlsSettings {
-    fn signers(&self, side: Side) -> &Signers {
+    fn material(&self, side: Side) -> &TlsMaterial {
         match side {
             Side::Client => &self.client,
             Side::Peer => &self.peer,
@@ -188,21 +214,20 @@ impl TlsSettings {
     }
 }
 
-impl Signers {
+impl TlsMaterial {
     /// The external certificate to present, if any.
-    fn external_pair(&self, newest: bool) -> Option<&Pair> {
-        if newest {
-            self.external.as_ref()
-        } else {
-            self.accepted.as_ref()
+    fn external_pair(&self, credential: Credential) -> Option<&Pair> {
+        match credential {
+            Credential::Current => self.current_external.as_ref(),
+            Credential::Newest => self.newest_external.as_ref(),
         }
     }
 
-    fn issuer(&self, newest: bool) -> Option<&Issuer> {
-        if newest {
-            self.newest.as_ref()
-        } else {
-            self.current.as_ref()
+    /// The CA that signs the operator's certificate if no external certificate is presented.
+    fn issuer(&self, credential: Credential) -> Option<&Issuer> {
+        match credential {
+            Credential::Current => self.current_ca.as_ref(),
+            Credential::Newest => self.newest_ca.as_ref(),
         }
     }
 }
@@ -234,21 +259,24 @@ impl Default for Ports {
 pub struct Dialer {
     ports: Ports,
     settings: ConnectionSettings,
+    /// TLS configurations with generated certificates, by the fingerprints of the signing CA and the trusted CAs.
     configs: Arc<Mutex<HashMap<String, CachedConfig>>>,
 }
 
+/// A TLS configuration with a generated client certificate.
 #[derive(Clone, Debug)]
 struct CachedConfig {
     config: Arc<ClientConfig>,
-    until: Timestamp,
+    /// When the certificate is replaced: after half of its lifetime.
+    renew_at: Timestamp,
 }
 
 impl CachedConfig {
-    /// Whether it can still be used. One with more time left than a new one was created with a clock that was ahead,
-    /// and members do not accept it yet.
+    /// Whether the certificate can still be used. A renewal time further away than that of a new certificate means
+    /// that the clock was ahead when it was created, so members do not accept it yet.
     fn is_fresh(&self, now: Timestamp) -> bool {
-        let remaining = self.until.duration_since(now);
-        remaining.is_positive() && remaining <= OWN_LIFE / 2
+        let remaining = self.renew_at.duration_since(now);
+        remaining.is_positive() && remaining <= OPERATOR_CERTIFICATE_LIFETIME / 2
     }
 }
 
@@ -273,42 +301,52 @@ impl Dialer {
     /// The TLS client configuration for one side. A generated certificate is renewed after half of its lifetime.
     fn config(
         &self,
-        secure: &TlsSettings,
+        tls_settings: &TlsSettings,
         side: Side,
-        newest: bool,
+        credential: Credential,
     ) -> Result<Arc<ClientConfig>, String> {
-        let signers = secure.signers(side);
-        if let Some(Pair { certificates, key }) = signers.external_pair(newest) {
-            let config = tls::client_config(&signers.trusted, certificates, &key.0);
+        let material = tls_settings.material(side);
+        if let Some(Pair { certificates, key }) = material.external_pair(credential) {
+            let config = tls::client_config(&material.ca_bundle, certificates, &key.0);
             return config.map_err(|error| error.to_string());
         }
-        let Some(issuer) = signers.issuer(newest) else {
+        let Some(issuer) = material.issuer(credential) else {
             return Err("no CA is available to sign the operator's client certificate".to_owned());
         };
 
         let now = Timestamp::now();
-        // CA names are unique.
-        let fingerprints: Vec<String> = Certificate::read(&signers.trusted)
+        // A cached configuration is valid only for the same signing CA and the same trusted CAs.
+        let fingerprints: Vec<String> = Certificate::read(&material.ca_bundle)
             .into_iter()
-            .map(|trusted| trusted.sha256())
+            .map(|ca_bundle| ca_bundle.sha256())
             .collect();
-        let key = format!("{} {}", issuer.certificate.sha256(), fingerprints.join(" "));
+        let cache_key = format!("{} {}", issuer.certificate.sha256(), fingerprints.join(" "));
         let mut configs = self.configs.lock();
         configs.retain(|_, cached| cached.is_fresh(now));
-        if let Some(cached) = configs.get(&key) {
+        if let Some(cached) = configs.get(&cache_key) {
             return Ok(Arc::clone(&cached.config));
         }
 
-        let issued = sign(issuer, ROOT, &BTreeSet::new(), Use::Client, now, OWN_LIFE)
+        let no_hosts = BTreeSet::new();
+        let issued = sign(
+            issuer,
+            ROOT,
+            &no_hosts,
+            Use::Client,
+            now,
+            OPERATOR_CERTIFICATE_LIFETIME,
+        )
+        .map_err(|error| error.to_string())?;
+        let config = tls::client_config(&material.ca_bundle, &issued.certificate, &issued.key)
             .map_err(|error| error.to_string())?;
-        let config = tls::client_config(&signers.trusted, &issued.certificate, &issued.key)
-            .map_err(|error| error.to_string())?;
-        let until = now.checked_add(OWN_LIFE / 2).unwrap_or(now);
-        let new = CachedConfig {
+        let renew_at = now
+            .checked_add(OPERATOR_CERTIFICATE_LIFETIME / 2)
+            .unwrap_or(now);
+        let cached = CachedConfig {
             config: Arc::clone(&config),
-            until,
+            renew_at,
         };
-        configs.insert(key, new);
+        configs.insert(cache_key, cached);
         Ok(config)
     }
 
@@ -316,8 +354,9 @@ impl Dialer {
     ///
     /// # Errors
     /// The connection failed. The message is one line and includes the address.
-    pub async fn channel(&self, address: &str, limit: Duration) -> Result<Channel, String> {
-        let failed = |error: String| format!("{address}: {error}");
+    pub async fn channel(&self, address: &str, timeout: Duration) -> Result<Channel, String> {
+        let prefix_with_address = |error: String| format!("{address}: {error}");
+        // An IPv6 address needs brackets in a URL.
         let host = if address.contains(':') {
             format!("[{address}]")
         } else {
@@ -325,19 +364,24 @@ impl Dialer {
         };
         let port = self.ports.client;
         let endpoint = Endpoint::from_shared(format!("http://{host}:{port}"))
-            .map_err(|error| failed(error.to_string()))?
+            .map_err(|error| prefix_with_address(error.to_string()))?
             .connect_timeout(CONNECT_TIMEOUT)
-            .timeout(limit);
+            .timeout(timeout);
 
-        let secure = self.settings.secure.as_ref();
-        let Some(secure) = secure.filter(|_| self.settings.is_secure()) else {
+        // During a switch to or from TLS, the settings exist although members are called in plaintext.
+        let tls_settings = self.settings.tls_settings.as_ref();
+        let Some(tls_settings) = tls_settings.filter(|_| self.settings.is_secure()) else {
             let connected = endpoint.connect().await;
-            return connected.map_err(|error| failed(format!("cannot connect: {error}")));
+            return connected
+                .map_err(|error| prefix_with_address(format!("cannot connect: {error}")));
         };
-        let name = secure.host(address).map_err(failed)?;
-        let config = self.config(secure, Side::Client, false).map_err(failed)?;
-        let connected = connect_tls(endpoint, (address.to_owned(), port), name, config).await;
-        connected.map_err(failed)
+        let server_name = tls_settings.host(address).map_err(prefix_with_address)?;
+        let config = self
+            .config(tls_settings, Side::Client, Credential::Current)
+            .map_err(prefix_with_address)?;
+        let connected =
+            connect_tls(endpoint, (address.to_owned(), port), server_name, config).await;
+        connected.map_err(prefix_with_address)
     }
 
     /// Reads a page from the metrics port of a pod.
@@ -345,16 +389,16 @@ impl Dialer {
         &self,
         address: &str,
         path: &str,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<String, String> {
-        with_timeout(limit, async {
+        with_timeout(timeout, async {
             fetch_page(connect(address, self.ports.metrics).await?, address, path).await
         })
         .await
     }
 
     /// Fetches the hashes of a member's CA bundles from its metrics. Fetches the hashes of its certificates by
-    /// connecting with a client certificate of the newest CA. `limit` applies to each port; a port that does not
+    /// connecting with a client certificate of the newest CA. `timeout` applies to each port; a port that does not
     /// respond has an empty certificate hash.
     ///
     /// # Errors
@@ -362,25 +406,25 @@ impl Dialer {
     pub async fn fetch_certificates(
         &self,
         address: &str,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<PresentedCertificates, String> {
-        let Some(secure) = &self.settings.secure else {
+        let Some(tls_settings) = &self.settings.tls_settings else {
             return Err("the member does not use TLS".to_owned());
         };
-        let page = self.metrics_page(address, "/metrics", limit).await?;
+        let page = self.metrics_page(address, "/metrics", timeout).await?;
         let mut presented = PresentedCertificates {
-            client: bundle_hash(&page, Side::Client),
-            peer: bundle_hash(&page, Side::Peer),
+            client: parse_bundle_hash(&page, Side::Client),
+            peer: parse_bundle_hash(&page, Side::Peer),
         };
         if presented == PresentedCertificates::default() {
             return Err("the member does not report its CA bundles yet".to_owned());
         }
 
         let fetch_hash = async |side: Side, port: u16| {
-            let certificate = self.certificate(secure, address, side, port);
-            with_timeout(limit, certificate).await.unwrap_or_default()
+            let hash = self.fetch_certificate_hash(tls_settings, address, side, port);
+            with_timeout(timeout, hash).await.unwrap_or_default()
         };
-        // Concurrently, because a member that waits for the others serves peers but leaves clients waiting.
+        // Query both ports concurrently: a member that waits for a quorum serves peers, but lets clients time out.
         (presented.client.certificate, presented.peer.certificate) = join(
             fetch_hash(Side::Client, self.ports.client),
             fetch_hash(Side::Peer, self.ports.peer),
@@ -396,14 +440,14 @@ impl Dialer {
     pub async fn fetch_clients(
         &self,
         address: &str,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Vec<Client>, String> {
-        let Some(secure) = &self.settings.secure else {
+        let Some(tls_settings) = &self.settings.tls_settings else {
             return Err("the member does not use TLS".to_owned());
         };
-        let name = secure.host(address)?;
-        let config = self.config(secure, Side::Client, false)?;
-        with_timeout(limit, async {
+        let name = tls_settings.host(address)?;
+        let config = self.config(tls_settings, Side::Client, Credential::Current)?;
+        with_timeout(timeout, async {
             let stream = connect(address, self.ports.client).await?;
             let local_address = stream.local_addr().map_err(|error| error.to_string())?;
             let host = name.to_str().into_owned();
@@ -424,35 +468,35 @@ impl Dialer {
         .await
     }
 
-    /// The hash of the certificate that a port presents. A request is sent first, because only a response proves that
-    /// the member accepted our certificate.
-    async fn certificate(
+    /// The hash of the certificate that a port presents, if the member accepts the operator's newest certificate.
+    async fn fetch_certificate_hash(
         &self,
-        secure: &TlsSettings,
+        tls_settings: &TlsSettings,
         address: &str,
         side: Side,
         port: u16,
     ) -> Result<String, String> {
-        let name = secure.host(address)?;
-        let config = self.config(secure, side, true)?;
+        let name = tls_settings.host(address)?;
+        let config = self.config(tls_settings, side, Credential::Newest)?;
         let stream = connect(address, port).await?;
         let host = name.to_str().into_owned();
         let stream = tls::with_go_errors(TlsConnector::from(config).connect(name, stream))
             .await
             .map_err(|error| error.to_string())?;
-        let presented = stream
-            .get_ref()
-            .1
+        let (_, session) = stream.get_ref();
+        let presented = session
             .peer_certificates()
             .and_then(<[_]>::first)
             .and_then(Certificate::from_der)
             .ok_or("the member presents no certificate")?;
+        // Only a response proves that the member accepted the operator's certificate. Its content does not matter.
         fetch_page(stream, &host, "/version").await?;
         Ok(presented.sha256())
     }
 }
 
 impl TlsSettings {
+    /// The DNS name that the certificate of the member with this pod IP must be valid for.
     fn host(&self, address: &str) -> Result<ServerName<'static>, String> {
         let host = self
             .hosts
@@ -464,10 +508,10 @@ impl TlsSettings {
 }
 
 async fn with_timeout<T>(
-    limit: Duration,
+    timeout: Duration,
     call: impl Future<Output = Result<T, String>>,
 ) -> Result<T, String> {
-    let response = tokio::time::timeout(limit, call).await;
+    let response = tokio::time::timeout(timeout, call).await;
     response.unwrap_or_else(|_| Err("no answer in time".to_owned()))
 }
 
@@ -482,17 +526,17 @@ async fn fetch_page<S>(stream: S, host: &str, path: &str) -> Result<String, Stri
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let failed = |error: hyper::Error| error.to_string();
+    let describe_error = |error: hyper::Error| error.to_string();
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
         .await
-        .map_err(failed)?;
+        .map_err(describe_error)?;
     let request = Request::get(path)
         .header(HOST, host)
         .body(Empty::<&[u8]>::new())
         .map_err(|error| error.to_string())?;
 
     let response = async {
-        let response = sender.send_request(request).await.map_err(failed)?;
+        let response = sender.send_request(request).await.map_err(describe_error)?;
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_PAGE_BYTES)
             .collect()
@@ -506,7 +550,8 @@ where
         }
     };
 
-    // When the connection ends, the response future completes too, with its own result.
+    // The connection must be polled for the request to progress. It never wins the `select!`: if it ends early, the
+    // response future completes with its own result.
     let connection = async {
         let _ = connection.await;
         std::future::pending::<()>().await;
@@ -517,14 +562,17 @@ where
     }
 }
 
-/// Extracts the hash of one side's CA bundle from a metrics page.
-fn bundle_hash(page: &str, side: Side) -> Port {
+/// Extracts the hash of the client or peer CA bundle from a metrics page. The caller fills in the certificate hash.
+fn parse_bundle_hash(page: &str, side: Side) -> Port {
     let listener = format!("listener=\"{}\"", side.name());
     let mut lines = page
         .lines()
-        .filter_map(|line| line.strip_prefix(BUNDLE_METRIC));
+        .filter_map(|line| line.strip_prefix(BUNDLE_METRIC_PREFIX));
     let line = lines.find(|labels| labels.contains(&listener));
-    let hash = line.and_then(|labels| labels.split_once("sha256=\"")?.1.split('"').next());
+    let hash = line.and_then(|labels| {
+        let (_, hash_and_rest) = labels.split_once("sha256=\"")?;
+        hash_and_rest.split('"').next()
+    });
     Port {
         certificate: String::new(),
         bundle: hash.unwrap_or_default().to_owned(),
@@ -541,7 +589,8 @@ pub async fn connect_tls(
     name: ServerName<'static>,
     config: Arc<ClientConfig>,
 ) -> Result<Channel, String> {
-    let origin: Uri = format!("https://{}:{}", name.to_str(), address.1)
+    let (_, port) = address;
+    let origin: Uri = format!("https://{}:{port}", name.to_str())
         .parse()
         .map_err(|error| format!("{error}"))?;
     let connect = move |_: Uri| {
@@ -557,6 +606,7 @@ pub async fn connect_tls(
     connected.map_err(|error| format!("cannot connect: {}", root_cause(&error)))
 }
 
+/// Opens a TCP connection and completes a TLS handshake for HTTP/2, within [`CONNECT_TIMEOUT`].
 async fn handshake(
     address: (String, u16),
     name: ServerName<'static>,

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::SystemTime};
 use jiff::{SignedDuration, Timestamp};
 use planner::{
     names::Side,
-    pki::{Issuer, LEAF_LIFE},
+    pki::{Issuer, LEAF_LIFETIME},
 };
 use rand::random;
 use rcgen::{
@@ -14,9 +14,9 @@ use rcgen::{
 };
 
 /// The lifetime of a CA.
-pub const AUTHORITY_LIFE: SignedDuration = SignedDuration::from_hours(10 * 365 * 24);
+pub const CA_LIFETIME: SignedDuration = SignedDuration::from_hours(10 * 365 * 24);
 /// The lifetime of the operator's own certificates, which never leave its memory.
-pub const OWN_LIFE: SignedDuration = SignedDuration::from_hours(1);
+pub const OPERATOR_CERTIFICATE_LIFETIME: SignedDuration = SignedDuration::from_hours(1);
 /// Certificates are backdated by this much, for clocks that are behind.
 const BACKDATE: SignedDuration = SignedDuration::from_mins(10);
 
@@ -43,11 +43,11 @@ pub enum CertificateRequest<'a> {
     Leaf {
         /// The signing CA.
         issuer: &'a Issuer,
-        /// Its common name.
+        /// The common name of the new certificate.
         name: &'a str,
         /// The host names and IP addresses that it is valid for.
         hosts: &'a BTreeSet<String>,
-        /// Its extended key usage.
+        /// The extended key usage of the new certificate.
         r#use: Use,
     },
 }
@@ -59,7 +59,7 @@ pub type IssueFn = Box<
         + Sync,
 >;
 
-/// Generates a CA, or a certificate that is valid for [`LEAF_LIFE`].
+/// Generates a CA, or a certificate that is valid for [`LEAF_LIFETIME`].
 ///
 /// # Errors
 /// A host is neither a DNS name nor an IP address, or the cryptographic library fails.
@@ -74,7 +74,7 @@ pub fn issue_certificate(
             name,
             hosts,
             r#use,
-        } => sign(issuer, name, hosts, r#use, now, LEAF_LIFE),
+        } => sign(issuer, name, hosts, r#use, now, LEAF_LIFETIME),
     }
 }
 
@@ -97,17 +97,17 @@ fn distinguished_name(name: &str) -> DistinguishedName {
     names
 }
 
-fn set_validity(params: &mut CertificateParams, now: Timestamp, until: Timestamp) {
+fn set_validity(params: &mut CertificateParams, now: Timestamp, not_after: Timestamp) {
     let from = now.checked_sub(BACKDATE).unwrap_or(now);
     params.not_before = SystemTime::from(from).into();
-    params.not_after = SystemTime::from(until).into();
+    params.not_after = SystemTime::from(not_after).into();
 }
 
-fn saturating_add(now: Timestamp, life: SignedDuration) -> Timestamp {
-    now.checked_add(life).unwrap_or(Timestamp::MAX)
+fn saturating_add(now: Timestamp, lifetime: SignedDuration) -> Timestamp {
+    now.checked_add(lifetime).unwrap_or(Timestamp::MAX)
 }
 
-/// Generates a CA with a unique name.
+/// Generates the CA for the client or the peer port, with a unique name.
 ///
 /// # Errors
 /// The cryptographic library fails.
@@ -116,7 +116,8 @@ pub fn authority(side: Side, now: Timestamp) -> Result<IssuedCertificate, IssueE
     let mut params = CertificateParams::default();
     params.distinguished_name =
         distinguished_name(&format!("{} CA {:016x}", side.name(), random::<u64>()));
-    set_validity(&mut params, now, saturating_add(now, AUTHORITY_LIFE));
+    set_validity(&mut params, now, saturating_add(now, CA_LIFETIME));
+    // A path length of 0: the CA signs only leaf certificates, no other CAs.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let certificate = params.self_signed(&key).map_err(certificate_error)?;
@@ -136,13 +137,13 @@ pub fn sign(
     hosts: &BTreeSet<String>,
     r#use: Use,
     now: Timestamp,
-    life: SignedDuration,
+    lifetime: SignedDuration,
 ) -> Result<IssuedCertificate, IssueError> {
     let hosts: Vec<String> = hosts.iter().cloned().collect();
     let mut params = CertificateParams::new(hosts).map_err(certificate_error)?;
     params.distinguished_name = distinguished_name(name);
-    let until = saturating_add(now, life).min(issuer.certificate.until);
-    set_validity(&mut params, now, until);
+    let not_after = saturating_add(now, lifetime).min(issuer.certificate.until);
+    set_validity(&mut params, now, not_after);
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -152,6 +153,7 @@ pub fn sign(
             .push(ExtendedKeyUsagePurpose::ServerAuth);
     }
 
+    // To sign, rcgen needs only the CA's name and key, so the issuer is rebuilt from these.
     let ca_key = KeyPair::from_pem(&issuer.key.0).map_err(certificate_error)?;
     let mut ca_params = CertificateParams::default();
     ca_params.distinguished_name = distinguished_name(&issuer.certificate.name);

@@ -12,11 +12,13 @@ use crate::{message::ConditionReason, observed::Observed};
 
 use self::restored::is_access_applied;
 
-/// Whether the members' reconciliation must not report the cluster as ready yet, and why.
+/// Why the cluster must not be reported as ready yet: its users, roles or access settings are still being applied.
+/// `None` if nothing is pending.
 pub(crate) fn pending_access(cluster: &Observed) -> Option<ConditionReason> {
     let access = cluster.status.access.as_ref();
-    let was_applied = access.is_some_and(|access| access.cluster_id.is_some());
-    if was_applied && !is_access_applied(cluster, cluster.status.cluster_id.as_ref()) {
+    // A restore changes the cluster ID, so users and roles must be applied again.
+    let was_ever_applied = access.is_some_and(|access| access.cluster_id.is_some());
+    if was_ever_applied && !is_access_applied(cluster, cluster.status.cluster_id.as_ref()) {
         let message = "users and roles are not applied to the restored data yet: see the conditions of the EtcdUsers \
                        and EtcdRoles";
         return Some(ConditionReason::new("AccessNotReady", message));
@@ -25,6 +27,7 @@ pub(crate) fn pending_access(cluster: &Observed) -> Option<ConditionReason> {
         return None;
     }
     let message = match cluster.status.condition(ACCESS_READY) {
+        // The reason NotManaged is left over from a spec without these settings.
         Some(ready) if ready.status == "True" && ready.reason != "NotManaged" => return None,
         Some(ready) if ready.reason == "ClusterPaused" => return None,
         Some(ready) if ready.status != "True" => &ready.message,
@@ -33,7 +36,7 @@ pub(crate) fn pending_access(cluster: &Observed) -> Option<ConditionReason> {
     Some(ConditionReason::new("AccessNotReady", message))
 }
 
-/// Whether a cluster has settings to apply, or left-overs of earlier ones.
+/// Whether a cluster has access settings to apply, or had some earlier that may still need to be cleaned up.
 pub fn has_settings(spec: &EtcdClusterSpec, status: &EtcdClusterStatus) -> bool {
     spec.auth.is_some() || spec.needs_access_files() || status.condition(ACCESS_READY).is_some()
 }

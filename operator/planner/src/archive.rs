@@ -34,7 +34,7 @@ pub enum Store {
 impl Location {
     /// The archive that a cluster writes to.
     pub fn of_backup(names: &Names, backup: &Backup) -> Self {
-        let claim = backup
+        let pvc_name = backup
             .volume
             .as_ref()
             .and_then(|volume| volume.claim_name.as_ref());
@@ -42,7 +42,7 @@ impl Location {
             names,
             &names.cluster,
             backup.s3.as_ref(),
-            claim,
+            pvc_name,
             backup.encryption_key_secret_ref.as_ref(),
             &backup.former_encryption_key_secret_refs,
         )
@@ -51,35 +51,36 @@ impl Location {
     /// The archive that a new cluster starts from.
     pub fn of_source(names: &Names, source: &BootstrapRestore) -> Self {
         let cluster = source.cluster.as_ref().unwrap_or(&names.cluster);
-        let claim = source.volume.as_ref().map(|volume| &volume.claim_name);
+        let pvc_name = source.volume.as_ref().map(|volume| &volume.claim_name);
         Self::new(
             names,
             cluster,
             source.s3.as_ref(),
-            claim,
+            pvc_name,
             source.encryption_key_secret_ref.as_ref(),
             &source.former_encryption_key_secret_refs,
         )
     }
 
+    /// The archive of `cluster`: in `bucket` if there is one, otherwise on a PVC, by default the archiver's own.
     fn new(
         names: &Names,
         cluster: &str,
         bucket: Option<&Bucket>,
-        claim: Option<&String>,
+        pvc_name: Option<&String>,
         key: Option<&SecretRef>,
         former_keys: &[SecretRef],
     ) -> Self {
         let (store, path) = match bucket {
             Some(bucket) => {
-                let default = || format!("{}/{cluster}", names.namespace);
+                let default_prefix = || format!("{}/{cluster}", names.namespace);
                 (
                     Store::Bucket(Box::new(bucket.clone())),
-                    bucket.prefix.clone().unwrap_or_else(default),
+                    bucket.prefix.clone().unwrap_or_else(default_prefix),
                 )
             }
             None => (
-                Store::Volume(claim.cloned().unwrap_or_else(|| names.archiver())),
+                Store::Volume(pvc_name.cloned().unwrap_or_else(|| names.archiver())),
                 cluster.to_owned(),
             ),
         };
@@ -107,7 +108,7 @@ impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.store {
             Store::Bucket(bucket) => write!(f, "s3://{}/{}", bucket.bucket, self.path),
-            Store::Volume(claim) => write!(f, "PVC {claim}, folder {}", self.path),
+            Store::Volume(pvc_name) => write!(f, "PVC {pvc_name}, folder {}", self.path),
         }
     }
 }

@@ -18,22 +18,23 @@ use crate::{
     archive::Location,
     event::EventType,
     metadata::ObjectVersion,
-    names::BASE,
+    names::BASE_BACKUP_ANNOTATION,
     observed::backups::{Progress, Task},
 };
 
-/// When a task that keeps a new cluster from starting is run again.
+/// The delay before a failed task that blocks the start of a new cluster is run again.
 const RETRY_AFTER: Duration = Duration::from_secs(120);
 
-/// The scheduled base that an EtcdBackup represents; `None` for an on-demand backup.
-pub(crate) fn represented_base(backup: &EtcdBackup) -> Option<&String> {
-    backup.annotations().get(BASE)
+/// The name of the scheduled base backup that an EtcdBackup represents; `None` for an on-demand backup.
+pub(crate) fn scheduled_base_name(backup: &EtcdBackup) -> Option<&String> {
+    backup.annotations().get(BASE_BACKUP_ANNOTATION)
 }
 
-/// The step that deletes a task, so that it runs again; `None` until it ended long enough ago.
+/// The step that deletes the pod of a task, so that it runs again; `None` until [`RETRY_AFTER`] after its end.
 pub(crate) fn retry_task(task: &Task, name: &str, now: Timestamp) -> Option<Step> {
-    let ended = task.pod.since.or(task.pod.created)?;
-    let is_due = !task.pod.deleting && ended.checked_add(RETRY_AFTER).ok()? <= now;
+    // A pod becomes unready when it ends. Its creation time is the fallback if it has no such condition.
+    let ended_at = task.pod.readiness_changed_at.or(task.pod.created)?;
+    let is_due = !task.pod.deleting && ended_at.checked_add(RETRY_AFTER).ok()? <= now;
     is_due.then(|| Step::DeleteTask(name.to_owned(), task.pod.preconditions.clone()))
 }
 
@@ -52,26 +53,26 @@ pub enum Step {
     WriteArchiver,
     /// Delete the archiver.
     DeleteArchiver(ObjectVersion),
-    /// Add or remove the finalizer for the final backup.
+    /// Add (`true`) or remove the finalizer that delays the cluster's deletion until its final backup.
     SetFinalizer(bool),
     /// Create the pod with this name, which finds out whether the archive has a backup.
     CheckArchive(String),
-    /// Create the pod with this name, which takes a base.
+    /// Create the pod with this name, which takes a base backup.
     StartBackup(String),
-    /// Create the pod that restores a moment to a member's PVC.
+    /// Create the pod that restores a point in time to a member's PVC.
     StartRestore {
-        /// The member.
+        /// The number of the member.
         member: i64,
         /// The archive.
         from: Location,
-        /// The moment.
+        /// The point in time to restore.
         to: Moment,
-        /// Whether to keep the users of the newest moment in the archive.
+        /// Whether to keep the newest users in the archive instead of those at that point in time.
         keep_users: bool,
     },
     /// Delete the pod of a task.
     DeleteTask(String, ObjectVersion),
-    /// Create an EtcdBackup with this name, for this scheduled base or as a request.
+    /// Create an EtcdBackup with this name, for the given scheduled base backup. `None` requests a new backup.
     CreateRequest(String, Option<String>),
     /// Delete the EtcdBackup of a scheduled base.
     DeleteRequest(String, ObjectVersion),
@@ -79,7 +80,7 @@ pub enum Step {
     ReportBackup(Box<EtcdBackup>),
     /// Write the status of an EtcdRestore.
     ReportRestore(Box<EtcdRestore>),
-    /// Create the PVC of the member that is restored.
+    /// Create the PVC of the member with this number, into which the backup is restored.
     BeginRestore(i64, Progress),
     /// Record the next phase on that PVC. `None` turns it into an ordinary member PVC.
     AdvanceRestore(i64, ObjectVersion, Option<Progress>),
@@ -136,7 +137,7 @@ impl Step {
                     format!("EtcdRestore {}: {message}", restore.name_any()),
                 ))
             }
-            // Before any old member stops, and also for a new cluster, which has no EtcdRestore.
+            // Warn of an inexact restore before any old member stops. A new cluster has no EtcdRestore to show it on.
             Self::AdvanceRestore(_, _, Some(progress))
                 if progress.phase == RestorePhase::Stopping =>
             {
@@ -148,7 +149,8 @@ impl Step {
 }
 
 /// Why a request for a cluster without backups fails.
-pub const NO_BACKUP: &str = "the cluster has no spec.backup: set it, and create this object again";
+pub const NO_BACKUP_MESSAGE: &str =
+    "the cluster has no spec.backup: set it, and create this object again";
 
 /// An EtcdBackup or an EtcdRestore.
 pub trait Request:

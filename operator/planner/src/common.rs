@@ -1,8 +1,8 @@
 //! `spec.commonLabels` and `spec.commonAnnotations` on the objects of a cluster.
 //!
-//! An object gets them when it is written whole, since admission policies may demand them. After a change of the spec each
-//! object is patched. An annotation lists the keys that came from the spec, so that only these are ever removed. Pods get
-//! them by their templates.
+//! An object gets them whenever it is created or applied, because admission policies may require them. After a change
+//! of the spec, each object is patched. An annotation lists the keys that came from the spec, and only those are
+//! removed when the spec drops them. Pods get them from their templates.
 
 use std::collections::BTreeMap;
 
@@ -20,26 +20,26 @@ use k8s_openapi::{
 use kube::core::ApiResource;
 use serde_json::{Value, json};
 
-use crate::names::{COMMON_KEYS, COMPONENT, Names};
+use crate::names::{COMMON_KEYS_ANNOTATION, COMPONENT, Names};
 
-type Entries = BTreeMap<String, String>;
+type LabelsOrAnnotations = BTreeMap<String, String>;
 
 /// The kinds of objects that are patched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A bootstrap record or a CA bundle.
     ConfigMap,
-    /// That of the members or of the archiver.
+    /// The NetworkPolicy of the members or of the archiver.
     NetworkPolicy,
     /// A PVC of a member or of the archive.
     PersistentVolumeClaim,
-    /// That of the members.
+    /// The PodDisruptionBudget of the members.
     PodDisruptionBudget,
     /// A CA or a certificate.
     Secret,
-    /// That for clients or for peers.
+    /// The client Service or the peer Service.
     Service,
-    /// That of a member.
+    /// The StatefulSet of a member.
     StatefulSet,
 }
 
@@ -57,7 +57,7 @@ impl Kind {
         }
     }
 
-    /// The kind for requests about untyped objects.
+    /// The API resource, for requests with untyped objects.
     pub fn resource(self) -> ApiResource {
         match self {
             Self::ConfigMap => ApiResource::erase::<ConfigMap>(&()),
@@ -85,16 +85,16 @@ pub struct Relabel {
 /// The common labels and annotations of one object.
 #[derive(Debug)]
 pub struct Common {
-    pub(crate) labels: Entries,
-    pub(crate) annotations: Entries,
+    pub(crate) labels: LabelsOrAnnotations,
+    pub(crate) annotations: LabelsOrAnnotations,
 }
 
 impl Common {
-    /// Without the keys that the operator sets itself.
+    /// The common labels and annotations of the spec, without the keys that the operator sets itself.
     pub fn of(spec: &EtcdClusterSpec, names: &Names) -> Self {
         let operator_labels = names.labels();
         let prefix = format!("{}/", crds::GROUP);
-        let without_reserved = |entries: &Entries| {
+        let without_reserved = |entries: &LabelsOrAnnotations| {
             let mut entries = entries.clone();
             entries.retain(|key, _| {
                 !key.starts_with(&prefix) && key != COMPONENT && !operator_labels.contains_key(key)
@@ -107,7 +107,7 @@ impl Common {
         }
     }
 
-    /// The same for an object that exists. The client Service has keys of its own, which take precedence.
+    /// Like [`Self::of`], for one existing object. The client Service omits keys that `spec.services.client` sets.
     pub fn of_object(spec: &EtcdClusterSpec, names: &Names, kind: Kind, name: &str) -> Self {
         let mut common = Self::of(spec, names);
         if kind == Kind::Service && name == names.client_service() {
@@ -122,8 +122,8 @@ impl Common {
         common
     }
 
-    /// The value of the annotation that lists the keys; `None` without any.
-    fn list_keys(&self) -> Option<String> {
+    /// The value of the annotation that lists the keys, as JSON: `[label keys, annotation keys]`. `None` without keys.
+    fn key_list_annotation(&self) -> Option<String> {
         let keys =
             [&self.labels, &self.annotations].map(|entries| entries.keys().collect::<Vec<_>>());
         keys.iter()
@@ -131,13 +131,13 @@ impl Common {
             .then(|| json!(keys).to_string())
     }
 
-    /// Adds them to an object that is about to be written. Keys that it has stay as they are.
+    /// Adds the labels and annotations to an object that is about to be written. Its existing keys keep their values.
     pub fn add_to(self, metadata: &mut ObjectMeta) {
-        let Some(keys) = self.list_keys() else {
+        let Some(keys) = self.key_list_annotation() else {
             return;
         };
         let annotations = metadata.annotations.get_or_insert_default();
-        annotations.insert(COMMON_KEYS.to_owned(), keys);
+        annotations.insert(COMMON_KEYS_ANNOTATION.to_owned(), keys);
         for (key, value) in self.annotations {
             annotations.entry(key).or_insert(value);
         }
@@ -147,41 +147,50 @@ impl Common {
         }
     }
 
-    /// The merge patch that gives them to an object; `None` if it has them.
+    /// The merge patch that brings an object's common labels and annotations up to date; `None` if they already are.
     pub fn patch_for(&self, metadata: &ObjectMeta) -> Option<Value> {
-        let listed = metadata
+        let key_list = metadata
             .annotations
             .as_ref()
-            .and_then(|annotations| annotations.get(COMMON_KEYS));
-        let [old_labels, mut old_annotations]: [Vec<String>; 2] = listed
+            .and_then(|annotations| annotations.get(COMMON_KEYS_ANNOTATION));
+        let [old_label_keys, mut old_annotation_keys]: [Vec<String>; 2] = key_list
             .and_then(|keys| serde_json::from_str(keys).ok())
             .unwrap_or_default();
-        old_annotations.push(COMMON_KEYS.to_owned());
+        // The annotation with the key list is itself updated, or removed when no key is left.
+        old_annotation_keys.push(COMMON_KEYS_ANNOTATION.to_owned());
         let mut annotations = self.annotations.clone();
-        annotations.extend(self.list_keys().map(|keys| (COMMON_KEYS.to_owned(), keys)));
-        let labels = diff(metadata.labels.as_ref(), &self.labels, old_labels);
-        let annotations = diff(metadata.annotations.as_ref(), &annotations, old_annotations);
+        annotations.extend(
+            self.key_list_annotation()
+                .map(|keys| (COMMON_KEYS_ANNOTATION.to_owned(), keys)),
+        );
+        let labels = diff(metadata.labels.as_ref(), &self.labels, old_label_keys);
+        let annotations = diff(
+            metadata.annotations.as_ref(),
+            &annotations,
+            old_annotation_keys,
+        );
+        // The UID makes the patch fail if the object was recreated meanwhile.
         (!labels.is_empty() || !annotations.is_empty()).then(|| {
             json!({ "metadata": { "uid": metadata.uid, "labels": labels, "annotations": annotations } })
         })
     }
 }
 
-/// Whether an object may need a patch. In most clusters none does, which this finds without an allocation.
+/// Whether an object may need a patch. Most clusters have no common labels, so this check avoids any allocation.
 pub fn is_affected(spec: &EtcdClusterSpec, metadata: &ObjectMeta) -> bool {
-    let mut annotations = metadata.annotations.iter();
-    !spec.common_labels.is_empty()
-        || !spec.common_annotations.is_empty()
-        || annotations.any(|annotations| annotations.contains_key(COMMON_KEYS))
+    let annotations = metadata.annotations.as_ref();
+    let has_key_list =
+        annotations.is_some_and(|annotations| annotations.contains_key(COMMON_KEYS_ANNOTATION));
+    !spec.common_labels.is_empty() || !spec.common_annotations.is_empty() || has_key_list
 }
 
-/// The entries to set, and with `None` those of `old` to remove.
+/// The entries of a merge patch: the desired values that `actual` lacks, and `None` for each of `old_keys` to remove.
 fn diff(
-    actual: Option<&Entries>,
-    desired: &Entries,
-    old: Vec<String>,
+    actual: Option<&LabelsOrAnnotations>,
+    desired: &LabelsOrAnnotations,
+    old_keys: Vec<String>,
 ) -> BTreeMap<String, Option<String>> {
-    let mut changes: BTreeMap<_, _> = old.into_iter().map(|key| (key, None)).collect();
+    let mut changes: BTreeMap<_, _> = old_keys.into_iter().map(|key| (key, None)).collect();
     changes.extend(
         desired
             .iter()
@@ -195,32 +204,36 @@ fn diff(
 mod tests {
     use super::*;
 
-    fn common(labels: &[(&str, &str)]) -> Common {
+    fn with_labels(labels: &[(&str, &str)]) -> Common {
         Common {
             labels: labels
                 .iter()
                 .map(|(key, value)| (key.to_string(), value.to_string()))
                 .collect(),
-            annotations: Entries::new(),
+            annotations: LabelsOrAnnotations::new(),
         }
     }
 
     #[test]
     fn only_keys_that_came_from_the_spec_are_removed() {
         let mut metadata = ObjectMeta {
-            labels: Some(common(&[("theirs", "1")]).labels),
+            labels: Some(with_labels(&[("theirs", "1")]).labels),
             ..ObjectMeta::default()
         };
-        assert_eq!(common(&[]).patch_for(&metadata), None);
-        common(&[("a", "1"), ("b", "1")]).add_to(&mut metadata);
-        assert_eq!(common(&[("a", "1"), ("b", "1")]).patch_for(&metadata), None);
-        let patch = common(&[("a", "2")]).patch_for(&metadata).unwrap();
+        assert_eq!(with_labels(&[]).patch_for(&metadata), None);
+        with_labels(&[("a", "1"), ("b", "1")]).add_to(&mut metadata);
+        assert_eq!(
+            with_labels(&[("a", "1"), ("b", "1")]).patch_for(&metadata),
+            None
+        );
+        // The spec changes `a` and drops `b`. No patch touches the label `theirs`.
+        let patch = with_labels(&[("a", "2")]).patch_for(&metadata).unwrap();
         assert_eq!(patch["metadata"]["labels"], json!({ "a": "2", "b": null }));
-        let patch = common(&[]).patch_for(&metadata).unwrap();
+        let patch = with_labels(&[]).patch_for(&metadata).unwrap();
         assert_eq!(patch["metadata"]["labels"], json!({ "a": null, "b": null }));
         assert_eq!(
             patch["metadata"]["annotations"],
-            json!({ COMMON_KEYS: null })
+            json!({ COMMON_KEYS_ANNOTATION: null })
         );
     }
 }

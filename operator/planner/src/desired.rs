@@ -31,24 +31,24 @@ use crate::{
     Settings,
     common::Common,
     names::{
-        CLASS, CLIENT_PORT, DESIRED_HASH, IDENTITY, MEMBER, METRICS_PORT, Names, PEER_PORT,
-        RESTART, SERVING, SIZE, SPEC_HASH, TEMPLATE_HASH, TLS_MODE_ANNOTATION, TlsMode, VERSION,
-        VOLUME_UID, WAL_VOLUME,
+        CLASS_ANNOTATION, CLIENT_PORT, DESIRED_HASH_ANNOTATION, IDENTITY_ANNOTATION, MEMBER,
+        METRICS_PORT, Names, PEER_PORT, RESTART, SERVING_LABEL, SIZE_ANNOTATION, SPEC_HASH,
+        TEMPLATE_HASH, TLS_MODE_ANNOTATION, TlsMode, VERSION, VOLUME_UID, WAL_VOLUME,
     },
 };
 
 /// The user and group that the server runs as.
 const SERVER_UID: i64 = 65532;
-/// Mount path of the PVC. The data directory is a subdirectory, because the file system has entries of its own there.
-const VOLUME: &str = "/var/lib/cairn";
+/// Mount path of the PVC. The data directory is a subdirectory, because the root may contain `lost+found`.
+const DATA_MOUNT_PATH: &str = "/var/lib/cairn";
 /// Maximum number of learners in a cluster. All members need the same value, or they would decide the same request
 /// differently.
 pub const MAX_LEARNERS: usize = 2;
 /// Size limit of the volume with the marker files of used bootstrap records.
-const MARKS_SIZE: &str = "4Mi";
-/// Flags for corruption checks. Members compare hashes after each compaction. There may be no compaction, so they also
-/// compare periodically, but only every few hours, because that reads all keys. The initial check stays off: a healthy
-/// member would not start beside a corrupt one, and both would be down.
+const MARKER_VOLUME_SIZE: &str = "4Mi";
+/// Flags for corruption checks. Members compare hashes after each compaction. A cluster might never compact, so they
+/// also compare periodically, but only every few hours, because that reads all keys. The initial check stays off: a
+/// healthy member would refuse to start beside a corrupt one, and both would be down.
 const CORRUPTION_CHECK_FLAGS: [(&str, &str); 2] = [
     ("feature-gates", "CompactHashCheck=true"),
     ("corrupt-check-time", "4h"),
@@ -80,7 +80,7 @@ pub struct Desired<'a> {
     pub spec: &'a EtcdClusterSpec,
     /// The server version that is recorded in the status.
     pub version: &'a str,
-    /// The latest restart request.
+    /// The value of the restart annotation.
     pub restart: Option<&'a str>,
     /// The resource requests of the server's container that are recorded in the status.
     pub requests: Option<&'a Requests>,
@@ -91,13 +91,16 @@ pub struct Desired<'a> {
 /// Resource requests of a container, by resource name.
 pub type Requests = BTreeMap<String, Quantity>;
 
-/// The resource requests of members when `spec.pod.resources` is unset: those recorded in the status. A status without
-/// a version is new or was lost. Then the requests of existing StatefulSets are kept, so that no member restarts.
-pub fn resource_requests(status: &EtcdClusterStatus, sets: &[&StatefulSet]) -> Option<Requests> {
+/// The resource requests of members when `spec.pod.resources` is unset. If the status has a version, it has them too.
+/// Otherwise the status is new or was lost, and existing StatefulSets keep their requests, so no member restarts.
+pub fn resource_requests(
+    status: &EtcdClusterStatus,
+    stateful_sets: &[&StatefulSet],
+) -> Option<Requests> {
     if status.version.is_some() {
         return status.requests.clone();
     }
-    let Some(set) = sets.first() else {
+    let Some(set) = stateful_sets.first() else {
         let default = DEFAULT_REQUESTS
             .into_iter()
             .map(|(name, amount)| (name.to_owned(), Quantity(amount.to_owned())));
@@ -116,36 +119,36 @@ pub struct TemplateId {
     pub full_hash: String,
     /// Version of the server.
     pub version: String,
-    /// The latest restart request.
+    /// The value of the restart annotation.
     pub restart: Option<String>,
-    /// The TLS mode of its ports; `None` for a pod from an older operator.
+    /// The TLS mode of the pod's ports; `None` for a pod from an older operator.
     pub tls_mode: Option<TlsMode>,
 }
 
 impl TemplateId {
     /// Reads it from annotations.
     pub fn read(annotations: Option<&BTreeMap<String, String>>) -> Self {
-        let annotated = |key: &str| annotations.and_then(|all| all.get(key)).cloned();
+        let annotation = |key: &str| annotations.and_then(|all| all.get(key)).cloned();
         Self {
-            spec_hash: annotated(SPEC_HASH).unwrap_or_default(),
-            full_hash: annotated(TEMPLATE_HASH).unwrap_or_default(),
-            version: annotated(VERSION).unwrap_or_default(),
-            restart: annotated(RESTART),
+            spec_hash: annotation(SPEC_HASH).unwrap_or_default(),
+            full_hash: annotation(TEMPLATE_HASH).unwrap_or_default(),
+            version: annotation(VERSION).unwrap_or_default(),
+            restart: annotation(RESTART),
             tls_mode: annotations.and_then(TlsMode::read),
         }
     }
 
     /// The TLS mode of its ports. A pod from an older operator does not record one, and has that of the cluster.
     pub fn effective_tls_mode(&self, names: &Names) -> TlsMode {
-        let of_cluster = if names.secure {
+        let cluster_mode = if names.uses_tls {
             TlsMode::Tls
         } else {
             TlsMode::Plain
         };
-        self.tls_mode.unwrap_or(of_cluster)
+        self.tls_mode.unwrap_or(cluster_mode)
     }
 
-    /// Whether it comes from the first operator version, which did not annotate pods.
+    /// Whether the template comes from the first operator version, which did not annotate pods.
     pub(crate) fn is_from_first_operator(&self) -> bool {
         self.full_hash.is_empty()
     }
@@ -180,9 +183,11 @@ pub fn parse_object<K: DeserializeOwned>(
 pub fn hash(value: &Value) -> String {
     let mut text = String::new();
     write_canonical(value, &mut text);
+    // The first 8 bytes are enough to detect a change.
     hex::encode(&Sha256::digest(text.as_bytes())[..8])
 }
 
+/// Appends a form of `value` with sorted keys and without null fields. It is only hashed, and need not be valid JSON.
 fn write_canonical(value: &Value, text: &mut String) {
     match value {
         Value::Object(fields) => {
@@ -207,11 +212,12 @@ fn write_canonical(value: &Value, text: &mut String) {
             }
             text.push(']');
         }
-        plain => text.push_str(&plain.to_string()),
+        scalar => text.push_str(&scalar.to_string()),
     }
 }
 
-fn value<T: Serialize>(object: &T) -> Value {
+/// Converts an object to JSON.
+fn to_json<T: Serialize>(object: &T) -> Value {
     serde_json::to_value(object).unwrap_or_default()
 }
 
@@ -236,9 +242,9 @@ impl Desired<'_> {
             ..self.spec.pod.clone()
         };
         let spec_hash = hash(&json!({
-            "etcd": value(&self.spec.etcd),
-            "pod": value(&pod),
-            // `spec.image` remains as an empty object after all its fields were unset.
+            "etcd": to_json(&self.spec.etcd),
+            "pod": to_json(&pod),
+            // An empty `spec.image` must hash like an absent one, or unsetting its last field would restart the pods.
             "image": self.spec.image.as_ref().filter(|image| **image != Image::default()),
             "version": self.version,
             "access": Some(self.access_flags()).filter(|flags| !flags.is_empty()),
@@ -253,9 +259,9 @@ impl Desired<'_> {
         }
     }
 
-    /// Hash of the whole spec, for the operation's record.
+    /// Hash of the whole spec, which is recorded in the status with a running operation.
     pub fn spec_hash(&self) -> String {
-        hash(&value(self.spec))
+        hash(&to_json(self.spec))
     }
 
     /// The metadata of an object that the cluster owns.
@@ -264,7 +270,7 @@ impl Desired<'_> {
             "name": name,
             "namespace": self.names.namespace,
             "labels": labels,
-            "ownerReferences": [value(&self.owner())],
+            "ownerReferences": [to_json(&self.owner())],
         })
     }
 
@@ -296,32 +302,32 @@ impl Desired<'_> {
 
     /// The client Service as it is first created. The user's settings are applied afterwards, because a server-side
     /// apply never removes fields that an object was created with.
-    pub fn first_client_service(&self) -> Result<Service, SpecError> {
+    pub fn initial_client_service(&self) -> Result<Service, SpecError> {
         self.service(&ClientService::default())
     }
 
-    fn service(&self, client: &ClientService) -> Result<Service, SpecError> {
-        let mut labels = client.labels.clone();
+    fn service(&self, settings: &ClientService) -> Result<Service, SpecError> {
+        let mut labels = settings.labels.clone();
         labels.extend(self.names.labels());
         let mut metadata = self.metadata(self.names.client_service(), &labels);
-        metadata["annotations"] = value(&client.annotations);
+        metadata["annotations"] = to_json(&settings.annotations);
         let mut service = json!({
             "metadata": metadata,
             "spec": {
-                "type": client.r#type.as_str(),
+                "type": settings.r#type.as_str(),
                 "selector": self.names.serving_selector(),
                 "ports": [port("client", CLIENT_PORT)],
-                "loadBalancerClass": client.load_balancer_class,
-                "loadBalancerSourceRanges": Some(&client.load_balancer_source_ranges).filter(|ranges| !ranges.is_empty()),
-                "externalTrafficPolicy": client.external_traffic_policy,
+                "loadBalancerClass": settings.load_balancer_class,
+                "loadBalancerSourceRanges": Some(&settings.load_balancer_source_ranges).filter(|ranges| !ranges.is_empty()),
+                "externalTrafficPolicy": settings.external_traffic_policy,
             },
         });
         annotate_desired_hash(&mut service);
         parse_object("the client Service", service)
     }
 
-    /// The PodDisruptionBudget. It uses a number, because the disruption controller would take a percentage of each
-    /// StatefulSet.
+    /// The PodDisruptionBudget. `minAvailable` is a number, because the disruption controller would apply a percentage
+    /// to each member's StatefulSet separately.
     pub fn disruption_budget(&self, min_available: i32) -> Result<PodDisruptionBudget, SpecError> {
         let mut budget = json!({
             "metadata": self.metadata(self.names.disruption_budget(), &self.names.labels()),
@@ -338,13 +344,15 @@ impl Desired<'_> {
     /// The ConfigMap with a member's bootstrap record. `resource_version` is that of the ConfigMap that it replaces.
     pub fn record(
         &self,
-        number: i64,
+        member_number: i64,
         record: &Record,
         volume_uid: Option<&str>,
         resource_version: Option<&str>,
     ) -> Result<ConfigMap, SpecError> {
-        let mut metadata =
-            self.metadata(self.names.member(number), &self.names.member_labels(number));
+        let mut metadata = self.metadata(
+            self.names.member(member_number),
+            &self.names.member_labels(member_number),
+        );
         if let Some(uid) = volume_uid {
             metadata["annotations"] = json!({ VOLUME_UID: uid });
         }
@@ -362,40 +370,48 @@ impl Desired<'_> {
     }
 
     /// A member's PVC. It is retained when the cluster is deleted, unless the spec says otherwise.
-    pub fn data_pvc(&self, number: i64) -> Result<PersistentVolumeClaim, SpecError> {
+    pub fn data_pvc(&self, member_number: i64) -> Result<PersistentVolumeClaim, SpecError> {
         let storage = &self.spec.storage;
-        let mut metadata =
-            self.metadata(self.names.member(number), &self.names.member_labels(number));
+        let mut metadata = self.metadata(
+            self.names.member(member_number),
+            &self.names.member_labels(member_number),
+        );
         if storage.retain.on_delete == RetainPolicy::Retain {
             metadata["ownerReferences"] = json!([]);
         }
+        // The data belongs to an earlier EtcdCluster object, whose UID the members keep as their cluster's identity.
         if self.names.identity != self.names.uid {
-            metadata["annotations"][IDENTITY] = json!(self.names.identity);
+            metadata["annotations"][IDENTITY_ANNOTATION] = json!(self.names.identity);
         }
         if storage.wal.is_some() {
-            metadata["annotations"][WAL_VOLUME] = json!(self.names.wal_volume(number));
+            metadata["annotations"][WAL_VOLUME] = json!(self.names.wal_volume(member_number));
         }
         let class = storage.storage_class_name.as_deref();
-        parse_object("the PVC", member_claim(metadata, &storage.size, class))
+        parse_object("the PVC", member_pvc(metadata, &storage.size, class))
     }
 
     /// A member's StatefulSet: one pod on the PVC that the operator created. It has no volume claim templates, which
     /// would give an empty volume to a member that lost its PVC.
     ///
     /// With `serving`, new pods have the label that the client Service selects. With `stopped`, it has zero replicas.
-    pub fn set(&self, number: i64, serving: bool, stopped: bool) -> Result<StatefulSet, SpecError> {
-        let labels = self.names.member_labels(number);
-        let metadata = self.metadata(self.names.member(number), &labels);
+    pub fn set(
+        &self,
+        member_number: i64,
+        serving: bool,
+        stopped: bool,
+    ) -> Result<StatefulSet, SpecError> {
+        let labels = self.names.member_labels(member_number);
+        let metadata = self.metadata(self.names.member(member_number), &labels);
 
         let mut annotations = self.configured_pod_annotations();
         annotations.extend(self.template_id().annotations());
-        let mut pod_labels = self.pod_labels(number);
+        let mut pod_labels = self.pod_labels(member_number);
         if serving {
-            pod_labels.insert(SERVING.to_owned(), "true".to_owned());
+            pod_labels.insert(SERVING_LABEL.to_owned(), "true".to_owned());
         }
 
         let mut selector = self.names.pod_selector();
-        selector.insert(MEMBER.to_owned(), number.to_string());
+        selector.insert(MEMBER.to_owned(), member_number.to_string());
 
         parse_object(
             "the StatefulSet",
@@ -412,7 +428,7 @@ impl Desired<'_> {
                             "labels": pod_labels,
                             "annotations": annotations,
                         },
-                        "spec": self.pod(number),
+                        "spec": self.pod(member_number),
                     },
                 },
             }),
@@ -435,7 +451,8 @@ impl Desired<'_> {
 
     fn pod_labels(&self, number: i64) -> BTreeMap<String, String> {
         let mut labels = self.configured_pod_labels();
-        labels.remove(SERVING);
+        // Only the operator decides which pods the client Service selects.
+        labels.remove(SERVING_LABEL);
         labels.extend(self.names.member_labels(number));
         labels
     }
@@ -456,39 +473,40 @@ impl Desired<'_> {
             },
         });
 
-        let mut set = |key: &str, field: Value| {
+        let mut set_field = |key: &str, field: Value| {
             spec[key] = field;
         };
         if let Some(context) = &pod.security_context {
-            set("securityContext", value(context));
+            set_field("securityContext", to_json(context));
         }
-        if let Some(nodes) = pod
+        if let Some(node_affinity) = pod
             .affinity
             .as_ref()
             .and_then(|affinity| affinity.node_affinity.as_ref())
         {
-            set("affinity", json!({ "nodeAffinity": nodes }));
+            set_field("affinity", json!({ "nodeAffinity": node_affinity }));
         }
         if !pod.node_selector.is_empty() {
-            set("nodeSelector", value(&pod.node_selector));
+            set_field("nodeSelector", to_json(&pod.node_selector));
         }
         if !pod.tolerations.is_empty() {
-            set("tolerations", value(&pod.tolerations));
+            set_field("tolerations", to_json(&pod.tolerations));
         }
         if let Some(class) = &pod.priority_class_name {
-            set("priorityClassName", json!(class));
+            set_field("priorityClassName", json!(class));
         }
         if let Some(account) = &pod.service_account_name {
-            set("serviceAccountName", json!(account));
+            set_field("serviceAccountName", json!(account));
         }
         let image = self.spec.image.clone().unwrap_or_default();
         if !image.pull_secrets.is_empty() {
-            set("imagePullSecrets", value(&image.pull_secrets));
+            set_field("imagePullSecrets", to_json(&image.pull_secrets));
         }
 
         merge_fields(spec, fields)
     }
 
+    /// The pod spec of the member with this number.
     fn pod(&self, number: i64) -> Value {
         let member = self.names.member(number);
         let mut spec = self.pod_with(json!({
@@ -498,11 +516,12 @@ impl Desired<'_> {
             "volumes": [
                 { "name": "data", "persistentVolumeClaim": { "claimName": member } },
                 { "name": "record", "configMap": { "name": member, "optional": true } },
-                { "name": "marks", "emptyDir": { "sizeLimit": MARKS_SIZE } },
+                // The server notes here which bootstrap records it has used.
+                { "name": "marks", "emptyDir": { "sizeLimit": MARKER_VOLUME_SIZE } },
             ],
         }));
         if let Some(affinity) = self.affinity() {
-            spec["affinity"] = value(&affinity);
+            spec["affinity"] = to_json(&affinity);
         }
         if self.names.tls_mode().has_certificates()
             && let Some(volumes) = spec["volumes"].as_array_mut()
@@ -515,8 +534,8 @@ impl Desired<'_> {
         spec
     }
 
-    /// The fields that all containers of the cluster share, extended by `more`.
-    fn container_with(&self, more: Value) -> Value {
+    /// The fields that all containers of the cluster share, extended by `fields`.
+    fn container_with(&self, fields: Value) -> Value {
         let image = self.spec.image.clone().unwrap_or_default();
         let pull_policy = match image.pull_policy {
             PullPolicy::Always => "Always",
@@ -537,11 +556,12 @@ impl Desired<'_> {
             },
         });
         if let Some(context) = &self.spec.pod.container_security_context {
-            container["securityContext"] = value(context);
+            container["securityContext"] = to_json(context);
         }
-        merge_fields(container, more)
+        merge_fields(container, fields)
     }
 
+    /// The server's container in the pod of the member with this number.
     fn container(&self, number: i64) -> Value {
         let probe = |path: &str| json!({ "path": path, "port": "metrics" });
         let mut container = self.container_with(json!({
@@ -577,7 +597,7 @@ impl Desired<'_> {
                 "failureThreshold": 3,
             },
             "volumeMounts": [
-                { "name": "data", "mountPath": VOLUME },
+                { "name": "data", "mountPath": DATA_MOUNT_PATH },
                 // No subPath: the kubelet never refreshes a file that is mounted alone.
                 { "name": "record", "mountPath": "/record", "readOnly": true },
                 { "name": "marks", "mountPath": "/marks" },
@@ -585,7 +605,7 @@ impl Desired<'_> {
         }));
 
         match (&self.spec.pod.resources, self.requests) {
-            (Some(resources), _) => container["resources"] = value(resources),
+            (Some(resources), _) => container["resources"] = to_json(resources),
             (None, Some(requests)) => container["resources"] = json!({ "requests": requests }),
             (None, None) => {}
         }
@@ -613,10 +633,11 @@ impl Desired<'_> {
         }
     }
 
+    /// The server's command line for the member with this number.
     fn arguments(&self, number: i64) -> Vec<String> {
         let names = self.names;
         let tls_mode = names.tls_mode();
-        let listen = |port: i32| {
+        let listen_urls = |port: i32| {
             tls_mode
                 .schemes()
                 .iter()
@@ -626,9 +647,9 @@ impl Desired<'_> {
         };
         let mut arguments = vec![
             format!("--name={}", names.member(number)),
-            format!("--data-dir={VOLUME}/data"),
-            format!("--listen-client-urls={}", listen(CLIENT_PORT)),
-            format!("--listen-peer-urls={}", listen(PEER_PORT)),
+            format!("--data-dir={DATA_MOUNT_PATH}/data"),
+            format!("--listen-client-urls={}", listen_urls(CLIENT_PORT)),
+            format!("--listen-peer-urls={}", listen_urls(PEER_PORT)),
             format!("--listen-metrics-urls=http://0.0.0.0:{METRICS_PORT}"),
             format!("--advertise-client-urls={}", names.client_url(number)),
             format!("--initial-advertise-peer-urls={}", names.peer_url(number)),
@@ -669,8 +690,8 @@ impl Desired<'_> {
                 etcd.max_txn_ops.map(|count| count.to_string()),
             ),
         ];
-        for (flag, number) in numeric_flags {
-            arguments.extend(number.map(|number| format!("--{flag}={number}")));
+        for (flag, setting) in numeric_flags {
+            arguments.extend(setting.map(|setting| format!("--{flag}={setting}")));
         }
 
         if let Some(compaction) = &etcd.auto_compaction {
@@ -682,16 +703,17 @@ impl Desired<'_> {
             arguments.push(format!("--auto-compaction-retention={retention}"));
         }
 
+        // A flag in `spec.etcd.extraArgs` replaces the default corruption check flag of the same name.
         let extra_flags = etcd
             .extra_args
             .iter()
             .map(|arg| (arg.name.as_str(), arg.value.as_str()));
         let is_overridden = |flag: &str| etcd.extra_args.iter().any(|arg| arg.name == flag);
-        let checks = CORRUPTION_CHECK_FLAGS
+        let corruption_check_flags = CORRUPTION_CHECK_FLAGS
             .into_iter()
             .filter(|(flag, _)| !is_overridden(flag));
         arguments.extend(
-            checks
+            corruption_check_flags
                 .chain(extra_flags)
                 .map(|(flag, value)| format!("--{flag}={value}")),
         );
@@ -700,15 +722,15 @@ impl Desired<'_> {
 }
 
 /// A PVC of a member. Its annotations record the size and StorageClass that the spec asked for.
-fn member_claim(mut metadata: Value, size: &Quantity, class: Option<&str>) -> Value {
-    metadata["annotations"][SIZE] = value(size);
+fn member_pvc(mut metadata: Value, size: &Quantity, class: Option<&str>) -> Value {
+    metadata["annotations"][SIZE_ANNOTATION] = to_json(size);
     if let Some(class) = class {
-        metadata["annotations"][CLASS] = json!(class);
+        metadata["annotations"][CLASS_ANNOTATION] = json!(class);
     }
-    json!({ "metadata": metadata, "spec": claim_spec(&value(size), class) })
+    json!({ "metadata": metadata, "spec": pvc_spec(&to_json(size), class) })
 }
 
-fn claim_spec(size: &Value, class: Option<&str>) -> Value {
+fn pvc_spec(size: &Value, class: Option<&str>) -> Value {
     json!({
         "accessModes": ["ReadWriteOnce"],
         "resources": { "requests": { "storage": size } },
@@ -716,26 +738,29 @@ fn claim_spec(size: &Value, class: Option<&str>) -> Value {
     })
 }
 
-fn merge_fields(mut object: Value, more: Value) -> Value {
-    if let (Some(fields), Value::Object(more)) = (object.as_object_mut(), more) {
-        fields.extend(more);
+/// Adds the top-level fields of `extra` to `object`, replacing those with the same key.
+fn merge_fields(mut object: Value, extra: Value) -> Value {
+    if let (Some(fields), Value::Object(extra)) = (object.as_object_mut(), extra) {
+        fields.extend(extra);
     }
     object
 }
 
+/// A Service port that targets the container port of the same name.
 fn port(name: &str, port: i32) -> Value {
     json!({ "name": name, "port": port, "targetPort": name })
 }
 
-/// Annotates an object with the hash of its desired state, so that a label removed from the spec is detected.
+/// Annotates an object with the hash of its desired state. Extra labels are no drift, so only a changed hash shows that
+/// the spec has dropped a label.
 fn annotate_desired_hash(object: &mut Value) {
     let hash = hash(object);
     let annotations = &mut object["metadata"]["annotations"];
     match annotations.as_object_mut() {
         Some(annotations) => {
-            annotations.insert(DESIRED_HASH.to_owned(), json!(hash));
+            annotations.insert(DESIRED_HASH_ANNOTATION.to_owned(), json!(hash));
         }
-        None => *annotations = json!({ DESIRED_HASH: hash }),
+        None => *annotations = json!({ DESIRED_HASH_ANNOTATION: hash }),
     }
 }
 
@@ -745,28 +770,43 @@ const SHARED_LISTS: [&str; 2] = ["/metadata/ownerReferences", "/spec/ports"];
 
 /// Whether an object has all desired fields. Fields that the API server or others added are ignored.
 pub fn has_desired_fields<K: Serialize>(actual: &K, desired: &K) -> bool {
-    let actual = value(actual);
-    let mut desired = value(desired);
+    let actual = to_json(actual);
+    let mut desired = to_json(desired);
+    // A shared list only has to include the desired entries. It is taken out of `desired`, because `has_fields_of` would
+    // also require the same length and order.
     let has_shared_entries = SHARED_LISTS.iter().all(|list| {
-        let desired = desired.pointer_mut(list).map(Value::take);
-        let has_entry = |desired| {
-            let actual = actual.pointer(list).and_then(Value::as_array);
-            actual.is_some_and(|actual| actual.iter().any(|actual| contains(actual, desired)))
+        let desired_list = desired.pointer_mut(list).map(Value::take);
+        let has_entry = |desired_entry| {
+            let actual_entries = actual.pointer(list).and_then(Value::as_array);
+            actual_entries.is_some_and(|entries| {
+                entries
+                    .iter()
+                    .any(|entry| has_fields_of(entry, desired_entry))
+            })
         };
-        let desired = desired.as_ref().and_then(Value::as_array);
-        desired.into_iter().flatten().all(has_entry)
+        let desired_entries = desired_list.as_ref().and_then(Value::as_array);
+        desired_entries.into_iter().flatten().all(has_entry)
     });
-    has_shared_entries && contains(&actual, &desired)
+    has_shared_entries && has_fields_of(&actual, &desired)
 }
 
-fn contains(actual: &Value, desired: &Value) -> bool {
+/// Whether `actual` has everything in `desired`. Objects may have extra fields; arrays must match item by item.
+fn has_fields_of(actual: &Value, desired: &Value) -> bool {
     match (actual, desired) {
-        (Value::Object(actual), Value::Object(desired)) => desired.iter().all(|(key, desired)| {
-            let actual = actual.get(key).filter(|_| !desired.is_null());
-            actual.map_or_else(|| is_empty(desired), |actual| contains(actual, desired))
-        }),
+        (Value::Object(actual), Value::Object(desired)) => {
+            desired.iter().all(|(key, desired_field)| {
+                match actual.get(key) {
+                    Some(actual_field) if !desired_field.is_null() => {
+                        has_fields_of(actual_field, desired_field)
+                    }
+                    // The API server omits empty fields, so those may be absent. A desired null matches any value.
+                    _ => is_empty(desired_field),
+                }
+            })
+        }
         (Value::Array(actual), Value::Array(desired)) => {
-            actual.len() == desired.len() && actual.iter().zip(desired).all(|(a, b)| contains(a, b))
+            actual.len() == desired.len()
+                && actual.iter().zip(desired).all(|(a, b)| has_fields_of(a, b))
         }
         _ => actual == desired,
     }
@@ -804,12 +844,24 @@ mod tests {
             cluster: "db".into(),
             uid: "uid-1".into(),
             identity: "uid-1".into(),
-            secure: false,
+            uses_tls: false,
             accepts_tls_and_plaintext: false,
         }
     }
 
-    pub(super) fn with<T>(
+    /// Builds the StatefulSet of a member that is neither selected by the client Service nor stopped.
+    fn stateful_set(desired: Desired<'_>, member_number: i64) -> StatefulSet {
+        let (is_serving, is_stopped) = (false, false);
+        desired.set(member_number, is_serving, is_stopped).unwrap()
+    }
+
+    /// Calls `inspect` with the builder of desired objects for the default spec.
+    pub(super) fn with_default_spec<T>(inspect: impl FnOnce(Desired<'_>) -> T) -> T {
+        with_spec(|_| {}, inspect)
+    }
+
+    /// Applies `change` to the default spec, and returns what `inspect` builds from that spec.
+    pub(super) fn with_spec<T>(
         change: impl FnOnce(&mut EtcdClusterSpec),
         inspect: impl FnOnce(Desired<'_>) -> T,
     ) -> T {
@@ -827,70 +879,94 @@ mod tests {
 
     #[test]
     fn pods_pass_the_restricted_standard() {
-        let set = with(|_| {}, |desired| desired.set(0, false, false).unwrap());
+        let set = with_default_spec(|desired| stateful_set(desired, 0));
         let pod = set.spec.unwrap().template.spec.unwrap();
         let security = pod.security_context.unwrap();
         assert_eq!(security.run_as_non_root, Some(true));
         assert_eq!(security.seccomp_profile.unwrap().type_, "RuntimeDefault");
         assert_eq!(security.fs_group, Some(SERVER_UID));
         assert_eq!(pod.automount_service_account_token, Some(false));
-        let container = pod.containers[0].security_context.clone().unwrap();
-        assert_eq!(container.allow_privilege_escalation, Some(false));
-        assert_eq!(container.read_only_root_filesystem, Some(true));
-        assert_eq!(container.capabilities.unwrap().drop.unwrap(), ["ALL"]);
+        let container_security = pod.containers[0].security_context.clone().unwrap();
+        assert_eq!(container_security.allow_privilege_escalation, Some(false));
+        assert_eq!(container_security.read_only_root_filesystem, Some(true));
+        assert_eq!(
+            container_security.capabilities.unwrap().drop.unwrap(),
+            ["ALL"]
+        );
     }
 
-    /// The status of an older cluster has a version and no requests.
+    /// What is built for member 0 in a test of resource requests.
+    struct BuiltMember {
+        resources: Value,
+        set: StatefulSet,
+        template: TemplateId,
+    }
+
+    /// Builds member 0 of a cluster with this status, these existing StatefulSets and this `spec.pod.resources`.
+    fn build_member(
+        status: &EtcdClusterStatus,
+        existing_sets: &[&StatefulSet],
+        configured_resources: Option<Value>,
+    ) -> BuiltMember {
+        let requests = resource_requests(status, existing_sets);
+        let resources = configured_resources
+            .map(|configured_resources| serde_json::from_value(configured_resources).unwrap());
+        let (set, template) = with_spec(
+            |spec| spec.pod.resources = resources,
+            |desired| {
+                let requests = requests.as_ref();
+                let desired = Desired {
+                    requests,
+                    ..desired
+                };
+                (stateful_set(desired, 0), desired.template_id())
+            },
+        );
+        let pod = to_json(&set)["spec"]["template"]["spec"].clone();
+        BuiltMember {
+            resources: pod["containers"][0]["resources"].clone(),
+            set,
+            template,
+        }
+    }
+
     #[test]
     fn default_requests_apply_only_to_new_clusters() {
-        let requested =
-            |status: &EtcdClusterStatus, sets: &[&StatefulSet], configured: Option<Value>| {
-                let requests = resource_requests(status, sets);
-                let resources =
-                    configured.map(|configured| serde_json::from_value(configured).unwrap());
-                let set = with(
-                    |spec| spec.pod.resources = resources,
-                    |desired| {
-                        let requests = requests.as_ref();
-                        let desired = Desired {
-                            requests,
-                            ..desired
-                        };
-                        (desired.set(0, false, false).unwrap(), desired.template_id())
-                    },
-                );
-                let pod = value(&set.0)["spec"]["template"]["spec"].clone();
-                (pod["containers"][0]["resources"].clone(), set)
-            };
-
-        let new = EtcdClusterStatus::default();
-        let older = EtcdClusterStatus {
+        let empty_status = EtcdClusterStatus::default();
+        // The status of an older cluster has a version and no requests.
+        let older_status = EtcdClusterStatus {
             version: Some("0.1.0".into()),
             ..EtcdClusterStatus::default()
         };
         let defaults = json!({ "requests": { "cpu": "100m", "memory": "256Mi" } });
-        let (resources, (set, template)) = requested(&new, &[], None);
-        assert_eq!(resources, defaults);
-        let (resources, (set_without_requests, old_template)) = requested(&older, &[], None);
-        assert_eq!(resources, Value::Null);
-        // Neither a newer operator nor a lost status adds requests to running members.
-        assert_eq!(old_template, with(|_| {}, |desired| desired.template_id()));
-        assert_eq!(requested(&new, &[&set], None).1.1, template);
+        let new_member = build_member(&empty_status, &[], None);
+        assert_eq!(new_member.resources, defaults);
+        let old_member = build_member(&older_status, &[], None);
+        assert_eq!(old_member.resources, Value::Null);
+
+        // Neither a newer operator nor a lost status adds resource requests to the pods of running members.
         assert_eq!(
-            requested(&new, &[&set_without_requests], None).1.1,
-            old_template
+            old_member.template,
+            with_default_spec(|desired| desired.template_id())
         );
+        for running in [&new_member, &old_member] {
+            let after_status_loss = build_member(&empty_status, &[&running.set], None);
+            assert_eq!(after_status_loss.template, running.template);
+        }
+
         // Resources in the spec replace the defaults entirely, even when they are empty.
-        let configured = json!({ "limits": { "memory": "4Gi" } });
-        assert_eq!(requested(&new, &[], Some(configured.clone())).0, configured);
-        assert_eq!(requested(&new, &[], Some(json!({}))).0, json!({}));
+        for configured in [json!({ "limits": { "memory": "4Gi" } }), json!({})] {
+            let member = build_member(&empty_status, &[], Some(configured.clone()));
+            assert_eq!(member.resources, configured);
+        }
+
         // The defaults do not change the hash of the user's settings.
-        assert_eq!(template.spec_hash, old_template.spec_hash);
+        assert_eq!(new_member.template.spec_hash, old_member.template.spec_hash);
     }
 
     #[test]
     fn record_mount_is_optional_without_sub_path() {
-        let set = with(|_| {}, |desired| desired.set(2, false, false).unwrap());
+        let set = with_default_spec(|desired| stateful_set(desired, 2));
         let spec = set.spec.unwrap();
         assert!(spec.volume_claim_templates.unwrap_or_default().is_empty());
         let pod = spec.template.spec.unwrap();
@@ -907,43 +983,46 @@ mod tests {
 
     #[test]
     fn user_labels_cannot_override_operator_labels() {
-        let set = with(
+        let set = with_spec(
             |spec| {
-                for (key, value) in [(SERVING, "true"), (MEMBER, "7"), ("team", "a")] {
+                for (key, value) in [(SERVING_LABEL, "true"), (MEMBER, "7"), ("team", "a")] {
                     spec.pod.labels.insert(key.into(), value.into());
                 }
             },
-            |desired| desired.set(1, false, false).unwrap(),
+            |desired| stateful_set(desired, 1),
         );
         let labels = set.spec.unwrap().template.metadata.unwrap().labels.unwrap();
         assert_eq!(labels[MEMBER], "1");
         assert_eq!(labels["team"], "a");
-        assert!(!labels.contains_key(SERVING));
+        assert!(!labels.contains_key(SERVING_LABEL));
     }
 
-    fn pod_of(spec: Value) -> Value {
+    /// The pod spec of member 0 for an EtcdCluster spec in JSON.
+    fn pod_spec_for(spec: Value) -> Value {
         let spec = serde_json::from_value(spec).unwrap();
-        with(|default| *default = spec, |desired| desired.pod(0))
+        with_spec(|default| *default = spec, |desired| desired.pod(0))
     }
 
     #[test]
     fn configured_placement_is_added_to_the_anti_affinity() {
-        let zones =
+        let zone_term =
             json!({ "topologyKey": "zone", "labelSelector": { "matchLabels": { "a": "b" } } });
         let required = "requiredDuringSchedulingIgnoredDuringExecution";
-        let pod = pod_of(json!({ "pod": {
+        let pod = pod_spec_for(json!({ "pod": {
             "antiAffinity": "Required",
-            "affinity": { "podAntiAffinity": { required: [zones] }, "nodeAffinity": {} },
+            "affinity": { "podAntiAffinity": { required: [zone_term] }, "nodeAffinity": {} },
             "topologySpreadConstraints": [{ "maxSkew": 2, "topologyKey": "rack", "whenUnsatisfiable": "DoNotSchedule" }],
         } }));
         let terms = &pod["affinity"]["podAntiAffinity"][required];
-        assert_eq!(terms[0], zones);
+        // The user's term comes first, followed by the operator's term for nodes.
+        assert_eq!(terms[0], zone_term);
         assert_eq!(terms[1]["topologyKey"], "kubernetes.io/hostname");
         assert_eq!(pod["affinity"]["nodeAffinity"], json!({}));
         let [spread] = &pod["topologySpreadConstraints"].as_array().unwrap()[..] else {
             panic!("{pod}");
         };
         assert_eq!(spread["topologyKey"], "rack");
+        // A constraint without a selector gets that of the members.
         assert_eq!(spread["labelSelector"], terms[1]["labelSelector"]);
     }
 
@@ -951,7 +1030,7 @@ mod tests {
     fn a_configured_security_context_replaces_the_default() {
         let pod_context = json!({ "runAsNonRoot": true });
         let container_context = json!({ "runAsUser": 7 });
-        let pod = pod_of(
+        let pod = pod_spec_for(
             json!({ "pod": { "securityContext": pod_context, "containerSecurityContext": container_context } }),
         );
         assert_eq!(pod["securityContext"], pod_context);
@@ -964,7 +1043,7 @@ mod tests {
             (json!({ "retention": "1h30m" }), "periodic", "1h30m"),
             (json!({ "revisions": 1000 }), "revision", "1000"),
         ] {
-            let pod = pod_of(json!({ "etcd": { "autoCompaction": compaction } }));
+            let pod = pod_spec_for(json!({ "etcd": { "autoCompaction": compaction } }));
             let arguments = pod["containers"][0]["args"].as_array().unwrap();
             assert!(arguments.contains(&json!(format!("--auto-compaction-mode={mode}"))));
             assert!(arguments.contains(&json!(format!("--auto-compaction-retention={retention}"))));
@@ -973,7 +1052,7 @@ mod tests {
 
     #[test]
     fn flags_follow_the_spec() {
-        let arguments = with(
+        let arguments = with_spec(
             |spec| {
                 spec.etcd.quota_backend_bytes = Some(Quantity("2Gi".into()));
                 spec.etcd.extra_args = vec![ExtraArg {
@@ -1001,40 +1080,40 @@ mod tests {
 
     #[test]
     fn user_settings_and_operator_settings_have_separate_hashes() {
-        let plain = with(|_| {}, |desired| desired.template_id());
-        let scaled = with(|spec| spec.replicas = 5, |desired| desired.template_id());
-        let debug_level = with(
+        let baseline = with_default_spec(|desired| desired.template_id());
+        let scaled = with_spec(|spec| spec.replicas = 5, |desired| desired.template_id());
+        let debug_level = with_spec(
             |spec| spec.etcd.log_level = LogLevel::Debug,
             |desired| desired.template_id(),
         );
-        let other = Settings {
+        let other_settings = Settings {
             server_image: "elsewhere.example/cairn".into(),
             ..settings()
         };
-        let other_image = with(
-            |_| {},
-            |desired| {
-                let settings = &other;
-                Desired {
-                    settings,
-                    ..desired
-                }
-                .template_id()
-            },
-        );
+        let other_image = with_default_spec(|desired| {
+            let settings = &other_settings;
+            Desired {
+                settings,
+                ..desired
+            }
+            .template_id()
+        });
 
-        assert_eq!(plain, scaled);
+        // Scaling changes no hash, a user's setting changes both, and an operator's setting changes only the full hash.
+        assert_eq!(baseline, scaled);
         assert!(
-            plain.spec_hash != debug_level.spec_hash && plain.full_hash != debug_level.full_hash
+            baseline.spec_hash != debug_level.spec_hash
+                && baseline.full_hash != debug_level.full_hash
         );
         assert!(
-            plain.spec_hash == other_image.spec_hash && plain.full_hash != other_image.full_hash
+            baseline.spec_hash == other_image.spec_hash
+                && baseline.full_hash != other_image.full_hash
         );
     }
 
     #[test]
     fn pod_annotations_identify_the_template() {
-        let (template, set) = with(
+        let (template_id, set) = with_spec(
             |spec| {
                 let conflicting = [(SPEC_HASH.to_owned(), "mine".to_owned())];
                 spec.pod.annotations.extend(conflicting);
@@ -1042,17 +1121,17 @@ mod tests {
             |desired| {
                 let restart = Some("today");
                 let desired = Desired { restart, ..desired };
-                (desired.template_id(), desired.set(3, false, false).unwrap())
+                (desired.template_id(), stateful_set(desired, 3))
             },
         );
         let metadata = set.spec.unwrap().template.metadata.unwrap();
-        assert_eq!(TemplateId::read(metadata.annotations.as_ref()), template);
-        assert_eq!(template.restart.as_deref(), Some("today"));
+        assert_eq!(TemplateId::read(metadata.annotations.as_ref()), template_id);
+        assert_eq!(template_id.restart.as_deref(), Some("today"));
     }
 
     #[test]
     fn pvcs_outlive_the_cluster_by_default() {
-        let retained = with(|_| {}, |desired| desired.data_pvc(0).unwrap());
+        let retained = with_default_spec(|desired| desired.data_pvc(0).unwrap());
         assert!(
             retained
                 .metadata
@@ -1060,7 +1139,7 @@ mod tests {
                 .unwrap_or_default()
                 .is_empty()
         );
-        let owned = with(
+        let owned = with_spec(
             |spec| spec.storage.retain.on_delete = RetainPolicy::Delete,
             |desired| desired.data_pvc(0).unwrap(),
         );
@@ -1069,42 +1148,42 @@ mod tests {
 
     #[test]
     fn removed_label_counts_as_drift() {
-        let labelled = |label: bool| {
-            with(
-                |spec| {
-                    if label {
-                        spec.services.client.labels.insert("a".into(), "b".into());
-                    }
-                },
-                |desired| desired.client_service().unwrap(),
-            )
-        };
-        assert!(has_desired_fields(&labelled(true), &labelled(true)));
-        assert!(!has_desired_fields(&labelled(true), &labelled(false)));
-        let mut defaulted = labelled(false);
+        let labelled = with_spec(
+            |spec| {
+                spec.services.client.labels.insert("a".into(), "b".into());
+            },
+            |desired| desired.client_service().unwrap(),
+        );
+        let unlabelled = with_default_spec(|desired| desired.client_service().unwrap());
+        assert!(has_desired_fields(&labelled, &labelled));
+        assert!(!has_desired_fields(&labelled, &unlabelled));
+
+        // A field that the API server fills in is no drift.
+        let mut defaulted = unlabelled.clone();
         defaulted.spec.as_mut().unwrap().cluster_ip = Some("10.0.0.1".into());
-        assert!(has_desired_fields(&defaulted, &labelled(false)));
+        assert!(has_desired_fields(&defaulted, &unlabelled));
     }
 
     #[test]
     fn added_port_is_no_drift_but_changed_port_is() {
-        let desired = with(|_| {}, |desired| desired.client_service().unwrap());
-        let edited = |edit: fn(&mut Value)| {
-            let mut service = value(&desired);
+        let desired = with_default_spec(|desired| desired.client_service().unwrap());
+        let with_edited_ports = |edit: fn(&mut Value)| {
+            let mut service = to_json(&desired);
             edit(&mut service["spec"]["ports"]);
             parse_object::<Service>("the edited Service", service).unwrap()
         };
 
-        let added = edited(|ports| {
+        let added = with_edited_ports(|ports| {
             let ports = ports.as_array_mut().unwrap();
             ports.insert(0, json!({ "name": "own", "port": 9100 }));
         });
         assert!(has_desired_fields(&added, &desired));
+        // The reverse is drift: the Service lacks a desired port.
         assert!(!has_desired_fields(&desired, &added));
-        let changed = edited(|ports| ports[0]["port"] = json!(9100));
+        let changed = with_edited_ports(|ports| ports[0]["port"] = json!(9100));
         assert!(!has_desired_fields(&changed, &desired));
         assert!(!has_desired_fields(
-            &edited(|ports| *ports = json!([])),
+            &with_edited_ports(|ports| *ports = json!([])),
             &desired
         ));
     }

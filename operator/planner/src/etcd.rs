@@ -34,7 +34,7 @@ pub struct StatusReport {
     pub raft_term: u64,
     /// The last entry of its log, committed or not. etcd and older Cairn versions do not report it.
     pub last_entry: Option<Entry>,
-    /// Space for a snapshot on its disk. Members that do not report it neither send nor take engine files as snapshots.
+    /// Disk space for a snapshot. Only servers that can transfer snapshots as engine files report it.
     pub snapshot_room: Option<SnapshotRoom>,
     /// The errors that it reports.
     pub errors: Vec<String>,
@@ -74,7 +74,7 @@ pub struct SnapshotRoom {
 }
 
 impl SnapshotRoom {
-    /// Parses the form `12884901888/9663676416`.
+    /// Parses the form `free/needed`, such as `12884901888/9663676416`.
     pub fn read(text: &str) -> Option<Self> {
         let (free, needed) = text.split_once('/')?;
         Some(Self {
@@ -89,7 +89,7 @@ impl SnapshotRoom {
 pub struct Member {
     /// etcd's ID.
     pub id: u64,
-    /// Empty until it has started for the first time.
+    /// The member's name. It is empty until the member has started for the first time.
     pub name: String,
     /// Where other members reach it.
     pub peer_urls: Vec<String>,
@@ -98,10 +98,10 @@ pub struct Member {
 }
 
 /// Part of the error in a member's status while an alarm is active.
-pub const ALARM: &str = "alarm:";
+pub const ALARM_ERROR_MARKER: &str = "alarm:";
 
 /// etcd's error for a request without a user while authentication is enabled.
-pub const USER_EMPTY: &str = "user name is empty";
+pub const USER_EMPTY_ERROR: &str = "user name is empty";
 
 /// An active alarm. While one is active, all members of the cluster refuse writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

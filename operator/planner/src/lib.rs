@@ -4,10 +4,9 @@
 //! the rules that choose a step and write the status ([`plan`]), and the plans for users and roles ([`access`]).
 //!
 //! Must never know: an async runtime, an API client, a socket, the clock, or a random number. The time is part of the
-//! observation, and keys are generated when a step is executed.
+//! observation, and private keys are generated when a step is executed.
 //!
-//! Modules depend in one direction: [`plan`] on [`access`], that on [`observed`], that on [`desired`], and all on
-//! [`names`].
+//! Each module in this list depends only on later ones: [`plan`], [`access`], [`observed`], [`desired`], [`names`].
 //!
 //! Start reading in [`plan::RULES`].
 
@@ -35,7 +34,7 @@ pub mod versions;
 pub struct Settings {
     /// Repository of the server's image, without tag.
     pub server_image: String,
-    /// The default server version, for a spec without one: the operator's own.
+    /// The operator's own version, which is the default for `spec.version`.
     pub version: String,
     /// The supported server releases, oldest first.
     pub releases: &'static [versions::Release],
@@ -43,7 +42,7 @@ pub struct Settings {
     pub cluster_domain: String,
     /// The operator's own namespace.
     pub namespace: String,
-    /// Whether it watches all namespaces. Otherwise it has no permissions for cluster-scoped objects, and does not read
-    /// Nodes or StorageClasses.
+    /// Whether the operator watches all namespaces. Otherwise it has no permissions for cluster-scoped objects, and
+    /// does not read Nodes or StorageClasses.
     pub watches_all_namespaces: bool,
 }

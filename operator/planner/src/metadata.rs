@@ -4,12 +4,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::names::{self, Names};
 
-/// One version of one object.
+/// Identifies one version of a Kubernetes object, for the preconditions of a write.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ObjectVersion {
     /// Its UID.
     pub uid: String,
-    /// Its version.
+    /// Its resourceVersion.
     pub resource_version: String,
 }
 
@@ -37,11 +37,12 @@ pub fn annotation(metadata: &ObjectMeta, key: &str) -> Option<String> {
     metadata.annotations.as_ref()?.get(key).cloned()
 }
 
+/// Whether a pod or pod template has the label that the client Service selects.
 pub(crate) fn is_serving(metadata: Option<&ObjectMeta>) -> bool {
     let labels = metadata.and_then(|metadata| metadata.labels.as_ref());
     labels.is_some_and(|labels| {
         labels
-            .get(names::SERVING)
+            .get(names::SERVING_LABEL)
             .is_some_and(|value| value == "true")
     })
 }

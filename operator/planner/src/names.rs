@@ -15,7 +15,7 @@ pub const CLUSTER_UID: &str = "cairn.dev/cluster-uid";
 /// Label with the member's number.
 pub const MEMBER: &str = "cairn.dev/member";
 /// Label on the pods of voters. The client Service selects it.
-pub const SERVING: &str = "cairn.dev/serving";
+pub const SERVING_LABEL: &str = "cairn.dev/serving";
 /// Label that distinguishes members from backup pods.
 pub const COMPONENT: &str = "app.kubernetes.io/component";
 /// Value of [`COMPONENT`] for members.
@@ -34,14 +34,14 @@ pub const TEMPLATE_SINCE: &str = "cairn.dev/template-since";
 /// Annotation of an EtcdCluster: each new value triggers a rolling restart. On a pod: the value that it was created
 /// with.
 pub const RESTART: &str = "cairn.dev/restart";
-/// Annotation of a bootstrap record: UID of the PVC that it was written for. Another PVC is another volume, and the
-/// record is not renewed for it.
+/// Annotation of a bootstrap record: UID of the PVC that it was written for. If the PVC has another UID, the volume was
+/// replaced, and the operator does not rewrite the record.
 pub const VOLUME_UID: &str = "cairn.dev/volume-uid";
-/// Annotation: the keys that an object has from `spec.commonLabels` and `spec.commonAnnotations`, as JSON.
-pub const COMMON_KEYS: &str = "cairn.dev/common-keys";
+/// Annotation: the keys that `spec.commonLabels` and `spec.commonAnnotations` have added to an object, as JSON.
+pub const COMMON_KEYS_ANNOTATION: &str = "cairn.dev/common-keys";
 /// Annotation of objects that users may add labels to: hash of the desired state.
-pub const DESIRED_HASH: &str = "cairn.dev/wanted";
-/// Annotation of a pod: the latest bootstrap record. Changing it makes the kubelet refresh the pod's mounts at once
+pub const DESIRED_HASH_ANNOTATION: &str = "cairn.dev/wanted";
+/// Annotation of a pod: the ID of its bootstrap record. Changing it makes the kubelet refresh the pod's mounts at once
 /// instead of after a minute.
 pub const RECORD: &str = "cairn.dev/record";
 
@@ -52,12 +52,12 @@ pub const REPLACE: &str = "cairn.dev/replace";
 /// Annotation of an EtcdCluster: a request to recover from a lost quorum, as JSON. See `plan/recover.rs`.
 pub const RECOVER: &str = "cairn.dev/recover-quorum";
 
-/// Annotation of a PVC: the size in the spec when the PVC was created or last expanded. If a user expands it further,
-/// that is no reason to replace it with a smaller one.
-pub const SIZE: &str = "cairn.dev/size";
+/// Annotation of a PVC: the size in the spec when the PVC was created or last expanded. It keeps the operator from
+/// mistaking a PVC that a user expanded by hand for one that the spec wants smaller.
+pub const SIZE_ANNOTATION: &str = "cairn.dev/size";
 /// Annotation of a PVC: the StorageClass in the spec when the PVC was created, if the spec named one.
-pub const CLASS: &str = "cairn.dev/storage-class";
-/// Annotation of a data PVC: the name of the PVC with its member's write-ahead log, if that has one of its own.
+pub const CLASS_ANNOTATION: &str = "cairn.dev/storage-class";
+/// Annotation of a data PVC: the name of the PVC with its member's write-ahead log, if the log has a separate PVC.
 pub const WAL_VOLUME: &str = "cairn.dev/wal-volume";
 /// Annotation of a PVC: when the operator last expanded it, in RFC 3339.
 pub const EXPANDED_AT: &str = "cairn.dev/grown";
@@ -70,7 +70,7 @@ pub const RETIRED_BY: &str = "cairn.dev/retired-by";
 /// Annotation of an EtcdCluster: UID of an earlier cluster with the same name, whose PVCs it adopts.
 pub const ADOPT: &str = "cairn.dev/adopt";
 /// Annotation of an adopted PVC: the cluster UID that is recorded in its data.
-pub const IDENTITY: &str = "cairn.dev/identity";
+pub const IDENTITY_ANNOTATION: &str = "cairn.dev/identity";
 
 /// Annotation of a PVC: when its member was last defragmented, in RFC 3339.
 pub const DEFRAGMENTED: &str = "cairn.dev/defragmented";
@@ -82,17 +82,17 @@ pub const FENCE: &str = "cairn.dev/fence";
 
 /// Annotation of a pod: hashes of the certificates and CA bundles that it should use. Changing it makes the kubelet
 /// refresh the pod's mounts at once.
-pub const CERTIFICATES: &str = "cairn.dev/certificates";
+pub const CERTIFICATES_ANNOTATION: &str = "cairn.dev/certificates";
 /// Annotation of a pod: hashes of the certificates and CA bundles that it was observed to use.
 pub const CERTIFICATES_LOADED: &str = "cairn.dev/certificates-shown";
 /// Annotation of CA Secrets, the client Secret and the CA bundle: when the trusted CAs or the signing CA last changed,
 /// in RFC 3339.
-pub const SINCE: &str = "cairn.dev/since";
+pub const CHANGED_AT_ANNOTATION: &str = "cairn.dev/since";
 /// Annotation of an EtcdCluster: each new value, preferably a timestamp, triggers a CA rotation. On a CA's Secret: the
 /// last value that was handled.
 pub const ROTATE_CA: &str = "cairn.dev/rotate-ca";
 /// Annotation of an EtcdCluster: comma-separated names of new CAs that all clients trust. Members present certificates
-/// of such a CA without waiting for `bundleGrace`. CA names are unique, so the annotation may stay.
+/// of such a CA without waiting for `bundleGrace`. The annotation need not be removed, as CA names are never reused.
 pub const CLIENTS_TRUST: &str = "cairn.dev/clients-trust";
 /// Annotation of an EtcdCluster: comma-separated names of CAs whose key has leaked. Such a CA is replaced at once, and
 /// its certificates are rejected from then on.
@@ -107,23 +107,24 @@ pub const CLIENTS_MOVED: &str = "cairn.dev/clients-moved";
 pub const ARCHIVER_COMPONENT: &str = "archiver";
 /// Value of [`COMPONENT`] for pods that take one base backup, or run one restore.
 pub const TASK_COMPONENT: &str = "backup-task";
-/// Label of the PVC with an archive: the name of its cluster. The PVC does not have [`CLUSTER`], so a command that deletes
-/// the PVCs of a cluster by that label keeps the backups.
-pub const BACKUP_OF: &str = "cairn.dev/backup-of";
+/// Label of the PVC with an archive: the name of its cluster. The PVC does not have [`CLUSTER`], so a command that
+/// deletes the PVCs of a cluster by that label keeps the backups.
+pub const BACKUP_OF_LABEL: &str = "cairn.dev/backup-of";
 /// Label of pods that mount an archive: a hash of the PVC's name.
-pub const ARCHIVE: &str = "cairn.dev/archive";
-/// Annotation of an EtcdBackup that represents a scheduled base: the name of the base.
-pub const BASE: &str = "cairn.dev/base";
+pub const ARCHIVE_LABEL: &str = "cairn.dev/archive";
+/// Annotation of an EtcdBackup that represents a scheduled base backup: the name of that backup in the archive.
+pub const BASE_BACKUP_ANNOTATION: &str = "cairn.dev/base";
 /// Annotation of the PVC that a restore fills: its progress, as JSON.
 pub const RESTORE: &str = "cairn.dev/restore";
 /// Finalizer of an EtcdCluster with `spec.backup.beforeDeletion`.
-pub const FINAL_BACKUP: &str = "cairn.dev/final-backup";
+pub const FINAL_BACKUP_FINALIZER: &str = "cairn.dev/final-backup";
 
 /// Finalizer of an EtcdUser or EtcdRole: its user or role is deleted from etcd first.
 pub const ACCESS_FINALIZER: &str = "cairn.dev/access";
-/// Annotation of a pod: the hash of the ConfigMap with its issuers and limits. A change makes its kubelet refresh the files.
+/// Annotation of a pod: the hash of the ConfigMap with its issuers and limits. A change makes its kubelet refresh the
+/// files.
 pub const ACCESS_FILES: &str = "cairn.dev/access-files";
-/// The keys that `cairn-operator probe` writes begin with this and a slash.
+/// Prefix of the etcd keys that `cairn-operator probe` writes. A slash follows it.
 pub const PROBE_KEYS: &str = "cairn.dev/probe";
 
 /// Port for clients.
@@ -133,25 +134,25 @@ pub const PEER_PORT: i32 = 2380;
 /// Port for probes and scrapers.
 pub const METRICS_PORT: i32 = 2381;
 
-/// A cluster's names.
+/// Derives the names, labels and URLs of a cluster's objects and members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Names {
     /// The namespace.
     pub namespace: String,
     /// The cluster's name.
     pub cluster: String,
-    /// The UID of its object.
+    /// The UID of the EtcdCluster.
     pub uid: String,
-    /// The cluster UID that is recorded in the members' data. For an adopted cluster it is the UID of the first object.
+    /// The cluster UID that is recorded in the members' data. It differs from `uid` if the PVCs were adopted.
     pub identity: String,
     /// Whether members are called with TLS. This decides the scheme of their URLs.
-    pub secure: bool,
-    /// Whether members accept both TLS and plain connections, while TLS is switched on or off.
+    pub uses_tls: bool,
+    /// Whether members accept both TLS and plain connections, as they do during a switch to or from TLS.
     pub accepts_tls_and_plaintext: bool,
 }
 
 impl Names {
-    /// The names of a stored cluster, which always has a namespace and a UID. The TLS mode is set later, during the
+    /// The names of an existing cluster, which always has a namespace and a UID. The TLS mode is set later, during the
     /// observation.
     pub fn of(cluster: &EtcdCluster) -> Self {
         Self {
@@ -159,14 +160,14 @@ impl Names {
             cluster: cluster.name_any(),
             uid: cluster.uid().unwrap_or_default(),
             identity: cluster.uid().unwrap_or_default(),
-            secure: false,
+            uses_tls: false,
             accepts_tls_and_plaintext: false,
         }
     }
 
     /// The desired TLS mode of the members' ports.
     pub fn tls_mode(&self) -> TlsMode {
-        match (self.accepts_tls_and_plaintext, self.secure) {
+        match (self.accepts_tls_and_plaintext, self.uses_tls) {
             (true, _) => TlsMode::Both,
             (false, true) => TlsMode::Tls,
             (false, false) => TlsMode::Plain,
@@ -178,9 +179,10 @@ impl Names {
         format!("{}-{number}", self.cluster)
     }
 
-    /// The number of the member that a name belongs to.
+    /// Parses a member's name, such as `db-3`, into its number; `None` if it is not a member name of this cluster.
     pub fn member_number(&self, member: &str) -> Option<i64> {
         let number = member.strip_prefix(&self.cluster)?.strip_prefix('-')?;
+        // `parse` alone would also accept a sign.
         let is_digits = number.bytes().all(|byte| byte.is_ascii_digit());
         number.parse().ok().filter(|_| is_digits)
     }
@@ -188,8 +190,8 @@ impl Names {
     /// Like [`Self::member_number`], for user input. It also accepts the name of the member's pod, as `kubectl get pods`
     /// prints it.
     pub fn parse_member_name(&self, name: &str) -> Option<i64> {
-        let pod = || self.member_number(name.strip_suffix("-0")?);
-        self.member_number(name).or_else(pod)
+        let parse_as_pod_name = || self.member_number(name.strip_suffix("-0")?);
+        self.member_number(name).or_else(parse_as_pod_name)
     }
 
     /// The PVC for a member's write-ahead log.
@@ -198,8 +200,8 @@ impl Names {
     }
 
     /// The number of the member that a WAL PVC belongs to.
-    pub fn number_of_wal_volume(&self, claim: &str) -> Option<i64> {
-        self.member_number(claim.strip_suffix("-wal")?)
+    pub fn member_number_from_wal_pvc(&self, pvc_name: &str) -> Option<i64> {
+        self.member_number(pvc_name.strip_suffix("-wal")?)
     }
 
     /// A member's pod.
@@ -243,7 +245,7 @@ impl Names {
     }
 
     /// The number of the member that a certificate Secret belongs to.
-    pub fn number_of_certificates(&self, secret: &str) -> Option<i64> {
+    pub fn member_number_from_secret(&self, secret: &str) -> Option<i64> {
         self.member_number(secret.strip_suffix("-tls")?)
     }
 
@@ -252,12 +254,12 @@ impl Names {
         format!("{}-client-tls", self.cluster)
     }
 
-    /// The Secret with the operator's copy of its external client certificate. It is never mounted.
+    /// The Secret with a copy of the client certificate that the user provides for the operator. It is never mounted.
     pub fn operator_secret(&self) -> String {
         format!("{}-operator-tls", self.cluster)
     }
 
-    /// The ConfigMap from which members read their issuers and limits.
+    /// The ConfigMap from which members read their OIDC issuers and client limits.
     pub fn access_config_map(&self) -> String {
         format!("{}-access", self.cluster)
     }
@@ -272,7 +274,7 @@ impl Names {
         format!("{}-backup-tls", self.cluster)
     }
 
-    /// The pod that takes a base for `purpose`.
+    /// The name of the pod that takes a base backup. `purpose` distinguishes it from the cluster's other backup pods.
     pub fn backup_pod(&self, purpose: &str) -> String {
         format!("{}-backup-{purpose}", self.cluster)
     }
@@ -284,29 +286,29 @@ impl Names {
 
     /// Whether the cluster needs this name for one of its own objects.
     pub fn is_reserved(&self, name: &str) -> bool {
-        let [client, peer] = Side::ALL.map(|side| self.authority(side));
-        let shared = [
+        let [client_ca, peer_ca] = Side::ALL.map(|side| self.authority(side));
+        let shared_object_names = [
             self.peer_service(),
             self.client_service(),
             self.disruption_budget(),
             self.ca_config_map(),
             self.client_secret(),
             self.operator_secret(),
-            client,
-            peer,
+            client_ca,
+            peer_ca,
         ];
         self.member_number(name).is_some()
-            || self.number_of_certificates(name).is_some()
-            || shared.iter().any(|reserved| reserved == name)
+            || self.member_number_from_secret(name).is_some()
+            || shared_object_names.iter().any(|reserved| reserved == name)
     }
 
     /// The URL scheme with which members are called.
     pub fn scheme(&self) -> &'static str {
-        if self.secure { "https" } else { "http" }
+        if self.uses_tls { "https" } else { "http" }
     }
 
-    /// The scheme in the members' flags. While they accept both, it is `http`, which every caller can use. etcd's
-    /// member list differs once it has been updated.
+    /// The URL scheme that members advertise in their flags. While they accept both TLS and plaintext it is `http`,
+    /// which every caller can use, even if etcd's member list already has `https`.
     fn advertised_scheme(&self) -> &'static str {
         match self.tls_mode() {
             TlsMode::Tls => "https",
@@ -342,18 +344,19 @@ impl Names {
     }
 
     /// The number of the member with this peer URL, with or without TLS.
-    pub fn number_of_url(&self, url: &str) -> Option<i64> {
+    pub fn member_number_from_url(&self, url: &str) -> Option<i64> {
         let address = url
             .strip_prefix("https://")
             .or_else(|| url.strip_prefix("http://"))?;
         let pod = address.split('.').next()?;
         let number = self.member_number(pod.strip_suffix("-0")?)?;
+        // The pod's name alone is not enough: the Service, namespace and port must also be those of this cluster.
         (format!("{}:{PEER_PORT}", self.host(number)) == address).then_some(number)
     }
 
     /// The number of the member that has one of these peer URLs.
-    pub fn number_of_urls(&self, urls: &[String]) -> Option<i64> {
-        urls.iter().find_map(|url| self.number_of_url(url))
+    pub fn member_number_from_urls(&self, urls: &[String]) -> Option<i64> {
+        urls.iter().find_map(|url| self.member_number_from_url(url))
     }
 
     /// The DNS name of the client Service.
@@ -379,7 +382,7 @@ impl Names {
     /// Selects the pods that serve clients.
     pub fn serving_selector(&self) -> BTreeMap<String, String> {
         let mut selector = self.pod_selector();
-        selector.insert(SERVING.to_owned(), "true".to_owned());
+        selector.insert(SERVING_LABEL.to_owned(), "true".to_owned());
         selector
     }
 
@@ -476,12 +479,10 @@ impl TlsMode {
         }
     }
 
-    /// Reads it from annotations.
+    /// Reads the mode from the annotations of a pod or PVC.
     pub fn read(annotations: &BTreeMap<String, String>) -> Option<Self> {
-        let annotated = annotations.get(TLS_MODE_ANNOTATION)?;
-        Self::ALL
-            .into_iter()
-            .find(|known| known.name() == annotated)
+        let mode_name = annotations.get(TLS_MODE_ANNOTATION)?;
+        Self::ALL.into_iter().find(|mode| mode.name() == mode_name)
     }
 
     /// Whether members need certificates in this mode.
@@ -510,9 +511,10 @@ mod tests {
             cluster: "db".into(),
             uid: "u".into(),
             identity: "u".into(),
-            secure: false,
+            uses_tls: false,
             accepts_tls_and_plaintext: false,
         };
+        // (name, expected member number)
         for (name, number) in [
             ("db-0", Some(0)),
             ("db-12", Some(12)),
@@ -528,31 +530,40 @@ mod tests {
         }
 
         assert_eq!(names.peer_url(3), "http://db-3-0.db-peer.prod.svc:2380");
-        assert_eq!(names.number_of_url(&names.peer_url(3)), Some(3));
-        let secure = Names {
-            secure: true,
+        assert_eq!(names.member_number_from_url(&names.peer_url(3)), Some(3));
+        let tls_names = Names {
+            uses_tls: true,
             ..names.clone()
         };
-        assert_eq!(secure.peer_url(3), "https://db-3-0.db-peer.prod.svc:2380");
-        assert_eq!(names.number_of_url(&secure.peer_url(3)), Some(3));
-        let both = Names {
+        assert_eq!(
+            tls_names.peer_url(3),
+            "https://db-3-0.db-peer.prod.svc:2380"
+        );
+        assert_eq!(
+            names.member_number_from_url(&tls_names.peer_url(3)),
+            Some(3)
+        );
+        // During a switch to TLS, members still advertise `http`, while etcd's member list should have `https`.
+        let switching_names = Names {
             accepts_tls_and_plaintext: true,
-            ..secure.clone()
+            ..tls_names.clone()
         };
-        assert_eq!(both.peer_url(3), names.peer_url(3));
-        assert_eq!(both.desired_peer_url(3), secure.peer_url(3));
+        assert_eq!(switching_names.peer_url(3), names.peer_url(3));
+        assert_eq!(switching_names.desired_peer_url(3), tls_names.peer_url(3));
 
+        // Another namespace, a member's name instead of its pod's, and an unknown scheme.
         for url in [
             "http://db-3-0.db-peer.test.svc:2380",
             "http://db-3.db-peer.prod.svc:2380",
             "ftp://db-3-0.db-peer.prod.svc:2380",
         ] {
-            assert_eq!(names.number_of_url(url), None, "{url}");
+            assert_eq!(names.member_number_from_url(url), None, "{url}");
         }
 
         for reserved in ["db-3", "db-3-tls", "db-client-ca", "db-peer-ca", "db-trust"] {
             assert!(names.is_reserved(reserved), "{reserved}");
         }
+        // The Secrets of members are named after the member, not after its pod or the cluster.
         assert!(!names.is_reserved("db-3-0-tls") && !names.is_reserved("db-tls"));
     }
 }

@@ -44,7 +44,7 @@ pub struct Observed {
     pub status: EtcdClusterStatus,
     /// Generation of the spec.
     pub generation: Option<i64>,
-    /// Version of the object that spec and status were read from.
+    /// The resourceVersion of the EtcdCluster that spec and status were read from.
     pub resource_version: String,
     /// Whether the object is being deleted.
     pub deleting: bool,
@@ -58,7 +58,7 @@ pub struct Observed {
     pub settings: Settings,
     /// Identifies the desired pod template.
     pub template: TemplateId,
-    /// Members that a user has fenced.
+    /// Members that a user has asked to stop, by the fence annotation.
     pub fenced: BTreeSet<i64>,
     /// Hash of the whole spec.
     pub spec_hash: String,
@@ -85,7 +85,7 @@ pub struct Observed {
     /// The nodes of the leader, of members that are not ready, and of members that may have to leave.
     pub nodes: BTreeMap<String, ObservedNode>,
     /// Members whose replacement a user has requested.
-    pub replace: BTreeSet<i64>,
+    pub members_to_replace: BTreeSet<i64>,
     /// Whether authentication is enabled. It is queried only when the spec switches TLS off.
     pub is_auth_enabled: Option<bool>,
     /// The active alarms.
@@ -94,17 +94,17 @@ pub struct Observed {
     pub hashes: BTreeMap<i64, Hash>,
     /// Whether members are still computing those hashes.
     pub is_hashing: bool,
-    /// Whether the history has been compacted to the revision in `status.reclaimed`.
+    /// Whether the history has been compacted to the revision in `status.reclaimed`; `None` if that is unknown.
     pub compacted: Option<bool>,
     /// The cluster's certificates.
     pub pki: Pki,
     /// Its backups and restores.
     pub backups: Backups,
-    /// The last failure of this operator process.
+    /// The last step that failed in this operator process.
     pub failure: Option<Failure>,
     /// Failed steps that no other step depends on, by step name. They are retried with a backoff.
     pub deferred: BTreeMap<Cow<'static, str>, DeferredStep>,
-    /// The last log entry that this process saw on a member while there was a quorum. It is only reported.
+    /// The last log entry that this process saw on a member while there was a quorum. No decision depends on it.
     pub last_seen: Option<LogEntry>,
 }
 
@@ -130,7 +130,7 @@ pub struct DeferredStep {
     pub until: Timestamp,
     /// The error message.
     pub message: String,
-    /// The reason in one word, if it will fail until a user acts.
+    /// The reason in one word, if the step will keep failing until a user acts.
     pub refused: Option<&'static str>,
 }
 
@@ -174,18 +174,22 @@ pub struct Policy {
 }
 
 impl Observed {
+    /// Whether the cluster has a quorum. Only then is the member list known.
+    pub(crate) fn has_quorum(&self) -> bool {
+        self.member_list.is_some()
+    }
     /// Whether a member should be stopped: it is fenced, or the cluster is hibernated.
     pub fn should_stop(&self, number: i64) -> bool {
         self.spec.hibernated || self.fenced.contains(&number)
     }
 
-    /// Versions of the server that members run or are about to.
+    /// The server versions that members run now or will run next: those of their pods and of their StatefulSets.
     pub fn versions(&self) -> impl Iterator<Item = &str> {
         self.members
             .values()
             .flat_map(|member| {
-                let set = member.set.iter().map(|set| &set.template);
-                set.chain(member.pod.iter().map(|pod| &pod.template))
+                let set_template = member.stateful_set.iter().map(|set| &set.template);
+                set_template.chain(member.pod.iter().map(|pod| &pod.template))
             })
             .map(|template| template.version.as_str())
             .filter(|version| !version.is_empty())
@@ -210,12 +214,14 @@ impl Observed {
     /// cluster, the operator's own.
     pub fn version(&self) -> String {
         let stored = self.status.version.as_deref();
-        let known = stored.or_else(|| versions::highest_version(self.versions()));
-        known.unwrap_or(&self.settings.version).to_owned()
+        let stored_or_running = stored.or_else(|| versions::highest_version(self.versions()));
+        stored_or_running
+            .unwrap_or(&self.settings.version)
+            .to_owned()
     }
 
-    /// Notes an object of the cluster if it needs a patch of its common labels or annotations, and is the first one
-    /// that does.
+    /// Sets `self.relabel` if this object's common labels or annotations need a patch. Only the first such object is
+    /// recorded.
     pub fn check_common_metadata(&mut self, kind: Kind, metadata: &ObjectMeta) {
         if self.relabel.is_some() || metadata.deletion_timestamp.is_some() {
             return;
@@ -230,22 +236,23 @@ impl Observed {
         let owners = metadata.owner_references.as_deref().unwrap_or_default();
         let is_owned = owners.iter().any(|owner| owner.uid == self.names.uid);
         if !is_owned {
-            self.note_foreign(kind, metadata);
+            self.record_foreign(kind, metadata);
         }
         is_owned
     }
 
-    fn note_foreign(&mut self, kind: &'static str, metadata: &ObjectMeta) {
+    /// Records an object that has the cluster's label but does not belong to it, if its name conflicts with ours.
+    fn record_foreign(&mut self, kind: &'static str, metadata: &ObjectMeta) {
         let name = metadata.name.clone().unwrap_or_default();
-        // Labelled objects with other names do not conflict.
+        // An object is no conflict unless the cluster needs its name.
         if !self.names.is_reserved(&name) {
             return;
         }
         let labels = metadata.labels.as_ref();
         let uid = labels.and_then(|labels| labels.get(names::CLUSTER_UID));
         let cluster_uid = uid.cloned().unwrap_or_default();
-        let identity = annotation(metadata, names::IDENTITY);
-        // Only one cluster with this name exists at a time, so such an owner was deleted.
+        let identity = annotation(metadata, names::IDENTITY_ANNOTATION);
+        // Only one EtcdCluster can have this name at a time, so another owner with the name is a deleted predecessor.
         let is_earlier_cluster = |owner: &OwnerReference| {
             owner.kind == EtcdCluster::kind(&()) && owner.name == self.names.cluster
         };
@@ -254,6 +261,7 @@ impl Observed {
         self.foreign.push(Foreign {
             kind,
             name,
+            // Only an adopted PVC has the annotation. Any other holds the data of the cluster in its label.
             identity: identity.unwrap_or_else(|| cluster_uid.clone()),
             cluster_uid,
             cluster_id: annotation(metadata, names::CLUSTER_ID),
@@ -269,26 +277,28 @@ impl Observed {
         metadata: &ObjectMeta,
     ) -> Option<&mut ObservedMember> {
         if self.is_owned(kind, metadata) {
-            self.member(metadata)
+            self.member_or_insert(metadata)
         } else {
             None
         }
     }
 
-    /// The same for an object that needs no owner, but the cluster's UID in its label.
+    /// Like [`Self::member_if_owned`], for an object that is identified by the cluster's UID in its label, not by an
+    /// owner reference.
     pub fn member_if_labelled(
         &mut self,
         kind: &'static str,
         metadata: &ObjectMeta,
     ) -> Option<&mut ObservedMember> {
         if is_labelled(metadata, &self.names) {
-            return self.member(metadata);
+            return self.member_or_insert(metadata);
         }
-        self.note_foreign(kind, metadata);
+        self.record_foreign(kind, metadata);
         None
     }
 
-    fn member(&mut self, metadata: &ObjectMeta) -> Option<&mut ObservedMember> {
+    /// The entry of the member that an object is named after. It is created if it does not exist yet.
+    fn member_or_insert(&mut self, metadata: &ObjectMeta) -> Option<&mut ObservedMember> {
         let number = self.names.member_number(metadata.name.as_deref()?)?;
         Some(self.members.entry(number).or_default())
     }
@@ -303,7 +313,7 @@ pub struct ObservedNode {
     pub ready: bool,
     /// The last transition time of that condition.
     pub since: Option<Timestamp>,
-    /// Whether it is cordoned, and so about to be drained.
+    /// Whether it is cordoned, which usually precedes a drain.
     pub cordoned: bool,
     /// Its zone.
     pub zone: Option<String>,

@@ -29,7 +29,7 @@ pub mod step;
 /// Whether a new cluster uses TLS if its spec does not say.
 pub const TLS_BY_DEFAULT: bool = true;
 /// The lifetime of a leaf certificate.
-pub const LEAF_LIFE: SignedDuration = SignedDuration::from_hours(90 * 24);
+pub const LEAF_LIFETIME: SignedDuration = SignedDuration::from_hours(90 * 24);
 /// Number of hash digits in a pod's certificate annotations.
 const ANNOTATED_HASH_DIGITS: usize = 16;
 /// How long clients get to load a new CA before members present its certificates. Kubelets refresh mounted Secrets
@@ -77,21 +77,21 @@ impl Certificate {
         let (from, until) = parsed.validity();
         // RFC 5280 writes 99991231235959Z into a certificate without an end date. That is a day more than a
         // `Timestamp` can hold.
-        let time = |since: Duration| {
-            let time = Timestamp::try_from(std::time::UNIX_EPOCH + since);
+        let to_timestamp = |since_epoch: Duration| {
+            let time = Timestamp::try_from(std::time::UNIX_EPOCH + since_epoch);
             time.unwrap_or(Timestamp::MAX)
         };
         Some(Self {
             name: parsed.common_name().unwrap_or_default(),
             issuer: parsed.issuer().unwrap_or_default(),
             hosts,
-            from: time(from),
-            until: time(until),
+            from: to_timestamp(from),
+            until: to_timestamp(until),
             der: der.to_vec(),
         })
     }
 
-    /// In PEM form; the same text for the same certificate.
+    /// The certificate in PEM form. Equal certificates always give the same text.
     pub fn pem(&self) -> String {
         let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
         pem::encode_config(&Pem::new("CERTIFICATE", self.der.as_slice()), config)
@@ -102,14 +102,14 @@ impl Certificate {
         hex::encode(Sha256::digest(&self.der))
     }
 
-    /// Whether it is valid for an IP address or a host name. Wildcards count.
+    /// Whether it is valid for an IP address or a host name, directly or by a wildcard.
     pub fn is_for(&self, host: &str) -> bool {
-        // A certificate's addresses are in canonical form.
+        // Compare IP addresses in canonical form, in which `hosts` has them.
         if let Ok(address) = host.parse::<IpAddr>() {
             return self.hosts.contains(&address.to_string());
         }
         let wildcard = host.split_once('.').map(|(_, rest)| format!("*.{rest}"));
-        self.hosts.contains(host) || wildcard.is_some_and(|any| self.hosts.contains(&any))
+        self.hosts.contains(host) || wildcard.is_some_and(|wildcard| self.hosts.contains(&wildcard))
     }
 
     /// Whether a private key in PEM form belongs to this certificate.
@@ -129,8 +129,8 @@ impl Certificate {
         self.at_fraction_of_lifetime(2, 3)
     }
 
-    /// When no time is left to renew members one at a time: after five sixths of its lifetime.
-    pub fn urgent_renewal(&self) -> Timestamp {
+    /// When its renewal is too urgent to wait for other members: after five sixths of its lifetime.
+    pub fn urgent_renewal_time(&self) -> Timestamp {
         self.at_fraction_of_lifetime(5, 6)
     }
 
@@ -232,13 +232,13 @@ impl CaBundles {
 pub struct MemberCertificates {
     /// UID and resourceVersion, for preconditions.
     pub preconditions: ObjectVersion,
-    /// Its server certificate; `None` if the Secret was edited by hand.
+    /// The certificate that it presents on its client port; `None` if the Secret was edited by hand.
     pub client: Option<Certificate>,
     /// Its peer certificate; `None` if the Secret was edited by hand.
     pub peer: Option<Certificate>,
     /// The same certificates with their chains and keys.
     pub pairs: BTreeMap<Side, Pair>,
-    /// The CAs that signed them, if the Secret still has those.
+    /// The CAs that signed these certificates, if the Secret still has them.
     pub issuers: BTreeMap<Side, Vec<Certificate>>,
 }
 
@@ -266,11 +266,11 @@ pub struct ClientSecret {
 }
 
 impl ClientSecret {
-    /// Whether the Secret has had these CAs long enough for clients to load them.
+    /// Whether the Secret has had all CAs of the bundle `trusted` long enough for clients to load them.
     pub fn has_been_loaded(&self, trusted: &str, now: Timestamp) -> bool {
-        let known = Certificate::read(&self.trusted);
-        let desired = Certificate::read(trusted);
-        desired.iter().all(|desired| known.contains(desired))
+        let published_cas = Certificate::read(&self.trusted);
+        let desired_cas = Certificate::read(trusted);
+        desired_cas.iter().all(|ca| published_cas.contains(ca))
             && self.since.is_some_and(|since| is_reload_over(since, now))
     }
 }
@@ -292,7 +292,7 @@ pub fn is_reload_over(since: Timestamp, now: Timestamp) -> bool {
 /// Hashes of the certificate and the CA bundle that one port of a member uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Port {
-    /// SHA-256 of its certificate; empty if it rejected ours or presented an invalid one.
+    /// SHA-256 of its certificate; empty if the port rejected the operator's certificate or presented an invalid one.
     pub certificate: String,
     /// SHA-256 of its CA bundle.
     pub bundle: String,
@@ -317,7 +317,8 @@ impl PresentedCertificates {
     }
 }
 
-/// The form that is used in pod annotations.
+/// The form for pod annotations, with shortened hashes: `<certificate>.<bundle>` of the client port, then the peer
+/// port.
 impl fmt::Display for PresentedCertificates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let short = |hash: &str| hash.chars().take(ANNOTATED_HASH_DIGITS).collect::<String>();
@@ -330,9 +331,9 @@ impl fmt::Display for PresentedCertificates {
 /// The certificate state of a member's pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pod {
-    /// The certificates that were last announced to it, from its annotation.
+    /// The hashes of the certificates that the operator last asked it to load, from its annotation.
     pub announced: Option<String>,
-    /// The certificates that it was last seen to use, from its annotation.
+    /// The hashes of the certificates that it was last seen to use, from its annotation.
     pub confirmed: Option<String>,
     /// The certificates that it uses now; `None` if it does not report them.
     pub presented: Option<PresentedCertificates>,
@@ -393,9 +394,10 @@ impl Pki {
         }
     }
 
-    /// The CA that renews a member's certificate while external certificates cannot replace it yet. That is the
-    /// cluster's own CA, if it signed the certificate and members still trust it.
+    /// The CA that renews a member's certificate during a switch to external certificates, while those cannot be used
+    /// yet. It is the cluster's own CA, provided that it signed the certificate and members still trust it.
     pub fn renewing_issuer(&self, side: Side, number: i64) -> Option<&Issuer> {
+        // The regular source of certificates works, so no substitute is needed.
         if self.can_certify(side, number) {
             return None;
         }
@@ -421,41 +423,45 @@ impl Pki {
     /// previous CAs during the switch.
     pub fn trusted_by_clients(&self) -> Option<String> {
         if self.external.contains_key(&Side::Client) {
-            self.ca_bundles.as_ref().map(|trust| trust.client.clone())
+            self.ca_bundles
+                .as_ref()
+                .map(|bundles| bundles.client.clone())
         } else {
             self.client.as_ref().map(Authority::bundle)
         }
     }
 
-    /// The names of the client CAs that members trust now, and no longer after the rotation in progress.
-    pub fn outgoing_client_cas(&self) -> BTreeSet<String> {
-        let names = |pem: &str| -> BTreeSet<String> {
+    /// The names of the client CAs that members trust now, but will no longer trust after the rotation in progress.
+    pub fn retiring_client_cas(&self) -> BTreeSet<String> {
+        let ca_names = |pem: &str| -> BTreeSet<String> {
             Certificate::read(pem)
                 .into_iter()
                 .map(|ca| ca.name)
                 .collect()
         };
         if let Some(external) = self.external.get(&Side::Client) {
+            // The published CAs that the external bundle lacks. While that bundle is unusable, no CA is dropped.
             let published = self
                 .ca_bundles
                 .as_ref()
                 .filter(|_| external.problem.is_none())
-                .map(|trust| names(&trust.client));
-            return &published.unwrap_or_default() - &names(&external.trusted);
+                .map(|bundles| ca_names(&bundles.client));
+            return &published.unwrap_or_default() - &ca_names(&external.trusted);
         }
-        let mut trusted = self
+        let mut older_cas = self
             .client
             .as_ref()
             .map_or(Vec::new(), Authority::trusted_cas);
-        trusted.pop();
-        trusted.into_iter().map(|ca| ca.name.clone()).collect()
+        // The newest CA is last, and is the only one that stays trusted.
+        older_cas.pop();
+        older_cas.into_iter().map(|ca| ca.name.clone()).collect()
     }
 
     /// The CAs of a side that are known even if their Secret is lost: from the CA bundle, the members' Secrets and the
     /// client Secret.
     pub fn known_authorities(&self, side: Side) -> Vec<Certificate> {
         let mut known = match &self.ca_bundles {
-            Some(trust) => Certificate::read(trust.for_side(side)),
+            Some(bundles) => Certificate::read(bundles.for_side(side)),
             None => Vec::new(),
         };
         if let Some(authority) = self.authority(side) {
@@ -467,22 +473,23 @@ impl Pki {
                 certificates.issuers.get(&side).cloned().unwrap_or_default()
             }),
         );
-        if let (Side::Client, Some(clients)) = (side, &self.client_secret) {
-            known.extend(Certificate::read(&clients.trusted));
+        if let (Side::Client, Some(client_secret)) = (side, &self.client_secret) {
+            known.extend(Certificate::read(&client_secret.trusted));
         }
+        // Remove duplicates, and keep the order.
         let mut fingerprints = BTreeSet::new();
         known.retain(|certificate| fingerprints.insert(certificate.sha256()));
         known
     }
 
-    /// The certificates and CA bundles that a member should use, from its Secret and the ConfigMap.
+    /// The hashes of the certificates and CA bundles that a member should use, from its Secret and the ConfigMap.
     pub fn expected_certificates(&self, number: i64) -> Option<PresentedCertificates> {
-        let trust = self.ca_bundles.as_ref()?;
+        let bundles = self.ca_bundles.as_ref()?;
         let certificates = self.members.get(&number)?;
         let port = |side| {
             Some(Port {
                 certificate: certificates.for_side(side)?.sha256(),
-                bundle: trust.sha256(side),
+                bundle: bundles.sha256(side),
             })
         };
         Some(PresentedCertificates {
@@ -498,8 +505,8 @@ fn member_hosts(names: &Names, number: i64, domain: &str) -> BTreeSet<String> {
     BTreeSet::from([format!("{host}.{domain}"), host])
 }
 
-/// The subject alternative names of a member's certificate. It has no wildcards and no pod IPs, so that it is valid for
-/// one member only.
+/// The subject alternative names of a member's certificate. It has no wildcards and no pod IPs, so no member can pose
+/// as another. The certificate of the client port also has the names that all members share.
 pub fn subject_alt_names(
     names: &Names,
     number: i64,
@@ -520,7 +527,7 @@ pub fn subject_alt_names(
         format!("{service}.{namespace}.svc.{domain}"),
     ]);
     hosts.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
-    // A certificate's addresses are in canonical form.
+    // Write IP addresses in canonical form, so that they compare equal to those parsed from a certificate.
     hosts.extend(extra_sans.iter().map(|host| match host.parse::<IpAddr>() {
         Ok(address) => address.to_string(),
         Err(_) => host.clone(),
@@ -537,7 +544,7 @@ pub struct Pair {
     pub key: Key,
 }
 
-/// The external certificates of one side.
+/// The certificates that the user provides for the client port or the peer port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExternalCertificates {
     /// The name of the Secret with the members' certificate.
@@ -552,7 +559,7 @@ pub struct ExternalCertificates {
     pub awaits_client_reload: bool,
     /// Members that the certificate is not valid for. The other members can use it.
     pub uncovered_members: BTreeSet<i64>,
-    /// A problem that affects all members: a reason and a message.
+    /// A problem that affects all members, as the reason and message of the condition TLSReady.
     pub problem: Option<(&'static str, String)>,
 }
 

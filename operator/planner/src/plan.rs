@@ -6,10 +6,10 @@
 //!
 //! Invariants:
 //!
-//! - The status is written before a step that depends on it. An operation is in the status before its first effect, and
-//!   the cluster ID before any bootstrap record says `run`.
-//! - A record says `new` only while no etcd cluster of this object can exist, and `join` only for a member that has not
-//!   started.
+//! - The status is written before a step that depends on it. An operation is stored before its first step runs, and the
+//!   cluster ID is stored before any member's bootstrap record (the ConfigMap that says how it starts) says `run`.
+//! - A bootstrap record says `new` only while this EtcdCluster cannot have an etcd cluster yet, and `join` only for a
+//!   member that has not started.
 //! - A member is removed from etcd's member list before any of its objects is deleted. Its PVC is deleted last,
 //!   according to `spec.storage.retain`.
 
@@ -81,8 +81,8 @@ use self::{
     restore::{prepare_restore, switch_to_restored_member},
     retention::delete_retired_volumes,
     roll::{
-        UpdateState, record_halt, update_crowding_members, update_failed_members, update_member,
-        update_state,
+        UpdateState, record_halt, update_failed_members, update_member, update_state,
+        update_to_lift_anti_affinity,
     },
     scale_in::report_unknown_members,
     shared_objects::maintain_shared_objects,
@@ -106,7 +106,7 @@ pub use self::{
 /// The next step and the status to report.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
-    /// The desired status. If it differs from the observed status, this reconciliation only writes it.
+    /// The desired status. If it differs from the observed status, it is written and the step is not executed yet.
     pub status: EtcdClusterStatus,
     /// The step to execute once the status is up to date.
     pub step: Step,
@@ -114,6 +114,7 @@ pub struct Plan {
     pub rule: &'static str,
 }
 
+/// Formats a cluster or member ID as etcd prints it.
 fn hex(id: u64) -> String {
     format!("{id:x}")
 }
@@ -123,8 +124,8 @@ pub struct Rule {
     /// For logs, metrics and tests.
     pub name: &'static str,
     decide: Decide,
-    /// Whether later rules are still evaluated when this one only reports.
-    yields: bool,
+    /// Whether later rules are still evaluated when this rule only reports a problem and has no step to execute.
+    continues_after_stall: bool,
 }
 
 /// The function of a rule. It returns `None` if the rule does not apply.
@@ -140,7 +141,7 @@ impl Rule {
         Self {
             name,
             decide,
-            yields: false,
+            continues_after_stall: false,
         }
     }
 
@@ -163,7 +164,7 @@ pub const RULES: &[Rule] = &[
     // renewed, because they would expire.
     Rule::new("SuspendReconciliation", ReadOnly(suspend_reconciliation)),
     Rule::new("ResolveNameConflicts", ReadOnly(resolve_name_conflicts)),
-    // Before every rule that can wait for long: certificates expire whatever else is wrong.
+    // This comes before every rule that can wait for a long time, because certificates expire whatever else is wrong.
     Rule::new("MaintainCertificates", ReadOnly(maintain_certificates)),
     // While a restore stops the old members and starts the new one, there are two etcd clusters. No later rule may see
     // that state.
@@ -177,16 +178,16 @@ pub const RULES: &[Rule] = &[
     Rule::new("MaintainSharedObjects", ReadOnly(maintain_shared_objects)),
     Rule::new("MaintainMemberObjects", WithStatus(maintain_member_objects)),
     Rule::new("SetVolumeOwners", ReadOnly(set_volume_owners)),
-    // Backups matter most while a later rule waits. These three rules wait only in a new cluster: it is never created
-    // empty if it is to be restored from a backup, or if its archive may have one.
+    // These three rules come early, so that backups continue while a later rule waits. They block later rules only in a
+    // new cluster, which must not start empty if it is to be restored from a backup, or if its archive may have one.
     Rule::new("MaintainBackups", ReadOnly(maintain_backups)),
     Rule::new("CheckOwnArchive", ReadOnly(check_own_archive)),
     Rule::new("PrepareRestore", ReadOnly(prepare_restore)),
-    // Most later rules need a quorum. If an annotation requests it, one member continues alone.
+    // Most later rules need a quorum. If an annotation requests a recovery, one member continues as the whole cluster.
     Rule::new("RecoverQuorum", WithStatus(recover_quorum)),
-    // Hibernation and fenced members.
+    // Stops the members of a hibernated cluster and fenced members, and starts them again.
     Rule::new("StopOrStartMembers", WithStatus(stop_or_start_members)),
-    // Members with a full volume may be waiting for this, and it restarts no pod.
+    // Volumes are expanded early: members with a full volume may be waiting for it, and it restarts no pod.
     Rule::new("GrowVolumes", ReadOnly(grow_volumes)),
     // A failed member gets the newest spec, which may fix it. A new pod remounts a failed volume.
     Rule::new("UpdateFailedMembers", WithStatus(update_failed_members)),
@@ -197,17 +198,20 @@ pub const RULES: &[Rule] = &[
     Rule::new("RefuseFirstVersion", ReadOnly(refuse_first_version)),
     // An active alarm blocks all writes. If only a user can clear it, it stays reported while later rules decide.
     Rule {
-        yields: true,
+        continues_after_stall: true,
         ..Rule::new("ClearAlarms", WithStatus(clear_alarms))
     },
     // Leadership is transferred away from a cordoned node before the pod is evicted.
     Rule::new("MoveLeadership", WithStatus(move_leadership)),
     // An operation may be waiting for a node, because existing pods have an anti-affinity that the spec no longer has.
-    Rule::new("UpdateCrowdingMembers", WithStatus(update_crowding_members)),
-    // One operation runs at a time, and the observed state determines which. First removed members are cleaned up, then
-    // members are replaced, then the cluster is scaled to `spec.replicas`.
+    Rule::new(
+        "UpdateCrowdingMembers",
+        WithStatus(update_to_lift_anti_affinity),
+    ),
+    // One operation runs at a time, and the observed state determines which. The order is: clean up removed members,
+    // replace members, scale the cluster to `spec.replicas`.
     Rule::new("ContinueOperation", WithStatus(continue_operation)),
-    // From here on no operation is in progress. A cluster that is to hibernate begins none.
+    // From here on no operation is in progress. A cluster that should hibernate stops here, before it begins a new one.
     Rule::new("HibernateCluster", WithStatus(stop_or_start_members)),
     Rule::new("DeleteRetiredVolumes", ReadOnly(delete_retired_volumes)),
     Rule::new("ReplaceMember", WithStatus(replace_member)),
@@ -222,15 +226,15 @@ pub const RULES: &[Rule] = &[
     Rule::new("ReportUnknownMembers", ReadOnly(report_unknown_members)),
     Rule::new("ScaleIn", WithStatus(scale_in::scale_in)),
     Rule::new("ScaleOut", WithStatus(scale_out)),
-    // Defragmentation waits for alarms.
+    // Defragmentation does not start while an alarm is active.
     Rule::new("AwaitAlarms", WithStatus(clear_alarms)),
     Rule::new("DefragmentMembers", WithStatus(defragment)),
-    // Requests of the spec or an annotation that cannot be fulfilled.
+    // These rules report what the spec or an annotation asks for, but the operator cannot do.
     Rule::new("ReportStaleRecovery", ReadOnly(report_stale_recovery)),
     Rule::new("ReportRefusedFence", ReadOnly(report_refused_fence)),
     Rule::new("ReportFailedRequests", ReadOnly(report_failed_requests)),
     Rule::new("ReportInvalidWindows", ReadOnly(report_invalid_windows)),
-    // The operator can only wait.
+    // Nothing is left for the operator to do. These rules report what it waits for.
     Rule::new("ReportUnknownCluster", ReadOnly(report_unknown_cluster)),
     Rule::new("AwaitQuorum", ReadOnly(await_quorum)),
     Rule::new("AwaitUpdate", ReadOnly(await_update)),
@@ -248,7 +252,8 @@ pub fn plan(observed: &Observed) -> Plan {
     let (rule, mut verdict) = decide(&facts, &mut status);
     if verdict.stalled.is_none() {
         let refusal = deferred::report_refusal(&facts, &verdict.step);
-        // Problems that need a user, whichever rule decided. They block any step that waits for a new pod or volume.
+        // Report problems that need a user, whichever rule decided: they block any step that waits for a new pod or
+        // volume. The first one wins.
         verdict.stalled = refusal
             .or_else(|| sizes_too_small(&facts))
             .or_else(|| deferred::certificate_refusal(&facts))
@@ -266,13 +271,14 @@ pub fn plan(observed: &Observed) -> Plan {
     }
 
     if let Some(operation) = &mut status.operation {
-        // An earlier operator may have begun the operation.
+        // Set the name in each pass, because an earlier operator may have begun the operation without it.
         operation.member_name = Some(observed.names.member(operation.member));
         operation.step = verdict.step.name().to_owned();
-        operation.attempt = 1 + match &observed.failure {
+        let failed_attempts = match &observed.failure {
             Some(failure) if failure.step == operation.step => failure.attempts,
             _ => 0,
         };
+        operation.attempt = 1 + failed_attempts;
     }
 
     report::write(&facts, &verdict, &mut status);
@@ -295,6 +301,7 @@ pub struct Verdict {
 }
 
 impl Verdict {
+    /// A verdict that does nothing and reports that a user has to act.
     fn stalled(reason: &'static str, message: impl Into<String>) -> Self {
         Self {
             step: Step::Rest,
@@ -303,7 +310,7 @@ impl Verdict {
         }
     }
 
-    /// A step that reports no reason.
+    /// A verdict that executes a step and reports nothing.
     fn without_reason(step: Step) -> Self {
         Self {
             step,
@@ -317,6 +324,7 @@ impl Verdict {
         !matches!(self.step, Step::Wait | Step::Rest)
     }
 
+    /// A verdict that executes a step and reports what is in progress.
     fn working(step: Step, reason: &'static str, message: impl Into<String>) -> Self {
         Self {
             step,
@@ -326,7 +334,7 @@ impl Verdict {
     }
 }
 
-/// Stores in the status what must be remembered once it is known.
+/// Stores in the status the facts that later reconciliations may no longer be able to observe.
 fn record_known_state(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
     let observed = facts.observed;
     status.version = Some(target_version(facts));
@@ -337,35 +345,38 @@ fn record_known_state(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
     record_recovery_state(facts, status);
     record_halt(facts, status);
 
-    let existing = observed
+    // Member numbers are never reused, so the next one is above every number that is in use or retired.
+    let staged_member = observed
+        .backups
+        .staged
+        .as_ref()
+        .map(|staged| &staged.member);
+    let used_numbers = observed
         .members
         .keys()
         .chain(observed.retired.keys())
-        .chain(
-            observed
-                .backups
-                .staged
-                .as_ref()
-                .map(|staged| &staged.member),
-        );
-    let highest = existing.copied().chain(facts.listed_numbers()).max();
-    let next = highest.map_or(0, |highest| highest.saturating_add(1));
-    status.next_member = status.next_member.max(next);
+        .chain(staged_member);
+    let highest = used_numbers
+        .copied()
+        .chain(facts.numbers_in_member_list())
+        .max();
+    let next_number = highest.map_or(0, |highest| highest.saturating_add(1));
+    status.next_member = status.next_member.max(next_number);
 }
 
-/// Returns the name and verdict of the first rule that decides. A stall that an earlier yielding rule reported takes
-/// precedence over that rule's own.
+/// Returns the name and verdict of the first rule that decides. If an earlier rule with `continues_after_stall`
+/// reported a stall, that stall replaces the one in the verdict.
 fn decide(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> (&'static str, Verdict) {
-    let mut reported = None;
+    let mut earlier_stall = None;
     for rule in RULES {
         let Some(verdict) = rule.decide(facts, status) else {
             continue;
         };
-        if rule.yields && !verdict.changes_anything() {
-            reported = verdict.stalled;
+        if rule.continues_after_stall && !verdict.changes_anything() {
+            earlier_stall = verdict.stalled;
             continue;
         }
-        let stalled = reported.or(verdict.stalled);
+        let stalled = earlier_stall.or(verdict.stalled);
         return (rule.name, Verdict { stalled, ..verdict });
     }
     (AT_REST, Verdict::without_reason(Step::Rest))
@@ -382,16 +393,17 @@ fn suspend_reconciliation(facts: &Facts<'_>) -> Option<Verdict> {
     if !facts.observed.spec.paused {
         return None;
     }
-    let stalled = |verdict: Option<Verdict>| verdict.and_then(|verdict| verdict.stalled);
-    let problem = stalled(resolve_conflicts(facts))
+    let stall_of = |verdict: Option<Verdict>| verdict.and_then(|verdict| verdict.stalled);
+    let problem = stall_of(resolve_conflicts(facts))
         .or_else(|| cluster_id_mismatch(facts))
-        .or_else(|| stalled(refuse_recovery(facts)));
+        .or_else(|| stall_of(refuse_recovery(facts)));
     // If all members were stopped on purpose, the missing quorum is no problem.
-    let is_stopped = |member: &ObservedMember| member.set.as_ref().is_some_and(|set| set.stopped);
+    let is_stopped =
+        |member: &ObservedMember| member.stateful_set.as_ref().is_some_and(|set| set.stopped);
     let all_stopped = facts.observed.members.values().all(is_stopped);
-    let problem = problem.or_else(|| stalled(report_lost_quorum(facts).filter(|_| !all_stopped)));
+    let problem = problem.or_else(|| stall_of(report_lost_quorum(facts).filter(|_| !all_stopped)));
 
-    let with_hint = problem.map(|ConditionReason { reason, message }| {
+    let problem_with_hint = problem.map(|ConditionReason { reason, message }| {
         let message = format!(
             "{message}. spec.paused is true: the operator repairs nothing and follows no annotation until you set it \
              to false"
@@ -402,22 +414,23 @@ fn suspend_reconciliation(facts: &Facts<'_>) -> Option<Verdict> {
     Some(with_renewal(
         facts,
         Verdict {
-            stalled: with_hint,
+            stalled: problem_with_hint,
             ..suspended
         },
     ))
 }
 
+/// Handles objects that have a name which the cluster needs. Certificates are still renewed meanwhile.
 fn resolve_name_conflicts(facts: &Facts<'_>) -> Option<Verdict> {
     resolve_conflicts(facts).map(|verdict| with_renewal(facts, verdict))
 }
 
-/// Replaces the verdict's step with a certificate renewal, if one is due. For clusters that keep running while nothing
-/// else is changed.
+/// Replaces the verdict's step with a certificate renewal, if one is due. A cluster that the operator otherwise leaves
+/// alone needs this, because its certificates would expire.
 fn with_renewal(facts: &Facts<'_>, verdict: Verdict) -> Verdict {
-    let renewed = renew_certificates(facts).filter(|_| is_tls_mode_known(facts));
+    let renewal_step = renew_certificates(facts).filter(|_| is_tls_mode_known(facts));
     Verdict {
-        step: renewed.map_or(verdict.step, Step::Certificates),
+        step: renewal_step.map_or(verdict.step, Step::Certificates),
         ..verdict
     }
 }
@@ -428,10 +441,12 @@ fn maintain_certificates(facts: &Facts<'_>) -> Option<Verdict> {
     Some(Verdict::working(step, "Certifying", message))
 }
 
+/// Refuses an unsupported version before the first member of a cluster is created.
 fn refuse_first_version(facts: &Facts<'_>) -> Option<Verdict> {
     refuse_version(facts).filter(|_| facts.observed.members.is_empty())
 }
 
+/// Continues the current operation or begins the next, and removes it from the status once it has no step left.
 fn continue_operation(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
     select_operation(facts, status);
     let verdict = run_operation(facts, status);
@@ -465,19 +480,22 @@ fn report_invalid_windows(facts: &Facts<'_>) -> Option<Verdict> {
 fn report_unknown_cluster(facts: &Facts<'_>) -> Option<Verdict> {
     let message = "members of this cluster exist, but their etcd cluster ID is unknown, so no new cluster is created \
                    over their data. Bring one member up, or delete the EtcdCluster with its PVCs and create it again";
-    let unknown = facts.cluster_id.is_none();
-    unknown.then(|| Verdict::stalled("AdoptionRequired", message))
+    let is_cluster_id_unknown = facts.cluster_id.is_none();
+    is_cluster_id_unknown.then(|| Verdict::stalled("AdoptionRequired", message))
 }
 
 fn await_quorum(facts: &Facts<'_>) -> Option<Verdict> {
-    let lost = facts.observed.member_list.is_none();
-    lost.then(|| Verdict::working(Step::Wait, "NoQuorum", report::no_quorum(facts)))
+    // The member list is known only if a quorum returned it.
+    let is_quorum_lost = !facts.observed.has_quorum();
+    is_quorum_lost
+        .then(|| Verdict::working(Step::Wait, "NoQuorum", report::no_quorum_message(facts)))
 }
 
 /// Reports a rolling update that is halted, or that waits although all members are ready.
 fn await_update(facts: &Facts<'_>) -> Option<Verdict> {
     match update_state(facts) {
         UpdateState::Halted(cause) => {
+            // Refused flags are the more specific explanation.
             let cause = invalid_flags(facts).unwrap_or(cause);
             Some(Verdict::stalled(cause.reason, cause.message))
         }
@@ -488,6 +506,7 @@ fn await_update(facts: &Facts<'_>) -> Option<Verdict> {
     }
 }
 
+/// A verdict to wait, unless all members are ready and have loaded their current certificates.
 fn await_members(facts: &Facts<'_>) -> Option<Verdict> {
     if !report::are_all_ready(facts) {
         let message = "waiting for members to become ready";

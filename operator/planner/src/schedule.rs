@@ -4,8 +4,8 @@ use crds::{cluster::MaintenanceWindow, duration};
 use cronexpr::{Crontab, FallbackTimezoneOption, ParseOptions};
 use jiff::{Timestamp, Zoned, tz::TimeZone};
 
-/// Maximum number of candidate times to try when the end of daylight saving time repeats an hour. It exceeds the
-/// minutes of that hour.
+/// Maximum number of scheduled times that one search tries. When daylight saving time ends and an hour repeats, up to
+/// 60 of them are already in the past. The rest is a margin.
 const MAX_TRIES: usize = 200;
 
 /// A parsed schedule.
@@ -32,6 +32,7 @@ impl Schedule {
         options.fallback_timezone_option = FallbackTimezoneOption::UTC;
         let crontab = cronexpr::parse_crontab_with(cron, options).map_err(|error| {
             let error = error.to_string();
+            // The library prints the expression, and below it a caret followed by the reason. Keep only the reason.
             let reason = error.rsplit("^ ").next().unwrap_or_default();
             format!("the schedule {cron:?} cannot be read: {reason}")
         })?;
@@ -47,23 +48,24 @@ impl Schedule {
         }
     }
 
-    /// The next scheduled time after this one. A time that daylight saving time skips is delayed by the length of the
+    /// The first scheduled time after `time`. A time that daylight saving time skips is delayed by the length of the
     /// gap. A repeated time counts once.
     pub fn next_after(&self, time: Timestamp) -> Option<Timestamp> {
+        // The crontab is evaluated in UTC, so relabel the local wall-clock time as UTC, and convert the results back.
         let wall_clock: Zoned = time
             .to_zoned(self.zone.clone())
             .datetime()
             .to_zoned(TimeZone::UTC)
             .ok()?;
-        let times = self.crontab.iter_after(wall_clock.timestamp()).ok()?;
-        let mut moments = times
+        let wall_clock_times = self.crontab.iter_after(wall_clock.timestamp()).ok()?;
+        let mut instants = wall_clock_times
             .take(MAX_TRIES)
             .map_while(Result::ok)
             .filter_map(|next| {
-                let moment = self.zone.to_ambiguous_zoned(next.datetime()).compatible();
-                Some(moment.ok()?.timestamp())
+                let instant = self.zone.to_ambiguous_zoned(next.datetime()).compatible();
+                Some(instant.ok()?.timestamp())
             });
-        moments.find(|moment| *moment > time)
+        instants.find(|instant| *instant > time)
     }
 }
 
@@ -89,14 +91,14 @@ impl Maintenance {
             match Schedule::read(&window.schedule, window.time_zone.as_deref()) {
                 Ok(schedule) => {
                     let length = duration::parse(&window.duration).unwrap_or_default();
-                    // The window is open now if it opened after this time.
-                    let since = now.checked_sub(length).unwrap_or(Timestamp::MIN);
-                    let opened = schedule
-                        .next_after(since)
-                        .is_some_and(|opened| opened <= now);
-                    maintenance.open = maintenance.open.map(|open| open || opened);
-                    let next = schedule.next_after(now).into_iter().chain(maintenance.next);
-                    maintenance.next = next.min();
+                    // The window is open if its schedule fired within the last `length`.
+                    let earliest_start = now.checked_sub(length).unwrap_or(Timestamp::MIN);
+                    let is_open = schedule
+                        .next_after(earliest_start)
+                        .is_some_and(|start| start <= now);
+                    maintenance.open = maintenance.open.map(|is_any_open| is_any_open || is_open);
+                    let next_starts = schedule.next_after(now).into_iter().chain(maintenance.next);
+                    maintenance.next = next_starts.min();
                 }
                 Err(error) => maintenance.parse_error = Some(error),
             }
@@ -104,7 +106,7 @@ impl Maintenance {
         maintenance
     }
 
-    /// Whether automatic maintenance that can wait may start now.
+    /// Whether deferrable maintenance may start now: a window is open, or the spec has no windows.
     pub fn is_allowed(&self) -> bool {
         self.open != Some(false)
     }
@@ -131,7 +133,7 @@ fn time_zone(name: &str) -> Result<TimeZone, String> {
 mod tests {
     use super::*;
 
-    fn following(cron: &str, zone: &str, after: &str) -> String {
+    fn next_scheduled_time(cron: &str, zone: &str, after: &str) -> String {
         let schedule = Schedule::read(cron, Some(zone)).unwrap();
         schedule
             .next_after(after.parse().unwrap())
@@ -141,7 +143,7 @@ mod tests {
 
     #[test]
     fn schedule_follows_time_zone_and_daylight_saving() {
-        // The schedule, its time zone, a time, and the next scheduled time after that.
+        // (schedule, time zone, start time, first scheduled time after it)
         for (cron, zone, after, next) in [
             (
                 "0 3 * * *",
@@ -161,20 +163,21 @@ mod tests {
                 "2026-01-01T00:00:00Z",
                 "2026-01-04T03:00:00Z",
             ),
+            // Berlin is two hours ahead of UTC in summer.
             (
                 "0 3 * * *",
                 "Europe/Berlin",
                 "2026-07-01T00:00:00Z",
                 "2026-07-01T01:00:00Z",
             ),
-            // The clock jumps from 2:00 to 3:00, so 2:30 comes an hour later.
+            // The clock jumps from 2:00 to 3:00, so the skipped 2:30 becomes 3:30.
             (
                 "30 2 * * *",
                 "Europe/Berlin",
                 "2026-03-28T12:00:00Z",
                 "2026-03-29T01:30:00Z",
             ),
-            // 2:30 occurs twice, and the second one does not count.
+            // The clock goes back from 3:00 to 2:00, so 2:30 occurs twice. Only the first one counts.
             (
                 "30 2 * * *",
                 "Europe/Berlin",
@@ -187,6 +190,7 @@ mod tests {
                 "2026-10-25T00:30:00Z",
                 "2026-10-26T01:30:00Z",
             ),
+            // No minute of the repeated hour counts again.
             (
                 "* * * * *",
                 "Europe/Berlin",
@@ -194,7 +198,11 @@ mod tests {
                 "2026-10-25T02:00:00Z",
             ),
         ] {
-            assert_eq!(following(cron, zone, after), next, "{cron} {zone} {after}");
+            assert_eq!(
+                next_scheduled_time(cron, zone, after),
+                next,
+                "{cron} {zone} {after}"
+            );
         }
     }
 
@@ -205,9 +213,10 @@ mod tests {
             time_zone: Some("Europe/Berlin".into()),
             duration: duration.into(),
         };
+        // Saturdays from 1:00 to 5:00 UTC, and daily from 11:30 to 11:45 UTC: in winter Berlin is one hour ahead.
         let windows = [window("0 2 * * 6", "4h"), window("30 12 * * *", "15m")];
         let evaluate = |now: &str| Maintenance::of(&windows, now.parse().unwrap());
-        // A Saturday in winter: 2 o'clock is 1 o'clock UTC.
+        // (now, whether a window is open, start of the next window). January 3 is a Saturday.
         for (now, open, next) in [
             ("2026-01-03T00:59:59Z", false, "2026-01-03T01:00:00Z"),
             ("2026-01-03T01:00:00Z", true, "2026-01-03T11:30:00Z"),
@@ -221,10 +230,11 @@ mod tests {
             assert_eq!(maintenance.next, Some(next.parse().unwrap()), "{now}");
             assert_eq!(maintenance.is_allowed(), open);
         }
-        let none = Maintenance::of(&[], Timestamp::UNIX_EPOCH);
-        assert!(none.is_allowed() && none == Maintenance::default());
-        let invalid = [window("0 25 * * *", "1h")];
-        let invalid = Maintenance::of(&invalid, Timestamp::UNIX_EPOCH);
+        let without_windows = Maintenance::of(&[], Timestamp::UNIX_EPOCH);
+        assert!(without_windows.is_allowed() && without_windows == Maintenance::default());
+        // A window that cannot be parsed never opens.
+        let invalid_windows = [window("0 25 * * *", "1h")];
+        let invalid = Maintenance::of(&invalid_windows, Timestamp::UNIX_EPOCH);
         assert!(!invalid.is_allowed() && invalid.parse_error.unwrap().contains("found 25"));
     }
 

@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-/// Exponential backoff: `first`, doubled for each of the failures `before` the last one, up to `max`.
-pub fn backoff(first: Duration, before: u32, max: Duration) -> Duration {
-    // 16 doublings exceed every maximum.
-    first.saturating_mul(1 << before.min(16)).min(max)
+/// Exponential backoff: `first_delay`, doubled for each failure before the latest one, up to `max_delay`.
+pub fn backoff(first_delay: Duration, earlier_failures: u32, max_delay: Duration) -> Duration {
+    // Limit the shift so that it cannot overflow. 16 doublings exceed every maximum in use.
+    first_delay
+        .saturating_mul(1 << earlier_failures.min(16))
+        .min(max_delay)
 }
 
 /// Adds a duration to a time, saturating.

@@ -23,14 +23,15 @@ use crate::{
     terminal::{print, print_note},
 };
 
-/// The operator's writes of the status cause conflicts too, so several in a row are normal.
-const MAX_CONFLICTS: u32 = 20;
+/// Maximum number of attempts to patch a cluster. Several conflicts in a row are normal, because the operator's writes
+/// of the status also change the resource version.
+const MAX_PATCH_ATTEMPTS: u32 = 20;
 const CONFLICT_PAUSE: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A wait survives a restart of the API server, but not a deleted object or a missing permission.
+/// Maximum number of failed polls in a row. It lets `--wait` survive a restart of the API server.
 const MAX_FAILED_POLLS: u32 = 30;
 
-/// Patches a cluster as `plan` says, and waits for the result if `wait` says so.
+/// Applies the change that `plan` returns for the current cluster. With `--wait`, waits until the operator is done.
 pub async fn change_cluster(
     session: &Session,
     target: &Target,
@@ -56,8 +57,8 @@ pub async fn change_cluster(
     Ok(())
 }
 
-/// The patch carries the resourceVersion that it was planned from. After a concurrent change it is planned again,
-/// so that a list in an annotation loses no entry.
+/// Reads the cluster, plans the change and sends its patch with the resourceVersion that was read. After a concurrent
+/// change it plans again, so that a list in an annotation loses no entry.
 async fn patch_cluster(
     session: &Session,
     target: &Target,
@@ -70,11 +71,11 @@ async fn patch_cluster(
         ..PatchParams::default()
     };
     let api = session.api::<EtcdCluster>();
-    for _ in 0..MAX_CONFLICTS {
+    for _ in 0..MAX_PATCH_ATTEMPTS {
         let cluster = session.get_cluster(name).await?;
         let change = plan(&cluster)?;
-        let patch = change.patch.clone();
-        let Some(mut patch) = patch.filter(|_| target.dry_run != DryRun::Client) else {
+        let is_client_dry_run = target.dry_run == DryRun::Client;
+        let Some(mut patch) = change.patch.clone().filter(|_| !is_client_dry_run) else {
             return Ok((cluster, change));
         };
         patch["metadata"]["resourceVersion"] = json!(cluster.resource_version());
@@ -84,7 +85,7 @@ async fn patch_cluster(
             Err(error) => return Err(api_error(&format!("patch the EtcdCluster {name}"), error)),
         }
     }
-    bail!("the EtcdCluster {name} changed during each of {MAX_CONFLICTS} attempts: try again")
+    bail!("the EtcdCluster {name} changed during each of {MAX_PATCH_ATTEMPTS} attempts: try again")
 }
 
 async fn poll_cluster(session: &Session, name: &str, goal: &Goal) -> kube::Result<Progress> {
@@ -99,8 +100,8 @@ async fn poll_cluster(session: &Session, name: &str, goal: &Goal) -> kube::Resul
     Ok(goal.progress(&cluster, &pods))
 }
 
-/// Creates an `EtcdBackup` or `EtcdRestore`, and waits for the result if `wait` says so.
-pub async fn create_request<K>(
+/// Creates an `EtcdBackup` or `EtcdRestore`. With `--wait`, polls it until `progress` reports that it has ended.
+pub async fn submit_and_wait<K>(
     session: &Session,
     request: &K,
     dry_run: DryRun,
@@ -142,7 +143,7 @@ pub fn dry_run_suffix(dry_run: DryRun) -> &'static str {
     }
 }
 
-/// Polls until the operation has ended, and prints each new message of it.
+/// With `--wait`, polls until the operation has ended, and prints each new progress message.
 async fn wait_for(
     subject: &str,
     flags: &WaitFlags,
@@ -168,8 +169,9 @@ async fn wait_for(
             }
             Err(error) => {
                 failures += 1;
-                let is_final = [401, 403, 404].iter().any(|code| has_code(&error, *code));
-                if is_final || failures == MAX_FAILED_POLLS {
+                // Retrying does not help if the user lacks access (401, 403) or the object was deleted (404).
+                let is_permanent = [401, 403, 404].iter().any(|code| has_code(&error, *code));
+                if is_permanent || failures == MAX_FAILED_POLLS {
                     return Err(api_error(&format!("wait for {subject}"), error));
                 }
             }

@@ -1,4 +1,4 @@
-//! Builds `EtcdBackup` and `EtcdRestore` objects, and says what a restore loses.
+//! Builds `EtcdBackup` and `EtcdRestore` objects, and describes what a restore loses.
 
 use anyhow::{Result, bail, ensure};
 use crds::{
@@ -19,7 +19,8 @@ pub struct RestorePlan {
     pub warning: String,
 }
 
-fn ensure_archive(cluster: &EtcdCluster) -> Result<()> {
+/// Fails unless the cluster has `spec.backup` and is not hibernated.
+fn check_archive_is_usable(cluster: &EtcdCluster) -> Result<()> {
     let name = cluster.name_any();
     ensure!(
         cluster.spec.backup.is_some(),
@@ -42,7 +43,7 @@ pub fn plan_backup(
     name: Option<String>,
     now: Timestamp,
 ) -> Result<EtcdBackup> {
-    ensure_archive(cluster)?;
+    check_archive_is_usable(cluster)?;
     let name = name.unwrap_or_else(|| default_name(cluster, "manual", now));
     let spec = EtcdBackupSpec {
         cluster: cluster.name_any(),
@@ -53,8 +54,8 @@ pub fn plan_backup(
 }
 
 /// The backups of a cluster that can be restored, newest first.
-pub fn completed_backups<'a>(cluster: &str, all: &'a [EtcdBackup]) -> Vec<&'a EtcdBackup> {
-    let mut completed: Vec<&EtcdBackup> = all
+pub fn completed_backups<'a>(cluster: &str, all_backups: &'a [EtcdBackup]) -> Vec<&'a EtcdBackup> {
+    let mut completed: Vec<&EtcdBackup> = all_backups
         .iter()
         .filter(|backup| backup.spec.cluster == cluster && backup.phase() == BackupPhase::Completed)
         .collect();
@@ -63,9 +64,10 @@ pub fn completed_backups<'a>(cluster: &str, all: &'a [EtcdBackup]) -> Vec<&'a Et
     completed
 }
 
-fn find_backup(cluster: &str, name: &str, all: &[EtcdBackup]) -> Result<EtcdBackupStatus> {
+/// The status of a completed backup. If there is none with this name, the error lists the newest ones.
+fn find_backup(cluster: &str, name: &str, all_backups: &[EtcdBackup]) -> Result<EtcdBackupStatus> {
     const MAX_NAMES: usize = 10;
-    let completed = completed_backups(cluster, all);
+    let completed = completed_backups(cluster, all_backups);
     let Some(backup) = completed.iter().find(|backup| backup.name_any() == name) else {
         let newest = completed.iter().take(MAX_NAMES);
         bail!(
@@ -76,16 +78,17 @@ fn find_backup(cluster: &str, name: &str, all: &[EtcdBackup]) -> Result<EtcdBack
     Ok(backup.status.clone().unwrap_or_default())
 }
 
-/// `backups` and `restores` are all of the namespace. `revision` is the cluster's current one, if a member responds.
+/// Validates the arguments of `restore`, and builds the request and its warning. `backups` and `restores` are all those
+/// of the namespace. `current_revision` is the cluster's revision, if it is known.
 pub fn plan_restore(
     cluster: &EtcdCluster,
     args: &RestoreArgs,
     backups: &[EtcdBackup],
     restores: &[EtcdRestore],
-    revision: Option<i64>,
+    current_revision: Option<i64>,
     now: Timestamp,
 ) -> Result<RestorePlan> {
-    ensure_archive(cluster)?;
+    check_archive_is_usable(cluster)?;
     let name = cluster.name_any();
     let mut others = restores.iter().filter(|other| other.spec.cluster == name);
     if let Some(other) = others.find(|other| other.is_open()) {
@@ -95,14 +98,15 @@ pub fn plan_restore(
     if let Some(time) = args.time {
         ensure!(time <= now, "--time {time} is in the future");
     }
-    let status = cluster
+    let backup_status = cluster
         .status
         .as_ref()
         .and_then(|status| status.backup.as_ref());
-    let history = status.and_then(|backup| backup.history.as_ref());
-    // A history that ended with a quorum recovery can have higher revisions than the cluster.
-    if let (Some(wanted), Some(current)) = (args.revision, revision)
-        && (args.history.is_none() || args.history.as_ref() == history)
+    let current_history = backup_status.and_then(|backup| backup.history.as_ref());
+    // Each restore or quorum recovery begins a new history (timeline) of revisions. Only a revision of the current one
+    // is checked, because a history that ended with a quorum recovery can have higher revisions than the cluster.
+    if let (Some(wanted), Some(current)) = (args.revision, current_revision)
+        && (args.history.is_none() || args.history.as_ref() == current_history)
     {
         ensure!(
             wanted <= current,
@@ -113,7 +117,7 @@ pub fn plan_restore(
     let backup = args
         .backup
         .as_ref()
-        .map(|backup| find_backup(&name, backup, backups))
+        .map(|backup_name| find_backup(&name, backup_name, backups))
         .transpose()?;
     let moment = Moment {
         time: args.time.map(|time| time.to_string()),
@@ -123,6 +127,7 @@ pub fn plan_restore(
     };
     let spec = EtcdRestoreSpec {
         cluster: name,
+        // A restore names either a point in time or an EtcdBackup.
         to: backup.is_none().then_some(moment),
         backup: args.backup.clone(),
         keep_users: args.keep_users,
@@ -136,10 +141,17 @@ pub fn plan_restore(
         .unwrap_or_else(|| default_name(cluster, "restore", now));
     let mut request = EtcdRestore::new(&request_name, spec);
     request.metadata.namespace = cluster.namespace();
-    let warning = describe_restore(cluster, args, &backup.unwrap_or_default(), revision, now);
+    let warning = describe_restore(
+        cluster,
+        args,
+        &backup.unwrap_or_default(),
+        current_revision,
+        now,
+    );
     Ok(RestorePlan { request, warning })
 }
 
+/// The warning that the user must confirm. `backup` is the status of the EtcdBackup to restore, or empty without one.
 fn describe_restore(
     cluster: &EtcdCluster,
     args: &RestoreArgs,
@@ -162,15 +174,17 @@ fn describe_restore(
     };
 
     let mut lines = vec![format!("ALL WRITES AFTER {moment} ARE UNDONE.")];
-    // Revisions of different histories cannot be compared.
+    // Revisions from before and after an earlier restore or quorum recovery (a new history) cannot be compared.
     let history = args.history.as_ref().or(backup.history.as_ref());
     let is_current_history = history.is_none() || history == archive.history.as_ref();
-    if let (Some(from), Some(to), true) = (current_revision, revision, is_current_history) {
+    if is_current_history && let (Some(current), Some(restored)) = (current_revision, revision) {
         lines.push(format!(
-            "The keys go back from revision {from} to revision {to}."
+            "The keys go back from revision {current} to revision {restored}."
         ));
     }
-    if let Some(end) = archive.recoverable_to.filter(|_| args.latest) {
+    if args.latest
+        && let Some(end) = archive.recoverable_to
+    {
         lines.push(format!("The archive ends at {}.", format_time(end.0, now)));
     }
     if let Some(start) = archive.recoverable_from
@@ -185,12 +199,12 @@ fn describe_restore(
     if !args.keep_users {
         lines.push("Users, roles and passwords go back too, unless EtcdUsers and EtcdRoles manage them. --keep-users keeps all.".to_owned());
     }
-    let safety = if args.skip_safety_backup {
+    let safety_note = if args.skip_safety_backup {
         "No backup of the current data is taken first."
     } else {
         "The current data is backed up first, if the cluster has a quorum."
     };
-    lines.push(safety.to_owned());
+    lines.push(safety_note.to_owned());
     lines.push(
         "All members are replaced. Clients wait during the switch, and their watches end."
             .to_owned(),
@@ -210,6 +224,7 @@ pub fn backup_progress(backup: &EtcdBackup) -> Progress {
         .as_ref()
         .and_then(|status| status.message.clone());
     match backup.phase() {
+        // An expired backup was completed before retention removed it.
         BackupPhase::Completed | BackupPhase::Expired => Progress::Done,
         BackupPhase::Failed => Progress::Failed(message.unwrap_or_default()),
         phase => Progress::Running(with_message(format!("{phase:?}"), message)),
@@ -242,6 +257,7 @@ mod tests {
         fixtures::{cluster, now, parse},
     };
 
+    /// An EtcdBackup of the cluster db at revision 40.
     fn backup(name: &str, phase: BackupPhase) -> EtcdBackup {
         let mut backup = plan_backup(&cluster(), Some(name.to_owned()), now()).unwrap();
         backup.status = Some(EtcdBackupStatus {
@@ -252,6 +268,8 @@ mod tests {
         backup
     }
 
+    /// Plans `restore db FLAGS` for a cluster at revision 50, with the completed backup "good" and the failed one
+    /// "bad".
     fn plan(flags: &str, restores: &[EtcdRestore]) -> Result<RestorePlan> {
         let Command::Restore(args) = parse(&format!("restore db {flags}")).unwrap().command else {
             panic!("another command");
@@ -279,6 +297,7 @@ mod tests {
 
     #[test]
     fn restore_warns_of_lost_writes() {
+        // The time is converted to UTC. It is 30 minutes before the fixture's `now()`.
         let by_time = plan("--time 2026-12-24T18:30:00+01:00 --max-downtime 2m", &[]).unwrap();
         let spec = json!(by_time.request.spec);
         assert_eq!(spec["to"], json!({ "time": "2026-12-24T17:30:00Z" }));
@@ -286,20 +305,24 @@ mod tests {
         assert!(by_time.warning.contains("17:30:00Z (30m ago) ARE UNDONE"));
         let by_name = plan("--backup good", &[]).unwrap();
         assert_eq!(by_name.request.spec.to, None);
+        // The cluster is at revision 50, and the backup "good" at revision 40.
         assert!(by_name.warning.contains("from revision 50 to revision 40"));
+        // An empty `to` means the newest point in the archive.
         let latest = plan("--latest", &[]).unwrap();
         assert_eq!(json!(latest.request.spec)["to"], json!({}));
     }
 
     #[test]
     fn a_restore_that_cannot_work_is_refused() {
-        let error = |flags, restores| plan(flags, restores).unwrap_err().to_string();
-        assert!(error("--backup bad", &[]).ends_with("newest ones: good"));
-        assert!(error("--time 2027-01-01T00:00:00Z", &[]).contains("future"));
-        assert!(error("--revision 99999999 --dry-run", &[]).contains("at revision 50"));
+        let error_of = |flags, restores| plan(flags, restores).unwrap_err().to_string();
+        assert!(error_of("--backup bad", &[]).ends_with("newest ones: good"));
+        assert!(error_of("--time 2027-01-01T00:00:00Z", &[]).contains("future"));
+        assert!(error_of("--revision 99999999 --dry-run", &[]).contains("at revision 50"));
+        // The current revision is allowed, and so is a higher one of another history.
         assert!(plan("--revision 50", &[]).is_ok());
         assert!(plan("--revision 51 --history 00000000000000ff", &[]).is_ok());
-        let open = [plan("--latest", &[]).unwrap().request];
-        assert!(plan("--latest", &open).is_err());
+        // Only one restore can be in progress.
+        let open_restores = [plan("--latest", &[]).unwrap().request];
+        assert!(plan("--latest", &open_restores).is_err());
     }
 }

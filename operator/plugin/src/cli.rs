@@ -6,7 +6,7 @@ use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use jiff::Timestamp;
 
-use crate::complete::Resource;
+use crate::complete::NameKind;
 
 /// Inspect and operate the EtcdClusters of the Cairn operator.
 #[derive(Parser)]
@@ -22,10 +22,10 @@ pub struct Cli {
 #[command(next_help_heading = "Connection")]
 pub struct ConnectionFlags {
     /// Namespace of the cluster. Default: the namespace of the context.
-    #[arg(short, long, global = true, add = Resource::Namespace.completer())]
+    #[arg(short, long, global = true, add = NameKind::Namespace.completer())]
     pub namespace: Option<String>,
     /// Context of the kubeconfig to use.
-    #[arg(long, global = true, add = Resource::Context.completer())]
+    #[arg(long, global = true, add = NameKind::Context.completer())]
     pub context: Option<String>,
     /// Path of the kubeconfig file. Default: $KUBECONFIG, or ~/.kube/config.
     #[arg(long, global = true, value_name = "FILE")]
@@ -37,7 +37,7 @@ pub enum Command {
     /// Show members, lag, sizes, certificates, backups and the current operation.
     Status {
         /// Name of the EtcdCluster. Default: all in the namespace.
-        #[arg(add = Resource::Cluster.completer())]
+        #[arg(add = NameKind::Cluster.completer())]
         cluster: Option<String>,
         /// Do not connect to the members. Shows only the status of the EtcdCluster, without lag.
         #[arg(long)]
@@ -46,10 +46,10 @@ pub enum Command {
     /// Explain a condition or reason, and what to do about it.
     Explain {
         /// Name of the EtcdCluster. Omit it to read only the documentation of a condition or reason.
-        #[arg(value_name = "CLUSTER|TOPIC", add = Resource::Cluster.completer())]
+        #[arg(value_name = "CLUSTER|TOPIC", add = NameKind::Cluster.completer())]
         subject: String,
         /// A condition or reason, such as Stalled or QuorumLost. Default: all conditions that need attention.
-        #[arg(add = Resource::Topic.completer())]
+        #[arg(add = NameKind::Topic.completer())]
         topic: Option<String>,
     },
     /// Take a base backup now. The cluster needs spec.backup.
@@ -77,7 +77,7 @@ pub enum Command {
         target: Target,
         /// Names of members or of their pods.
         #[arg(required = true, value_name = "MEMBER", value_delimiter = ',',
-              add = Resource::Member.completer())]
+              add = NameKind::Member.completer())]
         members: Vec<String>,
         /// Withdraw the request for these members.
         #[arg(long, conflicts_with = "wait")]
@@ -91,7 +91,7 @@ pub enum Command {
         target: Target,
         /// Names of members or of their pods.
         #[arg(required = true, value_name = "MEMBER", value_delimiter = ',',
-              add = Resource::Member.completer())]
+              add = NameKind::Member.completer())]
         members: Vec<String>,
         #[command(flatten)]
         wait: WaitFlags,
@@ -101,7 +101,7 @@ pub enum Command {
         #[command(flatten)]
         target: Target,
         /// Names of members or of their pods. Default: all fenced members.
-        #[arg(value_name = "MEMBER", value_delimiter = ',', add = Resource::Member.completer())]
+        #[arg(value_name = "MEMBER", value_delimiter = ',', add = NameKind::Member.completer())]
         members: Vec<String>,
         #[command(flatten)]
         wait: WaitFlags,
@@ -118,7 +118,7 @@ pub enum Command {
         #[command(flatten)]
         target: Target,
         /// The new leader. Default: the healthy follower with the least lag.
-        #[arg(add = Resource::Member.completer())]
+        #[arg(add = NameKind::Member.completer())]
         member: Option<String>,
     },
     /// Continue with one member after the quorum was lost for good. The last writes may be lost.
@@ -156,7 +156,7 @@ pub enum Command {
 #[derive(Args)]
 pub struct Target {
     /// Name of the EtcdCluster.
-    #[arg(add = Resource::Cluster.completer())]
+    #[arg(add = NameKind::Cluster.completer())]
     pub cluster: String,
     /// Show what would be done, and change nothing.
     #[arg(long, value_enum, value_name = "MODE", num_args = 0..=1, require_equals = true,
@@ -199,7 +199,7 @@ pub struct RestoreArgs {
     #[arg(long, group = "moment", value_parser = clap::value_parser!(i64).range(1..))]
     pub index: Option<i64>,
     /// Restore the EtcdBackup with this name.
-    #[arg(long, group = "moment", add = Resource::Backup.completer())]
+    #[arg(long, group = "moment", add = NameKind::Backup.completer())]
     pub backup: Option<String>,
     /// Restore the newest moment in the archive, for a cluster that has lost its volumes.
     #[arg(long, group = "moment")]
@@ -231,7 +231,7 @@ pub struct RecoverArgs {
     #[command(flatten)]
     pub target: Target,
     /// The member that continues. Default: the responding member with the most recent log entry.
-    #[arg(long, value_name = "MEMBER", add = Resource::Member.completer())]
+    #[arg(long, value_name = "MEMBER", add = NameKind::Member.completer())]
     pub from: Option<String>,
     /// Also discard these members, which the status does not list. An adopted cluster can have such members.
     #[arg(long, value_name = "MEMBER", value_delimiter = ',')]
@@ -287,7 +287,7 @@ impl Ca {
 #[derive(Args)]
 pub struct ReportArgs {
     /// Name of the EtcdCluster.
-    #[arg(add = Resource::Cluster.completer())]
+    #[arg(add = NameKind::Cluster.completer())]
     pub cluster: String,
     /// The file to create. Default: cairn-report-CLUSTER-TIME.tar.gz.
     #[arg(short, long)]
@@ -299,7 +299,7 @@ pub struct ReportArgs {
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(i64).range(1..))]
     pub tail: i64,
     /// Namespace of the operator. Default: search all namespaces.
-    #[arg(long, value_name = "NAMESPACE", add = Resource::Namespace.completer())]
+    #[arg(long, value_name = "NAMESPACE", add = NameKind::Namespace.completer())]
     pub operator_namespace: Option<String>,
 }
 
@@ -308,7 +308,7 @@ pub struct EtcdctlArgs {
     #[command(flatten)]
     pub target: Target,
     /// The member to connect to. Default: the leader.
-    #[arg(long, add = Resource::Member.completer())]
+    #[arg(long, add = NameKind::Member.completer())]
     pub member: Option<String>,
     /// Run etcdctl in the member's pod. This is the default if etcdctl is not on the PATH.
     #[arg(long)]
@@ -339,6 +339,7 @@ mod tests {
     fn dry_run_takes_the_values_of_kubectl() {
         for (line, mode) in [
             ("restart db", DryRun::None),
+            // Without a value, the API server validates the request.
             ("restart --dry-run db", DryRun::Server),
             ("restart db --dry-run=client", DryRun::Client),
         ] {
@@ -350,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_after_the_command_of_etcdctl_belong_to_it() {
+    fn trailing_flags_are_passed_to_etcdctl() {
         let cli = parse("etcdctl db -n prod get --prefix a -w json").unwrap();
         assert_eq!(cli.connection.namespace.as_deref(), Some("prod"));
         let Command::Etcdctl(args) = cli.command else {
@@ -365,6 +366,7 @@ mod tests {
         for line in [
             "restore db",
             "restore db --latest --revision 4",
+            // The time lacks its zone.
             "restore db --time 2026-12-24T18:00:00",
         ] {
             assert!(parse(line).is_err(), "{line}");

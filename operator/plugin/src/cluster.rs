@@ -1,4 +1,4 @@
-//! Questions about an `EtcdCluster` that several commands have.
+//! Accessors for an `EtcdCluster` that several commands share.
 
 use anyhow::{Result, anyhow};
 use crds::{
@@ -18,15 +18,15 @@ pub trait ClusterExt {
     fn conditions(&self) -> &[Condition];
     /// The condition of this type, if it is `True`.
     fn true_condition(&self, name: &str) -> Option<&Condition>;
-    /// Whether the status describes the current spec.
-    fn is_observed(&self) -> bool;
+    /// Whether the operator has observed the current generation of the spec.
+    fn has_operator_seen_spec(&self) -> bool;
     /// The status of TLS, if members use it.
     fn tls(&self) -> Option<&TlsStatus>;
     fn ca_status(&self, ca: Ca) -> Option<&AuthorityStatus>;
     /// Whether the spec names the user's own Secrets in place of this CA.
     fn has_external_ca(&self, ca: Ca) -> bool;
-    /// The entries of an annotation that is a list with commas.
-    fn list_annotation(&self, key: &str) -> Vec<String>;
+    /// The entries of an annotation whose value is a comma-separated list.
+    fn annotation_entries(&self, key: &str) -> Vec<String>;
 }
 
 impl ClusterExt for EtcdCluster {
@@ -36,7 +36,9 @@ impl ClusterExt for EtcdCluster {
 
     fn find_member(&self, name: &str) -> Result<&MemberStatus> {
         let members = self.members();
-        let found = members.iter().find(|member| is_named(member, name));
+        let found = members
+            .iter()
+            .find(|member| has_member_or_pod_name(member, name));
         found.ok_or_else(|| {
             anyhow!(
                 "the cluster {} has no member {name:?}. Members: {}",
@@ -57,7 +59,7 @@ impl ClusterExt for EtcdCluster {
         (condition.status == "True").then_some(condition)
     }
 
-    fn is_observed(&self) -> bool {
+    fn has_operator_seen_spec(&self) -> bool {
         self.status
             .as_ref()
             .is_some_and(|status| status.observed_generation == self.metadata.generation)
@@ -81,7 +83,7 @@ impl ClusterExt for EtcdCluster {
         }
     }
 
-    fn list_annotation(&self, key: &str) -> Vec<String> {
+    fn annotation_entries(&self, key: &str) -> Vec<String> {
         let value = self.annotations().get(key).map_or("", String::as_str);
         value
             .split(',')
@@ -93,7 +95,7 @@ impl ClusterExt for EtcdCluster {
 }
 
 /// Whether `name` is that of the member or of its pod.
-pub fn is_named(member: &MemberStatus, name: &str) -> bool {
+pub fn has_member_or_pod_name(member: &MemberStatus, name: &str) -> bool {
     member.name == name || member.pod_name == name
 }
 
@@ -101,7 +103,7 @@ pub fn is_voter(member: &MemberStatus) -> bool {
     matches!(member.role, Role::Leader | Role::Voter)
 }
 
-/// Names for a message.
+/// Joins names with commas for a message, or returns "none".
 pub fn join_or_none(names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     let names: Vec<String> = names
         .into_iter()

@@ -1,4 +1,4 @@
-//! Runs a command: reads what it needs, asks where it must, and sends the change.
+//! Runs a command: reads the cluster, asks for confirmation if data may be lost, and sends the change.
 
 use std::{fmt::Debug, process::ExitCode};
 
@@ -9,11 +9,11 @@ use kube::{Resource, api::ListParams, core::NamespaceResourceScope};
 use serde::de::DeserializeOwned;
 
 use crate::{
-    apply::{change_cluster, create_request},
+    apply::{change_cluster, submit_and_wait},
     backups, changes,
     cli::{Cli, Command, DryRun, RecoverArgs, RestoreArgs, RotateArgs, Target},
     complete, etcdctl, explain, leader,
-    members::{self, LiveMembers, find_leader},
+    members::{self, LiveStatuses, find_leader},
     recovery::{self, Recovery},
     report,
     session::{Session, api_error},
@@ -22,29 +22,30 @@ use crate::{
 };
 
 pub async fn run(cli: Cli) -> Result<ExitCode> {
-    // Some commands need no Kubernetes.
-    let connect = Session::open(cli.connection);
+    // This future is awaited only by the commands that need Kubernetes, so the others work without a kubeconfig.
+    let pending_session = Session::open(cli.connection);
     let now = Timestamp::now();
     match cli.command {
         Command::Completion { shell } => print(&complete::script(shell)),
+        // A single argument is either a topic (a condition or reason) or the name of a cluster.
         Command::Explain {
             subject,
             topic: None,
         } if explain::is_topic(&subject) => print(&explain::explain_topic(&subject)?),
         Command::Explain { subject, topic } => {
-            let cluster = connect.await?.get_cluster(&subject).await?;
+            let cluster = pending_session.await?.get_cluster(&subject).await?;
             print(&explain::explain_cluster(&cluster, topic.as_deref(), now)?)
         }
         Command::Status {
             cluster,
             no_connect,
-        } => show_status(&connect.await?, cluster.as_deref(), no_connect).await,
+        } => show_status(&pending_session.await?, cluster.as_deref(), no_connect).await,
         Command::Backup { target, name, wait } => {
-            let session = connect.await?;
+            let session = pending_session.await?;
             let cluster = session.get_cluster(&target.cluster).await?;
             let backup = backups::plan_backup(&cluster, name, now)?;
-            warn_of_delay(&cluster);
-            create_request(
+            warn_if_request_must_wait(&cluster);
+            submit_and_wait(
                 &session,
                 &backup,
                 target.dry_run,
@@ -53,10 +54,10 @@ pub async fn run(cli: Cli) -> Result<ExitCode> {
             )
             .await
         }
-        Command::Restore(args) => restore(&connect.await?, &args).await,
+        Command::Restore(args) => restore(&pending_session.await?, &args).await,
         Command::Restart { target, wait } => {
             let plan = |cluster: &_| Ok(changes::restart(cluster, now));
-            change_cluster(&connect.await?, &target, Some(&wait), plan).await
+            change_cluster(&pending_session.await?, &target, Some(&wait), plan).await
         }
         Command::Replace {
             target,
@@ -64,13 +65,13 @@ pub async fn run(cli: Cli) -> Result<ExitCode> {
             cancel,
             wait,
         } => {
-            let change = if cancel {
+            let build_change = if cancel {
                 changes::cancel_replacement
             } else {
                 changes::replace
             };
-            let plan = |cluster: &_| change(cluster, &members);
-            change_cluster(&connect.await?, &target, Some(&wait), plan).await
+            let plan = |cluster: &_| build_change(cluster, &members);
+            change_cluster(&pending_session.await?, &target, Some(&wait), plan).await
         }
         Command::Fence {
             target,
@@ -78,7 +79,7 @@ pub async fn run(cli: Cli) -> Result<ExitCode> {
             wait,
         } => {
             let plan = |cluster: &_| changes::fence(cluster, &members);
-            change_cluster(&connect.await?, &target, Some(&wait), plan).await
+            change_cluster(&pending_session.await?, &target, Some(&wait), plan).await
         }
         Command::Unfence {
             target,
@@ -86,27 +87,27 @@ pub async fn run(cli: Cli) -> Result<ExitCode> {
             wait,
         } => {
             let plan = |cluster: &_| changes::unfence(cluster, &members);
-            change_cluster(&connect.await?, &target, Some(&wait), plan).await
+            change_cluster(&pending_session.await?, &target, Some(&wait), plan).await
         }
         Command::Defrag { target, wait } => {
             let plan = |cluster: &_| Ok(changes::defragment(cluster, now));
-            change_cluster(&connect.await?, &target, Some(&wait), plan).await
+            change_cluster(&pending_session.await?, &target, Some(&wait), plan).await
         }
         Command::Hibernate { target, wait } => {
             let plan = |cluster: &_| Ok(changes::set_hibernated(cluster, true));
-            change_cluster(&connect.await?, &target, Some(&wait), plan).await
+            change_cluster(&pending_session.await?, &target, Some(&wait), plan).await
         }
         Command::Resume { target, wait } => {
             let plan = |cluster: &_| Ok(changes::set_hibernated(cluster, false));
-            change_cluster(&connect.await?, &target, Some(&wait), plan).await
+            change_cluster(&pending_session.await?, &target, Some(&wait), plan).await
         }
         Command::MoveLeader { target, member } => {
-            leader::run(&connect.await?, &target, member.as_deref()).await
+            leader::run(&pending_session.await?, &target, member.as_deref()).await
         }
-        Command::Recover(args) => recover(&connect.await?, &args).await,
-        Command::Rotate(args) => rotate(&connect.await?, &args, now).await,
-        Command::Report(args) => report::run(&connect.await?, &args).await,
-        Command::Etcdctl(args) => return etcdctl::run(&connect.await?, &args).await,
+        Command::Recover(args) => recover(&pending_session.await?, &args).await,
+        Command::Rotate(args) => rotate(&pending_session.await?, &args, now).await,
+        Command::Report(args) => report::run(&pending_session.await?, &args).await,
+        Command::Etcdctl(args) => return etcdctl::run(&pending_session.await?, &args).await,
     }?;
     Ok(ExitCode::SUCCESS)
 }
@@ -122,30 +123,31 @@ async fn show_status(session: &Session, name: Option<&str>, no_connect: bool) ->
         session.namespace
     );
     for (position, cluster) in clusters.iter().enumerate() {
-        let live = if no_connect {
-            LiveMembers::new()
+        let live_statuses = if no_connect {
+            LiveStatuses::new()
         } else {
             members::query(session, cluster).await
         };
-        let gap = if position == 0 { "" } else { "\n" };
+        let separator = if position == 0 { "" } else { "\n" };
         print(&format!(
-            "{gap}{}",
-            status::render(cluster, &live, Timestamp::now())
+            "{separator}{}",
+            status::render(cluster, &live_statuses, Timestamp::now())
         ))?;
     }
     Ok(())
 }
 
-fn warn_of_delay(cluster: &EtcdCluster) {
+/// Warns if the operator will not act on a backup or restore yet.
+fn warn_if_request_must_wait(cluster: &EtcdCluster) {
     if let Some(warning) = changes::delay_warning(cluster, None) {
         print_note(&format!("warning: {warning}"));
     }
 }
 
-/// Shows what will be lost, and asks unless the user said yes or nothing will change.
-async fn warn_and_confirm(warning: &str, target: &Target, yes: bool) -> Result<()> {
+/// Prints the warning and asks for confirmation, except with `--yes` or in a dry run.
+async fn warn_and_confirm(warning: &str, target: &Target, skip_confirmation: bool) -> Result<()> {
     print_note(warning);
-    if yes || target.dry_run != DryRun::None {
+    if skip_confirmation || target.dry_run != DryRun::None {
         return Ok(());
     }
     confirm(&target.cluster).await
@@ -166,17 +168,25 @@ async fn restore(session: &Session, args: &RestoreArgs) -> Result<()> {
     let cluster = session.get_cluster(&args.target.cluster).await?;
     let all_backups = list_all::<EtcdBackup>(session).await?;
     let restores = list_all::<EtcdRestore>(session).await?;
-    let mut revision = None;
+    // The members are queried only if the restore has a revision to compare with the current one.
+    let mut current_revision = None;
     if args.revision.is_some() || args.backup.is_some() {
-        let live = members::query(session, &cluster).await;
-        revision = find_leader(&live).map(|(_, leader)| leader.revision);
+        let live_statuses = members::query(session, &cluster).await;
+        current_revision = find_leader(&live_statuses).map(|(_, leader)| leader.revision);
     }
     let now = Timestamp::now();
-    let plan = backups::plan_restore(&cluster, args, &all_backups, &restores, revision, now)?;
-    warn_of_delay(&cluster);
+    let plan = backups::plan_restore(
+        &cluster,
+        args,
+        &all_backups,
+        &restores,
+        current_revision,
+        now,
+    )?;
+    warn_if_request_must_wait(&cluster);
     warn_and_confirm(&plan.warning, &args.target, args.yes).await?;
     let dry_run = args.target.dry_run;
-    create_request(
+    submit_and_wait(
         session,
         &plan.request,
         dry_run,
@@ -196,20 +206,26 @@ async fn recover(session: &Session, args: &RecoverArgs) -> Result<()> {
     }
     let cluster = session.get_cluster(&target.cluster).await?;
     recovery::ensure_quorum_is_lost(&cluster)?;
-    let live = members::query(session, &cluster).await;
-    for (member, status) in &live {
+    let live_statuses = members::query(session, &cluster).await;
+    for (member, status) in &live_statuses {
         if let Err(error) = status {
             print_note(&format!("warning: no status of {member}: {error}"));
         }
     }
-    let recovery = Recovery::plan(&cluster, args, &live)?;
-    warn_and_confirm(&recovery.describe(&cluster, &live), target, args.yes).await?;
+    let recovery = Recovery::plan(&cluster, args, &live_statuses)?;
+    warn_and_confirm(
+        &recovery.describe(&cluster, &live_statuses),
+        target,
+        args.yes,
+    )
+    .await?;
     change_cluster(session, target, Some(&args.wait), |cluster| {
         recovery.to_change(cluster)
     })
     .await
 }
 
+/// Runs one of three forms: `rotate --skip-wait`, plain `rotate`, or `rotate --leaked`. All return without waiting.
 async fn rotate(session: &Session, args: &RotateArgs, now: Timestamp) -> Result<()> {
     let target = &args.target;
     if args.skip_wait {
@@ -222,7 +238,7 @@ async fn rotate(session: &Session, args: &RotateArgs, now: Timestamp) -> Result<
         .await;
     }
     let cluster = session.get_cluster(&target.cluster).await?;
-    let names = changes::leaked_ca_names(&cluster, &args.leaked)?;
+    let names = changes::current_and_next_ca_names(&cluster, &args.leaked)?;
     let warning = format!(
         "This replaces {} without waiting for clients.\n  After a new client CA, clients that read their \
          certificate files only once lose their connections: restart them.",

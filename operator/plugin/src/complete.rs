@@ -34,12 +34,12 @@ use crate::{
 
 /// Cobra's directive that the shell must not offer file names.
 const NO_FILES: &str = ":4";
-/// The shell is blocked during a lookup.
+/// Timeout for looking up names in Kubernetes. It is short because the user's shell is blocked meanwhile.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What an argument names, if its candidates have to be looked up.
+/// The kind of name that an argument takes, for arguments whose candidates must be looked up.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Resource {
+pub enum NameKind {
     Backup,
     Cluster,
     Context,
@@ -48,7 +48,7 @@ pub enum Resource {
     Topic,
 }
 
-impl Resource {
+impl NameKind {
     const ALL: [Self; 6] = [
         Self::Backup,
         Self::Cluster,
@@ -58,8 +58,8 @@ impl Resource {
         Self::Topic,
     ];
 
-    /// clap's completers cannot wait for a request and do not see the other arguments. So this one returns a
-    /// placeholder, which [`run`] replaces.
+    /// A completer that returns only a placeholder, which [`run`] replaces with the real names. clap's completers can
+    /// neither wait for a request nor see the other arguments.
     pub fn completer(self) -> ArgValueCompleter {
         ArgValueCompleter::new(move |_: &OsStr| vec![CompletionCandidate::new(self.placeholder())])
     }
@@ -71,11 +71,13 @@ impl Resource {
 
 #[derive(Debug, PartialEq)]
 enum Candidate {
-    /// A line of the answer.
+    /// A finished line of output: a value, optionally with a tab and a description.
     Line(String),
-    Lookup(Resource),
+    /// The names of this kind, which must still be looked up.
+    Lookup(NameKind),
 }
 
+/// Prints the completions for the last of `words`.
 pub async fn run(mut words: Vec<String>) -> Result<ExitCode> {
     if words.is_empty() {
         words.push(String::new());
@@ -86,9 +88,9 @@ pub async fn run(mut words: Vec<String>) -> Result<ExitCode> {
     for candidate in candidates(&words) {
         match candidate {
             Candidate::Line(line) => lines.push(line),
-            Candidate::Lookup(resource) => {
-                // An error must not appear in the middle of the user's command line.
-                if let Ok(Ok(names)) = timeout(LOOKUP_TIMEOUT, look_up(resource, &words)).await {
+            Candidate::Lookup(kind) => {
+                // A failed lookup is ignored, because its message would appear in the user's command line.
+                if let Ok(Ok(names)) = timeout(LOOKUP_TIMEOUT, look_up(kind, &words)).await {
                     lines.extend(names.into_iter().filter(|name| name.starts_with(prefix)));
                 }
             }
@@ -99,7 +101,7 @@ pub async fn run(mut words: Vec<String>) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// For `--flag=value`, kubectl's scripts expect only the value.
+/// Strips `--flag=` from `--flag=value`, because kubectl's completion scripts expect only the value.
 fn without_flag(word: &str) -> &str {
     match word.split_once('=') {
         Some((flag, value)) if flag.starts_with('-') => value,
@@ -107,25 +109,29 @@ fn without_flag(word: &str) -> &str {
     }
 }
 
+/// Asks clap for the completions of the last of `words`.
 fn candidates(words: &[String]) -> Vec<Candidate> {
     let program = iter::once(OsString::from(PROGRAM));
     let arguments = program.chain(words.iter().map(OsString::from)).collect();
-    let folder = env::current_dir().ok();
-    let found = complete(
+    let current_dir = env::current_dir().ok();
+    // The index of the word to complete. `arguments` begins with the program's name, so this is its last element.
+    let completed_index = words.len();
+    let completions = complete(
         &mut Cli::command(),
         arguments,
-        words.len(),
-        folder.as_deref(),
+        completed_index,
+        current_dir.as_deref(),
     );
 
     let wants_flags = words.last().is_some_and(|word| word.starts_with('-'));
     let convert = |candidate: CompletionCandidate| {
         let value = candidate.get_value().to_string_lossy();
-        let mut resources = Resource::ALL.into_iter();
-        if let Some(resource) = resources.find(|resource| value.ends_with(&resource.placeholder()))
-        {
-            return Some(Candidate::Lookup(resource));
+        // A placeholder such as `<Cluster>` stands for names that must be looked up in Kubernetes.
+        let mut kinds = NameKind::ALL.into_iter();
+        if let Some(kind) = kinds.find(|kind| value.ends_with(&kind.placeholder())) {
+            return Some(Candidate::Lookup(kind));
         }
+        // Offer flags only after the user has typed a dash.
         if value.starts_with('-') && !wants_flags {
             return None;
         }
@@ -137,14 +143,19 @@ fn candidates(words: &[String]) -> Vec<Candidate> {
             None => value.to_owned(),
         }))
     };
-    found.into_iter().flatten().filter_map(convert).collect()
+    completions
+        .into_iter()
+        .flatten()
+        .filter_map(convert)
+        .collect()
 }
 
-/// The flags among words that are no complete command line yet.
+/// Extracts the connection flags by hand, because clap cannot parse an incomplete command line.
 fn connection_flags(words: &[String]) -> ConnectionFlags {
-    let value = |flag: &str| {
+    let value_of = |flag: &str| {
         let mut words = words.iter();
         while let Some(word) = words.next() {
+            // The value is the next word (`-n prod`), or the rest of this one (`-nprod`, `--namespace=prod`).
             match word.strip_prefix(flag) {
                 Some("") => return words.next().cloned(),
                 Some(rest) => return Some(rest.trim_start_matches('=').to_owned()),
@@ -154,48 +165,51 @@ fn connection_flags(words: &[String]) -> ConnectionFlags {
         None
     };
     ConnectionFlags {
-        namespace: value("--namespace").or_else(|| value("-n")),
-        context: value("--context"),
-        kubeconfig: value("--kubeconfig").map(Into::into),
+        namespace: value_of("--namespace").or_else(|| value_of("-n")),
+        context: value_of("--context"),
+        kubeconfig: value_of("--kubeconfig").map(Into::into),
     }
 }
 
-async fn look_up(resource: Resource, words: &[String]) -> Result<Vec<String>> {
-    let typed = &words[..words.len() - 1];
-    let flags = connection_flags(typed);
-    let all = ListParams::default();
-    Ok(match resource {
-        Resource::Topic => explain::topics(),
-        Resource::Context => {
+/// Lists the names of one kind. Members and backups are those of the cluster that was already typed.
+async fn look_up(kind: NameKind, words: &[String]) -> Result<Vec<String>> {
+    // The last word is the unfinished one.
+    let typed_words = &words[..words.len() - 1];
+    let flags = connection_flags(typed_words);
+    let no_selector = ListParams::default();
+    Ok(match kind {
+        NameKind::Topic => explain::topics(),
+        NameKind::Context => {
             let contexts = read_kubeconfig(&flags)?.contexts;
             contexts.into_iter().map(|context| context.name).collect()
         }
-        Resource::Namespace => {
+        NameKind::Namespace => {
             let api: Api<Namespace> = Api::all(Session::open(flags).await?.client);
-            api.list(&all)
+            api.list(&no_selector)
                 .await?
                 .iter()
                 .map(ResourceExt::name_any)
                 .collect()
         }
-        Resource::Cluster => {
+        NameKind::Cluster => {
             let clusters = Session::open(flags).await?.list_clusters().await?;
             clusters.iter().map(ResourceExt::name_any).collect()
         }
-        Resource::Member => {
+        NameKind::Member => {
             let clusters = Session::open(flags).await?.list_clusters().await?;
             clusters
                 .iter()
-                .filter(|cluster| typed.contains(&cluster.name_any()))
+                .filter(|cluster| typed_words.contains(&cluster.name_any()))
                 .flat_map(ClusterExt::members)
                 .map(|member| member.name.clone())
-                .filter(|name| !typed.contains(name))
+                .filter(|name| !typed_words.contains(name))
                 .collect()
         }
-        Resource::Backup => {
+        NameKind::Backup => {
             let api: Api<EtcdBackup> = Session::open(flags).await?.api();
-            let backups = api.list(&all).await?.items;
-            typed
+            let backups = api.list(&no_selector).await?.items;
+            // The position of the cluster's name is not known, so each typed word is tried as one.
+            typed_words
                 .iter()
                 .flat_map(|word| completed_backups(word, &backups))
                 .map(ResourceExt::name_any)
@@ -218,28 +232,30 @@ mod tests {
 
     #[test]
     fn commands_and_flags_have_descriptions() {
-        for (words, start) in [
+        // (typed words, start of an expected line)
+        for (words, expected_start) in [
             (&["hib"][..], "hibernate\tStop all"),
             (&["restart", "db", "--wa"], "--wait\tWait until"),
             (&["rotate", "db", "--leaked=p"], "peer\t"),
         ] {
             let found = candidates(&strings(words));
-            let has_line = |candidate: &Candidate| matches!(candidate, Candidate::Line(line) if line.starts_with(start));
+            let has_line = |candidate: &Candidate| matches!(candidate, Candidate::Line(line) if line.starts_with(expected_start));
             assert!(found.iter().any(has_line), "{words:?}: {found:?}");
         }
     }
 
     #[test]
     fn names_are_looked_up() {
-        for (words, resource) in [
-            (&["status", ""][..], Resource::Cluster),
-            (&["fence", "-n", "prod", "db", "d"], Resource::Member),
-            (&["restore", "db", "--backup", ""], Resource::Backup),
-            (&["status", "-n", ""], Resource::Namespace),
+        // (typed words, the kind of name that completes the last word)
+        for (words, kind) in [
+            (&["status", ""][..], NameKind::Cluster),
+            (&["fence", "-n", "prod", "db", "d"], NameKind::Member),
+            (&["restore", "db", "--backup", ""], NameKind::Backup),
+            (&["status", "-n", ""], NameKind::Namespace),
         ] {
             assert_eq!(
                 candidates(&strings(words)),
-                [Candidate::Lookup(resource)],
+                [Candidate::Lookup(kind)],
                 "{words:?}"
             );
         }

@@ -25,10 +25,11 @@ use crate::{
 pub const CA_FILE: &str = "ca.crt";
 pub const CERTIFICATE_FILE: &str = "tls.crt";
 pub const KEY_FILE: &str = "tls.key";
-/// How long a certificate for the user root is valid. Open connections outlast it.
-const ROOT_LIFETIME: SignedDuration = SignedDuration::from_hours(1);
+/// Lifetime of the temporary certificate for the user root. A connection that is open stays usable after it expires.
+const ROOT_USER_CERTIFICATE_LIFETIME: SignedDuration = SignedDuration::from_hours(1);
 
-/// The etcd user to prefer. It matters only with authentication. If its Secret cannot be read, the other one is used.
+/// The preferred etcd user to connect as, which matters only with authentication. If the Secret for `Client` cannot be
+/// read, `Root` is tried, and vice versa.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum User {
     /// The user of applications, which is enough to read a member's status.
@@ -36,7 +37,7 @@ pub enum User {
     Root,
 }
 
-/// All in PEM form.
+/// A client's CA bundle, certificate and key, all in PEM format.
 pub struct Credentials {
     pub ca_bundle: String,
     pub certificate: String,
@@ -44,7 +45,7 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// `None` for a cluster without TLS.
+    /// Returns the credentials from the first usable Secret, or `None` for a cluster without TLS.
     pub async fn find(
         session: &Session,
         cluster: &EtcdCluster,
@@ -55,13 +56,16 @@ impl Credentials {
         }
         let names = Names::of(cluster);
         let ca_secret = names.authority(Side::Client);
-        // The operator keeps the second one only for a cluster with external certificates.
+        // Root access comes from the client CA, which can sign a certificate for root, or from the operator's own
+        // certificate, which is stored only for a cluster with external certificates.
         let mut secrets = vec![ca_secret.clone(), names.operator_secret()];
+        // The applications' Secret is tried last for root, and first otherwise.
         let position = if user == User::Root { secrets.len() } else { 0 };
         secrets.insert(position, names.client_secret());
         let mut failures = Vec::new();
         for name in secrets {
-            match Self::read(session, &names, &name, name == ca_secret).await {
+            let is_ca = name == ca_secret;
+            match Self::read(session, &names, &name, is_ca).await {
                 Ok(credentials) => return Ok(Some(credentials)),
                 Err(error) => failures.push(crate::text::error_chain(&error)),
             }
@@ -69,6 +73,7 @@ impl Credentials {
         bail!("found no client certificate: {}", failures.join("; "))
     }
 
+    /// Reads credentials from the Secret `name`. If it holds the client CA (`is_ca`), a certificate is issued with it.
     async fn read(session: &Session, names: &Names, name: &str, is_ca: bool) -> Result<Self> {
         let secret: Secret = session
             .api()
@@ -85,18 +90,27 @@ impl Credentials {
         let mut certificate = entry(CERTIFICATE_FILE)?;
         let mut key = entry(KEY_FILE)?;
         if is_ca {
-            // As the operator does for itself. The key of the CA stays in memory.
+            // Sign a short-lived certificate for root, as the operator does for itself. The CA's key is never written
+            // to disk.
             let issuer = Issuer::read(&certificate, &key)
                 .with_context(|| format!("the Secret {name} has no usable CA"))?;
             let hosts = BTreeSet::new();
             let now = Timestamp::now();
-            let root = sign(&issuer, "root", &hosts, Use::Client, now, ROOT_LIFETIME)?;
+            let root = sign(
+                &issuer,
+                "root",
+                &hosts,
+                Use::Client,
+                now,
+                ROOT_USER_CERTIFICATE_LIFETIME,
+            )?;
             certificate = root.certificate;
             key = root.key;
         }
 
         let ca_bundle = match entry(CA_FILE) {
             Ok(bundle) => bundle,
+            // A Secret without `ca.crt`, such as the CA's own, relies on the bundle in the cluster's ConfigMap.
             Err(_) => read_ca_bundle(session, &names.ca_config_map()).await?,
         };
         Ok(Self {
@@ -151,6 +165,7 @@ mod tests {
         let key = folder.path().join(KEY_FILE);
         assert_eq!(fs::read_to_string(&key).unwrap(), "key");
         for path in [folder.path(), &key] {
+            // Neither the group nor others have any permission.
             assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o077, 0);
         }
         drop(folder);

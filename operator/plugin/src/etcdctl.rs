@@ -24,35 +24,35 @@ use crate::{
     session::Session,
     signal_exit_code,
     terminal::{print, print_note},
-    tunnel::HOST,
+    tunnel::LOOPBACK_IP,
 };
 
 const ETCDCTL: &str = "etcdctl";
-/// The variables of etcdctl for the files of [`Credentials`].
-const FILE_VARIABLES: [(&str, &str); 3] = [
+/// etcdctl's environment variables for TLS, each with the file of [`Credentials`] that it names.
+const TLS_FILE_VARIABLES: [(&str, &str); 3] = [
     ("ETCDCTL_CACERT", CA_FILE),
     ("ETCDCTL_CERT", CERTIFICATE_FILE),
     ("ETCDCTL_KEY", KEY_FILE),
 ];
-/// In a pod, the member's own certificate serves as the client certificate.
+/// etcdctl's TLS flags inside a pod, where the member's own certificate serves as the client certificate.
 const POD_TLS_FLAGS: [&str; 3] = [
     "--cacert=/certificates/client-ca.crt",
     "--cert=/certificates/server.crt",
     "--key=/certificates/server.key",
 ];
 
-static STARTED: AtomicBool = AtomicBool::new(false);
+static IS_ETCDCTL_STARTED: AtomicBool = AtomicBool::new(false);
 
 /// Whether the user's etcdctl has been started.
 pub fn has_started() -> bool {
-    STARTED.load(Ordering::Relaxed)
+    IS_ETCDCTL_STARTED.load(Ordering::Relaxed)
 }
 
-/// Returns the exit code of etcdctl.
+/// Runs etcdctl against one member, and returns its exit code.
 pub async fn run(session: &Session, args: &EtcdctlArgs) -> Result<ExitCode> {
     let cluster = session.get_cluster(&args.target.cluster).await?;
     let member = choose_member(&cluster, args.member.as_deref())?;
-    let in_pod = args.in_pod || !is_installed();
+    let in_pod = args.in_pod || !is_etcdctl_on_path();
     if in_pod && !args.in_pod {
         print_note(&format!(
             "etcdctl is not on the PATH: using the one in the pod {}",
@@ -82,12 +82,13 @@ pub async fn run(session: &Session, args: &EtcdctlArgs) -> Result<ExitCode> {
         .unwrap_or(ExitCode::FAILURE))
 }
 
-fn is_installed() -> bool {
+fn is_etcdctl_on_path() -> bool {
     let path = env::var_os("PATH").unwrap_or_default();
     env::split_paths(&path).any(|folder| folder.join(ETCDCTL).is_file())
 }
 
-/// By default the leader, because some commands need it. Without a quorum, a member that still responds.
+/// The member with this name. Without a name it prefers a ready member, then one that responds, and among those the
+/// leader, which some commands need.
 fn choose_member<'a>(cluster: &'a EtcdCluster, name: Option<&str>) -> Result<&'a MemberStatus> {
     if let Some(name) = name {
         let member = cluster.find_member(name)?;
@@ -99,6 +100,7 @@ fn choose_member<'a>(cluster: &'a EtcdCluster, name: Option<&str>) -> Result<&'a
         .iter()
         .filter(|member| member.phase != MemberPhase::Stopped)
         .max_by_key(|member| {
+            // The status has a database size only for a member that responded to the operator.
             let responds = member.db_size.is_some();
             let is_ready = member.phase == MemberPhase::Ready;
             (is_ready, responds, member.role == Role::Leader)
@@ -114,30 +116,34 @@ async fn run_locally(
 ) -> Result<ExitStatus> {
     let credentials = Credentials::find(session, cluster, User::Root).await?;
     let connection = Connection::open(session, cluster, member, credentials.as_ref()).await?;
-    let files = credentials
+    let tls_folder = credentials
         .map(|credentials| credentials.write_files())
         .transpose()
         .context("could not write the certificate to a temporary folder")?;
-    let endpoint = format!("{}://{HOST}:{}", scheme(cluster), connection.tunnel.port);
+    let endpoint = format!(
+        "{}://{LOOPBACK_IP}:{}",
+        scheme(cluster),
+        connection.tunnel.port
+    );
 
     let mut command = Command::new(ETCDCTL);
     command
         .args(arguments)
         .env("ETCDCTL_ENDPOINTS", endpoint)
         .kill_on_drop(true);
-    for (variable, file) in FILE_VARIABLES {
-        match &files {
+    for (variable, file) in TLS_FILE_VARIABLES {
+        match &tls_folder {
             Some(folder) => command.env(variable, folder.path().join(file)),
             None => command.env_remove(variable),
         };
     }
-    if files.is_some() && cluster.has_external_ca(Ca::Client) {
-        // An external certificate need not be valid for 127.0.0.1, and etcdctl has no flag for the server name.
-        // `connection` has verified the certificate at the end of this tunnel, under the member's name.
+    if tls_folder.is_some() && cluster.has_external_ca(Ca::Client) {
+        // An external certificate need not be valid for 127.0.0.1, and etcdctl has no flag for the server name. So
+        // etcdctl skips the check; `connection` has already verified the member's certificate through this tunnel.
         command.env("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "true");
     }
 
-    STARTED.store(true, Ordering::Relaxed);
+    IS_ETCDCTL_STARTED.store(true, Ordering::Relaxed);
     command.status().await.context("could not run etcdctl")
 }
 
@@ -165,7 +171,11 @@ async fn run_in_pod(
 }
 
 fn scheme(cluster: &EtcdCluster) -> &'static str {
-    cluster.tls().map_or("http", |_| "https")
+    if cluster.tls().is_some() {
+        "https"
+    } else {
+        "http"
+    }
 }
 
 #[cfg(test)]
@@ -177,6 +187,7 @@ mod tests {
     fn chooses_leader_and_refuses_stopped_members() {
         let mut cluster = cluster();
         assert_eq!(choose_member(&cluster, None).unwrap().name, "db-0");
+        // With an unhealthy leader and a stopped member, the only ready member is chosen.
         let members = &mut status_mut(&mut cluster).members;
         members[0].phase = MemberPhase::Unhealthy;
         members[2].phase = MemberPhase::Stopped;

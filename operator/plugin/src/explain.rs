@@ -11,11 +11,11 @@ use kube::ResourceExt;
 
 use crate::{cluster::ClusterExt, status::format_condition};
 
-const PAGE: &str = include_str!("../../../docs/troubleshooting/conditions.md");
+const CONDITIONS_PAGE: &str = include_str!("../../../docs/troubleshooting/conditions.md");
 const MAX_SUGGESTIONS: usize = 8;
 
-/// A row of a table on the page.
-struct Row {
+/// A row of a table in `conditions.md`.
+struct TableRow {
     /// The second-level heading above it: the condition that has these reasons.
     section: &'static str,
     /// The conditions or reasons in its first cell.
@@ -24,14 +24,15 @@ struct Row {
     cells: Vec<(&'static str, &'static str)>,
 }
 
-fn rows() -> Vec<Row> {
+/// Parses the rows of all Markdown tables in `conditions.md`.
+fn rows() -> Vec<TableRow> {
     let mut rows = Vec::new();
     let mut section = "";
-    let mut columns = Vec::new();
-    for line in PAGE.lines() {
+    let mut column_headings = Vec::new();
+    for line in CONDITIONS_PAGE.lines() {
         section = line.strip_prefix("## ").unwrap_or(section);
         let Some(line) = line.strip_prefix('|') else {
-            columns.clear();
+            column_headings.clear();
             continue;
         };
         let cells: Vec<&str> = line
@@ -39,24 +40,29 @@ fn rows() -> Vec<Row> {
             .split('|')
             .map(str::trim)
             .collect();
-        if columns.is_empty() {
-            columns = cells;
+        // The first line of a table has the column headings. The second is `|---|`, whose leading bar was stripped.
+        if column_headings.is_empty() {
+            column_headings = cells;
         } else if !line.starts_with('-') {
             let names = cells[0]
                 .split(',')
                 .map(|name| name.trim_matches([' ', '`']));
-            let others = columns.iter().copied().zip(cells.iter().copied()).skip(1);
-            rows.push(Row {
+            let other_cells = column_headings
+                .iter()
+                .copied()
+                .zip(cells.iter().copied())
+                .skip(1);
+            rows.push(TableRow {
                 section,
                 names: names.map(str::to_owned).collect(),
-                cells: others.filter(|(_, cell)| !cell.is_empty()).collect(),
+                cells: other_cells.filter(|(_, cell)| !cell.is_empty()).collect(),
             });
         }
     }
     rows
 }
 
-/// All conditions, and the reasons that have a row.
+/// The names that `explain` knows: all conditions, and the reasons that have a row in `conditions.md`.
 pub fn topics() -> Vec<String> {
     let conditions = condition::ALL
         .iter()
@@ -69,7 +75,7 @@ pub fn topics() -> Vec<String> {
     topics
 }
 
-/// Conditions and reasons begin with a capital letter; the names of clusters cannot.
+/// Whether a word names a condition or reason. These begin with a capital letter, which a cluster's name cannot.
 pub fn is_topic(word: &str) -> bool {
     word.starts_with(|c: char| c.is_ascii_uppercase())
 }
@@ -80,7 +86,7 @@ pub fn needs_attention(condition: &Condition) -> bool {
     match condition.type_.as_str() {
         STALLED | RECONCILING => is_true,
         _ if condition.reason == "TLSDisabled" => false,
-        // These stay True while they wait for something.
+        // The remaining conditions can be True and still report a warning or pending work in their reason.
         TLS_READY => !is_true || condition.reason != "CertificatesInUse",
         ACCESS_READY => !is_true || matches!(&*condition.reason, "KeysStale" | "LimitNeverMatches"),
         _ => !is_true || condition.reason == "RestartPending",
@@ -90,8 +96,8 @@ pub fn needs_attention(condition: &Condition) -> bool {
 /// Turns `[text](page.md#heading)` into `text (page.md#heading)`, and omits targets on the same page.
 fn plain_text(markdown: &str) -> String {
     let mut text = String::new();
-    let mut rest = markdown;
-    while let Some((before, after)) = rest.split_once("](")
+    let mut remaining = markdown;
+    while let Some((before, after)) = remaining.split_once("](")
         && let Some((target, after)) = after.split_once(')')
     {
         let (before, label) = before.rsplit_once('[').unwrap_or(("", before));
@@ -99,16 +105,18 @@ fn plain_text(markdown: &str) -> String {
         if target.starts_with('#') {
             text.push_str(label);
         } else if target.starts_with(label) {
+            // The label only repeats the name of the page.
             text.push_str(target);
         } else {
             text.push_str(&format!("{label} ({target})"));
         }
-        rest = after;
+        remaining = after;
     }
-    text + rest
+    text + remaining
 }
 
-fn render_row(row: &Row) -> String {
+/// Renders each cell as an indented line `Column: text`, with the column's heading capitalized.
+fn render_row(row: &TableRow) -> String {
     let cells = row.cells.iter().map(|(column, cell)| {
         let (first, rest) = column.split_at_checked(1).unwrap_or(("", column));
         format!("  {}{rest}: {}\n", first.to_uppercase(), plain_text(cell))
@@ -116,7 +124,8 @@ fn render_row(row: &Row) -> String {
     cells.collect()
 }
 
-fn indent<'a>(lines: impl Iterator<Item = &'a str>) -> String {
+/// Renders Markdown lines as indented plain text, without empty lines and list markers.
+fn render_indented_text<'a>(lines: impl Iterator<Item = &'a str>) -> String {
     lines
         .filter(|line| !line.is_empty())
         .map(|line| format!("  {}\n", plain_text(line.trim_start_matches("- "))))
@@ -124,22 +133,24 @@ fn indent<'a>(lines: impl Iterator<Item = &'a str>) -> String {
 }
 
 /// The text below a third-level heading that begins with this reason.
-fn subsection(reason: &str) -> String {
+fn documentation_subsection(reason: &str) -> String {
     let heading = format!("### {reason} ");
-    let lines = PAGE.lines().skip_while(|line| !line.starts_with(&heading));
-    indent(lines.skip(1).take_while(|line| !line.starts_with('#')))
+    let lines = CONDITIONS_PAGE
+        .lines()
+        .skip_while(|line| !line.starts_with(&heading));
+    render_indented_text(lines.skip(1).take_while(|line| !line.starts_with('#')))
 }
 
 /// The lines outside of tables that mention a name.
 fn find_mentions(name: &str) -> String {
-    indent(PAGE.lines().filter(|line| {
+    render_indented_text(CONDITIONS_PAGE.lines().filter(|line| {
         let mut words = line.split(|c: char| !c.is_ascii_alphanumeric());
         !line.starts_with(['|', '#']) && words.any(|word| word == name)
     }))
 }
 
-/// The rows of a name. A row that only refers to other tables is omitted.
-fn find_rows(name: &str) -> Vec<Row> {
+/// The rows that describe a condition or reason. A row that only refers to other tables is omitted.
+fn find_table_rows(name: &str) -> Vec<TableRow> {
     let mut rows = rows();
     rows.retain(|row| {
         let is_reference = row
@@ -151,20 +162,21 @@ fn find_rows(name: &str) -> Vec<Row> {
     rows
 }
 
-/// What the page says about a condition or reason, without a cluster.
+/// The documentation of a condition or reason from `conditions.md`, independent of any cluster.
 pub fn explain_topic(topic: &str) -> Result<String> {
     let topics = topics();
-    let known = topics.iter().find(|name| name.eq_ignore_ascii_case(topic));
-    let name = known.map_or(topic, String::as_str);
+    let known_topic = topics.iter().find(|name| name.eq_ignore_ascii_case(topic));
+    let name = known_topic.map_or(topic, String::as_str);
     let mut text = String::new();
-    for row in find_rows(name) {
+    for row in find_table_rows(name) {
         text += &format!("{name} ({})\n{}", row.section, render_row(&row));
     }
-    text += &subsection(name);
+    text += &documentation_subsection(name);
     if !text.is_empty() {
         return Ok(text);
     }
 
+    // The topic has no row or subsection of its own. Show the lines that mention it, and a condition's reasons.
     text = find_mentions(name);
     let reasons: Vec<String> = rows()
         .into_iter()
@@ -183,11 +195,12 @@ pub fn explain_topic(topic: &str) -> Result<String> {
     Ok(format!("{name}\n{text}"))
 }
 
+/// Suggests the topics that contain the first four letters of an unknown one.
 fn suggest_topics(topic: &str, topics: &[String]) -> String {
-    let start: String = topic.to_lowercase().chars().take(4).collect();
+    let prefix: String = topic.to_lowercase().chars().take(4).collect();
     let similar: Vec<&str> = topics
         .iter()
-        .filter(|name| name.to_lowercase().contains(&start))
+        .filter(|name| name.to_lowercase().contains(&prefix))
         .map(String::as_str)
         .take(MAX_SUGGESTIONS)
         .collect();
@@ -199,21 +212,23 @@ fn suggest_topics(topic: &str, topics: &[String]) -> String {
 }
 
 fn explain_condition(condition: &Condition, now: Timestamp) -> String {
-    let mut rows = find_rows(&condition.reason);
-    // A reason can have a row under each of several conditions.
+    let mut rows = find_table_rows(&condition.reason);
+    // Several conditions can document the same reason, so prefer the table row in this condition's section. Failing
+    // that, a condition that is not True is explained by the table row for its type, if there is one.
     if let Some(index) = rows.iter().position(|row| row.section == condition.type_) {
         rows = vec![rows.swap_remove(index)];
     } else if condition.status != "True"
-        && let Some(row) = find_rows(&condition.type_).pop()
+        && let Some(row) = find_table_rows(&condition.type_).pop()
     {
         rows = vec![row];
     }
     let mut text = format_condition(condition, now) + "\n";
     text.extend(rows.iter().map(render_row));
-    text + &subsection(&condition.reason)
+    text + &documentation_subsection(&condition.reason)
 }
 
-/// The cluster's conditions with this type or reason. Without a topic, those that need attention.
+/// Explains the cluster's conditions whose type or reason is `topic`. Without a topic, explains those that need
+/// attention.
 pub fn explain_cluster(
     cluster: &EtcdCluster,
     topic: Option<&str>,
@@ -225,7 +240,7 @@ pub fn explain_cluster(
             .any(|name| name.eq_ignore_ascii_case(topic)),
         None => needs_attention(condition),
     };
-    let parts: Vec<String> = cluster
+    let explanations: Vec<String> = cluster
         .conditions()
         .iter()
         .filter(is_selected)
@@ -233,7 +248,7 @@ pub fn explain_cluster(
         .collect();
     let name = cluster.name_any();
     Ok(match topic {
-        _ if !parts.is_empty() => parts.join("\n"),
+        _ if !explanations.is_empty() => explanations.join("\n"),
         Some(topic) => format!(
             "The cluster {name} does not report {topic} now.\n\n{}",
             explain_topic(topic)?
@@ -253,6 +268,7 @@ mod tests {
     #[test]
     fn every_topic_of_the_page_is_explained() {
         let topics = topics();
+        // A lower bound, to show that the tables of the page were parsed at all.
         assert!(topics.len() > 80, "{topics:?}");
         for topic in topics {
             assert!(
@@ -260,9 +276,10 @@ mod tests {
                 "{topic}"
             );
             let text = explain_topic(&topic.to_lowercase()).unwrap();
+            // The text has more than a heading, and no Markdown link is left in it.
             assert!(text.lines().count() > 1 && !text.contains("]("), "{text}");
         }
-        // This one has no row.
+        // `NotStalled` has no row in a table, but the text mentions it.
         assert!(explain_topic("NotStalled").is_ok());
     }
 
@@ -286,6 +303,7 @@ mod tests {
         let mut cluster = cluster();
         let healthy = explain_cluster(&cluster, None, now()).unwrap();
         assert!(healthy.starts_with("No condition"), "{healthy}");
+        // Three topics select the `Stalled` condition: none, its type, and its reason.
         set_condition(&mut cluster, STALLED, "True", "DataLost", "db-1 is empty");
         for topic in [None, Some("stalled"), Some("DataLost")] {
             let text = explain_cluster(&cluster, topic, now()).unwrap();
@@ -295,6 +313,7 @@ mod tests {
                 "{text}"
             );
         }
+        // A reason that the cluster does not report is still explained, with a note.
         let other = explain_cluster(&cluster, Some("NoSpace"), now()).unwrap();
         assert!(other.contains("does not report NoSpace now"), "{other}");
     }

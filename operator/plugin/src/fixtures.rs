@@ -8,13 +8,14 @@ use serde_json::{Value, from_value, json};
 
 use crate::{
     cli::Cli,
-    members::{LiveMembers, LiveStatus},
+    members::{LiveStatus, LiveStatuses},
 };
 
 pub fn now() -> Timestamp {
     "2026-12-24T18:00:00Z".parse().unwrap()
 }
 
+/// Parses the words after `kubectl cairn`.
 pub fn parse(line: &str) -> Result<Cli, clap::Error> {
     Cli::try_parse_from([crate::PROGRAM].into_iter().chain(line.split(' ')))
 }
@@ -60,6 +61,7 @@ pub fn status_mut(cluster: &mut EtcdCluster) -> &mut EtcdClusterStatus {
     cluster.status.as_mut().unwrap()
 }
 
+/// Adds or replaces a condition, whose last transition was five minutes before [`now`].
 pub fn set_condition(
     cluster: &mut EtcdCluster,
     name: &str,
@@ -88,8 +90,9 @@ pub fn patched_annotation<'a>(patch: &'a Option<Value>, key: &str) -> &'a Value 
     &patch.as_ref().unwrap()["metadata"]["annotations"][key]
 }
 
-/// Members db-0, db-1, … at these log indexes, with db-0 as the leader. `None` does not respond.
-pub fn live_members(indexes: &[Option<u64>]) -> LiveMembers {
+/// The live status of members db-0, db-1, … at these log indexes of term 7. `None` is a member that does not respond.
+/// Their IDs are 1, 2, …, and db-0 is the leader.
+pub fn statuses_at_indexes(indexes: &[Option<u64>]) -> LiveStatuses {
     let members = (0..).zip(indexes).map(|(number, index): (u64, _)| {
         let status = index
             .map(|index| LiveStatus {
@@ -99,9 +102,9 @@ pub fn live_members(indexes: &[Option<u64>]) -> LiveMembers {
                 committed: index,
                 applied: index,
                 last_entry: (7, index),
-                db_size: 2 << 20,
-                db_in_use: 1 << 20,
-                quota: 2 << 30,
+                db_size: 2 << 20,   // 2 MiB
+                db_in_use: 1 << 20, // 1 MiB
+                quota: 2 << 30,     // 2 GiB
                 ..LiveStatus::default()
             })
             .ok_or_else(|| "no response".to_owned());

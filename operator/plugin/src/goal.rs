@@ -13,8 +13,8 @@ use planner::names::RESTART;
 
 use crate::cluster::ClusterExt;
 
-/// The end of an operation on an `EtcdCluster`. Right after a request the status is still `Ready` from before,
-/// so each goal also names an effect of the request.
+/// The state in which an operation on an `EtcdCluster` is complete. Right after a request the status is still `Ready`
+/// from before, so each goal also checks an effect of the request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Goal {
     /// All pods were created with this value of the restart annotation.
@@ -36,13 +36,14 @@ pub enum Goal {
 /// The state of an operation that is waited for.
 #[derive(Debug, PartialEq)]
 pub enum Progress {
-    /// It continues. The text says what it does or waits for, and may be empty.
+    /// The operation is in progress. The text describes what it does or waits for, and may be empty.
     Running(String),
     Done,
     Failed(String),
 }
 
 impl Goal {
+    /// Whether [`Self::progress`] needs the members' pods in addition to the cluster's status.
     pub fn needs_pods(&self) -> bool {
         matches!(
             self,
@@ -50,10 +51,11 @@ impl Goal {
         )
     }
 
-    /// `pods` are those of the members, if the goal [needs them](Self::needs_pods).
+    /// How far the cluster is from this goal. `pods` are the members' pods, if the goal [needs them](Self::needs_pods).
     pub fn progress(&self, cluster: &EtcdCluster, pods: &[Pod]) -> Progress {
-        if cluster.is_observed() && self.is_reached(cluster, pods) {
-            return match self.failure(cluster) {
+        if cluster.has_operator_seen_spec() && self.is_reached(cluster, pods) {
+            // The operation has ended, though not necessarily with success.
+            return match self.failure_message(cluster) {
                 Some(message) => Progress::Failed(message),
                 None => Progress::Done,
             };
@@ -71,23 +73,26 @@ impl Goal {
         };
         let is_available = cluster.true_condition(AVAILABLE).is_some();
         let is_ready = is_available && cluster.true_condition(READY).is_some();
-        let member = |name: &String| cluster.find_member(name).ok();
+        let find_member = |name: &String| cluster.find_member(name).ok();
         match self {
-            Self::Restarted(value) => {
-                let is_new = |pod: &Pod| pod.annotations().get(RESTART) == Some(value);
-                is_ready && !pods.is_empty() && pods.iter().all(is_new)
+            Self::Restarted(request) => {
+                let is_restarted = |pod: &Pod| pod.annotations().get(RESTART) == Some(request);
+                is_ready && !pods.is_empty() && pods.iter().all(is_restarted)
             }
-            Self::Defragmented(value) => status.defrag.as_ref().is_some_and(|defrag| {
-                defrag.request.as_ref() == Some(value) && defrag.run.is_none()
+            // The operator has accepted this value of the annotation, and no run is in progress any more.
+            Self::Defragmented(request) => status.defrag.as_ref().is_some_and(|defrag| {
+                defrag.request.as_ref() == Some(request) && defrag.run.is_none()
             }),
-            Self::Replaced(names) => is_ready && names.iter().all(|name| member(name).is_none()),
-            Self::Stopped(names) => names.iter().filter_map(member).all(|member| {
+            Self::Replaced(names) => {
+                is_ready && names.iter().all(|name| find_member(name).is_none())
+            }
+            Self::Stopped(names) => names.iter().filter_map(find_member).all(|member| {
                 let has_pod = pods.iter().any(|pod| pod.name_any() == member.pod_name);
                 member.phase == MemberPhase::Stopped && !has_pod
             }),
             Self::Started(names) => names
                 .iter()
-                .filter_map(member)
+                .filter_map(find_member)
                 .all(|member| member.phase == MemberPhase::Ready),
             Self::Hibernated => status.phase == Some(Phase::Hibernated) && pods.is_empty(),
             Self::Ready => is_ready,
@@ -99,8 +104,8 @@ impl Goal {
         }
     }
 
-    /// A defragmentation can end without reaching all members.
-    fn failure(&self, cluster: &EtcdCluster) -> Option<String> {
+    /// Why a finished operation failed. Only a defragmentation can fail, by ending before it has reached all members.
+    fn failure_message(&self, cluster: &EtcdCluster) -> Option<String> {
         let Self::Defragmented(_) = self else {
             return None;
         };
@@ -127,6 +132,7 @@ mod tests {
             let progress = goal.progress(&cluster(), &old_pods);
             assert_eq!(progress, Progress::Running(String::new()), "{goal:?}");
         }
+        // Even `Ready` is not reached while the status describes an older generation of the spec.
         let mut changed = cluster();
         changed.metadata.generation = Some(2);
         assert_ne!(Goal::Ready.progress(&changed, &[]), Progress::Done);
@@ -141,6 +147,7 @@ mod tests {
             .insert(RESTART.to_owned(), "now".to_owned());
         let mut cluster = cluster();
         assert_eq!(goal.progress(&cluster, &pods), Progress::Done);
+        // Restarted pods are not enough while the cluster is not ready.
         set_condition(&mut cluster, READY, "False", "Updating", "");
         set_condition(&mut cluster, RECONCILING, "True", "Updating", "db-0");
         let running = Progress::Running("Updating: db-0".to_owned());

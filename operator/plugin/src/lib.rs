@@ -56,7 +56,7 @@ const COMPLETION_PROGRAM: &str = "kubectl_complete-cairn";
 const ETCDCTL_GRACE: Duration = Duration::from_secs(3);
 
 /// Runs the plugin if the program was started under one of the plugin's names.
-pub fn run_by_name() -> Option<ExitCode> {
+pub fn run_if_invoked_as_plugin() -> Option<ExitCode> {
     let mut arguments = env::args_os();
     let program = arguments.next()?;
     match Path::new(&program).file_name()?.to_str()? {
@@ -75,13 +75,14 @@ pub fn run(arguments: Vec<OsString>) -> ExitCode {
     block_on(commands::run(cli))
 }
 
+/// Runs a command on a new runtime, and prints its error.
 fn block_on(work: impl Future<Output = Result<ExitCode>>) -> ExitCode {
     let runtime = Builder::new_current_thread().enable_all().build();
     let result = runtime
         .context("could not start the runtime")
         .and_then(|runtime| {
             let result = runtime.block_on(run_until_signal(work));
-            // A thread may still wait for the answer to a question.
+            // Do not wait for blocking threads: one may still be reading a confirmation from stdin.
             runtime.shutdown_background();
             result
         });
@@ -91,7 +92,8 @@ fn block_on(work: impl Future<Output = Result<ExitCode>>) -> ExitCode {
     })
 }
 
-/// A signal drops `work` instead of killing the process. That removes its key files and ends its child processes.
+/// Runs `work` until it ends or a signal arrives. The signal drops `work` instead of killing the process, so that its
+/// temporary key files are removed and its child processes are killed.
 async fn run_until_signal(work: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
     let kinds = [
         SignalKind::interrupt(),
@@ -114,7 +116,8 @@ async fn run_until_signal(work: impl Future<Output = Result<ExitCode>>) -> Resul
         (kind, ..) = select_all(signals) => kind,
         result = &mut work => return result,
     };
-    // The terminal has sent ctrl-C to etcdctl too. An etcdctl that has not started yet must not start now.
+    // The terminal has sent ctrl-C to etcdctl too, so give it time to clean up. If etcdctl has not started yet, `work`
+    // is not polled again, because that would start it.
     if kind == SignalKind::interrupt() && etcdctl::has_started() {
         let _ = timeout(ETCDCTL_GRACE, work).await;
     }

@@ -22,10 +22,10 @@ use crate::{
     cluster::ClusterExt,
     credentials::{Credentials, User},
     session::Session,
-    tunnel::{HOST, Tunnel},
+    tunnel::{LOOPBACK_IP, Tunnel},
 };
 
-/// It includes the start of kubectl. A pod on an unreachable node takes all of it.
+/// Timeout for connecting to a member, including the start of kubectl. A pod on an unreachable node uses all of it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -43,40 +43,44 @@ pub struct LiveStatus {
     pub applied: u64,
     /// Term and index of the last log entry. Older versions report only committed entries.
     pub last_entry: (u64, u64),
-    /// This and the next two are bytes.
+    /// Size of the database, in bytes.
     pub db_size: u64,
+    /// The part of `db_size` that is in use.
     pub db_in_use: u64,
+    /// The storage quota, in bytes.
     pub quota: u64,
     /// Alarms and other problems.
     pub errors: Vec<String>,
 }
 
-/// The status of members by name, or why there is none.
-pub type LiveMembers = BTreeMap<String, Result<LiveStatus, String>>;
+/// The status of each member by name, or the error that prevented fetching it.
+pub type LiveStatuses = BTreeMap<String, Result<LiveStatus, String>>;
 
-/// The leader, if it responds. A deposed leader may not know it yet, so the highest term counts.
-pub fn find_leader(live: &LiveMembers) -> Option<(&str, &LiveStatus)> {
-    live.iter()
+/// The name and status of the leader, if it responds. A deposed leader may still claim leadership, so the highest term
+/// wins.
+pub fn find_leader(live_statuses: &LiveStatuses) -> Option<(&str, &LiveStatus)> {
+    live_statuses
+        .iter()
         .filter_map(|(name, status)| Some((name.as_str(), status.as_ref().ok()?)))
         .filter(|(_, status)| status.leader == status.id)
         .max_by_key(|(_, status)| status.last_entry)
 }
 
-/// A DNS name that the member's certificate has.
+/// A DNS name for which the member's certificate is valid: the one in `status.endpoints`, or else the pod's name in the
+/// peer Service.
 pub fn host_name(cluster: &EtcdCluster, member: &MemberStatus) -> String {
     let prefix = format!("{}.", member.pod_name);
     let endpoints = cluster.status.iter().flat_map(|status| &status.endpoints);
-    let listed = endpoints
+    let listed_host = endpoints
         .filter_map(|url| url.split_once("://")?.1.rsplit_once(':'))
-        .find(|(host, _)| host.starts_with(&prefix));
-    listed.map_or_else(
-        || {
-            let service = Names::of(cluster).peer_service();
-            let namespace = cluster.namespace().unwrap_or_default();
-            format!("{prefix}{service}.{namespace}.svc")
-        },
-        |(host, _)| host.to_owned(),
-    )
+        .map(|(host, _port)| host)
+        .find(|host| host.starts_with(&prefix));
+    if let Some(host) = listed_host {
+        return host.to_owned();
+    }
+    let service = Names::of(cluster).peer_service();
+    let namespace = cluster.namespace().unwrap_or_default();
+    format!("{prefix}{service}.{namespace}.svc")
 }
 
 /// A connection to one member.
@@ -94,16 +98,26 @@ impl Connection {
     ) -> Result<Self> {
         let connect = async {
             let tunnel = Tunnel::open(session, &member.pod_name).await?;
-            let endpoint = Endpoint::from_shared(format!("http://{HOST}:{}", tunnel.port))?
+            // The URL is http:// even with TLS, because `connect_tls` does the handshake itself.
+            let endpoint = Endpoint::from_shared(format!("http://{LOOPBACK_IP}:{}", tunnel.port))?
                 .timeout(CALL_TIMEOUT);
             let channel = match credentials {
                 None => endpoint.connect().await?,
-                Some(pem) => {
-                    let config = tls::client_config(&pem.ca_bundle, &pem.certificate, &pem.key)?;
+                Some(credentials) => {
+                    let config = tls::client_config(
+                        &credentials.ca_bundle,
+                        &credentials.certificate,
+                        &credentials.key,
+                    )?;
                     let name = ServerName::try_from(host_name(cluster, member))?;
-                    connect_tls(endpoint, (HOST.to_owned(), tunnel.port), name, config)
-                        .await
-                        .map_err(anyhow::Error::msg)?
+                    connect_tls(
+                        endpoint,
+                        (LOOPBACK_IP.to_owned(), tunnel.port),
+                        name,
+                        config,
+                    )
+                    .await
+                    .map_err(anyhow::Error::msg)?
                 }
             };
             Ok(Self { tunnel, channel })
@@ -117,7 +131,8 @@ impl Connection {
         let response = MaintenanceClient::new(self.channel.clone())
             .status(StatusRequest::default())
             .await
-            .map_err(|status| anyhow!("{}", status.message()))?;
+            .map_err(|error| anyhow!("{}", error.message()))?;
+        // Cairn reports its last log entry as `term/index` in the response's metadata.
         let last_entry = response.metadata().get(LAST_ENTRY).and_then(|value| {
             let (term, index) = value.to_str().ok()?.split_once('/')?;
             term.parse().ok().zip(index.parse().ok())
@@ -132,6 +147,7 @@ impl Connection {
             revision: header.revision,
             committed: status.raft_index,
             applied: status.raft_applied_index,
+            // Older versions do not report their last entry, so their commit index stands in for it.
             last_entry: last_entry.unwrap_or((status.raft_term, status.raft_index)),
             db_size: bytes(status.db_size),
             db_in_use: bytes(status.db_size_in_use),
@@ -140,7 +156,7 @@ impl Connection {
         })
     }
 
-    /// Only the leader accepts this. It returns when the transfer is complete.
+    /// Transfers leadership to a member, and returns when that is complete. This must be the connection to the leader.
     pub async fn move_leader(&self, target_id: u64) -> Result<()> {
         MaintenanceClient::new(self.channel.clone())
             .move_leader(MoveLeaderRequest { target_id })
@@ -154,7 +170,8 @@ impl Connection {
 pub struct Connections(BTreeMap<String, Result<Connection>>);
 
 impl Connections {
-    /// Fails only without a client certificate. Members that cannot be reached have an error in [`Self::fetch_statuses`].
+    /// Connects to the members. This fails only if there is no client certificate; a member that cannot be reached gets
+    /// an error in [`Self::fetch_statuses`].
     pub async fn open(session: &Session, cluster: &EtcdCluster, user: User) -> Result<Self> {
         let credentials = Credentials::find(session, cluster, user).await?;
         let credentials = credentials.as_ref();
@@ -173,8 +190,8 @@ impl Connections {
         self.0.get(member)?.as_ref().ok()
     }
 
-    /// All members are asked at the same time, so that their log indexes can be compared.
-    pub async fn fetch_statuses(&self) -> LiveMembers {
+    /// Queries all members at the same time, so that their log indexes can be compared.
+    pub async fn fetch_statuses(&self) -> LiveStatuses {
         let statuses = self.0.iter().map(|(name, connection)| async move {
             let status = match connection {
                 Ok(connection) => {
@@ -189,8 +206,8 @@ impl Connections {
     }
 }
 
-/// The status of all members. Without a client certificate each of them has that error.
-pub async fn query(session: &Session, cluster: &EtcdCluster) -> LiveMembers {
+/// Fetches the status of all members. If no client certificate is found, each member gets that error.
+pub async fn query(session: &Session, cluster: &EtcdCluster) -> LiveStatuses {
     match Connections::open(session, cluster, User::Client).await {
         Ok(connections) => connections.fetch_statuses().await,
         Err(error) => cluster
@@ -209,10 +226,11 @@ mod tests {
     #[test]
     fn host_name_comes_from_status_endpoints() {
         let mut cluster = cluster();
-        let long = "db-1-0.db-peer.prod.svc.cluster.local";
-        status_mut(&mut cluster).endpoints = strings(&[&format!("https://{long}:2379")]);
+        let listed_host = "db-1-0.db-peer.prod.svc.cluster.local";
+        status_mut(&mut cluster).endpoints = strings(&[&format!("https://{listed_host}:2379")]);
         let name = |number: usize| host_name(&cluster, &cluster.members()[number]);
+        // db-0 has no endpoint in the status, so its name is derived from the peer Service.
         assert_eq!(name(0), "db-0-0.db-peer.prod.svc");
-        assert_eq!(name(1), long);
+        assert_eq!(name(1), listed_host);
     }
 }

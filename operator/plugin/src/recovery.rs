@@ -1,4 +1,4 @@
-//! Plans the recovery from a lost quorum, and says what it loses.
+//! Plans the recovery from a lost quorum, and describes what it loses.
 
 use anyhow::{Context as _, Result, ensure};
 use crds::{
@@ -15,15 +15,17 @@ use serde_json::json;
 use crate::{
     changes::{Change, annotation_patch},
     cli::RecoverArgs,
-    cluster::{ClusterExt, is_named, join_or_none},
+    cluster::{ClusterExt, has_member_or_pod_name, join_or_none},
     goal::Goal,
-    members::LiveMembers,
+    members::LiveStatuses,
 };
 
 /// A recovery that the user has yet to confirm.
 #[derive(Debug)]
 pub struct Recovery {
-    from: String,
+    /// The member that continues alone.
+    survivor: String,
+    /// The members that are removed, together with any writes that only they have.
     discard: Vec<String>,
     accept_split_risk: bool,
 }
@@ -41,49 +43,61 @@ pub fn ensure_quorum_is_lost(cluster: &EtcdCluster) -> Result<()> {
     Ok(())
 }
 
-fn last_entry(live: &LiveMembers, member: &str) -> Option<(u64, u64)> {
-    Some(live.get(member)?.as_ref().ok()?.last_entry)
+/// The term and index of a member's last log entry, if it responds.
+fn last_entry(live_statuses: &LiveStatuses, member: &str) -> Option<(u64, u64)> {
+    Some(live_statuses.get(member)?.as_ref().ok()?.last_entry)
 }
 
-/// Whether a member may have data. The operator refuses to discard one that was never added to etcd.
+/// Whether a member was ever added to etcd. The operator refuses to discard one that was not.
 fn has_joined(member: &MemberStatus) -> bool {
-    member.role != Role::None || member.phase != MemberPhase::Provisioning
+    let was_never_added = member.role == Role::None && member.phase == MemberPhase::Provisioning;
+    !was_never_added
 }
 
 impl Recovery {
-    pub fn plan(cluster: &EtcdCluster, args: &RecoverArgs, live: &LiveMembers) -> Result<Self> {
-        let members = || cluster.members().iter().filter(|member| has_joined(member));
-        let from = match &args.from {
+    /// Chooses the member that continues: the one in `--from`, or else the responding voter with the newest log entry.
+    /// All other members are discarded.
+    pub fn plan(
+        cluster: &EtcdCluster,
+        args: &RecoverArgs,
+        live_statuses: &LiveStatuses,
+    ) -> Result<Self> {
+        let joined_members = || cluster.members().iter().filter(|member| has_joined(member));
+        let survivor = match &args.from {
             Some(name) => cluster.find_member(name)?,
-            None => members()
+            None => joined_members()
                 .filter(|member| member.role != Role::Learner)
-                .filter(|member| last_entry(live, &member.name).is_some())
-                .max_by_key(|member| last_entry(live, &member.name))
+                .filter(|member| last_entry(live_statuses, &member.name).is_some())
+                .max_by_key(|member| last_entry(live_statuses, &member.name))
                 .with_context(|| {
                     format!(
                         "no voting member responds: name the one that continues with --from. Members: {}",
-                        join_or_none(members().map(|member| &member.name))
+                        join_or_none(joined_members().map(|member| &member.name))
                     )
                 })?,
         };
 
-        let name = &from.name;
+        let name = &survivor.name;
         ensure!(
-            from.role != Role::Learner,
+            survivor.role != Role::Learner,
             "{name} is a learner and may lack any write: name another member with --from"
         );
-        let fenced = cluster.list_annotation(FENCE);
+        let fenced = cluster.annotation_entries(FENCE);
         ensure!(
-            !fenced.iter().any(|entry| is_named(from, entry)),
+            !fenced
+                .iter()
+                .any(|entry| has_member_or_pod_name(survivor, entry)),
             "{name} is fenced: unfence it first"
         );
 
-        let mut discard: Vec<String> = members()
+        let mut discard: Vec<String> = joined_members()
             .map(|member| member.name.clone())
             .filter(|member| member != name)
             .collect();
+        // `--discard` can name members that the status does not list, so only the form `CLUSTER-NUMBER` is checked.
         let prefix = format!("{}-", cluster.name_any());
         for other in &args.discard {
+            // Translate a pod name to its member's name.
             let other = cluster
                 .find_member(other)
                 .map_or(other, |member| &member.name);
@@ -97,27 +111,31 @@ impl Recovery {
             }
         }
         Ok(Self {
-            from: name.clone(),
+            survivor: name.clone(),
             discard,
             accept_split_risk: args.accept_split_risk,
         })
     }
 
     /// What the recovery does and loses.
-    pub fn describe(&self, cluster: &EtcdCluster, live: &LiveMembers) -> String {
-        let from = &self.from;
-        let position = |member: &str| match last_entry(live, member) {
+    pub fn describe(&self, cluster: &EtcdCluster, live_statuses: &LiveStatuses) -> String {
+        let survivor = &self.survivor;
+        let describe_log = |member: &str| match last_entry(live_statuses, member) {
             Some((term, index)) => format!("it has entry {index} of term {term}"),
             None => "it does not respond".to_owned(),
         };
-        let mut lines = vec![format!("{from} continues alone: {}.", position(from))];
-        let survivor_entry = last_entry(live, from);
+        let mut lines = vec![format!(
+            "{survivor} continues alone: {}.",
+            describe_log(survivor)
+        )];
+        let survivor_entry = last_entry(live_statuses, survivor);
         for member in &self.discard {
-            let is_ahead = survivor_entry.is_some() && last_entry(live, member) > survivor_entry;
+            let is_ahead =
+                survivor_entry.is_some() && last_entry(live_statuses, member) > survivor_entry;
             let remark = if is_ahead { ", WHICH IS NEWER" } else { "" };
             lines.push(format!(
                 "{member} is discarded: {}{remark}.",
-                position(member)
+                describe_log(member)
             ));
         }
 
@@ -125,12 +143,12 @@ impl Recovery {
             .status
             .as_ref()
             .and_then(|status| status.recovery.as_ref());
-        if let Some(last) = recovery.and_then(|recovery| recovery.last_seen.as_ref()) {
+        if let Some(last_seen) = recovery.and_then(|recovery| recovery.last_seen.as_ref()) {
             lines.push(format!(
                 "Before the failure, {} had entry {} of term {} at {}.",
-                last.member, last.index, last.term, last.seen_at.0
+                last_seen.member, last_seen.index, last_seen.term, last_seen.seen_at.0
             ));
-            let seen_index = u64::try_from(last.index).unwrap_or_default();
+            let seen_index = u64::try_from(last_seen.index).unwrap_or_default();
             if let Some((_, index)) = survivor_entry.filter(|(_, index)| *index < seen_index) {
                 lines.push(format!(
                     "Log entries lost: at least {}.",
@@ -161,27 +179,29 @@ impl Recovery {
         )
     }
 
-    /// The quorum may have returned while the user read the question, so it is checked again.
+    /// Builds the change that requests this recovery. It checks again that the quorum is lost, because the quorum may
+    /// have returned while the user read the warning.
     pub fn to_change(&self, cluster: &EtcdCluster) -> Result<Change> {
         ensure_quorum_is_lost(cluster)?;
-        let mut request = json!({ "from": self.from, "discard": self.discard });
+        let mut request = json!({ "from": self.survivor, "discard": self.discard });
         if self.accept_split_risk {
+            // The risk is accepted by naming the cluster, not by a boolean.
             request["acceptSplitRisk"] = json!(cluster.name_any());
         }
         let mut value = request.to_string();
-        // The operator ignores the value that the annotation had while there was a quorum. A space makes it a new one.
+        // The operator ignores a request that dates from before the quorum was lost, and the status holds its hash. If
+        // this request has the same text, a trailing space gives it a new hash.
         let recovery = cluster
             .status
             .as_ref()
             .and_then(|status| status.recovery.as_ref());
-        if recovery.and_then(|recovery| recovery.request.as_ref())
-            == Some(&hash_recovery_request(&value))
-        {
+        let outdated_request_hash = recovery.and_then(|recovery| recovery.request.as_ref());
+        if outdated_request_hash == Some(&hash_recovery_request(&value)) {
             value.push(' ');
         }
         Ok(Change {
             patch: annotation_patch(cluster, RECOVER, Some(&value)),
-            summary: format!("recovery from {} requested", self.from),
+            summary: format!("recovery from {} requested", self.survivor),
             goal: Some(Goal::Recovered),
         })
     }
@@ -203,25 +223,26 @@ mod tests {
     use crate::{
         cli::Command,
         fixtures::{
-            cluster, live_members, parse, patched_annotation, set_condition, status_mut,
+            cluster, parse, patched_annotation, set_condition, status_mut, statuses_at_indexes,
             with_annotation,
         },
     };
 
-    fn without_quorum() -> EtcdCluster {
+    fn cluster_without_quorum() -> EtcdCluster {
         let mut cluster = cluster();
         set_condition(&mut cluster, AVAILABLE, "False", "NoQuorum", "");
         cluster
     }
 
-    fn plan(line: &str, live: &LiveMembers) -> Result<Recovery> {
-        let Command::Recover(args) = parse(line).unwrap().command else {
+    fn plan(command_line: &str, live_statuses: &LiveStatuses) -> Result<Recovery> {
+        let Command::Recover(args) = parse(command_line).unwrap().command else {
             panic!("another command");
         };
-        Recovery::plan(&without_quorum(), &args, live)
+        Recovery::plan(&cluster_without_quorum(), &args, live_statuses)
     }
 
-    fn value(recovery: &Recovery, cluster: &EtcdCluster) -> String {
+    /// The value that a recovery writes to the annotation.
+    fn annotation_value(recovery: &Recovery, cluster: &EtcdCluster) -> String {
         let change = recovery.to_change(cluster).unwrap();
         let value = patched_annotation(&change.patch, RECOVER);
         value.as_str().unwrap().to_owned()
@@ -229,37 +250,51 @@ mod tests {
 
     #[test]
     fn the_member_with_the_newest_entry_continues() {
-        let live = live_members(&[Some(8), Some(9), None]);
-        let recovery = plan("recover db --discard db-5 --accept-split-risk", &live).unwrap();
+        // db-0 has log index 8, db-1 has index 9, and db-2 does not respond. db-5 is a member that the status lacks.
+        let live_statuses = statuses_at_indexes(&[Some(8), Some(9), None]);
+        let recovery = plan(
+            "recover db --discard db-5 --accept-split-risk",
+            &live_statuses,
+        )
+        .unwrap();
         assert_eq!(
-            from_str::<Value>(&value(&recovery, &without_quorum())).unwrap(),
+            from_str::<Value>(&annotation_value(&recovery, &cluster_without_quorum())).unwrap(),
             json!({ "from": "db-1", "discard": ["db-0", "db-2", "db-5"], "acceptSplitRisk": "db" })
         );
+        // The request is refused once the cluster has a quorum again.
         assert!(recovery.to_change(&cluster()).is_err());
     }
 
     #[test]
     fn wrong_members_are_refused() {
-        let live = live_members(&[None, None, None]);
-        for line in [
+        let live_statuses = statuses_at_indexes(&[None, None, None]);
+        for command_line in [
+            // No member responds, so there is no default for --from.
             "recover db",
+            // db-7 does not exist.
             "recover db --from db-7",
+            // db-0-0 is the pod of the member that continues.
             "recover db --from db-0 --discard db-0-0",
+            // other-1 belongs to another cluster.
             "recover db --from db-0 --discard other-1",
         ] {
-            assert!(plan(line, &live).is_err(), "{line}");
+            assert!(
+                plan(command_line, &live_statuses).is_err(),
+                "{command_line}"
+            );
         }
     }
 
     #[test]
     fn the_warning_counts_lost_entries() {
-        let live = live_members(&[Some(8), Some(9), None]);
-        let mut cluster = without_quorum();
-        let seen =
+        // db-0 continues from index 8. db-2 was last seen at index 11, so at least 3 entries are lost.
+        let live_statuses = statuses_at_indexes(&[Some(8), Some(9), None]);
+        let mut cluster = cluster_without_quorum();
+        let last_seen =
             json!({ "member": "db-2", "term": 7, "index": 11, "seenAt": "2026-12-24T17:00:00Z" });
-        status_mut(&mut cluster).recovery = from_value(json!({ "lastSeen": seen })).unwrap();
-        let recovery = plan("recover db --from db-0", &live).unwrap();
-        let warning = recovery.describe(&cluster, &live);
+        status_mut(&mut cluster).recovery = from_value(json!({ "lastSeen": last_seen })).unwrap();
+        let recovery = plan("recover db --from db-0", &live_statuses).unwrap();
+        let warning = recovery.describe(&cluster, &live_statuses);
         for part in [
             "db-1 is discarded: it has entry 9 of term 7, WHICH IS NEWER",
             "db-2 is discarded: it does not respond.",
@@ -271,12 +306,17 @@ mod tests {
 
     #[test]
     fn a_request_from_before_the_failure_is_renewed() {
-        let recovery = plan("recover db", &live_members(&[Some(8), None, None])).unwrap();
-        let old = value(&recovery, &without_quorum());
-        let mut cluster = with_annotation(without_quorum(), RECOVER, &old);
+        let recovery = plan("recover db", &statuses_at_indexes(&[Some(8), None, None])).unwrap();
+        let old_value = annotation_value(&recovery, &cluster_without_quorum());
+        let mut cluster = with_annotation(cluster_without_quorum(), RECOVER, &old_value);
+        // Repeating a pending request changes nothing.
         assert_eq!(recovery.to_change(&cluster).unwrap().patch, None);
+        // Once the status holds that value's hash as an outdated request, a trailing space makes the hash differ.
         status_mut(&mut cluster).recovery =
-            from_value(json!({ "request": hash_recovery_request(&old) })).unwrap();
-        assert_eq!(value(&recovery, &cluster), format!("{old} "));
+            from_value(json!({ "request": hash_recovery_request(&old_value) })).unwrap();
+        assert_eq!(
+            annotation_value(&recovery, &cluster),
+            format!("{old_value} ")
+        );
     }
 }

@@ -7,19 +7,19 @@ use std::{cmp::Reverse, collections::BTreeSet, mem};
 
 use serde_json::{Value, json};
 
-const HIDDEN: &str = "REDACTED";
+const REDACTED: &str = "REDACTED";
 /// The containers of Cairn's own pods. All others are sidecars.
 pub const OWN_CONTAINERS: [&str; 2] = ["cairn", "operator"];
 /// Parts of the names of flags and variables that hold credentials.
 const SENSITIVE_WORDS: [&str; 6] = ["pass", "secret", "token", "user", "credential", "key"];
-/// Prefixes of flags whose values are no numbers, but harmless.
+/// Prefixes of flags whose values are never hidden. Other flags keep only numbers, durations and booleans.
 const HARMLESS_FLAGS: [&str; 6] = [
     "auto-compaction-",
     "cipher-suites",
     "feature-gates",
     "log-format",
     "metrics",
-    "tls-m",
+    "tls-m", // tls-min-version and tls-max-version
 ];
 /// Prefixes of annotations that the operator, Kubernetes and helm write.
 const HARMLESS_ANNOTATIONS: [&str; 6] = [
@@ -30,15 +30,15 @@ const HARMLESS_ANNOTATIONS: [&str; 6] = [
     "volume.beta.kubernetes.io/",
     "volume.kubernetes.io/",
 ];
-/// Shorter values of flags are not searched for in other texts: they would match ordinary words.
-const MIN_FLAG_LENGTH: usize = 4;
-/// The same for annotations and variables, whose short values are mostly words such as `enabled`.
-const MIN_OTHER_LENGTH: usize = 12;
+/// Minimum length of a hidden flag value that is also removed from other texts. Shorter ones match ordinary words.
+const MIN_SCRUBBED_FLAG_LENGTH: usize = 4;
+/// The minimum length for annotations and variables, whose short values are mostly words such as `enabled`.
+const MIN_SCRUBBED_VALUE_LENGTH: usize = 12;
 
-/// Pass all objects to [`Self::hide_fields`] first, so that [`Self::scrub`] knows all hidden values.
+/// Hides credentials. Pass all objects to [`Self::hide_fields`] first, so that [`Self::scrub`] knows all hidden values.
 #[derive(Default)]
 pub struct Redactor {
-    hidden: BTreeSet<String>,
+    hidden_values: BTreeSet<String>,
 }
 
 impl Redactor {
@@ -47,6 +47,7 @@ impl Redactor {
         match value {
             Value::Array(items) => items.iter_mut().for_each(|item| self.hide_fields(item)),
             Value::Object(fields) => {
+                // This bookkeeping of the API server is long and of no use in a report.
                 fields.remove("managedFields");
                 for (key, field) in fields {
                     match key.as_str() {
@@ -63,80 +64,87 @@ impl Redactor {
         }
     }
 
+    /// Replaces a value with [`REDACTED`], and remembers it if it has at least `min_length` bytes.
     fn hide(&mut self, value: &mut Value, min_length: usize) {
-        if let Value::String(text) = mem::replace(value, json!(HIDDEN)) {
+        if let Value::String(text) = mem::replace(value, json!(REDACTED)) {
             self.remember(&text, min_length);
         }
     }
 
+    /// Remembers a hidden value, so that [`Self::scrub`] removes it from logs and messages.
     fn remember(&mut self, text: &str, min_length: usize) {
         if text.len() >= min_length {
-            // Logs are JSON, where quotes and backslashes are escaped.
+            // Also remember the value as it appears in a JSON log: escaped, but without the enclosing quotes.
             let quoted = json!(text).to_string();
-            self.hidden.insert(quoted[1..quoted.len() - 1].to_owned());
-            self.hidden.insert(text.to_owned());
+            self.hidden_values
+                .insert(quoted[1..quoted.len() - 1].to_owned());
+            self.hidden_values.insert(text.to_owned());
         }
     }
 
     fn hide_annotations(&mut self, annotations: &mut Value) {
         for (key, value) in annotations.as_object_mut().into_iter().flatten() {
             if !has_prefix(key, &HARMLESS_ANNOTATIONS) {
-                self.hide(value, MIN_OTHER_LENGTH);
+                self.hide(value, MIN_SCRUBBED_VALUE_LENGTH);
             }
         }
     }
 
     fn hide_extra_arg(&mut self, arg: &mut Value) {
-        let name = text(&arg["name"]);
-        let value = text(&arg["value"]);
-        let is_harmless = is_number_or_switch(value) || has_prefix(name, &HARMLESS_FLAGS);
+        let name = str_or_empty(&arg["name"]);
+        let value = str_or_empty(&arg["value"]);
+        let is_harmless = is_number_duration_or_boolean(value) || has_prefix(name, &HARMLESS_FLAGS);
         if (is_sensitive(name) || !is_harmless)
             && let Some(value) = arg.get_mut("value")
         {
-            self.hide(value, MIN_FLAG_LENGTH);
+            self.hide(value, MIN_SCRUBBED_FLAG_LENGTH);
         }
     }
 
+    /// Hides variables and flags that may be credentials. In a sidecar it hides every field not known to be harmless.
     fn hide_container(&mut self, container: &mut Value) {
-        let is_own = OWN_CONTAINERS.contains(&text(&container["name"]));
+        let is_own_container = OWN_CONTAINERS.contains(&str_or_empty(&container["name"]));
         for (key, field) in container.as_object_mut().into_iter().flatten() {
             match key.as_str() {
                 "name" | "image" | "resources" | "ports" | "volumeMounts" | "securityContext" => {}
                 "env" => array_items(field).for_each(|variable| self.hide_variable(variable)),
-                "args" if is_own => array_items(field).for_each(|arg| self.hide_flag(arg)),
-                _ if is_own => {}
-                _ => *field = json!(HIDDEN),
+                "args" if is_own_container => {
+                    array_items(field).for_each(|arg| self.hide_flag(arg))
+                }
+                _ if is_own_container => {}
+                _ => *field = json!(REDACTED),
             }
         }
     }
 
     fn hide_variable(&mut self, variable: &mut Value) {
-        let name = text(&variable["name"]);
+        let name = str_or_empty(&variable["name"]);
         if (is_sensitive(name) || !name.starts_with("CAIRN_"))
             && let Some(value) = variable.get_mut("value")
         {
-            self.hide(value, MIN_OTHER_LENGTH);
+            self.hide(value, MIN_SCRUBBED_VALUE_LENGTH);
         }
     }
 
-    /// A pod can still have a flag that `extraArgs` no longer has.
+    /// Hides the value of a sensitive `--name=value` argument. Hiding the values of `extraArgs` is not enough, because
+    /// a pod can still have a flag that was removed from there.
     fn hide_flag(&mut self, arg: &mut Value) {
-        if let Some((name, value)) = text(arg).split_once('=')
+        if let Some((name, value)) = str_or_empty(arg).split_once('=')
             && is_sensitive(name)
         {
-            self.remember(value, MIN_FLAG_LENGTH);
-            *arg = json!(format!("{name}={HIDDEN}"));
+            self.remember(value, MIN_SCRUBBED_FLAG_LENGTH);
+            *arg = json!(format!("{name}={REDACTED}"));
         }
     }
 
     /// Removes the hidden values, and the user and password of each URL.
     pub fn scrub(&self, text: &str) -> String {
-        // Longest first: a value can contain another one.
-        let mut hidden: Vec<&String> = self.hidden.iter().collect();
-        hidden.sort_by_key(|value| Reverse(value.len()));
-        let text = hidden
+        // Replace the longest values first, because one value can contain another.
+        let mut hidden_values: Vec<&String> = self.hidden_values.iter().collect();
+        hidden_values.sort_by_key(|value| Reverse(value.len()));
+        let text = hidden_values
             .into_iter()
-            .fold(text.to_owned(), |text, value| text.replace(value, HIDDEN));
+            .fold(text.to_owned(), |text, value| text.replace(value, REDACTED));
         hide_url_credentials(&text)
     }
 
@@ -157,7 +165,7 @@ fn array_items(value: &mut Value) -> impl Iterator<Item = &mut Value> {
     value.as_array_mut().into_iter().flatten()
 }
 
-fn text(value: &Value) -> &str {
+fn str_or_empty(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
@@ -165,28 +173,32 @@ fn has_prefix(name: &str, prefixes: &[&str]) -> bool {
     prefixes.iter().any(|prefix| name.starts_with(prefix))
 }
 
+/// Whether the name of a flag or variable suggests a credential. A name that ends in `-file` only holds a path.
 fn is_sensitive(name: &str) -> bool {
     let name = name.to_lowercase();
     SENSITIVE_WORDS.iter().any(|word| name.contains(word)) && !name.ends_with("-file")
 }
 
-/// Also durations, such as `1h30m`.
-fn is_number_or_switch(value: &str) -> bool {
+/// Whether a value is a number, a duration such as `1h30m`, a boolean or empty.
+fn is_number_duration_or_boolean(value: &str) -> bool {
     let is_number = value.starts_with(|c: char| c.is_ascii_digit())
         && value
             .chars()
+            // A decimal point, or a letter of the units h, m, s, ms and ns.
             .all(|c| c.is_ascii_digit() || ".hmns".contains(c));
     is_number || matches!(value, "" | "true" | "false")
 }
 
+/// Replaces the `user:password` of each URL in a text.
 fn hide_url_credentials(text: &str) -> String {
     let mut parts = text.split("://");
     let mut result = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         result.push_str("://");
-        let end = part.find(|c: char| c.is_whitespace() || "/\"".contains(c));
-        match part[..end.unwrap_or(part.len())].rfind('@') {
-            Some(index) => result.extend([HIDDEN, &part[index..]]),
+        // The credentials end at the last `@` before the path.
+        let authority_end = part.find(|c: char| c.is_whitespace() || "/\"".contains(c));
+        match part[..authority_end.unwrap_or(part.len())].rfind('@') {
+            Some(at_sign) => result.extend([REDACTED, &part[at_sign..]]),
             None => result.push_str(part),
         }
     }
@@ -206,6 +218,7 @@ mod tests {
 
     #[test]
     fn credentials_are_hidden_wherever_users_can_write_them() {
+        // Each value that must disappear contains "leak", except for the numeric password 90210.
         let (_, text) = redact(json!([
             {
                 "metadata": {
@@ -218,6 +231,7 @@ mod tests {
                 "spec": {
                     "etcd": { "extraArgs": [
                         { "name": "discovery-password", "value": "90210" },
+                        // A misspelled flag is not known to be harmless, so its value is hidden, also in the status.
                         { "name": "pasword", "value": "leak3" },
                         { "name": "corrupt-check-time", "value": "1h30m" },
                     ] },
@@ -253,6 +267,7 @@ mod tests {
 
     #[test]
     fn hidden_values_are_removed_from_logs() {
+        // The password is escaped in the JSON log. The annotation's value "true" is too short to be scrubbed from logs.
         let (redactor, _) = redact(json!({
             "extraArgs": [{ "name": "discovery-password", "value": "a\"b\"c" }],
             "annotations": { "example.com/mesh": "true" },

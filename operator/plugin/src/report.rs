@@ -22,7 +22,7 @@ use kube::{
     Api, Resource, ResourceExt,
     api::{ApiResource, DynamicObject, ListParams, LogParams},
 };
-use planner::names::{BACKUP_OF, CLUSTER};
+use planner::names::{BACKUP_OF_LABEL, CLUSTER};
 use serde_json::{Value, json};
 
 use crate::{
@@ -42,7 +42,7 @@ const OPERATOR_PODS: &str = "app.kubernetes.io/part-of=cairn,app.kubernetes.io/c
 struct Contents {
     objects: BTreeMap<String, Vec<Value>>,
     texts: BTreeMap<String, String>,
-    /// What could not be read. A report is most needed when something is broken, so this does not end it.
+    /// The failed reads. They do not abort the report, because it is most needed when something is broken.
     errors: Vec<String>,
 }
 
@@ -87,21 +87,23 @@ impl Collector<'_> {
     async fn collect(&mut self, cluster: &EtcdCluster, now: Timestamp) {
         let name = cluster.name_any();
         let namespace = cluster.namespace();
-        let here = namespace.as_deref();
-        let everything = ListParams::default();
-        let labelled = |label: &str| ListParams::default().labels(&format!("{label}={name}"));
+        let no_selector = ListParams::default();
+        let by_label = |label: &str| ListParams::default().labels(&format!("{label}={name}"));
 
-        // Read again without its type, which would drop the fields of a newer operator.
-        let named = ListParams::default().fields(&format!("metadata.name={name}"));
-        self.add(resource::<EtcdCluster>(), &named, |_| true).await;
+        let keep_all = |_: &Value| true;
+        // Read the cluster again as untyped JSON, because the Rust type would drop the fields of a newer operator.
+        let by_name = ListParams::default().fields(&format!("metadata.name={name}"));
+        self.add_objects(resource::<EtcdCluster>(), &by_name, keep_all)
+            .await;
         for kind in [
             resource::<EtcdBackup>(),
             resource::<EtcdRestore>(),
             resource::<EtcdUser>(),
             resource::<EtcdRole>(),
         ] {
-            let is_own = |request: &Value| request["spec"]["cluster"] == name;
-            self.add(kind, &everything, is_own).await;
+            let belongs_to_cluster = |object: &Value| object["spec"]["cluster"] == name;
+            self.add_objects(kind, &no_selector, belongs_to_cluster)
+                .await;
         }
         for kind in [
             resource::<Pod>(),
@@ -113,66 +115,71 @@ impl Collector<'_> {
             resource::<PodDisruptionBudget>(),
             resource::<NetworkPolicy>(),
         ] {
-            self.add(kind, &labelled(CLUSTER), |_| true).await;
+            self.add_objects(kind, &by_label(CLUSTER), keep_all).await;
         }
-        let claims = resource::<PersistentVolumeClaim>();
-        self.add(claims, &labelled(BACKUP_OF), |_| true).await;
+        // The PVC of the backup archive has a label of its own.
+        let pvc_kind = resource::<PersistentVolumeClaim>();
+        self.add_objects(pvc_kind, &by_label(BACKUP_OF_LABEL), keep_all)
+            .await;
 
+        // Keep the events about the collected objects, and about members that no longer exist.
         let objects = self.contents.objects.values().flatten();
         let names: BTreeSet<String> = objects
-            .map(|object| text(object, "/metadata/name"))
+            .map(|object| string_at(object, "/metadata/name"))
             .collect();
-        let is_own = |event: &Value| {
-            let subject = text(event, "/involvedObject/name");
-            names.contains(&subject) || is_member_object(&name, &subject)
+        let is_relevant_event = |event: &Value| {
+            let subject = string_at(event, "/involvedObject/name");
+            names.contains(&subject) || is_member_or_pod_name(&name, &subject)
         };
-        self.add(resource::<Event>(), &everything, is_own).await;
+        self.add_objects(resource::<Event>(), &no_selector, is_relevant_event)
+            .await;
 
         let operator_namespace = self.args.operator_namespace.as_deref();
         let params = ListParams::default().labels(OPERATOR_PODS);
-        let operators = self
+        let operator_pods = self
             .list(&resource::<Pod>(), operator_namespace, &params)
             .await;
-        if operators.is_empty() {
+        if operator_pods.is_empty() {
             let message =
                 "found no pod of the operator: name its namespace with --operator-namespace";
             self.contents.errors.push(message.to_owned());
         }
         if !self.args.no_logs {
             let pods = self.contents.objects.get("pods.yaml").cloned();
-            for pod in pods.iter().flatten().chain(&operators) {
+            for pod in pods.iter().flatten().chain(&operator_pods) {
                 self.add_logs(pod).await;
             }
         }
         self.contents
             .objects
-            .insert("operator-pods.yaml".to_owned(), operators);
+            .insert("operator-pods.yaml".to_owned(), operator_pods);
 
-        let live = members::query(self.session, cluster).await;
-        let kubernetes = self.session.client.apiserver_version().await;
+        let live_statuses = members::query(self.session, cluster).await;
+        let kubernetes_version = self.session.client.apiserver_version().await;
         let summary = format!(
             "time: {now}\nplugin: {}\nKubernetes: {}\nnamespace: {}\n\n{}",
             env!("CARGO_PKG_VERSION"),
-            kubernetes.map_or_else(|_| "unknown".to_owned(), |info| info.git_version),
-            here.unwrap_or_default(),
-            status::render(cluster, &live, now)
+            kubernetes_version.map_or_else(|_| "unknown".to_owned(), |info| info.git_version),
+            namespace.unwrap_or_default(),
+            status::render(cluster, &live_statuses, now)
         );
         self.contents.texts.insert("status.txt".to_owned(), summary);
     }
 
-    /// Adds objects of the cluster's namespace to the file of their kind.
-    async fn add(
+    /// Lists objects in the cluster's namespace, and adds those that `keep` accepts to the file of their kind.
+    async fn add_objects(
         &mut self,
         kind: ApiResource,
         params: &ListParams,
-        is_own: impl Fn(&Value) -> bool,
+        keep: impl Fn(&Value) -> bool,
     ) {
         let session = self.session;
         let objects = self.list(&kind, Some(&session.namespace), params).await;
         let file = self.contents.objects.entry(format!("{}.yaml", kind.plural));
-        file.or_default().extend(objects.into_iter().filter(is_own));
+        file.or_default().extend(objects.into_iter().filter(keep));
     }
 
+    /// Lists objects in one namespace, or in all for `None`. A failure is recorded, and gives an empty list.
     async fn list(
         &mut self,
         kind: &ApiResource,
@@ -194,22 +201,23 @@ impl Collector<'_> {
     }
 
     async fn add_logs(&mut self, pod: &Value) {
-        let namespace = text(pod, "/metadata/namespace");
-        let name = text(pod, "/metadata/name");
+        let namespace = string_at(pod, "/metadata/namespace");
+        let name = string_at(pod, "/metadata/name");
         let api: Api<Pod> = Api::namespaced(self.session.client.clone(), &namespace);
         let containers = pod["status"]["containerStatuses"].as_array();
         for container in containers.into_iter().flatten() {
-            let container_name = text(container, "/name");
+            let container_name = string_at(container, "/name");
             if !OWN_CONTAINERS.contains(&container_name.as_str()) {
                 continue;
             }
             let has_restarted = container["restartCount"].as_i64() > Some(0);
 
-            let runs = [
-                Some((false, "log")),
-                has_restarted.then_some((true, "previous.log")),
-            ];
-            for (previous, suffix) in runs.into_iter().flatten() {
+            // (whether it is the log of the previous run, suffix of the file)
+            let mut logs = vec![(false, "log")];
+            if has_restarted {
+                logs.push((true, "previous.log"));
+            }
+            for (previous, suffix) in logs {
                 let params = LogParams {
                     container: Some(container_name.clone()),
                     tail_lines: Some(self.args.tail),
@@ -238,13 +246,14 @@ fn resource<K: Resource<DynamicType = ()>>() -> ApiResource {
     ApiResource::erase::<K>(&())
 }
 
-fn text(object: &Value, pointer: &str) -> String {
+/// The string at a JSON pointer, or an empty string.
+fn string_at(object: &Value, pointer: &str) -> String {
     let value = object.pointer(pointer).and_then(Value::as_str);
     value.unwrap_or_default().to_owned()
 }
 
-/// Whether a name is that of a member or of its pod. The events of members that are gone matter too.
-fn is_member_object(cluster: &str, name: &str) -> bool {
+/// Whether a name has the form of a member (`CLUSTER-3`) or of its pod (`CLUSTER-3-0`), even if that no longer exists.
+fn is_member_or_pod_name(cluster: &str, name: &str) -> bool {
     let suffix = name
         .strip_prefix(cluster)
         .and_then(|rest| rest.strip_prefix('-'));
@@ -258,9 +267,10 @@ fn is_member_object(cluster: &str, name: &str) -> bool {
 }
 
 impl Contents {
-    /// The text of each file.
+    /// Hides credentials, and returns the text of each file by its name.
     fn redact(mut self) -> Result<BTreeMap<String, String>> {
         let mut redactor = Redactor::default();
+        // Collect the hidden values of all objects first, because one object's message may quote another's value.
         for object in self.objects.values_mut().flatten() {
             redactor.hide_fields(object);
         }
@@ -295,7 +305,7 @@ fn pack_archive(folder: &str, files: &BTreeMap<String, String>, now: Timestamp) 
     Ok(archive.into_inner()?.finish()?)
 }
 
-/// Overwrites nothing, and leaves no partial file.
+/// Creates a file that only its owner can read. It never overwrites an existing file, and leaves no partial one.
 fn write_new_file(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let mut file = OpenOptions::new()
         .write(true)
@@ -318,6 +328,7 @@ mod tests {
 
     #[test]
     fn the_archive_has_the_redacted_files() {
+        // The password "hunter2" appears in an object, in a log and in an error.
         let cluster =
             json!({ "extraArgs": [{ "name": "discovery-password", "value": "hunter2" }] });
         let contents = Contents {
@@ -354,7 +365,7 @@ mod tests {
 
     #[test]
     fn events_of_other_clusters_are_omitted() {
-        assert!(is_member_object("db", "db-3") && is_member_object("db", "db-10-0"));
-        assert!(!is_member_object("db", "db-two-0") && !is_member_object("db", "db2-0"));
+        assert!(is_member_or_pod_name("db", "db-3") && is_member_or_pod_name("db", "db-10-0"));
+        assert!(!is_member_or_pod_name("db", "db-two-0") && !is_member_or_pod_name("db", "db2-0"));
     }
 }

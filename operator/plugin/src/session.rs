@@ -17,6 +17,7 @@ use crate::{cli::ConnectionFlags, cluster::join_or_none};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A Kubernetes client, and the namespace that the command works in.
 pub struct Session {
     pub client: Client,
     pub namespace: String,
@@ -58,7 +59,7 @@ impl Session {
 
     /// Reads a cluster. If it does not exist, the error lists those that do.
     pub async fn get_cluster(&self, name: &str) -> Result<EtcdCluster> {
-        // Other characters would change the path of the request.
+        // A name with other characters is not requested, because they would change the path of the URL.
         if name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-') && !name.is_empty() {
             match self.api().get(name).await {
                 Ok(cluster) => return Ok(cluster),
@@ -68,15 +69,15 @@ impl Session {
                 }
             }
         }
-        let missing = format!(
+        let not_found = format!(
             "the namespace {} has no EtcdCluster {name:?}",
             self.namespace
         );
-        let here = self.list_clusters().await.context(missing.clone())?;
-        let here = join_or_none(here.iter().map(ResourceExt::name_any));
-        // Many users may not list all namespaces; they get no hint.
-        let all: Api<EtcdCluster> = Api::all(self.client.clone());
-        let hints: String = all
+        let clusters = self.list_clusters().await.context(not_found.clone())?;
+        let existing_names = join_or_none(clusters.iter().map(ResourceExt::name_any));
+        // Point to other namespaces that have a cluster with this name. A user that may not list them gets no hint.
+        let all_namespaces: Api<EtcdCluster> = Api::all(self.client.clone());
+        let hints: String = all_namespaces
             .list(&ListParams::default())
             .await
             .into_iter()
@@ -85,7 +86,7 @@ impl Session {
             .filter_map(|cluster| cluster.namespace())
             .map(|namespace| format!(". The namespace {namespace} has one: add -n {namespace}"))
             .collect();
-        bail!("{missing}. EtcdClusters there: {here}{hints}")
+        bail!("{not_found}. EtcdClusters there: {existing_names}{hints}")
     }
 
     /// A kubectl command for the same Kubernetes and namespace. It is killed when its handle is dropped.
@@ -110,7 +111,7 @@ pub fn read_kubeconfig(flags: &ConnectionFlags) -> Result<Kubeconfig> {
 
 async fn load_config(flags: &ConnectionFlags) -> Result<Config> {
     if flags.kubeconfig.is_none() && flags.context.is_none() {
-        // This also works inside a pod.
+        // Unlike a kubeconfig, `infer` also finds the service account inside a pod.
         return Ok(Config::infer().await?);
     }
     let options = KubeConfigOptions {

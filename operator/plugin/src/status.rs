@@ -14,28 +14,28 @@ use planner::names::FENCE;
 
 use crate::{
     cli::Ca,
-    cluster::{ClusterExt, is_named},
+    cluster::{ClusterExt, has_member_or_pod_name},
     explain::needs_attention,
-    members::{LiveMembers, LiveStatus, find_leader},
+    members::{LiveStatus, LiveStatuses, find_leader},
 };
 
-/// In place of a value that is not known.
+/// Shown in place of a value that is not known.
 const UNKNOWN: &str = "-";
 const COLUMNS: [&str; 9] = [
     "NAME", "ROLE", "STATE", "LAG", "DB SIZE", "IN USE", "QUOTA", "VERSION", "NODE",
 ];
 
-struct Node {
+struct TreeNode {
     text: String,
-    children: Vec<Node>,
+    children: Vec<TreeNode>,
 }
 
-impl Node {
+impl TreeNode {
     fn leaf(text: impl Into<String>) -> Self {
-        Self::with_lines(text, [])
+        Self::with_children(text, [])
     }
 
-    fn with_lines(text: impl Into<String>, lines: impl IntoIterator<Item = String>) -> Self {
+    fn with_children(text: impl Into<String>, lines: impl IntoIterator<Item = String>) -> Self {
         let children = lines.into_iter().map(|text| Self {
             text,
             children: Vec::new(),
@@ -46,24 +46,25 @@ impl Node {
         }
     }
 
+    /// Appends this node and its children to `output`. `indent` precedes each line after the first.
     fn draw(&self, indent: &str, output: &mut String) {
         output.push_str(&self.text.replace('\n', &format!("\n{indent}")));
         output.push('\n');
         for (position, child) in self.children.iter().enumerate() {
-            let (branch, below) = if position + 1 == self.children.len() {
+            let (branch, child_indent) = if position + 1 == self.children.len() {
                 ("└── ", "    ")
             } else {
                 ("├── ", "│   ")
             };
             output.push_str(indent);
             output.push_str(branch);
-            child.draw(&format!("{indent}{below}"), output);
+            child.draw(&format!("{indent}{child_indent}"), output);
         }
     }
 }
 
-/// `live` is empty if the members were not asked.
-pub fn render(cluster: &EtcdCluster, live: &LiveMembers, now: Timestamp) -> String {
+/// Renders the output of `status` for one cluster. `live_statuses` is empty if the members were not queried.
+pub fn render(cluster: &EtcdCluster, live_statuses: &LiveStatuses, now: Timestamp) -> String {
     let name = format!(
         "{}/{}",
         cluster.namespace().unwrap_or_default(),
@@ -75,7 +76,7 @@ pub fn render(cluster: &EtcdCluster, live: &LiveMembers, now: Timestamp) -> Stri
         );
     };
     let phase = status.phase.map(|phase| format!("{phase:?}"));
-    let root = Node {
+    let root = TreeNode {
         text: format!(
             "{name}: {}, {} ready, version {}",
             or_unknown(phase),
@@ -84,19 +85,21 @@ pub fn render(cluster: &EtcdCluster, live: &LiveMembers, now: Timestamp) -> Stri
         ),
         children: vec![
             activity_node(cluster, status, now),
-            members(cluster, status, live, now),
-            certificates(cluster, now),
+            members_node(cluster, status, live_statuses, now),
+            certificates_node(cluster, now),
             backups_node(cluster, status, now),
         ],
     };
     let mut output = String::new();
-    root.draw("", &mut output);
+    let root_indent = "";
+    root.draw(root_indent, &mut output);
     output
 }
 
-fn activity_node(cluster: &EtcdCluster, status: &EtcdClusterStatus, now: Timestamp) -> Node {
+/// The current operation, and the conditions that need attention.
+fn activity_node(cluster: &EtcdCluster, status: &EtcdClusterStatus, now: Timestamp) -> TreeNode {
     let mut lines = Vec::new();
-    if !cluster.is_observed() {
+    if !cluster.has_operator_seen_spec() {
         lines.push("The operator has not seen the current spec yet.".to_owned());
     }
     if cluster.spec.paused {
@@ -114,33 +117,33 @@ fn activity_node(cluster: &EtcdCluster, status: &EtcdClusterStatus, now: Timesta
             operation.r#type,
             members.join(" and "),
             operation.step,
-            format_distance(operation.started_at.0, now),
+            format_relative_time(operation.started_at.0, now),
             if is_overdue { ", overdue" } else { "" }
         ));
     }
 
-    // Ready only repeats the message of one of these two.
-    let is_explained = [STALLED, RECONCILING]
+    // Omit `Ready` if `Stalled` or `Reconciling` is true, because it only repeats their message.
+    let is_ready_redundant = [STALLED, RECONCILING]
         .iter()
         .any(|name| cluster.true_condition(name).is_some());
     let conditions = cluster
         .conditions()
         .iter()
         .filter(|condition| needs_attention(condition))
-        .filter(|condition| !(is_explained && condition.type_ == READY));
+        .filter(|condition| !(is_ready_redundant && condition.type_ == READY));
     lines.extend(conditions.map(|condition| format_condition(condition, now)));
 
     let next_defrag = status
         .defrag
         .as_ref()
         .and_then(|defrag| defrag.next_run_time.as_ref());
-    let text = if lines.is_empty() {
+    let heading = if lines.is_empty() {
         "Activity: none"
     } else {
         "Activity"
     };
-    lines.extend(time_line("Next defragmentation", next_defrag, now));
-    Node::with_lines(text, lines)
+    lines.extend(format_time_line("Next defragmentation", next_defrag, now));
+    TreeNode::with_children(heading, lines)
 }
 
 pub fn format_condition(condition: &Condition, now: Timestamp) -> String {
@@ -149,7 +152,7 @@ pub fn format_condition(condition: &Condition, now: Timestamp) -> String {
         condition.type_,
         condition.status,
         condition.reason,
-        format_distance(condition.last_transition_time.0, now)
+        format_relative_time(condition.last_transition_time.0, now)
     );
     if condition.message.is_empty() {
         head
@@ -158,50 +161,54 @@ pub fn format_condition(condition: &Condition, now: Timestamp) -> String {
     }
 }
 
-fn members(
+/// The table of members. Each row has the member's problems as its children.
+fn members_node(
     cluster: &EtcdCluster,
     status: &EtcdClusterStatus,
-    live: &LiveMembers,
+    live_statuses: &LiveStatuses,
     now: Timestamp,
-) -> Node {
-    let leader = find_leader(live);
+) -> TreeNode {
+    let leader = find_leader(live_statuses);
     let leader_name = leader.map(|(name, _)| name).or(status.leader.as_deref());
     let mut text = format!("Members: leader {}", leader_name.unwrap_or("none"));
-    text.extend(leader.map(|(_, leader)| format!(", revision {}", leader.revision)));
-    text.extend(
-        status
-            .cluster_id
-            .iter()
-            .map(|id| format!(", cluster ID {id}")),
-    );
+    if let Some((_, leader_status)) = leader {
+        text.push_str(&format!(", revision {}", leader_status.revision));
+    }
+    if let Some(id) = &status.cluster_id {
+        text.push_str(&format!(", cluster ID {id}"));
+    }
 
     let mut rows = vec![COLUMNS.map(str::to_owned)];
+    // The lines below each row. The header row has none.
     let mut details = vec![Vec::new()];
-    let fenced = cluster.list_annotation(FENCE);
-    // A missing permission gives all members the same error. It is shown once.
-    let mut errors = live.values().map(|status| status.as_ref().err());
+    let fenced = cluster.annotation_entries(FENCE);
+    // If all members have the same error, as with a missing permission, it is shown only once.
+    let mut errors = live_statuses.values().map(|status| status.as_ref().err());
     let first_error = errors.next().flatten();
     let common_error = first_error.filter(|_| errors.all(|error| error == first_error));
 
     for member in &status.members {
-        let response = live.get(&member.name);
-        let member_status = response.and_then(|response| response.as_ref().ok());
+        let response = live_statuses.get(&member.name);
+        let live_status = response.and_then(|response| response.as_ref().ok());
         rows.push(member_row(
             member,
-            member_status,
-            leader.map(|(_, leader)| leader),
+            live_status,
+            leader.map(|(_name, leader_status)| leader_status),
         ));
         let mut lines: Vec<String> = member.message.iter().cloned().collect();
-        lines.extend(time_line(
+        lines.extend(format_time_line(
             "Not ready since",
             member.down_since.as_ref(),
             now,
         ));
-        if fenced.iter().any(|name| is_named(member, name)) {
+        if fenced
+            .iter()
+            .any(|name| has_member_or_pod_name(member, name))
+        {
             lines.push("Fenced".to_owned());
         }
         match response {
-            Some(Ok(member_status)) => lines.extend(member_status.errors.iter().cloned()),
+            Some(Ok(live_status)) => lines.extend(live_status.errors.iter().cloned()),
             Some(Err(error)) if common_error.is_none() => {
                 lines.push(format!("No live status: {error}"));
             }
@@ -210,35 +217,35 @@ fn members(
         details.push(lines);
     }
 
-    let mut children: Vec<Node> = align_columns(&rows)
+    let mut children: Vec<TreeNode> = align_columns(&rows)
         .into_iter()
         .zip(details)
-        .map(|(row, lines)| Node::with_lines(row, lines))
+        .map(|(row, lines)| TreeNode::with_children(row, lines))
         .collect();
-    children.extend(common_error.map(|error| Node::leaf(format!("No live status: {error}"))));
-    Node { text, children }
+    children.extend(common_error.map(|error| TreeNode::leaf(format!("No live status: {error}"))));
+    TreeNode { text, children }
 }
 
 fn member_row(
     member: &MemberStatus,
-    member_status: Option<&LiveStatus>,
+    live_status: Option<&LiveStatus>,
     leader: Option<&LiveStatus>,
 ) -> [String; COLUMNS.len()] {
-    let with_leader = member_status.zip(leader);
-    // The operator notices a new leader only at its next reconciliation.
-    let role = match with_leader {
-        Some((member_status, leader)) if member_status.id == leader.id => "Leader".to_owned(),
-        Some((member_status, _)) if !member_status.is_learner => "Voter".to_owned(),
+    let member_and_leader = live_status.zip(leader);
+    // Prefer the live role, because the operator notices a new leader only at its next reconciliation.
+    let role = match member_and_leader {
+        Some((live_status, leader)) if live_status.id == leader.id => "Leader".to_owned(),
+        Some((live_status, _)) if !live_status.is_learner => "Voter".to_owned(),
         _ => format!("{:?}", member.role),
     };
-    let lag = with_leader
-        .map(|(member_status, leader)| leader.committed.saturating_sub(member_status.applied));
-    let db_size = member_status.map(|member_status| format_size(member_status.db_size));
-    let quota = member_status.and_then(|member_status| {
-        member_status
+    let lag = member_and_leader
+        .map(|(live_status, leader)| leader.committed.saturating_sub(live_status.applied));
+    let db_size = live_status.map(|live_status| format_size(live_status.db_size));
+    let quota_percent = live_status.and_then(|live_status| {
+        live_status
             .db_size
             .saturating_mul(100)
-            .checked_div(member_status.quota)
+            .checked_div(live_status.quota)
     });
     [
         member.name.clone(),
@@ -246,25 +253,26 @@ fn member_row(
         format!("{:?}", member.phase),
         or_unknown(lag.map(|lag| lag.to_string())),
         or_unknown(db_size.or_else(|| member.db_size.clone())),
-        or_unknown(member_status.map(|member_status| format_size(member_status.db_in_use))),
-        or_unknown(quota.map(|percent| format!("{percent}%"))),
+        or_unknown(live_status.map(|live_status| format_size(live_status.db_in_use))),
+        or_unknown(quota_percent.map(|percent| format!("{percent}%"))),
         or_unknown(member.version.clone()),
         or_unknown(member.node.clone()),
     ]
 }
 
-fn certificates(cluster: &EtcdCluster, now: Timestamp) -> Node {
-    let tls = cluster
+fn certificates_node(cluster: &EtcdCluster, now: Timestamp) -> TreeNode {
+    // A switch of TLS is shown even while TLS is off, in which case `cluster.tls()` is `None`.
+    let tls_status = cluster
         .status
         .as_ref()
         .and_then(|status| status.tls.as_ref());
-    let change = tls.and_then(|tls| tls.change);
+    let switch_step = tls_status.and_then(|tls| tls.change);
     let mut lines: Vec<String> = Vec::new();
-    lines.extend(change.map(|step| format!("TLS is being switched on or off: step {step:?}")));
+    lines.extend(switch_step.map(|step| format!("TLS is being switched on or off: step {step:?}")));
     let Some(tls) = cluster.tls() else {
-        return Node::with_lines("Certificates: TLS is off", lines);
+        return TreeNode::with_children("Certificates: TLS is off", lines);
     };
-    lines.extend(time_line(
+    lines.extend(format_time_line(
         "Members' certificates expire",
         tls.not_after.as_ref(),
         now,
@@ -274,25 +282,25 @@ fn certificates(cluster: &EtcdCluster, now: Timestamp) -> Node {
             .iter()
             .map(|name| format!("Secret for clients: {name}")),
     );
-    let mut node = Node::with_lines("Certificates", lines);
+    let mut node = TreeNode::with_children("Certificates", lines);
     for (label, ca) in [("Client CA", Ca::Client), ("Peer CA", Ca::Peer)] {
         node.children
-            .extend(cluster.ca_status(ca).map(|ca| authority(label, ca, now)));
+            .extend(cluster.ca_status(ca).map(|ca| ca_node(label, ca, now)));
     }
     node
 }
 
-fn authority(label: &str, ca: &AuthorityStatus, now: Timestamp) -> Node {
+fn ca_node(label: &str, ca: &AuthorityStatus, now: Timestamp) -> TreeNode {
     let lines = [
         ca.rotation.map(|step| format!("Rotation: step {step:?}")),
         ca.next.as_ref().map(|next| format!("New CA: {next:?}")),
-        time_line(
+        format_time_line(
             "Waits for clients until",
             ca.waits_for_clients_until.as_ref(),
             now,
         ),
     ];
-    let outdated = ca.outdated_clients.iter().flat_map(|clients| {
+    let outdated_client_lines = ca.outdated_clients.iter().flat_map(|clients| {
         let names = clients
             .names
             .iter()
@@ -301,19 +309,20 @@ fn authority(label: &str, ca: &AuthorityStatus, now: Timestamp) -> Node {
         names.chain(members.map(|member| format!("The clients of {member} are not known")))
     });
     let expiry = format_time(ca.not_after.0, now);
-    Node::with_lines(
+    TreeNode::with_children(
         format!("{label}: {:?}, expires {expiry}", ca.name),
-        lines.into_iter().flatten().chain(outdated),
+        lines.into_iter().flatten().chain(outdated_client_lines),
     )
 }
 
-fn backups_node(cluster: &EtcdCluster, status: &EtcdClusterStatus, now: Timestamp) -> Node {
+fn backups_node(cluster: &EtcdCluster, status: &EtcdClusterStatus, now: Timestamp) -> TreeNode {
     if cluster.spec.backup.is_none() {
-        return Node::leaf("Backups: off (spec.backup is unset)");
+        return TreeNode::leaf("Backups: off (spec.backup is unset)");
     }
     let Some(backup) = &status.backup else {
-        return Node::leaf("Backups: the archiver has not reported yet");
+        return TreeNode::leaf("Backups: the archiver has not reported yet");
     };
+    // Convert the two times to the type that `format_time_line` takes.
     let [from, to] = [&backup.recoverable_from, &backup.recoverable_to]
         .map(|time| time.as_ref().map(|time| Time(time.0)));
     let gaps = backup
@@ -321,14 +330,14 @@ fn backups_node(cluster: &EtcdCluster, status: &EtcdClusterStatus, now: Timestam
         .iter()
         .map(|gap| format!("Gap from {} to {}: {}", gap.from.0, gap.to.0, gap.cause));
     let lines = [
-        time_line("Restorable from", from.as_ref(), now)
+        format_time_line("Restorable from", from.as_ref(), now)
             .or_else(|| Some("No moment is known to be restorable".to_owned())),
-        time_line("Restorable to", to.as_ref(), now),
+        format_time_line("Restorable to", to.as_ref(), now),
         backup.lag_seconds.map(|lag| format!("Archive lag: {lag}s")),
-        time_line("Last base", backup.last_base.as_ref(), now),
-        time_line("Last test restore", backup.last_verified.as_ref(), now),
+        format_time_line("Last base", backup.last_base.as_ref(), now),
+        format_time_line("Last test restore", backup.last_verified.as_ref(), now),
     ];
-    Node::with_lines(
+    TreeNode::with_children(
         format!("Backups: {}", backup.archive),
         lines.into_iter().flatten().chain(gaps),
     )
@@ -338,6 +347,7 @@ fn or_unknown(value: Option<String>) -> String {
     value.unwrap_or_else(|| UNKNOWN.to_owned())
 }
 
+/// Pads the cells of a table to the width of their column, and returns one line for each row.
 fn align_columns<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
     let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
     let line = |row: &[String; N]| {
@@ -349,22 +359,23 @@ fn align_columns<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
     rows.iter().map(line).collect()
 }
 
-fn time_line(label: &str, time: Option<&Time>, now: Timestamp) -> Option<String> {
+/// A line such as `label: 2026-12-24T17:55:00Z (5m ago)`, or `None` without a time.
+fn format_time_line(label: &str, time: Option<&Time>, now: Timestamp) -> Option<String> {
     Some(format!("{label}: {}", format_time(time?.0, now)))
 }
 
 pub fn format_time(time: Timestamp, now: Timestamp) -> String {
-    format!("{time} ({})", format_distance(time, now))
+    format!("{time} ({})", format_relative_time(time, now))
 }
 
-/// Such as `5m ago` or `in 90d`, in the largest unit that fits twice.
-fn format_distance(time: Timestamp, now: Timestamp) -> String {
+/// The distance from now, such as `5m ago` or `in 90d`. It uses the largest unit that fits at least twice.
+fn format_relative_time(time: Timestamp, now: Timestamp) -> String {
     let seconds = now.as_second() - time.as_second();
-    let (length, unit) = [(365 * 86_400, "y"), (86_400, "d"), (3600, "h"), (60, "m")]
+    let (unit_seconds, unit) = [(365 * 86_400, "y"), (86_400, "d"), (3600, "h"), (60, "m")]
         .into_iter()
-        .find(|(length, _)| seconds.abs() >= 2 * length)
+        .find(|(unit_seconds, _)| seconds.abs() >= 2 * unit_seconds)
         .unwrap_or((1, "s"));
-    let count = seconds.abs() / length;
+    let count = seconds.abs() / unit_seconds;
     if seconds < 0 {
         format!("in {count}{unit}")
     } else {
@@ -372,6 +383,7 @@ fn format_distance(time: Timestamp, now: Timestamp) -> String {
     }
 }
 
+/// Formats bytes in the largest unit that fits, such as `2.0Mi`. A unit has `1 << shift` bytes.
 fn format_size(bytes: u64) -> String {
     let (shift, unit) = [(30, "Gi"), (20, "Mi")]
         .into_iter()
@@ -385,7 +397,9 @@ mod tests {
     use serde_json::{from_value, json};
 
     use super::*;
-    use crate::fixtures::{cluster, live_members, now, set_condition, status_mut, with_annotation};
+    use crate::fixtures::{
+        cluster, now, set_condition, status_mut, statuses_at_indexes, with_annotation,
+    };
 
     #[test]
     fn renders_healthy_cluster() {
@@ -406,12 +420,14 @@ mod tests {
     ├── Archive lag: 2s
     └── Last base: 2026-12-24T15:00:00Z (3h ago)
 "#;
-        let live = live_members(&[Some(9), Some(9), Some(5)]);
-        assert_eq!(render(&cluster(), &live, now()), expected);
+        // The members' log indexes: db-2 lags behind the leader by 4 entries.
+        let statuses = statuses_at_indexes(&[Some(9), Some(9), Some(5)]);
+        assert_eq!(render(&cluster(), &statuses, now()), expected);
     }
 
     #[test]
     fn renders_operation_and_its_obstacle() {
+        // The rolling update of db-1 is overdue, and waits for db-2, which is fenced and does not respond.
         let mut cluster = with_annotation(cluster(), FENCE, "db-2");
         set_condition(&mut cluster, READY, "False", "Updating", "waits for db-2");
         set_condition(
@@ -426,7 +442,12 @@ mod tests {
             "startedAt": "2026-12-24T17:40:00Z", "deadline": "2026-12-24T17:50:00Z",
         }))
         .unwrap();
-        let tree = render(&cluster, &live_members(&[Some(9), Some(9), None]), now());
+        // db-0 and db-1 are at log index 9, and db-2 does not respond.
+        let tree = render(
+            &cluster,
+            &statuses_at_indexes(&[Some(9), Some(9), None]),
+            now(),
+        );
         for part in [
             "Operation: Roll db-1, step Wait, started 20m ago, overdue",
             "Reconciling=True (Updating, 5m ago): waits for db-2",
@@ -435,15 +456,16 @@ mod tests {
         ] {
             assert!(tree.contains(part), "{part}:\n{tree}");
         }
+        // `Ready` is omitted, because `Reconciling` has the same message.
         assert!(!tree.contains("Ready=False"), "{tree}");
     }
 
     #[test]
     fn missing_information_is_reported_once() {
         let mut cluster = cluster();
-        let tree = render(&cluster, &live_members(&[None, None, None]), now());
+        let tree = render(&cluster, &statuses_at_indexes(&[None, None, None]), now());
         assert_eq!(tree.matches("no response").count(), 1, "{tree}");
         cluster.status = None;
-        assert!(render(&cluster, &LiveMembers::new(), now()).contains("no status yet"));
+        assert!(render(&cluster, &LiveStatuses::new(), now()).contains("no status yet"));
     }
 }

@@ -1,4 +1,4 @@
-//! Output and questions. `println!` is not used, because it panics on a closed pipe.
+//! Output and confirmation prompts. `println!` is not used, because it panics on a closed pipe.
 
 use std::io::{self, ErrorKind, IsTerminal, Write};
 

@@ -1,4 +1,4 @@
-//! Durations in flags, and errors in messages. The operator's own command line has the same formats.
+//! Parses durations in flags and formats errors. The operator's own command line uses these too.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| "expected a time such as 500ms, 60s or 2m".to_owned())
 }
 
-/// An error and its causes in one line. Some libraries repeat a cause in their own message; it appears once.
+/// Formats an error and its causes as one line. A cause that a library repeats in its own message appears only once.
 pub fn error_chain(error: &anyhow::Error) -> String {
     let messages: Vec<String> = CleanedErrorText::new(error.as_ref())
         .map(|(_, text, _)| text)

@@ -11,10 +11,10 @@ use tokio::{
 
 use crate::session::Session;
 
-/// The address that the port is on.
-pub const HOST: &str = "127.0.0.1";
+/// The local address that a tunnel listens on.
+pub const LOOPBACK_IP: &str = "127.0.0.1";
 
-/// It is closed when it is dropped.
+/// A running `kubectl port-forward` to one pod. Dropping it kills kubectl and so closes the tunnel.
 pub struct Tunnel {
     pub port: u16,
     _kubectl: Child,
@@ -24,12 +24,13 @@ impl Tunnel {
     pub async fn open(session: &Session, pod: &str) -> Result<Self> {
         let mut kubectl = session
             .kubectl()
-            .args(["port-forward", "--address", HOST])
+            .args(["port-forward", "--address", LOOPBACK_IP])
             .args([format!("pod/{pod}"), format!(":{CLIENT_PORT}")])
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            // Ctrl-C must not reach it: etcdctl still needs the tunnel to release a lock.
+            // kubectl gets its own process group, so that ctrl-C does not kill it: etcdctl still needs the tunnel to
+            // release a lock.
             .process_group(0)
             .spawn()
             .context("could not run kubectl")?;
@@ -39,7 +40,7 @@ impl Tunnel {
         let mut lines = BufReader::new(stdout).lines();
         while let Some(line) = lines.next_line().await? {
             if let Some(port) = parse_port(&line) {
-                // kubectl logs each connection, and would block on a full pipe.
+                // Keep draining both pipes: kubectl logs each connection, and would block on a full pipe.
                 let mut stdout = lines.into_inner();
                 tokio::spawn(async move { copy(&mut stdout, &mut sink()).await });
                 tokio::spawn(async move { copy(&mut stderr, &mut sink()).await });
@@ -50,6 +51,7 @@ impl Tunnel {
             }
         }
 
+        // kubectl ended without reporting a port.
         let mut message = String::new();
         stderr.read_to_string(&mut message).await?;
         let last_line = message
@@ -60,9 +62,11 @@ impl Tunnel {
     }
 }
 
+/// The local port in kubectl's line `Forwarding from 127.0.0.1:40123 -> 2379`.
 fn parse_port(line: &str) -> Option<u16> {
     let (address, _) = line.strip_prefix("Forwarding from ")?.split_once(' ')?;
-    address.rsplit_once(':')?.1.parse().ok()
+    let (_, port) = address.rsplit_once(':')?;
+    port.parse().ok()
 }
 
 #[cfg(test)]

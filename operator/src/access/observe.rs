@@ -40,39 +40,42 @@ const MAX_PASSWORD_BYTES: usize = 72;
 /// After a change of other users or roles, a password is checked again only after this time. Each check costs a member
 /// one bcrypt hash.
 const RECHECK_AFTER: SignedDuration = SignedDuration::from_mins(2);
-/// Maximum size of the key set of ServiceAccounts, in bytes.
-const MAX_KEYS_BYTES: usize = 64 << 10;
+/// Maximum size in bytes of the JWKS: the public keys that verify ServiceAccount tokens.
+const MAX_JWKS_BYTES: usize = 64 << 10;
 
-/// What earlier passes have read from etcd. Each read is an entry in the log, so nothing is read again while the version
-/// stays. If this is lost, everything is read once more.
+/// A cache of what earlier passes have read from etcd. Each such read adds an entry to etcd's raft log, so nothing is
+/// read again until the auth store's version changes. If the cache is lost, everything is read once more.
 #[derive(Debug, Default)]
 pub struct Memory {
     store: Store,
-    /// The passwords that etcd was seen to have, by user.
+    /// The passwords that etcd has accepted, by user name.
     passwords: BTreeMap<String, CheckedPassword>,
-    /// The Secrets whose changes need another pass.
+    /// The names of the Secrets whose changes trigger another pass.
     pub(super) secrets: BTreeSet<String>,
 }
 
+/// A successful login with the password from a Secret.
 #[derive(Debug)]
 struct CheckedPassword {
-    secret: String,
-    store: Version,
+    secret_version: String,
+    store_version: Version,
     checked_at: Timestamp,
 }
 
 impl CheckedPassword {
-    fn is_valid_for(&self, secret: &str, store: Version, now: Timestamp) -> bool {
+    /// Whether the login need not be repeated for these versions of the Secret and of etcd's auth store.
+    fn is_valid_for(&self, secret_version: &str, store_version: Version, now: Timestamp) -> bool {
+        // The absolute value also expires the check if the clock was set back.
         let is_recent = now.duration_since(self.checked_at).abs() < RECHECK_AFTER;
-        self.secret == secret
-            && self.store.cluster_id == store.cluster_id
-            && (self.store == store || is_recent)
+        self.secret_version == secret_version
+            && self.store_version.cluster_id == store_version.cluster_id
+            && (self.store_version == store_version || is_recent)
     }
 }
 
-/// Lists the objects of a cluster. There are none if their CRD is missing, or if the operator's role is too old for
-/// them. Their watch logs that.
-pub(super) async fn list_managed<K: Managed>(
+/// Lists the EtcdUsers or EtcdRoles of a cluster. The list is empty if their CRD is missing (404), or if the operator's
+/// RBAC role does not cover them (403). The watch of that kind logs either problem.
+pub(super) async fn list_users_or_roles<K: Managed>(
     client: &Client,
     (namespace, cluster): (&str, &str),
 ) -> Result<Vec<K>, Error> {
@@ -89,17 +92,18 @@ pub(super) async fn list_managed<K: Managed>(
     }
 }
 
-/// What users and roles depend on in a cluster, without its store.
-pub(super) fn cluster_of(observed: &Observed) -> Cluster {
+/// Extracts the facts about a cluster that users and roles depend on.
+pub(super) fn cluster_facts(observed: &Observed) -> Cluster {
     let pki = &observed.pki;
-    let signer = pki.client_secret.as_ref().and_then(|clients| {
+    // Users' certificates are signed by the CA that signed the cluster's client Secret, or else by the current CA.
+    let signer = pki.client_secret.as_ref().and_then(|client_secret| {
         let authority = pki.client.as_ref()?;
-        let signed_by = &clients.certificate.as_ref()?.issuer;
+        let signed_by = &client_secret.certificate.as_ref()?.issuer;
         let mut issuers = authority.next.iter().chain(&authority.current);
-        let same = issuers.find(|issuer| issuer.certificate.name == *signed_by);
+        let same_issuer = issuers.find(|issuer| issuer.certificate.name == *signed_by);
         Some(Signer {
-            issuer: same.or(authority.current.as_ref())?.clone(),
-            trusted: clients.trusted.clone(),
+            issuer: same_issuer.or(authority.current.as_ref())?.clone(),
+            trusted: client_secret.trusted.clone(),
         })
     });
     Cluster {
@@ -113,6 +117,7 @@ pub(super) fn cluster_of(observed: &Observed) -> Cluster {
             .created_from_backup_at
             .as_ref()
             .map(|time| time.0),
+        // A placeholder, which the caller replaces with the users and roles that it reads from etcd.
         store: Err(unavailable("it has no quorum")),
     }
 }
@@ -122,6 +127,7 @@ fn unavailable(cause: &str) -> ConditionReason {
     ConditionReason::new("ClusterUnavailable", message)
 }
 
+/// Extracts a password from a Secret. An error message never contains the password.
 fn parse_password(
     secret: Option<&Secret>,
     SecretKeyRef { name, key }: &SecretKeyRef,
@@ -155,6 +161,7 @@ fn parse_password(
     Err(ConditionReason::new("InvalidPassword", message))
 }
 
+/// Parses the Secret with a user's certificate. A certificate without its matching key counts as missing.
 fn parse_certificate(secret: &Secret) -> ObservedSecret {
     let data = secret.data.clone().unwrap_or_default();
     let certificates = Certificate::read(&text(&data, "tls.crt"));
@@ -188,6 +195,7 @@ pub(super) async fn read_secrets(
             memory.secrets.insert(name.clone());
         }
 
+        // The spec and the status name different Secrets after `secretName` was edited. Both are read.
         let desired = user
             .spec
             .certificate
@@ -200,15 +208,16 @@ pub(super) async fn read_secrets(
                 .await?
                 .map(|secret| (name.clone(), parse_certificate(&secret)));
             access_state.secrets.extend(secret);
-            let followed = [name.clone(), cluster.names.client_secret()];
-            memory.secrets.extend(followed);
+            // The cluster's client Secret is watched too, because it determines the signing CA and the CA bundle.
+            let watched_secrets = [name.clone(), cluster.names.client_secret()];
+            memory.secrets.extend(watched_secrets);
         }
     }
     Ok(())
 }
 
-/// The names in etcd that objects have or ask for.
-fn names_of<K: Managed>(objects: &[K], cluster: &Cluster) -> BTreeSet<String> {
+/// The etcd user or role names that these objects already manage or request in their specs, and `root`.
+fn relevant_names<K: Managed>(objects: &[K], cluster: &Cluster) -> BTreeSet<String> {
     let recorded = objects.iter().filter_map(K::recorded_name);
     let desired = objects.iter().map(|object| object.desired_name(cluster));
     let names = recorded.map(str::to_owned).chain(desired.flatten());
@@ -216,16 +225,18 @@ fn names_of<K: Managed>(objects: &[K], cluster: &Cluster) -> BTreeSet<String> {
 }
 
 /// Reads the users and roles that the plan depends on, and compares passwords.
-async fn read_from<S: Session>(
+async fn read_auth_store<S: Session>(
     session: &S,
     cluster_id: &str,
-    (access_state, cluster): (&mut ObservedAccess, &Cluster),
+    access_state: &mut ObservedAccess,
+    cluster: &Cluster,
     memory: &mut Memory,
 ) -> Result<Store, String> {
     let version = with_timeout(session.version()).await?;
     if version.hex_cluster_id() != cluster_id {
         return Err("the member belongs to another etcd cluster".to_owned());
     }
+    // Drop the cached users and roles if etcd's auth store has changed since they were read.
     let store = &mut memory.store;
     if store.version != version {
         *store = Store {
@@ -237,10 +248,11 @@ async fn read_from<S: Session>(
         store.names = Some(with_timeout(session.names()).await?);
     }
 
-    let mut users = names_of(&access_state.users, cluster);
+    let mut users = relevant_names(&access_state.users, cluster);
     users.insert(cluster.operator.clone());
+    // etcd has no user with an empty name, so there is nothing to read for one.
     users.remove("");
-    let mut roles = names_of(&access_state.roles, cluster);
+    let mut roles = relevant_names(&access_state.roles, cluster);
     roles.extend(
         access_state
             .users
@@ -250,46 +262,48 @@ async fn read_from<S: Session>(
     store.users.retain(|name, _| users.contains(name));
     store.roles.retain(|name, _| roles.contains(name));
 
+    // Read only the users and roles that are not cached.
     for name in users {
-        if let Entry::Vacant(unknown) = store.users.entry(name) {
-            let found = with_timeout(session.user(unknown.key())).await?;
-            unknown.insert(found);
+        if let Entry::Vacant(uncached) = store.users.entry(name) {
+            let found = with_timeout(session.user(uncached.key())).await?;
+            uncached.insert(found);
         }
     }
     for name in roles {
-        if let Entry::Vacant(unknown) = store.roles.entry(name) {
-            let found = with_timeout(session.role(unknown.key())).await?;
-            unknown.insert(found);
+        if let Entry::Vacant(uncached) = store.roles.entry(name) {
+            let found = with_timeout(session.role(uncached.key())).await?;
+            uncached.insert(found);
         }
     }
 
-    // Only a user that an object manages is tried with its password.
-    let managed_name = |user: &EtcdUser| {
+    // The name with which to test an EtcdUser's password by a login. There is none unless authentication is enabled,
+    // the user exists in etcd, and the EtcdUser's status records that it manages that user.
+    let login_name = |user: &EtcdUser| {
         let name = user.desired_name(cluster).ok()?;
-        let exists = user.recorded_name() == Some(&name) && store.user(&name).is_some();
-        (exists && version.enabled).then_some(name)
+        let is_managed = user.recorded_name() == Some(&name) && store.user(&name).is_some();
+        (is_managed && version.enabled).then_some(name)
     };
 
-    // A result is dropped once its user is gone or logs in otherwise: the same password may come back later.
-    let with_password: BTreeSet<String> = access_state
+    // Forget a checked password when its user is deleted or has no password, because it may be set again later.
+    let users_with_password: BTreeSet<String> = access_state
         .users
         .iter()
         .filter(|user| user.spec.password.is_some())
-        .filter_map(managed_name)
+        .filter_map(login_name)
         .collect();
     memory
         .passwords
-        .retain(|name, _| with_password.contains(name));
+        .retain(|name, _| users_with_password.contains(name));
 
     for user in &access_state.users {
         let password = access_state.passwords.get_mut(&user.name_any());
-        let (Some(name), Some(Ok(password))) = (managed_name(user), password) else {
+        let (Some(name), Some(Ok(password))) = (login_name(user), password) else {
             continue;
         };
-        let known = memory.passwords.get(&name);
-        if known
-            .is_some_and(|known| known.is_valid_for(&password.version, version, access_state.now))
-        {
+        let last_check = memory.passwords.get(&name);
+        if last_check.is_some_and(|last_check| {
+            last_check.is_valid_for(&password.version, version, access_state.now)
+        }) {
             password.check = Some(PasswordCheck::Matches);
             continue;
         }
@@ -298,8 +312,8 @@ async fn read_from<S: Session>(
         password.check = Some(check);
         if check == PasswordCheck::Matches {
             let checked = CheckedPassword {
-                secret: password.version.clone(),
-                store: version,
+                secret_version: password.version.clone(),
+                store_version: version,
                 checked_at: access_state.now,
             };
             memory.passwords.insert(name, checked);
@@ -308,11 +322,12 @@ async fn read_from<S: Session>(
     Ok(store.clone())
 }
 
-/// Reads the store from the first voter that responds. Returns it with the connection, on which changes follow.
-pub(super) async fn read_store<C: Connect>(
+/// Reads etcd's users and roles from the first voter that responds. Also returns the connection, for later changes.
+pub(super) async fn connect_and_read_auth_store<C: Connect>(
     connector: &C,
     observed: &Observed,
-    (access_state, cluster): (&mut ObservedAccess, &Cluster),
+    access_state: &mut ObservedAccess,
+    cluster: &Cluster,
     memory: &mut Memory,
 ) -> Result<(Store, C::Session), ConditionReason> {
     if observed.spec.paused {
@@ -327,24 +342,28 @@ pub(super) async fn read_store<C: Connect>(
     };
     let mut last_error = "it has no quorum, or refuses the operator. See its conditions".to_owned();
     let settings = ConnectionSettings::for_cluster(observed);
-    let mut addresses = observed.voter_addresses(None);
-    addresses.retain(|_| observed.member_list.is_some());
-    for address in addresses {
-        let read = async {
+    // A missing member list means that there is no quorum, or that the members refuse the operator.
+    if observed.member_list.is_none() {
+        return Err(unavailable(&last_error));
+    }
+    let excluded_member = None;
+    for address in observed.voter_addresses(excluded_member) {
+        let attempt = async {
             let session = with_timeout(connector.connect(&settings, &address)).await?;
-            let store = read_from(&session, cluster_id, (access_state, cluster), memory).await?;
+            let store =
+                read_auth_store(&session, cluster_id, access_state, cluster, memory).await?;
             Ok::<_, String>((store, session))
         };
-        match read.await {
-            Ok(read) => return Ok(read),
+        match attempt.await {
+            Ok(store_and_session) => return Ok(store_and_session),
             Err(error) => last_error = format!("its users cannot be read: {error}"),
         }
     }
     Err(unavailable(&last_error))
 }
 
-/// Reads the issuer of ServiceAccount tokens. The keys are read from the API server itself: the URL that it advertises
-/// for them may be a public one.
+/// Reads the issuer of ServiceAccount tokens. Its keys are read from the API server itself, not from the advertised
+/// `jwks_uri`, which may be a public URL that the operator cannot reach.
 async fn read_kubernetes_issuer(client: &Client) -> Result<KubernetesIssuer, String> {
     let get = async |path: &'static str| {
         let request = Request::get(path)
@@ -361,8 +380,8 @@ async fn read_kubernetes_issuer(client: &Client) -> Result<KubernetesIssuer, Str
         .filter(|url| !url.is_empty())
         .ok_or("its discovery document names no issuer")?;
     let keys = get("/openid/v1/jwks").await?;
-    if keys.len() > MAX_KEYS_BYTES {
-        return Err(format!("the key set has more than {MAX_KEYS_BYTES} bytes"));
+    if keys.len() > MAX_JWKS_BYTES {
+        return Err(format!("the key set has more than {MAX_JWKS_BYTES} bytes"));
     }
     Ok(KubernetesIssuer {
         url: url.to_owned(),
@@ -383,7 +402,7 @@ fn parse_pod(pod: &Pod) -> ObservedPod {
     }
 }
 
-/// Reads the members' ConfigMap and what it depends on.
+/// Reads the ConfigMap of token issuers and client limits, the members' pods, and the issuer of ServiceAccount tokens.
 pub(super) async fn read_settings(
     client: &Client,
     observed: &Observed,
@@ -414,12 +433,16 @@ pub(super) async fn read_settings(
         Some(_) => Some(read_kubernetes_issuer(client).await),
         None => None,
     };
-    let mut sets = observed.members.values().flat_map(|member| &member.set);
+    let mut stateful_sets = observed
+        .members
+        .values()
+        .flat_map(|member| &member.stateful_set);
     Ok(ObservedSettings {
         map: config_map,
         kubernetes,
         pods: pods.iter().map(parse_pod).collect(),
-        are_sets_updated: sets.all(|set| set.template.spec_hash == observed.template.spec_hash),
+        are_stateful_sets_updated: stateful_sets
+            .all(|set| set.template.spec_hash == observed.template.spec_hash),
     })
 }
 
@@ -442,6 +465,7 @@ mod tests {
             };
             parse_password(Some(&secret), &reference)
         };
+        // (key in the Secret, its value, expected message). 13 times "sesame" is 78 bytes; 12 times is the limit of 72.
         for (key, bytes, expected) in [
             ("other", &b"sesame"[..], "no Secret own with the key"),
             ("password", b"", "is empty"),

@@ -20,12 +20,12 @@ use tonic::{Response, Status};
 
 use crate::etcd::{Grpc, Traced};
 
-/// Timeout of a call. Each one goes through the log, and some hash a password.
+/// Timeout of a call. It is long because each call goes through etcd's raft log, and some also hash a password.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Opens connections for the calls about users and roles.
 pub trait Connect: Send + Sync + 'static {
-    /// A connection.
+    /// The type of an open connection.
     type Session: Session;
     /// Connects to the member with this pod IP.
     fn connect(
@@ -37,7 +37,7 @@ pub trait Connect: Send + Sync + 'static {
 
 /// A connection to one member. All reads are linearizable.
 pub trait Session: Send + Sync {
-    /// Reads the current version.
+    /// Reads the version of the auth store: the cluster ID, the auth revision, and whether authentication is enabled.
     fn version(&self) -> impl Future<Output = Result<Version, String>> + Send;
     /// Lists all users and roles.
     fn names(&self) -> impl Future<Output = Result<AllNames, String>> + Send;
@@ -45,13 +45,13 @@ pub trait Session: Send + Sync {
     fn user(&self, name: &str) -> impl Future<Output = Result<Option<Vec<String>>, String>> + Send;
     /// Reads the permissions of a role; `None` if it does not exist.
     fn role(&self, name: &str) -> impl Future<Output = Result<Option<Grants>, String>> + Send;
-    /// Logs in as an existing user. Authentication must be enabled.
+    /// Tests a password by logging in as an existing user. Authentication must be enabled.
     fn check_password(
         &self,
         user: &str,
         password: &Password,
     ) -> impl Future<Output = Result<PasswordCheck, String>> + Send;
-    /// Makes a change.
+    /// Applies one change to the users, the roles, or whether authentication is enabled.
     fn change(&self, change: &Change) -> impl Future<Output = Result<(), String>> + Send;
 }
 
@@ -78,26 +78,26 @@ impl GrpcSession {
 }
 
 /// The response, or the message of the error.
-fn into_response<T>(result: Result<Response<T>, Status>) -> Result<T, String> {
+fn body_or_message<T>(result: Result<Response<T>, Status>) -> Result<T, String> {
     let result = result.map(Response::into_inner);
     result.map_err(|status| status.message().to_owned())
 }
 
 /// Maps "user name not found" and "role name not found" to `None`. etcd distinguishes errors only by their text.
 fn none_if_not_found<T>(result: Result<Response<T>, Status>) -> Result<Option<T>, String> {
-    match into_response(result) {
+    match body_or_message(result) {
         Err(error) if error.contains("name not found") => Ok(None),
         result => result.map(Some),
     }
 }
 
-fn into_unit<T>(result: Result<Response<T>, Status>) -> Result<(), String> {
-    into_response(result).map(drop)
+fn discard_response<T>(result: Result<Response<T>, Status>) -> Result<(), String> {
+    body_or_message(result).map(drop)
 }
 
 impl Session for GrpcSession {
     async fn version(&self) -> Result<Version, String> {
-        let status = into_response(self.client().auth_status(AuthStatusRequest {}).await)?;
+        let status = body_or_message(self.client().auth_status(AuthStatusRequest {}).await)?;
         Ok(Version {
             cluster_id: status.header.unwrap_or_default().cluster_id,
             enabled: status.enabled,
@@ -106,8 +106,8 @@ impl Session for GrpcSession {
     }
 
     async fn names(&self) -> Result<AllNames, String> {
-        let users = into_response(self.client().user_list(AuthUserListRequest {}).await)?;
-        let roles = into_response(self.client().role_list(AuthRoleListRequest {}).await)?;
+        let users = body_or_message(self.client().user_list(AuthUserListRequest {}).await)?;
+        let roles = body_or_message(self.client().role_list(AuthRoleListRequest {}).await)?;
         Ok(AllNames {
             users: users.users.into_iter().collect(),
             roles: roles.roles.into_iter().collect(),
@@ -123,7 +123,8 @@ impl Session for GrpcSession {
     async fn role(&self, name: &str) -> Result<Option<Grants>, String> {
         let role = name.to_owned();
         let role = none_if_not_found(self.client().role_get(AuthRoleGetRequest { role }).await)?;
-        let grant = |permission: Permission| {
+        let to_grant = |permission: Permission| {
+            // `access` is `None` for a permission type that this operator does not know.
             let access = Type::try_from(permission.perm_type)
                 .ok()
                 .map(|access| match access {
@@ -135,7 +136,7 @@ impl Session for GrpcSession {
             let end = permission.range_end.into();
             (Keys { key, end }, access)
         };
-        Ok(role.map(|role| role.perm.into_iter().map(grant).collect()))
+        Ok(role.map(|role| role.perm.into_iter().map(to_grant).collect()))
     }
 
     async fn check_password(
@@ -147,8 +148,9 @@ impl Session for GrpcSession {
             name: user.to_owned(),
             password: password.0.clone(),
         };
-        match into_unit(self.client().authenticate(request).await) {
+        match discard_response(self.client().authenticate(request).await) {
             Ok(()) => Ok(PasswordCheck::Matches),
+            // The user was created without a password, so etcd refuses every password and a login is impossible.
             Err(error) if error.contains("no password user") => Ok(PasswordCheck::Impossible),
             Err(error) if error.contains("authentication failed") => Ok(PasswordCheck::Differs),
             Err(error) => Err(error),
@@ -157,14 +159,14 @@ impl Session for GrpcSession {
 
     async fn change(&self, change: &Change) -> Result<(), String> {
         let mut client = self.client();
-        let new_password = |name, password| AuthUserChangePasswordRequest {
+        let password_request = |name, password| AuthUserChangePasswordRequest {
             name,
             password,
             ..AuthUserChangePasswordRequest::default()
         };
         match change.clone() {
-            Change::Enable => into_unit(client.auth_enable(AuthEnableRequest {}).await),
-            Change::Disable => into_unit(client.auth_disable(AuthDisableRequest {}).await),
+            Change::Enable => discard_response(client.auth_enable(AuthEnableRequest {}).await),
+            Change::Disable => discard_response(client.auth_disable(AuthDisableRequest {}).await),
             Change::AddUser(name, password) => {
                 let no_password = password.is_none();
                 let request = AuthUserAddRequest {
@@ -173,32 +175,35 @@ impl Session for GrpcSession {
                     options: Some(UserAddOptions { no_password }),
                     ..AuthUserAddRequest::default()
                 };
-                into_unit(client.user_add(request).await)
+                discard_response(client.user_add(request).await)
             }
             Change::DeleteUser(name) => {
-                into_unit(client.user_delete(AuthUserDeleteRequest { name }).await)
+                discard_response(client.user_delete(AuthUserDeleteRequest { name }).await)
             }
             Change::SetPassword(name, Password(password)) => {
-                let request = new_password(name, password);
-                into_unit(client.user_change_password(request).await)
+                let request = password_request(name, password);
+                discard_response(client.user_change_password(request).await)
             }
             Change::DiscardPassword(name) => {
-                let request = new_password(name, hex::encode(rand::random::<[u8; 32]>()));
-                into_unit(client.user_change_password(request).await)
+                // etcd cannot remove a password, so it is replaced by a random one that is not stored.
+                let request = password_request(name, hex::encode(rand::random::<[u8; 32]>()));
+                discard_response(client.user_change_password(request).await)
             }
             Change::GrantRole(user, role) => {
                 let request = AuthUserGrantRoleRequest { user, role };
-                into_unit(client.user_grant_role(request).await)
+                discard_response(client.user_grant_role(request).await)
             }
             Change::RevokeRole(name, role) => {
                 let request = AuthUserRevokeRoleRequest { name, role };
-                into_unit(client.user_revoke_role(request).await)
+                discard_response(client.user_revoke_role(request).await)
             }
-            Change::AddRole(name) => into_unit(client.role_add(AuthRoleAddRequest { name }).await),
+            Change::AddRole(name) => {
+                discard_response(client.role_add(AuthRoleAddRequest { name }).await)
+            }
             Change::DeleteRole(role) => {
-                into_unit(client.role_delete(AuthRoleDeleteRequest { role }).await)
+                discard_response(client.role_delete(AuthRoleDeleteRequest { role }).await)
             }
-            Change::Permit(name, Keys { key, end }, access) => {
+            Change::GrantPermission(name, Keys { key, end }, access) => {
                 let access = match access {
                     Access::Read => Type::Read,
                     Access::Write => Type::Write,
@@ -210,15 +215,15 @@ impl Session for GrpcSession {
                     range_end: end.into(),
                 });
                 let request = AuthRoleGrantPermissionRequest { name, perm };
-                into_unit(client.role_grant_permission(request).await)
+                discard_response(client.role_grant_permission(request).await)
             }
-            Change::Forbid(role, Keys { key, end }) => {
+            Change::RevokePermission(role, Keys { key, end }) => {
                 let request = AuthRoleRevokePermissionRequest {
                     role,
                     key: key.into(),
                     range_end: end.into(),
                 };
-                into_unit(client.role_revoke_permission(request).await)
+                discard_response(client.role_revoke_permission(request).await)
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Runs one worker for each cluster that has users, roles, `spec.auth` or `spec.clientLimits`.
 //!
-//! The client library's controller is not used. It reconciles only objects that exist, and the users of a deleted
-//! cluster still need a pass.
+//! kube's `Controller` is not used, because it reconciles only objects that exist. After an EtcdCluster is deleted, its
+//! EtcdUsers and EtcdRoles must still be reconciled, to update their status and remove their finalizers.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -45,7 +45,7 @@ use tracing::{Instrument, error_span, warn};
 use crate::{
     Error,
     etcd::Etcd,
-    reconcile::{Context, PassOutcome, REST, add_jitter},
+    reconcile::{Context, IDLE_INTERVAL, PassOutcome, add_jitter},
 };
 
 use super::{observe::Memory, run_pass, session::Connect};
@@ -56,46 +56,47 @@ const MAX_PASSES: usize = 20;
 const DEBOUNCE: Duration = Duration::from_millis(200);
 /// Interval of passes while a cluster is unavailable.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Delay after the first failure, or after [`MAX_PASSES`]. It doubles up to [`REST`].
+/// Delay after the first failure, or after [`MAX_PASSES`]. It doubles up to [`IDLE_INTERVAL`].
 const FIRST_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The namespace and the name of a cluster.
-type Key = (String, String);
+type ClusterKey = (String, String);
 
 /// A change that concerns a cluster's worker.
 struct Trigger {
-    key: Key,
-    /// Whether the cluster needs a worker. Otherwise only an existing one is woken.
-    starts: bool,
+    key: ClusterKey,
+    /// Whether to start a worker if the cluster has none. If false, the trigger only wakes an existing worker.
+    needs_worker: bool,
 }
 
-/// Watches a kind. `describe` returns the trigger of an object and the fields that matter. A change of other fields,
-/// such as a status that a worker wrote, triggers nothing.
-fn triggers<K>(
+/// Watches all objects of a kind. An object triggers when its spec or the fields that `trigger_and_fields` returns
+/// change, or when it is deleted. A status that a worker wrote triggers nothing.
+fn watch_triggers<K>(
     api: Api<K>,
-    describe: fn(&K) -> Option<(Trigger, Value)>,
+    trigger_and_fields: fn(&K) -> Option<(Trigger, Value)>,
 ) -> BoxStream<'static, Trigger>
 where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static,
 {
-    let mut hashes: HashMap<String, String> = HashMap::new();
+    let mut hashes_by_uid: HashMap<String, String> = HashMap::new();
     let events = watcher::watcher(api, watcher::Config::default()).default_backoff();
     let triggers = events.filter_map(move |event| {
         ready(match event {
-            Ok(Event::Apply(object) | Event::InitApply(object)) => {
-                describe(&object).and_then(|(trigger, fields)| {
+            Ok(Event::Apply(object) | Event::InitApply(object)) => trigger_and_fields(&object)
+                .and_then(|(trigger, fields)| {
                     let is_deleting = object.meta().deletion_timestamp.is_some();
-                    let current = hash(&json!([object.meta().generation, is_deleting, fields]));
-                    let before = hashes.insert(object.uid()?, current.clone());
-                    (before != Some(current)).then_some(trigger)
-                })
-            }
+                    let new_hash = hash(&json!([object.meta().generation, is_deleting, fields]));
+                    let old_hash = hashes_by_uid.insert(object.uid()?, new_hash.clone());
+                    let has_changed = old_hash != Some(new_hash);
+                    has_changed.then_some(trigger)
+                }),
             Ok(Event::Delete(object)) => {
-                hashes.remove(&object.uid().unwrap_or_default());
-                describe(&object).map(|(trigger, _)| trigger)
+                hashes_by_uid.remove(&object.uid().unwrap_or_default());
+                trigger_and_fields(&object).map(|(trigger, _)| trigger)
             }
+            // The watch lists all objects again, and each of them triggers once.
             Ok(Event::Init) => {
-                hashes.clear();
+                hashes_by_uid.clear();
                 None
             }
             Ok(Event::InitDone) => None,
@@ -108,17 +109,25 @@ where
     triggers.boxed()
 }
 
-fn describe_managed<K: Managed>(object: &K) -> Option<(Trigger, Value)> {
+/// The trigger of an EtcdUser or EtcdRole. No field of its status is relevant.
+fn user_or_role_trigger<K: Managed>(object: &K) -> Option<(Trigger, Value)> {
     let key = (object.namespace()?, object.cluster().to_owned());
-    Some((Trigger { key, starts: true }, Value::Null))
+    Some((
+        Trigger {
+            key,
+            needs_worker: true,
+        },
+        Value::Null,
+    ))
 }
 
-fn describe_cluster(cluster: &DeserializeGuard<EtcdCluster>) -> Option<(Trigger, Value)> {
+/// The trigger of an EtcdCluster, and the fields of its status that users and roles depend on.
+fn cluster_trigger(cluster: &DeserializeGuard<EtcdCluster>) -> Option<(Trigger, Value)> {
     let cluster = cluster.0.as_ref().ok()?;
     let status = cluster.status.clone().unwrap_or_default();
     let trigger = Trigger {
         key: (cluster.namespace()?, cluster.name_any()),
-        starts: has_settings(&cluster.spec, &status) || status.access.is_some(),
+        needs_worker: has_settings(&cluster.spec, &status) || status.access.is_some(),
     };
     let conditions = [AVAILABLE, MEMBERS_UPDATED, ACCESS_READY].map(|name| status.condition(name));
     let conditions = conditions.map(|condition| condition.map(|condition| &condition.status));
@@ -135,7 +144,7 @@ fn describe_cluster(cluster: &DeserializeGuard<EtcdCluster>) -> Option<(Trigger,
 fn changed_secrets(client: &Client, namespace: &str) -> impl Stream<Item = String> + Send + use<> {
     let api: Api<PartialObjectMeta<Secret>> = Api::namespaced(client.clone(), namespace);
     let changes = watcher::watcher(api, watcher::Config::default()).default_backoff();
-    // Without this watch, the periodic pass finds the change.
+    // Errors of this watch are ignored, because the periodic pass also finds a changed Secret.
     let changes = changes.touched_objects();
     changes.filter_map(|secret| ready(secret.ok().map(|secret| secret.name_any())))
 }
@@ -152,12 +161,14 @@ async fn wait_for_secret(
             }
         }
     }
+    // Without a watch, or after it has ended, this function never returns.
     std::future::pending().await
 }
 
+/// Repeats passes while they return `Again`, up to [`MAX_PASSES`] times.
 async fn run_passes<E: Etcd + Connect>(
     context: &Context<E>,
-    (namespace, name): &Key,
+    (namespace, name): &ClusterKey,
     memory: &mut Memory,
 ) -> Result<PassOutcome, Error> {
     for _ in 0..MAX_PASSES {
@@ -173,47 +184,50 @@ async fn run_passes<E: Etcd + Connect>(
 async fn run_worker<E: Etcd + Connect>(
     context: &Context<E>,
     permits: &Semaphore,
-    key: &Key,
-    woken: &mut watch::Receiver<()>,
+    key: &ClusterKey,
+    wakeups: &mut watch::Receiver<()>,
 ) {
     let mut memory = Memory::default();
-    let mut secrets = None;
+    let mut secret_changes = None;
     let mut failures = 0;
     loop {
         sleep(DEBOUNCE).await;
         let permit = permits.acquire().await;
-        woken.mark_unchanged();
+        wakeups.mark_unchanged();
         let result = run_passes(context, key, &mut memory).await;
         drop(permit);
 
-        let retry = backoff(FIRST_BACKOFF, failures, REST);
+        let retry_delay = backoff(FIRST_BACKOFF, failures, IDLE_INTERVAL);
         let pause;
         (pause, failures) = match result {
             Ok(PassOutcome::Gone) => return,
-            Ok(PassOutcome::Resting) => (REST, 0),
+            Ok(PassOutcome::Idle) => (IDLE_INTERVAL, 0),
             Ok(PassOutcome::Waiting) => (POLL_INTERVAL, 0),
             Ok(PassOutcome::Again) => {
-                // Something reverts the changes, such as an admission webhook. Its writes must not wake this worker.
-                let _ = timeout(retry, context.shutdown.cancelled()).await;
+                // The passes did not converge: something, such as an admission webhook, reverts the changes. Sleep here
+                // rather than in the `select!` below, which each reverting write would end early.
+                let _ = timeout(retry_delay, context.shutdown.cancelled()).await;
                 (Duration::ZERO, failures.saturating_add(1))
             }
             Err(error) => {
                 warn!(%error, "failed to reconcile users and roles; retrying");
-                (retry, failures.saturating_add(1))
+                (retry_delay, failures.saturating_add(1))
             }
         };
 
+        // Watch Secrets only while an EtcdUser refers to one.
         if memory.secrets.is_empty() {
-            secrets = None;
-        } else if secrets.is_none() {
-            secrets = Some(changed_secrets(&context.client, &key.0).boxed());
+            secret_changes = None;
+        } else if secret_changes.is_none() {
+            let (namespace, _) = key;
+            secret_changes = Some(changed_secrets(&context.client, namespace).boxed());
         }
 
         tokio::select! {
             biased;
             () = context.shutdown.cancelled() => return,
-            _ = woken.changed() => {}
-            () = wait_for_secret(&mut secrets, &memory.secrets) => {}
+            _ = wakeups.changed() => {}
+            () = wait_for_secret(&mut secret_changes, &memory.secrets) => {}
             () = sleep(add_jitter(pause)) => {}
         }
     }
@@ -231,47 +245,48 @@ pub async fn run<E: Etcd + Connect>(
     let context = &*context;
     let permits = &Semaphore::new(concurrency.into());
     let mut triggers = pin!(stream::select_all([
-        triggers(clusters, describe_cluster),
-        triggers(users, describe_managed),
-        triggers(roles, describe_managed),
+        watch_triggers(clusters, cluster_trigger),
+        watch_triggers(users, user_or_role_trigger),
+        watch_triggers(roles, user_or_role_trigger),
     ]));
 
-    let start = |key: Key, mut woken: watch::Receiver<()>| {
+    let start_worker = |key: ClusterKey, mut wakeups: watch::Receiver<()>| {
         let span = error_span!("access", namespace = key.0, cluster = key.1);
         Box::pin(async move {
-            run_worker(context, permits, &key, &mut woken)
+            run_worker(context, permits, &key, &mut wakeups)
                 .instrument(span)
                 .await;
-            (key, woken)
+            (key, wakeups)
         })
     };
 
-    let mut wakers: HashMap<Key, watch::Sender<()>> = HashMap::new();
+    let mut wakers: HashMap<ClusterKey, watch::Sender<()>> = HashMap::new();
     let mut workers = FuturesUnordered::new();
     loop {
         tokio::select! {
             biased;
             () = context.shutdown.cancelled() => break,
-            Some((key, woken)) = workers.next() => {
-                let woken: watch::Receiver<()> = woken;
-                // An object may have appeared since the worker last looked.
-                if woken.has_changed().unwrap_or_default() {
-                    workers.push(start(key, woken));
+            Some((key, wakeups)) = workers.next() => {
+                let wakeups: watch::Receiver<()> = wakeups;
+                // The worker has ended. Restart it if a trigger arrived after its last pass began.
+                if wakeups.has_changed().unwrap_or_default() {
+                    workers.push(start_worker(key, wakeups));
                 } else {
                     wakers.remove(&key);
                 }
             }
-            Some(Trigger { key, starts }) = triggers.next() => {
+            Some(Trigger { key, needs_worker }) = triggers.next() => {
                 if let Some(waker) = wakers.get(&key) {
                     waker.send_replace(());
-                } else if starts {
-                    let (waker, woken) = watch::channel(());
+                } else if needs_worker {
+                    let (waker, wakeups) = watch::channel(());
                     wakers.insert(key.clone(), waker);
-                    workers.push(start(key, woken));
+                    workers.push(start_worker(key, wakeups));
                 }
             }
         }
     }
 
+    // At shutdown, let the workers complete their running changes.
     while workers.next().await.is_some() {}
 }

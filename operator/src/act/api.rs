@@ -1,4 +1,4 @@
-//! The mutating requests to the API server. Each one ends before the Lease does.
+//! The mutating requests to the API server. Each one times out before the leader election Lease expires.
 
 use std::{fmt::Debug, future::Future, time::Duration};
 
@@ -18,7 +18,7 @@ use planner::{
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-use crate::{Error, etcd::Etcd, lease::Fence};
+use crate::{Error, etcd::Etcd, lease::LeaseDeadline};
 
 use super::{Executor, Outcome};
 
@@ -47,19 +47,20 @@ impl<K> Namespaced for K where
 {
 }
 
-/// Runs a call with a timeout that ends before the Lease does.
+/// Runs a call with a timeout that ends before the leader election Lease expires.
 pub(crate) async fn within_lease<T>(
-    fence: &Fence,
+    lease_deadline: &LeaseDeadline,
     action: &str,
     call: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
-    let remaining = fence.remaining()?.min(CALL_TIMEOUT);
+    let remaining = lease_deadline.remaining()?.min(CALL_TIMEOUT);
     match tokio::time::timeout(remaining, call).await {
         Ok(result) => result,
         Err(_) => Err(Error::Timeout(action.to_owned())),
     }
 }
 
+/// Returns a function for `map_err` that adds the attempted action to an error of the API server.
 pub(crate) fn api_error(action: &str) -> impl FnOnce(kube::Error) -> Error + '_ {
     move |source| Error::Api {
         action: action.to_owned(),
@@ -67,21 +68,21 @@ pub(crate) fn api_error(action: &str) -> impl FnOnce(kube::Error) -> Error + '_ 
     }
 }
 
-/// Writes the status of exactly this version of an object.
+/// Writes the status of an object. Fails with a conflict if its resource version is out of date.
 pub(crate) async fn write_status<K: Namespaced>(
     client: &Client,
-    fence: &Fence,
+    lease_deadline: &LeaseDeadline,
     object: &K,
 ) -> Result<Outcome, Error> {
     let action = "write the status";
     let api: Api<K> = Api::namespaced(client.clone(), &object.namespace().unwrap_or_default());
     let write = async {
         let written = api
-            .replace_status(&object.name_any(), &as_manager(), object)
+            .replace_status(&object.name_any(), &post_params(), object)
             .await;
         written.map_err(api_error(action))
     };
-    within_lease(fence, action, write)
+    within_lease(lease_deadline, action, write)
         .await
         .map(|_| Outcome::Done)
 }
@@ -91,8 +92,8 @@ impl<E: Etcd> Executor<'_, E> {
         Api::namespaced(self.client.clone(), &observed.names.namespace)
     }
 
-    /// Creates an object. If it already exists and is ours, an earlier attempt created it and the response was lost. A
-    /// foreign object is not changed.
+    /// Creates an object. If it already exists and belongs to this cluster, an earlier attempt created it and the
+    /// response was lost. An existing object of another owner is not changed.
     pub(crate) async fn create<K: Namespaced>(
         &self,
         observed: &Observed,
@@ -101,7 +102,7 @@ impl<E: Etcd> Executor<'_, E> {
         Common::of(&observed.spec, &observed.names).add_to(object.meta_mut());
         let action = format!("create {} {}", K::kind(&()), object.name_any());
         let api: Api<K> = self.api(observed);
-        let parameters = as_manager();
+        let parameters = post_params();
         let create = async {
             match api.create(&parameters, &object).await {
                 Ok(_) => Ok(true),
@@ -109,12 +110,14 @@ impl<E: Etcd> Executor<'_, E> {
                 Err(error) => Err(api_error(&action)(error)),
             }
         };
-        if within_lease(self.fence, &action, create).await? {
+        let is_created = within_lease(self.lease_deadline, &action, create).await?;
+        if is_created {
             return Ok(Outcome::Done);
         }
         self.check_owner(&api, observed, &object.name_any()).await
     }
 
+    /// Fails with [`Error::NameConflict`] if an object with this name exists and lacks the cluster's labels.
     async fn check_owner<K: Namespaced>(
         &self,
         api: &Api<K>,
@@ -124,7 +127,8 @@ impl<E: Etcd> Executor<'_, E> {
         let kind = K::kind(&()).into_owned();
         let action = format!("read {kind} {name}");
         let read = async { api.get_opt(name).await.map_err(api_error(&action)) };
-        let Some(existing) = within_lease(self.fence, &action, read).await? else {
+        let Some(existing) = within_lease(self.lease_deadline, &action, read).await? else {
+            // The object was deleted meanwhile. The next pass sees that it is missing.
             return Ok(Outcome::Done);
         };
         let labels = existing.labels();
@@ -140,8 +144,8 @@ impl<E: Etcd> Executor<'_, E> {
         }
     }
 
-    /// Restores the desired state of an object by server-side apply. The observation must have found the object to be
-    /// ours.
+    /// Restores the desired state of an object by server-side apply. Call it only for an object that was observed to
+    /// belong to this cluster.
     pub(crate) async fn apply<K: Namespaced>(
         &self,
         observed: &Observed,
@@ -152,8 +156,8 @@ impl<E: Etcd> Executor<'_, E> {
             .await
     }
 
-    /// Patches an object and verifies the result. Without the check, a change that does not stick would be repeated
-    /// forever.
+    /// Patches an object and verifies that the result has the fields of `object`. Without the check, a change that an
+    /// admission webhook reverts would be repeated forever.
     pub(super) async fn patch_and_verify<K: Namespaced, P: Serialize + Debug>(
         &self,
         observed: &Observed,
@@ -170,7 +174,7 @@ impl<E: Etcd> Executor<'_, E> {
         if has_desired_fields(&stored, object) {
             Ok(Outcome::Done)
         } else {
-            Err(Error::NotKept { kind, name })
+            Err(Error::ChangeReverted { kind, name })
         }
     }
 
@@ -182,7 +186,7 @@ impl<E: Etcd> Executor<'_, E> {
         object: &K,
     ) -> Result<Outcome, Error> {
         let api: Api<K> = self.api(observed);
-        let parameters = as_manager();
+        let parameters = post_params();
         let name = object.name_any();
         let mut object = object.clone();
         Common::of(&observed.spec, &observed.names).add_to(object.meta_mut());
@@ -190,23 +194,24 @@ impl<E: Etcd> Executor<'_, E> {
             let written = api.replace(&name, &parameters, &object).await;
             written.map_err(api_error(action))
         };
-        within_lease(self.fence, action, write)
+        within_lease(self.lease_deadline, action, write)
             .await
             .map(|_| Outcome::Done)
     }
 
-    /// Deletes exactly this version of an object. Its dependents are deleted in the background.
+    /// Deletes an object, provided that it still has the version `preconditions`. Its dependents are deleted in the
+    /// background.
     pub(crate) async fn delete<K: Namespaced>(
         &self,
         observed: &Observed,
         name: &str,
-        target: &ObjectVersion,
+        preconditions: &ObjectVersion,
     ) -> Result<Outcome, Error> {
         let action = format!("delete {} {name}", K::kind(&()));
         let api: Api<K> = self.api(observed);
         let parameters = DeleteParams::background().preconditions(Preconditions {
-            uid: Some(target.uid.clone()),
-            resource_version: Some(target.resource_version.clone()),
+            uid: Some(preconditions.uid.clone()),
+            resource_version: Some(preconditions.resource_version.clone()),
         });
         let delete = async {
             match api.delete(name, &parameters).await {
@@ -214,12 +219,13 @@ impl<E: Etcd> Executor<'_, E> {
                 response => response.map(|_| ()).map_err(api_error(&action)),
             }
         };
-        within_lease(self.fence, &action, delete)
+        within_lease(self.lease_deadline, &action, delete)
             .await
             .map(|()| Outcome::Done)
     }
 
-    /// Evicts exactly this pod. Returns `NotYet` if the PodDisruptionBudget refuses.
+    /// Evicts a pod, provided that it still has the observed version. Returns `NotYet` if the PodDisruptionBudget
+    /// refuses.
     pub(super) async fn evict(
         &self,
         observed: &Observed,
@@ -245,11 +251,12 @@ impl<E: Etcd> Executor<'_, E> {
             match response {
                 Ok(_) => Ok(Outcome::Done),
                 Err(kube::Error::Api(status)) if status.is_not_found() => Ok(Outcome::Done),
+                // The API server responds with 429 when the PodDisruptionBudget allows no disruption.
                 Err(kube::Error::Api(status)) if status.code == 429 => Ok(Outcome::NotYet),
                 Err(error) => Err(api_error(&action)(error)),
             }
         };
-        within_lease(self.fence, &action, evict).await
+        within_lease(self.lease_deadline, &action, evict).await
     }
 
     /// Sends a JSON merge patch.
@@ -278,16 +285,16 @@ impl<E: Etcd> Executor<'_, E> {
         patch: &Patch<P>,
     ) -> Result<K, Error> {
         let api: Api<K> = self.api(observed);
-        let change = async {
-            let changed = api.patch(name, parameters, patch).await;
-            changed.map_err(api_error(action))
+        let request = async {
+            let patched = api.patch(name, parameters, patch).await;
+            patched.map_err(api_error(action))
         };
-        within_lease(self.fence, action, change).await
+        within_lease(self.lease_deadline, action, request).await
     }
 }
 
 /// Parameters to create or replace an object as the operator's field manager.
-pub(crate) fn as_manager() -> PostParams {
+pub(crate) fn post_params() -> PostParams {
     PostParams {
         field_manager: Some(MANAGER.to_owned()),
         ..PostParams::default()
@@ -302,13 +309,13 @@ pub(crate) fn merge_params() -> PatchParams {
     }
 }
 
-/// Adds the UID and resource version of `target` to a patch, as preconditions.
-pub(crate) fn with_preconditions(target: &ObjectVersion, mut change: Value) -> Value {
+/// Adds the UID and resource version of `preconditions` to a patch, as preconditions.
+pub(crate) fn with_preconditions(preconditions: &ObjectVersion, mut change: Value) -> Value {
     let metadata = &mut change["metadata"];
     if metadata.is_null() {
         *metadata = json!({});
     }
-    metadata["uid"] = json!(target.uid);
-    metadata["resourceVersion"] = json!(target.resource_version);
+    metadata["uid"] = json!(preconditions.uid);
+    metadata["resourceVersion"] = json!(preconditions.resource_version);
     change
 }

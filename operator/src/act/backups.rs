@@ -11,7 +11,7 @@ use planner::{
     backup::Step,
     desired::Desired,
     metadata::ObjectVersion,
-    names::{CLUSTER_ID, FINAL_BACKUP, RESTORE, TLS_MODE_ANNOTATION},
+    names::{CLUSTER_ID, FINAL_BACKUP_FINALIZER, RESTORE, TLS_MODE_ANNOTATION},
     observed::{Observed, backups::Progress},
 };
 use serde_json::{Value, json};
@@ -30,41 +30,45 @@ impl<E: Etcd> Executor<'_, E> {
         desired: &Desired<'_>,
         step: &Step,
     ) -> Result<Outcome, Error> {
-        // Steps that read `spec.backup` are planned only when it is set.
+        // The defaults are never used: steps that read `spec.backup` are planned only when it is set.
         let spec = observed.spec.backup.clone().unwrap_or_default();
         let volume = spec.volume.clone().unwrap_or_default();
-        let archiver = observed.names.archiver();
+        let archiver_name = observed.names.archiver();
 
         match step {
             Step::CreateArchiveVolume => {
                 self.create(observed, desired.archive_volume(&volume)?)
                     .await
             }
-            Step::ExpandArchiveVolume(target) => {
+            Step::ExpandArchiveVolume(preconditions) => {
                 let spec = json!({ "resources": { "requests": { "storage": volume.size } } });
-                let change = with_preconditions(target, json!({ "spec": spec }));
+                let change = with_preconditions(preconditions, json!({ "spec": spec }));
                 let action = "expand the PVC of the archive";
-                self.merge::<PersistentVolumeClaim>(action, observed, &archiver, change)
+                self.merge::<PersistentVolumeClaim>(action, observed, &archiver_name, change)
                     .await
             }
             Step::WritePolicy if observed.backups.policy.is_none() => {
                 self.create(observed, desired.backup_policy()?).await
             }
             Step::WritePolicy => self.apply(observed, desired.backup_policy()?).await,
-            Step::DeletePolicy(target) => {
-                self.delete::<NetworkPolicy>(observed, &archiver, target)
+            Step::DeletePolicy(preconditions) => {
+                self.delete::<NetworkPolicy>(observed, &archiver_name, preconditions)
                     .await
             }
             Step::WriteArchiver => self.write_archiver(observed, desired, &spec).await,
-            Step::DeleteArchiver(target) => {
-                self.delete::<Deployment>(observed, &archiver, target).await
-            }
-            Step::SetFinalizer(is_set) => self.set_finalizer(observed, *is_set).await,
-            Step::CheckArchive(pod) => {
-                self.create(observed, desired.archive_check_pod(pod, &spec)?)
+            Step::DeleteArchiver(preconditions) => {
+                self.delete::<Deployment>(observed, &archiver_name, preconditions)
                     .await
             }
-            Step::StartBackup(pod) => self.create(observed, desired.backup_pod(pod, &spec)?).await,
+            Step::SetFinalizer(is_set) => self.set_finalizer(observed, *is_set).await,
+            Step::CheckArchive(pod_name) => {
+                self.create(observed, desired.archive_check_pod(pod_name, &spec)?)
+                    .await
+            }
+            Step::StartBackup(pod_name) => {
+                self.create(observed, desired.backup_pod(pod_name, &spec)?)
+                    .await
+            }
             Step::StartRestore {
                 member,
                 from,
@@ -72,47 +76,52 @@ impl<E: Etcd> Executor<'_, E> {
                 keep_users,
             } => {
                 let mut pod = desired.restore_pod(*member, from, to, *keep_users)?;
-                if let Some(pod) = pod
-                    .spec
-                    .as_mut()
-                    .filter(|_| observed.has_wal_volume(*member))
+                if let Some(pod_spec) = pod.spec.as_mut()
+                    && observed.has_wal_volume(*member)
                 {
-                    desired.mount_wal(*member, pod);
+                    desired.mount_wal(*member, pod_spec);
                 }
                 self.create(observed, pod).await
             }
-            Step::DeleteTask(pod, target) => self.delete::<Pod>(observed, pod, target).await,
+            Step::DeleteTask(pod_name, preconditions) => {
+                self.delete::<Pod>(observed, pod_name, preconditions).await
+            }
             Step::CreateRequest(name, base) => {
                 self.create(observed, desired.backup_request(name, base.as_deref())?)
                     .await
             }
-            Step::DeleteRequest(name, target) => {
-                self.delete::<EtcdBackup>(observed, name, target).await
-            }
-            Step::ReportBackup(backup) => write_status(self.client, self.fence, &**backup).await,
-            Step::ReportRestore(restore) => write_status(self.client, self.fence, &**restore).await,
-            Step::BeginRestore(member, progress) => {
-                let mut claim = desired.data_pvc(*member)?;
-                claim
-                    .annotations_mut()
-                    .insert(RESTORE.to_owned(), json!(progress).to_string());
-                self.create(observed, claim).await
-            }
-            Step::AdvanceRestore(member, target, progress) => {
-                let annotations = progress_annotations(observed, progress.as_ref());
-                let action = "record the progress of the restore";
-                self.annotate_pvc(action, observed, *member, target, annotations)
+            Step::DeleteRequest(name, preconditions) => {
+                self.delete::<EtcdBackup>(observed, name, preconditions)
                     .await
             }
-            Step::ForgetClusterId(member, target) => {
+            Step::ReportBackup(backup) => {
+                write_status(self.client, self.lease_deadline, &**backup).await
+            }
+            Step::ReportRestore(restore) => {
+                write_status(self.client, self.lease_deadline, &**restore).await
+            }
+            Step::BeginRestore(member, progress) => {
+                let mut pvc = desired.data_pvc(*member)?;
+                pvc.annotations_mut()
+                    .insert(RESTORE.to_owned(), json!(progress).to_string());
+                self.create(observed, pvc).await
+            }
+            Step::AdvanceRestore(member, preconditions, progress) => {
+                let annotations = progress_annotations(observed, progress.as_ref());
+                let action = "record the progress of the restore";
+                self.annotate_pvc(action, observed, *member, preconditions, annotations)
+                    .await
+            }
+            Step::ForgetClusterId(member, preconditions) => {
                 let annotations = json!({ CLUSTER_ID: null });
                 let action = "annotate the PVC of an old member";
-                self.annotate_pvc(action, observed, *member, target, annotations)
+                self.annotate_pvc(action, observed, *member, preconditions, annotations)
                     .await
             }
         }
     }
 
+    /// Creates or replaces the Deployment of the archiver, which takes the continuous backups.
     async fn write_archiver(
         &self,
         observed: &Observed,
@@ -120,43 +129,46 @@ impl<E: Etcd> Executor<'_, E> {
         spec: &Backup,
     ) -> Result<Outcome, Error> {
         let backups = &observed.backups;
-        let mut archiver =
+        let mut deployment =
             desired.archiver_deployment(spec, &backups.secrets, observed.spec.hibernated)?;
-        let Some((target, _)) = &backups.archiver else {
-            return self.create(observed, archiver).await;
+        let Some((existing, _)) = &backups.archiver else {
+            return self.create(observed, deployment).await;
         };
-        archiver.metadata.uid = Some(target.uid.clone());
-        archiver.metadata.resource_version = Some(target.resource_version.clone());
-        self.replace("update the archiver", observed, &archiver)
+        deployment.metadata.uid = Some(existing.uid.clone());
+        deployment.metadata.resource_version = Some(existing.resource_version.clone());
+        self.replace("update the archiver", observed, &deployment)
             .await
     }
 
-    /// Adds or removes the cluster's finalizer for the final backup.
+    /// Adds (`is_set`) or removes the finalizer that delays the cluster's deletion until its final backup.
     async fn set_finalizer(&self, observed: &Observed, is_set: bool) -> Result<Outcome, Error> {
         let mut finalizers = observed.backups.finalizers.clone();
-        finalizers.retain(|name| name != FINAL_BACKUP);
-        finalizers.extend(is_set.then(|| FINAL_BACKUP.to_owned()));
+        finalizers.retain(|name| name != FINAL_BACKUP_FINALIZER);
+        if is_set {
+            finalizers.push(FINAL_BACKUP_FINALIZER.to_owned());
+        }
 
-        let cluster = ObjectVersion {
+        let preconditions = ObjectVersion {
             uid: observed.names.uid.clone(),
             resource_version: observed.resource_version.clone(),
         };
         let change = json!({ "metadata": { "finalizers": finalizers } });
-        let change = with_preconditions(&cluster, change);
+        let change = with_preconditions(&preconditions, change);
         let action = "set the finalizers of the cluster";
         self.merge::<EtcdCluster>(action, observed, &observed.names.cluster, change)
             .await
     }
 }
 
-/// The annotations of the PVC that a restore fills. Without `progress` the restore is complete.
+/// The annotations of the PVC that a restore fills. `progress` is `None` once the restore is complete.
 fn progress_annotations(observed: &Observed, progress: Option<&Progress>) -> Value {
     match progress {
         Some(progress) => json!({ RESTORE: json!(progress).to_string() }),
-        // One write, so that the PVC always identifies the cluster of its data.
+        // One write removes the restore annotation and sets the cluster ID, so that the PVC always identifies the
+        // cluster of its data.
         None => json!({
             RESTORE: null,
-            CLUSTER_ID: observed.backups.next_cluster_id(),
+            CLUSTER_ID: observed.backups.restored_cluster_id(),
             TLS_MODE_ANNOTATION: observed.names.tls_mode().name(),
         }),
     }

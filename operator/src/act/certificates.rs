@@ -1,4 +1,4 @@
-//! Executes each certificate [`Step`], with one call.
+//! Executes each certificate [`Step`] with one request to the API server.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,10 @@ use planner::{
         certificates::{Files, bundle_annotations, bundle_files, digest, secret_data},
     },
     metadata::ObjectVersion,
-    names::{CERTIFICATES, CERTIFICATES_LOADED, DESIRED_HASH, ROTATE_CA, SINCE, Side},
+    names::{
+        CERTIFICATES_ANNOTATION, CERTIFICATES_LOADED, CHANGED_AT_ANNOTATION,
+        DESIRED_HASH_ANNOTATION, ROTATE_CA, Side,
+    },
     observed::Observed,
     pki::{Authority, Certificate, Issuer, Key, Pair, step::Step, subject_alt_names},
 };
@@ -26,21 +29,33 @@ use super::{Executor, Outcome, api::with_preconditions};
 /// Kubernetes' type of a Secret with a certificate and its key.
 const TLS_SECRET_TYPE: &str = "kubernetes.io/tls";
 /// Common name of the client certificate for applications. With authentication enabled it is their user name.
-const CLIENT: &str = "client";
-/// All files that a CA's Secret may hold.
-const AUTHORITY_FILES: [&str; 5] = ["tls.crt", "tls.key", "next.crt", "next.key", "old.crt"];
+const CLIENT_COMMON_NAME: &str = "client";
+/// All files that a CA's Secret may hold: the signing CA, its successor during a rotation, and still trusted old CAs.
+const CA_FILES: [&str; 5] = ["tls.crt", "tls.key", "next.crt", "next.key", "old.crt"];
 
+/// A change to the Secret of a CA.
+struct CaSecretChange<'a> {
+    /// A merge patch for the Secret's data.
+    data_patch: Value,
+    /// The user's request for a rotation, if this change handles one.
+    rotation_request: Option<&'a String>,
+}
+
+/// Concatenates certificates in PEM format.
 fn join_pem<'a>(certificates: impl IntoIterator<Item = &'a Certificate>) -> String {
     certificates.into_iter().map(Certificate::pem).collect()
 }
 
+/// An entry of [`Files`].
 fn file(name: &str, text: impl Into<String>) -> (String, String) {
     (name.to_owned(), text.into())
 }
 
-/// A merge patch for a Secret's data. It writes `files`, and deletes the other entries in `all`.
-fn secret_patch(files: &Files, all: &[&str]) -> Value {
-    let deleted = all.iter().map(|name| ((*name).to_owned(), Value::Null));
+/// A merge patch for a Secret's data. It writes `files`, and deletes those of `obsolete_names` that `files` lacks.
+fn secret_patch(files: &Files, obsolete_names: &[&str]) -> Value {
+    let deleted = obsolete_names
+        .iter()
+        .map(|name| ((*name).to_owned(), Value::Null));
     let mut fields: Map<String, Value> = deleted.collect();
     let written = secret_data(files).into_iter();
     fields.extend(written.map(|(name, bytes)| (name, json!(bytes))));
@@ -58,6 +73,7 @@ fn authority(observed: &Observed, side: Side) -> Result<&Authority, Error> {
         .ok_or_else(|| missing_key_error(side))
 }
 
+/// The CA that currently signs the certificates of one side (client or peer).
 fn issuer(observed: &Observed, side: Side) -> Result<&Issuer, Error> {
     authority(observed, side)?
         .current
@@ -82,15 +98,17 @@ impl<E: Etcd> Executor<'_, E> {
             } => {
                 let issued =
                     (self.issue_certificate)(CertificateRequest::Authority(*side), observed.now)?;
-                let name = if *first { "tls" } else { "next" };
+                // The first CA signs at once. A later one is stored as the next CA until all members trust it.
+                let file_stem = if *first { "tls" } else { "next" };
                 let mut files = Files::from([
-                    (format!("{name}.crt"), issued.certificate),
-                    (format!("{name}.key"), issued.key),
+                    (format!("{file_stem}.crt"), issued.certificate),
+                    (format!("{file_stem}.key"), issued.key),
                 ]);
+                // `old.crt` holds the CAs that stay trusted although they no longer sign.
                 if !trusted_cas.is_empty() {
                     files.extend([file("old.crt", join_pem(trusted_cas))]);
                 }
-                self.create_authority(observed, desired, *side, replaces.as_ref(), &files)
+                self.write_new_ca(observed, desired, *side, replaces.as_ref(), &files)
                     .await
             }
             Step::CreateNextCa { side, authority } => {
@@ -100,25 +118,28 @@ impl<E: Etcd> Executor<'_, E> {
                     file("next.crt", issued.certificate),
                     file("next.key", issued.key),
                 ]);
-                let request = observed.pki.rotation_request.as_ref();
-                self.rotate(
-                    "create the next CA",
-                    observed,
-                    *side,
-                    authority,
-                    (secret_patch(&files, &[]), request),
-                )
-                .await
+                let change = CaSecretChange {
+                    data_patch: secret_patch(&files, &[]),
+                    rotation_request: observed.pki.rotation_request.as_ref(),
+                };
+                self.patch_ca_secret("create the next CA", observed, *side, authority, change)
+                    .await
             }
             Step::SwitchToNextCa { side, authority } => {
                 let files = files_after_switch(observed, *side)?;
-                let change = (secret_patch(&files, &AUTHORITY_FILES), None);
-                self.rotate("switch to the next CA", observed, *side, authority, change)
+                let change = CaSecretChange {
+                    data_patch: secret_patch(&files, &CA_FILES),
+                    rotation_request: None,
+                };
+                self.patch_ca_secret("switch to the next CA", observed, *side, authority, change)
                     .await
             }
             Step::RemoveOldCas { side, authority } => {
-                let change = (json!({ "old.crt": null }), None);
-                self.rotate("remove the previous CA", observed, *side, authority, change)
+                let change = CaSecretChange {
+                    data_patch: json!({ "old.crt": null }),
+                    rotation_request: None,
+                };
+                self.patch_ca_secret("remove the previous CA", observed, *side, authority, change)
                     .await
             }
             Step::IssueMemberCertificates { member, replaces } => {
@@ -127,9 +148,8 @@ impl<E: Etcd> Executor<'_, E> {
                     let secret = desired.certificates(*member, &files)?;
                     return self.create(observed, secret).await;
                 };
-                let annotations =
-                    json!({ "annotations": { DESIRED_HASH: digest(&secret_data(&files)) } });
-                let change = json!({ "metadata": annotations, "data": secret_data(&files) });
+                let metadata = json!({ "annotations": { DESIRED_HASH_ANNOTATION: digest(&secret_data(&files)) } });
+                let change = json!({ "metadata": metadata, "data": secret_data(&files) });
                 let name = observed.names.certificates(*member);
                 self.merge::<Secret>(
                     "renew certificates",
@@ -143,7 +163,7 @@ impl<E: Etcd> Executor<'_, E> {
         }
     }
 
-    /// Executes the steps that change neither a CA nor a member's certificates.
+    /// Executes the steps for the CA bundles, the client Secrets and the pods' annotations, and all deletions.
     async fn distribute_certificates(
         &self,
         observed: &Observed,
@@ -154,43 +174,21 @@ impl<E: Etcd> Executor<'_, E> {
         match step {
             Step::WriteCaBundles { replaces, trust } => match replaces {
                 None => self.create(observed, desired.ca_config_map(trust)?).await,
-                Some(target) => {
-                    let annotations = json!({ "annotations": bundle_annotations(trust) });
-                    let change = json!({ "metadata": annotations, "data": bundle_files(trust) });
-                    let change = with_preconditions(target, change);
+                Some(preconditions) => {
+                    let metadata = json!({ "annotations": bundle_annotations(trust) });
+                    let change = json!({ "metadata": metadata, "data": bundle_files(trust) });
+                    let change = with_preconditions(preconditions, change);
                     let name = names.ca_config_map();
                     self.merge::<ConfigMap>("write the CA bundle", observed, &name, change)
                         .await
                 }
             },
-            Step::WriteClientSecret { replaces, by_next } => {
-                let files = client_secret_files(self.issue_certificate, observed, *by_next)?;
-                let name = names.client_secret();
-                let existing = observed.pki.client_secret.as_ref().filter(|existing| {
-                    let certificate = existing.certificate.as_ref();
-                    let is_by_next_ca = certificate.is_some_and(|certificate| {
-                        Some(&certificate.issuer) == next_name(observed)
-                    });
-                    files.get("ca.crt") == Some(&existing.trusted) && (is_by_next_ca || !by_next)
-                });
-                let since = existing
-                    .and_then(|existing| existing.since)
-                    .unwrap_or(observed.now);
-                let annotations = BTreeMap::from([(SINCE, since.to_string())]);
-                match replaces {
-                    None => {
-                        let secret = desired.secret(name, TLS_SECRET_TYPE, &annotations, &files)?;
-                        self.create(observed, secret).await
-                    }
-                    Some(target) => {
-                        let annotations = json!({ "annotations": annotations });
-                        let change =
-                            json!({ "metadata": annotations, "data": secret_data(&files) });
-                        let change = with_preconditions(target, change);
-                        let action = "update the client Secret";
-                        self.merge::<Secret>(action, observed, &name, change).await
-                    }
-                }
+            Step::WriteClientSecret {
+                replaces,
+                signed_by_next_ca,
+            } => {
+                self.write_client_secret(observed, desired, replaces.as_ref(), *signed_by_next_ca)
+                    .await
             }
             Step::SaveOperatorCertificate { replaces } => {
                 let external = observed
@@ -198,7 +196,7 @@ impl<E: Etcd> Executor<'_, E> {
                     .external
                     .get(&Side::Client)
                     .ok_or_else(|| missing_key_error(Side::Client))?;
-                self.write_pair(
+                self.write_tls_secret(
                     observed,
                     desired,
                     names.operator_secret(),
@@ -208,8 +206,12 @@ impl<E: Etcd> Executor<'_, E> {
                 .await
             }
             Step::CertifyArchiver => {
-                let replaces = observed.pki.archiver.as_ref().map(|(target, _)| target);
-                self.write_pair(
+                let replaces = observed
+                    .pki
+                    .archiver
+                    .as_ref()
+                    .map(|(preconditions, _)| preconditions);
+                self.write_tls_secret(
                     observed,
                     desired,
                     names.archiver_secret(),
@@ -223,8 +225,14 @@ impl<E: Etcd> Executor<'_, E> {
                 pod,
                 presented,
             } => {
-                self.annotate_pod(observed, *member, pod, json!({ CERTIFICATES: presented }))
-                    .await
+                // A changed annotation makes the kubelet refresh the pod's mounted files at once.
+                self.annotate_pod(
+                    observed,
+                    *member,
+                    pod,
+                    json!({ CERTIFICATES_ANNOTATION: presented }),
+                )
+                .await
             }
             Step::RecordLoadedCertificates {
                 member,
@@ -246,11 +254,53 @@ impl<E: Etcd> Executor<'_, E> {
                 self.delete::<ConfigMap>(observed, &names.ca_config_map(), trust)
                     .await
             }
+            // Not reached: `execute_certificate_step` handles all other steps itself.
             _ => Ok(Outcome::NotYet),
         }
     }
 
-    async fn write_pair(
+    /// Writes the Secret for clients. `replaces` is the existing Secret; without one, it is created.
+    async fn write_client_secret(
+        &self,
+        observed: &Observed,
+        desired: &Desired<'_>,
+        replaces: Option<&ObjectVersion>,
+        signed_by_next_ca: bool,
+    ) -> Result<Outcome, Error> {
+        let files = client_secret_files(self.issue_certificate, observed, signed_by_next_ca)?;
+        let name = observed.names.client_secret();
+        // The time of the last change is reset only if the CA bundle changes, or the next CA starts to sign.
+        let secret_with_same_cas = observed.pki.client_secret.as_ref().filter(|existing| {
+            let certificate = existing.certificate.as_ref();
+            let is_signed_by_next_ca = certificate.is_some_and(|certificate| {
+                Some(&certificate.issuer) == next_client_ca_name(observed)
+            });
+            let has_same_bundle = files.get("ca.crt") == Some(&existing.trusted);
+            let switches_signer = signed_by_next_ca && !is_signed_by_next_ca;
+            has_same_bundle && !switches_signer
+        });
+        let since = secret_with_same_cas
+            .and_then(|existing| existing.since)
+            .unwrap_or(observed.now);
+        let annotations = BTreeMap::from([(CHANGED_AT_ANNOTATION, since.to_string())]);
+
+        match replaces {
+            None => {
+                let secret = desired.secret(name, TLS_SECRET_TYPE, &annotations, &files)?;
+                self.create(observed, secret).await
+            }
+            Some(preconditions) => {
+                let metadata = json!({ "annotations": annotations });
+                let change = json!({ "metadata": metadata, "data": secret_data(&files) });
+                let change = with_preconditions(preconditions, change);
+                let action = "update the client Secret";
+                self.merge::<Secret>(action, observed, &name, change).await
+            }
+        }
+    }
+
+    /// Writes a certificate and its key to a Secret. `replaces` is the existing Secret; without one, it is created.
+    async fn write_tls_secret(
         &self,
         observed: &Observed,
         desired: &Desired<'_>,
@@ -259,11 +309,11 @@ impl<E: Etcd> Executor<'_, E> {
         Pair { certificates, key }: &Pair,
     ) -> Result<Outcome, Error> {
         let files = Files::from([file("tls.crt", certificates), file("tls.key", &key.0)]);
-        let Some(target) = replaces else {
+        let Some(preconditions) = replaces else {
             let secret = desired.secret(name, TLS_SECRET_TYPE, &BTreeMap::new(), &files)?;
             return self.create(observed, secret).await;
         };
-        let change = with_preconditions(target, json!({ "data": secret_data(&files) }));
+        let change = with_preconditions(preconditions, json!({ "data": secret_data(&files) }));
         self.merge::<Secret>(
             &format!("update the Secret {name}"),
             observed,
@@ -273,7 +323,8 @@ impl<E: Etcd> Executor<'_, E> {
         .await
     }
 
-    async fn create_authority(
+    /// Writes the files of a new CA to its Secret. `replaces` is the existing Secret; without one, it is created.
+    async fn write_new_ca(
         &self,
         observed: &Observed,
         desired: &Desired<'_>,
@@ -282,39 +333,43 @@ impl<E: Etcd> Executor<'_, E> {
         files: &Files,
     ) -> Result<Outcome, Error> {
         let request = observed.pki.rotation_request.as_ref();
-        if let Some(target) = replaces {
-            let change = (secret_patch(files, &AUTHORITY_FILES), request);
+        if let Some(preconditions) = replaces {
+            let change = CaSecretChange {
+                data_patch: secret_patch(files, &CA_FILES),
+                rotation_request: request,
+            };
             return self
-                .rotate("create a new CA", observed, side, target, change)
+                .patch_ca_secret("create a new CA", observed, side, preconditions, change)
                 .await;
         }
-        let mut annotations = BTreeMap::from([(SINCE, observed.now.to_string())]);
+        let mut annotations = BTreeMap::from([(CHANGED_AT_ANNOTATION, observed.now.to_string())]);
         annotations.extend(request.map(|request| (ROTATE_CA, request.clone())));
         let name = observed.names.authority(side);
         let secret = desired.secret(name, "Opaque", &annotations, files)?;
         self.create(observed, secret).await
     }
 
-    /// Patches a CA's Secret, and records the time and the rotation request that this handles.
-    async fn rotate(
+    /// Patches a CA's Secret, and annotates it with the current time and with the handled rotation request.
+    async fn patch_ca_secret(
         &self,
         action: &str,
         observed: &Observed,
         side: Side,
         authority: &ObjectVersion,
-        (data, request): (Value, Option<&String>),
+        change: CaSecretChange<'_>,
     ) -> Result<Outcome, Error> {
-        let mut annotations = json!({ SINCE: observed.now.to_string() });
-        if let Some(request) = request {
+        let mut annotations = json!({ CHANGED_AT_ANNOTATION: observed.now.to_string() });
+        if let Some(request) = change.rotation_request {
             annotations[ROTATE_CA] = json!(request);
         }
-        let change = json!({ "metadata": { "annotations": annotations }, "data": data });
+        let patch =
+            json!({ "metadata": { "annotations": annotations }, "data": change.data_patch });
         let name = observed.names.authority(side);
         self.merge::<Secret>(
             action,
             observed,
             &name,
-            with_preconditions(authority, change),
+            with_preconditions(authority, patch),
         )
         .await
     }
@@ -332,9 +387,9 @@ fn files_after_switch(observed: &Observed, side: Side) -> Result<Files, Error> {
         file("tls.crt", next.certificate.pem()),
         file("tls.key", &next.key.0),
     ]);
-    let old = join_pem(authority.old.iter().chain(current));
-    if !old.is_empty() {
-        files.extend([file("old.crt", old)]);
+    let old_cas = join_pem(authority.old.iter().chain(current));
+    if !old_cas.is_empty() {
+        files.extend([file("old.crt", old_cas)]);
     }
     Ok(files)
 }
@@ -343,7 +398,8 @@ fn files_after_switch(observed: &Observed, side: Side) -> Result<Files, Error> {
 fn member_secret_files(issue: &IssueFn, observed: &Observed, member: i64) -> Result<Files, Error> {
     let mut files = Files::new();
     for side in Side::ALL {
-        let (Pair { certificates, key }, trusted) = member_leaf(issue, observed, member, side)?;
+        let (Pair { certificates, key }, trusted) =
+            member_certificate(issue, observed, member, side)?;
         files.extend([
             (format!("{}.crt", side.leaf()), certificates),
             (format!("{}.key", side.leaf()), key.0),
@@ -353,8 +409,8 @@ fn member_secret_files(issue: &IssueFn, observed: &Observed, member: i64) -> Res
     Ok(files)
 }
 
-/// A member's certificate and key for one side, and their CAs.
-fn member_leaf(
+/// Returns a member's certificate and key for one side (client or peer), and the PEM of the CAs that verify it.
+fn member_certificate(
     issue: &IssueFn,
     observed: &Observed,
     member: i64,
@@ -362,9 +418,10 @@ fn member_leaf(
 ) -> Result<(Pair, String), Error> {
     let names = &observed.names;
     let pki = &observed.pki;
-    let renewing = pki.renewing_issuer(side, member);
-    if !pki.can_certify(side, member) && renewing.is_none() {
-        // Keep the current certificate, so that the other side is still renewed before it expires.
+    // While new external certificates cannot be used yet, the cluster's own CA still renews the member's certificate.
+    let renewing_issuer = pki.renewing_issuer(side, member);
+    if !pki.can_certify(side, member) && renewing_issuer.is_none() {
+        // No certificate is available for this side. Keep the current one, so that the other side can still be renewed.
         let current = pki
             .members
             .get(&member)
@@ -376,11 +433,16 @@ fn member_leaf(
         let issuers = current.issuers.get(&side).into_iter().flatten();
         return Ok((pair.clone(), join_pem(issuers)));
     }
-    if let Some(external) = pki.external.get(&side).filter(|_| renewing.is_none()) {
+    if let Some(external) = pki.external.get(&side)
+        && renewing_issuer.is_none()
+    {
         return Ok((external.presented.clone(), external.trusted.clone()));
     }
 
-    let issuer = renewing.map_or_else(|| issuer(observed, side), Ok)?;
+    let issuer = match renewing_issuer {
+        Some(renewing_issuer) => renewing_issuer,
+        None => issuer(observed, side)?,
+    };
     let extra_sans = &observed.spec.tls.client.extra_sans;
     let hosts = subject_alt_names(
         names,
@@ -404,7 +466,7 @@ fn member_leaf(
     Ok((pair, issuer.certificate.pem()))
 }
 
-fn next_name(observed: &Observed) -> Option<&String> {
+fn next_client_ca_name(observed: &Observed) -> Option<&String> {
     observed
         .pki
         .client
@@ -418,7 +480,7 @@ fn next_name(observed: &Observed) -> Option<&String> {
 fn client_secret_files(
     issue: &IssueFn,
     observed: &Observed,
-    by_next: bool,
+    use_next_ca: bool,
 ) -> Result<Files, Error> {
     let trusted = observed
         .pki
@@ -427,7 +489,7 @@ fn client_secret_files(
     let mut files = Files::from([file("ca.crt", trusted)]);
     let authority = observed.pki.client.as_ref();
     let issuer = authority.and_then(|authority| {
-        if by_next {
+        if use_next_ca {
             authority.next.as_ref()
         } else {
             authority.current.as_ref()
@@ -436,7 +498,7 @@ fn client_secret_files(
     if let Some(issuer) = issuer {
         let request = CertificateRequest::Leaf {
             issuer,
-            name: CLIENT,
+            name: CLIENT_COMMON_NAME,
             hosts: &BTreeSet::new(),
             r#use: Use::Client,
         };
@@ -449,7 +511,8 @@ fn client_secret_files(
     Ok(files)
 }
 
-/// A certificate for the user root, which the journal requires. Without a CA of the cluster it is the operator's own.
+/// The archiver's client certificate and key. They are for the user root, because only root may stream the changes to
+/// back up. If the cluster has no client CA that can sign, the archiver gets the operator's certificate.
 fn archiver_pair(issue: &IssueFn, observed: &Observed) -> Result<Pair, Error> {
     let issuer = match issuer(observed, Side::Client) {
         Ok(issuer) => issuer,
@@ -458,7 +521,7 @@ fn archiver_pair(issue: &IssueFn, observed: &Observed) -> Result<Pair, Error> {
                 .pki
                 .operator_client
                 .clone()
-                .and_then(|caller| caller.pair)
+                .and_then(|operator_client| operator_client.pair)
                 .ok_or(error);
         }
     };

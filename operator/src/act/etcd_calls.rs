@@ -18,7 +18,8 @@ impl<E: Etcd> Executor<'_, E> {
         observed: &Observed,
         step: &Step,
     ) -> Result<Outcome, Error> {
-        let voters = observed.voter_addresses(None);
+        let excluded_member = None;
+        let voters = observed.voter_addresses(excluded_member);
         match step {
             Step::AddLearner(member) => {
                 let url = observed.names.peer_url(*member);
@@ -35,7 +36,9 @@ impl<E: Etcd> Executor<'_, E> {
                 self.call_etcd("update the member's peer URL", call).await
             }
             Step::RemoveMember { member, id } => {
-                let other_voters = observed.voter_addresses(Some(*member));
+                // The removed member is not asked, because it may stop before it responds.
+                let excluded_member = Some(*member);
+                let other_voters = observed.voter_addresses(excluded_member);
                 let call = self.etcd.remove(&other_voters, *id);
                 self.call_etcd("remove the member from etcd's member list", call)
                     .await
@@ -61,6 +64,7 @@ impl<E: Etcd> Executor<'_, E> {
                 let call = self.etcd.downgrade(&voters, version.as_deref());
                 self.call_etcd("enable or cancel the downgrade", call).await
             }
+            // Not reached: `execute_step` passes no other step to this function.
             _ => Ok(Outcome::NotYet),
         }
     }
@@ -86,6 +90,7 @@ impl<E: Etcd> Executor<'_, E> {
         self.patch_pvc(action, observed, member, change).await
     }
 
+    /// Runs a call to etcd with a timeout that ends before the leader election Lease expires.
     async fn call_etcd(
         &self,
         action: &str,
@@ -97,9 +102,11 @@ impl<E: Etcd> Executor<'_, E> {
                 response,
             })
         };
-        Ok(match within_lease(self.fence, action, call).await? {
-            CallOutcome::Done => Outcome::Done,
-            CallOutcome::NotYet => Outcome::NotYet,
-        })
+        Ok(
+            match within_lease(self.lease_deadline, action, call).await? {
+                CallOutcome::Done => Outcome::Done,
+                CallOutcome::NotYet => Outcome::NotYet,
+            },
+        )
     }
 }

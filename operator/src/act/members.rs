@@ -11,7 +11,7 @@ use k8s_openapi::{
 };
 use planner::{
     desired::Desired,
-    names::{CLUSTER, CLUSTER_UID, MEMBER, Names, RECORD, SERVING, TEMPLATE_SINCE},
+    names::{CLUSTER, CLUSTER_UID, MEMBER, Names, RECORD, SERVING_LABEL, TEMPLATE_SINCE},
     observed::Observed,
     plan::{Facts, Step, departing_members, new_record},
 };
@@ -31,6 +31,7 @@ impl<E: Etcd> Executor<'_, E> {
     ) -> Result<Outcome, Error> {
         match step {
             Step::Hold(member) => {
+                // A record with the action `hold` makes the member wait. It is not tied to a pod or a PVC.
                 let hold = new_record(&Facts::of(observed), *member, Action::Hold, None);
                 self.create(observed, desired.record(*member, &hold, None, None)?)
                     .await
@@ -55,6 +56,7 @@ impl<E: Etcd> Executor<'_, E> {
                 self.delete::<ConfigMap>(observed, &observed.names.member(*member), record)
                     .await
             }
+            // Not reached: `execute_step` passes no other step to this function.
             _ => Ok(Outcome::NotYet),
         }
     }
@@ -68,30 +70,28 @@ impl<E: Etcd> Executor<'_, E> {
     ) -> Result<Outcome, Error> {
         match step {
             Step::CreateSet(member) => {
-                let set = build_stateful_set(
-                    observed,
-                    desired,
-                    *member,
-                    false,
-                    observed.should_stop(*member),
-                )?;
+                let serving = false;
+                let stopped = observed.should_stop(*member);
+                let set = build_stateful_set(observed, desired, *member, serving, stopped)?;
                 self.create(observed, set).await
             }
             Step::ReplaceSet { member, set } => {
-                let old = observed
+                let old_set = observed
                     .members
                     .get(member)
-                    .and_then(|member| member.set.as_ref());
-                let serving = old.is_some_and(|old| old.serving);
-                let stopped = old.is_some_and(|old| old.stopped);
-                let mut new = build_stateful_set(observed, desired, *member, serving, stopped)?;
-                new.metadata.uid = Some(set.uid.clone());
-                new.metadata.resource_version = Some(set.resource_version.clone());
-                self.replace("change the StatefulSet", observed, &new).await
+                    .and_then(|member| member.stateful_set.as_ref());
+                let serving = old_set.is_some_and(|old_set| old_set.serving);
+                let stopped = old_set.is_some_and(|old_set| old_set.stopped);
+                let mut new_set = build_stateful_set(observed, desired, *member, serving, stopped)?;
+                new_set.metadata.uid = Some(set.uid.clone());
+                new_set.metadata.resource_version = Some(set.resource_version.clone());
+                self.replace("change the StatefulSet", observed, &new_set)
+                    .await
             }
             Step::ServeSet { member, set } | Step::UnserveSet { member, set } => {
+                // The client Service selects pods by this label. `None` becomes null, which removes the label.
                 let serving = matches!(step, Step::ServeSet { .. }).then_some("true");
-                let template = json!({ "metadata": { "labels": { SERVING: serving } } });
+                let template = json!({ "metadata": { "labels": { SERVING_LABEL: serving } } });
                 let change = with_preconditions(set, json!({ "spec": { "template": template } }));
                 self.patch_stateful_set("label the pod template", observed, *member, change)
                     .await
@@ -101,8 +101,8 @@ impl<E: Etcd> Executor<'_, E> {
                 set,
                 stopped,
             } => {
-                let change =
-                    with_preconditions(set, json!({ "spec": { "replicas": i32::from(!stopped) } }));
+                let replicas: i32 = if *stopped { 0 } else { 1 };
+                let change = with_preconditions(set, json!({ "spec": { "replicas": replicas } }));
                 self.patch_stateful_set("scale the StatefulSet", observed, *member, change)
                     .await
             }
@@ -110,6 +110,7 @@ impl<E: Etcd> Executor<'_, E> {
                 self.delete::<StatefulSet>(observed, &observed.names.member(*member), set)
                     .await
             }
+            // Not reached: `execute_step` passes no other step to this function.
             _ => Ok(Outcome::NotYet),
         }
     }
@@ -138,12 +139,15 @@ impl<E: Etcd> Executor<'_, E> {
                 record,
                 pod,
             } => {
+                // A changed annotation makes the kubelet refresh the mounted bootstrap record at once.
                 self.annotate_pod(observed, *member, pod, json!({ RECORD: record }))
                     .await
             }
             Step::ServePod { member, pod } | Step::UnservePod { member, pod } => {
+                // The client Service selects pods by this label. `None` becomes null, which removes the label.
                 let serving = matches!(step, Step::ServePod { .. }).then_some("true");
-                let change = json!({ "metadata": { "uid": pod, "labels": { SERVING: serving } } });
+                let change =
+                    json!({ "metadata": { "uid": pod, "labels": { SERVING_LABEL: serving } } });
                 self.merge::<Pod>("label the pod", observed, &names.pod(*member), change)
                     .await
             }
@@ -151,6 +155,7 @@ impl<E: Etcd> Executor<'_, E> {
             Step::DeletePod { member, pod } => {
                 self.delete::<Pod>(observed, &names.pod(*member), pod).await
             }
+            // Not reached: `execute_step` passes no other step to this function.
             _ => Ok(Outcome::NotYet),
         }
     }
@@ -173,7 +178,7 @@ impl<E: Etcd> Executor<'_, E> {
     }
 }
 
-/// A member's StatefulSet, with the volumes that the member has, as it is created or replaced now.
+/// Builds a member's StatefulSet for a create or replace request. It mounts the WAL volume if the member has one.
 fn build_stateful_set(
     observed: &Observed,
     desired: &Desired<'_>,
@@ -182,20 +187,25 @@ fn build_stateful_set(
     stopped: bool,
 ) -> Result<StatefulSet, Error> {
     let mut set = desired.set(member, serving, stopped)?;
-    let pod = set.spec.as_mut().and_then(|set| set.template.spec.as_mut());
-    if let Some(pod) = pod.filter(|_| observed.has_wal_volume(member)) {
-        desired.mount_wal(member, pod);
+    let pod_spec = set
+        .spec
+        .as_mut()
+        .and_then(|spec| spec.template.spec.as_mut());
+    if let Some(pod_spec) = pod_spec
+        && observed.has_wal_volume(member)
+    {
+        desired.mount_wal(member, pod_spec);
     }
     let set = with_template_time(set, observed.now);
     let departing = departing_members(&Facts::of(observed));
-    Ok(excluding_departing(set, &observed.names, &departing))
+    Ok(exclude_departing_members(set, &observed.names, &departing))
 }
 
 /// Annotates the pod template with the time at which it was written.
 fn with_template_time(mut set: StatefulSet, now: Timestamp) -> StatefulSet {
     let spec = set.spec.as_mut();
-    if let Some(pod) = spec.and_then(|spec| spec.template.metadata.as_mut()) {
-        let annotations = pod.annotations.get_or_insert_default();
+    if let Some(pod_metadata) = spec.and_then(|spec| spec.template.metadata.as_mut()) {
+        let annotations = pod_metadata.annotations.get_or_insert_default();
         annotations.insert(TEMPLATE_SINCE.to_owned(), now.to_string());
     }
     set
@@ -204,7 +214,11 @@ fn with_template_time(mut set: StatefulSet, now: Timestamp) -> StatefulSet {
 /// Excludes departing members from the anti-affinity and topology spread of the pod template. Otherwise the node of a
 /// departing member would count as taken, and its successor would permanently share a node with another member. Member
 /// numbers are never reused, so the exclusion can stay in the template.
-fn excluding_departing(mut set: StatefulSet, names: &Names, departing: &[i64]) -> StatefulSet {
+fn exclude_departing_members(
+    mut set: StatefulSet,
+    names: &Names,
+    departing: &[i64],
+) -> StatefulSet {
     let pod = set
         .spec
         .as_mut()
@@ -213,6 +227,7 @@ fn excluding_departing(mut set: StatefulSet, names: &Names, departing: &[i64]) -
         return set;
     };
 
+    // Collect the label selectors of all anti-affinity terms and topology spread constraints.
     let affinity = pod
         .affinity
         .as_mut()
@@ -237,8 +252,8 @@ fn excluding_departing(mut set: StatefulSet, names: &Names, departing: &[i64]) -
         .chain(required.map(|term| &mut term.label_selector))
         .chain(spread.map(|constraint| &mut constraint.label_selector));
 
-    let numbers: Vec<String> = departing.iter().map(i64::to_string).collect();
-    // Members of other clusters, which a configured term may select, have the same numbers.
+    let departing_numbers: Vec<String> = departing.iter().map(i64::to_string).collect();
+    // A user's term may select the members of other clusters, which have the same numbers. Leave such terms unchanged.
     let selects_this_cluster = |selector: &&mut LabelSelector| {
         selector.match_labels.iter().flatten().any(|(key, value)| {
             (key == CLUSTER && *value == names.cluster)
@@ -247,15 +262,15 @@ fn excluding_departing(mut set: StatefulSet, names: &Names, departing: &[i64]) -
     };
 
     for selector in selectors.flatten().filter(selects_this_cluster) {
-        let others = LabelSelectorRequirement {
+        let not_departing = LabelSelectorRequirement {
             key: MEMBER.to_owned(),
             operator: "NotIn".to_owned(),
-            values: Some(numbers.clone()),
+            values: Some(departing_numbers.clone()),
         };
         selector
             .match_expressions
             .get_or_insert_default()
-            .push(others);
+            .push(not_departing);
     }
     set
 }

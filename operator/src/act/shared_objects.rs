@@ -32,7 +32,8 @@ impl<E: Etcd> Executor<'_, E> {
             Step::CreatePeerService => self.create(observed, desired.peer_service()?).await,
             Step::ApplyPeerService => self.apply(observed, desired.peer_service()?).await,
             Step::CreateClientService => {
-                self.create(observed, desired.first_client_service()?).await
+                self.create(observed, desired.initial_client_service()?)
+                    .await
             }
             Step::ApplyClientService => self.apply(observed, desired.client_service()?).await,
             Step::CreateBudget(min_available) => {
@@ -43,17 +44,19 @@ impl<E: Etcd> Executor<'_, E> {
                 self.change_budget(observed, &desired.disruption_budget(*min_available)?)
                     .await
             }
-            Step::DeleteBudget(target) => {
+            Step::DeleteBudget(preconditions) => {
                 let name = observed.names.disruption_budget();
-                self.delete::<PodDisruptionBudget>(observed, &name, target)
+                self.delete::<PodDisruptionBudget>(observed, &name, preconditions)
                     .await
             }
             Step::CreateNetworkPolicy => self.create(observed, desired.network_policy()?).await,
             Step::ApplyNetworkPolicy => self.apply(observed, desired.network_policy()?).await,
-            Step::DeleteNetworkPolicy(target) => {
+            Step::DeleteNetworkPolicy(preconditions) => {
                 let name = observed.names.network_policy();
-                self.delete::<NetworkPolicy>(observed, &name, target).await
+                self.delete::<NetworkPolicy>(observed, &name, preconditions)
+                    .await
             }
+            // Not reached: `execute_step` passes no other step to this function.
             _ => Ok(Outcome::NotYet),
         }
     }
@@ -80,9 +83,8 @@ impl<E: Etcd> Executor<'_, E> {
     pub(super) async fn relabel(
         &self,
         observed: &Observed,
-        object: &Relabel,
+        Relabel { kind, name, patch }: &Relabel,
     ) -> Result<Outcome, Error> {
-        let Relabel { kind, name, patch } = object;
         let resource = kind.resource();
         let api: Api<DynamicObject> =
             Api::namespaced_with(self.client.clone(), &observed.names.namespace, &resource);
@@ -91,21 +93,20 @@ impl<E: Etcd> Executor<'_, E> {
             kind.name()
         );
 
-        let change = async {
-            let changed = api.patch(name, &merge_params(), &Patch::Merge(patch)).await;
-            changed.map_err(api_error(&action))
+        let request = async {
+            let patched = api.patch(name, &merge_params(), &Patch::Merge(patch)).await;
+            patched.map_err(api_error(&action))
         };
-        let changed = within_lease(self.fence, &action, change).await?;
+        let stored = within_lease(self.lease_deadline, &action, request).await?;
 
-        // An admission webhook may revert it. The same step would then be repeated for ever.
-        match Common::of_object(&observed.spec, &observed.names, *kind, name)
-            .patch_for(&changed.metadata)
-        {
-            None => Ok(Outcome::Done),
-            Some(_) => Err(Error::NotKept {
+        // An admission webhook may have reverted the patch. Without this check, the step would be repeated forever.
+        let common = Common::of_object(&observed.spec, &observed.names, *kind, name);
+        if common.patch_for(&stored.metadata).is_some() {
+            return Err(Error::ChangeReverted {
                 kind: kind.name().to_owned(),
                 name: name.clone(),
-            }),
+            });
         }
+        Ok(Outcome::Done)
     }
 }

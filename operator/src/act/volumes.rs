@@ -8,8 +8,8 @@ use planner::{
     desired::Desired,
     metadata::ObjectVersion,
     names::{
-        CLUSTER_ID, CLUSTER_UID, EXPANDED_AT, IDENTITY, RETIRED, RETIRED_BY, SIZE,
-        TLS_MODE_ANNOTATION,
+        CLUSTER_ID, CLUSTER_UID, EXPANDED_AT, IDENTITY_ANNOTATION, RETIRED, RETIRED_BY,
+        SIZE_ANNOTATION, TLS_MODE_ANNOTATION,
     },
     observed::Observed,
     plan::{Step, WalStep},
@@ -49,7 +49,7 @@ impl<E: Etcd> Executor<'_, E> {
             } => {
                 let change = json!({ "metadata": {
                     "labels": { CLUSTER_UID: names.uid },
-                    "annotations": { IDENTITY: identity },
+                    "annotations": { IDENTITY_ANNOTATION: identity },
                 } });
                 let change = with_preconditions(volume, change);
                 self.merge::<PersistentVolumeClaim>("adopt the PVC", observed, name, change)
@@ -65,7 +65,12 @@ impl<E: Etcd> Executor<'_, E> {
                 owned,
                 volume,
             } => {
-                let owners = Vec::from_iter(owned.then(|| desired.owner()));
+                // With an owner reference the PVC is deleted together with the cluster.
+                let owners = if *owned {
+                    vec![desired.owner()]
+                } else {
+                    Vec::new()
+                };
                 let change = json!({ "metadata": { "ownerReferences": owners } });
                 let action = "change the PVC's owner reference";
                 self.patch_pvc(
@@ -86,6 +91,7 @@ impl<E: Etcd> Executor<'_, E> {
                 self.delete::<PersistentVolumeClaim>(observed, &names.member(*member), volume)
                     .await
             }
+            // Not reached: `execute_step` passes no other step to this function.
             _ => Ok(Outcome::NotYet),
         }
     }
@@ -100,19 +106,19 @@ impl<E: Etcd> Executor<'_, E> {
     ) -> Result<Outcome, Error> {
         let name = observed.names.wal_volume(member);
         let (action, change) = match step {
-            WalStep::Create(data_uid) => {
-                let claim = desired.wal_volume(member, data_uid)?;
-                return self.create(observed, claim).await;
+            WalStep::Create(data_pvc_uid) => {
+                let pvc = desired.wal_volume(member, data_pvc_uid)?;
+                return self.create(observed, pvc).await;
             }
             WalStep::Delete(volume) => {
                 return self
                     .delete::<PersistentVolumeClaim>(observed, &name, volume)
                     .await;
             }
-            WalStep::Adopt(data_uid, volume) => {
+            WalStep::Adopt(data_pvc_uid, volume) => {
                 let change = json!({ "metadata": {
                     "labels": { CLUSTER_UID: observed.names.uid },
-                    "ownerReferences": [desired.wal_owner(member, data_uid)],
+                    "ownerReferences": [desired.wal_owner(member, data_pvc_uid)],
                 } });
                 ("adopt the WAL PVC", with_preconditions(volume, change))
             }
@@ -128,6 +134,7 @@ impl<E: Etcd> Executor<'_, E> {
             .await
     }
 
+    /// Sends a merge patch for a member's data PVC.
     pub(crate) async fn patch_pvc(
         &self,
         action: &str,
@@ -140,6 +147,7 @@ impl<E: Etcd> Executor<'_, E> {
             .await
     }
 
+    /// Merges annotations into a member's data PVC, provided that it still has the observed version.
     pub(super) async fn annotate_pvc(
         &self,
         action: &str,
@@ -160,10 +168,10 @@ impl<E: Etcd> Executor<'_, E> {
 }
 
 /// The patch that expands a PVC.
-fn expansion_patch(size: &Quantity, now: Timestamp, volume: &ObjectVersion) -> Value {
+fn expansion_patch(size: &Quantity, now: Timestamp, preconditions: &ObjectVersion) -> Value {
     let change = json!({
-        "metadata": { "annotations": { SIZE: size, EXPANDED_AT: now.to_string() } },
+        "metadata": { "annotations": { SIZE_ANNOTATION: size, EXPANDED_AT: now.to_string() } },
         "spec": { "resources": { "requests": { "storage": size } } },
     });
-    with_preconditions(volume, change)
+    with_preconditions(preconditions, change)
 }

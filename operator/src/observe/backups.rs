@@ -1,4 +1,4 @@
-//! Observes a cluster's backups. A cluster without backups costs no request here.
+//! Observes a cluster's backups. For a cluster without backups, nothing is read from the API server.
 
 use std::{fmt::Debug, time::Duration};
 
@@ -14,8 +14,8 @@ use planner::{
     desired::{Desired, hash},
     metadata::{ObjectVersion, annotation, is_labelled},
     names::{
-        ARCHIVER_COMPONENT, BACKUP_OF, COMPONENT, DESIRED_HASH, Names, RESTORE, TASK_COMPONENT,
-        TEMPLATE_HASH,
+        ARCHIVER_COMPONENT, BACKUP_OF_LABEL, COMPONENT, DESIRED_HASH_ANNOTATION, Names, RESTORE,
+        TASK_COMPONENT, TEMPLATE_HASH,
     },
     observed::{
         Observed,
@@ -32,30 +32,28 @@ use crate::{Error, etcd::Etcd};
 use super::{list, read, with_timeout};
 
 /// Timeout of the request for the archiver's report.
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Records a PVC that a restore fills. Returns whether to hide it: the other rules do not see it until its member is
-/// due to start.
-pub(crate) fn record_staged(
+/// If a backup is being restored into this PVC, records it in `observed.backups.staged`. Returns whether to hide the
+/// PVC from the planner's other rules, which must not see it until its member is due to start.
+pub(crate) fn record_restore_and_should_hide(
     observed: &mut Observed,
-    claim: &PersistentVolumeClaim,
+    pvc: &PersistentVolumeClaim,
     volume: &Volume,
 ) -> bool {
-    let progress: Option<Progress> = annotation(&claim.metadata, RESTORE)
-        .filter(|_| is_labelled(&claim.metadata, &observed.names))
+    let progress: Option<Progress> = annotation(&pvc.metadata, RESTORE)
+        .filter(|_| is_labelled(&pvc.metadata, &observed.names))
         .and_then(|json| serde_json::from_str(&json).ok());
-    let Some((member, progress)) = observed
-        .names
-        .member_number(&claim.name_any())
-        .zip(progress)
-    else {
+    let member = observed.names.member_number(&pvc.name_any());
+    let (Some(member), Some(progress)) = (member, progress) else {
         return false;
     };
     let is_hidden = !matches!(
         progress.phase,
         RestorePhase::Starting | RestorePhase::CuttingOver
     );
-    // The PVC of a failed restore may stay terminating for a long time on a failed node.
+    // Keep the highest member number, which belongs to the newest restore. The PVC of an earlier, failed restore may
+    // still exist, because it stays terminating for a long time on a failed node.
     if observed
         .backups
         .staged
@@ -99,18 +97,20 @@ pub(crate) async fn read_backups(
         .is_some_and(|staged| !staged.progress.is_bootstrap);
     let had_backups = observed.status.backup.is_some()
         || pods_of(pods, names, ARCHIVER_COMPONENT).next().is_some();
+    // Skip the API calls below for a cluster that does not use backups and has nothing left of them.
     if desired.spec.backup.is_none() && !had_backups && !is_restoring {
         return Ok(());
     }
 
     let listed = tokio::try_join!(
         list::<Deployment>(client, names, "Deployments"),
-        list_requests(client, names),
-        list_requests(client, names)
+        // The EtcdBackups, and then the EtcdRestores.
+        list_backups_or_restores(client, names),
+        list_backups_or_restores(client, names)
     );
     let deployments;
     (deployments, backups.requests, backups.restores) = match listed {
-        // Members are still repaired when a CRD or a permission for backups is missing.
+        // A missing permission (403) or CRD (404) for backups is only reported, so that members are still repaired.
         Err(error) if matches!(error.status_code(), Some(403 | 404)) => {
             backups.unreadable = Some(error.to_string());
             return Ok(());
@@ -119,31 +119,33 @@ pub(crate) async fn read_backups(
     };
 
     let mut desired_archiver = Deployment::default();
-    let mut archive = None;
+    let mut archive_pvc = None;
     if let Some(backup) = &desired.spec.backup {
-        (backups.secrets, backups.missing_secret) = read_secrets(client, names, backup).await?;
+        (backups.secrets, backups.missing_secret) =
+            hash_and_check_secrets(client, names, backup).await?;
         desired_archiver =
             desired.archiver_deployment(backup, &backups.secrets, desired.spec.hibernated)?;
+        // If the spec gives a size, the operator creates the archive's PVC, and so must observe it.
         if backup
             .volume
             .as_ref()
             .is_some_and(|volume| volume.size.is_some())
         {
             let api: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &names.namespace);
-            let claim = read(
+            let pvc = read(
                 "read the PVC of the archive",
                 api.get_opt(&names.archiver()),
             )
             .await?
-            .filter(|claim| claim.labels().get(BACKUP_OF) == Some(&names.cluster));
-            backups.volume = claim.as_ref().map(|claim| parse_pvc(claim, &names.uid));
-            archive = claim;
+            .filter(|pvc| pvc.labels().get(BACKUP_OF_LABEL) == Some(&names.cluster));
+            backups.volume = pvc.as_ref().map(|pvc| parse_pvc(pvc, &names.uid));
+            archive_pvc = pvc;
         }
     }
 
     record_archiver(names, &deployments, pods, desired_archiver, backups);
-    if let Some(archive) = archive {
-        observed.check_common_metadata(Kind::PersistentVolumeClaim, &archive.metadata);
+    if let Some(archive_pvc) = archive_pvc {
+        observed.check_common_metadata(Kind::PersistentVolumeClaim, &archive_pvc.metadata);
     }
     Ok(())
 }
@@ -156,10 +158,10 @@ fn record_archiver(
     desired_archiver: Deployment,
     backups: &mut Backups,
 ) {
-    // Not compared field by field, because admission webhooks rewrite images and add sidecars.
+    // Deployments are compared by hash, not by field, because admission webhooks rewrite images and add sidecars.
     let hash_and_replicas = |deployment: &Deployment| {
         (
-            annotation(&deployment.metadata, DESIRED_HASH),
+            annotation(&deployment.metadata, DESIRED_HASH_ANNOTATION),
             deployment.spec.as_ref().and_then(|spec| spec.replicas),
         )
     };
@@ -167,19 +169,20 @@ fn record_archiver(
         deployment.name_any() == names.archiver() && is_labelled(&deployment.metadata, names)
     });
     backups.archiver = deployment.map(|deployment| {
-        (
-            ObjectVersion::of(&deployment.metadata),
-            hash_and_replicas(deployment) == hash_and_replicas(&desired_archiver),
-        )
+        let is_up_to_date = hash_and_replicas(deployment) == hash_and_replicas(&desired_archiver);
+        (ObjectVersion::of(&deployment.metadata), is_up_to_date)
     });
 
-    let template = desired_archiver
+    // Among the pods with the desired template, prefer a ready one, and then the newest.
+    let desired_template_hash = desired_archiver
         .spec
         .and_then(|spec| annotation(&spec.template.metadata?, TEMPLATE_HASH));
-    let current = pods_of(pods, names, ARCHIVER_COMPONENT)
+    let current_pods = pods_of(pods, names, ARCHIVER_COMPONENT)
         .map(parse_pod)
-        .filter(|pod| !pod.deleting && Some(&pod.template.full_hash) == template.as_ref());
-    backups.archiver_pod = current.max_by_key(|pod| (pod.ready, pod.created));
+        .filter(|pod| {
+            !pod.deleting && Some(&pod.template.full_hash) == desired_template_hash.as_ref()
+        });
+    backups.archiver_pod = current_pods.max_by_key(|pod| (pod.ready, pod.created));
 }
 
 /// The cluster's pods of one component.
@@ -198,7 +201,7 @@ fn pods_of<'a>(
 }
 
 /// Lists the EtcdBackups or EtcdRestores of a cluster, oldest first.
-async fn list_requests<K>(client: &Client, names: &Names) -> Result<Vec<K>, Error>
+async fn list_backups_or_restores<K>(client: &Client, names: &Names) -> Result<Vec<K>, Error>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
         + Clone
@@ -215,16 +218,17 @@ where
 }
 
 /// Returns a hash of the Secrets that the spec names, and a message if a Secret or an entry is missing.
-async fn read_secrets(
+async fn hash_and_check_secrets(
     client: &Client,
     names: &Names,
     backup: &Backup,
 ) -> Result<(String, Option<String>), Error> {
     let api: Api<Secret> = Api::namespaced(client.clone(), &names.namespace);
     let bucket = backup.s3.clone().unwrap_or_default();
-    // The UID salts the hash, which is public.
+    // The hash is public, so the cluster's UID is added as a salt.
     let mut contents = vec![json!(names.uid)];
-    let mut missing = None;
+    let mut missing_message = None;
+    // (reference to a Secret, the keys that its data must have)
     let mut references = vec![
         (backup.encryption_key_secret_ref.as_ref(), &["key"][..]),
         (
@@ -237,19 +241,19 @@ async fn read_secrets(
         references.push((Some(former), &["key"]));
     }
 
-    for (secret, keys) in references {
+    for (secret, required_keys) in references {
         let Some(secret) = secret else { continue };
         let found = read("read a Secret of spec.backup", api.get_opt(&secret.name)).await?;
         let data = found.and_then(|found| found.data).unwrap_or_default();
-        if let Some(key) = keys.iter().find(|key| !data.contains_key(**key)) {
-            missing = Some(format!(
+        if let Some(key) = required_keys.iter().find(|key| !data.contains_key(**key)) {
+            missing_message = Some(format!(
                 "create the Secret {} with the entry {key}: spec.backup names it",
                 secret.name
             ));
         }
         contents.push(json!(data));
     }
-    Ok((hash(&json!(contents)), missing))
+    Ok((hash(&json!(contents)), missing_message))
 }
 
 /// Fetches the archiver's report, if its pod is ready and responds.
@@ -262,7 +266,7 @@ pub(crate) async fn fetch_archiver_report<E: Etcd>(
         .archiver_pod
         .as_ref()
         .filter(|pod| pod.ready)?;
-    with_timeout(etcd.backup_report(pod.ip.as_ref()?, CALL_TIMEOUT))
+    with_timeout(etcd.backup_report(pod.ip.as_ref()?, REPORT_TIMEOUT))
         .await
         .ok()
 }

@@ -25,8 +25,8 @@ const PAIR_FILES: &[&str] = &["tls.crt", "tls.key"];
 /// The file of a CA bundle.
 const BUNDLE_FILES: &[&str] = &["ca.crt"];
 
-/// Checks that members with these CAs accept a pair as the operator's client certificate. Otherwise the operator cannot
-/// manage them.
+/// Checks that members that trust the CAs in `trusted` would accept `pair` as the operator's client certificate.
+/// Otherwise the operator could not manage them.
 fn check_operator_certificate(pair: &Pair, trusted: &str) -> Result<(), String> {
     tls::check_client(trusted, &pair.certificates, &pair.key.0)
         .map_err(|error| describe_error(&error))
@@ -40,34 +40,34 @@ fn describe_error(error: &tls::Error) -> String {
     }
 }
 
-/// Checks for which of these members an external certificate is valid, and on the client side whether it is valid for
-/// the Service.
-fn validate(
+/// Checks an external certificate against the members' host names, and against the Service's if one is given. Records
+/// the result in `external.uncovered_members` and `external.problem`.
+fn validate_external(
     external: &mut ExternalCertificates,
-    members: &BTreeMap<i64, String>,
-    service: Option<String>,
+    member_hosts: &BTreeMap<i64, String>,
+    service_host: Option<String>,
 ) {
     if external.problem.is_some() {
         return;
     }
 
     if let Some(certificate) = external.certificate() {
-        external.uncovered_members = members
+        external.uncovered_members = member_hosts
             .iter()
             .filter(|(_, host)| !certificate.is_for(host))
             .map(|(number, _)| *number)
             .collect();
         let covers_no_member =
-            !members.is_empty() && external.uncovered_members.len() == members.len();
+            !member_hosts.is_empty() && external.uncovered_members.len() == member_hosts.len();
         if covers_no_member
-            || service
+            || service_host
                 .as_ref()
                 .is_some_and(|host| !certificate.is_for(host))
         {
             // Report all missing names at once, so that a user need not add them one by one.
-            let missing: Vec<&str> = members
+            let missing: Vec<&str> = member_hosts
                 .values()
-                .chain(&service)
+                .chain(&service_host)
                 .filter(|host| !certificate.is_for(host))
                 .map(String::as_str)
                 .collect();
@@ -81,12 +81,13 @@ fn validate(
         }
     }
 
+    // Verify the chain and the key for each host that the certificate names, then the operator's client certificate.
     let Pair { certificates, key } = &external.presented;
-    let first_error = members
+    let first_error = member_hosts
         .iter()
         .filter(|(number, _)| !external.uncovered_members.contains(number))
         .map(|(_, host)| host)
-        .chain(&service)
+        .chain(&service_host)
         .find_map(|host| tls::check(&external.trusted, certificates, &key.0, host).err());
     if let Some(error) = first_error {
         let problem = describe_error(&error);
@@ -109,12 +110,13 @@ pub(crate) async fn read_external_certificates(
         return Ok(());
     }
 
-    let mut numbers: Vec<i64> = observed.members.keys().copied().collect();
+    let mut member_numbers: Vec<i64> = observed.members.keys().copied().collect();
     let replicas = usize::try_from(observed.spec.replicas).unwrap_or_default();
-    // Two members join at once.
-    let next = observed.status.next_member..observed.status.next_member.saturating_add(2);
-    numbers.extend(next.take(replicas.saturating_sub(numbers.len())));
-    let hosts: BTreeMap<i64, String> = numbers
+    // Also check the members that a scale-out adds next. At most two of them join at a time.
+    let next_numbers = observed.status.next_member..observed.status.next_member.saturating_add(2);
+    let missing_count = replicas.saturating_sub(member_numbers.len());
+    member_numbers.extend(next_numbers.take(missing_count));
+    let hosts: BTreeMap<i64, String> = member_numbers
         .iter()
         .map(|number| (*number, observed.names.host(*number)))
         .collect();
@@ -124,31 +126,36 @@ pub(crate) async fn read_external_certificates(
         if let Some(mut external) =
             read_external(client, &observed.names, &observed.spec.tls, side).await?
         {
-            validate(
+            validate_external(
                 &mut external,
                 &hosts,
                 (side == Side::Client).then(|| service.clone()),
             );
-            let clients = observed
+            // Members must not present the certificate before clients have had time to load the CA bundle for it.
+            let client_secret = observed
                 .pki
                 .client_secret
                 .as_ref()
                 .filter(|_| side == Side::Client);
-            external.awaits_client_reload = clients
-                .is_some_and(|clients| !clients.has_been_loaded(&external.trusted, observed.now));
+            external.awaits_client_reload = client_secret.is_some_and(|client_secret| {
+                !client_secret.has_been_loaded(&external.trusted, observed.now)
+            });
             observed.pki.external.insert(side, external);
         }
     }
 
-    if let (Some(saved), Some(trust)) =
+    // Discard the saved copy of the operator's client certificate if the members no longer trust it.
+    if let (Some(saved), Some(ca_bundles)) =
         (&mut observed.pki.operator_client, &observed.pki.ca_bundles)
     {
         let pair = saved.pair.take();
-        saved.pair = pair.filter(|pair| check_operator_certificate(pair, &trust.client).is_ok());
+        saved.pair =
+            pair.filter(|pair| check_operator_certificate(pair, &ca_bundles.client).is_ok());
     }
     Ok(())
 }
 
+/// Reads the Secrets that `spec.tls` names for one side. Returns `None` if that side has no external certificates.
 async fn read_external(
     client: &Client,
     names: &Names,
@@ -163,6 +170,7 @@ async fn read_external(
             &secrets.trusted_ca,
             &secrets.operator_client,
         ],
+        // On the peer side, one Secret fills all three roles, because a peer certificate is also a client certificate.
         (Side::Peer, _, Some(secret)) => [&secret.name, &secret.name, &secret.name],
         _ => return Ok(None),
     };
@@ -187,6 +195,7 @@ async fn read_external(
         files.push(data);
     }
 
+    // `files` has the data of the three Secrets, in the order of the loop above.
     Ok(Some(ExternalCertificates {
         secret: presented.clone(),
         presented: parse_pair(&files[0]),
@@ -200,15 +209,16 @@ async fn read_external(
 
 /// Fetches the certificates that members use. A member is not queried if its pod's annotation already confirms the
 /// expected ones.
-pub async fn fetch_presented<E: Etcd>(
+pub async fn fetch_presented_certificates<E: Etcd>(
     etcd: &E,
     observed: &Observed,
 ) -> Vec<(i64, Option<PresentedCertificates>)> {
     let requests = observed
         .callable_members()
-        .filter_map(|(number, address, limit)| {
+        .filter_map(|(number, address, timeout)| {
             let pod = observed.pki.pods.get(&number)?;
             let template = &observed.members.get(&number)?.pod.as_ref()?.template;
+            // Skip the member unless both the cluster and its running pod use certificates.
             let tls_modes = [
                 observed.names.tls_mode(),
                 template.effective_tls_mode(&observed.names),
@@ -217,11 +227,12 @@ pub async fn fetch_presented<E: Etcd>(
                 return None;
             }
             let expected = observed.pki.expected_certificates(number);
+            // The pod's annotation records the certificates that it has loaded. If they match, no query is needed.
             let confirmed = expected.filter(|expected| pod.confirmed == Some(expected.to_string()));
             Some(async move {
                 let presented = match confirmed {
                     Some(confirmed) => Some(confirmed),
-                    None => with_timeout(etcd.fetch_certificates(address, limit))
+                    None => with_timeout(etcd.fetch_certificates(address, timeout))
                         .await
                         .ok(),
                 };
@@ -232,17 +243,17 @@ pub async fn fetch_presented<E: Etcd>(
 }
 
 /// Fetches the connected clients of each member, while a client CA is being replaced.
-pub async fn fetch_connected<E: Etcd>(
+pub async fn fetch_connected_clients<E: Etcd>(
     etcd: &E,
     observed: &Observed,
 ) -> BTreeMap<i64, Option<Vec<contract::clients::Client>>> {
-    if observed.pki.outgoing_client_cas().is_empty() {
+    if observed.pki.retiring_client_cas().is_empty() {
         return BTreeMap::new();
     }
     let requests = observed
         .callable_members()
-        .map(|(number, address, limit)| async move {
-            let clients = with_timeout(etcd.fetch_clients(address, limit)).await;
+        .map(|(number, address, timeout)| async move {
+            let clients = with_timeout(etcd.fetch_clients(address, timeout)).await;
             (number, clients.ok())
         });
     join_all(requests).await.into_iter().collect()

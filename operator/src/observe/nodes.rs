@@ -11,13 +11,15 @@ use super::read;
 /// Label of a node with its zone.
 const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// Reads the relevant nodes. The leader's node may be about to be drained. Whether a member that is not ready can
-/// return depends on its node. All members' nodes are read when a leadership transferee or a scale-in candidate must be
-/// chosen.
+/// Reads only the nodes that the planner needs:
+/// - the leader's node, which may be about to be drained;
+/// - the node of each member that is not ready, which decides whether the member can return;
+/// - all members' nodes, when a leadership transferee or a scale-in candidate must be chosen.
 pub(super) async fn read_relevant_nodes(
     client: &Client,
     observed: &mut Observed,
 ) -> Result<(), Error> {
+    // An operator that is limited to namespaces has no permission to read nodes.
     if !observed.settings.watches_all_namespaces {
         return Ok(());
     }
@@ -26,13 +28,14 @@ pub(super) async fn read_relevant_nodes(
     for (number, observed_member) in &observed.members {
         let name = observed.names.member(*number);
         let pod = observed_member.pod.as_ref();
-        let reported = observed
+        let member_status = observed
             .status
             .members
             .iter()
             .find(|member| member.name == name);
+        // For a member without a scheduled pod, use the last node that the status recorded.
         let current_node = pod.and_then(|pod| pod.node.clone());
-        let Some(node) = current_node.or_else(|| reported?.node.clone()) else {
+        let Some(node) = current_node.or_else(|| member_status?.node.clone()) else {
             continue;
         };
         let ready = pod.is_some_and(|pod| pod.ready && !pod.deleting);
@@ -43,17 +46,20 @@ pub(super) async fn read_relevant_nodes(
     }
 
     read_nodes(client, needed_nodes, observed).await?;
-    let sets = observed
+    let members_with_stateful_set = observed
         .members
         .values()
-        .filter(|member| member.set.is_some());
-    let has_too_many = sets.count() > usize::try_from(observed.spec.replicas).unwrap_or_default();
-    if has_too_many || observed.nodes.values().any(|node| node.cordoned) {
+        .filter(|member| member.stateful_set.is_some());
+    let is_scaling_in = members_with_stateful_set.count()
+        > usize::try_from(observed.spec.replicas).unwrap_or_default();
+    // A cordon may require a leadership transfer, and the choice of the transferee depends on all members' nodes.
+    if is_scaling_in || observed.nodes.values().any(|node| node.cordoned) {
         read_nodes(client, all_nodes, observed).await?;
     }
     Ok(())
 }
 
+/// Reads the nodes with these names into `observed.nodes`, except those that are already there.
 async fn read_nodes(
     client: &Client,
     names: Vec<String>,

@@ -1,5 +1,5 @@
-//! Lists the objects with a cluster's label, and sorts them into [`Observed`]. Objects that have one of the cluster's
-//! names but do not belong to it are recorded as foreign.
+//! Lists the objects with a cluster's label, and records them in [`Observed`]. An object that has a name the cluster
+//! needs but does not belong to it is recorded in `Observed::foreign`.
 
 use crds::status::TlsStatus;
 use k8s_openapi::{
@@ -27,16 +27,16 @@ use planner::{
 
 use crate::Error;
 
-use super::{backups::record_staged, list};
+use super::{backups::record_restore_and_should_hide, list};
 
-/// Reads the objects with the cluster's label. Returns the pods that are not members.
+/// Records the objects with the cluster's label. Returns the pods that are not members, such as those for backups.
 pub(super) async fn read_objects(
     client: &Client,
     desired: &Desired<'_>,
     observed: &mut Observed,
 ) -> Result<Vec<Pod>, Error> {
     let names = desired.names;
-    let (sets, secrets, volumes, config_maps, pods, services, budgets, policies) = tokio::try_join!(
+    let (stateful_sets, secrets, volumes, config_maps, pods, services, budgets, policies) = tokio::try_join!(
         list::<StatefulSet>(client, names, "StatefulSets"),
         list_secrets(client, names, observed.status.tls.as_ref()),
         list::<PersistentVolumeClaim>(client, names, "PVCs"),
@@ -46,11 +46,11 @@ pub(super) async fn read_objects(
         list::<PodDisruptionBudget>(client, names, "PodDisruptionBudgets"),
         list::<NetworkPolicy>(client, names, "NetworkPolicies"),
     )?;
-    let (member_pods, other_pods) = pods
+    let (member_pods, non_member_pods) = pods
         .into_iter()
         .partition(|pod| member_of_pod(pod, names).is_some());
     let objects = Objects {
-        sets,
+        stateful_sets,
         secrets,
         volumes,
         config_maps,
@@ -73,12 +73,12 @@ pub(super) async fn read_objects(
         record_policy(policy, desired, observed)?;
     }
     observed.foreign.sort();
-    Ok(other_pods)
+    Ok(non_member_pods)
 }
 
 /// The objects with the cluster's name in their label. Some may be of an earlier cluster with that name.
 struct Objects {
-    sets: Vec<StatefulSet>,
+    stateful_sets: Vec<StatefulSet>,
     secrets: Vec<Secret>,
     volumes: Vec<PersistentVolumeClaim>,
     config_maps: Vec<ConfigMap>,
@@ -89,24 +89,24 @@ struct Objects {
 }
 
 impl Objects {
-    /// Finds the first object whose common labels or annotations differ from the spec.
+    /// Records in `observed.relabel` the first object whose common labels or annotations differ from the spec.
     fn check_common_metadata(&self, names: &Names, observed: &mut Observed) {
-        let all = of_kind(Kind::StatefulSet, &self.sets)
-            .chain(of_kind(Kind::Secret, &self.secrets))
-            .chain(of_kind(Kind::PersistentVolumeClaim, &self.volumes))
-            .chain(of_kind(Kind::ConfigMap, &self.config_maps))
-            .chain(of_kind(Kind::Service, &self.services))
-            .chain(of_kind(Kind::PodDisruptionBudget, &self.budgets))
-            .chain(of_kind(Kind::NetworkPolicy, &self.policies));
+        let all_objects = tag_with_kind(Kind::StatefulSet, &self.stateful_sets)
+            .chain(tag_with_kind(Kind::Secret, &self.secrets))
+            .chain(tag_with_kind(Kind::PersistentVolumeClaim, &self.volumes))
+            .chain(tag_with_kind(Kind::ConfigMap, &self.config_maps))
+            .chain(tag_with_kind(Kind::Service, &self.services))
+            .chain(tag_with_kind(Kind::PodDisruptionBudget, &self.budgets))
+            .chain(tag_with_kind(Kind::NetworkPolicy, &self.policies));
         let is_managed_name = |name: &str| {
             names.is_reserved(name)
-                || names.number_of_wal_volume(name).is_some()
+                || names.member_number_from_wal_pvc(name).is_some()
                 || name == names.archiver()
                 || name == names.archiver_secret()
                 || name == names.access_config_map()
         };
-        for (kind, metadata) in all {
-            // A user's copy of one of these objects has the same labels.
+        for (kind, metadata) in all_objects {
+            // Check the name too, because a user's copy of one of these objects has the same labels.
             if is_affected(&observed.spec, metadata)
                 && is_labelled(metadata, names)
                 && metadata.name.as_deref().is_some_and(is_managed_name)
@@ -116,37 +116,39 @@ impl Objects {
         }
     }
 
-    /// Determines the resource requests, the identity and the TLS mode. The objects decide if the status was lost.
+    /// Determines the resource requests, the cluster's identity and the TLS mode. If the status was lost, they are
+    /// inferred from the existing objects.
     fn infer_settings(&self, names: &Names, observed: &mut Observed) {
-        let sets = with_cluster_uid(&self.sets, names);
-        let volumes = with_cluster_uid(&self.volumes, names);
-        observed.status.requests = resource_requests(&observed.status, &sets);
+        let stateful_sets = filter_by_cluster_uid(&self.stateful_sets, names);
+        let volumes = filter_by_cluster_uid(&self.volumes, names);
+        observed.status.requests = resource_requests(&observed.status, &stateful_sets);
 
         let identity = volumes
             .iter()
-            .find_map(|volume| annotation(&volume.metadata, names::IDENTITY));
+            .find_map(|volume| annotation(&volume.metadata, names::IDENTITY_ANNOTATION));
         if let Some(identity) = identity {
             observed.names.identity = identity;
         }
 
-        let template_modes = sets
+        let template_modes = stateful_sets
             .iter()
             .filter_map(|set| Some(&set.spec.as_ref()?.template))
             .map(|pod| pod_tls_mode(pod.metadata.as_ref(), pod.spec.as_ref()));
-        let pod_modes = with_cluster_uid(&self.member_pods, names)
+        let pod_modes = filter_by_cluster_uid(&self.member_pods, names)
             .into_iter()
             .map(|pod| pod_tls_mode(Some(&pod.metadata), pod.spec.as_ref()));
         let mut tls_modes: Vec<TlsMode> = template_modes.chain(pod_modes).collect();
         if tls_modes.is_empty() {
-            // An adopted cluster has only its PVCs.
+            // A cluster that adopts the PVCs of a deleted one has no StatefulSets or pods yet, so the PVCs decide.
             tls_modes.extend(
                 volumes
                     .iter()
                     .filter_map(|volume| TlsMode::read(volume.annotations())),
             );
         }
-        let has_secrets = !with_cluster_uid(&self.secrets, names).is_empty();
-        let is_new = volumes.is_empty() && with_cluster_uid(&self.config_maps, names).is_empty();
+        let has_secrets = !filter_by_cluster_uid(&self.secrets, names).is_empty();
+        let is_new =
+            volumes.is_empty() && filter_by_cluster_uid(&self.config_maps, names).is_empty();
         observed.infer_tls_mode(&tls_modes, has_secrets, is_new);
     }
 
@@ -157,24 +159,24 @@ impl Objects {
                 observed.pki.record_secret(names, secret);
             }
         }
-        for set in &self.sets {
+        for set in &self.stateful_sets {
             if let Some(member) = observed.member_if_owned("StatefulSet", &set.metadata) {
-                member.set = Some(parse_stateful_set(set));
+                member.stateful_set = Some(parse_stateful_set(set));
             }
         }
 
         for pvc in &self.volumes {
-            // A PVC that outlives the cluster has no owner reference, so its label identifies its cluster.
             let mut volume = parse_pvc(pvc, &names.uid);
             volume.wal = find_wal_pvc(pvc, &self.volumes, names);
-            if record_staged(observed, pvc, &volume) {
+            let is_hidden_by_restore = record_restore_and_should_hide(observed, pvc, &volume);
+            if is_hidden_by_restore {
                 continue;
             }
+            // A PVC that outlives the cluster has no owner reference, so its label identifies its cluster.
             if volume.retired_by.is_some() && is_labelled(&pvc.metadata, names) {
-                let number = names.member_number(&pvc.name_any());
-                observed
-                    .retired
-                    .extend(number.map(|number| (number, volume)));
+                if let Some(number) = names.member_number(&pvc.name_any()) {
+                    observed.retired.insert(number, volume);
+                }
             } else if let Some(member) =
                 observed.member_if_labelled("PersistentVolumeClaim", &pvc.metadata)
             {
@@ -190,11 +192,11 @@ impl Objects {
             }
         }
 
-        for pod in with_cluster_uid(&self.member_pods, names) {
+        for pod in filter_by_cluster_uid(&self.member_pods, names) {
             if let Some(number) = member_of_pod(pod, names) {
                 let member = observed.members.entry(number).or_default();
                 let mut parsed = parse_pod(pod);
-                if let Some(set) = &member.set {
+                if let Some(set) = &member.stateful_set {
                     parsed.inherit_spec_hash(&set.template);
                 }
                 member.pod = Some(parsed);
@@ -205,25 +207,27 @@ impl Objects {
 }
 
 /// The objects with this cluster's UID in their label, and so not of an earlier cluster with the same name.
-fn with_cluster_uid<'a, K: Resource>(objects: &'a [K], names: &Names) -> Vec<&'a K> {
+fn filter_by_cluster_uid<'a, K: Resource>(objects: &'a [K], names: &Names) -> Vec<&'a K> {
     objects
         .iter()
         .filter(|object| is_labelled(object.meta(), names))
         .collect()
 }
 
+/// The member number of a pod. Each member has its own StatefulSet with one replica, so its pod's name ends in `-0`.
 fn member_of_pod(pod: &Pod, names: &Names) -> Option<i64> {
     names.member_number(pod.name_any().strip_suffix("-0")?)
 }
 
+/// Records a NetworkPolicy, if it is that of the members or that of the archiver.
 fn record_policy(
     policy: &NetworkPolicy,
     desired: &Desired<'_>,
     observed: &mut Observed,
 ) -> Result<(), Error> {
     let names = desired.names;
-    let compare_with = |desired: NetworkPolicy| Policy {
-        is_up_to_date: has_desired_fields(policy, &desired),
+    let compare_with = |desired_policy: NetworkPolicy| Policy {
+        is_up_to_date: has_desired_fields(policy, &desired_policy),
         preconditions: ObjectVersion::of(&policy.metadata),
     };
     if observed.is_owned("NetworkPolicy", &policy.metadata)
@@ -236,6 +240,7 @@ fn record_policy(
     Ok(())
 }
 
+/// Records whether the peer Service or the client Service is up to date.
 fn record_service(
     service: &Service,
     desired: &Desired<'_>,
@@ -253,6 +258,7 @@ fn record_service(
     Ok(())
 }
 
+/// Records the cluster's PodDisruptionBudget. A `minAvailable` that is missing or a percentage counts as 0.
 fn record_budget(
     budget: &PodDisruptionBudget,
     desired: &Desired<'_>,
@@ -263,14 +269,15 @@ fn record_budget(
     {
         return Ok(());
     }
-    let available = budget
+    let configured_minimum = budget
         .spec
         .as_ref()
         .and_then(|spec| spec.min_available.clone());
-    let min_available = match available {
+    let min_available = match configured_minimum {
         Some(IntOrString::Int(number)) => number,
         _ => 0,
     };
+    // `is_up_to_date` covers every field except `minAvailable`, whose right value the planner decides.
     observed.budget = Some(Budget {
         min_available,
         is_up_to_date: has_desired_fields(budget, &desired.disruption_budget(min_available)?),
@@ -279,17 +286,20 @@ fn record_budget(
     Ok(())
 }
 
-fn of_kind<K: Resource>(kind: Kind, objects: &[K]) -> impl Iterator<Item = (Kind, &ObjectMeta)> {
+fn tag_with_kind<K: Resource>(
+    kind: Kind,
+    objects: &[K],
+) -> impl Iterator<Item = (Kind, &ObjectMeta)> {
     objects.iter().map(move |object| (kind, object.meta()))
 }
 
-/// Lists the Secrets of a cluster that uses TLS, or may use it.
+/// Lists the cluster's Secrets, unless the status says that TLS is off and is not being switched on.
 async fn list_secrets(
     client: &Client,
     names: &Names,
-    stored: Option<&TlsStatus>,
+    tls_status: Option<&TlsStatus>,
 ) -> Result<Vec<Secret>, Error> {
-    if stored.is_some_and(|stored| !stored.enabled && stored.change.is_none()) {
+    if tls_status.is_some_and(|tls_status| !tls_status.enabled && tls_status.change.is_none()) {
         Ok(Vec::new())
     } else {
         list(client, names, "Secrets").await

@@ -17,8 +17,8 @@ pub(super) async fn fetch_statuses<E: Etcd>(
 ) -> Vec<(i64, Result<StatusReport, String>)> {
     let requests = observed
         .callable_members()
-        .map(|(number, address, limit)| async move {
-            (number, with_timeout(etcd.status(address, limit)).await)
+        .map(|(number, address, timeout)| async move {
+            (number, with_timeout(etcd.status(address, timeout)).await)
         });
     join_all(requests).await
 }
@@ -27,20 +27,22 @@ pub(super) async fn fetch_statuses<E: Etcd>(
 pub(super) async fn query_cluster<E: Etcd>(
     etcd: &E,
     observed: &mut Observed,
-    answers: Vec<(i64, Result<StatusReport, String>)>,
+    statuses: Vec<(i64, Result<StatusReport, String>)>,
 ) {
-    for (number, response) in answers {
+    for (number, response) in statuses {
         if let Some(member) = observed.members.get_mut(&number) {
             member.response = Some(response);
         }
     }
 
-    let addresses = observed.voter_addresses(None);
+    let excluded_member = None;
+    let addresses = observed.voter_addresses(excluded_member);
     if addresses.is_empty() {
         return;
     }
     observed.member_list = with_timeout(etcd.members(&addresses)).await.ok();
-    if observed.names.secure && observed.spec.tls.enabled == Some(false) {
+    // TLS is about to be switched off. With authentication enabled, the operator would then be unable to log in.
+    if observed.names.uses_tls && observed.spec.tls.enabled == Some(false) {
         observed.is_auth_enabled = with_timeout(etcd.is_auth_enabled(&addresses)).await.ok();
     }
 
@@ -49,13 +51,14 @@ pub(super) async fn query_cluster<E: Etcd>(
     }
     match with_timeout(etcd.alarms(&addresses)).await {
         Ok(alarms) => observed.alarms = alarms,
-        // A corrupt member must not be mistaken for a healthy one.
+        // Without the alarms, a corrupt member would look healthy. Discard the member list, as if there were no quorum.
         Err(_) => observed.member_list = None,
     }
     if observed.needs_hashes() {
         fetch_hashes(etcd, observed).await;
     }
 
+    // The status records a compaction that was planned to free space. Check whether it has taken effect.
     if let Some(reclaimed) = &observed.status.reclaimed {
         let revision = reclaimed.revision;
         observed.compacted = with_timeout(etcd.is_compacted(&addresses, revision))
@@ -66,6 +69,7 @@ pub(super) async fn query_cluster<E: Etcd>(
 
 /// Fetches the hashes of all members' keys. The alarm blocks writes, so the keys do not change meanwhile.
 async fn fetch_hashes<E: Etcd>(etcd: &E, observed: &mut Observed) {
+    // (member number, pod IP)
     let responding: Vec<(i64, String)> = observed
         .members
         .iter()
@@ -77,12 +81,13 @@ async fn fetch_hashes<E: Etcd>(etcd: &E, observed: &mut Observed) {
         .collect();
     let addresses: Vec<String> = responding.iter().map(|(_, ip)| ip.clone()).collect();
     let alarms: Vec<Alarm> = observed.corrupt_alarms().collect();
-    let Ok(Some(by_address)) = with_timeout(etcd.hashes(&addresses, &alarms)).await else {
+    let Ok(Some(hashes_by_address)) = with_timeout(etcd.hashes(&addresses, &alarms)).await else {
+        // Hashing is still running or has failed. The next reconciliation asks again.
         observed.is_hashing = true;
         return;
     };
     observed.hashes = responding
         .into_iter()
-        .filter_map(|(number, ip)| Some((number, *by_address.get(&ip)?)))
+        .filter_map(|(number, ip)| Some((number, *hashes_by_address.get(&ip)?)))
         .collect();
 }

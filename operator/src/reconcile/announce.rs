@@ -15,15 +15,17 @@ use crate::etcd::Etcd;
 use super::{Context, object_reference};
 
 impl<E: Etcd> Context<E> {
+    /// Publishes an event for each notable change from `observed.status` to the new `status`.
     pub(super) async fn announce_status(&self, observed: &Observed, status: &EtcdClusterStatus) {
-        let before = observed.status.condition(condition::STALLED);
-        if let Some(stalled) = status
-            .condition(condition::STALLED)
-            .filter(|now| now.status == "True")
-            && before
-                .is_none_or(|before| before.status != "True" || before.reason != stalled.reason)
+        // The cluster has become stalled, or is stalled for another reason.
+        let previous = observed.status.condition(condition::STALLED);
+        if let Some(stalled) = status.condition(condition::STALLED)
+            && stalled.status == "True"
+            && previous.is_none_or(|previous| {
+                previous.status != "True" || previous.reason != stalled.reason
+            })
         {
-            self.event(
+            self.publish_event(
                 observed,
                 EventType::Warning,
                 &stalled.reason,
@@ -33,22 +35,27 @@ impl<E: Etcd> Context<E> {
             .await;
         }
 
+        let previous_operation_id = observed
+            .status
+            .operation
+            .as_ref()
+            .map(|operation| &operation.id);
         if let Some(operation) = &status.operation
             && operation.r#type == OperationType::Replace
-            && observed.status.operation.as_ref().map(|before| &before.id) != Some(&operation.id)
+            && previous_operation_id != Some(&operation.id)
         {
             let member = observed.names.member(operation.member);
             let cause = observed
                 .status
                 .members
                 .iter()
-                .find(|before| before.name == member)
-                .and_then(|before| before.message.as_ref())
+                .find(|member_status| member_status.name == member)
+                .and_then(|member_status| member_status.message.as_ref())
                 .map(|cause| format!(": {cause}"))
                 .unwrap_or_default();
             let note = format!("member {member} is replaced{cause}");
             let reason = "ReplacingMember";
-            self.event(observed, EventType::Warning, reason, "Repair", &note)
+            self.publish_event(observed, EventType::Warning, reason, "Repair", &note)
                 .await;
         }
 
@@ -62,21 +69,21 @@ impl<E: Etcd> Context<E> {
             let note =
                 format!("member {member} was not promoted to a voter in time and is discarded");
             let reason = "LearnerAbandoned";
-            self.event(observed, EventType::Warning, reason, "Grow", &note)
+            self.publish_event(observed, EventType::Warning, reason, "Grow", &note)
                 .await;
         }
 
         if let Some(operation) = &status.operation
             && operation.r#type == OperationType::Recover
-            && observed.status.operation.as_ref().map(|before| &before.id) != Some(&operation.id)
+            && previous_operation_id != Some(&operation.id)
         {
             let note = recovery_message(status).unwrap_or_default();
             let reason = "RecoveringQuorum";
-            self.event(observed, EventType::Warning, reason, "Recover", &note)
+            self.publish_event(observed, EventType::Warning, reason, "Recover", &note)
                 .await;
         }
 
-        self.announce_memory(observed, status).await;
+        self.announce_out_of_memory(observed, status).await;
         self.announce_defragmentation(observed, status).await;
         self.announce_tls(observed, status).await;
         self.announce_backups(observed, status).await;
@@ -85,7 +92,7 @@ impl<E: Etcd> Context<E> {
             && let Some(id) = &status.cluster_id
         {
             let note = format!("the cluster has the ID {id}");
-            self.event(
+            self.publish_event(
                 observed,
                 EventType::Normal,
                 "ClusterFounded",
@@ -95,6 +102,11 @@ impl<E: Etcd> Context<E> {
             .await;
         }
 
+        self.announce_readiness(observed, status).await;
+    }
+
+    /// Publishes an event when the condition `Ready` becomes true, or ceases to be true.
+    async fn announce_readiness(&self, observed: &Observed, status: &EtcdClusterStatus) {
         let was_ready = observed
             .status
             .condition(condition::READY)
@@ -102,7 +114,7 @@ impl<E: Etcd> Context<E> {
         if let Some(ready) = status.condition(condition::READY) {
             let is_ready = ready.status == "True";
             if is_ready && !was_ready {
-                self.event(
+                self.publish_event(
                     observed,
                     EventType::Normal,
                     "Ready",
@@ -111,32 +123,33 @@ impl<E: Etcd> Context<E> {
                 )
                 .await;
             } else if was_ready && !is_ready {
-                // This condition names the member and its problem.
-                let members = status
+                // Prefer the message of `AllMembersReady`, because it names the member and its problem.
+                let members_condition = status
                     .condition(condition::ALL_MEMBERS_READY)
-                    .filter(|members| members.status == "False");
-                let note = &members.unwrap_or(ready).message;
-                self.event(observed, EventType::Warning, "NotReady", "Observe", note)
+                    .filter(|all_ready| all_ready.status == "False");
+                let note = &members_condition.unwrap_or(ready).message;
+                self.publish_event(observed, EventType::Warning, "NotReady", "Observe", note)
                     .await;
             }
         }
     }
 
-    /// Publishes an event for a server that ran out of memory. It may be ready again before a user reads the status.
-    async fn announce_memory(&self, observed: &Observed, status: &EtcdClusterStatus) {
-        let before = &observed.status.members;
+    /// Publishes an event for a server that ran out of memory, because the status shows that only until it is ready.
+    async fn announce_out_of_memory(&self, observed: &Observed, status: &EtcdClusterStatus) {
+        let previous_members = &observed.status.members;
         for member in &status.members {
             let Some(message) = &member.message else {
                 continue;
             };
-            let previous = before
+            let previous_message = previous_members
                 .iter()
                 .find(|previous| previous.name == member.name)
                 .and_then(|previous| previous.message.as_ref());
-            let is_known = previous.is_some_and(|previous| previous.contains(OUT_OF_MEMORY));
-            if message.contains(OUT_OF_MEMORY) && !is_known {
+            let was_reported =
+                previous_message.is_some_and(|previous| previous.contains(OUT_OF_MEMORY));
+            if message.contains(OUT_OF_MEMORY) && !was_reported {
                 let note = format!("member {}: {message}", member.name);
-                self.event(
+                self.publish_event(
                     observed,
                     EventType::Warning,
                     "OutOfMemory",
@@ -148,12 +161,17 @@ impl<E: Etcd> Context<E> {
         }
     }
 
+    /// Publishes an event when the history of defragmentations has a new entry.
     async fn announce_defragmentation(&self, observed: &Observed, status: &EtcdClusterStatus) {
-        let last = |status: &EtcdClusterStatus| status.defrag.as_ref()?.history.first().cloned();
-        let Some(run) = last(status).filter(|run| last(&observed.status).as_ref() != Some(run))
-        else {
+        let latest_run =
+            |status: &EtcdClusterStatus| status.defrag.as_ref()?.history.first().cloned();
+        let Some(run) = latest_run(status) else {
             return;
         };
+        if latest_run(&observed.status).as_ref() == Some(&run) {
+            return;
+        }
+        // A run has a message only if it did not complete.
         let (kind, reason, note) = match &run.message {
             Some(message) => (
                 EventType::Warning,
@@ -168,10 +186,11 @@ impl<E: Etcd> Context<E> {
                 (EventType::Normal, "Defragmented", note)
             }
         };
-        self.event(observed, kind, reason, "Defragment", &note)
+        self.publish_event(observed, kind, reason, "Defragment", &note)
             .await;
     }
 
+    /// Publishes an event when switching TLS on or off enters its next stage.
     async fn announce_tls(&self, observed: &Observed, status: &EtcdClusterStatus) {
         let stage = |status: &EtcdClusterStatus| status.tls.as_ref().and_then(|tls| tls.change);
         if stage(&observed.status) == stage(status) {
@@ -188,20 +207,21 @@ impl<E: Etcd> Context<E> {
             None => "all members accept only what the spec sets",
         };
         let reason = "TLSChange";
-        self.event(observed, EventType::Normal, reason, "Secure", note)
+        self.publish_event(observed, EventType::Normal, reason, "Secure", note)
             .await;
     }
 
     /// Publishes an event for each new problem of the backups, and for each new gap in the archive.
     async fn announce_backups(&self, observed: &Observed, status: &EtcdClusterStatus) {
-        let before = observed.status.condition(condition::BACKUP_HEALTHY);
+        let previous = observed.status.condition(condition::BACKUP_HEALTHY);
+        // `ArchiverStarting` and `AwaitingBase` get no warning, because they are normal while backups start.
         if let Some(healthy) = status.condition(condition::BACKUP_HEALTHY)
             && healthy.status == "False"
             && !["ArchiverStarting", "AwaitingBase"].contains(&healthy.reason.as_str())
-            && before.is_none_or(|before| before.reason != healthy.reason)
+            && previous.is_none_or(|previous| previous.reason != healthy.reason)
         {
             let note = format!("{}: {}", healthy.reason, healthy.message);
-            self.event(
+            self.publish_event(
                 observed,
                 EventType::Warning,
                 "BackupUnhealthy",
@@ -210,7 +230,7 @@ impl<E: Etcd> Context<E> {
             )
             .await;
         }
-        let known = || {
+        let previous_gaps = || {
             observed
                 .status
                 .backup
@@ -218,28 +238,32 @@ impl<E: Etcd> Context<E> {
                 .flat_map(|backup| &backup.gaps)
         };
         let gaps = status.backup.iter().flat_map(|backup| &backup.gaps);
-        let new: Vec<String> = gaps
-            .filter(|gap| known().all(|known| known.from != gap.from))
+        let new_gaps: Vec<String> = gaps
+            .filter(|gap| previous_gaps().all(|previous| previous.from != gap.from))
             .map(|gap| format!("from {} to {} ({})", gap.from.0, gap.to.0, gap.cause))
             .collect();
-        if !new.is_empty() {
-            let note = format!("these moments cannot be restored: {}", new.join("; "));
-            self.event(observed, EventType::Warning, "BackupGap", "Backup", &note)
+        if !new_gaps.is_empty() {
+            let note = format!("these moments cannot be restored: {}", new_gaps.join("; "));
+            self.publish_event(observed, EventType::Warning, "BackupGap", "Backup", &note)
                 .await;
         }
     }
 
+    /// Publishes the event for an executed step, if the step has one.
     pub(super) async fn announce_step(&self, observed: &Observed, step: &Step) {
         if let Step::Certificates(step) = step {
             if let Some((kind, reason, note)) = step.event() {
-                self.event(observed, kind, reason, "Certify", &note).await;
+                self.publish_event(observed, kind, reason, "Certify", &note)
+                    .await;
             }
             return;
         }
         if let Step::Backup(step) = step
             && let Some((kind, reason, note)) = step.event()
         {
-            return self.event(observed, kind, reason, "Backup", &note).await;
+            return self
+                .publish_event(observed, kind, reason, "Backup", &note)
+                .await;
         }
 
         let (reason, action, number, description) = match step {
@@ -270,11 +294,12 @@ impl<E: Etcd> Context<E> {
         };
 
         let note = format!("member {}: {description}", observed.names.member(number));
-        self.event(observed, EventType::Normal, reason, action, &note)
+        self.publish_event(observed, EventType::Normal, reason, action, &note)
             .await;
     }
 
-    async fn event(
+    /// Publishes an event about the cluster.
+    async fn publish_event(
         &self,
         observed: &Observed,
         kind: EventType,
@@ -282,7 +307,7 @@ impl<E: Etcd> Context<E> {
         action: &str,
         note: &str,
     ) {
-        let about = object_reference(&observed.names);
-        self.publish(&about, kind, (reason, action), note).await;
+        let regarding = object_reference(&observed.names);
+        self.publish(&regarding, kind, (reason, action), note).await;
     }
 }

@@ -1,4 +1,4 @@
-//! What one process remembers about a cluster between passes. Nothing of it is essential.
+//! What the operator remembers about a cluster between passes. All of it may be lost at a restart without harm.
 
 use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
@@ -20,10 +20,13 @@ const STEP_BACKOFF: Duration = Duration::from_secs(10);
 const MAX_STEP_BACKOFF: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Memory {
+pub(super) struct ClusterState {
+    /// The failure of the last executed step, if it failed.
     pub failure: Option<Failure>,
-    /// Failed steps that no other step depends on, for this generation of the spec.
+    /// Failed steps that no other step depends on. They back off while other steps proceed.
+    /// The key is `Step::key`.
     deferred: BTreeMap<Cow<'static, str>, DeferredStep>,
+    /// The generation of the spec for which `deferred` is valid.
     generation: Option<i64>,
     /// Hashes of members' keys, while they are needed.
     hashes: BTreeMap<i64, Hash>,
@@ -31,7 +34,7 @@ pub(super) struct Memory {
     corrupt_alarms: Vec<Alarm>,
     /// The last log entry that a member had while there was a quorum.
     last_seen: Option<LogEntry>,
-    /// Members with a missing pod: its template, and since when it is missing.
+    /// For each member without a pod: the pod template, and since when the pod is missing.
     pod_missing_since: BTreeMap<i64, (TemplateId, Timestamp)>,
     /// The rule of the planner that decided last.
     pub rule: &'static str,
@@ -39,9 +42,10 @@ pub(super) struct Memory {
     pub errors: u32,
 }
 
-impl Memory {
+impl ClusterState {
     /// Updates this state from an observation, and adds what earlier passes saw to the observation.
     pub fn merge_observation(&mut self, observed: &mut Observed) {
+        // The member list can be read only while there is a quorum.
         if observed.member_list.is_some() {
             self.last_seen = observed.newest_entry();
         }
@@ -54,13 +58,14 @@ impl Memory {
         }
         observed.deferred.clone_from(&self.deferred);
 
-        // Known hashes stay valid until new ones arrive, because acting on them takes several passes. They are not
-        // valid for a newer alarm.
-        let are_same_alarms = observed
+        // While new hashes are being computed, use the previous ones, because acting on them takes several passes. They
+        // are not valid if a new CORRUPT alarm was raised since.
+        let has_no_new_alarm = observed
             .corrupt_alarms()
             .all(|alarm| self.corrupt_alarms.contains(&alarm));
-        if observed.is_hashing && are_same_alarms && !self.hashes.is_empty() {
+        if observed.is_hashing && has_no_new_alarm && !self.hashes.is_empty() {
             observed.hashes = self.hashes.clone();
+            // The planner need not wait for hashes, because it has the previous ones.
             observed.is_hashing = false;
         }
         self.corrupt_alarms = observed.corrupt_alarms().collect();
@@ -68,16 +73,19 @@ impl Memory {
         self.track_missing_pods(observed);
     }
 
-    /// Tracks since when each StatefulSet has had no pod, which Kubernetes does not record. If this state is lost, the
-    /// wait starts again.
+    /// Tracks since when each StatefulSet has had no pod, which Kubernetes does not record. After a restart of the
+    /// operator, that time counts from the first observation again.
     fn track_missing_pods(&mut self, observed: &mut Observed) {
-        let before = std::mem::take(&mut self.pod_missing_since);
+        let previously_missing = std::mem::take(&mut self.pod_missing_since);
         for (number, member) in &mut observed.members {
             let Some(template) = member.missing_pod_template().cloned() else {
                 continue;
             };
-            let same = before.get(number).filter(|(before, _)| *before == template);
-            let since = same.map_or(observed.now, |(_, since)| *since);
+            // A changed template may let the pod be created, so the time counts from now again.
+            let since = match previously_missing.get(number) {
+                Some((previous_template, since)) if *previous_template == template => *since,
+                _ => observed.now,
+            };
             member.pod_missing_since = Some(since);
             self.pod_missing_since.insert(*number, (template, since));
         }
@@ -92,15 +100,17 @@ impl Memory {
     pub fn record_postponed(&mut self, step: &Step, now: Timestamp) {
         self.failure = None;
         if matches!(step, Step::MoveLeader { .. }) {
-            self.defer(step.key(), (String::new(), None), now);
+            // Back off the leadership transfer, so that other steps can proceed. There is no error to report.
+            let (message, refusal_reason) = (String::new(), None);
+            self.defer(step.key(), message, refusal_reason, now);
         }
     }
 
     pub fn record_failure(&mut self, step: &Step, error: &Error, now: Timestamp) {
         if step.can_wait() {
-            self.defer(step.key(), (error.to_string(), error.refusal_reason()), now);
+            self.defer(step.key(), error.to_string(), error.refusal_reason(), now);
         }
-        let before = self
+        let previous_failure = self
             .failure
             .take()
             .filter(|failure| failure.step == step.name());
@@ -108,24 +118,31 @@ impl Memory {
             step: step.name().to_owned(),
             reason: error.reason().to_owned(),
             message: error.to_string(),
-            attempts: before.map_or(0, |before| before.attempts).saturating_add(1),
+            attempts: previous_failure
+                .map_or(0, |previous_failure| previous_failure.attempts)
+                .saturating_add(1),
         });
     }
 
+    /// Backs off a step exponentially. `refusal_reason` is set if retries cannot succeed until a user acts.
     fn defer(
         &mut self,
-        step: Cow<'static, str>,
-        (message, refused): (String, Option<&'static str>),
+        step_key: Cow<'static, str>,
+        message: String,
+        refusal_reason: Option<&'static str>,
         now: Timestamp,
     ) {
-        let before = self.deferred.get(&step).map_or(0, |before| before.attempts);
-        let pause = backoff(STEP_BACKOFF, before, MAX_STEP_BACKOFF);
+        let previous_attempts = self
+            .deferred
+            .get(&step_key)
+            .map_or(0, |deferred| deferred.attempts);
+        let pause = backoff(STEP_BACKOFF, previous_attempts, MAX_STEP_BACKOFF);
         let deferred = DeferredStep {
-            attempts: before.saturating_add(1),
+            attempts: previous_attempts.saturating_add(1),
             until: now.checked_add(pause).unwrap_or(now),
             message,
-            refused,
+            refused: refusal_reason,
         };
-        self.deferred.insert(step, deferred);
+        self.deferred.insert(step_key, deferred);
     }
 }

@@ -1,5 +1,5 @@
-//! Users, roles and `spec.auth`. Kubernetes and the members are the model's, but the users are in a real server, so
-//! etcd's own rules decide.
+//! Users, roles and `spec.auth`. Kubernetes and the members are simulated, but the users are stored in a real etcd or
+//! Cairn server, so its own rules decide which changes are valid.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,9 +32,8 @@ use operator::{
 use parking_lot::Mutex;
 use planner::{
     access::store::{AllNames, Change, Grants, Keys, Password, PasswordCheck, Version},
-    names::{SERVING, Side},
-    pki::{Authority, Certificate, Issuer, LEAF_LIFE, Pki},
-    plan::plan,
+    names::{SERVING_LABEL, Side},
+    pki::{Authority, Certificate, Issuer, LEAF_LIFETIME, Pki},
 };
 use proto::etcdserverpb::{StatusRequest, maintenance_client::MaintenanceClient};
 use serde_json::{Value, json};
@@ -45,18 +44,19 @@ use crate::model::{
     CLUSTER_NAME,
     api::Permission,
     backups::{
-        EXISTING_ARCHIVE, REQUEST_RESTORE, event_notes, set_existing_backup_policy,
-        spec_with_backups,
+        PUT_BACKUP_IN_ARCHIVE, REQUEST_RESTORE, backup_spec_with_replicas, event_notes,
+        set_existing_backup_policy,
     },
-    scenario::{Action, Expect, Scenario, cluster_spec},
-    simulation::{Simulation, runtime},
+    scenario::{Action, Expect, Scenario, spec_with_replicas},
+    simulation::{Simulation, paused_clock_runtime},
     world::{Fault, FaultKind, NAMESPACE, World, string_of},
 };
 
 const ADDRESS: &str = "127.0.0.1";
+/// The etcd user name of the ServiceAccount `worker`.
 const WORKER: &str = "kubernetes:system:serviceaccount:prod:worker";
 
-/// A real member with TLS, in place of each of the model's.
+/// A real server with TLS. It gets the calls about users and roles that the operator sends to any member of the model.
 struct RealMember {
     grpc: Grpc,
     settings: ConnectionSettings,
@@ -74,7 +74,7 @@ impl RealMember {
         let ca = issue::authority(Side::Client, now).unwrap();
         let issuer = Issuer::read(&ca.certificate, &ca.key).unwrap();
         let hosts = BTreeSet::from([ADDRESS.to_owned()]);
-        let issued = issue::sign(&issuer, "m", &hosts, Use::Member, now, LEAF_LIFE).unwrap();
+        let issued = issue::sign(&issuer, "m", &hosts, Use::Member, now, LEAF_LIFETIME).unwrap();
 
         let mut flags = ["--client-cert-auth", "--bcrypt-cost=4"]
             .map(str::to_owned)
@@ -86,11 +86,12 @@ impl RealMember {
         ] {
             let file = folder.path().join(flag);
             fs::write(&file, content).unwrap();
-            flags.extend(["", "peer-"].map(|side| format!("--{side}{flag}={}", file.display())));
+            flags
+                .extend(["", "peer-"].map(|prefix| format!("--{prefix}{flag}={}", file.display())));
         }
 
         let member = Member::new(kind, "m").with_tls(flags);
-        let server = Server::found(folder.path(), &[member]).remove(0);
+        let server = Server::start_cluster(folder.path(), &[member]).remove(0);
         let (_, port) = server.url().rsplit_once(':').unwrap();
         let port = port.parse().unwrap();
 
@@ -121,9 +122,9 @@ impl RealMember {
     }
 }
 
-/// A connection to the real member that has the model's cluster ID and its faults.
+/// A connection to the real member. It reports the model's cluster ID, and suffers the model's injected faults.
 struct ModelSession {
-    real: GrpcSession,
+    real_session: GrpcSession,
     world: Arc<Mutex<World>>,
 }
 
@@ -132,7 +133,7 @@ impl Connect for RealMember {
 
     async fn connect(&self, _: &ConnectionSettings, _: &str) -> Result<ModelSession, String> {
         Ok(ModelSession {
-            real: self.session().await,
+            real_session: self.session().await,
             world: self.world.clone(),
         })
     }
@@ -144,20 +145,20 @@ impl Session for ModelSession {
         let id = cluster.status.unwrap().cluster_id.unwrap();
         Ok(Version {
             cluster_id: u64::from_str_radix(&id, 16).unwrap(),
-            ..self.real.version().await?
+            ..self.real_session.version().await?
         })
     }
 
     async fn names(&self) -> Result<AllNames, String> {
-        self.real.names().await
+        self.real_session.names().await
     }
 
     async fn user(&self, name: &str) -> Result<Option<Vec<String>>, String> {
-        self.real.user(name).await
+        self.real_session.user(name).await
     }
 
     async fn role(&self, name: &str) -> Result<Option<Grants>, String> {
-        self.real.role(name).await
+        self.real_session.role(name).await
     }
 
     async fn check_password(
@@ -165,26 +166,32 @@ impl Session for ModelSession {
         user: &str,
         password: &Password,
     ) -> Result<PasswordCheck, String> {
-        self.real.check_password(user, password).await
+        self.real_session.check_password(user, password).await
     }
 
     async fn change(&self, change: &Change) -> Result<(), String> {
-        let fault_kind = self.world.lock().register_call(true, &change.to_string());
+        let is_write = true;
+        let fault_kind = self
+            .world
+            .lock()
+            .count_call_and_get_fault(is_write, &change.to_string());
         if let FaultKind::Refuse(_) = fault_kind {
-            return Err("injected".to_owned());
+            return Err("injected failure".to_owned());
         }
         if *change == Change::Enable {
-            let roles = self.real.user("analyst").await?;
+            // Every test declares the user `analyst` with a role before it enables authentication.
+            let roles = self.real_session.user("analyst").await?;
             assert!(
                 roles.is_some_and(|roles| !roles.is_empty()),
                 "authentication is enabled before the users have roles"
             );
         }
-        let result = self.real.change(change).await;
-        // The operator asks for nothing that etcd refuses.
+        let result = self.real_session.change(change).await;
+        // The operator must never request a change that etcd refuses.
         assert_eq!(result, Ok(()), "{change}");
         match fault_kind {
             FaultKind::None => Ok(()),
+            // The change was applied, but its response is lost.
             _ => Err("the connection broke".to_owned()),
         }
     }
@@ -193,19 +200,19 @@ impl Session for ModelSession {
 /// A simulated cluster whose users and roles are in a real member.
 struct AccessTest {
     sim: Simulation,
-    member: RealMember,
+    real_member: RealMember,
     admin: GrpcSession,
     memory: Memory,
-    /// What happens to one of the calls of most passes. The operator then also loses its memory.
+    /// The fault that most passes get at one of their writes. The operator then also loses its in-memory state.
     fault_kind: FaultKind,
 }
 
 impl AccessTest {
     async fn start(kind: Kind, fault_kind: FaultKind) -> Self {
-        let mut spec = cluster_spec(1);
+        let mut spec = spec_with_replicas(1);
         spec.tls.enabled = Some(true);
         Self::start_after(
-            vec![(Action::CreateCluster(spec), Expect::Ready)],
+            vec![Action::CreateCluster(spec).then_wait_for(Expect::Ready)],
             kind,
             fault_kind,
         )
@@ -213,31 +220,32 @@ impl AccessTest {
     }
 
     async fn start_after(setup: Scenario, kind: Kind, fault_kind: FaultKind) -> Self {
-        let mut sim = Simulation::new(plan);
-        sim.play(&setup).await;
-        // A paused clock would end each call to the real member.
+        let mut sim = Simulation::new();
+        sim.run_steps(&setup).await;
+        // With a paused clock, each call to the real member would time out at once.
         tokio::time::resume();
-        let member = RealMember::start(kind, &sim.world);
+        let real_member = RealMember::start(kind, &sim.world);
         Self {
-            admin: member.session().await,
+            admin: real_member.session().await,
             sim,
-            member,
+            real_member,
             memory: Memory::default(),
             fault_kind,
         }
     }
 
-    /// Runs both reconciliations until neither has anything to do.
-    async fn settle(&mut self) {
-        self.settle_checking(async |_| {}).await;
+    /// Reconciles the members, and the users and roles, until neither loop has anything to do.
+    async fn reconcile_until_idle(&mut self) {
+        self.reconcile_until_idle_checking(async |_| {}).await;
     }
 
-    /// The same with a check after each pass for the members.
-    async fn settle_checking(&mut self, check: impl AsyncFn(&Self)) {
+    /// Like [`Self::reconcile_until_idle`], and runs `check` after each reconciliation of the members.
+    async fn reconcile_until_idle_checking(&mut self, check: impl AsyncFn(&Self)) {
         let mut idle_rounds = 0;
         for round in 0..400 {
             let members_outcome = self.sim.reconcile().await;
             check(self).await;
+            // Three of four rounds get a fault, at one of their first five writes. The fourth can make progress.
             let has_fault = self.fault_kind != FaultKind::None && round % 4 != 3;
             if has_fault {
                 let mut world = self.sim.world.lock();
@@ -249,18 +257,18 @@ impl AccessTest {
                 self.memory = Memory::default();
             }
 
-            let context = &self.sim.context;
+            let context = &self.sim.operator;
             let key = (NAMESPACE, CLUSTER_NAME);
-            let users_outcome = run_pass(context, &self.member, key, &mut self.memory).await;
+            let users_outcome = run_pass(context, &self.real_member, key, &mut self.memory).await;
             self.sim.world.lock().fault = None;
 
-            let is_idle =
-                |outcome| matches!(outcome, Some(PassOutcome::Resting | PassOutcome::Gone));
+            let is_idle = |outcome| matches!(outcome, Some(PassOutcome::Idle | PassOutcome::Gone));
             idle_rounds = if is_idle(members_outcome) && is_idle(users_outcome.ok()) {
                 idle_rounds + 1
             } else {
                 0
             };
+            // Two idle rounds in a row show that neither loop causes more work for the other.
             if idle_rounds == 2 {
                 assert_eq!(self.sim.world.lock().violations, Vec::<String>::new());
                 return;
@@ -270,11 +278,13 @@ impl AccessTest {
     }
 
     /// Creates an object of the cluster, or replaces its spec.
-    fn apply(&self, plural: &str, name: &str, mut spec: Value) {
+    fn apply_object(&self, plural: &str, name: &str, mut spec: Value) {
         spec["cluster"] = json!(CLUSTER_NAME);
         let store = &mut self.sim.world.lock().store;
         let object = json!({ "metadata": { "name": name }, "spec": spec });
-        if store.create(plural, NAMESPACE, object).0 == 409 {
+        let (status_code, _) = store.create(plural, NAMESPACE, object);
+        let already_exists = status_code == 409;
+        if already_exists {
             store.change(plural, NAMESPACE, name, |object| object["spec"] = spec);
         }
     }
@@ -284,6 +294,7 @@ impl AccessTest {
         store.change(plural, NAMESPACE, name, change);
     }
 
+    /// Requests the deletion of an object. It stays until the operator removes its finalizer.
     fn delete(&self, plural: &str, name: &str) {
         let now = json!(self.sim.world.lock().store.now);
         self.change(plural, name, |object| {
@@ -291,15 +302,16 @@ impl AccessTest {
         });
     }
 
+    /// Writes the password to the Secret that [`password_user`] refers to. Creates that Secret unless it exists.
     fn set_password(&self, password: &str) {
         let data = json!({ "password": ByteString(password.into()) });
-        let secret = json!({ "metadata": { "name": "own" } });
+        let secret = json!({ "metadata": { "name": "user-password" } });
         let world = &self.sim.world;
         world.lock().store.create("secrets", NAMESPACE, secret);
-        self.change("secrets", "own", |secret| secret["data"] = data);
+        self.change("secrets", "user-password", |secret| secret["data"] = data);
     }
 
-    fn set_auth(&self, auth: Value) {
+    fn set_spec_auth(&self, auth: Value) {
         self.change("etcdclusters", CLUSTER_NAME, |cluster| {
             cluster["spec"]["auth"] = auth
         });
@@ -326,7 +338,7 @@ impl AccessTest {
         String::from_utf8(secret.data.unwrap()[name].0.clone()).unwrap()
     }
 
-    fn pod_uid(&self) -> Value {
+    fn first_pod_uid(&self) -> Value {
         self.object("pods", "db-0-0")["metadata"]["uid"].clone()
     }
 
@@ -341,58 +353,67 @@ impl AccessTest {
         check.unwrap() == PasswordCheck::Matches
     }
 
+    async fn is_auth_enabled(&self) -> bool {
+        self.admin.version().await.unwrap().enabled
+    }
     async fn change_etcd_directly(&self, changes: impl IntoIterator<Item = Change>) {
         for change in changes {
             self.admin.change(&change).await.unwrap();
         }
     }
 
-    async fn grants(&self) -> BTreeMap<String, Access> {
-        let grants = self.admin.role("shop").await.unwrap().unwrap();
-        let by_keys: BTreeMap<_, _> = grants
+    /// The permissions of the role `shop` in etcd, by the description of their keys.
+    async fn shop_grants(&self) -> BTreeMap<String, Access> {
+        let shop_grants = self.admin.role("shop").await.unwrap().unwrap();
+        let by_keys: BTreeMap<_, _> = shop_grants
             .iter()
             .map(|(keys, access)| (keys.to_string(), access.unwrap()))
             .collect();
-        assert_eq!(by_keys.len(), grants.len(), "{grants:?}");
+        assert_eq!(by_keys.len(), shop_grants.len(), "{shop_grants:?}");
         by_keys
     }
 }
 
+/// The spec of an EtcdUser with the role `shop`, whose password is in the Secret `user-password`.
 fn password_user() -> Value {
-    json!({ "roles": ["shop"], "password": { "secretRef": { "name": "own" } } })
+    json!({ "roles": ["shop"], "password": { "secretRef": { "name": "user-password" } } })
 }
 
+/// The spec of an EtcdRole that may read the key `/a`, and has this `access` to the prefix `/a`.
 fn shop_role(access: &str) -> Value {
     json!({ "permissions": [{ "key": "/a", "access": "Read" }, { "prefix": "/a", "access": access }] })
 }
 
 impl AccessTest {
-    async fn create_users_and_enable(&mut self) {
-        let pod_uid = self.pod_uid();
+    async fn create_users_and_enable_auth(&mut self) {
+        let first_pod_uid = self.first_pod_uid();
+        // The users are declared before their role exists.
         self.set_password("first sesame");
-        self.apply("etcdusers", "billing", password_user());
+        self.apply_object("etcdusers", "billing", password_user());
         let analyst = json!({ "roles": ["shop"], "certificate": { "secretName": "analyst-tls" } });
-        self.apply("etcdusers", "analyst", analyst);
-        self.settle().await;
+        self.apply_object("etcdusers", "analyst", analyst);
+        self.reconcile_until_idle().await;
         assert_eq!(
             self.condition_reason("etcdusers", "billing", "Ready"),
             "RoleMissing"
         );
 
-        self.apply("etcdroles", "shop", shop_role("Write"));
-        self.settle().await;
+        // The role exists, but authentication is not enabled yet.
+        self.apply_object("etcdroles", "shop", shop_role("Write"));
+        self.reconcile_until_idle().await;
         assert_eq!(
             self.condition_reason("etcdusers", "billing", "Ready"),
             "AuthenticationOff"
         );
 
-        // While authentication is off, only the Secret's version shows the change.
+        // While authentication is off, the operator can detect a new password only by the Secret's version.
         self.set_password("second sesame");
-        self.settle().await;
+        self.reconcile_until_idle().await;
 
-        self.set_auth(json!({}));
-        self.settle().await;
-        assert!(self.admin.version().await.unwrap().enabled);
+        // An empty `spec.auth` enables authentication, without restarting the pod.
+        self.set_spec_auth(json!({}));
+        self.reconcile_until_idle().await;
+        assert!(self.is_auth_enabled().await);
         assert!(self.can_log_in("billing", "second sesame").await);
         assert_eq!(
             self.condition_reason("etcdusers", "billing", "Ready"),
@@ -402,8 +423,9 @@ impl AccessTest {
             self.condition_reason("etcdclusters", CLUSTER_NAME, "Ready"),
             "AllMembersReady"
         );
-        assert_eq!(self.pod_uid(), pod_uid);
+        assert_eq!(self.first_pod_uid(), first_pod_uid);
 
+        // The certificate user gets a certificate of the cluster's client CA.
         let certificate = Certificate::read(&self.secret_file("analyst-tls", "tls.crt")).remove(0);
         assert_eq!(certificate.name, "analyst");
         let trusted = self.secret_file("db-client-tls", "ca.crt");
@@ -412,35 +434,38 @@ impl AccessTest {
     }
 
     /// Neither a new operator nor a new label of the Secret changes etcd.
-    async fn assert_idle_changes_nothing(&mut self) {
-        let version = self.admin.version().await;
+    async fn assert_no_needless_writes(&mut self) {
+        let auth_store_version = self.admin.version().await;
         self.memory = Memory::default();
-        self.change("secrets", "own", |secret| {
+        self.change("secrets", "user-password", |secret| {
             secret["metadata"]["labels"] = json!({ "a": "b" });
         });
-        self.settle().await;
-        let changes = self.sim.world.lock().writes;
-        self.settle().await;
-        assert_eq!(self.sim.world.lock().writes, changes);
-        assert_eq!(self.admin.version().await, version);
+        self.reconcile_until_idle().await;
+        let writes_before = self.sim.world.lock().writes;
+        self.reconcile_until_idle().await;
+        assert_eq!(self.sim.world.lock().writes, writes_before);
+        assert_eq!(self.admin.version().await, auth_store_version);
     }
 
-    async fn rotate_and_correct_drift(&mut self) {
+    async fn change_password_and_correct_drift(&mut self) {
+        // A new password and a changed role reach etcd.
         self.set_password("third sesame");
-        self.apply("etcdroles", "shop", shop_role("ReadWrite"));
-        self.settle().await;
+        self.apply_object("etcdroles", "shop", shop_role("ReadWrite"));
+        self.reconcile_until_idle().await;
         assert!(self.can_log_in("billing", "third sesame").await);
         assert!(!self.can_log_in("billing", "second sesame").await);
-        let grants = BTreeMap::from([
+        let shop_grants = BTreeMap::from([
             ("the key /a".to_owned(), Access::Read),
             ("the keys from /a to /b".to_owned(), Access::ReadWrite),
         ]);
-        assert_eq!(self.grants().await, grants);
+        assert_eq!(self.shop_grants().await, shop_grants);
 
+        // An administrator changes etcd and a Secret directly. The operator must revert all of it.
+        // In etcd, the range from "\0" to "\0" means all keys.
         let key = vec![0];
         let end = vec![0];
         self.change_etcd_directly([
-            Change::Permit("shop".into(), Keys { key, end }, Access::Write),
+            Change::GrantPermission("shop".into(), Keys { key, end }, Access::Write),
             Change::GrantRole("billing".into(), "root".into()),
             Change::SetPassword("billing".into(), Password("by hand".into())),
             Change::DeleteUser("analyst".into()),
@@ -450,10 +475,12 @@ impl AccessTest {
             secret["data"]["tls.key"] = json!("");
         });
 
-        // Passwords are compared again after two minutes.
-        (0..25).for_each(|_| self.sim.world.lock().tick());
-        self.settle().await;
-        assert_eq!(self.grants().await, grants);
+        // The operator compares passwords again after two minutes (24 ticks), so wait one tick longer.
+        for _ in 0..25 {
+            self.sim.world.lock().tick();
+        }
+        self.reconcile_until_idle().await;
+        assert_eq!(self.shop_grants().await, shop_grants);
         for user in ["billing", "analyst"] {
             assert_eq!(self.roles_of(user).await.as_deref(), Some("shop"));
         }
@@ -464,14 +491,15 @@ impl AccessTest {
         );
     }
 
-    async fn adopt_and_change_logins(&mut self) {
-        let old = Some(Password("old".into()));
-        self.change_etcd_directly([Change::AddUser("legacy".into(), old)])
+    async fn adopt_users_and_change_credentials(&mut self) {
+        // The EtcdUser `legacy` conflicts with a user only in etcd, and `a-twin` with the EtcdUser `billing`.
+        let old_password = Some(Password("old".into()));
+        self.change_etcd_directly([Change::AddUser("legacy".into(), old_password)])
             .await;
-        self.apply("etcdusers", "legacy", json!({ "certificate": {} }));
+        self.apply_object("etcdusers", "legacy", json!({ "certificate": {} }));
         let twin = json!({ "username": "billing", "adopt": true, "certificate": {} });
-        self.apply("etcdusers", "a-twin", twin);
-        self.settle().await;
+        self.apply_object("etcdusers", "a-twin", twin);
+        self.reconcile_until_idle().await;
         assert_eq!(
             self.condition_reason("etcdusers", "legacy", "Ready"),
             "AlreadyExists"
@@ -482,11 +510,12 @@ impl AccessTest {
         );
         assert!(self.can_log_in("legacy", "old").await);
 
+        // Adoption as a certificate user removes the old password. `analyst` changes from a certificate to a password.
         self.delete("etcdusers", "a-twin");
         let adopted = json!({ "certificate": {}, "adopt": true, "deletionPolicy": "Retain" });
-        self.apply("etcdusers", "legacy", adopted);
-        self.apply("etcdusers", "analyst", password_user());
-        self.settle().await;
+        self.apply_object("etcdusers", "legacy", adopted);
+        self.apply_object("etcdusers", "analyst", password_user());
+        self.reconcile_until_idle().await;
         assert!(!self.can_log_in("legacy", "old").await);
         for user in ["billing", "analyst"] {
             assert!(self.can_log_in(user, "third sesame").await, "{user}");
@@ -494,22 +523,27 @@ impl AccessTest {
         }
         assert_eq!(self.object("secrets", "analyst-tls"), Value::Null);
 
-        // An earlier comparison says nothing about a password that was discarded since.
-        for (spec, logs_in) in [
+        // `billing` changes to a certificate, which removes its password, and back. The operator must set the password
+        // again, and not rely on its earlier check of it.
+        for (spec, password_works) in [
             (json!({ "certificate": {} }), false),
             (password_user(), true),
         ] {
-            self.apply("etcdusers", "billing", spec);
-            self.settle().await;
-            assert_eq!(self.can_log_in("billing", "third sesame").await, logs_in);
+            self.apply_object("etcdusers", "billing", spec);
+            self.reconcile_until_idle().await;
+            assert_eq!(
+                self.can_log_in("billing", "third sesame").await,
+                password_works
+            );
         }
     }
 
     async fn add_and_remove_an_issuer(&mut self) {
+        // A ServiceAccount becomes an etcd user, and the issuer of its tokens is published to the members.
         let worker = json!({ "roles": ["shop"], "serviceAccount": { "name": "worker" } });
-        self.apply("etcdusers", "worker", worker);
-        self.set_auth(json!({ "serviceAccounts": {} }));
-        self.settle().await;
+        self.apply_object("etcdusers", "worker", worker);
+        self.set_spec_auth(json!({ "serviceAccounts": {} }));
+        self.reconcile_until_idle().await;
         assert_eq!(self.roles_of(WORKER).await.as_deref(), Some("shop"));
         assert_eq!(
             self.condition_reason("etcdclusters", CLUSTER_NAME, ACCESS_READY),
@@ -520,14 +554,16 @@ impl AccessTest {
         };
         assert!(issuers(self).contains("db-client.prod.svc"));
 
-        let pod_uid = self.pod_uid();
-        self.set_auth(json!({ "serviceAccounts": { "audiences": ["other"] } }));
-        self.settle().await;
+        // A new audience reaches the members without a restart.
+        let first_pod_uid = self.first_pod_uid();
+        self.set_spec_auth(json!({ "serviceAccounts": { "audiences": ["other"] } }));
+        self.reconcile_until_idle().await;
         assert!(issuers(self).contains("other"));
-        assert_eq!(self.pod_uid(), pod_uid);
+        assert_eq!(self.first_pod_uid(), first_pod_uid);
 
-        self.set_auth(Value::Null);
-        self.settle().await;
+        // Without `spec.auth` the issuer is removed, but authentication stays enabled in etcd.
+        self.set_spec_auth(Value::Null);
+        self.reconcile_until_idle().await;
         assert_eq!(self.object("configmaps", "db-access"), Value::Null);
         assert_eq!(
             self.condition_reason("etcdclusters", CLUSTER_NAME, ACCESS_READY),
@@ -537,33 +573,36 @@ impl AccessTest {
             self.condition_reason("etcdusers", "worker", "Ready"),
             "IssuerMissing"
         );
-        assert!(self.admin.version().await.unwrap().enabled);
+        assert!(self.is_auth_enabled().await);
     }
 
     async fn delete_all(&mut self) {
+        // `legacy` has the deletion policy Retain, so it stays in etcd.
         self.delete("etcdusers", "worker");
         self.delete("etcdusers", "legacy");
         self.delete("etcdroles", "shop");
-        self.set_auth(json!({ "enabled": false }));
-        self.settle().await;
+        self.set_spec_auth(json!({ "enabled": false }));
+        self.reconcile_until_idle().await;
         assert_eq!(self.roles_of(WORKER).await, None);
         assert_eq!(self.roles_of("legacy").await.as_deref(), Some(""));
         assert_eq!(self.admin.role("shop").await, Ok(None));
-        assert!(!self.admin.version().await.unwrap().enabled);
+        assert!(!self.is_auth_enabled().await);
 
+        // All passwords of this test contain "sesame". None may appear as plain text in any object.
         let objects = self.sim.world.lock().store.objects.clone();
         for ((plural, _, name), object) in objects {
             let has_password = object.to_string().contains("sesame");
             assert!(!has_password, "{plural} {name} shows a password");
         }
 
+        // Users can still be deleted after their cluster is gone.
         self.sim.apply(&Action::DeleteCluster);
         self.delete("etcdusers", "billing");
         self.delete("etcdusers", "analyst");
-        self.settle().await;
+        self.reconcile_until_idle().await;
         let world = self.sim.world.lock();
-        assert_eq!(world.store.all("etcdusers"), []);
-        assert_eq!(world.store.all("etcdroles"), []);
+        assert_eq!(world.store.list_objects("etcdusers"), []);
+        assert_eq!(world.store.list_objects("etcdroles"), []);
     }
 }
 
@@ -573,42 +612,44 @@ impl AccessTest {
         cluster.status.unwrap().access.unwrap()
     }
 
-    fn events(&self, reason: &str) -> Vec<String> {
+    fn event_notes_with_reason(&self, reason: &str) -> Vec<String> {
         event_notes(&self.sim.world.lock(), reason)
     }
 
-    /// Revokes access in each way, and restores the moment before that.
+    /// Deletes users and a role, takes a role and a password from a user, and then restores a backup from before that.
     async fn revoke_and_restore(&mut self) {
-        self.apply("etcdroles", "audit", json!({}));
+        self.apply_object("etcdroles", "audit", json!({}));
         for name in ["leaver", "returner"] {
-            self.apply("etcdusers", name, password_user());
+            self.apply_object("etcdusers", name, password_user());
         }
-        self.apply(
+        self.apply_object(
             "etcdusers",
             "kept",
             json!({ "certificate": {}, "deletionPolicy": "Retain" }),
         );
-        self.settle().await;
+        self.reconcile_until_idle().await;
 
         self.delete("etcdroles", "audit");
         for name in ["leaver", "returner", "kept"] {
             self.delete("etcdusers", name);
         }
-        self.apply("etcdusers", "billing", json!({ "certificate": {} }));
-        self.settle().await;
+        self.apply_object("etcdusers", "billing", json!({ "certificate": {} }));
+        self.reconcile_until_idle().await;
 
-        // This name is no longer the operator's.
+        // An administrator recreates `returner` directly in etcd, so the operator must not delete it again.
         self.change_etcd_directly([Change::AddUser("returner".into(), None)])
             .await;
-        self.settle().await;
+        self.reconcile_until_idle().await;
         assert_eq!(self.access_status().deleted_users, ["leaver"]);
 
         self.sim.apply(&REQUEST_RESTORE);
         while self.object("etcdrestores", "undo")["status"]["phase"] != "Starting" {
+            // The limit keeps a stuck restore from hanging the test.
             assert!(self.sim.world.lock().tick < 1000);
             self.sim.reconcile().await;
         }
 
+        // The real server with the users takes no part in the restore, so recreate what the backup would contain.
         let password = || Password("second sesame".into());
         self.change_etcd_directly([
             Change::AddUser("leaver".into(), Some(password())),
@@ -618,10 +659,12 @@ impl AccessTest {
         ])
         .await;
 
-        let is_served =
-            |test: &Self| test.object("pods", "db-1-0")["metadata"]["labels"][SERVING] == "true";
-        self.settle_checking(async |test| {
-            if is_served(test) {
+        // The restored member db-1 may get client traffic only after the operator has revoked that access again.
+        let gets_client_traffic = |test: &Self| {
+            test.object("pods", "db-1-0")["metadata"]["labels"][SERVING_LABEL] == "true"
+        };
+        self.reconcile_until_idle_checking(async |test| {
+            if gets_client_traffic(test) {
                 assert_eq!(test.roles_of("leaver").await, None);
                 assert_eq!(test.admin.role("audit").await, Ok(None));
                 assert_eq!(test.roles_of("billing").await.as_deref(), Some(""));
@@ -629,7 +672,7 @@ impl AccessTest {
             }
         })
         .await;
-        assert!(is_served(self));
+        assert!(gets_client_traffic(self));
 
         assert_eq!(
             self.condition_reason("etcdclusters", CLUSTER_NAME, "Ready"),
@@ -637,9 +680,10 @@ impl AccessTest {
         );
         assert_eq!(self.access_status().undeclared_users, ["kept", "returner"]);
 
+        // A user that is deleted in etcd disappears from the status.
         self.change_etcd_directly([Change::DeleteUser("kept".into())])
             .await;
-        self.settle().await;
+        self.reconcile_until_idle().await;
         assert_eq!(self.access_status().undeclared_users, ["returner"]);
     }
 }
@@ -650,20 +694,25 @@ fn revoked_access_stays_revoked_after_restore() {
         (Kind::Cairn, FaultKind::None),
         (Kind::Etcd, FaultKind::LoseResponse),
     ] {
-        runtime().block_on(Box::pin(async {
-            let mut spec = spec_with_backups(1);
+        paused_clock_runtime().block_on(Box::pin(async {
+            let mut spec = backup_spec_with_replicas(1);
             spec.tls.enabled = Some(true);
             let mut test = AccessTest::start_after(
-                vec![(Action::CreateCluster(spec), Expect::Ready)],
+                vec![Action::CreateCluster(spec).then_wait_for(Expect::Ready)],
                 kind,
                 fault_kind,
             )
             .await;
-            Box::pin(test.create_users_and_enable()).await;
+            Box::pin(test.create_users_and_enable_auth()).await;
             Box::pin(test.revoke_and_restore()).await;
             if fault_kind == FaultKind::None {
-                assert!(test.events("DeletedAgain")[0].contains("delete the user leaver"));
-                assert!(test.events("UndeclaredUsers")[0].ends_with("kept, returner"));
+                assert!(
+                    test.event_notes_with_reason("DeletedAgain")[0]
+                        .contains("delete the user leaver")
+                );
+                assert!(
+                    test.event_notes_with_reason("UndeclaredUsers")[0].ends_with("kept, returner")
+                );
             }
         }));
     }
@@ -671,15 +720,16 @@ fn revoked_access_stays_revoked_after_restore() {
 
 #[test]
 fn recreated_objects_adopt_restored_users() {
-    runtime().block_on(Box::pin(async {
-        let mut spec = spec_with_backups(1);
+    paused_clock_runtime().block_on(Box::pin(async {
+        let mut spec = backup_spec_with_replicas(1);
         spec.tls.enabled = Some(true);
         set_existing_backup_policy(&mut spec, ExistingBackupPolicy::Restore);
         let setup = vec![
-            EXISTING_ARCHIVE,
-            (Action::CreateCluster(spec), Expect::Ready),
+            PUT_BACKUP_IN_ARCHIVE,
+            Action::CreateCluster(spec).then_wait_for(Expect::Ready),
         ];
         let mut test = AccessTest::start_after(setup, Kind::Cairn, FaultKind::None).await;
+        // These users and this role stand for the content of the restored backup.
         let add = |name: &str| Change::AddUser(name.into(), Some(Password("old".into())));
         test.change_etcd_directly([
             add("billing"),
@@ -688,9 +738,9 @@ fn recreated_objects_adopt_restored_users() {
         ])
         .await;
 
-        Box::pin(test.create_users_and_enable()).await;
-        test.apply("etcdroles", "audit", json!({}));
-        test.settle().await;
+        Box::pin(test.create_users_and_enable_auth()).await;
+        test.apply_object("etcdroles", "audit", json!({}));
+        test.reconcile_until_idle().await;
         assert_eq!(
             test.condition_reason("etcdroles", "audit", "Ready"),
             "Applied"
@@ -698,11 +748,11 @@ fn recreated_objects_adopt_restored_users() {
         assert!(!test.can_log_in("billing", "old").await);
         assert_eq!(test.access_status().undeclared_users, ["legacy"]);
 
-        // Long after the restore, an existing user is no longer adopted without a request.
+        // More than an hour after the restore, an existing user is adopted only with `adopt: true`.
         test.sim.world.lock().tick += 1000;
-        test.settle().await;
-        test.apply("etcdusers", "legacy", json!({ "certificate": {} }));
-        test.settle().await;
+        test.reconcile_until_idle().await;
+        test.apply_object("etcdusers", "legacy", json!({ "certificate": {} }));
+        test.reconcile_until_idle().await;
         assert_eq!(
             test.condition_reason("etcdusers", "legacy", "Ready"),
             "AlreadyExists"
@@ -710,43 +760,55 @@ fn recreated_objects_adopt_restored_users() {
     }));
 }
 
-/// A real etcd stands for a server that is too old to report its clients.
+/// etcd has no endpoint that lists its clients, so it serves as the example of a Cairn server too old to have one.
 #[tokio::test]
 async fn client_list_of_real_member_omits_operator() {
     const TIMEOUT: Duration = Duration::from_secs(60);
     for kind in [Kind::Cairn, Kind::Etcd] {
-        let member = RealMember::start(kind, &World::new());
-        let ca = &member.issuer;
+        let real_member = RealMember::start(kind, &World::new());
+        // Connect as the client `shop`.
+        let ca = &real_member.issuer;
         let hosts = BTreeSet::new();
-        let issued =
-            issue::sign(ca, "shop", &hosts, Use::Client, Timestamp::now(), LEAF_LIFE).unwrap();
+        let issued = issue::sign(
+            ca,
+            "shop",
+            &hosts,
+            Use::Client,
+            Timestamp::now(),
+            LEAF_LIFETIME,
+        )
+        .unwrap();
         let config =
             ::tls::client_config(&ca.certificate.pem(), &issued.certificate, &issued.key).unwrap();
         let endpoint = Endpoint::from_static("http://127.0.0.1");
-        let address = (ADDRESS.into(), member.port);
+        let address = (ADDRESS.into(), real_member.port);
         let channel = connect_tls(endpoint, address, ADDRESS.try_into().unwrap(), config).await;
         let mut client = MaintenanceClient::new(channel.unwrap());
         client.status(StatusRequest::default()).await.unwrap();
 
-        let etcd = member.grpc.for_cluster(&member.settings);
+        let operator_client = real_member.grpc.for_cluster(&real_member.settings);
         let expected = contract::clients::Client {
             ca: ca.certificate.name.clone(),
             name: "shop".into(),
             address: ADDRESS.into(),
         };
+        // Cairn lists the client, but not the operator's own connection. etcd returns an error.
         let expected = (kind == Kind::Cairn).then(|| vec![expected]);
-        assert_eq!(etcd.fetch_clients(ADDRESS, TIMEOUT).await.ok(), expected);
+        assert_eq!(
+            operator_client.fetch_clients(ADDRESS, TIMEOUT).await.ok(),
+            expected
+        );
     }
 }
 
-/// Runs all phases in order. Returns the permissions that the operator used.
-fn run_all_phases(kind: Kind, fault_kind: FaultKind) -> BTreeSet<Permission> {
-    runtime().block_on(Box::pin(async {
+/// Takes users and roles through their whole lifecycle. Returns the RBAC permissions that the operator used.
+fn run_user_lifecycle(kind: Kind, fault_kind: FaultKind) -> BTreeSet<Permission> {
+    paused_clock_runtime().block_on(Box::pin(async {
         let mut test = AccessTest::start(kind, fault_kind).await;
-        Box::pin(test.create_users_and_enable()).await;
-        Box::pin(test.assert_idle_changes_nothing()).await;
-        Box::pin(test.rotate_and_correct_drift()).await;
-        Box::pin(test.adopt_and_change_logins()).await;
+        Box::pin(test.create_users_and_enable_auth()).await;
+        Box::pin(test.assert_no_needless_writes()).await;
+        Box::pin(test.change_password_and_correct_drift()).await;
+        Box::pin(test.adopt_users_and_change_credentials()).await;
         Box::pin(test.add_and_remove_an_issuer()).await;
         Box::pin(test.delete_all()).await;
         let world = test.sim.world.lock();
@@ -756,15 +818,15 @@ fn run_all_phases(kind: Kind, fault_kind: FaultKind) -> BTreeSet<Permission> {
 
 /// The permissions that a run without faults uses, for the test of the chart's permissions.
 pub fn used_permissions() -> BTreeSet<Permission> {
-    run_all_phases(Kind::Cairn, FaultKind::None)
+    run_user_lifecycle(Kind::Cairn, FaultKind::None)
 }
 
 #[test]
 fn users_converge_in_etcd_despite_lost_responses() {
-    run_all_phases(Kind::Etcd, FaultKind::LoseResponse);
+    run_user_lifecycle(Kind::Etcd, FaultKind::LoseResponse);
 }
 
 #[test]
 fn users_converge_in_cairn_despite_failed_requests() {
-    run_all_phases(Kind::Cairn, FaultKind::Refuse(500));
+    run_user_lifecycle(Kind::Cairn, FaultKind::Refuse(500));
 }

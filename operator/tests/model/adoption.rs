@@ -1,69 +1,72 @@
-//! A cluster is deleted, and another one is created with the same name.
+//! A cluster is deleted, and another one with the same name is created. It may take over ("adopt") the old PVCs.
 
 use crds::cluster::RetainPolicy;
-use planner::plan::plan;
 
 use crate::model::{
-    faults::{Faults, play_with_faults},
-    scenario::{Action, Expect, SpecEdit, adopt_old_pvcs, cluster_spec, create_cluster},
-    simulation::{Simulation, runtime},
+    faults::{FaultPoints, assert_survives_faults},
+    scenario::{
+        Action, Expect, SpecEdit, annotate_to_adopt_pvcs, create_cluster_with_replicas,
+        spec_with_replicas,
+    },
+    simulation::{Simulation, paused_clock_runtime},
 };
 
 #[test]
 fn recreated_cluster_requires_adoption() {
     let scenario = vec![
-        create_cluster(3),
-        (Action::DeleteCluster, Expect::NoCluster),
-        (
-            Action::CreateCluster(cluster_spec(3)),
-            Expect::Stalled("AdoptionRequired"),
-        ),
-        (Action::DeletePvc("db-0"), Expect::Anything),
-        (Action::DeletePvc("db-1"), Expect::Anything),
-        (Action::DeletePvc("db-2"), Expect::Ready),
+        create_cluster_with_replicas(3),
+        Action::DeleteCluster.then_wait_for(Expect::NoCluster),
+        Action::CreateCluster(spec_with_replicas(3))
+            .then_wait_for(Expect::Stalled("AdoptionRequired")),
+        // Once the old PVCs are gone, a new cluster starts without adoption.
+        Action::DeletePvc("db-0").then_continue(),
+        Action::DeletePvc("db-1").then_continue(),
+        Action::DeletePvc("db-2").then_wait_for(Expect::Ready),
     ];
-    play_with_faults("recreated", &scenario, Faults::sparse_from_step(1));
+    assert_survives_faults("recreated", &scenario, FaultPoints::sampled_after_steps(1));
 
+    // The same holds if the cluster is recreated before the garbage collector has removed anything.
     let scenario = vec![
-        create_cluster(3),
-        (
-            Action::RecreateCluster(cluster_spec(3)),
-            Expect::Stalled("AdoptionRequired"),
-        ),
+        create_cluster_with_replicas(3),
+        Action::RecreateCluster(spec_with_replicas(3))
+            .then_wait_for(Expect::Stalled("AdoptionRequired")),
     ];
-    play_with_faults("replaced", &scenario, Faults::from_step(1));
+    assert_survives_faults(
+        "replaced",
+        &scenario,
+        FaultPoints::every_write_after_steps(1),
+    );
 }
 
 #[test]
 fn an_earlier_cluster_is_adopted_on_request() {
-    let mut tls_spec = cluster_spec(3);
+    let mut tls_spec = spec_with_replicas(3);
     tls_spec.tls.enabled = Some(true);
-    for spec in [cluster_spec(3), tls_spec] {
+    for spec in [spec_with_replicas(3), tls_spec] {
         let first_adoption = vec![
-            (Action::CreateCluster(spec.clone()), Expect::Ready),
-            (Action::DeleteCluster, Expect::NoCluster),
-            (
-                Action::CreateCluster(spec.clone()),
-                Expect::Stalled("AdoptionRequired"),
-            ),
-            (Action::Mutate(adopt_old_pvcs), Expect::Ready),
+            Action::CreateCluster(spec.clone()).then_wait_for(Expect::Ready),
+            Action::DeleteCluster.then_wait_for(Expect::NoCluster),
+            Action::CreateCluster(spec.clone()).then_wait_for(Expect::Stalled("AdoptionRequired")),
+            Action::ChangeWorld(annotate_to_adopt_pvcs).then_wait_for(Expect::Ready),
         ];
 
-        play_with_faults("adopted", &first_adoption, Faults::sparse_from_step(2));
-        runtime().block_on(async {
-            let mut sim = Simulation::new(plan);
-            sim.play(&first_adoption).await;
+        assert_survives_faults(
+            "adopted",
+            &first_adoption,
+            FaultPoints::sampled_after_steps(2),
+        );
+        paused_clock_runtime().block_on(async {
+            let mut sim = Simulation::new();
+            sim.run_steps(&first_adoption).await;
             assert_eq!(sim.world.lock().member_names(), ["db-0", "db-1", "db-2"]);
-            // A second adoption works too, including members that joined after the first.
+            // A second adoption also includes the members that joined after the first adoption.
             let second_adoption = vec![
-                (Action::ScaleTo(5), Expect::Ready),
-                (
-                    Action::RecreateCluster(spec.clone()),
-                    Expect::Stalled("AdoptionRequired"),
-                ),
-                (Action::Mutate(adopt_old_pvcs), Expect::Ready),
+                Action::ScaleTo(5).then_wait_for(Expect::Ready),
+                Action::RecreateCluster(spec.clone())
+                    .then_wait_for(Expect::Stalled("AdoptionRequired")),
+                Action::ChangeWorld(annotate_to_adopt_pvcs).then_wait_for(Expect::Ready),
             ];
-            sim.play(&second_adoption).await;
+            sim.run_steps(&second_adoption).await;
         });
     }
 }
@@ -74,14 +77,14 @@ fn pvcs_are_deleted_with_the_cluster_if_configured() {
         spec.storage.retain.on_delete = RetainPolicy::Delete;
     };
     let scenario = vec![
-        create_cluster(1),
-        (Action::EditSpec(delete_pvcs_with_cluster), Expect::Ready),
-        (Action::DeleteCluster, Expect::NoCluster),
-        create_cluster(1),
+        create_cluster_with_replicas(1),
+        Action::EditSpec(delete_pvcs_with_cluster).then_wait_for(Expect::Ready),
+        Action::DeleteCluster.then_wait_for(Expect::NoCluster),
+        create_cluster_with_replicas(1),
     ];
-    play_with_faults(
+    assert_survives_faults(
         "PVCs deleted with the cluster",
         &scenario,
-        Faults::from_step(1),
+        FaultPoints::every_write_after_steps(1),
     );
 }

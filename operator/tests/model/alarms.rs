@@ -4,34 +4,44 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use planner::names::REPLACE;
 
 use crate::model::{
-    faults::{Faults, play_with_faults},
-    scenario::{Action, Expect, SpecEdit, create_cluster},
-    simulation::{final_members, play_to_end},
+    faults::{FaultPoints, assert_survives_faults},
+    scenario::{
+        Action, Expect, PASSES_BEYOND_TIMEOUTS, PASSES_IN_5_MINUTES, PASSES_TO_REACT, SpecEdit,
+        create_cluster_with_replicas,
+    },
+    simulation::{member_names_after, run_scenario},
     world::World,
 };
 
-/// A CORRUPT alarm blocks compaction, so the corrupt member is removed first.
+/// A CORRUPT alarm blocks compaction, so the corrupt member is removed before the NOSPACE alarm is handled.
 #[test]
 fn corrupt_member_is_replaced_despite_full_databases() {
     let corrupt_and_fill: fn(&mut World) = |world| {
-        world.corrupt("db-1", "db-1");
-        world.fill_quota_with_history();
+        world.corrupt_member("db-1");
+        world.fill_quota_with_old_revisions();
     };
     let scenario = vec![
-        create_cluster(3),
-        (Action::Mutate(corrupt_and_fill), Expect::Anything),
-        (Action::Reconcile(3), Expect::Ready),
+        create_cluster_with_replicas(3),
+        Action::ChangeWorld(corrupt_and_fill).then_continue(),
+        Action::ReconcileTimes(3).then_wait_for(Expect::Ready),
     ];
-    let names = final_members(&scenario);
+    let names = member_names_after(&scenario);
     assert_eq!(names, ["db-0", "db-2", "db-3"]);
-    play_with_faults("corrupt and full", &scenario, Faults::sparse_from_step(1));
+    assert_survives_faults(
+        "corrupt and full",
+        &scenario,
+        FaultPoints::sampled_after_steps(1),
+    );
 }
 
-/// One member with the small quota would block all writes. So it must not reach a member that fails briefly, loses its
-/// StatefulSet, or replaces another.
+/// The spec sets a quota below the size of the data. One member with that quota would block all writes. So the quota
+/// must not reach a member that fails briefly, loses its StatefulSet, or replaces another.
 #[test]
 fn a_refused_quota_reaches_no_member() {
-    let store_700_mib: fn(&mut World) = |world| world.fill_databases(600, 100);
+    let store_700_mib: fn(&mut World) = |world| {
+        let (live_mib, history_mib) = (600, 100);
+        world.fill_databases(live_mib, history_mib);
+    };
     let quota_512_mib: SpecEdit =
         |spec| spec.etcd.quota_backend_bytes = Some(Quantity("512Mi".into()));
     let quota_4_gib: SpecEdit = |spec| spec.etcd.quota_backend_bytes = Some(Quantity("4Gi".into()));
@@ -39,80 +49,65 @@ fn a_refused_quota_reaches_no_member() {
         world.block_pod_start("db-0");
         world.delete_pod("db-0-0");
     };
-    let refused = || Expect::Stalled("QuotaTooSmall");
+    let quota_refused = || Expect::Stalled("QuotaTooSmall");
 
     for (members, disruption) in [
-        (1, Action::Mutate(stop_member)),
-        (3, Action::Mutate(stop_member)),
+        (1, Action::ChangeWorld(stop_member)),
+        (3, Action::ChangeWorld(stop_member)),
         (3, Action::DeleteStatefulSet("db-0")),
-        (3, Action::Annotate(REPLACE, Some("db-0"))),
-        (3, Action::Mutate(|world| world.fail_node_of("db-0-0"))),
+        (3, Action::SetAnnotation(REPLACE, "db-0")),
+        (3, Action::ChangeWorld(|world| world.fail_node_of("db-0-0"))),
     ] {
         let scenario = vec![
-            create_cluster(members),
-            (Action::Mutate(store_700_mib), Expect::Anything),
-            (Action::EditSpec(quota_512_mib), refused()),
-            (disruption.clone(), Expect::Anything),
-            (Action::Reconcile(20), refused()),
-            (Action::Mutate(World::unblock_pod_starts), Expect::Anything),
-            (Action::Reconcile(200), refused()),
-            (Action::EditSpec(quota_4_gib), Expect::Ready),
+            create_cluster_with_replicas(members),
+            Action::ChangeWorld(store_700_mib).then_continue(),
+            Action::EditSpec(quota_512_mib).then_wait_for(quota_refused()),
+            disruption.clone().then_continue(),
+            Action::ReconcileTimes(PASSES_TO_REACT).then_wait_for(quota_refused()),
+            Action::ChangeWorld(World::unblock_pod_starts).then_continue(),
+            Action::ReconcileTimes(PASSES_BEYOND_TIMEOUTS).then_wait_for(quota_refused()),
+            Action::EditSpec(quota_4_gib).then_wait_for(Expect::Ready),
         ];
-        play_with_faults(
+        assert_survives_faults(
             &format!("{disruption:?} with a quota too small"),
             &scenario,
-            Faults::sparse_from_step(3),
+            FaultPoints::sampled_after_steps(3),
         );
     }
 }
 
 #[test]
 fn refilled_database_is_compacted_again() {
-    let fill = || {
-        (
-            Action::Mutate(World::fill_quota_with_history),
-            Expect::Anything,
-        )
-    };
-    let wait = |passes| (Action::Reconcile(passes), Expect::Anything);
-    let scenario = vec![create_cluster(3), fill(), wait(50), fill(), wait(50)];
-    let sim = play_to_end(&scenario);
-    let alarms = sim.world.lock().alarm_count();
-    assert_eq!(
-        alarms,
-        0,
-        "{}",
-        sim.failure_report("the alarm was not disarmed")
-    );
+    let fill = || Action::ChangeWorld(World::fill_quota_with_old_revisions).then_continue();
+    let let_operator_compact = || Action::ReconcileTimes(50).then_continue();
+    let scenario = vec![
+        create_cluster_with_replicas(3),
+        fill(),
+        let_operator_compact(),
+        fill(),
+        let_operator_compact(),
+    ];
+    run_scenario(&scenario).assert_no_alarms();
 }
 
-/// For example, a node with a local volume is drained. The member cannot be replaced, and will return.
+/// The node of a member with a local volume is drained. The member will return, so it must not be replaced.
 #[test]
 fn nospace_is_cleared_while_member_is_drained() {
     let mut scenario = vec![
-        create_cluster(3),
-        (Action::Mutate(World::use_local_volumes), Expect::Anything),
-        (Action::CordonNodeOf("db-1-0"), Expect::Anything),
-        (Action::DeletePod("db-1-0"), Expect::Anything),
-        (
-            Action::Mutate(World::fill_quota_with_history),
-            Expect::Anything,
-        ),
-        (Action::Reconcile(60), Expect::Anything),
+        create_cluster_with_replicas(3),
+        Action::ChangeWorld(World::use_local_volumes).then_continue(),
+        Action::CordonNodeOf("db-1-0").then_continue(),
+        Action::DeletePod("db-1-0").then_continue(),
+        Action::ChangeWorld(World::fill_quota_with_old_revisions).then_continue(),
+        Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_continue(),
     ];
-    let sim = play_to_end(&scenario);
-    let alarms = sim.world.lock().alarm_count();
-    assert_eq!(
-        alarms,
-        0,
-        "{}",
-        sim.failure_report("the alarm was not disarmed")
-    );
+    let sim = run_scenario(&scenario);
+    sim.assert_no_alarms();
     assert_eq!(sim.world.lock().member_names(), ["db-0", "db-1", "db-2"]);
-    scenario.push((Action::Mutate(World::uncordon_all), Expect::Ready));
-    play_with_faults(
+    scenario.push(Action::ChangeWorld(World::uncordon_all).then_wait_for(Expect::Ready));
+    assert_survives_faults(
         "full while a member is drained",
         &scenario,
-        Faults::sparse_from_step(4),
+        FaultPoints::sampled_after_steps(4),
     );
 }

@@ -18,24 +18,24 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tower::{BoxError, Service};
 
-use crate::model::world::{FaultKind, NAMESPACE, World};
+use crate::model::world::{CLUSTER_SCOPED, FaultKind, NAMESPACE, World};
 
 /// Plural, namespace (empty when there is none), name.
 pub type Key = (String, String, String);
 
-/// Events are only written, never read.
+/// The plural of Event. The operator never reads events, so they are left out of the state hash.
 const EVENTS: &str = "events";
 
-/// Separates the fields in the path of a leaf. No field name contains it.
+/// Separates the field names in the path of a leaf value of an object. No field name contains it.
 const PATH_SEPARATOR: char = '\u{1}';
 
-/// Lists whose entries server-side apply identifies by these fields. It keeps the entries of other managers.
+/// Lists whose entries server-side apply identifies by these key fields, so that entries of other managers are kept.
 const KEYED_LISTS: [(&str, &[&str]); 2] = [
     ("/metadata/ownerReferences", &["uid"]),
     ("/spec/ports", &["port", "protocol"]),
 ];
 
-/// The objects. Clones share them, because a scenario keeps one store for each checkpoint.
+/// The objects of the in-memory API server. Clones share them, because a scenario keeps one store for each checkpoint.
 #[derive(Clone, Default)]
 pub struct Store {
     pub objects: BTreeMap<Key, Arc<Value>>,
@@ -43,10 +43,12 @@ pub struct Store {
     pub now: String,
     /// A mutating admission rule. It gets the plural of the kind and the object, before each write.
     pub admission: Option<fn(&str, &mut Value)>,
-    /// The fields that each manager applied, as paths of leaves.
-    applied: BTreeMap<(Key, String), BTreeSet<String>>,
+    /// The paths of the fields that were set by server-side apply, by object and field manager.
+    applied_fields: BTreeMap<(Key, String), BTreeSet<String>>,
+    /// The last resource version that was assigned.
     version: u64,
-    uids: u64,
+    /// The number of UIDs that were assigned.
+    uid_count: u64,
 }
 
 /// Hashes everything that affects behaviour. Resource versions and events do not.
@@ -56,29 +58,29 @@ impl Hash for Store {
             objects,
             now,
             admission,
-            applied,
+            applied_fields,
             version: _,
-            uids,
+            uid_count,
         } = self;
-        for (key, object) in objects.iter().filter(|(key, _)| key.0 != EVENTS) {
+        for (key, object) in objects.iter().filter(|((plural, ..), _)| plural != EVENTS) {
             key.hash(state);
             for (name, field) in object.as_object().into_iter().flatten() {
                 match field {
-                    Value::Object(parts) if name == "metadata" => {
-                        parts
+                    Value::Object(metadata) if name == "metadata" => {
+                        metadata
                             .iter()
                             .filter(|(name, _)| *name != "resourceVersion")
-                            .for_each(|part| part.hash(state));
+                            .for_each(|entry| entry.hash(state));
                     }
                     _ => (name, field).hash(state),
                 }
             }
         }
-        (now, admission, applied, uids).hash(state);
+        (now, admission, applied_fields, uid_count).hash(state);
     }
 }
 
-/// A response of the store: a status code and a body.
+/// A response of the API server: a status code and a body.
 pub type ApiResponse = (u16, Value);
 
 pub fn failure(code: u16, reason: &str, message: &str) -> ApiResponse {
@@ -127,8 +129,8 @@ impl Store {
     }
 
     pub fn next_uid(&mut self) -> String {
-        self.uids += 1;
-        format!("uid-{}", self.uids)
+        self.uid_count += 1;
+        format!("uid-{}", self.uid_count)
     }
 
     pub fn get(&self, plural: &str, namespace: &str, name: &str) -> Option<&Arc<Value>> {
@@ -158,7 +160,7 @@ impl Store {
     }
 
     /// All objects of a kind.
-    pub fn all(&self, plural: &str) -> Vec<Arc<Value>> {
+    pub fn list_objects(&self, plural: &str) -> Vec<Arc<Value>> {
         let all = self.of_kind(plural);
         all.map(|(_, object)| object.clone()).collect()
     }
@@ -176,22 +178,23 @@ impl Store {
                 &format!("{plural} \"{name}\" already exists"),
             );
         }
-        if let Some(refusal) = self.admit(plural, &mut object) {
+        if let Some(refusal) = self.check_admission(plural, &mut object) {
             return refusal;
         }
 
-        let (api, kind) = api_version_and_kind(plural);
-        object["apiVersion"] = json!(api);
+        let (api_version, kind) = api_version_and_kind(plural);
+        object["apiVersion"] = json!(api_version);
         object["kind"] = json!(kind);
         let metadata = &mut object["metadata"];
         metadata["namespace"] = json!(namespace);
-        // Events use up no UID, so that their number affects nothing else.
+        // Events get a constant UID, so that the UIDs of other objects do not depend on how many events there were.
         let uid = (plural != EVENTS).then(|| self.next_uid());
         metadata["uid"] = json!(uid.as_deref().unwrap_or(EVENTS));
         metadata["generation"] = json!(1);
         metadata["creationTimestamp"] = json!(self.now);
         metadata["resourceVersion"] = json!(self.next_version());
 
+        // Kubernetes assigns the default StorageClass to a PVC without one.
         if plural == "persistentvolumeclaims" && object["spec"]["storageClassName"].is_null() {
             object["spec"]["storageClassName"] = json!("standard");
         }
@@ -199,7 +202,7 @@ impl Store {
             // No volume is provisioned for a StorageClass that does not exist.
             let class = object["spec"]["storageClassName"].as_str();
             if self
-                .get("storageclasses", "", class.unwrap_or_default())
+                .get("storageclasses", CLUSTER_SCOPED, class.unwrap_or_default())
                 .is_none()
             {
                 object["status"] = json!({ "phase": "Pending" });
@@ -211,25 +214,27 @@ impl Store {
     }
 
     /// Runs admission and validation before a write. Returns the error response if the object is invalid.
-    fn admit(&self, plural: &str, object: &mut Value) -> Option<ApiResponse> {
+    fn check_admission(&self, plural: &str, object: &mut Value) -> Option<ApiResponse> {
         if let Some(mutate) = self.admission {
             mutate(plural, object);
         }
-        // The server drops empty lists only from built-in kinds.
+        // The real server drops empty lists from built-in kinds, but keeps those of an EtcdCluster.
         if !matches!(plural, "etcdclusters" | "customresourcedefinitions") {
             leave_out_empty_lists(object);
         }
 
+        // Two validations of the real server: one for PodDisruptionBudgets, one for Services.
         let spec = &object["spec"];
         let has_both_limits =
             spec["minAvailable"].is_number() && spec["maxUnavailable"].is_number();
-        let names: Vec<&str> = spec["ports"]
+        let port_names: Vec<&str> = spec["ports"]
             .as_array()
             .into_iter()
             .flatten()
             .filter_map(|port| port["name"].as_str())
             .collect();
-        let has_duplicate_port = names.iter().collect::<BTreeSet<_>>().len() < names.len();
+        let has_duplicate_port =
+            port_names.iter().collect::<BTreeSet<_>>().len() < port_names.len();
         let message = if has_both_limits {
             "minAvailable and maxUnavailable cannot be both set"
         } else if has_duplicate_port {
@@ -242,7 +247,8 @@ impl Store {
 
     /// Admits and stores an object that a request changed.
     fn write(&mut self, key: &Key, mut object: Value) -> ApiResponse {
-        match self.admit(&key.0, &mut object) {
+        let (plural, ..) = key;
+        match self.check_admission(plural, &mut object) {
             Some(refusal) => refusal,
             None => {
                 self.put(key, object);
@@ -254,6 +260,7 @@ impl Store {
     /// Replaces an object, if it changed, and bumps its version.
     pub fn put(&mut self, key: &Key, mut object: Value) {
         let before = self.objects.get(key).cloned().unwrap_or_default();
+        // Ignore the resource version in the comparison.
         object["metadata"]["resourceVersion"] = before["metadata"]["resourceVersion"].clone();
         if object == *before {
             return;
@@ -292,6 +299,7 @@ impl Store {
         }
     }
 
+    /// Serves a PUT of an object, or of its status subresource. Neither changes the other part.
     fn update(&mut self, key: &Key, body: Value, is_status_update: bool) -> ApiResponse {
         let Some(object) = self.objects.get(key) else {
             return failure(404, "NotFound", "not found");
@@ -303,21 +311,24 @@ impl Store {
         if is_status_update {
             object["status"] = body["status"].clone();
         } else {
+            // Keep the fields that the server owns.
             let old = std::mem::replace(&mut object, body);
             for field in ["uid", "generation", "creationTimestamp", "resourceVersion"] {
                 object["metadata"][field] = old["metadata"][field].clone();
             }
-            object["metadata"]["namespace"] = json!(key.1);
+            let (plural, namespace, _) = key;
+            object["metadata"]["namespace"] = json!(namespace);
             if !old["status"].is_null() {
                 object["status"] = old["status"].clone();
             }
-            let (api, kind) = api_version_and_kind(&key.0);
-            object["apiVersion"] = json!(api);
+            let (api_version, kind) = api_version_and_kind(plural);
+            object["apiVersion"] = json!(api_version);
             object["kind"] = json!(kind);
         }
         self.write(key, object)
     }
 
+    /// Serves a JSON merge patch.
     fn merge(&mut self, key: &Key, mut patch: Value) -> ApiResponse {
         let Some(object) = self.objects.get(key) else {
             return failure(404, "NotFound", "not found");
@@ -338,27 +349,31 @@ impl Store {
     /// Server-side apply. Removes the fields that the manager applied before and omits now.
     fn apply(&mut self, key: &Key, mut desired: Value, manager: &str, force: bool) -> ApiResponse {
         let Some(object) = self.objects.get(key) else {
-            return self.create(&key.0, &key.1, desired);
+            let (plural, namespace, _) = key;
+            return self.create(plural, namespace, desired);
         };
         if let Some(refusal) = check_preconditions(object, &desired["metadata"]) {
             return refusal;
         }
 
         let mut object = object.as_ref().clone();
+        // These two fields are only preconditions, and must not be stored.
         if let Some(metadata) = desired["metadata"].as_object_mut() {
             metadata.remove("uid");
             metadata.remove("resourceVersion");
         }
-        index_keyed_lists(&mut object);
-        index_keyed_lists(&mut desired);
+        convert_keyed_lists_to_maps(&mut object);
+        convert_keyed_lists_to_maps(&mut desired);
 
         // Fields of another manager conflict, unless the request forces them.
         let mut paths = BTreeSet::new();
         collect_leaf_paths(&desired, "", &mut paths);
         let paths_of_others: BTreeSet<String> = self
-            .applied
+            .applied_fields
             .iter()
-            .filter(|((object_key, owner), _)| object_key == key && owner != manager)
+            .filter(|((object_key, other_manager), _)| {
+                object_key == key && other_manager != manager
+            })
             .flat_map(|(_, paths)| paths.clone())
             .collect();
         if !force && paths.intersection(&paths_of_others).next().is_some() {
@@ -367,7 +382,7 @@ impl Store {
 
         // Remove the fields that this manager no longer applies.
         let previous_paths = self
-            .applied
+            .applied_fields
             .insert((key.clone(), manager.to_owned()), paths.clone());
         for omitted in previous_paths.unwrap_or_default().difference(&paths) {
             if !paths_of_others.contains(omitted)
@@ -375,6 +390,7 @@ impl Store {
             {
                 let pointer = parent.replace(PATH_SEPARATOR, "/");
                 if let Some(parent) = object.pointer_mut(&pointer).and_then(Value::as_object_mut) {
+                    // Undo the escaping of JSON pointers (RFC 6901).
                     parent.remove(&field.replace("~1", "/").replace("~0", "~"));
                 }
             }
@@ -398,8 +414,9 @@ impl Store {
         if let Some(refusal) = check_preconditions(object, &options["preconditions"]) {
             return refusal;
         }
-        // A PVC is removed once no pod uses it, and a pod after its grace period.
-        if matches!(key.0.as_str(), "persistentvolumeclaims" | "pods") {
+        // PVCs and pods are only marked here. A PVC is removed once no pod uses it, and a pod after its grace period.
+        let (plural, ..) = key;
+        if matches!(plural.as_str(), "persistentvolumeclaims" | "pods") {
             let mut object = object.as_ref().clone();
             if object["metadata"]["deletionTimestamp"].is_null() {
                 object["metadata"]["deletionTimestamp"] = json!(self.now);
@@ -434,7 +451,7 @@ impl Store {
                 let Some(object) = self.objects.get(&key) else {
                     return encode(&failure(404, "NotFound", "not found"));
                 };
-                append_json(&key, object, &mut body);
+                append_cached_json(&key, object, &mut body);
             }
             _ => panic!("the operator reads {path}, which the model does not support"),
         }
@@ -448,23 +465,24 @@ impl Store {
             .collect();
         let items = self
             .of_kind(plural)
-            .filter(|((_, its_namespace, _), object)| {
+            .filter(|((_, object_namespace, _), object)| {
                 let labels = &object["metadata"]["labels"];
-                (namespace.is_empty() || its_namespace == namespace)
+                (namespace.is_empty() || object_namespace == namespace)
                     && required_labels
                         .iter()
                         .all(|(key, value)| labels[*key].as_str() == Some(value))
             });
-        let ((api, kind), version) = (api_version_and_kind(plural), self.version);
+        let (api_version, kind) = api_version_and_kind(plural);
+        let version = self.version;
         let head = format!(
-            r#"{{"apiVersion":"{api}","kind":"{kind}List","metadata":{{"resourceVersion":"{version}"}},"items":["#
+            r#"{{"apiVersion":"{api_version}","kind":"{kind}List","metadata":{{"resourceVersion":"{version}"}},"items":["#
         );
         body.extend_from_slice(head.as_bytes());
         for (position, (key, object)) in items.enumerate() {
             if position > 0 {
                 body.push(b',');
             }
-            append_json(key, object, body);
+            append_cached_json(key, object, body);
         }
         body.extend_from_slice(b"]}");
     }
@@ -472,13 +490,15 @@ impl Store {
 
 /// Appends the JSON of an object. Most objects are read many times between two writes, and encoding them each time
 /// would be a third of the model's work.
-fn append_json(key: &Key, object: &Arc<Value>, body: &mut Vec<u8>) {
+fn append_cached_json(key: &Key, object: &Arc<Value>, body: &mut Vec<u8>) {
     type Encoded = (Arc<Value>, Vec<u8>);
     thread_local! {
         static ENCODED: RefCell<HashMap<Key, Encoded>> = RefCell::default();
     }
     ENCODED.with_borrow_mut(|encoded| match encoded.get(key) {
-        Some((same, json)) if Arc::ptr_eq(same, object) => body.extend_from_slice(json),
+        Some((cached_object, json)) if Arc::ptr_eq(cached_object, object) => {
+            body.extend_from_slice(json)
+        }
         _ => {
             let json = serde_json::to_vec(object.as_ref()).unwrap();
             body.extend_from_slice(&json);
@@ -491,7 +511,11 @@ fn append_json(key: &Key, object: &Arc<Value>, body: &mut Vec<u8>) {
 fn check_preconditions(object: &Value, preconditions: &Value) -> Option<ApiResponse> {
     for field in ["uid", "resourceVersion"] {
         if preconditions[field].is_string() && preconditions[field] != object["metadata"][field] {
-            return Some(failure(409, "Conflict", &format!("the {field} is another")));
+            return Some(failure(
+                409,
+                "Conflict",
+                &format!("the {field} does not match"),
+            ));
         }
     }
     None
@@ -508,65 +532,67 @@ fn leave_out_empty_lists(value: &mut Value) {
     }
 }
 
-/// Turns each of the [`KEYED_LISTS`] lists into an object whose field names are the keys of the entries.
-fn index_keyed_lists(object: &mut Value) {
-    for (list, fields) in KEYED_LISTS {
-        let list = object.pointer_mut(list);
+/// Turns each of the [`KEYED_LISTS`] into an object whose field names are the keys of the entries.
+fn convert_keyed_lists_to_maps(object: &mut Value) {
+    for (pointer, key_fields) in KEYED_LISTS {
+        let list = object.pointer_mut(pointer);
         let Some(list) = list.filter(|list| list.is_array()) else {
             continue;
         };
-        let named = list
+        let keyed_entries = list
             .as_array()
             .cloned()
             .unwrap_or_default()
             .into_iter()
             .map(|entry| {
-                let key = fields.iter().map(|field| entry[*field].to_string());
+                let key = key_fields.iter().map(|field| entry[*field].to_string());
                 (key.collect::<Vec<_>>().join("/"), entry)
             });
-        *list = named.collect();
+        *list = keyed_entries.collect();
     }
 }
 
 /// Applies a JSON merge patch (RFC 7386).
-fn merge_patch(to: &mut Value, patch: &Value) {
+fn merge_patch(target: &mut Value, patch: &Value) {
     let Value::Object(patch) = patch else {
-        *to = patch.clone();
+        *target = patch.clone();
         return;
     };
-    if !to.is_object() {
-        *to = json!({});
+    if !target.is_object() {
+        *target = json!({});
     }
     for (key, value) in patch {
         match value {
             Value::Null => {
-                to.as_object_mut().unwrap().remove(key);
+                target.as_object_mut().unwrap().remove(key);
             }
-            value => merge_patch(&mut to[key], value),
+            value => merge_patch(&mut target[key], value),
         }
     }
 }
 
-fn collect_leaf_paths(value: &Value, path: &str, to: &mut BTreeSet<String>) {
+/// Adds the path of each leaf of `value` to `paths`. Field names are escaped as in JSON pointers (RFC 6901).
+fn collect_leaf_paths(value: &Value, path: &str, paths: &mut BTreeSet<String>) {
     match value {
         Value::Object(fields) if !fields.is_empty() => {
             for (key, field) in fields {
                 let key = key.replace('~', "~0").replace('/', "~1");
-                collect_leaf_paths(field, &format!("{path}{PATH_SEPARATOR}{key}"), to);
+                collect_leaf_paths(field, &format!("{path}{PATH_SEPARATOR}{key}"), paths);
             }
         }
         _ => {
-            to.insert(path.to_owned());
+            paths.insert(path.to_owned());
         }
     }
 }
 
-/// Group, resource, verb.
+/// An RBAC permission: API group, resource, verb.
 pub type Permission = (String, String, String);
 
 /// The RBAC permission that a request needs.
 pub fn required_permission(method: &http::Method, path: &str) -> Permission {
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
+    // A path begins with `/api/VERSION` for the core group, and with `/apis/GROUP/VERSION` for the others.
     let (group, rest) = match parts[0] {
         "api" => ("", &parts[2..]),
         _ => (parts[1], &parts[3..]),
@@ -576,6 +602,7 @@ pub fn required_permission(method: &http::Method, path: &str) -> Permission {
         other => other,
     };
     let verb = match (method.as_str(), rest.len()) {
+        // The path ends with the plural, and names no object.
         ("GET", 1) => "list",
         ("GET", _) => "get",
         ("POST", _) => "create",
@@ -615,7 +642,7 @@ impl Service<Request<Body>> for ModelApi {
                 serde_json::from_slice(&body)?
             };
             let path = head.uri.path().to_owned();
-            // Every service account may read these, so they need no rule in the chart.
+            // Every service account may read the OIDC discovery documents, so they need no rule in the chart.
             if let Some(document) = issuer_document(&path) {
                 return Ok(Response::new(Body::from(document.to_string().into_bytes())));
             }
@@ -627,7 +654,7 @@ impl Service<Request<Body>> for ModelApi {
                 world
                     .used_permissions
                     .insert(required_permission(&head.method, &path));
-                world.register_call(is_write, &description)
+                world.count_call_and_get_fault(is_write, &description)
             };
 
             let serve = || {
@@ -648,8 +675,8 @@ impl Service<Request<Body>> for ModelApi {
                         "exceeded quota, or no such label",
                     ));
                 }
-                let eviction_path = path.strip_suffix("/eviction");
-                let response = match eviction_path.and_then(|path| path.rsplit('/').next()) {
+                let evicted_pod_path = path.strip_suffix("/eviction");
+                let response = match evicted_pod_path.and_then(|path| path.rsplit('/').next()) {
                     Some(pod) => world.evict_for_operator(pod, &body),
                     None => route_write(
                         &mut world.store,
@@ -660,12 +687,14 @@ impl Service<Request<Body>> for ModelApi {
                         body,
                     ),
                 };
-                if response.0 < 300 {
-                    world.log_write(&description, &response.1);
+                let (status_code, stored_object) = &response;
+                if *status_code < 300 {
+                    world.log_write(&description, stored_object);
                 }
                 encode(&response)
             };
 
+            // A call that hangs, or whose operator is killed, never completes.
             let (code, body) = match fault_kind {
                 FaultKind::None => serve(),
                 FaultKind::Refuse(code) => {
@@ -704,9 +733,11 @@ impl Service<Request<Body>> for ModelApi {
 impl World {
     /// Whether the scenario's rule refuses a change, as an admission policy does.
     pub fn is_refused(&self, method: &Method, path: &str, body: &Value) -> bool {
-        let resource = required_permission(method, path).1;
-        let rule = self.refuses_request.filter(|_| method != Method::GET);
-        rule.is_some_and(|rule| rule(&resource, body))
+        let (_, resource, _) = required_permission(method, path);
+        method != Method::GET
+            && self
+                .refusal_predicate
+                .is_some_and(|refuses| refuses(&resource, body))
     }
 }
 
@@ -726,6 +757,7 @@ fn encode((code, body): &ApiResponse) -> (u16, Vec<u8>) {
 /// Splits a path into its namespace and the rest: plural, name, subresource.
 fn split_path(path: &str) -> (&str, Vec<&str>) {
     let mut parts = path.split('/').filter(|part| !part.is_empty());
+    // The path begins with `/api/VERSION` or with `/apis/GROUP/VERSION`.
     let group_version_parts = if parts.next() == Some("api") { 1 } else { 2 };
     let rest: Vec<&str> = parts.skip(group_version_parts).collect();
     match rest[..] {
@@ -734,7 +766,7 @@ fn split_path(path: &str) -> (&str, Vec<&str>) {
     }
 }
 
-/// A parameter of a query.
+/// The decoded value of a query parameter, or "" if it is missing. The operator's queries escape only `=`, `/` and `,`.
 fn query_parameter(query: &str, name: &str) -> String {
     let value = query
         .split('&')
@@ -749,6 +781,7 @@ fn query_parameter(query: &str, name: &str) -> String {
     value.replace("%2C", ",")
 }
 
+/// Passes a mutating request to the method of the store that serves it.
 fn route_write(
     store: &mut Store,
     method: &Method,
@@ -761,8 +794,10 @@ fn route_write(
     let key = |name: &str| (rest[0].to_owned(), namespace.to_owned(), name.to_owned());
     match (method, &rest[..]) {
         (&Method::POST, [plural]) => store.create(plural, namespace, body),
-        (&Method::PUT, [_, name]) => store.update(&key(name), body, false),
-        (&Method::PUT, [_, name, "status"]) => store.update(&key(name), body, true),
+        (&Method::PUT, [_, name] | [_, name, "status"]) => {
+            let is_status_update = rest.len() == 3;
+            store.update(&key(name), body, is_status_update)
+        }
         (&Method::PATCH, [_, name]) if content_type.contains("apply-patch") => store.apply(
             &key(name),
             body,

@@ -1,4 +1,5 @@
-//! Backups and restores. `world/backups.rs` checks at each tick that clients never reach two clusters.
+//! Backups and restores. `world/backups.rs` checks at each tick that clients never reach both the old cluster and the
+//! restored one.
 
 use contract::backup::{BaseInfo, Gap};
 use crds::{
@@ -6,17 +7,18 @@ use crds::{
     backup::ExistingBackupPolicy,
     status::condition::{BACKUP_HEALTHY, MEMBERS_UPDATED, STALLED},
 };
-use planner::{
-    names::{RESTORE, RETIRED_BY},
-    plan::plan,
-};
+use planner::names::{RESTORE, RETIRED_BY};
 use serde_json::{Value, from_value, json};
 
 use crate::model::{
     CLUSTER_NAME,
-    faults::{Faults, play_with_faults, sample_of},
-    scenario::{Action, Expect, Scenario, ScenarioStep, SpecEdit, cluster_spec},
-    simulation::{play_to_end, try_play},
+    faults::{FaultPoints, assert_survives_faults, sample_delays},
+    scenario::{
+        Action, Expect, PASSES_IN_5_MINUTES, PASSES_TO_MAKE_PROGRESS, PASSES_TO_REPLACE_EACH_CA,
+        PASSES_TO_STAY_STABLE, PASSES_TO_SYNC_STATUS, Scenario, ScenarioStep, SpecEdit,
+        spec_with_replicas,
+    },
+    simulation::{run_scenario, try_run_scenario},
     world::{
         NAMESPACE, World,
         backups::{TOO_EARLY, is_backup_pod},
@@ -24,27 +26,35 @@ use crate::model::{
     },
 };
 
-const BACKUP_IS_HEALTHY: Expect = Expect::Until(|world| has_backup_reason(world, "Archiving"));
+const BACKUP_IS_HEALTHY: Expect =
+    Expect::Predicate(|world| backup_condition_has_reason(world, "Archiving"));
 pub const RESTORE_COMPLETED: Expect =
-    Expect::Until(|world| restore_status(world)["phase"] == "Completed");
-const RESTORE_FAILED: Expect = Expect::Until(|world| restore_status(world)["phase"] == "Failed");
+    Expect::Predicate(|world| restore_status(world)["phase"] == "Completed");
+const RESTORE_FAILED: Expect =
+    Expect::Predicate(|world| restore_status(world)["phase"] == "Failed");
 pub const REQUEST_RESTORE: Action =
-    Action::Mutate(|world| request_restore(world, json!({ "to": { "revision": 7 } })));
-const REQUEST_BACKUP: Action =
-    Action::Mutate(|world| create_request(world, "etcdbackups", "manual", json!({})));
-const SETTLE: ScenarioStep = (Action::Reconcile(10), Expect::Ready);
+    Action::ChangeWorld(|world| request_restore(world, json!({ "to": { "revision": 7 } })));
+const REQUEST_BACKUP: Action = Action::ChangeWorld(|world| {
+    create_backup_or_restore(world, "etcdbackups", "manual", json!({}))
+});
+const WAIT_UNTIL_SETTLED: ScenarioStep =
+    Action::ReconcileTimes(PASSES_TO_SYNC_STATUS).then_wait_for(Expect::Ready);
 
-pub fn spec_with_backups(replicas: i32) -> Box<EtcdClusterSpec> {
-    let mut spec = cluster_spec(replicas);
+pub fn backup_spec_with_replicas(replicas: i32) -> Box<EtcdClusterSpec> {
+    let mut spec = spec_with_replicas(replicas);
     spec.backup =
-        from_value(json!({ "volume": { "size": "8Gi", "storageClassName": "elastic" } })).unwrap();
+        from_value(json!({ "volume": { "size": "8Gi", "storageClassName": "expandable" } }))
+            .unwrap();
     spec
 }
 
-/// A cluster with healthy backups, and then `more`, from step 2 on.
-pub fn after_first_backup(spec: Box<EtcdClusterSpec>, steps: Scenario) -> Scenario {
+/// Two steps that create a cluster and wait until its backups are healthy, followed by `steps`.
+pub fn scenario_with_backups(spec: Box<EtcdClusterSpec>, steps: Scenario) -> Scenario {
     [
-        vec![(Action::CreateCluster(spec), BACKUP_IS_HEALTHY), SETTLE],
+        vec![
+            Action::CreateCluster(spec).then_wait_for(BACKUP_IS_HEALTHY),
+            WAIT_UNTIL_SETTLED,
+        ],
         steps,
     ]
     .concat()
@@ -57,7 +67,7 @@ fn object_or_null(world: &World, plural: &str, name: &str) -> Value {
         .map_or(Value::Null, |object| object.as_ref().clone())
 }
 
-fn has_backup_reason(world: &World, reason: &str) -> bool {
+fn backup_condition_has_reason(world: &World, reason: &str) -> bool {
     let conditions = world
         .cluster(CLUSTER_NAME)
         .unwrap()
@@ -69,7 +79,8 @@ fn has_backup_reason(world: &World, reason: &str) -> bool {
         .any(|condition| condition.type_ == BACKUP_HEALTHY && condition.reason == reason)
 }
 
-fn create_request(world: &mut World, plural: &str, name: &str, mut spec: Value) {
+/// Creates an EtcdBackup or an EtcdRestore for the cluster.
+fn create_backup_or_restore(world: &mut World, plural: &str, name: &str, mut spec: Value) {
     spec["cluster"] = json!(CLUSTER_NAME);
     world.store.create(
         plural,
@@ -78,64 +89,68 @@ fn create_request(world: &mut World, plural: &str, name: &str, mut spec: Value) 
     );
 }
 
+/// Creates the EtcdRestore `undo`, in place of an earlier one.
 fn request_restore(world: &mut World, spec: Value) {
     world.store.remove("etcdrestores", "undo");
-    create_request(world, "etcdrestores", "undo", spec);
+    create_backup_or_restore(world, "etcdrestores", "undo", spec);
 }
 
 fn restore_status(world: &World) -> Value {
     object_or_null(world, "etcdrestores", "undo")["status"].clone()
 }
 
-fn backup_phase(world: &World) -> Value {
+fn manual_backup_phase(world: &World) -> Value {
     object_or_null(world, "etcdbackups", "manual")["status"]["phase"].clone()
 }
 
-fn retired_by(world: &World, pvc: &str) -> Value {
+/// The operation that retired a PVC, from its annotation.
+fn pvc_retirement_reason(world: &World, pvc: &str) -> Value {
     object_or_null(world, "persistentvolumeclaims", pvc)["metadata"]["annotations"][RETIRED_BY]
         .clone()
 }
 
 /// Returns the world at the end of a scenario, and checks that no restore annotation is left.
-fn final_world(scenario: &Scenario) -> World {
-    let world = play_to_end(scenario).world.lock().clone();
-    for pvc in world.store.all("persistentvolumeclaims") {
+fn world_after(scenario: &Scenario) -> World {
+    let world = run_scenario(scenario).world.lock().clone();
+    for pvc in world.store.list_objects("persistentvolumeclaims") {
         assert!(pvc["metadata"]["annotations"][RESTORE].is_null(), "{pvc}");
     }
     world
 }
 
-/// Uses every kind of request that backups need.
+/// A scenario in which the operator makes every kind of API request that backups need.
 pub fn backup_lifecycle() -> Scenario {
-    let mut spec = spec_with_backups(1);
+    let mut spec = backup_spec_with_replicas(1);
     spec.tls.enabled = Some(true);
-    let change: SpecEdit = |spec| {
+    let change_backup_settings: SpecEdit = |spec| {
         let backup = spec.backup.as_mut().unwrap();
-        (backup.keep.daily, backup.before_deletion) = (Some(7), true);
+        backup.keep.daily = Some(7);
+        backup.before_deletion = true;
         backup.volume.as_mut().unwrap().size = from_value(json!("16Gi")).unwrap();
     };
-    after_first_backup(
+    scenario_with_backups(
         spec,
         vec![
-            (Action::EditSpec(change), Expect::Ready),
-            (
-                REQUEST_BACKUP,
-                Expect::Until(|world| backup_phase(world) == "Completed"),
-            ),
-            (
-                Action::Mutate(|world| request_restore(world, json!({ "backup": "manual" }))),
-                RESTORE_COMPLETED,
-            ),
-            (Action::Reconcile(10), BACKUP_IS_HEALTHY),
-            (Action::EditSpec(|spec| spec.backup = None), Expect::Ready),
+            Action::EditSpec(change_backup_settings).then_wait_for(Expect::Ready),
+            REQUEST_BACKUP.then_wait_for(Expect::Predicate(|world| {
+                manual_backup_phase(world) == "Completed"
+            })),
+            Action::ChangeWorld(|world| request_restore(world, json!({ "backup": "manual" })))
+                .then_wait_for(RESTORE_COMPLETED),
+            Action::ReconcileTimes(PASSES_TO_SYNC_STATUS).then_wait_for(BACKUP_IS_HEALTHY),
+            Action::EditSpec(|spec| spec.backup = None).then_wait_for(Expect::Ready),
         ],
     )
 }
 
 #[test]
-fn removing_backups_keeps_only_the_archive() {
-    play_with_faults("backups", &backup_lifecycle(), Faults::sparse_from_step(0));
-    let world = final_world(&backup_lifecycle());
+fn disabling_backups_keeps_only_the_archive() {
+    assert_survives_faults(
+        "backups",
+        &backup_lifecycle(),
+        FaultPoints::sampled_after_steps(0),
+    );
+    let world = world_after(&backup_lifecycle());
 
     for (plural, name) in [
         ("deployments", "db-backup"),
@@ -150,60 +165,73 @@ fn removing_backups_keeps_only_the_archive() {
         cluster.metadata.finalizers.unwrap().is_empty() && cluster.status.unwrap().backup.is_none()
     );
 
+    // The archive's PVC stays, with the size that the scenario gave it. Only the member's pod is left.
     let archive = object_or_null(&world, "persistentvolumeclaims", "db-backup");
     assert_eq!(archive["spec"]["resources"]["requests"]["storage"], "16Gi");
     assert!(archive["metadata"]["ownerReferences"].is_null());
-    assert_eq!(world.store.all("pods").len(), 1);
+    assert_eq!(world.store.list_objects("pods").len(), 1);
 }
 
 #[test]
 fn a_cluster_is_restored_in_place() {
-    let restored_once = Expect::Until(|world| world.archive.restores == 1);
-    let scenario = after_first_backup(
-        spec_with_backups(3),
+    let restored_once = Expect::Predicate(|world| world.archive.restores == 1);
+    let scenario = scenario_with_backups(
+        backup_spec_with_replicas(3),
         vec![
-            (REQUEST_RESTORE, RESTORE_COMPLETED),
-            SETTLE,
-            (Action::WipeStatus, Expect::Ready),
-            (Action::Reconcile(1), restored_once),
+            REQUEST_RESTORE.then_wait_for(RESTORE_COMPLETED),
+            WAIT_UNTIL_SETTLED,
+            Action::WipeStatus.then_wait_for(Expect::Ready),
+            Action::ReconcileTimes(1).then_wait_for(restored_once),
         ],
     );
-    play_with_faults("restore", &scenario, Faults::from_step(2));
+    assert_survives_faults(
+        "restore",
+        &scenario,
+        FaultPoints::every_write_after_steps(2),
+    );
 
-    let world = final_world(&scenario);
-    assert_eq!(retired_by(&world, "db-0"), "Restore");
+    // The old members are retired, and the restored cluster begins with a new member.
+    let world = world_after(&scenario);
+    assert_eq!(pvc_retirement_reason(&world, "db-0"), "Restore");
     let status = restore_status(&world);
     assert!(
         status["member"] == "db-3" && status["previousHistory"].is_string(),
         "{status}"
     );
 
-    let expire_old_volumes = (
-        Action::EditSpec(|spec| spec.storage.retain.on_replace = "0s".into()),
-        Expect::Ready,
-    );
-    let world = final_world(&[scenario, vec![expire_old_volumes, SETTLE]].concat());
-    assert_eq!(world.store.all("persistentvolumeclaims").len(), 4);
+    // Once the old PVCs expire, those of the three new members and that of the archive remain.
+    let expire_old_volumes = Action::EditSpec(|spec| spec.storage.retain.on_replace = "0s".into())
+        .then_wait_for(Expect::Ready);
+    let world = world_after(&[scenario, vec![expire_old_volumes, WAIT_UNTIL_SETTLED]].concat());
+    assert_eq!(world.store.list_objects("persistentvolumeclaims").len(), 4);
 }
 
 #[test]
 fn disrupted_restore_leaves_one_cluster() {
-    let cancel = Action::Mutate(|world| world.store.remove("etcdrestores", "undo"));
+    let cancel = Action::ChangeWorld(|world| world.store.remove("etcdrestores", "undo"));
     let mut restores_after_cancel = std::collections::BTreeSet::new();
-    for passes in sample_of(1..56) {
+    // At each stage of a restore: wipe the status, delete all pods, or cancel the restore.
+    for delay_in_passes in sample_delays(1..56) {
         let restores_after = |event: &Action| {
             let scenario = vec![
-                (REQUEST_RESTORE, Expect::Anything),
-                (Action::Reconcile(passes), Expect::Anything),
-                (event.clone(), Expect::Anything),
-                (Action::Reconcile(90), Expect::Ready),
+                REQUEST_RESTORE.then_continue(),
+                Action::ReconcileTimes(delay_in_passes).then_continue(),
+                event.clone().then_continue(),
+                // Enough passes for the restore to finish or to be rolled back.
+                Action::ReconcileTimes(90).then_wait_for(Expect::Ready),
             ];
-            final_world(&after_first_backup(spec_with_backups(3), scenario))
-                .archive
-                .restores
+            world_after(&scenario_with_backups(
+                backup_spec_with_replicas(3),
+                scenario,
+            ))
+            .archive
+            .restores
         };
-        assert_eq!(restores_after(&Action::WipeStatus), 1, "{passes}");
-        assert!(restores_after(&Action::DeleteAllPods) <= 1, "{passes}");
+        assert_eq!(restores_after(&Action::WipeStatus), 1, "{delay_in_passes}");
+        assert!(
+            restores_after(&Action::DeleteAllPods) <= 1,
+            "{delay_in_passes}"
+        );
         restores_after_cancel.insert(restores_after(&cancel));
     }
     // An early cancellation prevents the restore, and a late one does not.
@@ -223,6 +251,7 @@ fn impossible_restore_stops_no_member() {
             |world| request_restore(world, json!({ "backup": "typo" })),
             "no completed EtcdBackup typo",
         ),
+        // The archive has no room for the safety backup that precedes a restore.
         (
             |world| {
                 world.archive.is_full = true;
@@ -230,9 +259,10 @@ fn impossible_restore_stops_no_member() {
             },
             "skipSafetyBackup",
         ),
+        // The API server refuses the pod that would do the restore. Its message is passed on.
         (
             |world| {
-                world.refuses_request = Some(|resource, _| resource == "pods");
+                world.refusal_predicate = Some(|resource, _| resource == "pods");
                 request_restore(world, json!({ "to": {} }));
             },
             "exceeded quota",
@@ -240,65 +270,89 @@ fn impossible_restore_stops_no_member() {
         (
             |world| {
                 request_restore(world, json!({ "to": {} }));
-                // More than an hour passes.
+                // 1000 ticks are more than the hour within which a restore must begin.
                 world.tick += 1000;
             },
             "within an hour",
         ),
     ];
 
-    let before = final_world(&after_first_backup(spec_with_backups(3), Vec::new()));
+    let world_without_restore = world_after(&scenario_with_backups(
+        backup_spec_with_replicas(3),
+        Vec::new(),
+    ));
     for (request, expected_message) in cases {
-        let world = final_world(&after_first_backup(
-            spec_with_backups(3),
-            vec![(Action::Mutate(request), RESTORE_FAILED), SETTLE],
+        let world = world_after(&scenario_with_backups(
+            backup_spec_with_replicas(3),
+            vec![
+                Action::ChangeWorld(request).then_wait_for(RESTORE_FAILED),
+                WAIT_UNTIL_SETTLED,
+            ],
         ));
         let message = string_of(&restore_status(&world)["message"]);
         assert!(message.contains(expected_message), "{message}");
         assert_eq!(
-            world.store.all("statefulsets"),
-            before.store.all("statefulsets")
+            world.store.list_objects("statefulsets"),
+            world_without_restore.store.list_objects("statefulsets")
         );
-        assert_eq!(world.store.all("pods"), before.store.all("pods"));
+        assert_eq!(
+            world.store.list_objects("pods"),
+            world_without_restore.store.list_objects("pods")
+        );
     }
 }
 
 #[test]
 fn failed_restore_restarts_old_members() {
-    let request: fn(&mut World) = |world| {
+    let request_failing_restore: fn(&mut World) = |world| {
+        // The restored member `db-3` never starts, so the restore exceeds its `maxDowntime`.
         world.block_pod_start("db-3");
         request_restore(world, json!({ "to": {}, "maxDowntime": "3m" }));
     };
-    let scenario = after_first_backup(
-        spec_with_backups(3),
-        vec![(Action::Mutate(request), RESTORE_FAILED), SETTLE],
+    let scenario = scenario_with_backups(
+        backup_spec_with_replicas(3),
+        vec![
+            Action::ChangeWorld(request_failing_restore).then_wait_for(RESTORE_FAILED),
+            WAIT_UNTIL_SETTLED,
+        ],
     );
 
-    play_with_faults("failed restore", &scenario, Faults::sparse_from_step(2));
-    let world = final_world(&scenario);
+    assert_survives_faults(
+        "failed restore",
+        &scenario,
+        FaultPoints::sampled_after_steps(2),
+    );
+    let world = world_after(&scenario);
     assert!(
         string_of(&restore_status(&world)["message"])
             .contains("while starting the restored member")
     );
-    assert!(world.archive.restores == 0 && object_or_null(&world, "pods", "db-0-0").is_object());
+    // There was no cut-over, and the old members run again.
+    assert_eq!(world.archive.restores, 0);
+    assert!(object_or_null(&world, "pods", "db-0-0").is_object());
 
-    assert_eq!(
-        final_world(&[scenario, vec![(REQUEST_RESTORE, RESTORE_COMPLETED), SETTLE]].concat())
-            .archive
-            .restores,
-        1
-    );
+    // A second request succeeds.
+    let retry = vec![
+        REQUEST_RESTORE.then_wait_for(RESTORE_COMPLETED),
+        WAIT_UNTIL_SETTLED,
+    ];
+    let world = world_after(&[scenario, retry].concat());
+    assert_eq!(world.archive.restores, 1);
 }
 
 #[test]
 fn the_warnings_of_a_restore_are_reported() {
-    let warn = Action::Mutate(|world| world.archive.warnings.push("it has later writes".into()));
+    let warn =
+        Action::ChangeWorld(|world| world.archive.warnings.push("it has later writes".into()));
     let scenario = vec![
-        (warn, Expect::Anything),
-        (REQUEST_RESTORE, RESTORE_COMPLETED),
-        SETTLE,
+        warn.then_continue(),
+        REQUEST_RESTORE.then_wait_for(RESTORE_COMPLETED),
+        WAIT_UNTIL_SETTLED,
     ];
-    let world = final_world(&after_first_backup(spec_with_backups(1), scenario));
+    let world = world_after(&scenario_with_backups(
+        backup_spec_with_replicas(1),
+        scenario,
+    ));
     let message = string_of(&restore_status(&world)["message"]);
     assert!(
         message.ends_with("Warning: it has later writes"),
@@ -312,14 +366,15 @@ fn the_warnings_of_a_restore_are_reported() {
 
 #[test]
 fn second_concurrent_restore_fails() {
-    let first =
-        Action::Mutate(|world| create_request(world, "etcdrestores", "first", json!({ "to": {} })));
-    let world = final_world(&after_first_backup(
-        spec_with_backups(1),
+    let request_first_restore = Action::ChangeWorld(|world| {
+        create_backup_or_restore(world, "etcdrestores", "first", json!({ "to": {} }))
+    });
+    let world = world_after(&scenario_with_backups(
+        backup_spec_with_replicas(1),
         vec![
-            (first, Expect::Anything),
-            (REQUEST_RESTORE, RESTORE_FAILED),
-            (Action::Reconcile(60), Expect::Ready),
+            request_first_restore.then_continue(),
+            REQUEST_RESTORE.then_wait_for(RESTORE_FAILED),
+            Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_wait_for(Expect::Ready),
         ],
     ));
     assert_eq!(
@@ -335,93 +390,89 @@ fn restore_without_quorum_keeps_old_volumes() {
         world.wipe_disk("db-1");
         world.wipe_disk("db-2");
     };
-    let scenario = after_first_backup(
-        spec_with_backups(3),
+    let scenario = scenario_with_backups(
+        backup_spec_with_replicas(3),
         vec![
-            (Action::Mutate(wipe_two_disks), Expect::Anything),
-            (Action::DeleteAllPods, Expect::Stalled("QuorumLost")),
-            (REQUEST_RESTORE, RESTORE_COMPLETED),
-            SETTLE,
+            Action::ChangeWorld(wipe_two_disks).then_continue(),
+            Action::DeleteAllPods.then_wait_for(Expect::Stalled("QuorumLost")),
+            REQUEST_RESTORE.then_wait_for(RESTORE_COMPLETED),
+            WAIT_UNTIL_SETTLED,
         ],
     );
-    play_with_faults(
+    assert_survives_faults(
         "restore without a quorum",
         &scenario,
-        Faults::sparse_from_step(3),
+        FaultPoints::sampled_after_steps(3),
     );
-    assert_eq!(retired_by(&final_world(&scenario), "db-0"), "Recover");
+    // The old PVC still exists, marked like those that a quorum recovery discards.
+    assert_eq!(
+        pvc_retirement_reason(&world_after(&scenario), "db-0"),
+        "Recover"
+    );
 }
 
 #[test]
 fn restore_waits_for_partitioned_quorum() {
-    let waits_for_old_members = Expect::Until(|world| {
+    let waits_for_old_members = Expect::Predicate(|world| {
         string_of(&restore_status(world)["message"]).contains("may still run")
     });
-    final_world(&after_first_backup(
-        spec_with_backups(3),
+    world_after(&scenario_with_backups(
+        backup_spec_with_replicas(3),
         vec![
-            (
-                Action::Mutate(|world| world.partition_node_of("db-1-0")),
-                Expect::Anything,
-            ),
-            (
-                Action::Mutate(|world| world.partition_node_of("db-2-0")),
-                Expect::Anything,
-            ),
-            (REQUEST_RESTORE, waits_for_old_members),
-            (Action::Reconcile(30), waits_for_old_members),
-            (
-                Action::Mutate(|world| world.put_out_of_service("db-1-0")),
-                RESTORE_COMPLETED,
-            ),
-            (Action::Mutate(World::restore_nodes), Expect::Ready),
+            Action::ChangeWorld(|world| world.partition_node_of("db-1-0")).then_continue(),
+            Action::ChangeWorld(|world| world.partition_node_of("db-2-0")).then_continue(),
+            REQUEST_RESTORE.then_wait_for(waits_for_old_members),
+            Action::ReconcileTimes(PASSES_TO_MAKE_PROGRESS).then_wait_for(waits_for_old_members),
+            // Once one partitioned member is known to be down, the other cannot form a quorum.
+            Action::ChangeWorld(|world| world.put_node_out_of_service("db-1-0"))
+                .then_wait_for(RESTORE_COMPLETED),
+            Action::ChangeWorld(World::restore_nodes).then_wait_for(Expect::Ready),
         ],
     ));
 }
 
 #[test]
 fn bootstrap_from_backup_never_starts_empty() {
-    let mut spec = cluster_spec(3);
+    let mut spec = spec_with_replicas(3);
     spec.tls.enabled = Some(true);
     let source = json!({ "volume": { "claimName": "old-backup" }, "to": { "time": TOO_EARLY } });
     spec.bootstrap = from_value(json!({ "restore": source })).unwrap();
     let remove_target_time: SpecEdit = |spec| {
-        spec.bootstrap
-            .as_mut()
-            .unwrap()
-            .restore
-            .as_mut()
-            .unwrap()
-            .to
-            .time = None
+        let bootstrap = spec.bootstrap.as_mut().unwrap();
+        bootstrap.restore.as_mut().unwrap().to.time = None;
     };
 
+    // The archive does not cover the target time. The cluster stalls instead of starting empty, until that is
+    // corrected.
     let scenario = vec![
-        (
-            Action::CreateCluster(spec),
-            Expect::Stalled("RestoreFailed"),
-        ),
-        (Action::Reconcile(40), Expect::Stalled("RestoreFailed")),
-        (Action::EditSpec(remove_target_time), Expect::Ready),
-        (Action::WipeStatus, Expect::Ready),
-        (
-            Action::Reconcile(1),
-            Expect::Until(|world| world.bootstraps.is_empty() && world.archive.restores == 1),
-        ),
+        Action::CreateCluster(spec).then_wait_for(Expect::Stalled("RestoreFailed")),
+        Action::ReconcileTimes(PASSES_TO_STAY_STABLE)
+            .then_wait_for(Expect::Stalled("RestoreFailed")),
+        Action::EditSpec(remove_target_time).then_wait_for(Expect::Ready),
+        Action::WipeStatus.then_wait_for(Expect::Ready),
+        // `bootstraps` counts only clusters that started empty.
+        Action::ReconcileTimes(1).then_wait_for(Expect::Predicate(|world| {
+            world.bootstraps.is_empty() && world.archive.restores == 1
+        })),
     ];
-    play_with_faults(
+    assert_survives_faults(
         "bootstrap from a backup",
         &scenario,
-        Faults::sparse_from_step(0),
+        FaultPoints::sampled_after_steps(0),
     );
-    assert_eq!(final_world(&scenario).store.all("networkpolicies").len(), 1);
+    assert_eq!(
+        world_after(&scenario)
+            .store
+            .list_objects("networkpolicies")
+            .len(),
+        1
+    );
 }
 
-/// The archive of a cluster whose namespace was lost.
-pub const EXISTING_ARCHIVE: ScenarioStep = (
-    Action::Mutate(|world| world.archive.bases.push(BaseInfo::default())),
-    Expect::NoCluster,
-);
+/// Leaves a backup in the archive before the cluster is created, as after the loss of a namespace.
+pub const PUT_BACKUP_IN_ARCHIVE: ScenarioStep =
+    Action::ChangeWorld(|world| world.archive.bases.push(BaseInfo::default()))
+        .then_wait_for(Expect::NoCluster);
 const STALLED_BY_EXISTING_BACKUP: Expect = Expect::Stalled("ArchiveHasBackup");
 
 pub fn set_existing_backup_policy(spec: &mut EtcdClusterSpec, policy: ExistingBackupPolicy) {
@@ -429,14 +480,32 @@ pub fn set_existing_backup_policy(spec: &mut EtcdClusterSpec, policy: ExistingBa
 }
 
 /// How many clusters started empty, and how many from a backup.
-fn empty_and_restored_starts(scenario: &Scenario) -> (usize, usize) {
-    let world = final_world(scenario);
-    (world.bootstraps.len(), world.archive.restores)
+#[derive(Debug, PartialEq)]
+struct StartCounts {
+    empty: usize,
+    restored: usize,
+}
+
+const STARTED_EMPTY: StartCounts = StartCounts {
+    empty: 1,
+    restored: 0,
+};
+const STARTED_FROM_BACKUP: StartCounts = StartCounts {
+    empty: 0,
+    restored: 1,
+};
+
+fn count_cluster_starts(scenario: &Scenario) -> StartCounts {
+    let world = world_after(scenario);
+    StartCounts {
+        empty: world.bootstraps.len(),
+        restored: world.archive.restores,
+    }
 }
 
 /// The notes of the events with this reason.
 pub fn event_notes(world: &World, reason: &str) -> Vec<String> {
-    let events = world.store.all("events");
+    let events = world.store.list_objects("events");
     events
         .iter()
         .filter(|event| event["reason"] == reason)
@@ -446,108 +515,122 @@ pub fn event_notes(world: &World, reason: &str) -> Vec<String> {
 
 #[test]
 fn existing_archive_blocks_empty_bootstrap() {
-    let blocked = vec![
-        EXISTING_ARCHIVE,
-        (
-            Action::CreateCluster(spec_with_backups(1)),
-            STALLED_BY_EXISTING_BACKUP,
-        ),
-        (Action::WipeStatus, STALLED_BY_EXISTING_BACKUP),
+    let stalled_scenario = vec![
+        PUT_BACKUP_IN_ARCHIVE,
+        Action::CreateCluster(backup_spec_with_replicas(1))
+            .then_wait_for(STALLED_BY_EXISTING_BACKUP),
+        Action::WipeStatus.then_wait_for(STALLED_BY_EXISTING_BACKUP),
     ];
-    play_with_faults("existing archive", &blocked, Faults::sparse_from_step(1));
+    assert_survives_faults(
+        "existing archive",
+        &stalled_scenario,
+        FaultPoints::sampled_after_steps(1),
+    );
 
-    // The check is repeated, and the refusal stands meanwhile.
+    // The operator checks the archive again every two minutes (24 passes). The condition must not flap meanwhile.
     let stalled_since = |world: &World| world.condition(STALLED).last_transition_time;
-    let later = final_world(
+    let world_later = world_after(
         &[
-            blocked.clone(),
-            vec![(Action::Reconcile(70), STALLED_BY_EXISTING_BACKUP)],
+            stalled_scenario.clone(),
+            vec![Action::ReconcileTimes(70).then_wait_for(STALLED_BY_EXISTING_BACKUP)],
         ]
         .concat(),
     );
-    assert_eq!(stalled_since(&later), stalled_since(&final_world(&blocked)));
-    assert!(
-        later.store.all("statefulsets").is_empty() && later.store.all("deployments").is_empty()
+    assert_eq!(
+        stalled_since(&world_later),
+        stalled_since(&world_after(&stalled_scenario))
     );
     assert!(
-        later
+        world_later.store.list_objects("statefulsets").is_empty()
+            && world_later.store.list_objects("deployments").is_empty()
+    );
+    assert!(
+        world_later
             .condition(STALLED)
             .message
             .contains("onExistingBackup")
     );
 
+    // Each of these decisions of a user ends the stall.
     let use_backup =
         Action::EditSpec(|spec| set_existing_backup_policy(spec, ExistingBackupPolicy::Restore));
     let ignore_backup =
         Action::EditSpec(|spec| set_existing_backup_policy(spec, ExistingBackupPolicy::Ignore));
-    let clear_archive = Action::Mutate(|world| world.archive.bases.clear());
+    let clear_archive = Action::ChangeWorld(|world| world.archive.bases.clear());
     for (decision, expected) in [
-        (use_backup, (0, 1)),
-        (ignore_backup, (1, 0)),
-        (clear_archive, (1, 0)),
+        (use_backup, STARTED_FROM_BACKUP),
+        (ignore_backup, STARTED_EMPTY),
+        (clear_archive, STARTED_EMPTY),
     ] {
-        let scenario = [blocked.clone(), vec![(decision, BACKUP_IS_HEALTHY), SETTLE]].concat();
-        assert_eq!(
-            empty_and_restored_starts(&scenario),
-            expected,
-            "{scenario:?}"
-        );
+        let scenario = [
+            stalled_scenario.clone(),
+            vec![
+                decision.then_wait_for(BACKUP_IS_HEALTHY),
+                WAIT_UNTIL_SETTLED,
+            ],
+        ]
+        .concat();
+        assert_eq!(count_cluster_starts(&scenario), expected, "{scenario:?}");
     }
 }
 
 #[test]
 fn restore_policy_restores_only_existing_backups() {
-    let mut spec = spec_with_backups(1);
+    let mut spec = backup_spec_with_replicas(1);
     set_existing_backup_policy(&mut spec, ExistingBackupPolicy::Restore);
-    let without_archive = after_first_backup(spec, Vec::new());
-    assert_eq!(empty_and_restored_starts(&without_archive), (1, 0));
-    let with_archive = [vec![EXISTING_ARCHIVE], without_archive].concat();
-    assert_eq!(empty_and_restored_starts(&with_archive), (0, 1));
-    play_with_faults(
+    let without_archive = scenario_with_backups(spec, Vec::new());
+    assert_eq!(count_cluster_starts(&without_archive), STARTED_EMPTY);
+    let with_archive = [vec![PUT_BACKUP_IN_ARCHIVE], without_archive].concat();
+    assert_eq!(count_cluster_starts(&with_archive), STARTED_FROM_BACKUP);
+    assert_survives_faults(
         "restore if there is a backup",
         &with_archive,
-        Faults::sparse_from_step(1),
+        FaultPoints::sampled_after_steps(1),
     );
 
-    for passes in sample_of((1..30).step_by(2)) {
+    // Losing all pods at any stage of the restore never leads to an empty cluster.
+    for delay_in_passes in sample_delays((1..30).step_by(2)) {
         let mut scenario = with_archive.clone();
-        scenario[1].1 = Expect::Anything;
+        // Do not wait for the end of the creation, which is step 1, and insert the disruption after it.
+        let (_, expected_after_creation) = &mut scenario[1];
+        *expected_after_creation = Expect::AnyState;
         let lose_pods = [
-            (Action::Reconcile(passes), Expect::Anything),
-            (Action::DeleteAllPods, BACKUP_IS_HEALTHY),
+            Action::ReconcileTimes(delay_in_passes).then_continue(),
+            Action::DeleteAllPods.then_wait_for(BACKUP_IS_HEALTHY),
         ];
         scenario.splice(2..2, lose_pods);
-        assert_eq!(empty_and_restored_starts(&scenario), (0, 1), "{passes}");
+        assert_eq!(
+            count_cluster_starts(&scenario),
+            STARTED_FROM_BACKUP,
+            "{delay_in_passes}"
+        );
     }
 }
 
 #[test]
 fn unreadable_archive_blocks_bootstrap() {
-    let mut spec = spec_with_backups(1);
+    let mut spec = backup_spec_with_replicas(1);
     set_existing_backup_policy(&mut spec, ExistingBackupPolicy::Restore);
     let unreadable = Expect::Stalled("ArchiveUnreadable");
     let scenario = vec![
-        EXISTING_ARCHIVE,
-        (
-            Action::Mutate(|world| world.archive.is_unreadable = true),
-            Expect::NoCluster,
-        ),
-        (Action::CreateCluster(spec), unreadable),
-        (Action::Reconcile(40), unreadable),
-        (
-            Action::Mutate(|world| world.archive.is_unreadable = false),
-            BACKUP_IS_HEALTHY,
-        ),
-        SETTLE,
+        PUT_BACKUP_IN_ARCHIVE,
+        Action::ChangeWorld(|world| world.archive.is_unreadable = true)
+            .then_wait_for(Expect::NoCluster),
+        Action::CreateCluster(spec).then_wait_for(unreadable),
+        Action::ReconcileTimes(PASSES_TO_STAY_STABLE).then_wait_for(unreadable),
+        Action::ChangeWorld(|world| world.archive.is_unreadable = false)
+            .then_wait_for(BACKUP_IS_HEALTHY),
+        WAIT_UNTIL_SETTLED,
     ];
-    assert_eq!(empty_and_restored_starts(&scenario), (0, 1));
+    assert_eq!(count_cluster_starts(&scenario), STARTED_FROM_BACKUP);
 }
 
-/// The manifest of a cluster that began as a copy still names the original.
+/// A cluster was bootstrapped from another cluster's archive, which its spec still names. If the cluster is recreated,
+/// it must be restored from its own, newer backups.
 #[test]
 fn copied_cluster_prefers_its_own_backups() {
-    let with_source = |pvc: &str| {
-        let mut spec = spec_with_backups(1);
+    let create_restoring_from = |pvc: &str| {
+        let mut spec = backup_spec_with_replicas(1);
         let source = json!({ "volume": { "claimName": pvc } });
         spec.bootstrap = from_value(json!({ "restore": source })).unwrap();
         Action::CreateCluster(spec)
@@ -555,24 +638,30 @@ fn copied_cluster_prefers_its_own_backups() {
     let use_backup =
         Action::EditSpec(|spec| set_existing_backup_policy(spec, ExistingBackupPolicy::Restore));
     let restore_pod_exists =
-        Expect::Until(|world| object_or_null(world, "pods", "db-0-restore").is_object());
-    let copy = vec![
-        EXISTING_ARCHIVE,
-        (with_source("original"), STALLED_BY_EXISTING_BACKUP),
-        (use_backup, restore_pod_exists),
+        Expect::Predicate(|world| object_or_null(world, "pods", "db-0-restore").is_object());
+    let recreate_copied_cluster = vec![
+        PUT_BACKUP_IN_ARCHIVE,
+        create_restoring_from("original").then_wait_for(STALLED_BY_EXISTING_BACKUP),
+        use_backup.then_wait_for(restore_pod_exists),
     ];
-    let pod = object_or_null(&play_to_end(&copy).world.lock(), "pods", "db-0-restore").to_string();
+    let pod = object_or_null(
+        &run_scenario(&recreate_copied_cluster).world.lock(),
+        "pods",
+        "db-0-restore",
+    )
+    .to_string();
     assert!(
         pod.contains(r#""claimName":"db-backup""#) && !pod.contains("original"),
         "{pod}"
     );
 
+    // If the spec names the cluster's own archive, no decision of a user is needed.
     let from_own_archive = vec![
-        EXISTING_ARCHIVE,
-        (with_source("db-backup"), BACKUP_IS_HEALTHY),
-        SETTLE,
+        PUT_BACKUP_IN_ARCHIVE,
+        create_restoring_from("db-backup").then_wait_for(BACKUP_IS_HEALTHY),
+        WAIT_UNTIL_SETTLED,
     ];
-    assert_eq!(empty_and_restored_starts(&from_own_archive), (0, 1));
+    assert_eq!(count_cluster_starts(&from_own_archive), STARTED_FROM_BACKUP);
 }
 
 #[test]
@@ -594,21 +683,21 @@ fn lost_archive_and_gaps_are_reported_once() {
         world.archive.is_lost = true;
     };
 
-    let world = final_world(&after_first_backup(
-        spec_with_backups(1),
+    let world = world_after(&scenario_with_backups(
+        backup_spec_with_replicas(1),
         vec![
-            (Action::Mutate(add_gap), Expect::Anything),
-            SETTLE,
-            (Action::Mutate(add_gap), Expect::Anything),
-            SETTLE,
-            (
-                Action::Mutate(lose_archive),
-                Expect::Until(|world| has_backup_reason(world, "ArchiveLost")),
-            ),
-            SETTLE,
+            Action::ChangeWorld(add_gap).then_continue(),
+            WAIT_UNTIL_SETTLED,
+            Action::ChangeWorld(add_gap).then_continue(),
+            WAIT_UNTIL_SETTLED,
+            Action::ChangeWorld(lose_archive).then_wait_for(Expect::Predicate(|world| {
+                backup_condition_has_reason(world, "ArchiveLost")
+            })),
+            WAIT_UNTIL_SETTLED,
         ],
     ));
 
+    // The status shows that nothing can be restored, and still lists both gaps.
     let backup = world
         .cluster(CLUSTER_NAME)
         .unwrap()
@@ -622,6 +711,7 @@ fn lost_archive_and_gaps_are_reported_once() {
     );
     assert_eq!((backup.last_base, backup.gaps.len()), (None, 2));
 
+    // Each gap has an event of its own. A gap starts on a whole second and lasts 1.5 seconds, so it ends at ".5Z".
     let gaps = event_notes(&world, "BackupGap");
     let names_one_gap = |note: &String| note.matches(".5Z (an object is lost)").count() == 1;
     assert!(
@@ -636,7 +726,7 @@ fn lost_archive_and_gaps_are_reported_once() {
 
 #[test]
 fn backup_pods_get_former_keys_and_proxy() {
-    let mut spec = cluster_spec(1);
+    let mut spec = spec_with_replicas(1);
     let proxy = json!({ "url": "http://proxy.example:3128", "noProxy": ["10.0.0.0/8"] });
     spec.backup = from_value(json!({
         "s3": { "bucket": "b", "serviceAccountName": "a", "proxy": proxy },
@@ -652,31 +742,35 @@ fn backup_pods_get_former_keys_and_proxy() {
         }
     };
     let scenario = vec![
-        (
-            Action::CreateCluster(spec),
-            Expect::Until(|world| has_backup_reason(world, "SecretMissing")),
-        ),
-        (Action::Mutate(create_keys), BACKUP_IS_HEALTHY),
-        SETTLE,
-        (REQUEST_RESTORE, RESTORE_COMPLETED),
+        Action::CreateCluster(spec).then_wait_for(Expect::Predicate(|world| {
+            backup_condition_has_reason(world, "SecretMissing")
+        })),
+        Action::ChangeWorld(create_keys).then_wait_for(BACKUP_IS_HEALTHY),
+        WAIT_UNTIL_SETTLED,
+        REQUEST_RESTORE.then_wait_for(RESTORE_COMPLETED),
     ];
 
+    // Check every backup pod that existed at any time of the scenario.
     let mut commands = std::collections::BTreeSet::new();
-    for checkpoint in try_play(&scenario, plan).unwrap() {
-        for pod in checkpoint.world.store.all("pods") {
+    for checkpoint in try_run_scenario(&scenario).unwrap() {
+        for pod in checkpoint.world.store.list_objects("pods") {
             if !is_backup_pod(&pod) {
                 continue;
             }
             let manifest = pod.to_string();
+            // The arguments begin with `backup <command>`.
             let command = string_of(&pod["spec"]["containers"][0]["args"][1]);
 
-            for part in [
+            for expected_fragment in [
                 "--former-encryption-key-file=/former-key-1/key",
                 r#""secretName":"second""#,
                 r#"{"name":"HTTPS_PROXY","value":"http://proxy.example:3128"}"#,
                 r#"{"name":"NO_PROXY","value":".svc,.svc.cluster.local,10.0.0.0/8"}"#,
             ] {
-                assert!(manifest.contains(part), "{part}: {manifest}");
+                assert!(
+                    manifest.contains(expected_fragment),
+                    "{expected_fragment}: {manifest}"
+                );
             }
             let is_writer = command == "run" || command == "now";
             assert_eq!(
@@ -694,20 +788,23 @@ fn backup_pods_get_former_keys_and_proxy() {
 
 #[test]
 fn too_old_archiver_is_reported() {
-    let refuse_flag: fn(&mut World) = |world| {
+    // An old archiver exits with its help text when it gets a flag that it does not know.
+    let crash_archiver_with_help_text: fn(&mut World) = |world| {
         let help = "  --user string    username[:password]\n  --verify    verify each new base\n";
         let terminated = json!({ "terminated": { "exitCode": 1, "message": help } });
         let container = json!({
             "name": "cairn", "image": "", "imageID": "", "ready": false, "restartCount": 1, "state": terminated,
         });
         let status = json!({ "phase": "Running", "containerStatuses": [container] });
+        // `g1` is the pod of the first generation of the archiver's Deployment.
         world.store.set_status("pods", "db-backup-g1", status);
     };
 
-    let archiver_fails = Expect::Until(|world| has_backup_reason(world, "ArchiverFailing"));
-    let world = final_world(&after_first_backup(
-        spec_with_backups(1),
-        vec![(Action::Mutate(refuse_flag), archiver_fails)],
+    let archiver_fails =
+        Expect::Predicate(|world| backup_condition_has_reason(world, "ArchiverFailing"));
+    let world = world_after(&scenario_with_backups(
+        backup_spec_with_replicas(1),
+        vec![Action::ChangeWorld(crash_archiver_with_help_text).then_wait_for(archiver_fails)],
     ));
     let message = world.condition(BACKUP_HEALTHY).message;
     assert!(message.contains("Set a newer spec.version"), "{message}");
@@ -715,24 +812,27 @@ fn too_old_archiver_is_reported() {
 
 #[test]
 fn etcdbackups_mirror_bases_in_archive() {
-    let world = final_world(&after_first_backup(
-        spec_with_backups(1),
+    let world = world_after(&scenario_with_backups(
+        backup_spec_with_replicas(1),
         vec![
-            (
-                REQUEST_BACKUP,
-                Expect::Until(|world| backup_phase(world) == "Completed"),
-            ),
-            (
-                Action::Mutate(|world| drop(world.take_base(true))),
-                Expect::Until(|world| world.store.all("etcdbackups").len() == 3),
-            ),
-            (
-                Action::Mutate(|world| world.archive.bases.truncate(1)),
-                Expect::Until(|world| backup_phase(world) == "Expired"),
+            REQUEST_BACKUP.then_wait_for(Expect::Predicate(|world| {
+                manual_backup_phase(world) == "Completed"
+            })),
+            // A third base backup is added to the first scheduled one and the manual one. Each gets an EtcdBackup.
+            Action::ChangeWorld(|world| {
+                let is_scheduled = true;
+                drop(world.create_base_backup(is_scheduled));
+            })
+            .then_wait_for(Expect::Predicate(|world| {
+                world.store.list_objects("etcdbackups").len() == 3
+            })),
+            // Only the newest base backup, which is listed first, stays. The manual EtcdBackup is kept, as Expired.
+            Action::ChangeWorld(|world| world.archive.bases.truncate(1)).then_wait_for(
+                Expect::Predicate(|world| manual_backup_phase(world) == "Expired"),
             ),
         ],
     ));
-    let objects = world.store.all("etcdbackups");
+    let objects = world.store.list_objects("etcdbackups");
     assert_eq!(objects.len(), 2);
     assert_eq!(objects[0]["status"]["base"], world.archive.bases[0].name);
 }
@@ -744,7 +844,7 @@ fn failing_backups_block_no_repair() {
             from_value(json!({ "name": "key" })).unwrap()
     };
     let add_key_and_refuse_deployments: fn(&mut World) = |world| {
-        world.refuses_request = Some(|resource, _| resource == "deployments");
+        world.refusal_predicate = Some(|resource, _| resource == "deployments");
         world.store.create(
             "secrets",
             NAMESPACE,
@@ -757,128 +857,99 @@ fn failing_backups_block_no_repair() {
         })
     };
 
-    final_world(&after_first_backup(
-        spec_with_backups(3),
+    world_after(&scenario_with_backups(
+        backup_spec_with_replicas(3),
         vec![
-            (
-                Action::Mutate(|world| world.archive.is_full = true),
-                Expect::Until(|world| has_backup_reason(world, "StoreFailing")),
+            // Backups fail in three ways in turn. A member that loses its disk is still replaced.
+            Action::ChangeWorld(|world| world.archive.is_full = true).then_wait_for(
+                Expect::Predicate(|world| backup_condition_has_reason(world, "StoreFailing")),
             ),
-            (
-                Action::EditSpec(encrypt),
-                Expect::Until(|world| has_backup_reason(world, "SecretMissing")),
-            ),
-            (
-                Action::Mutate(add_key_and_refuse_deployments),
-                Expect::Until(|world| has_backup_reason(world, "RequestRefused")),
-            ),
-            (Action::WipeDisk("db-1"), Expect::Ready),
-            (
-                Action::Mutate(|world| {
-                    (world.refuses_request, world.archive.is_full) = (None, false)
-                }),
-                BACKUP_IS_HEALTHY,
-            ),
-            (
-                Action::Mutate(rotate_key),
-                Expect::Until(|world| object_or_null(world, "pods", "db-backup-g3").is_object()),
-            ),
-            (
-                Action::EditSpec(|spec| spec.hibernated = true),
-                Expect::Hibernated,
-            ),
-            (
-                Action::EditSpec(|spec| spec.hibernated = false),
-                BACKUP_IS_HEALTHY,
-            ),
+            Action::EditSpec(encrypt).then_wait_for(Expect::Predicate(|world| {
+                backup_condition_has_reason(world, "SecretMissing")
+            })),
+            Action::ChangeWorld(add_key_and_refuse_deployments).then_wait_for(Expect::Predicate(
+                |world| backup_condition_has_reason(world, "RequestRefused"),
+            )),
+            Action::WipeDisk("db-1").then_wait_for(Expect::Ready),
+            // Backups recover when the failures end.
+            Action::ChangeWorld(|world| {
+                world.refusal_predicate = None;
+                world.archive.is_full = false;
+            })
+            .then_wait_for(BACKUP_IS_HEALTHY),
+            // A new key restarts the archiver: `g3` is the pod of the third generation of its Deployment.
+            Action::ChangeWorld(rotate_key).then_wait_for(Expect::Predicate(|world| {
+                object_or_null(world, "pods", "db-backup-g3").is_object()
+            })),
+            Action::EditSpec(|spec| spec.hibernated = true).then_wait_for(Expect::Hibernated),
+            Action::EditSpec(|spec| spec.hibernated = false).then_wait_for(BACKUP_IS_HEALTHY),
         ],
     ));
 }
 
 #[test]
 fn ca_rotation_renews_archiver_certificate() {
-    let mut spec = spec_with_backups(1);
-    (spec.tls.enabled, spec.tls.client.bundle_grace) = (Some(true), "1m".into());
-    let certificate = |steps| {
-        object_or_null(
-            &final_world(&after_first_backup(spec.clone(), steps)),
-            "secrets",
-            "db-backup-tls",
-        )["data"]
-            .clone()
+    let mut spec = backup_spec_with_replicas(1);
+    spec.tls.enabled = Some(true);
+    spec.tls.client.bundle_grace = "1m".into();
+    let archiver_certificate_after = |steps| {
+        let world = world_after(&scenario_with_backups(spec.clone(), steps));
+        object_or_null(&world, "secrets", "db-backup-tls")["data"].clone()
     };
+    let rotate_ca = vec![
+        Action::AnnotateRotateCa("any-token").then_continue(),
+        Action::ReconcileTimes(PASSES_TO_REPLACE_EACH_CA).then_wait_for(BACKUP_IS_HEALTHY),
+    ];
     assert_ne!(
-        certificate(Vec::new()),
-        certificate(vec![
-            (Action::RotateCa("now"), Expect::Anything),
-            (Action::Reconcile(200), BACKUP_IS_HEALTHY)
-        ])
+        archiver_certificate_after(Vec::new()),
+        archiver_certificate_after(rotate_ca)
     );
 }
 
 #[test]
-fn an_upgrade_waits_for_its_base() {
-    let mut spec = spec_with_backups(3);
+fn an_upgrade_waits_for_its_backup() {
+    let mut spec = backup_spec_with_replicas(3);
     spec.backup.as_mut().unwrap().before_upgrade = true;
-    let blocked_upgrade = after_first_backup(
+    // The archive is full, so the backup before the upgrade fails and the upgrade waits.
+    let blocked_upgrade = scenario_with_backups(
         spec,
         vec![
-            (
-                Action::Mutate(|world| world.archive.is_full = true),
-                Expect::Anything,
-            ),
-            (
-                Action::EditSpec(|spec| spec.version = Some("0.2.0".into())),
-                Expect::Anything,
-            ),
-            (
-                Action::Reconcile(30),
-                Expect::Until(|world| {
+            Action::ChangeWorld(|world| world.archive.is_full = true).then_continue(),
+            Action::EditSpec(|spec| spec.version = Some("0.2.0".into())).then_continue(),
+            Action::ReconcileTimes(PASSES_TO_MAKE_PROGRESS).then_wait_for(Expect::Predicate(
+                |world| {
                     world
                         .condition(MEMBERS_UPDATED)
                         .message
                         .contains("which failed")
-                }),
-            ),
+                },
+            )),
         ],
     );
 
+    // A user makes room and deletes the failed EtcdBackup, so that the operator creates it again.
     let retry: fn(&mut World) = |world| {
         world.archive.is_full = false;
         world.store.remove("etcdbackups", "db-before-upgrade-2");
     };
-    let version_and_base_count = |world: World| {
-        (
-            world
-                .cluster(CLUSTER_NAME)
-                .unwrap()
-                .status
-                .unwrap()
-                .version
-                .unwrap(),
-            world.archive.bases.len(),
-        )
+    let running_version = |world: &World| {
+        let status = world.cluster(CLUSTER_NAME).unwrap().status.unwrap();
+        status.version.unwrap()
     };
 
-    assert_eq!(
-        version_and_base_count(final_world(&blocked_upgrade)),
-        ("0.1.0".to_owned(), 1)
-    );
-    assert_eq!(
-        version_and_base_count(final_world(
-            &[
-                blocked_upgrade,
-                vec![(Action::Mutate(retry), Expect::Ready)]
-            ]
-            .concat()
-        )),
-        ("0.2.0".to_owned(), 2)
-    );
+    let world_while_blocked = world_after(&blocked_upgrade);
+    assert_eq!(running_version(&world_while_blocked), "0.1.0");
+    assert_eq!(world_while_blocked.archive.bases.len(), 1);
+
+    let retry_step = Action::ChangeWorld(retry).then_wait_for(Expect::Ready);
+    let upgraded = world_after(&[blocked_upgrade, vec![retry_step]].concat());
+    assert_eq!(running_version(&upgraded), "0.2.0");
+    assert_eq!(upgraded.archive.bases.len(), 2);
 }
 
 #[test]
 fn deletion_waits_only_for_feasible_backup() {
-    let mut spec = spec_with_backups(1);
+    let mut spec = backup_spec_with_replicas(1);
     spec.backup.as_mut().unwrap().before_deletion = true;
     let delete_cluster: fn(&mut World) = |world| {
         let now = json!(world.store.now);
@@ -886,42 +957,36 @@ fn deletion_waits_only_for_feasible_backup() {
     };
 
     for (precondition, expected_bases) in [
-        ((Action::Reconcile(1), Expect::Anything), 2),
+        // A healthy cluster gets a final base in addition to its first. In the other cases none can be taken.
+        (Action::ReconcileTimes(1).then_continue(), 2),
         (
-            (
-                Action::Mutate(|world| world.archive.is_full = true),
-                Expect::Anything,
-            ),
+            Action::ChangeWorld(|world| world.archive.is_full = true).then_continue(),
             1,
         ),
-        // As in a namespace that is being deleted.
+        // The API server refuses new pods, as it does in a namespace that is being deleted.
         (
-            (
-                Action::Mutate(|world| {
-                    world.refuses_request = Some(|resource, _| resource == "pods")
-                }),
-                Expect::Anything,
-            ),
+            Action::ChangeWorld(|world| {
+                world.refusal_predicate = Some(|resource, _| resource == "pods")
+            })
+            .then_continue(),
             1,
         ),
         (
-            (
-                Action::EditSpec(|spec| spec.hibernated = true),
-                Expect::Hibernated,
-            ),
+            Action::EditSpec(|spec| spec.hibernated = true).then_wait_for(Expect::Hibernated),
             1,
         ),
     ] {
-        let scenario = after_first_backup(spec.clone(), vec![precondition]);
-        let start_tick = final_world(&scenario).tick;
-        let world = final_world(
+        let scenario = scenario_with_backups(spec.clone(), vec![precondition]);
+        let start_tick = world_after(&scenario).tick;
+        let world = world_after(
             &[
                 scenario,
-                vec![(Action::Mutate(delete_cluster), Expect::NoCluster)],
+                vec![Action::ChangeWorld(delete_cluster).then_wait_for(Expect::NoCluster)],
             ]
             .concat(),
         );
         assert_eq!(world.archive.bases.len(), expected_bases);
+        // The deletion does not wait for the timeout of the final backup, which is 180 ticks.
         assert!(world.tick - start_tick < 15, "{}", world.tick - start_tick);
         assert!(object_or_null(&world, "persistentvolumeclaims", "db-backup").is_object());
     }

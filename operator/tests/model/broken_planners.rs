@@ -3,11 +3,13 @@
 use planner::plan::{Step, plan};
 
 use crate::model::{
-    scenario::{Action, Expect, create_cluster},
-    simulation::{Planner, Simulation, runtime, try_play},
+    scenario::{Action, PASSES_IN_5_MINUTES, create_cluster_with_replicas},
+    simulation::{
+        Planner, Simulation, paused_clock_runtime, try_run_scenario, try_run_with_planner,
+    },
 };
 
-/// The planner ignores the cluster ID on PVCs and members.
+/// The broken planner ignores all evidence that the cluster was bootstrapped: in the status, on PVCs and from members.
 #[test]
 fn planner_that_bootstraps_twice_is_caught() {
     let ignores_cluster_id: Planner = |observed| {
@@ -20,7 +22,7 @@ fn planner_that_bootstraps_twice_is_caught() {
                 volume.cluster_id = None;
             }
             if let Some(pod) = &mut member.pod {
-                pod.refused = None;
+                pod.start_refusal = None;
             }
             if let Some(record) = member
                 .record
@@ -35,18 +37,21 @@ fn planner_that_bootstraps_twice_is_caught() {
     };
 
     let scenario = vec![
-        create_cluster(1),
-        (Action::WipeDisk("db-0"), Expect::Anything),
-        (Action::DeleteAllPods, Expect::Anything),
-        (Action::WipeStatus, Expect::Anything),
-        (Action::Reconcile(60), Expect::Anything),
+        create_cluster_with_replicas(1),
+        Action::WipeDisk("db-0").then_continue(),
+        Action::DeleteAllPods.then_continue(),
+        Action::WipeStatus.then_continue(),
+        Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_continue(),
     ];
-    try_play(&scenario, plan).unwrap();
+    // The real planner violates no invariant in this scenario.
+    try_run_scenario(&scenario).unwrap();
 
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        // Repeat the scenario with the real planner.
         for (action, _) in &scenario {
             sim.apply(action);
+            // Only the creation needs many passes to complete.
             let passes = if matches!(action, Action::CreateCluster(_)) {
                 120
             } else {
@@ -57,8 +62,9 @@ fn planner_that_bootstraps_twice_is_caught() {
             }
         }
 
+        // The data and the status are gone. Switch to the broken planner, also for an operator that restarts.
         sim.planner = ignores_cluster_id;
-        sim.context = Simulation::new_operator(&sim.world, ignores_cluster_id);
+        sim.operator = Simulation::new_operator(&sim.world, ignores_cluster_id);
         for _ in 0..80 {
             sim.reconcile().await;
         }
@@ -73,6 +79,7 @@ fn planner_that_bootstraps_twice_is_caught() {
 
 #[test]
 fn planner_with_too_small_pdb_is_caught() {
+    // The planner writes a `minAvailable` that is one too small, and reads it as one larger so that it does not notice.
     let lowers_budget: Planner = |observed| {
         let mut observed = observed.clone();
         if let Some(budget) = &mut observed.budget {
@@ -86,7 +93,7 @@ fn planner_with_too_small_pdb_is_caught() {
         };
         plan
     };
-    let report = try_play(&vec![create_cluster(3)], lowers_budget)
+    let report = try_run_with_planner(&vec![create_cluster_with_replicas(3)], lowers_budget)
         .err()
         .unwrap();
     assert!(report.contains("the budget keeps"), "{report}");

@@ -24,9 +24,14 @@ use serde_json::{Value, json};
 
 use crate::model::{
     CLUSTER_NAME,
-    faults::{Faults, play_with_faults},
-    scenario::{Action, Expect, ScenarioStep, SpecEdit, cluster_spec},
-    simulation::{Planner, Simulation, play_to_end, runtime, try_play},
+    faults::{FaultPoints, assert_survives_faults},
+    scenario::{
+        Action, Expect, PASSES_IN_5_MINUTES, PASSES_TO_CLEAR_ALARM, PASSES_TO_FINISH_OPERATION,
+        PASSES_TO_MAKE_PROGRESS, PASSES_TO_REACT, PASSES_TO_RENEW_CERTIFICATES,
+        PASSES_TO_REPLACE_EACH_CA, PASSES_TO_ROTATE_CA, PASSES_TO_STAY_STABLE, ScenarioStep,
+        SpecEdit, spec_with_replicas,
+    },
+    simulation::{Planner, Simulation, paused_clock_runtime, run_scenario, try_run_with_planner},
     world::{
         World,
         certificates::{DAYS_UNTIL_RENEWAL, certificate_names, secret_file},
@@ -34,24 +39,24 @@ use crate::model::{
 };
 
 /// A spec that leaves TLS unset, which enables it.
-pub fn default_tls_spec(size: i32) -> Box<EtcdClusterSpec> {
-    let mut spec = cluster_spec(size);
+pub fn tls_spec_with_replicas(replicas: i32) -> Box<EtcdClusterSpec> {
+    let mut spec = spec_with_replicas(replicas);
     spec.tls.enabled = None;
     spec
 }
 
-pub fn create_tls_cluster(size: i32) -> ScenarioStep {
-    (Action::CreateCluster(default_tls_spec(size)), Expect::Ready)
+pub fn create_tls_cluster_with_replicas(replicas: i32) -> ScenarioStep {
+    Action::CreateCluster(tls_spec_with_replicas(replicas)).then_wait_for(Expect::Ready)
 }
 
-/// The names of the CAs that sign.
+/// The names of the CAs that currently sign client and peer certificates.
 #[derive(Debug, PartialEq)]
-struct SigningCas {
+struct SigningCaNames {
     client: String,
     peer: String,
 }
 
-fn signing_cas(sim: &Simulation) -> SigningCas {
+fn signing_ca_names(sim: &Simulation) -> SigningCaNames {
     let world = sim.world.lock();
     let [client, peer] = [Side::Client, Side::Peer].map(|side| {
         let secret: Secret = world
@@ -61,27 +66,27 @@ fn signing_cas(sim: &Simulation) -> SigningCas {
             .pop_first()
             .unwrap()
     });
-    SigningCas { client, peer }
+    SigningCaNames { client, peer }
 }
 
 /// The number of CAs that members trust.
 #[derive(Debug, PartialEq)]
-struct TrustedCas {
+struct TrustedCaCounts {
     client: usize,
     peer: usize,
 }
 
-const ONE_CA_EACH: TrustedCas = TrustedCas { client: 1, peer: 1 };
-const TWO_CLIENT_CAS: TrustedCas = TrustedCas { client: 2, peer: 1 };
+const ONE_CA_EACH: TrustedCaCounts = TrustedCaCounts { client: 1, peer: 1 };
+const OLD_AND_NEW_CLIENT_CA: TrustedCaCounts = TrustedCaCounts { client: 2, peer: 1 };
 
-fn trusted_cas(sim: &Simulation) -> TrustedCas {
+fn trusted_ca_counts(sim: &Simulation) -> TrustedCaCounts {
     let world = sim.world.lock();
     let config_map: ConfigMap = world
         .read("configmaps", &format!("{CLUSTER_NAME}-trust"))
         .unwrap();
     let bundles = config_map.data.unwrap();
     let count = |side: Side| certificate_names(&bundles[side.bundle_file()]).len();
-    TrustedCas {
+    TrustedCaCounts {
         client: count(Side::Client),
         peer: count(Side::Peer),
     }
@@ -89,95 +94,89 @@ fn trusted_cas(sim: &Simulation) -> TrustedCas {
 
 #[test]
 fn a_cluster_with_tls_is_created() {
-    play_with_faults(
+    assert_survives_faults(
         "create 1 with TLS",
-        &vec![create_tls_cluster(1)],
-        Faults::from_step(0),
+        &vec![create_tls_cluster_with_replicas(1)],
+        FaultPoints::every_write_after_steps(0),
     );
-    play_with_faults(
+    assert_survives_faults(
         "create 3 with TLS",
-        &vec![create_tls_cluster(3)],
-        Faults::sparse_from_step(0),
+        &vec![create_tls_cluster_with_replicas(3)],
+        FaultPoints::sampled_after_steps(0),
     );
 }
 
 #[test]
 fn tls_cluster_scales_and_recovers_objects() {
     let scenario = vec![
-        create_tls_cluster(3),
-        (Action::ScaleTo(5), Expect::Ready),
-        (Action::ScaleTo(1), Expect::Ready),
-        (Action::DeleteAllPods, Expect::Ready),
-        (Action::WipeStatus, Expect::Ready),
-        (Action::DeleteStatefulSet("db-0"), Expect::Ready),
+        create_tls_cluster_with_replicas(3),
+        Action::ScaleTo(5).then_wait_for(Expect::Ready),
+        Action::ScaleTo(1).then_wait_for(Expect::Ready),
+        Action::DeleteAllPods.then_wait_for(Expect::Ready),
+        Action::WipeStatus.then_wait_for(Expect::Ready),
+        Action::DeleteStatefulSet("db-0").then_wait_for(Expect::Ready),
     ];
-    play_with_faults("TLS", &scenario, Faults::sparse_from_step(1));
+    assert_survives_faults("TLS", &scenario, FaultPoints::sampled_after_steps(1));
 }
 
 /// A ResourceQuota may refuse one more Secret, and an admission policy may refuse a deletion.
 #[test]
-fn refused_member_secret_blocks_no_alarm_handling() {
+fn alarm_is_handled_while_member_secret_is_refused() {
     let refuse_secrets: fn(&mut World) =
-        |world| world.refuses_request = Some(|resource, _| resource == "secrets");
-    for (before, after) in [(3, 5), (5, 3)] {
+        |world| world.refusal_predicate = Some(|resource, _| resource == "secrets");
+    for (initial_replicas, target_replicas) in [(3, 5), (5, 3)] {
         let scenario = vec![
-            create_tls_cluster(before),
-            (Action::Mutate(refuse_secrets), Expect::Anything),
-            (Action::ScaleTo(after), Expect::Stalled("RequestRefused")),
-            (
-                Action::Mutate(World::fill_quota_with_history),
-                Expect::Anything,
-            ),
-            (Action::Reconcile(90), Expect::Stalled("RequestRefused")),
+            create_tls_cluster_with_replicas(initial_replicas),
+            Action::ChangeWorld(refuse_secrets).then_continue(),
+            Action::ScaleTo(target_replicas).then_wait_for(Expect::Stalled("RequestRefused")),
+            Action::ChangeWorld(World::fill_quota_with_old_revisions).then_continue(),
+            Action::ReconcileTimes(PASSES_TO_CLEAR_ALARM)
+                .then_wait_for(Expect::Stalled("RequestRefused")),
         ];
-        runtime().block_on(async {
-            let mut sim = Simulation::new(plan);
-            sim.play(&scenario).await;
-            let alarms = sim.world.lock().alarm_count();
-            assert_eq!(
-                alarms,
-                0,
-                "{}",
-                sim.failure_report("the alarm was not disarmed")
-            );
+        paused_clock_runtime().block_on(async {
+            let mut sim = Simulation::new();
+            sim.run_steps(&scenario).await;
+            sim.assert_no_alarms();
+            // New members cannot start without their Secrets, but removed members have already left etcd.
             assert_eq!(sim.world.lock().voters_and_learners(), (3, 0));
-            sim.world.lock().refuses_request = None;
-            sim.play(&vec![(Action::Reconcile(2), Expect::Ready)]).await;
+            // Scaling completes once the API server accepts Secrets again.
+            sim.world.lock().refusal_predicate = None;
+            sim.run_steps(&vec![
+                Action::ReconcileTimes(2).then_wait_for(Expect::Ready),
+            ])
+            .await;
         });
     }
 }
 
-/// An alarm must be disarmed while the renewal of certificates is refused.
+/// An alarm must be disarmed even while the renewal of certificates is refused.
 #[test]
-fn refused_renewal_blocks_no_alarm_handling() {
-    let refuse_renewal_and_fill: fn(&mut World) = |world| {
-        world.refuses_request = Some(|resource, _| resource == "secrets");
+fn alarm_is_handled_while_renewal_is_refused() {
+    let refuse_renewal_and_raise_nospace: fn(&mut World) = |world| {
+        world.refusal_predicate = Some(|resource, _| resource == "secrets");
         world.skip_days(DAYS_UNTIL_RENEWAL);
-        world.fill_quota_with_history();
+        world.fill_quota_with_old_revisions();
     };
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        sim.play(&vec![
-            create_tls_cluster(3),
-            (Action::Mutate(refuse_renewal_and_fill), Expect::Anything),
-            (Action::Reconcile(90), Expect::Stalled("RequestRefused")),
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        sim.run_steps(&vec![
+            create_tls_cluster_with_replicas(3),
+            Action::ChangeWorld(refuse_renewal_and_raise_nospace).then_continue(),
+            Action::ReconcileTimes(PASSES_TO_CLEAR_ALARM)
+                .then_wait_for(Expect::Stalled("RequestRefused")),
         ])
         .await;
-        let alarms = sim.world.lock().alarm_count();
-        assert_eq!(
-            alarms,
-            0,
-            "{}",
-            sim.failure_report("the alarm was not disarmed")
-        );
-        sim.world.lock().refuses_request = None;
-        sim.play(&vec![(Action::Reconcile(100), Expect::Ready)])
-            .await;
+        sim.assert_no_alarms();
+        sim.world.lock().refusal_predicate = None;
+        sim.run_steps(&vec![
+            Action::ReconcileTimes(PASSES_TO_RENEW_CERTIFICATES).then_wait_for(Expect::Ready),
+        ])
+        .await;
         sim.world.lock().assert_certificates_are_fresh();
     });
 }
 
-/// For example, a user made one of the Secrets immutable.
+/// The API server refuses changes of one member's Secret, for example because a user made it immutable.
 #[test]
 fn refused_renewal_affects_only_that_member() {
     let refuse_renewal_of_db_0: fn(&mut World) = |world| {
@@ -186,17 +185,18 @@ fn refused_renewal_affects_only_that_member() {
             let pem = String::from_utf8(file.0).unwrap();
             resource == "secrets" && certificate_names(&pem).contains("db-0")
         };
-        world.refuses_request = Some(is_secret_of_db_0);
+        world.refusal_predicate = Some(is_secret_of_db_0);
         world.skip_days(DAYS_UNTIL_RENEWAL);
     };
     let scenario = vec![
-        create_tls_cluster(3),
-        (Action::Mutate(refuse_renewal_of_db_0), Expect::Anything),
-        (Action::Reconcile(100), Expect::Stalled("RequestRefused")),
+        create_tls_cluster_with_replicas(3),
+        Action::ChangeWorld(refuse_renewal_of_db_0).then_continue(),
+        Action::ReconcileTimes(PASSES_TO_RENEW_CERTIFICATES)
+            .then_wait_for(Expect::Stalled("RequestRefused")),
     ];
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        sim.play(&scenario).await;
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        sim.run_steps(&scenario).await;
         let world = sim.world.lock();
         let now = world.now();
         let mounted = world.mounted_certificates();
@@ -210,17 +210,17 @@ fn refused_renewal_affects_only_that_member() {
             .map(|mounted| mounted.leaves[&Side::Client].name.clone());
         assert_eq!(overdue.collect::<Vec<String>>(), ["db-0"]);
     });
-    play_with_faults(
+    assert_survives_faults(
         "one cannot be renewed",
         &scenario,
-        Faults::sparse_from_step(1),
+        FaultPoints::sampled_after_steps(1),
     );
 }
 
-/// Advances the clock by the default `bundleGrace`.
-const SKIP_A_WEEK: Action = Action::Mutate(|world| world.skip_days(7));
+/// Advances the clock by a week, the default `bundleGrace`: the time that clients get to load a new CA.
+const SKIP_GRACE_PERIOD: Action = Action::ChangeWorld(|world| world.skip_days(7));
 
-/// The names of the CAs whose certificates members present to clients.
+/// The names of the CAs that issued the certificates that members present to clients.
 fn cas_presented_to_clients(sim: &Simulation) -> BTreeSet<String> {
     let world = sim.world.lock();
     let mounted = world.mounted_certificates();
@@ -229,6 +229,7 @@ fn cas_presented_to_clients(sim: &Simulation) -> BTreeSet<String> {
         .collect()
 }
 
+/// The status of the client CA.
 fn client_ca(sim: &Simulation) -> AuthorityStatus {
     let status = sim.status();
     status.tls.unwrap().client_ca.unwrap()
@@ -241,37 +242,40 @@ fn annotate_with_ca(sim: &Simulation, key: &str, ca: &str) {
     world.edit_cluster(annotate);
 }
 
-/// The new peer CA replaces the old one when all members trust it. Clients may have read `ca.crt` only once, so
-/// existing and new members keep presenting certificates of the old client CA.
+/// The new peer CA replaces the old one when all members trust it. A client might read `ca.crt` only at its start, so
+/// until the grace period ends, existing and new members present certificates of the old client CA.
 #[test]
 fn ca_rotation_waits_for_client_bundle_grace() {
     let scenario = vec![
-        create_tls_cluster(3),
-        (Action::RotateCa("1"), Expect::Anything),
-        (Action::Reconcile(140), Expect::Ready),
-        (Action::ScaleTo(5), Expect::Ready),
-        (SKIP_A_WEEK, Expect::Anything),
-        (Action::Reconcile(60), Expect::Ready),
-        (SKIP_A_WEEK, Expect::Anything),
-        (Action::Reconcile(30), Expect::Ready),
+        create_tls_cluster_with_replicas(3),
+        Action::AnnotateRotateCa("any-token").then_continue(),
+        Action::ReconcileTimes(PASSES_TO_ROTATE_CA).then_wait_for(Expect::Ready),
+        Action::ScaleTo(5).then_wait_for(Expect::Ready),
+        SKIP_GRACE_PERIOD.then_continue(),
+        Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_wait_for(Expect::Ready),
+        SKIP_GRACE_PERIOD.then_continue(),
+        Action::ReconcileTimes(PASSES_TO_MAKE_PROGRESS).then_wait_for(Expect::Ready),
     ];
 
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        sim.play(&scenario[..1].to_vec()).await;
-        let before = signing_cas(&sim);
-        assert_eq!(trusted_cas(&sim), ONE_CA_EACH);
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        let (creation, rotation_start) = (&scenario[..1], &scenario[1..4]);
+        let (first_week, second_week) = (&scenario[4..6], &scenario[6..]);
+        sim.run_steps(&creation.to_vec()).await;
+        let before = signing_ca_names(&sim);
+        assert_eq!(trusted_ca_counts(&sim), ONE_CA_EACH);
 
-        // The rotation begins, and two members join.
+        // The rotation begins, and two members join. The peer CA is replaced. The new client CA is trusted, but does
+        // not sign yet.
         let started_at = sim.world.lock().now();
-        sim.play(&scenario[1..4].to_vec()).await;
-        let during = signing_cas(&sim);
+        sim.run_steps(&rotation_start.to_vec()).await;
+        let during = signing_ca_names(&sim);
         assert!(before.client == during.client && before.peer != during.peer);
         assert_eq!(
-            trusted_cas(&sim),
-            TWO_CLIENT_CAS,
+            trusted_ca_counts(&sim),
+            OLD_AND_NEW_CLIENT_CA,
             "{}",
-            sim.failure_report("")
+            sim.failure_report("the wrong CAs are trusted")
         );
         assert_eq!(cas_presented_to_clients(&sim), [before.client].into());
 
@@ -295,38 +299,42 @@ fn ca_rotation_waits_for_client_bundle_grace() {
         }
 
         // After a week the new client CA signs.
-        sim.play(&scenario[4..6].to_vec()).await;
-        let after = signing_cas(&sim);
+        sim.run_steps(&first_week.to_vec()).await;
+        let after = signing_ca_names(&sim);
         assert_eq!(Some(&after.client), ca_status.next.as_ref());
         assert_eq!(
             cas_presented_to_clients(&sim),
             [after.client.clone()].into()
         );
         // Clients may still have certificates of the old CA.
-        assert_eq!(trusted_cas(&sim), TWO_CLIENT_CAS);
+        assert_eq!(trusted_ca_counts(&sim), OLD_AND_NEW_CLIENT_CA);
         assert_eq!(client_ca(&sim).waits_for_clients_until, None);
 
-        // After another week the old one is dropped.
-        sim.play(&scenario[6..].to_vec()).await;
-        assert_eq!((signing_cas(&sim), trusted_cas(&sim)), (after, ONE_CA_EACH));
+        // After another week the old client CA is no longer trusted.
+        sim.run_steps(&second_week.to_vec()).await;
+        assert_eq!(
+            (signing_ca_names(&sim), trusted_ca_counts(&sim)),
+            (after, ONE_CA_EACH)
+        );
     });
-    play_with_faults("CAs change", &scenario, Faults::sparse_from_step(1));
+    assert_survives_faults("CAs change", &scenario, FaultPoints::sampled_after_steps(1));
 }
 
 #[test]
 fn ca_rotation_reports_outdated_clients() {
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        sim.play(&vec![create_tls_cluster(1)]).await;
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        sim.run_steps(&vec![create_tls_cluster_with_replicas(1)])
+            .await;
         let old_ca = client_ca(&sim).name;
         assert_eq!(client_ca(&sim).outdated_clients, None);
-        sim.play(&vec![
-            (Action::RotateCa("1"), Expect::Anything),
-            (Action::Reconcile(100), Expect::Ready),
+        sim.run_steps(&vec![
+            Action::AnnotateRotateCa("any-token").then_continue(),
+            Action::ReconcileTimes(PASSES_TO_FINISH_OPERATION).then_wait_for(Expect::Ready),
         ])
         .await;
         let message = |sim: &Simulation| sim.world.lock().condition(condition::TLS_READY).message;
-        // A server that is too old to report its clients is not taken for one without any.
+        // Until `connected_clients` is set, servers do not report their clients. That must not be read as "no clients".
         assert!(message(&sim).contains("The clients of db-0 are not known"));
 
         let client = |ca: &str, address: &str| Client {
@@ -334,16 +342,17 @@ fn ca_rotation_reports_outdated_clients() {
             name: "shop".into(),
             address: address.into(),
         };
+        // Of two connected clients, the one with a certificate of the old CA is reported at both stages.
         let new_ca = client_ca(&sim).next.unwrap();
         let connected = vec![client(&old_ca, "10.0.0.1"), client(&new_ca, "10.0.0.2")];
         sim.world.lock().connected_clients = Some(connected);
         for (wait, stage) in [
-            (Action::Reconcile(1), Rotation::Announcing),
-            (SKIP_A_WEEK, Rotation::Retiring),
+            (Action::ReconcileTimes(1), Rotation::Announcing),
+            (SKIP_GRACE_PERIOD, Rotation::Retiring),
         ] {
-            sim.play(&vec![
-                (wait, Expect::Anything),
-                (Action::Reconcile(40), Expect::Ready),
+            sim.run_steps(&vec![
+                wait.then_continue(),
+                Action::ReconcileTimes(PASSES_TO_STAY_STABLE).then_wait_for(Expect::Ready),
             ])
             .await;
             let ca = client_ca(&sim);
@@ -359,10 +368,10 @@ fn ca_rotation_reports_outdated_clients() {
         }
 
         // Clients that come and go in each pass do not keep the rotation from ending.
-        sim.apply(&SKIP_A_WEEK);
-        for port in 0..30 {
+        sim.apply(&SKIP_GRACE_PERIOD);
+        for host_number in 0..30 {
             sim.world.lock().connected_clients =
-                Some(vec![client(&old_ca, &format!("10.0.1.{port}"))]);
+                Some(vec![client(&old_ca, &format!("10.0.1.{host_number}"))]);
             sim.reconcile().await;
         }
         let ca = client_ca(&sim);
@@ -371,162 +380,184 @@ fn ca_rotation_reports_outdated_clients() {
 }
 
 #[test]
-fn annotation_or_zero_grace_ends_client_wait() {
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        sim.play(&vec![
-            create_tls_cluster(3),
-            (Action::RotateCa("1"), Expect::Anything),
-            (Action::Reconcile(140), Expect::Ready),
+fn annotation_or_zero_grace_ends_wait_for_clients() {
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        sim.run_steps(&vec![
+            create_tls_cluster_with_replicas(3),
+            Action::AnnotateRotateCa("any-token").then_continue(),
+            Action::ReconcileTimes(PASSES_TO_ROTATE_CA).then_wait_for(Expect::Ready),
         ])
         .await;
-        let before = signing_cas(&sim);
+        let before = signing_ca_names(&sim);
         let next = client_ca(&sim).next.unwrap();
 
         // The name of a CA from an earlier rotation does not end the wait.
         annotate_with_ca(&sim, CLIENTS_TRUST, &before.client);
-        sim.play(&vec![(Action::Reconcile(60), Expect::Ready)])
-            .await;
-        assert_eq!(signing_cas(&sim).client, before.client);
+        sim.run_steps(&vec![
+            Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_wait_for(Expect::Ready),
+        ])
+        .await;
+        assert_eq!(signing_ca_names(&sim).client, before.client);
 
+        // Adding the next CA to the annotation confirms that clients trust it, so it begins to sign certificates.
         annotate_with_ca(&sim, CLIENTS_TRUST, &format!("{}, {next}", before.client));
-        sim.play(&vec![(Action::Reconcile(60), Expect::Ready)])
-            .await;
+        sim.run_steps(&vec![
+            Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_wait_for(Expect::Ready),
+        ])
+        .await;
         assert_eq!(cas_presented_to_clients(&sim), [next.clone()].into());
         assert_eq!(
-            signing_cas(&sim),
-            SigningCas {
+            signing_ca_names(&sim),
+            SigningCaNames {
                 client: next,
                 ..before
             }
         );
         // Clients that trust the new CA may still have certificates of the old one.
-        assert_eq!(trusted_cas(&sim), TWO_CLIENT_CAS);
+        assert_eq!(trusted_ca_counts(&sim), OLD_AND_NEW_CLIENT_CA);
     });
 
-    // The spec sets no grace period.
+    // With a grace period of zero, the rotation completes without any wait for clients.
     let no_grace: SpecEdit = |spec| spec.tls.client.bundle_grace = "0s".into();
     let scenario = vec![
-        create_tls_cluster(3),
-        (Action::EditSpec(no_grace), Expect::Ready),
-        (Action::RotateCa("1"), Expect::Anything),
-        (Action::Reconcile(160), Expect::Ready),
+        create_tls_cluster_with_replicas(3),
+        Action::EditSpec(no_grace).then_wait_for(Expect::Ready),
+        Action::AnnotateRotateCa("any-token").then_continue(),
+        // Enough passes for all stages, including the removal of the old CAs.
+        Action::ReconcileTimes(160).then_wait_for(Expect::Ready),
     ];
-    let sim = play_to_end(&scenario);
-    assert_eq!(trusted_cas(&sim), ONE_CA_EACH);
+    let sim = run_scenario(&scenario);
+    assert_eq!(trusted_ca_counts(&sim), ONE_CA_EACH);
     assert_eq!(client_ca(&sim).rotation, None);
 }
 
-/// This also applies during a rotation, when the next CA's key was stored beside the leaked one.
+/// If the leak happens during a rotation, the next CA has leaked too, because its key is in the same Secret.
 #[test]
 fn leaked_ca_is_replaced_at_once() {
+    // (the side whose CA leaks, whether a rotation is in progress)
     for (side, is_rotating) in [
         (Side::Client, false),
         (Side::Peer, false),
         (Side::Client, true),
     ] {
-        let leaked_and_other = |cas: SigningCas| match side {
+        let leaked_and_other = |cas: SigningCaNames| match side {
             Side::Client => (cas.client, cas.peer),
             Side::Peer => (cas.peer, cas.client),
         };
-        runtime().block_on(async {
-            let mut sim = Simulation::new(plan);
-            sim.play(&vec![create_tls_cluster(3)]).await;
-            let (mut leaked, other_before) = leaked_and_other(signing_cas(&sim));
+        paused_clock_runtime().block_on(async {
+            let mut sim = Simulation::new();
+            sim.run_steps(&vec![create_tls_cluster_with_replicas(3)])
+                .await;
+            let (mut leaked, other_before) = leaked_and_other(signing_ca_names(&sim));
             if is_rotating {
-                sim.play(&vec![
-                    (Action::RotateCa("1"), Expect::Anything),
-                    (Action::Reconcile(20), Expect::Ready),
+                sim.run_steps(&vec![
+                    Action::AnnotateRotateCa("any-token").then_continue(),
+                    Action::ReconcileTimes(PASSES_TO_REACT).then_wait_for(Expect::Ready),
                 ])
                 .await;
+                // The next CA leaks too. The annotation takes a comma-separated list.
                 leaked += &format!(",{}", client_ca(&sim).next.unwrap());
             }
 
-            sim.world.lock().ca_ledger.extra_cas_allowed += 1;
+            sim.world.lock().ca_history.extra_cas_allowed += 1;
             annotate_with_ca(&sim, LEAKED_CA, &leaked);
-            sim.play(&vec![(Action::Reconcile(140), Expect::Ready)])
-                .await;
+            sim.run_steps(&vec![
+                Action::ReconcileTimes(PASSES_TO_ROTATE_CA).then_wait_for(Expect::Ready),
+            ])
+            .await;
             assert_eq!(
-                trusted_cas(&sim),
+                trusted_ca_counts(&sim),
                 ONE_CA_EACH,
                 "{}",
                 sim.failure_report("a leaked CA is trusted")
             );
-            let after = signing_cas(&sim);
-            let (replacement, other_after) = leaked_and_other(signing_cas(&sim));
+            let after = signing_ca_names(&sim);
+            let (replacement, other_after) = leaked_and_other(signing_ca_names(&sim));
             assert!(!leaked.contains(&replacement));
+            // The CA of the other side changes only if a rotation was in progress.
             assert_eq!(other_before == other_after, !is_rotating);
 
             // The annotation now names no current CA, so it has no further effect.
-            sim.play(&vec![(Action::Reconcile(140), Expect::Ready)])
-                .await;
-            assert_eq!(signing_cas(&sim), after);
+            sim.run_steps(&vec![
+                Action::ReconcileTimes(PASSES_TO_ROTATE_CA).then_wait_for(Expect::Ready),
+            ])
+            .await;
+            assert_eq!(signing_ca_names(&sim), after);
         });
     }
 }
 
 /// A planner that does not wait for clients: the new CA signs five minutes after its creation.
-const IGNORES_CLIENTS: Planner = |observed| {
+const PLANNER_IGNORING_CLIENTS: Planner = |observed| {
     let mut observed = observed.clone();
-    let client = observed.pki.client.iter();
-    let next = client.filter_map(|client| client.next.as_ref().or(client.current.as_ref()));
-    observed.pki.clients_trust = next.map(|next| next.certificate.name.clone()).collect();
+    // Pretend that a user has confirmed that clients trust the newest client CA.
+    let client_ca = observed.pki.client.iter();
+    let newest_ca = client_ca.filter_map(|ca| ca.next.as_ref().or(ca.current.as_ref()));
+    observed.pki.clients_trust = newest_ca.map(|ca| ca.certificate.name.clone()).collect();
     plan(&observed)
 };
 
-/// The older operator may have stopped at any stage, and the old CA may no longer sign. Members keep their certificates
-/// of the old CA as long as clients may need them.
+/// An older operator, which did not wait for clients, began a rotation, and is upgraded at each stage of it. The new CA
+/// might already sign. Members must keep their certificates of the old CA as long as clients may need them.
 #[test]
 fn rotation_of_older_operator_is_completed() {
-    let waive_grace: fn(&mut World) = |world| world.ca_ledger.waive_grace_period();
-    for passes in (2..90).step_by(6) {
-        runtime().block_on(async {
-            let mut sim = Simulation::new(IGNORES_CLIENTS);
-            sim.play(&vec![
-                create_tls_cluster(3),
-                (Action::Mutate(waive_grace), Expect::Anything),
+    let waive_grace: fn(&mut World) = |world| world.ca_history.waive_grace_period();
+    for delay_in_passes in (2..90).step_by(6) {
+        paused_clock_runtime().block_on(async {
+            let mut sim = Simulation::with_planner(PLANNER_IGNORING_CLIENTS);
+            sim.run_steps(&vec![
+                create_tls_cluster_with_replicas(3),
+                Action::ChangeWorld(waive_grace).then_continue(),
             ])
             .await;
-            let old_ca = signing_cas(&sim).client;
-            sim.play(&vec![
-                (Action::RotateCa("1"), Expect::Anything),
-                (Action::Reconcile(passes), Expect::Anything),
+            let old_ca = signing_ca_names(&sim).client;
+            sim.run_steps(&vec![
+                Action::AnnotateRotateCa("any-token").then_continue(),
+                Action::ReconcileTimes(delay_in_passes).then_continue(),
             ])
             .await;
 
-            let members_on_old_ca_and_pods = |sim: &Simulation| {
+            let count_old_ca_members_and_pods = |sim: &Simulation| {
                 let world = sim.world.lock();
-                let of_old = world
+                let members_on_old_ca = world
                     .mounted_certificates()
                     .filter(|mounted| mounted.leaves[&Side::Client].issuer == old_ca)
                     .count();
-                (of_old, world.store.all("pods").len())
+                (members_on_old_ca, world.store.list_objects("pods").len())
             };
-            let (on_old_ca_before, _) = members_on_old_ca_and_pods(&sim);
+            let (on_old_ca_before, _) = count_old_ca_members_and_pods(&sim);
 
             // The operator is upgraded.
             sim.planner = plan;
-            sim.context = Simulation::new_operator(&sim.world, plan);
-            sim.play(&vec![(Action::Reconcile(140), Expect::Ready)])
-                .await;
-            // A renewal in progress is completed.
-            let (on_old_ca, pods) = members_on_old_ca_and_pods(&sim);
-            assert!(
-                on_old_ca + 1 >= on_old_ca_before && pods == 3,
-                "{on_old_ca} of {on_old_ca_before} after {passes} passes"
-            );
-
-            sim.play(&vec![
-                (SKIP_A_WEEK, Expect::Anything),
-                (Action::Reconcile(60), Expect::Ready),
-                (SKIP_A_WEEK, Expect::Anything),
-                (Action::Reconcile(30), Expect::Ready),
+            sim.operator = Simulation::new_operator(&sim.world, plan);
+            sim.run_steps(&vec![
+                Action::ReconcileTimes(PASSES_TO_ROTATE_CA).then_wait_for(Expect::Ready),
             ])
             .await;
-            assert_eq!(trusted_cas(&sim), ONE_CA_EACH, "after {passes} passes");
+            // At most one more member moves to the new CA: the one whose renewal was in progress.
+            let (on_old_ca, pods) = count_old_ca_members_and_pods(&sim);
+            assert!(
+                on_old_ca + 1 >= on_old_ca_before && pods == 3,
+                "{on_old_ca} of {on_old_ca_before} after {delay_in_passes} passes"
+            );
+
+            // After one grace period the new CA signs, and after a second one the old CA is no longer trusted.
+            sim.run_steps(&vec![
+                SKIP_GRACE_PERIOD.then_continue(),
+                Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_wait_for(Expect::Ready),
+                SKIP_GRACE_PERIOD.then_continue(),
+                Action::ReconcileTimes(PASSES_TO_MAKE_PROGRESS).then_wait_for(Expect::Ready),
+            ])
+            .await;
+            assert_eq!(
+                trusted_ca_counts(&sim),
+                ONE_CA_EACH,
+                "after {delay_in_passes} passes"
+            );
             assert_eq!(
                 cas_presented_to_clients(&sim),
-                [signing_cas(&sim).client].into()
+                [signing_ca_names(&sim).client].into()
             );
         });
     }
@@ -536,51 +567,56 @@ fn rotation_of_older_operator_is_completed() {
 #[test]
 fn planner_that_ignores_clients_is_caught() {
     let scenario = vec![
-        create_tls_cluster(3),
-        (Action::RotateCa("1"), Expect::Anything),
-        (Action::Reconcile(140), Expect::Ready),
+        create_tls_cluster_with_replicas(3),
+        Action::AnnotateRotateCa("any-token").then_continue(),
+        Action::ReconcileTimes(PASSES_TO_ROTATE_CA).then_wait_for(Expect::Ready),
     ];
-    let report = try_play(&scenario, IGNORES_CLIENTS).err().unwrap();
+    let report = try_run_with_planner(&scenario, PLANNER_IGNORING_CLIENTS)
+        .err()
+        .unwrap();
     assert!(report.contains("and clients know"), "{report}");
 }
 
-/// An admission policy refuses changes of the client Secret. If the new CA signed, clients would trust no member.
+/// An admission policy refuses changes of the client Secret, so clients never get the new CA. If it signed the members'
+/// certificates, clients would trust no member.
 #[test]
 fn unpublished_ca_signs_nothing() {
     let refuse_client_secret: fn(&mut World) = |world| {
         let is_client_secret = |resource: &str, body: &Value| {
             resource == "secrets" && body["data"]["ca.crt"].is_string()
         };
-        world.refuses_request = Some(is_client_secret);
+        world.refusal_predicate = Some(is_client_secret);
     };
-    for trigger in [Action::RotateCa("1"), Action::DeleteSecret("db-client-ca")] {
+    for trigger in [
+        Action::AnnotateRotateCa("any-token"),
+        Action::DeleteSecret("db-client-ca"),
+    ] {
         let scenario = vec![
-            create_tls_cluster(3),
-            (Action::Mutate(refuse_client_secret), Expect::Anything),
-            (trigger, Expect::Anything),
-            (Action::Reconcile(200), Expect::Stalled("RequestRefused")),
-            (SKIP_A_WEEK, Expect::Anything),
-            (Action::Reconcile(20), Expect::Stalled("RequestRefused")),
-            (
-                Action::Mutate(|world| world.refuses_request = None),
-                Expect::Anything,
-            ),
-            (Action::Reconcile(200), Expect::Ready),
-            (SKIP_A_WEEK, Expect::Anything),
-            (Action::Reconcile(60), Expect::Ready),
+            create_tls_cluster_with_replicas(3),
+            Action::ChangeWorld(refuse_client_secret).then_continue(),
+            trigger.then_continue(),
+            Action::ReconcileTimes(PASSES_TO_REPLACE_EACH_CA)
+                .then_wait_for(Expect::Stalled("RequestRefused")),
+            SKIP_GRACE_PERIOD.then_continue(),
+            Action::ReconcileTimes(PASSES_TO_REACT)
+                .then_wait_for(Expect::Stalled("RequestRefused")),
+            Action::ChangeWorld(|world| world.refusal_predicate = None).then_continue(),
+            Action::ReconcileTimes(PASSES_TO_REPLACE_EACH_CA).then_wait_for(Expect::Ready),
+            SKIP_GRACE_PERIOD.then_continue(),
+            Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_wait_for(Expect::Ready),
         ];
 
-        runtime().block_on(async {
-            let mut sim = Simulation::new(plan);
-            sim.play(&scenario[..1].to_vec()).await;
-            let before = signing_cas(&sim);
-            sim.play(&scenario[1..].to_vec()).await;
-            assert_ne!(signing_cas(&sim).client, before.client);
+        paused_clock_runtime().block_on(async {
+            let mut sim = Simulation::new();
+            sim.run_steps(&scenario[..1].to_vec()).await;
+            let before = signing_ca_names(&sim);
+            sim.run_steps(&scenario[1..].to_vec()).await;
+            assert_ne!(signing_ca_names(&sim).client, before.client);
         });
-        play_with_faults(
+        assert_survives_faults(
             "client Secret refused",
             &scenario,
-            Faults::sparse_from_step(2),
+            FaultPoints::sampled_after_steps(2),
         );
     }
 }
@@ -588,71 +624,78 @@ fn unpublished_ca_signs_nothing() {
 /// The rotation waits indefinitely for a member that has not confirmed that it trusts the new CA.
 #[test]
 fn failed_member_blocks_ca_rotation() {
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        sim.play(&vec![create_tls_cluster(3)]).await;
-        let before = signing_cas(&sim);
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        sim.run_steps(&vec![create_tls_cluster_with_replicas(3)])
+            .await;
+        let before = signing_ca_names(&sim);
 
         sim.world.lock().block_pod_start("db-1");
-        sim.play(&vec![
-            (Action::DeletePod("db-1-0"), Expect::Anything),
-            (Action::RotateCa("1"), Expect::Anything),
-            (Action::Reconcile(400), Expect::Anything),
+        sim.run_steps(&vec![
+            Action::DeletePod("db-1-0").then_continue(),
+            Action::AnnotateRotateCa("any-token").then_continue(),
+            // More than half an hour, far longer than a rotation takes.
+            Action::ReconcileTimes(400).then_continue(),
         ])
         .await;
-        let two_cas_each = TrustedCas { client: 2, peer: 2 };
-        assert_eq!(signing_cas(&sim), before);
-        assert_eq!(trusted_cas(&sim), two_cas_each);
+        let two_cas_each = TrustedCaCounts { client: 2, peer: 2 };
+        assert_eq!(signing_ca_names(&sim), before);
+        assert_eq!(trusted_ca_counts(&sim), two_cas_each);
 
         // It still waits after the grace period for clients.
-        sim.play(&vec![
-            (SKIP_A_WEEK, Expect::Anything),
-            (Action::Reconcile(60), Expect::Anything),
+        sim.run_steps(&vec![
+            SKIP_GRACE_PERIOD.then_continue(),
+            Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_continue(),
         ])
         .await;
-        assert_eq!(signing_cas(&sim), before);
-        assert_eq!(trusted_cas(&sim), two_cas_each);
+        assert_eq!(signing_ca_names(&sim), before);
+        assert_eq!(trusted_ca_counts(&sim), two_cas_each);
 
         sim.world.lock().unblock_pod_starts();
-        // Only now can clients get a certificate of the new CA. Their week starts here.
-        sim.play(&vec![
-            (Action::Reconcile(140), Expect::Ready),
-            (SKIP_A_WEEK, Expect::Anything),
-            (Action::Reconcile(60), Expect::Ready),
+        // Clients can get a certificate of the new CA only after the member returns, so their grace period starts here.
+        sim.run_steps(&vec![
+            Action::ReconcileTimes(PASSES_TO_ROTATE_CA).then_wait_for(Expect::Ready),
+            SKIP_GRACE_PERIOD.then_continue(),
+            Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_wait_for(Expect::Ready),
         ])
         .await;
-        let after = signing_cas(&sim);
+        let after = signing_ca_names(&sim);
         assert!(before.client != after.client && before.peer != after.peer);
     });
 }
 
 #[test]
 fn lost_ca_is_replaced_without_outage() {
-    for lost in ["db-peer-ca", "db-client-ca"] {
+    for lost_secret in ["db-peer-ca", "db-client-ca"] {
         let scenario = vec![
-            create_tls_cluster(3),
-            (Action::DeleteSecret(lost), Expect::Anything),
-            (Action::Reconcile(140), Expect::Ready),
-            (Action::ScaleTo(5), Expect::Ready),
+            create_tls_cluster_with_replicas(3),
+            Action::DeleteSecret(lost_secret).then_continue(),
+            Action::ReconcileTimes(PASSES_TO_ROTATE_CA).then_wait_for(Expect::Ready),
+            // New members need certificates, which only a working CA can issue.
+            Action::ScaleTo(5).then_wait_for(Expect::Ready),
         ];
-        play_with_faults(lost, &scenario, Faults::sparse_from_step(1));
+        assert_survives_faults(lost_secret, &scenario, FaultPoints::sampled_after_steps(1));
     }
 }
 
-/// This happens after a long time without an operator. The members' certificates are rejected, so no member can confirm
+/// After a long time without an operator, all certificates have expired. They are rejected, so no member can confirm
 /// that it trusts the next CA.
 #[test]
 fn lost_ca_with_expired_certificates_is_replaced() {
-    for lost in ["db-peer-ca", "db-client-ca"] {
-        runtime().block_on(async {
-            let mut sim = Simulation::new(plan);
-            sim.play(&vec![create_tls_cluster(3)]).await;
-            sim.world.lock().skip_days(100);
-            sim.play(&vec![(Action::DeleteSecret(lost), Expect::Anything)])
+    for lost_secret in ["db-peer-ca", "db-client-ca"] {
+        paused_clock_runtime().block_on(async {
+            let mut sim = Simulation::new();
+            sim.run_steps(&vec![create_tls_cluster_with_replicas(3)])
                 .await;
-            sim.try_play(&vec![(Action::Reconcile(140), Expect::Ready)])
-                .await
-                .unwrap_or_else(|report| panic!("{lost}: {report}"));
+            // Certificates last 90 days, so all have expired.
+            sim.world.lock().skip_days(100);
+            sim.run_steps(&vec![Action::DeleteSecret(lost_secret).then_continue()])
+                .await;
+            sim.try_run_steps(&vec![
+                Action::ReconcileTimes(PASSES_TO_ROTATE_CA).then_wait_for(Expect::Ready),
+            ])
+            .await
+            .unwrap_or_else(|report| panic!("{lost_secret}: {report}"));
             sim.world.lock().assert_certificates_are_fresh();
         });
     }
@@ -661,26 +704,30 @@ fn lost_ca_with_expired_certificates_is_replaced() {
 #[test]
 fn deleted_or_aging_certificates_are_reissued() {
     let scenario = vec![
-        create_tls_cluster(3),
-        (Action::DeleteSecret("db-1-tls"), Expect::Ready),
-        (Action::DeleteSecret("db-client-tls"), Expect::Ready),
-        (Action::DeletePod("db-1-0"), Expect::Ready),
+        create_tls_cluster_with_replicas(3),
+        Action::DeleteSecret("db-1-tls").then_wait_for(Expect::Ready),
+        Action::DeleteSecret("db-client-tls").then_wait_for(Expect::Ready),
+        Action::DeletePod("db-1-0").then_wait_for(Expect::Ready),
     ];
-    play_with_faults(
+    assert_survives_faults(
         "certificates deleted",
         &scenario,
-        Faults::sparse_from_step(1),
+        FaultPoints::sampled_after_steps(1),
     );
 
-    // First past two thirds of their lifetime, then expired. Even the operator rejects expired certificates.
+    // Certificates last 90 days. In one run they are due for renewal. In the other they have expired, so the operator
+    // must renew them without being able to connect to a member.
     for days in [DAYS_UNTIL_RENEWAL, 100] {
-        runtime().block_on(async {
-            let mut sim = Simulation::new(plan);
-            sim.play(&vec![create_tls_cluster(3)]).await;
+        paused_clock_runtime().block_on(async {
+            let mut sim = Simulation::new();
+            sim.run_steps(&vec![create_tls_cluster_with_replicas(3)])
+                .await;
             sim.world.lock().skip_days(days);
-            sim.try_play(&vec![(Action::Reconcile(60), Expect::Ready)])
-                .await
-                .unwrap_or_else(|report| panic!("after {days} days: {report}"));
+            sim.try_run_steps(&vec![
+                Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_wait_for(Expect::Ready),
+            ])
+            .await
+            .unwrap_or_else(|report| panic!("after {days} days: {report}"));
             sim.world.lock().assert_certificates_are_fresh();
         });
     }
@@ -690,17 +737,20 @@ fn deleted_or_aging_certificates_are_reissued() {
 #[test]
 fn certificates_of_a_paused_cluster_are_renewed() {
     let pause: SpecEdit = |spec| spec.paused = true;
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        sim.play(&vec![
-            create_tls_cluster(3),
-            (Action::EditSpec(pause), Expect::Anything),
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        sim.run_steps(&vec![
+            create_tls_cluster_with_replicas(3),
+            Action::EditSpec(pause).then_continue(),
         ])
         .await;
+        // The paused cluster must ignore this change.
         sim.apply(&Action::ScaleTo(5));
         sim.world.lock().skip_days(DAYS_UNTIL_RENEWAL);
-        sim.play(&vec![(Action::Reconcile(100), Expect::Anything)])
-            .await;
+        sim.run_steps(&vec![
+            Action::ReconcileTimes(PASSES_TO_RENEW_CERTIFICATES).then_continue(),
+        ])
+        .await;
 
         let world = sim.world.lock();
         let now = world.now();
@@ -708,6 +758,7 @@ fn certificates_of_a_paused_cluster_are_renewed() {
         let client_secret: Secret = world.read("secrets", "db-client-tls").unwrap();
         let certificates = Certificate::read(&secret_file(&client_secret, "tls.crt"));
         assert!(certificates[0].renewal_time() > now);
+        // The scale-out to five members has not begun.
         assert_eq!(world.processes.len(), 3);
     });
 }

@@ -1,6 +1,6 @@
-//! Measures the operator's memory and API requests with healthy clusters: `make operator-cost`. The real process runs
-//! with 200 clusters on the model's API server, and with 20 on a real one. It has its own network namespace, in which
-//! each pod has an address.
+//! Measures the operator's memory and API requests with healthy clusters: `make operator-cost`. The operator binary
+//! manages 200 clusters on the in-memory API server, and 20 on a kube-apiserver. The test runs in its own network
+//! namespace, in which each pod has an address.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +24,6 @@ use futures::stream;
 use http_body_util::{BodyExt, Full};
 use operator::etcd::Etcd;
 use parking_lot::Mutex;
-use planner::plan::plan;
 use prost::Message;
 use proto::etcdserverpb::{self as pb, ResponseHeader};
 use serde_json::{Value, json};
@@ -36,9 +35,9 @@ use crate::model::{
     api::ModelApi,
     operator_process::established_crd,
     real::mirror::Mirror,
-    scenario::create_cluster,
-    simulation::{Simulation, runtime},
-    world::{NAMESPACE, World, members::ModelEtcd},
+    scenario::create_cluster_with_replicas,
+    simulation::{Simulation, paused_clock_runtime},
+    world::{CLUSTER_SCOPED, NAMESPACE, World, members::ModelEtcd},
 };
 
 /// Maximum memory of the operator with 200 clusters.
@@ -79,18 +78,20 @@ fn pod_address(cluster: usize, member: usize) -> String {
 }
 
 /// Replaces the one cluster with copies that have different names and addresses.
-fn replicate_cluster(world: &mut World, pods: &[String], clusters: usize) {
+fn copy_cluster(world: &mut World, original_ips: &[String], cluster_count: usize) {
     let objects = world.store.objects.clone();
-    for cluster in 0..clusters {
+    for cluster in 0..cluster_count {
         for ((plural, namespace, name), object) in &objects {
             if !name.starts_with(CLUSTER_NAME) {
                 continue;
             }
 
+            // Rewrite the pod addresses, the cluster's name and the UIDs in the object's JSON.
             let mut json = object.to_string();
-            for (member, uid) in pods.iter().enumerate() {
-                let [old, new] = [uid, &pod_address(cluster, member)]
+            for (member, original_address) in original_ips.iter().enumerate() {
+                let [old, new] = [original_address, &pod_address(cluster, member)]
                     .map(|address| json!({ "podIP": address }).to_string());
+                // Without its braces, the text matches the field inside the pod's status.
                 json = json.replace(old.trim_matches(['{', '}']), new.trim_matches(['{', '}']));
             }
             let json = json
@@ -117,6 +118,7 @@ fn replicate_cluster(world: &mut World, pods: &[String], clusters: usize) {
         }
     }
 
+    // Remove the original cluster.
     world
         .store
         .objects
@@ -156,30 +158,32 @@ fn grpc_response(message: impl Message) -> Response<Body> {
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
     let body = Full::new(Bytes::from(frame)).with_trailers(async move { Some(Ok(trailers)) });
     let mut response = Response::new(Body::new(body));
-    let kind = HeaderValue::from_static("application/grpc");
-    response.headers_mut().insert("content-type", kind);
+    let content_type = HeaderValue::from_static("application/grpc");
+    response.headers_mut().insert("content-type", content_type);
     response
 }
 
-/// Serves all members. Each responds like the member that it is a copy of.
-async fn serve_members(world: Arc<Mutex<World>>, pods: Vec<String>, listener: TcpListener) {
-    let handle = move |ConnectInfo(LocalAddress(target)): ConnectInfo<LocalAddress>,
+/// Serves the members of all copied clusters. Each responds like the corresponding member of the original cluster.
+async fn serve_members(world: Arc<Mutex<World>>, original_ips: Vec<String>, listener: TcpListener) {
+    let handle = move |ConnectInfo(LocalAddress(local_address)): ConnectInfo<LocalAddress>,
                        request: Request<Body>| {
         let etcd = ModelEtcd::new(&world);
-        let pods = pods.clone();
+        let original_ips = original_ips.clone();
         async move {
-            let IpAddr::V4(ip) = target.ip().to_canonical() else {
-                panic!("{target}");
+            let IpAddr::V4(ip) = local_address.ip().to_canonical() else {
+                panic!("{local_address}");
             };
+            // `pod_address` encodes the cluster and the member in the last two octets. Members count from 1.
             let [_, _, cluster, member] = ip.octets().map(usize::from);
 
             if request.uri().path().ends_with("/MemberList") {
-                let list = etcd.members(&pods).await.unwrap().into_iter();
-                let renamed = |text: String| text.replace(CLUSTER_NAME, &cluster_name(cluster));
+                let list = etcd.members(&original_ips).await.unwrap().into_iter();
+                let with_cluster_name =
+                    |text: String| text.replace(CLUSTER_NAME, &cluster_name(cluster));
                 let list = list.map(|entry| pb::Member {
                     id: entry.id,
-                    name: renamed(entry.name),
-                    peer_ur_ls: entry.peer_urls.into_iter().map(renamed).collect(),
+                    name: with_cluster_name(entry.name),
+                    peer_ur_ls: entry.peer_urls.into_iter().map(with_cluster_name).collect(),
                     ..pb::Member::default()
                 });
                 return grpc_response(pb::MemberListResponse {
@@ -188,18 +192,20 @@ async fn serve_members(world: Arc<Mutex<World>>, pods: Vec<String>, listener: Tc
                 });
             }
 
-            let status = etcd.status(&pods[member - 1], Duration::MAX);
-            let response = status.await.unwrap();
+            let status = etcd
+                .status(&original_ips[member - 1], Duration::MAX)
+                .await
+                .unwrap();
             grpc_response(pb::StatusResponse {
                 header: Some(ResponseHeader {
-                    cluster_id: response.cluster_id,
-                    member_id: response.member_id,
+                    cluster_id: status.cluster_id,
+                    member_id: status.member_id,
                     ..ResponseHeader::default()
                 }),
-                version: response.version,
-                leader: response.leader,
-                db_size: i64::try_from(response.db_size).unwrap(),
-                raft_index: response.raft_index,
+                version: status.version,
+                leader: status.leader,
+                db_size: i64::try_from(status.db_size).unwrap(),
+                raft_index: status.raft_index,
                 ..pb::StatusResponse::default()
             })
         }
@@ -212,11 +218,11 @@ async fn serve_members(world: Arc<Mutex<World>>, pods: Vec<String>, listener: Tc
 
 /// Values of the operator's metrics, by series.
 async fn fetch_metrics(port: u16) -> BTreeMap<String, f64> {
-    let text = Command::new("curl")
+    let output = Command::new("curl")
         .args(["--silent", &format!("http://127.0.0.1:{port}/metrics")])
         .output()
         .unwrap();
-    let text = String::from_utf8(text.stdout).unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
     text.lines()
         .filter_map(|line| line.rsplit_once(' '))
         .filter_map(|(series, value)| Some((series.to_owned(), value.parse().ok()?)))
@@ -231,12 +237,14 @@ fn api_request_count(metrics: &BTreeMap<String, f64>) -> f64 {
         .sum()
 }
 
-/// Runs the named test again in its own network namespace. Returns false inside that namespace.
+/// Runs the named test again in its own network namespace, and returns true: the caller has nothing left to do. Inside
+/// that namespace it returns false.
 fn rerun_in_network_namespace(test: &str) -> bool {
     if env::var_os(INSIDE_NAMESPACE_VARIABLE).is_some() {
         return false;
     }
     let test_program = env::current_exe().unwrap();
+    // The route makes all pod addresses local, so that one listener serves all members.
     let setup_script =
         "ip link set lo up && ip route add local 10.1.0.0/16 dev lo && exec \"$0\" \"$@\"";
     let status = Command::new("unshare")
@@ -249,22 +257,22 @@ fn rerun_in_network_namespace(test: &str) -> bool {
     true
 }
 
-/// Creates this many healthy clusters. Also returns the pod addresses of the original.
-fn world_with_clusters(clusters: usize) -> (Arc<Mutex<World>>, Vec<String>) {
-    let sim = runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        sim.play(&vec![create_cluster(3)]).await;
+/// Creates one healthy cluster, and replaces it by this many copies. Also returns the original's pod addresses.
+fn world_with_clusters(cluster_count: usize) -> (Arc<Mutex<World>>, Vec<String>) {
+    let sim = paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        sim.run_steps(&vec![create_cluster_with_replicas(3)]).await;
         sim
     });
     let mut world = sim.world.lock();
-    let pods: Vec<String> = world
+    let original_ips: Vec<String> = world
         .store
-        .all("pods")
+        .list_objects("pods")
         .into_iter()
         .map(|pod| pod["status"]["podIP"].as_str().unwrap().to_owned())
         .collect();
-    replicate_cluster(&mut world, &pods, clusters);
-    (sim.world.clone(), pods)
+    copy_cluster(&mut world, &original_ips, cluster_count);
+    (sim.world.clone(), original_ips)
 }
 
 #[test]
@@ -273,12 +281,12 @@ fn two_hundred_clusters_cost_little() {
     if rerun_in_network_namespace("two_hundred_clusters_cost_little") {
         return;
     }
-    let (world, pods) = world_with_clusters(200);
+    let (world, original_ips) = world_with_clusters(200);
     let crd = established_crd(SCHEMA);
     world
         .lock()
         .store
-        .create("customresourcedefinitions", "", crd);
+        .create("customresourcedefinitions", CLUSTER_SCOPED, crd);
 
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let api = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -286,19 +294,19 @@ fn two_hundred_clusters_cost_little() {
         tokio::spawn(serve_api(world.clone(), api));
 
         let folder = tempfile::tempdir().unwrap();
-        let config = folder.path().join("kubeconfig");
+        let kubeconfig = folder.path().join("kubeconfig");
         let text = json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "c",
             "clusters": [{ "name": "c", "cluster": { "server": server } }],
             "contexts": [{ "name": "c", "context": { "cluster": "c", "user": "u", "namespace": NAMESPACE } }],
             "users": [{ "name": "u", "user": {} }],
         });
-        fs::write(&config, text.to_string()).unwrap();
+        fs::write(&kubeconfig, text.to_string()).unwrap();
 
-        let bytes = measure(world, pods, &config, 200).await;
+        let resident_bytes = measure_resident_bytes(world, original_ips, &kubeconfig, 200).await;
         assert!(
-            bytes < MEMORY_BUDGET_BYTES,
-            "{bytes} bytes are more than the budget"
+            resident_bytes < MEMORY_BUDGET_BYTES,
+            "{resident_bytes} bytes are more than the budget"
         );
     });
 }
@@ -309,25 +317,26 @@ fn twenty_clusters_cost_little_at_a_real_api_server() {
     if rerun_in_network_namespace("twenty_clusters_cost_little_at_a_real_api_server") {
         return;
     }
-    let (world, pods) = world_with_clusters(20);
+    let (world, original_ips) = world_with_clusters(20);
     let mut mirror = Mirror::start();
     mirror.sync_from(&world.lock().store);
-    let config: PathBuf = mirror.kubeconfig();
+    let kubeconfig: PathBuf = mirror.kubeconfig();
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let bytes = runtime.block_on(measure(world, pods, &config, 20));
-    assert!(bytes < MEMORY_BUDGET_BYTES);
+    let resident_bytes =
+        runtime.block_on(measure_resident_bytes(world, original_ips, &kubeconfig, 20));
+    assert!(resident_bytes < MEMORY_BUDGET_BYTES);
 }
 
 /// Runs the operator until it has reconciled all clusters, and some minutes longer. Returns its resident memory in
 /// bytes.
-async fn measure(
+async fn measure_resident_bytes(
     world: Arc<Mutex<World>>,
-    pods: Vec<String>,
-    config: &Path,
-    clusters: usize,
+    original_ips: Vec<String>,
+    kubeconfig: &Path,
+    cluster_count: usize,
 ) -> f64 {
     let listener = TcpListener::bind("0.0.0.0:2379").await.unwrap();
-    tokio::spawn(serve_members(world, pods, listener));
+    tokio::spawn(serve_members(world, original_ips, listener));
 
     let folder = tempfile::tempdir().unwrap();
     let port = 8080;
@@ -337,20 +346,21 @@ async fn measure(
             .arg(format!("--metrics-address=127.0.0.1:{port}"))
             .arg(format!("--lease-namespace={NAMESPACE}"))
             .env_clear()
-            .env("KUBECONFIG", config)
+            .env("KUBECONFIG", kubeconfig)
             .stdout(Stdio::null())
             .stderr(fs::File::create(&log).unwrap())
             .spawn()
             .unwrap(),
     );
 
+    // Wait until the operator reports all clusters as running.
     let running_series = "cairn_operator_clusters{phase=\"Running\"}";
     let started_at = Instant::now();
     loop {
-        let current = fetch_metrics(port).await;
-        if current
+        let metrics = fetch_metrics(port).await;
+        if metrics
             .get(running_series)
-            .is_some_and(|count| *count == clusters as f64)
+            .is_some_and(|count| *count == cluster_count as f64)
         {
             break;
         }
@@ -358,12 +368,13 @@ async fn measure(
         let log_tail = log.lines().rev().take(5).collect::<Vec<_>>().join("\n");
         assert!(
             started_at.elapsed() < STARTUP_TIMEOUT,
-            "{current:?}\n{log_tail}"
+            "{metrics:?}\n{log_tail}"
         );
         sleep(Duration::from_secs(1)).await;
     }
 
-    // By then the operator has corrected the differences in the copies.
+    // The copied clusters differ from what the operator would have created, and it corrects that first. Wait, so that
+    // those requests are not counted.
     sleep(Duration::from_secs(40)).await;
     let before = fetch_metrics(port).await;
     let started_at = Instant::now();
@@ -371,12 +382,12 @@ async fn measure(
     let after = fetch_metrics(port).await;
 
     let minutes = started_at.elapsed().as_secs_f64() / 60.0;
-    let bytes = after["cairn_operator_resident_memory_bytes"];
+    let resident_bytes = after["cairn_operator_resident_memory_bytes"];
     println!(
-        "{clusters} clusters of 3 members: {:.0} MiB, {:.0} requests to the API server a minute",
-        bytes / 1024.0 / 1024.0,
+        "{cluster_count} clusters of 3 members: {:.0} MiB, {:.0} requests to the API server a minute",
+        resident_bytes / 1024.0 / 1024.0,
         (api_request_count(&after) - api_request_count(&before)) / minutes
     );
-    assert_eq!(after[running_series], clusters as f64);
-    bytes
+    assert_eq!(after[running_series], cluster_count as f64);
+    resident_bytes
 }

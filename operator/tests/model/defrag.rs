@@ -1,4 +1,4 @@
-//! Defragmentation: by annotation, by schedule and by rule.
+//! Defragmentation: by annotation, by schedule, and when free space exceeds a threshold (`spec.defrag.rule`).
 
 use crds::{
     EtcdClusterSpec,
@@ -7,25 +7,28 @@ use crds::{
 };
 use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use planner::{names::DEFRAGMENT, plan::plan};
+use planner::names::DEFRAGMENT;
 use serde_json::{Value, json};
 
 use crate::model::{
-    faults::{Faults, play_with_faults},
+    faults::{FaultPoints, assert_survives_faults},
     roll::{SET_HOURLY_WINDOW, is_window_open},
-    scenario::{Action, Expect, SpecEdit, create_cluster},
-    simulation::{Simulation, runtime, try_play},
+    scenario::{
+        Action, Expect, PASSES_IN_25_MINUTES, PASSES_IN_50_MINUTES, PASSES_TO_REACT, SpecEdit,
+        create_cluster_with_replicas,
+    },
+    simulation::{Simulation, paused_clock_runtime, try_run_scenario},
     world::World,
 };
 
-fn every_twenty_minutes(spec: &mut EtcdClusterSpec) {
+fn schedule_every_twenty_minutes(spec: &mut EtcdClusterSpec) {
     spec.defrag = Some(Defrag {
         schedule: Some("*/20 * * * *".into()),
         ..Defrag::default()
     });
 }
 
-fn above_half_a_gibibyte(spec: &mut EtcdClusterSpec) {
+fn defragment_above_512_mib_free(spec: &mut EtcdClusterSpec) {
     let rule = DefragRule {
         free_space_above: Some(Quantity("512Mi".into())),
         ..DefragRule::default()
@@ -39,73 +42,68 @@ fn above_half_a_gibibyte(spec: &mut EtcdClusterSpec) {
 #[test]
 fn annotation_defragments_all_members() {
     let scenario = vec![
-        create_cluster(3),
-        (Action::FragmentMib("db-0", 700), Expect::Anything),
-        (Action::FragmentMib("db-2", 100), Expect::Anything),
-        (
-            Action::Annotate(DEFRAGMENT, Some("now")),
-            Expect::DefragRuns(1),
-        ),
+        create_cluster_with_replicas(3),
+        Action::SetReclaimableMib("db-0", 700).then_continue(),
+        Action::SetReclaimableMib("db-2", 100).then_continue(),
+        Action::SetAnnotation(DEFRAGMENT, "now").then_wait_for(Expect::CompletedDefragRuns(1)),
         // The same value requests no new run.
-        (Action::Reconcile(20), Expect::DefragRuns(1)),
-        (
-            Action::Annotate(DEFRAGMENT, Some("again")),
-            Expect::DefragRuns(2),
-        ),
+        Action::ReconcileTimes(PASSES_TO_REACT).then_wait_for(Expect::CompletedDefragRuns(1)),
+        Action::SetAnnotation(DEFRAGMENT, "again").then_wait_for(Expect::CompletedDefragRuns(2)),
     ];
-    play_with_faults("defragment by annotation", &scenario, Faults::from_step(3));
+    assert_survives_faults(
+        "defragment by annotation",
+        &scenario,
+        FaultPoints::every_write_after_steps(3),
+    );
 
     let single_member = vec![
-        create_cluster(1),
-        (Action::FragmentMib("db-0", 700), Expect::Anything),
-        (
-            Action::Annotate(DEFRAGMENT, Some("now")),
-            Expect::DefragRuns(1),
-        ),
+        create_cluster_with_replicas(1),
+        Action::SetReclaimableMib("db-0", 700).then_continue(),
+        Action::SetAnnotation(DEFRAGMENT, "now").then_wait_for(Expect::CompletedDefragRuns(1)),
     ];
-    play_with_faults(
+    assert_survives_faults(
         "defragment the only member",
         &single_member,
-        Faults::from_step(2),
+        FaultPoints::every_write_after_steps(2),
     );
 }
 
 #[test]
 fn schedule_defragments_all_members() {
     let scenario = vec![
-        create_cluster(3),
-        (Action::FragmentMib("db-1", 10), Expect::Anything),
-        (
-            Action::EditSpec(every_twenty_minutes),
-            Expect::DefragRuns(1),
-        ),
+        create_cluster_with_replicas(3),
+        Action::SetReclaimableMib("db-1", 10).then_continue(),
+        Action::EditSpec(schedule_every_twenty_minutes)
+            .then_wait_for(Expect::CompletedDefragRuns(1)),
     ];
-    play_with_faults(
+    assert_survives_faults(
         "defragment by schedule",
         &scenario,
-        Faults::sparse_from_step(2),
+        FaultPoints::sampled_after_steps(2),
     );
 }
 
 #[test]
 fn rule_defragments_only_matching_members() {
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
         let scenario = vec![
-            create_cluster(3),
-            (Action::EditSpec(above_half_a_gibibyte), Expect::Ready),
-            (Action::FragmentMib("db-2", 500), Expect::Anything),
-            (Action::Reconcile(20), Expect::Ready),
-            (Action::FragmentMib("db-2", 600), Expect::DefragRuns(1)),
-            // Not again within the hour, however much is free.
-            (Action::FragmentMib("db-1", 600), Expect::Anything),
-            (Action::Reconcile(600), Expect::Ready),
+            create_cluster_with_replicas(3),
+            Action::EditSpec(defragment_above_512_mib_free).then_wait_for(Expect::Ready),
+            // 500 MiB are below the rule's threshold, and 600 MiB are above it.
+            Action::SetReclaimableMib("db-2", 500).then_continue(),
+            Action::ReconcileTimes(PASSES_TO_REACT).then_wait_for(Expect::Ready),
+            Action::SetReclaimableMib("db-2", 600).then_wait_for(Expect::CompletedDefragRuns(1)),
+            // The rule starts no second run within an hour, however much space is free.
+            Action::SetReclaimableMib("db-1", 600).then_continue(),
+            Action::ReconcileTimes(PASSES_IN_50_MINUTES).then_wait_for(Expect::Ready),
         ];
-        sim.play(&scenario).await;
+        sim.run_steps(&scenario).await;
 
         let runs = sim.world.lock().defrag_history();
         assert_eq!(runs.len(), 1, "{runs:?}");
         assert_eq!(runs[0].cause, DefragCause::Rule);
+        // The model's databases have 256 MiB in use and 600 MiB free. The size before, 856 MiB, is reported rounded.
         assert_eq!(runs[0].size_before.as_deref(), Some("864Mi"));
         assert_eq!(runs[0].size_after.as_deref(), Some("256Mi"));
 
@@ -120,57 +118,65 @@ fn rule_defragments_only_matching_members() {
                 && !is_marked_defragmented("db-1")
         );
 
-        let later = vec![(Action::Reconcile(300), Expect::DefragRuns(2))];
-        sim.play(&later).await;
+        // The 50 minutes above and these 25 exceed the hour, so the rule starts the run for db-1.
+        let later = vec![
+            Action::ReconcileTimes(PASSES_IN_25_MINUTES)
+                .then_wait_for(Expect::CompletedDefragRuns(2)),
+        ];
+        sim.run_steps(&later).await;
     });
 }
 
 #[test]
-fn the_rule_waits_for_a_maintenance_window() {
+fn free_space_rule_waits_for_a_maintenance_window() {
     let rule_and_window: SpecEdit = |spec| {
-        above_half_a_gibibyte(spec);
+        defragment_above_512_mib_free(spec);
         SET_HOURLY_WINDOW(spec);
     };
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
         let scenario = vec![
-            create_cluster(3),
-            (Action::EditSpec(rule_and_window), Expect::Ready),
-            (Action::FragmentMib("db-2", 700), Expect::Anything),
-            (Action::Reconcile(100), Expect::Ready),
+            create_cluster_with_replicas(3),
+            Action::EditSpec(rule_and_window).then_wait_for(Expect::Ready),
+            Action::SetReclaimableMib("db-2", 700).then_continue(),
+            // These passes end before the window opens at half past the hour.
+            Action::ReconcileTimes(100).then_wait_for(Expect::Ready),
         ];
-        sim.play(&scenario).await;
+        sim.run_steps(&scenario).await;
         assert!(!is_window_open(&sim) && sim.world.lock().defrag_history().is_empty());
-        sim.play(&vec![(Action::Reconcile(1), Expect::DefragRuns(1))])
-            .await;
+        sim.run_steps(&vec![
+            Action::ReconcileTimes(1).then_wait_for(Expect::CompletedDefragRuns(1)),
+        ])
+        .await;
         assert!(is_window_open(&sim));
     });
 }
 
 #[test]
-fn failed_member_blocks_defragmentation() {
+fn defragmentation_completes_despite_disruptions() {
     let scenario = vec![
-        create_cluster(3),
-        (Action::FragmentMib("db-0", 700), Expect::Anything),
-        (Action::Annotate(DEFRAGMENT, Some("now")), Expect::Anything),
-        (Action::DeletePod("db-1-0"), Expect::DefragRuns(1)),
+        create_cluster_with_replicas(3),
+        Action::SetReclaimableMib("db-0", 700).then_continue(),
+        Action::SetAnnotation(DEFRAGMENT, "now").then_continue(),
+        Action::DeletePod("db-1-0").then_wait_for(Expect::CompletedDefragRuns(1)),
     ];
-    play_with_faults(
-        "defragment while pods go",
+    assert_survives_faults(
+        "pod deleted during defragmentation",
         &scenario,
-        Faults::sparse_from_step(2),
+        FaultPoints::sampled_after_steps(2),
     );
 
-    for passes in 1..30 {
+    // A scale-out at any stage of the run does not keep it from completing.
+    for delay_in_passes in 1..30 {
         let scenario = vec![
-            create_cluster(3),
-            (Action::FragmentMib("db-0", 700), Expect::Anything),
-            (Action::Annotate(DEFRAGMENT, Some("now")), Expect::Anything),
-            (Action::Reconcile(passes), Expect::Anything),
-            (Action::ScaleTo(5), Expect::Anything),
-            (Action::Reconcile(2), Expect::DefragRuns(1)),
+            create_cluster_with_replicas(3),
+            Action::SetReclaimableMib("db-0", 700).then_continue(),
+            Action::SetAnnotation(DEFRAGMENT, "now").then_continue(),
+            Action::ReconcileTimes(delay_in_passes).then_continue(),
+            Action::ScaleTo(5).then_continue(),
+            Action::ReconcileTimes(2).then_wait_for(Expect::CompletedDefragRuns(1)),
         ];
-        try_play(&scenario, plan).unwrap_or_else(|report| panic!("{passes}: {report}"));
+        try_run_scenario(&scenario).unwrap_or_else(|report| panic!("{delay_in_passes}: {report}"));
     }
 }
 
@@ -178,25 +184,28 @@ fn failed_member_blocks_defragmentation() {
 fn an_invalid_schedule_is_reported() {
     let impossible_schedule: SpecEdit = |spec| {
         spec.defrag = Some(Defrag {
+            // There is no 31 February.
             schedule: Some("0 3 31 2 *".into()),
             ..Defrag::default()
         });
     };
     let scenario = vec![
-        create_cluster(1),
-        (
-            Action::EditSpec(impossible_schedule),
-            Expect::Stalled("InvalidSchedule"),
-        ),
-        (Action::EditSpec(|spec| spec.defrag = None), Expect::Ready),
+        create_cluster_with_replicas(1),
+        Action::EditSpec(impossible_schedule).then_wait_for(Expect::Stalled("InvalidSchedule")),
+        Action::EditSpec(|spec| spec.defrag = None).then_wait_for(Expect::Ready),
     ];
-    play_with_faults("bad schedule", &scenario, Faults::from_step(1));
+    assert_survives_faults(
+        "bad schedule",
+        &scenario,
+        FaultPoints::every_write_after_steps(1),
+    );
 }
 
-/// If a run starts in the future, no member seems to be defragmented since its start.
+/// After the clock goes back, the run's start is in the future, so no member seems to have been defragmented since
+/// then. The run must still end.
 #[test]
 fn clock_going_back_does_not_loop_defragmentation() {
-    let move_start_into_future: fn(&mut World) = |world| {
+    let move_run_start_into_future: fn(&mut World) = |world| {
         let later = world.now() + SignedDuration::from_hours(2);
         let change = |object: &mut Value| {
             object["status"]["defrag"]["run"]["startedAt"] = json!(later.to_string());
@@ -204,17 +213,15 @@ fn clock_going_back_does_not_loop_defragmentation() {
         world.edit_cluster(change);
     };
     let scenario = vec![
-        create_cluster(3),
-        (Action::FragmentMib("db-0", 700), Expect::Anything),
-        (Action::Annotate(DEFRAGMENT, Some("now")), Expect::Anything),
-        (
-            Action::Mutate(move_start_into_future),
-            Expect::DefragRuns(1),
-        ),
+        create_cluster_with_replicas(3),
+        Action::SetReclaimableMib("db-0", 700).then_continue(),
+        Action::SetAnnotation(DEFRAGMENT, "now").then_continue(),
+        Action::ChangeWorld(move_run_start_into_future)
+            .then_wait_for(Expect::CompletedDefragRuns(1)),
     ];
-    play_with_faults(
+    assert_survives_faults(
         "the clock goes back",
         &scenario,
-        Faults::sparse_from_step(3),
+        FaultPoints::sampled_after_steps(3),
     );
 }

@@ -1,11 +1,12 @@
-//! A user deletes pods, PVCs, the status or other parts of a cluster. It is never bootstrapped a second time.
-
-use planner::plan::plan;
+//! A user deletes pods, PVCs, the status or other parts of a cluster. The cluster must never be bootstrapped again.
 
 use crate::model::{
-    faults::{Faults, play_with_faults, sample_of},
-    scenario::{Action, Expect, cluster_spec, create_cluster},
-    simulation::{Simulation, play_to_end, runtime, try_play},
+    faults::{FaultPoints, assert_survives_faults, sample_delays},
+    scenario::{
+        Action, Expect, PASSES_TO_REACT, PASSES_TO_STAY_STABLE, create_cluster_with_replicas,
+        spec_with_replicas,
+    },
+    simulation::{Simulation, paused_clock_runtime, run_scenario, try_run_scenario},
     world::World,
 };
 
@@ -13,11 +14,15 @@ use crate::model::{
 fn a_manually_removed_member_is_cleaned_up_and_replaced() {
     for member in ["db-0", "db-2"] {
         let scenario = vec![
-            create_cluster(3),
-            (Action::RemoveFromEtcd(member), Expect::Anything),
-            (Action::Reconcile(20), Expect::Ready),
+            create_cluster_with_replicas(3),
+            Action::RemoveFromEtcd(member).then_continue(),
+            Action::ReconcileTimes(PASSES_TO_REACT).then_wait_for(Expect::Ready),
         ];
-        play_with_faults("removed by hand", &scenario, Faults::sparse_from_step(1));
+        assert_survives_faults(
+            "removed by hand",
+            &scenario,
+            FaultPoints::sampled_after_steps(1),
+        );
     }
 }
 
@@ -30,7 +35,7 @@ fn changed_peer_url_is_restored() {
             world.set_peer_url(member, &url);
         }
     }
-    // The status with the member IDs is lost too.
+    // The second time, the status with the member IDs is lost too.
     let change_urls_and_wipe_status: fn(&mut World) = |world| {
         change_peer_urls(world);
         world.wipe_status();
@@ -38,106 +43,129 @@ fn changed_peer_url_is_restored() {
 
     for (size, names) in [(1, &["db-0"][..]), (3, &["db-0", "db-1", "db-2"])] {
         let scenario = vec![
-            create_cluster(size),
-            (Action::Mutate(change_peer_urls), Expect::Ready),
-            (Action::Mutate(change_urls_and_wipe_status), Expect::Ready),
+            create_cluster_with_replicas(size),
+            Action::ChangeWorld(change_peer_urls).then_wait_for(Expect::Ready),
+            Action::ChangeWorld(change_urls_and_wipe_status).then_wait_for(Expect::Ready),
         ];
-        let sim = play_to_end(&scenario);
+        let sim = run_scenario(&scenario);
         assert_eq!(sim.world.lock().member_names(), names);
-        let own_urls = names
+        let expected_urls = names
             .iter()
             .map(|name| format!("http://{name}-0.db-peer.prod.svc:2380"));
         assert_eq!(
             sim.world.lock().peer_urls(),
-            own_urls.collect::<Vec<String>>()
+            expected_urls.collect::<Vec<String>>()
         );
-        play_with_faults("peer URL changed", &scenario, Faults::sparse_from_step(1));
+        assert_survives_faults(
+            "peer URL changed",
+            &scenario,
+            FaultPoints::sampled_after_steps(1),
+        );
     }
 }
 
 #[test]
 fn deleted_pods_come_back() {
     let scenario = vec![
-        create_cluster(3),
-        (Action::DeletePod("db-0-0"), Expect::Ready),
-        (Action::DeletePod("db-2-0"), Expect::Ready),
-        (Action::DeleteAllPods, Expect::Ready),
+        create_cluster_with_replicas(3),
+        Action::DeletePod("db-0-0").then_wait_for(Expect::Ready),
+        Action::DeletePod("db-2-0").then_wait_for(Expect::Ready),
+        Action::DeleteAllPods.then_wait_for(Expect::Ready),
     ];
-    play_with_faults("pods deleted", &scenario, Faults::from_step(1));
+    assert_survives_faults(
+        "pods deleted",
+        &scenario,
+        FaultPoints::every_write_after_steps(1),
+    );
 }
 
 #[test]
 fn wiped_status_is_rebuilt() {
-    let scenario = vec![create_cluster(3), (Action::WipeStatus, Expect::Ready)];
-    play_with_faults("status wiped", &scenario, Faults::from_step(1));
-
-    // No member runs, but the PVCs have enough information.
     let scenario = vec![
-        create_cluster(3),
-        (Action::DeleteAllPods, Expect::Anything),
-        (Action::WipeStatus, Expect::Ready),
+        create_cluster_with_replicas(3),
+        Action::WipeStatus.then_wait_for(Expect::Ready),
     ];
-    play_with_faults(
+    assert_survives_faults(
+        "status wiped",
+        &scenario,
+        FaultPoints::every_write_after_steps(1),
+    );
+
+    // No member runs, but the PVCs have enough information to rebuild the status.
+    let scenario = vec![
+        create_cluster_with_replicas(3),
+        Action::DeleteAllPods.then_continue(),
+        Action::WipeStatus.then_wait_for(Expect::Ready),
+    ];
+    assert_survives_faults(
         "status wiped with all pods gone",
         &scenario,
-        Faults::from_step(1),
+        FaultPoints::every_write_after_steps(1),
     );
 }
 
 #[test]
 fn status_wipe_during_creation_bootstraps_once() {
-    for passes in sample_of((1..170).step_by(2)) {
+    for delay_in_passes in sample_delays((1..170).step_by(2)) {
         let scenario = vec![
-            (Action::CreateCluster(cluster_spec(3)), Expect::Anything),
-            (Action::Reconcile(passes), Expect::Anything),
-            (Action::WipeStatus, Expect::Ready),
+            Action::CreateCluster(spec_with_replicas(3)).then_continue(),
+            Action::ReconcileTimes(delay_in_passes).then_continue(),
+            Action::WipeStatus.then_wait_for(Expect::Ready),
         ];
-        try_play(&scenario, plan)
-            .unwrap_or_else(|report| panic!("after {passes} passes: {report}"));
+        try_run_scenario(&scenario)
+            .unwrap_or_else(|report| panic!("after {delay_in_passes} passes: {report}"));
     }
 }
 
 #[test]
 fn pod_deletion_during_creation_converges() {
     for pod in ["db-0-0", "db-1-0"] {
-        for passes in sample_of((1..170).step_by(3)) {
+        for delay_in_passes in sample_delays((1..170).step_by(3)) {
             let scenario = vec![
-                (Action::CreateCluster(cluster_spec(3)), Expect::Anything),
-                (Action::Reconcile(passes), Expect::Anything),
-                (Action::DeletePod(pod), Expect::Ready),
+                Action::CreateCluster(spec_with_replicas(3)).then_continue(),
+                Action::ReconcileTimes(delay_in_passes).then_continue(),
+                Action::DeletePod(pod).then_wait_for(Expect::Ready),
             ];
-            try_play(&scenario, plan)
-                .unwrap_or_else(|report| panic!("{pod} after {passes} passes: {report}"));
+            try_run_scenario(&scenario)
+                .unwrap_or_else(|report| panic!("{pod} after {delay_in_passes} passes: {report}"));
         }
     }
 }
 
 #[test]
 fn data_loss_of_only_member_stalls() {
-    // This is the case with the highest risk of a second bootstrap.
-    for wiped in [false, true] {
+    // An empty disk of the only member looks most like a new cluster, so the risk of a second bootstrap is highest.
+    for is_status_wiped in [false, true] {
         let mut scenario = vec![
-            create_cluster(1),
-            (Action::WipeDisk("db-0"), Expect::Anything),
-            (Action::DeleteAllPods, Expect::Anything),
+            create_cluster_with_replicas(1),
+            Action::WipeDisk("db-0").then_continue(),
+            Action::DeleteAllPods.then_continue(),
         ];
-        if wiped {
-            scenario.push((Action::WipeStatus, Expect::Anything));
+        if is_status_wiped {
+            scenario.push(Action::WipeStatus.then_continue());
         }
-        scenario.push((Action::Reconcile(40), Expect::Stalled("DataLost")));
-        play_with_faults("the only disk emptied", &scenario, Faults::from_step(1));
+        scenario.push(
+            Action::ReconcileTimes(PASSES_TO_STAY_STABLE)
+                .then_wait_for(Expect::Stalled("DataLost")),
+        );
+        assert_survives_faults(
+            "the only disk emptied",
+            &scenario,
+            FaultPoints::every_write_after_steps(1),
+        );
     }
 }
 
 #[test]
 fn pvc_loss_during_creation_bootstraps_once() {
-    for passes in 1..60 {
-        runtime().block_on(async {
-            let mut sim = Simulation::new(plan);
-            sim.apply(&Action::CreateCluster(cluster_spec(1)));
-            for _ in 0..passes {
+    for delay_in_passes in 1..60 {
+        paused_clock_runtime().block_on(async {
+            let mut sim = Simulation::new();
+            sim.apply(&Action::CreateCluster(spec_with_replicas(1)));
+            for _ in 0..delay_in_passes {
                 sim.reconcile().await;
             }
+            // Destroy the PVC and the pod, and later the status. The model reports a second bootstrap as a violation.
             sim.apply(&Action::DeletePvc("db-0"));
             sim.apply(&Action::DeleteAllPods);
             for _ in 0..60 {
@@ -156,14 +184,18 @@ fn pvc_loss_during_creation_bootstraps_once() {
 #[test]
 fn manually_deleted_objects_are_recreated_without_harm() {
     let scenario = vec![
-        create_cluster(3),
-        (Action::DeleteStatefulSet("db-1"), Expect::Ready),
-        (Action::DeleteBootstrapRecord("db-2"), Expect::Ready),
-        (Action::DeleteBootstrapRecord("db-0"), Expect::Anything),
-        (Action::DeletePod("db-0-0"), Expect::Ready),
+        create_cluster_with_replicas(3),
+        Action::DeleteStatefulSet("db-1").then_wait_for(Expect::Ready),
+        Action::DeleteBootstrapRecord("db-2").then_wait_for(Expect::Ready),
+        Action::DeleteBootstrapRecord("db-0").then_continue(),
+        Action::DeletePod("db-0-0").then_wait_for(Expect::Ready),
         // Delete all objects that say how the member must run.
-        (Action::DeleteStatefulSet("db-2"), Expect::Anything),
-        (Action::DeleteBootstrapRecord("db-2"), Expect::Ready),
+        Action::DeleteStatefulSet("db-2").then_continue(),
+        Action::DeleteBootstrapRecord("db-2").then_wait_for(Expect::Ready),
     ];
-    play_with_faults("deleted by hand", &scenario, Faults::from_step(1));
+    assert_survives_faults(
+        "deleted by hand",
+        &scenario,
+        FaultPoints::every_write_after_steps(1),
+    );
 }

@@ -1,5 +1,5 @@
-//! Shared objects that a user edits, or that the API server stores differently than they were written. The operator
-//! restores them where it can. Where it cannot, they block nothing.
+//! Services, NetworkPolicies and PodDisruptionBudgets that a user edits, or that the API server stores differently than
+//! they were written. The operator restores them where it can. Where it cannot, other work must continue.
 
 use crds::status::condition;
 use k8s_openapi::{
@@ -8,9 +8,12 @@ use k8s_openapi::{
 use serde_json::{Value, json};
 
 use crate::model::{
-    faults::{Faults, play_with_faults},
-    scenario::{Action, Expect, Scenario, SpecEdit, cluster_spec, create_cluster},
-    simulation::{final_members, play_to_end},
+    faults::{FaultPoints, assert_survives_faults},
+    scenario::{
+        Action, Expect, PASSES_TO_REPLACE_MEMBER, Scenario, SpecEdit, create_cluster_with_replicas,
+        spec_with_replicas,
+    },
+    simulation::{member_names_after, run_scenario},
     world::{NAMESPACE, World},
 };
 
@@ -41,16 +44,16 @@ fn edit_spec_of(world: &mut World, plural: &str, name: &str, change: fn(&mut Val
     world.store.change(plural, NAMESPACE, name, change);
 }
 
-/// A member loses its data, and must be replaced regardless of the state of the shared objects.
+/// Steps in which db-1 loses its data and is replaced. They end in the `expected` state.
 fn lose_disk_of_db_1(expected: Expect) -> Scenario {
     vec![
-        (Action::WipeDisk("db-1"), Expect::Anything),
-        (Action::DeletePod("db-1-0"), Expect::Anything),
-        (Action::Reconcile(100), expected),
+        Action::WipeDisk("db-1").then_continue(),
+        Action::DeletePod("db-1-0").then_continue(),
+        Action::ReconcileTimes(PASSES_TO_REPLACE_MEMBER).then_wait_for(expected),
     ]
 }
 
-const DB_1_REPLACED: [&str; 3] = ["db-0", "db-2", "db-3"];
+const MEMBERS_AFTER_REPLACING_DB_1: [&str; 3] = ["db-0", "db-2", "db-3"];
 
 #[test]
 fn added_service_port_is_kept() {
@@ -59,20 +62,20 @@ fn added_service_port_is_kept() {
         labels.insert("team".into(), "shop".into());
     };
     let mut scenario = vec![
-        create_cluster(3),
-        (Action::Mutate(ADD_USER_PORTS), Expect::Ready),
-        // Now the operator has a change to apply too.
-        (Action::EditSpec(add_label), Expect::Ready),
+        create_cluster_with_replicas(3),
+        Action::ChangeWorld(ADD_USER_PORTS).then_wait_for(Expect::Ready),
+        // The new label makes the operator write the Service, which must keep the user's port.
+        Action::EditSpec(add_label).then_wait_for(Expect::Ready),
     ];
     scenario.extend(lose_disk_of_db_1(Expect::Ready));
 
-    let sim = play_to_end(&scenario);
+    let sim = run_scenario(&scenario);
     let world = sim.world.lock();
-    assert_eq!(world.member_names(), DB_1_REPLACED);
-    for (service, count) in [("db-client", 2), ("db-peer", 4)] {
+    assert_eq!(world.member_names(), MEMBERS_AFTER_REPLACING_DB_1);
+    for (service, expected_port_count) in [("db-client", 2), ("db-peer", 4)] {
         let service = world.store.get("services", NAMESPACE, service).unwrap();
         let ports = service["spec"]["ports"].as_array().unwrap();
-        assert_eq!(ports.len(), count, "{service}");
+        assert_eq!(ports.len(), expected_port_count, "{service}");
         assert!(ports.iter().any(|port| port["name"] == "own"), "{service}");
     }
 }
@@ -95,11 +98,18 @@ fn a_renumbered_port_is_reported_and_blocks_no_repair() {
     };
 
     let refused = Expect::Stalled("RequestRefused");
-    let mut scenario = vec![create_cluster(3), (Action::Mutate(renumber), refused)];
+    let mut scenario = vec![
+        create_cluster_with_replicas(3),
+        Action::ChangeWorld(renumber).then_wait_for(refused),
+    ];
     scenario.extend(lose_disk_of_db_1(refused));
-    scenario.push((Action::Mutate(restore_ports), Expect::Ready));
-    assert_eq!(final_members(&scenario), DB_1_REPLACED);
-    play_with_faults("a port renumbered", &scenario, Faults::sparse_from_step(1));
+    scenario.push(Action::ChangeWorld(restore_ports).then_wait_for(Expect::Ready));
+    assert_eq!(member_names_after(&scenario), MEMBERS_AFTER_REPLACING_DB_1);
+    assert_survives_faults(
+        "a port renumbered",
+        &scenario,
+        FaultPoints::sampled_after_steps(1),
+    );
 }
 
 #[test]
@@ -109,12 +119,14 @@ fn empty_lists_in_spec_converge() {
     });
     let block = json!({ "ipBlock": { "cidr": "10.0.0.0/8", "except": [] } });
     let peers = [peer, block].map(|peer| serde_json::from_value(peer).unwrap());
-    let mut spec = cluster_spec(3);
+    let mut spec = spec_with_replicas(3);
     spec.network_policy.client_from = peers.into();
-    play_to_end(&vec![(Action::CreateCluster(spec), Expect::Ready)]);
+    run_scenario(&vec![
+        Action::CreateCluster(spec).then_wait_for(Expect::Ready),
+    ]);
 }
 
-/// For example, an admission webhook tightens a policy, or the server treats a field differently.
+/// An admission webhook changes what the operator writes, so the stored objects never match the desired state.
 #[test]
 fn mutating_webhook_blocks_no_repair() {
     let install_webhook: fn(&mut World) = |world| {
@@ -133,15 +145,18 @@ fn mutating_webhook_blocks_no_repair() {
     };
 
     let mut scenario = vec![
-        create_cluster(3),
-        (Action::Mutate(install_webhook), Expect::Anything),
-        (Action::Mutate(edit_budget), Expect::Anything),
-        (Action::EditSpec(RESTRICT_CLIENTS), Expect::Anything),
+        create_cluster_with_replicas(3),
+        Action::ChangeWorld(install_webhook).then_continue(),
+        Action::ChangeWorld(edit_budget).then_continue(),
+        Action::EditSpec(RESTRICT_CLIENTS).then_continue(),
     ];
-    scenario.extend(lose_disk_of_db_1(Expect::Anything));
+    scenario.extend(lose_disk_of_db_1(Expect::AnyState));
 
-    let sim = play_to_end(&scenario);
-    assert_eq!(sim.world.lock().member_names(), DB_1_REPLACED);
+    let sim = run_scenario(&scenario);
+    assert_eq!(
+        sim.world.lock().member_names(),
+        MEMBERS_AFTER_REPLACING_DB_1
+    );
     let status = sim.status();
     let reconciling = status.condition(condition::RECONCILING).unwrap();
     assert_eq!(reconciling.reason, "RequestFailed");
@@ -152,11 +167,15 @@ fn mutating_webhook_blocks_no_repair() {
     );
     assert_eq!(status.condition(condition::READY).unwrap().status, "True");
 
-    scenario.push((
-        Action::Mutate(|world| world.store.admission = None),
-        Expect::Ready,
-    ));
-    play_with_faults("mutating webhook", &scenario, Faults::sparse_from_step(1));
+    // Without the webhook the cluster converges.
+    scenario.push(
+        Action::ChangeWorld(|world| world.store.admission = None).then_wait_for(Expect::Ready),
+    );
+    assert_survives_faults(
+        "mutating webhook",
+        &scenario,
+        FaultPoints::sampled_after_steps(1),
+    );
 }
 
 #[test]
@@ -168,10 +187,10 @@ fn a_budget_changed_to_max_unavailable_is_restored() {
         });
     };
     let mut scenario = vec![
-        create_cluster(3),
-        (Action::Mutate(use_max_unavailable), Expect::Ready),
+        create_cluster_with_replicas(3),
+        Action::ChangeWorld(use_max_unavailable).then_wait_for(Expect::Ready),
     ];
-    let sim = play_to_end(&scenario);
+    let sim = run_scenario(&scenario);
     let world = sim.world.lock();
     let budget = world.store.get("poddisruptionbudgets", NAMESPACE, "db");
     let spec = &budget.unwrap()["spec"];
@@ -180,9 +199,9 @@ fn a_budget_changed_to_max_unavailable_is_restored() {
     drop(world);
 
     scenario.extend(lose_disk_of_db_1(Expect::Ready));
-    play_with_faults(
+    assert_survives_faults(
         "budget changed to maxUnavailable",
         &scenario,
-        Faults::from_step(1),
+        FaultPoints::every_write_after_steps(1),
     );
 }

@@ -1,14 +1,17 @@
 //! Foreign objects with the cluster's label or name: those of a user, or of an earlier cluster.
 
 use crds::{cluster::RetainPolicy, status::condition};
-use planner::{names::CLUSTER_UID, plan::plan};
+use planner::names::CLUSTER_UID;
 use serde_json::{Value, json};
 
 use crate::model::{
     CLUSTER_NAME,
-    faults::{Faults, play_with_faults},
-    scenario::{Action, Expect, adopt_old_pvcs, cluster_spec, create_cluster},
-    simulation::{Simulation, final_members, play_to_end, runtime},
+    faults::{FaultPoints, assert_survives_faults},
+    scenario::{
+        Action, Expect, PASSES_TO_RENEW_CERTIFICATES, PASSES_TO_REPLACE_MEMBER,
+        annotate_to_adopt_pvcs, create_cluster_with_replicas, spec_with_replicas,
+    },
+    simulation::{Simulation, member_names_after, paused_clock_runtime, run_scenario},
     world::{NAMESPACE, World, certificates::DAYS_UNTIL_RENEWAL},
 };
 
@@ -32,35 +35,36 @@ const ADD_FOREIGN_PVCS: fn(&mut World) = |world| {
 };
 
 #[test]
-fn foreign_pvcs_block_no_running_cluster() {
+fn running_cluster_ignores_foreign_pvcs() {
     let scenario = vec![
-        create_cluster(3),
-        (Action::Mutate(ADD_FOREIGN_PVCS), Expect::Ready),
-        (Action::WipeDisk("db-1"), Expect::Anything),
-        (Action::DeletePod("db-1-0"), Expect::Anything),
-        (Action::Reconcile(100), Expect::Ready),
-        (Action::ScaleTo(5), Expect::Ready),
+        create_cluster_with_replicas(3),
+        Action::ChangeWorld(ADD_FOREIGN_PVCS).then_wait_for(Expect::Ready),
+        Action::WipeDisk("db-1").then_continue(),
+        Action::DeletePod("db-1-0").then_continue(),
+        Action::ReconcileTimes(PASSES_TO_REPLACE_MEMBER).then_wait_for(Expect::Ready),
+        Action::ScaleTo(5).then_wait_for(Expect::Ready),
     ];
-    let names = final_members(&scenario);
+    let names = member_names_after(&scenario);
     assert_eq!(names, ["db-0", "db-2", "db-3", "db-4", "db-5"]);
-    play_with_faults("foreign PVCs", &scenario, Faults::sparse_from_step(1));
+    assert_survives_faults(
+        "foreign PVCs",
+        &scenario,
+        FaultPoints::sampled_after_steps(1),
+    );
 
-    // They block the cluster only when it needs one of their names.
+    // Foreign PVCs block the cluster only when it needs one of their names: here db-7.
     let scenario = vec![
-        create_cluster(5),
-        (Action::Mutate(ADD_FOREIGN_PVCS), Expect::Ready),
-        (Action::ScaleTo(9), Expect::Stalled("NameConflict")),
-        (
-            Action::Mutate(|world| world.delete_pvc("db-7")),
-            Expect::Ready,
-        ),
+        create_cluster_with_replicas(5),
+        Action::ChangeWorld(ADD_FOREIGN_PVCS).then_wait_for(Expect::Ready),
+        Action::ScaleTo(9).then_wait_for(Expect::Stalled("NameConflict")),
+        Action::ChangeWorld(|world| world.delete_pvc("db-7")).then_wait_for(Expect::Ready),
     ];
-    play_to_end(&scenario);
+    run_scenario(&scenario);
 }
 
 /// A member's PVC has lost its label. Its owner is unknown, so the operator waits for a user.
 #[test]
-fn name_conflict_blocks_no_renewal() {
+fn certificates_are_renewed_despite_name_conflict() {
     let remove_uid_label: fn(&mut World) = |world| {
         world
             .store
@@ -69,19 +73,22 @@ fn name_conflict_blocks_no_renewal() {
                 labels.unwrap().remove(CLUSTER_UID);
             });
     };
-    let mut spec = cluster_spec(3);
+    let mut spec = spec_with_replicas(3);
     spec.tls.enabled = Some(true);
     let conflict = Expect::Stalled("NameConflict");
 
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
         let scenario = vec![
-            (Action::CreateCluster(spec), Expect::Ready),
-            (Action::Mutate(remove_uid_label), conflict),
+            Action::CreateCluster(spec).then_wait_for(Expect::Ready),
+            Action::ChangeWorld(remove_uid_label).then_wait_for(conflict),
         ];
-        sim.play(&scenario).await;
+        sim.run_steps(&scenario).await;
         sim.world.lock().skip_days(DAYS_UNTIL_RENEWAL);
-        sim.play(&vec![(Action::Reconcile(100), conflict)]).await;
+        sim.run_steps(&vec![
+            Action::ReconcileTimes(PASSES_TO_RENEW_CERTIFICATES).then_wait_for(conflict),
+        ])
+        .await;
         let world = sim.world.lock();
         assert_eq!(world.processes.len(), 3);
         world.assert_certificates_are_fresh();
@@ -91,23 +98,31 @@ fn name_conflict_blocks_no_renewal() {
 /// Adopting a PVC that is about to be deleted would create a cluster without its data.
 #[test]
 fn pvcs_awaiting_deletion_are_not_adopted() {
-    let mut spec = cluster_spec(3);
+    let mut spec = spec_with_replicas(3);
     spec.storage.retain.on_delete = RetainPolicy::Delete;
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        sim.play(&vec![(Action::CreateCluster(spec), Expect::Ready)])
-            .await;
-        sim.apply(&Action::RecreateCluster(cluster_spec(3)));
-        sim.apply(&Action::Mutate(adopt_old_pvcs));
-        // The garbage collector has not run yet.
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        sim.run_steps(&vec![
+            Action::CreateCluster(spec).then_wait_for(Expect::Ready),
+        ])
+        .await;
+        sim.apply(&Action::RecreateCluster(spec_with_replicas(3)));
+        sim.apply(&Action::ChangeWorld(annotate_to_adopt_pvcs));
+        // Reconcile without advancing the world, so that the garbage collector does not run yet.
         for _ in 0..5 {
-            sim.context.run_pass(NAMESPACE, CLUSTER_NAME).await.unwrap();
+            sim.operator
+                .run_pass(NAMESPACE, CLUSTER_NAME)
+                .await
+                .unwrap();
         }
         let message_of = |name: &str| sim.world.lock().condition(name).message;
         assert_eq!(message_of(condition::STALLED), "no action is needed");
         let message = message_of(condition::RECONCILING);
         assert!(message.starts_with("waiting until "), "{message}");
-        sim.play(&vec![(Action::Reconcile(2), Expect::Ready)]).await;
+        sim.run_steps(&vec![
+            Action::ReconcileTimes(2).then_wait_for(Expect::Ready),
+        ])
+        .await;
     });
 }
 
@@ -137,7 +152,7 @@ fn orphans_are_reported_with_delete_command() {
         world.store.create("etcdclusters", NAMESPACE, recreated);
     };
 
-    // Does what the command in the message does.
+    // This does what the `kubectl delete` command in the condition's message does.
     let delete_orphans: fn(&mut World) = |world| {
         let own_uid = world.cluster(CLUSTER_NAME).unwrap().metadata.uid.unwrap();
         world.store.objects.retain(|(plural, ..), object| {
@@ -149,17 +164,21 @@ fn orphans_are_reported_with_delete_command() {
 
     let conflict = Expect::Stalled("NameConflict");
     let mut scenario = vec![
-        create_cluster(3),
-        (Action::Mutate(orphan_and_recreate), conflict),
-        (Action::Mutate(adopt_old_pvcs), conflict),
+        create_cluster_with_replicas(3),
+        Action::ChangeWorld(orphan_and_recreate).then_wait_for(conflict),
+        Action::ChangeWorld(annotate_to_adopt_pvcs).then_wait_for(conflict),
     ];
-    let sim = play_to_end(&scenario);
+    let sim = run_scenario(&scenario);
     let message = sim.world.lock().condition(condition::STALLED).message;
     let command = "kubectl -n prod delete statefulset,service,";
     assert!(message.contains(command), "{message}");
     assert_eq!(sim.world.lock().processes.len(), 3);
 
-    scenario.push((Action::Mutate(delete_orphans), Expect::Ready));
-    assert_eq!(final_members(&scenario), ["db-0", "db-1", "db-2"]);
-    play_with_faults("orphaned objects", &scenario, Faults::sparse_from_step(3));
+    scenario.push(Action::ChangeWorld(delete_orphans).then_wait_for(Expect::Ready));
+    assert_eq!(member_names_after(&scenario), ["db-0", "db-1", "db-2"]);
+    assert_survives_faults(
+        "orphaned objects",
+        &scenario,
+        FaultPoints::sampled_after_steps(3),
+    );
 }

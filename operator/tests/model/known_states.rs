@@ -9,22 +9,22 @@ use std::{
 };
 
 use operator::reconcile::Memories;
-use planner::plan::plan;
 
 use crate::model::{
-    certificates::default_tls_spec,
-    faults::{Faults, list_faults},
-    scenario::{Action, Expect, Scenario, create_cluster},
-    simulation::{Checkpoint, Position, Simulation, runtime, try_play},
+    certificates::tls_spec_with_replicas,
+    faults::{FaultPoints, list_faults},
+    scenario::{Action, Expect, Scenario, create_cluster_with_replicas},
+    simulation::{Checkpoint, Position, Simulation, paused_clock_runtime, try_run_scenario},
     world::World,
 };
 
-/// The number of runs that the tests of this property play.
+/// The approximate number of runs that [`assert_same_continuation`] compares.
 const COMPARED_RUNS: usize = 50;
 
-/// The states that runs of one scenario have reached. Each leads to success, or the scenario's test fails.
+/// The states that runs of one scenario have reached. A later run can stop at any of them: had the earlier run failed
+/// from there, the test would already have ended.
 pub struct KnownStates {
-    states: HashSet<u64>,
+    state_hashes: HashSet<u64>,
     /// The number of runs that reached a known state.
     pruned_runs: usize,
 }
@@ -33,7 +33,7 @@ impl KnownStates {
     /// Starts with the states of the run without faults.
     pub fn new(checkpoints: &[Rc<Checkpoint>]) -> Self {
         Self {
-            states: checkpoints
+            state_hashes: checkpoints
                 .iter()
                 .map(|checkpoint| checkpoint.state_hash())
                 .collect(),
@@ -41,10 +41,11 @@ impl KnownStates {
         }
     }
 
-    /// Whether no earlier run has reached this state. A run whose fault is still to come always counts as new.
+    /// Records the state, and returns whether no earlier run has reached it. A run whose fault is still to come always
+    /// counts as new, because the hash omits the fault.
     pub fn is_new(&mut self, sim: &Simulation, position: Position) -> bool {
-        let is_new = !sim.world.lock().has_injected_fault()
-            || self.states.insert(hash_simulation(sim, position));
+        let is_new = !sim.world.lock().has_no_pending_fault()
+            || self.state_hashes.insert(hash_simulation(sim, position));
         self.pruned_runs += usize::from(!is_new);
         is_new
     }
@@ -52,11 +53,11 @@ impl KnownStates {
 
 impl fmt::Display for KnownStates {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let states = self.states.len();
+        let state_count = self.state_hashes.len();
         let pruned_runs = self.pruned_runs;
         write!(
             formatter,
-            "{states} states; {pruned_runs} runs ended early in a known state"
+            "{state_count} states; {pruned_runs} runs ended early in a known state"
         )
     }
 }
@@ -72,7 +73,7 @@ fn hash_state(position: Position, world: &World, memories: &Memories) -> u64 {
 }
 
 fn hash_simulation(sim: &Simulation, position: Position) -> u64 {
-    hash_state(position, &sim.world.lock(), &sim.context.clone_memories())
+    hash_state(position, &sim.world.lock(), &sim.operator.clone_memories())
 }
 
 impl Checkpoint {
@@ -81,51 +82,64 @@ impl Checkpoint {
     }
 }
 
-/// A failure means that the state hash omits something that matters.
+/// If this test fails, the state hash omits something that affects the rest of a run.
 #[test]
 fn equal_states_continue_identically() {
-    assert_same_continuation(vec![create_cluster(1), (Action::ScaleTo(3), Expect::Ready)]);
+    assert_same_continuation(vec![
+        create_cluster_with_replicas(1),
+        Action::ScaleTo(3).then_wait_for(Expect::Ready),
+    ]);
 }
 
 #[test]
 fn equal_states_with_tls_continue_identically() {
-    let create = Action::CreateCluster(default_tls_spec(1));
+    let create = Action::CreateCluster(tls_spec_with_replicas(1));
     assert_same_continuation(vec![
-        (create, Expect::Ready),
-        (Action::ScaleTo(3), Expect::Ready),
+        create.then_wait_for(Expect::Ready),
+        Action::ScaleTo(3).then_wait_for(Expect::Ready),
     ]);
 }
 
-/// Plays all runs to their end, including those that reach a known state.
+/// Injects faults without ending any run early, and asserts that a state has the same next state in all runs.
 fn assert_same_continuation(scenario: Scenario) {
-    let checkpoints = try_play(&scenario, plan).unwrap();
+    let checkpoints = try_run_scenario(&scenario).unwrap();
+    // Maps the hash of each state to the hash of the next, or to `None` at the end of a run.
     let mut successors: HashMap<u64, Option<u64>> = checkpoints
         .windows(2)
         .map(|pair| (pair[0].state_hash(), Some(pair[1].state_hash())))
         .collect();
 
     let mut converged_runs = 0;
-    let faults = list_faults(&checkpoints, Faults::from_step(0));
+    let faults = list_faults(&checkpoints, FaultPoints::every_write_after_steps(0));
     for (checkpoint, fault) in faults.iter().step_by(faults.len() / COMPARED_RUNS) {
-        let mut states = Vec::new();
+        let mut state_hashes = Vec::new();
         let mut record_state = |sim: &Simulation, position| {
-            if sim.world.lock().has_injected_fault() {
-                states.push(hash_simulation(sim, position));
+            if sim.world.lock().has_no_pending_fault() {
+                state_hashes.push(hash_simulation(sim, position));
             }
+            // Never stop the run.
             true
         };
-        runtime().block_on(async {
+        paused_clock_runtime().block_on(async {
             let mut sim = Simulation::with_fault(checkpoint, *fault);
             sim.play_from(&scenario, checkpoint.position, &mut record_state)
                 .await
                 .unwrap();
         });
 
-        converged_runs += usize::from(states.iter().any(|state| successors.contains_key(state)));
-        for (index, state) in states.iter().enumerate() {
-            let successor = states.get(index + 1).copied();
-            let known = successors.insert(*state, successor);
-            assert!(known.is_none_or(|known| known == successor), "{fault:?}");
+        converged_runs += usize::from(
+            state_hashes
+                .iter()
+                .any(|state| successors.contains_key(state)),
+        );
+        for (index, state) in state_hashes.iter().enumerate() {
+            let successor = state_hashes.get(index + 1).copied();
+            // A state that was seen before must be followed by the same state as then.
+            let known_successor = successors.insert(*state, successor);
+            assert!(
+                known_successor.is_none_or(|known_successor| known_successor == successor),
+                "{fault:?}"
+            );
         }
     }
 

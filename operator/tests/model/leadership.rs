@@ -1,11 +1,14 @@
-//! Leadership moves off a cordoned node, to the member that can take it soonest.
+//! Leadership moves off a cordoned node, to the member with the longest log. In a new cluster, db-0 leads.
 
 use crds::cluster::LogLevel;
 
 use crate::model::{
-    faults::{Faults, play_with_faults},
-    scenario::{Action, Expect, SpecEdit, create_cluster},
-    simulation::{Simulation, play_to_end},
+    faults::{FaultPoints, assert_survives_faults},
+    scenario::{
+        Action, Expect, PASSES_IN_10_MINUTES, PASSES_TO_REACT, SpecEdit,
+        create_cluster_with_replicas,
+    },
+    simulation::{Simulation, run_scenario},
     world::World,
 };
 
@@ -22,22 +25,26 @@ fn transfer_attempts(sim: &Simulation) -> usize {
 #[test]
 fn leadership_moves_to_longest_log() {
     let db_1_lags: fn(&mut World) = |world| {
-        world.with_short_log.insert("db-1".to_owned());
+        world.short_log_members.insert("db-1".to_owned());
         world.failing_transferees.insert("db-1".to_owned());
     };
     let scenario = vec![
-        create_cluster(3),
-        (Action::Mutate(db_1_lags), Expect::Anything),
-        (Action::CordonNodeOf("db-0-0"), Expect::Anything),
-        (Action::Reconcile(20), Expect::Ready),
+        create_cluster_with_replicas(3),
+        Action::ChangeWorld(db_1_lags).then_continue(),
+        Action::CordonNodeOf("db-0-0").then_continue(),
+        Action::ReconcileTimes(PASSES_TO_REACT).then_wait_for(Expect::Ready),
     ];
-    let sim = play_to_end(&scenario);
+    let sim = run_scenario(&scenario);
     assert_eq!(sim.world.lock().leader_name(), "db-2");
     assert_eq!(transfer_attempts(&sim), 1);
-    play_with_faults("one is behind", &scenario, Faults::from_step(2));
+    assert_survives_faults(
+        "one is behind",
+        &scenario,
+        FaultPoints::every_write_after_steps(2),
+    );
 }
 
-/// Writes are blocked during each attempt.
+/// etcd blocks writes during each attempt to transfer leadership, so the operator must not retry in every pass.
 #[test]
 fn failed_leadership_transfers_back_off() {
     let fail_all_transfers: fn(&mut World) = |world| {
@@ -45,47 +52,50 @@ fn failed_leadership_transfers_back_off() {
         world.failing_transferees.extend(names);
     };
     let scenario = vec![
-        create_cluster(3),
-        (Action::Mutate(fail_all_transfers), Expect::Anything),
-        (Action::CordonNodeOf("db-0-0"), Expect::Anything),
-        (Action::ScaleTo(5), Expect::Ready),
-        (Action::Reconcile(120), Expect::Ready),
+        create_cluster_with_replicas(3),
+        Action::ChangeWorld(fail_all_transfers).then_continue(),
+        Action::CordonNodeOf("db-0-0").then_continue(),
+        // The failing transfers must not block other work.
+        Action::ScaleTo(5).then_wait_for(Expect::Ready),
+        Action::ReconcileTimes(PASSES_IN_10_MINUTES).then_wait_for(Expect::Ready),
     ];
-    // The scenario takes more than ten minutes.
-    let attempts = transfer_attempts(&play_to_end(&scenario));
+    // The scenario takes more than ten minutes, in which the backoff allows only a few attempts.
+    let attempts = transfer_attempts(&run_scenario(&scenario));
     assert!((2..=8).contains(&attempts), "{attempts}");
 }
 
-/// The leader is restarted last, and both followers seem equally suitable.
+/// A rolling update restarts the leader last. Both followers seem equally suitable to take over, but the transfer to
+/// db-1 times out.
 #[test]
 fn restarting_leader_tries_each_transferee() {
-    let log_debug: SpecEdit = |spec| spec.etcd.log_level = LogLevel::Debug;
+    let start_rolling_update: SpecEdit = |spec| spec.etcd.log_level = LogLevel::Debug;
     let fail_transfers_to_db_1: fn(&mut World) =
         |world| _ = world.failing_transferees.insert("db-1".to_owned());
     let scenario = vec![
-        create_cluster(3),
-        (Action::Mutate(fail_transfers_to_db_1), Expect::Anything),
-        (Action::EditSpec(log_debug), Expect::Ready),
+        create_cluster_with_replicas(3),
+        Action::ChangeWorld(fail_transfers_to_db_1).then_continue(),
+        Action::EditSpec(start_rolling_update).then_wait_for(Expect::Ready),
     ];
-    let sim = play_to_end(&scenario);
+    let sim = run_scenario(&scenario);
     assert_eq!(sim.world.lock().leader_name(), "db-2");
     assert_eq!(transfer_attempts(&sim), 2);
-    play_with_faults(
+    assert_survives_faults(
         "a leadership transfer fails",
         &scenario,
-        Faults::sparse_from_step(2),
+        FaultPoints::sampled_after_steps(2),
     );
 
+    // If the transfers to both followers fail, the operator backs off.
     let fail_transfers_to_db_2: fn(&mut World) =
         |world| _ = world.failing_transferees.insert("db-2".to_owned());
     let scenario = vec![
-        create_cluster(3),
-        (Action::Mutate(fail_transfers_to_db_1), Expect::Anything),
-        (Action::Mutate(fail_transfers_to_db_2), Expect::Anything),
-        (Action::EditSpec(log_debug), Expect::Anything),
-        (Action::Reconcile(120), Expect::Anything),
+        create_cluster_with_replicas(3),
+        Action::ChangeWorld(fail_transfers_to_db_1).then_continue(),
+        Action::ChangeWorld(fail_transfers_to_db_2).then_continue(),
+        Action::EditSpec(start_rolling_update).then_continue(),
+        Action::ReconcileTimes(PASSES_IN_10_MINUTES).then_continue(),
     ];
-    // The scenario takes ten minutes.
-    let attempts = transfer_attempts(&play_to_end(&scenario));
+    // The scenario takes ten minutes, in which the backoff allows only a few attempts.
+    let attempts = transfer_attempts(&run_scenario(&scenario));
     assert!((2..=8).contains(&attempts), "{attempts}");
 }

@@ -5,30 +5,30 @@ use std::time::Duration;
 use crds::{EtcdCluster, manifests};
 use kube::{Client, CustomResourceExt};
 use operator::{
-    Error, kind,
-    lease::{Candidate, Fence, LENGTH},
+    Error, kind as crd_check,
+    lease::{Candidate, LEASE_DURATION, LeaseDeadline},
     reconcile::{Context, PassOutcome},
     telemetry::Telemetry,
 };
-use planner::plan::plan;
 use serde_json::json;
 
 use crate::model::{
     CLUSTER_NAME,
     api::ModelApi,
     operator_settings,
-    scenario::{Action, cluster_spec},
-    simulation::{Simulation, runtime},
-    world::{NAMESPACE, World, members::ModelEtcd},
+    scenario::{Action, spec_with_replicas},
+    simulation::{Simulation, paused_clock_runtime},
+    world::{CLUSTER_SCOPED, NAMESPACE, World, members::ModelEtcd},
 };
 
 #[test]
 fn second_operator_waits_for_the_lease() {
-    runtime().block_on(async {
+    paused_clock_runtime().block_on(async {
         let world = World::new();
         let candidate = |identity: &str| {
             let client = Client::new(ModelApi(world.clone()), NAMESPACE);
-            let fence = Fence::closed();
+            // The fence allows writes only while its candidate holds the Lease.
+            let fence = LeaseDeadline::expired();
             (
                 Candidate::new(client, NAMESPACE, "lease", identity, fence.clone()),
                 fence,
@@ -48,7 +48,7 @@ fn second_operator_waits_for_the_lease() {
         }
         assert!(first_fence.remaining().is_ok() && second_fence.remaining().is_err());
 
-        // The first hangs. When the second acquires the Lease, the first is fenced.
+        // The first candidate stops renewing. By the time the second acquires the Lease, the first may no longer write.
         second.acquire().await.unwrap();
         assert!(first_fence.remaining().is_err() && second_fence.remaining().is_ok());
         assert!(matches!(first.keep_renewing().await, Error::LeaseLost));
@@ -59,7 +59,7 @@ fn second_operator_waits_for_the_lease() {
         let (mut third, _) = candidate("third");
         let started_at = tokio::time::Instant::now();
         third.acquire().await.unwrap();
-        assert!(started_at.elapsed() < LENGTH);
+        assert!(started_at.elapsed() < LEASE_DURATION);
     });
 }
 
@@ -75,22 +75,28 @@ pub fn established_crd(schema: u32) -> serde_json::Value {
 }
 
 #[test]
-fn missing_crd_is_awaited_and_older_refused() {
-    runtime().block_on(async {
+fn missing_crd_is_awaited_and_outdated_crd_is_refused() {
+    paused_clock_runtime().block_on(async {
         let world = World::new();
         let client = Client::new(ModelApi(world.clone()), NAMESPACE);
         let install_crd = |crd: serde_json::Value| {
             let mut world = world.lock();
             let plural = "customresourcedefinitions";
             let name = planner::names::CRD;
-            if world.store.get(plural, "", name).is_none() {
-                world.store.create(plural, "", crd);
+            if world.store.get(plural, CLUSTER_SCOPED, name).is_none() {
+                world.store.create(plural, CLUSTER_SCOPED, crd);
             } else {
-                world.store.change(plural, "", name, |stored| *stored = crd);
+                world
+                    .store
+                    .change(plural, CLUSTER_SCOPED, name, |stored| *stored = crd);
             }
         };
 
-        assert!(matches!(kind::wait(&client).await, Err(Error::NoKind)));
+        // The wait times out if the CRD never appears.
+        assert!(matches!(
+            crd_check::wait(&client).await,
+            Err(Error::MissingCrd)
+        ));
 
         // The CRD is created during the wait, and becomes established later.
         let mut not_established = established_crd(manifests::SCHEMA);
@@ -101,15 +107,15 @@ fn missing_crd_is_awaited_and_older_refused() {
             tokio::time::sleep(Duration::from_secs(10)).await;
             install_crd(established_crd(manifests::SCHEMA));
         };
-        let (result, ()) = tokio::join!(kind::wait(&client), install_later);
+        let (result, ()) = tokio::join!(crd_check::wait(&client), install_later);
         result.unwrap();
-        kind::check(&client).await.unwrap();
+        crd_check::check(&client).await.unwrap();
 
-        // A newer CRD has all the fields that the operator needs.
+        // A newer CRD has all the fields that the operator needs, so it is never reported as outdated.
         install_crd(established_crd(manifests::SCHEMA + 1));
-        kind::check(&client).await.unwrap();
+        crd_check::check(&client).await.unwrap();
         tokio::select! {
-            error = kind::wait_until_outdated(&client) => panic!("{error}"),
+            error = crd_check::wait_until_outdated(&client) => panic!("{error}"),
             () = tokio::time::sleep(Duration::from_secs(600)) => {}
         }
 
@@ -118,14 +124,14 @@ fn missing_crd_is_awaited_and_older_refused() {
         without_schema["metadata"]["annotations"] = json!({});
         for old_crd in [established_crd(0), without_schema] {
             install_crd(established_crd(manifests::SCHEMA));
-            kind::check(&client).await.unwrap();
+            crd_check::check(&client).await.unwrap();
             install_crd(old_crd);
             for error in [
-                kind::wait(&client).await.unwrap_err(),
-                kind::check(&client).await.unwrap_err(),
-                kind::wait_until_outdated(&client).await,
+                crd_check::wait(&client).await.unwrap_err(),
+                crd_check::check(&client).await.unwrap_err(),
+                crd_check::wait_until_outdated(&client).await,
             ] {
-                assert!(matches!(error, Error::OldKind { found: 0 }), "{error}");
+                assert!(matches!(error, Error::OutdatedCrd { found: 0 }), "{error}");
                 assert!(error.to_string().contains("Upgrade the CRD first"));
             }
         }
@@ -134,13 +140,14 @@ fn missing_crd_is_awaited_and_older_refused() {
 
 #[test]
 fn expired_lease_blocks_all_writes() {
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        sim.apply(&Action::CreateCluster(cluster_spec(1)));
-        let fence = Fence::open_for(Duration::from_secs(5));
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        sim.apply(&Action::CreateCluster(spec_with_replicas(1)));
+        // This operator holds the Lease for five seconds, and does not renew it.
+        let fence = LeaseDeadline::valid_for(Duration::from_secs(5));
         let client = Client::new(ModelApi(sim.world.clone()), NAMESPACE);
         let etcd = ModelEtcd::new(&sim.world);
-        sim.context = Context::new(
+        sim.operator = Context::new(
             client,
             etcd,
             operator_settings(),
@@ -158,7 +165,7 @@ fn expired_lease_blocks_all_writes() {
         // The Lease expires.
         tokio::time::sleep(Duration::from_secs(6)).await;
         for _ in 0..4 {
-            let result = sim.context.run_pass(NAMESPACE, CLUSTER_NAME).await;
+            let result = sim.operator.run_pass(NAMESPACE, CLUSTER_NAME).await;
             assert!(matches!(result, Err(Error::LeaseLost)), "{result:?}");
         }
         assert_eq!(sim.world.lock().writes, writes);
@@ -167,14 +174,14 @@ fn expired_lease_blocks_all_writes() {
 
 #[test]
 fn shutdown_starts_no_new_pass() {
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        sim.apply(&Action::CreateCluster(cluster_spec(1)));
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        sim.apply(&Action::CreateCluster(spec_with_replicas(1)));
         sim.reconcile().await;
         let log_length = sim.world.lock().log.len();
         assert!(log_length > 0);
-        sim.context.begin_shutdown();
-        let outcome = sim.context.reconcile(NAMESPACE, CLUSTER_NAME).await;
+        sim.operator.begin_shutdown();
+        let outcome = sim.operator.reconcile(NAMESPACE, CLUSTER_NAME).await;
         assert_eq!(outcome.unwrap(), PassOutcome::Waiting);
         assert_eq!(sim.world.lock().log.len(), log_length);
     });

@@ -1,11 +1,11 @@
-//! Scenarios of one test often share their first steps. Each resumes from the point where it differs from an earlier
-//! one.
+//! Scenarios of one test often share their first steps. A scenario skips the steps that it shares with an earlier one,
+//! by resuming from a checkpoint of that one.
 
 use std::{cell::RefCell, collections::VecDeque, rc::Rc};
 
 use crate::model::{
     scenario::{Action, Scenario},
-    simulation::{Checkpoint, Planner, Simulation, runtime},
+    simulation::{Checkpoint, Planner, Simulation, paused_clock_runtime},
 };
 
 /// How many scenarios are kept.
@@ -23,20 +23,21 @@ struct PlayedScenario {
 }
 
 impl PlayedScenario {
-    /// The number of checkpoints that it shares with another scenario. If two steps only run passes, the shorter is a
-    /// prefix of the longer.
-    fn shared_checkpoints(&self, scenario: &Scenario, planner: Planner) -> usize {
+    /// The number of its checkpoints that also occur in `scenario`.
+    fn count_shared_checkpoints(&self, scenario: &Scenario, planner: Planner) -> usize {
         if !std::ptr::fn_addr_eq(self.planner, planner) {
             return 0;
         }
-        let steps = self
+        // Steps do not implement `PartialEq`, so their debug output is compared.
+        let shared_steps = self
             .scenario
             .iter()
             .zip(scenario)
             .take_while(|(one, other)| format!("{one:?}") == format!("{other:?}"))
             .count();
-        let passes = match (self.scenario.get(steps), scenario.get(steps)) {
-            (Some((Action::Reconcile(one), _)), Some((Action::Reconcile(other), _))) => {
+        // If the scenarios first differ in how many times they reconcile, they still share the smaller number.
+        let shared_passes = match (self.scenario.get(shared_steps), scenario.get(shared_steps)) {
+            (Some((Action::ReconcileTimes(one), _)), Some((Action::ReconcileTimes(other), _))) => {
                 *one.min(other)
             }
             _ => 0,
@@ -44,8 +45,9 @@ impl PlayedScenario {
         self.checkpoints
             .iter()
             .take_while(|checkpoint| {
-                checkpoint.position.step < steps
-                    || (checkpoint.position.step == steps && checkpoint.position.passes < passes)
+                let position = checkpoint.position;
+                position.step < shared_steps
+                    || (position.step == shared_steps && position.passes < shared_passes)
             })
             .count()
     }
@@ -56,30 +58,33 @@ pub fn play_cached(
     scenario: &Scenario,
     planner: Planner,
 ) -> Result<(Simulation, Vec<Rc<Checkpoint>>), String> {
-    let prefix = CACHE.with_borrow(|cache| {
+    // Find the longest sequence of checkpoints that a cached scenario shares with this one.
+    let reusable_checkpoints = CACHE.with_borrow(|cache| {
         cache
             .iter()
             .map(|cached| {
-                let shared = &cached.checkpoints[..cached.shared_checkpoints(scenario, planner)];
-                // An idle step ends with an extra pass that a longer step does not have at that point.
+                let shared =
+                    &cached.checkpoints[..cached.count_shared_checkpoints(scenario, planner)];
+                // Do not resume where the operator is idle. The cached run reconciled there only to end its step, and a
+                // run with a longer step would just advance the clock.
                 let last = shared
                     .iter()
                     .rposition(|checkpoint| checkpoint.position.idle_until.is_none());
                 last.map_or(&[][..], |last| &shared[..=last])
             })
-            .max_by_key(|prefix| prefix.len())
+            .max_by_key(|reusable_checkpoints| reusable_checkpoints.len())
             .unwrap_or_default()
             .to_vec()
     });
 
-    let (sim, checkpoints) = runtime().block_on(async {
-        let Some((last, earlier)) = prefix.split_last() else {
-            let mut sim = Simulation::new(planner);
-            let checkpoints = sim.try_play(scenario).await?;
+    let (sim, checkpoints) = paused_clock_runtime().block_on(async {
+        let Some((last, earlier)) = reusable_checkpoints.split_last() else {
+            let mut sim = Simulation::with_planner(planner);
+            let checkpoints = sim.try_run_steps(scenario).await?;
             return Ok::<_, String>((sim, checkpoints));
         };
         let mut sim = Simulation::resume(last, planner);
-        let checkpoints = sim.record_from(scenario, last.position).await?;
+        let checkpoints = sim.try_run_steps_from(scenario, last.position).await?;
         Ok((sim, [earlier, &checkpoints].concat()))
     })?;
 

@@ -7,7 +7,7 @@
 //! These runs show two things:
 //!
 //! - With a real server's defaulting, pruning and validation, the operator keeps its invariants and converges to the
-//!   spec. It does so even if every few changes one fails, is lost, or crashes the process.
+//!   spec. It does so even if every fifth write fails, loses its response, or crashes the process.
 //! - The model's server responds like the real one: the same code, reason, list items, and every field that the model
 //!   knows. So the results of thousands of model runs apply to a real server too.
 
@@ -41,8 +41,11 @@ use crate::model::{
     api::{ApiResponse, Key, ModelApi, Permission, required_permission},
     faults::{FAULT_COVERAGE, FAULT_KINDS, FaultCoverage},
     operator_settings, rights,
-    scenario::{Action, Expect, Scenario, adopt_old_pvcs, cluster_spec, create_cluster},
-    simulation::{MAX_PASSES, Simulation, runtime},
+    scenario::{
+        Action, Expect, PASSES_TO_REACT, Scenario, annotate_to_adopt_pvcs,
+        create_cluster_with_replicas, spec_with_replicas,
+    },
+    simulation::{MAX_PASSES, Simulation, paused_clock_runtime},
     world::{Fault, FaultKind, NAMESPACE, World},
 };
 
@@ -52,7 +55,11 @@ const FAULT_INTERVAL: u64 = 5;
 /// Finds the first difference between the model's response and the real one. Fields that the real server adds do not
 /// count.
 fn find_difference(model: &Value, real: &Value, path: &str) -> Option<String> {
-    let mismatch = || Some(format!("{path}: {model} and not {real}"));
+    let mismatch = || {
+        Some(format!(
+            "{path}: {model} in the model, {real} at the real server"
+        ))
+    };
     match (model, real) {
         // An empty value equals a missing one.
         (Value::Array(model), Value::Null) if model.is_empty() => None,
@@ -69,7 +76,7 @@ fn find_difference(model: &Value, real: &Value, path: &str) -> Option<String> {
                 .filter(|(name, _)| !name.starts_with("topology.kubernetes.io/"))
                 .filter(|(name, _)| must_match_exactly && !model.contains_key(*name));
             if let Some((name, _)) = extra_fields.next() {
-                return Some(format!("{path}: {name} is left"));
+                return Some(format!("{path}: only the real server has {name}"));
             }
             model
                 .iter()
@@ -94,21 +101,24 @@ fn find_difference(model: &Value, real: &Value, path: &str) -> Option<String> {
 /// The comparisons of one run.
 #[derive(Default)]
 struct Comparisons {
+    /// The number of responses that were compared.
     responses: usize,
-    kinds: BTreeSet<Permission>,
+    /// The kinds of requests that were compared, each identified by the permission that it needs.
+    compared_permissions: BTreeSet<Permission>,
     /// The first difference for each kind of request.
     differences: BTreeMap<Permission, String>,
 }
 
 /// Sends each request to the model's API server and to a real one.
 #[derive(Clone)]
-struct TeeApi {
+struct DualApi {
     api: ModelApi,
     mirror: Arc<Mutex<Mirror>>,
     comparisons: Arc<Mutex<Comparisons>>,
 }
 
-/// Predicts the fault of the next call. The model's server decides the same when it gets the call.
+/// Predicts the fault that the model's server will inject into the next call, so that the real one gets the call only
+/// if the model applies it.
 fn next_fault_kind(world: &World, is_write: bool) -> FaultKind {
     world
         .fault
@@ -125,6 +135,7 @@ fn next_fault_kind(world: &World, is_write: bool) -> FaultKind {
 /// The object that a request is about.
 fn object_key(head: &Parts, body: &Value) -> Key {
     let parts: Vec<&str> = head.uri.path().split('/').collect();
+    // The path is `/api/VERSION/…` or `/apis/GROUP/VERSION/…`, and its first part is empty.
     let rest = match parts[1] {
         "api" => &parts[3..],
         _ => &parts[4..],
@@ -141,8 +152,8 @@ fn object_key(head: &Parts, body: &Value) -> Key {
     (rest[0].to_owned(), namespace.to_owned(), name.to_owned())
 }
 
-/// Converts a real object for the operator. It gets the model's UID, version and times, because each server generates
-/// its own and the model has its own clock. It also gets the model's pod address, which a real server would refuse.
+/// Gives a real object the model's UID, version and times, because each server generates its own and the model has its
+/// own clock. Also gives it the model's pod address, which the real server refuses as an invalid IP address.
 fn with_model_metadata(model: &Value, mut real: Value) -> Value {
     for field in GENERATED_FIELDS {
         let metadata = real["metadata"].as_object_mut().unwrap();
@@ -157,9 +168,9 @@ fn with_model_metadata(model: &Value, mut real: Value) -> Value {
     real
 }
 
-impl TeeApi {
+impl DualApi {
     /// Compares both responses, and returns the one for the operator.
-    fn compare(&self, head: &Parts, model: &ApiResponse, real: &ApiResponse) -> Value {
+    fn compare_and_merge(&self, head: &Parts, model: &ApiResponse, real: &ApiResponse) -> Value {
         let request = format!("{} {}", head.method, head.uri);
         let (model_code, model_body) = model;
         let (real_code, real_body) = real;
@@ -170,28 +181,30 @@ impl TeeApi {
         let mut comparisons = self.comparisons.lock();
         comparisons.responses += 1;
         let permission = required_permission(&head.method, head.uri.path());
-        comparisons.kinds.insert(permission.clone());
-        let translated = self.mirror.lock().to_model(real_body);
+        comparisons.compared_permissions.insert(permission.clone());
+        let real_in_model_names = self.mirror.lock().to_model(real_body);
 
+        // Failures must have the same reason.
         if *model_code >= 300 {
             assert_eq!(
-                model_body["reason"], translated["reason"],
-                "{request}: {translated}"
+                model_body["reason"], real_in_model_names["reason"],
+                "{request}: {real_in_model_names}"
             );
-            return translated;
+            return real_in_model_names;
         }
 
+        // Lists must have the same items, in the same order.
         if let Some(items) = model_body["items"].as_array() {
             let name = |item: &Value| item["metadata"]["name"].to_string();
             let names = |items: &[Value]| items.iter().map(name).collect::<Vec<_>>();
-            let found = translated["items"].as_array().unwrap();
-            assert_eq!(names(items), names(found), "{request}");
+            let real_items = real_in_model_names["items"].as_array().unwrap();
+            assert_eq!(names(items), names(real_items), "{request}");
             let items: Vec<Value> = items
                 .iter()
-                .zip(found)
+                .zip(real_items)
                 .map(|(model, real)| with_model_metadata(model, real.clone()))
                 .collect();
-            let mut list = translated.clone();
+            let mut list = real_in_model_names.clone();
             list["items"] = items.into();
             return list;
         }
@@ -199,29 +212,33 @@ impl TeeApi {
         if head.method == Method::DELETE {
             return model_body.clone();
         }
+        // A single object must have all fields of the model's. The status is ignored, except that of an EtcdCluster.
         let mut expected = self.mirror.lock().to_real(model_body);
         if !head.uri.path().contains("/etcdclusters/") {
             expected["status"].take();
         }
-        if let Some(found) = find_difference(&expected, real_body, "") {
-            let first = comparisons.differences.entry(permission);
-            first.or_insert(format!("{request}{found}"));
+        if let Some(difference) = find_difference(&expected, real_body, "") {
+            let first_difference = comparisons.differences.entry(permission);
+            first_difference.or_insert(format!("{request}{difference}"));
         }
-        with_model_metadata(model_body, translated)
+        with_model_metadata(model_body, real_in_model_names)
     }
 
     /// Records that the model's object corresponds to this real one.
     fn record_counterpart(&self, key: &Key, real: &ApiResponse) {
+        let (real_code, real_object) = real;
         if let Some(object) = self.api.0.lock().store.objects.get(key)
-            && real.0 < 300
-            && real.1["metadata"]["uid"].is_string()
+            && *real_code < 300
+            && real_object["metadata"]["uid"].is_string()
         {
-            self.mirror.lock().record_counterpart(key, object, &real.1);
+            self.mirror
+                .lock()
+                .record_counterpart(key, object, real_object);
         }
     }
 }
 
-impl Service<Request<Body>> for TeeApi {
+impl Service<Request<Body>> for DualApi {
     type Response = Response<Body>;
     type Error = BoxError;
     type Future = BoxFuture<'static, Result<Response<Body>, BoxError>>;
@@ -231,35 +248,37 @@ impl Service<Request<Body>> for TeeApi {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let mut tee = self.clone();
+        let mut dual_api = self.clone();
         async move {
             let (head, body) = request.into_parts();
             let bytes = body.collect().await?.to_bytes();
             let body: Value = serde_json::from_slice(&bytes).unwrap_or_default();
-            let fault_kind = next_fault_kind(&tee.api.0.lock(), head.method != Method::GET);
+            let is_write = head.method != Method::GET;
+            let fault_kind = next_fault_kind(&dual_api.api.0.lock(), is_write);
             let reaches_server = matches!(
                 fault_kind,
                 FaultKind::None | FaultKind::LoseResponse | FaultKind::KillOperatorAfter
             );
 
-            // Evictions need the disruption controller, and the real server does not have the scenario's admission
-            // rules.
+            // Evictions, and requests that the scenario refuses, go only to the model: the real server has neither a
+            // disruption controller nor the scenario's admission rules.
             let path = head.uri.path();
-            let is_refused = tee.api.0.lock().is_refused(&head.method, path, &body);
-            let real = (reaches_server && !is_refused && !path.ends_with("/eviction")).then(|| {
-                let mut mirror = tee.mirror.lock();
-                mirror.sync_from(&tee.api.0.lock().store);
+            let is_refused = dual_api.api.0.lock().is_refused(&head.method, path, &body);
+            let is_forwarded = reaches_server && !is_refused && !path.ends_with("/eviction");
+            let real = is_forwarded.then(|| {
+                let mut mirror = dual_api.mirror.lock();
+                mirror.sync_from(&dual_api.api.0.lock().store);
                 if head.method == Method::DELETE {
                     mirror.keep_deleted_pod(&object_key(&head, &body));
                 }
                 let (code, response) = mirror.forward(&head, &body);
-                let rule = tee.api.0.lock().store.admission;
+                let admission_rule = dual_api.api.0.lock().store.admission;
                 let has_written =
                     code < 300 && !matches!(head.method, Method::GET | Method::DELETE);
-                match rule.filter(|_| has_written) {
-                    Some(rule) => (
+                match admission_rule.filter(|_| has_written) {
+                    Some(admission_rule) => (
                         code,
-                        mirror.apply_admission(&object_key(&head, &body), rule, response),
+                        mirror.apply_admission(&object_key(&head, &body), admission_rule, response),
                     ),
                     None => (code, response),
                 }
@@ -267,14 +286,15 @@ impl Service<Request<Body>> for TeeApi {
 
             let request = Request::from_parts(head.clone(), Body::from(bytes.to_vec()));
             // The model's server never waits, so a call that is not ready now will never complete.
-            let model_response = tee.api.call(request).now_or_never();
+            let model_response = dual_api.api.call(request).now_or_never();
             if let Some(real) = &real
                 && !matches!(head.method, Method::GET | Method::DELETE)
             {
-                tee.record_counterpart(&object_key(&head, &body), real);
+                dual_api.record_counterpart(&object_key(&head, &body), real);
             }
 
             let Some(model_response) = model_response else {
+                // The call hangs, or its operator was killed.
                 return futures::future::pending().await;
             };
             let (model_response, body) = model_response?.into_parts();
@@ -284,7 +304,10 @@ impl Service<Request<Body>> for TeeApi {
                     model_response.status.as_u16(),
                     serde_json::from_slice(&body)?,
                 );
-                body = tee.compare(&head, &model, &real).to_string().into_bytes();
+                body = dual_api
+                    .compare_and_merge(&head, &model, &real)
+                    .to_string()
+                    .into_bytes();
             }
             Ok(Response::from_parts(model_response, Body::from(body)))
         }
@@ -293,42 +316,42 @@ impl Service<Request<Body>> for TeeApi {
 }
 
 /// A run whose operator gets the responses of the real server.
-struct RealSimulation {
+struct SimulationOnApiServer {
     sim: Simulation,
-    tee: TeeApi,
-    first_faulty_step: usize,
+    dual_api: DualApi,
+    first_step_with_faults: usize,
     /// The index in [`FAULT_KINDS`] of the first fault.
-    first_fault_kind: usize,
+    first_fault_kind_index: usize,
     /// The number of faults so far.
     faults: usize,
 }
 
-impl RealSimulation {
-    fn new(server: &Arc<RealApiServer>, first_faulty_step: usize) -> Self {
+impl SimulationOnApiServer {
+    fn new(server: &Arc<RealApiServer>, first_step_with_faults: usize) -> Self {
         static STARTED_RUNS: AtomicUsize = AtomicUsize::new(0);
-        let first_fault_kind = STARTED_RUNS.fetch_add(1, Ordering::Relaxed);
-        let namespace = format!("life-{first_fault_kind}");
-        let sim = Simulation::new(plan);
-        let tee = TeeApi {
+        let first_fault_kind_index = STARTED_RUNS.fetch_add(1, Ordering::Relaxed);
+        let namespace = format!("life-{first_fault_kind_index}");
+        let sim = Simulation::new();
+        let dual_api = DualApi {
             api: ModelApi(sim.world.clone()),
             mirror: Arc::new(Mutex::new(Mirror::new(server, &namespace))),
             comparisons: Arc::default(),
         };
-        let mut real_sim = Self {
+        let mut run = Self {
             sim,
-            tee,
-            first_faulty_step,
-            first_fault_kind,
+            dual_api,
+            first_step_with_faults,
+            first_fault_kind_index,
             faults: 0,
         };
-        real_sim.start_operator();
-        real_sim
+        run.start_operator();
+        run
     }
 
     /// Starts a new operator process, without in-memory state.
     fn start_operator(&mut self) {
-        let client = Client::new(self.tee.clone(), NAMESPACE);
-        self.sim.context = Simulation::new_operator_with_client(
+        let client = Client::new(self.dual_api.clone(), NAMESPACE);
+        self.sim.operator = Simulation::new_operator_with_client(
             client,
             &self.sim.world,
             plan,
@@ -339,35 +362,36 @@ impl RealSimulation {
     /// Arms the next fault once the previous one has been injected.
     fn prepare_fault(&mut self) {
         let mut world = self.sim.world.lock();
-        if !world.has_injected_fault() {
+        if !world.has_no_pending_fault() {
             return;
         }
         self.faults += usize::from(world.fault.is_some());
         world.fault = Some(Fault {
             call_number: world.writes + FAULT_INTERVAL,
             counts_only_writes: true,
-            kind: FAULT_KINDS[(self.first_fault_kind + self.faults) % FAULT_KINDS.len()],
+            kind: FAULT_KINDS[(self.first_fault_kind_index + self.faults) % FAULT_KINDS.len()],
         });
     }
 
+    /// Like [`Simulation::reconcile`], but a restarted operator also talks to the real server.
     async fn reconcile(&mut self) -> Option<PassOutcome> {
-        let killed = self.sim.world.lock().killed.clone();
-        let outcome = tokio::select! {
-            outcome = self.sim.context.run_pass(NAMESPACE, CLUSTER_NAME) => Some(outcome),
-            () = killed.notified() => None,
+        let kill_signal = self.sim.world.lock().kill_signal.clone();
+        let result_unless_killed = tokio::select! {
+            result_unless_killed = self.sim.operator.run_pass(NAMESPACE, CLUSTER_NAME) => Some(result_unless_killed),
+            () = kill_signal.notified() => None,
         };
-        if outcome.is_none() {
+        if result_unless_killed.is_none() {
             self.start_operator();
         }
         self.sim.world.lock().tick();
-        outcome?.ok()
+        result_unless_killed?.ok()
     }
 
-    async fn try_play(&mut self, scenario: &Scenario) -> Result<(), String> {
+    async fn try_run_steps(&mut self, scenario: &Scenario) -> Result<(), String> {
         for (step, (action, expected)) in scenario.iter().enumerate() {
             self.sim.apply(action);
             for passes in 1.. {
-                if step >= self.first_faulty_step {
+                if step >= self.first_step_with_faults {
                     self.prepare_fault();
                 }
                 let outcome = self.reconcile().await;
@@ -388,10 +412,10 @@ impl RealSimulation {
 /// The server that all concurrent runs share. It stops with the last of them.
 fn shared_server() -> Arc<RealApiServer> {
     static SERVER: Mutex<Weak<RealApiServer>> = Mutex::new(Weak::new());
-    let mut last = SERVER.lock();
-    last.upgrade().unwrap_or_else(|| {
+    let mut running_server = SERVER.lock();
+    running_server.upgrade().unwrap_or_else(|| {
         let server = RealApiServer::start();
-        *last = Arc::downgrade(&server);
+        *running_server = Arc::downgrade(&server);
         server
     })
 }
@@ -400,18 +424,18 @@ fn shared_server() -> Arc<RealApiServer> {
 fn play_on_real_server(
     name: &str,
     scenario: &Scenario,
-    first_faulty_step: usize,
-) -> RealSimulation {
+    first_step_with_faults: usize,
+) -> SimulationOnApiServer {
     let server = shared_server();
-    let (real_sim, result) = runtime().block_on(async {
-        let mut real_sim = RealSimulation::new(&server, first_faulty_step);
-        let result = real_sim.try_play(scenario).await;
-        (real_sim, result)
+    let (run, result) = paused_clock_runtime().block_on(async {
+        let mut run = SimulationOnApiServer::new(&server, first_step_with_faults);
+        let result = run.try_run_steps(scenario).await;
+        (run, result)
     });
     result.unwrap_or_else(|report| panic!("{name} at a real API server: {report}"));
-    let differences = std::mem::take(&mut real_sim.tee.comparisons.lock().differences);
+    let differences = std::mem::take(&mut run.dual_api.comparisons.lock().differences);
     assert!(differences.is_empty(), "{name}: {differences:#?}");
-    real_sim
+    run
 }
 
 /// The totals of all runs with faults.
@@ -423,8 +447,8 @@ struct Total {
     duration: Duration,
 }
 
-/// Plays a scenario of the fault matrix on the real server. Prints the totals so far.
-pub fn play_with_faults(name: &str, scenario: &Scenario, first_faulty_step: usize) {
+/// Plays a scenario with faults against the real kube-apiserver. Prints the totals so far.
+pub fn play_with_faults(name: &str, scenario: &Scenario, first_step_with_faults: usize) {
     static TOTAL: Mutex<Total> = Mutex::new(Total {
         runs: 0,
         faults: 0,
@@ -432,11 +456,11 @@ pub fn play_with_faults(name: &str, scenario: &Scenario, first_faulty_step: usiz
         duration: Duration::ZERO,
     });
     let started_at = Instant::now();
-    let real_sim = play_on_real_server(name, scenario, first_faulty_step);
+    let run = play_on_real_server(name, scenario, first_step_with_faults);
     let mut total = TOTAL.lock();
     total.runs += 1;
-    total.faults += real_sim.faults;
-    total.responses += real_sim.tee.comparisons.lock().responses;
+    total.faults += run.faults;
+    total.responses += run.dual_api.comparisons.lock().responses;
     total.duration += started_at.elapsed();
     println!(
         "{name}: at a real API server so far {} runs with {} faults, {} responses compared, {} s",
@@ -451,65 +475,58 @@ pub fn play_with_faults(name: &str, scenario: &Scenario, first_faulty_step: usiz
 #[ignore = "needs a kube-apiserver for a minute: make full SHARD=model-api-server"]
 fn model_api_matches_real_api_server() {
     for scenario in rights::scenarios_with_all_requests() {
-        let real_sim = play_on_real_server("all requests", &scenario, scenario.len());
-        let mut used = real_sim.tee.api.0.lock().used_permissions.clone();
+        // No step has this index, so no fault is injected.
+        let first_step_with_faults = scenario.len();
+        let run = play_on_real_server("all requests", &scenario, first_step_with_faults);
+        let mut used = run.dual_api.api.0.lock().used_permissions.clone();
+        // Evictions go only to the model, so they are never compared.
         used.retain(|(_, resource, _)| resource != "pods/eviction");
-        let comparisons = real_sim.tee.comparisons.lock();
-        assert_eq!(comparisons.kinds, used);
+        let comparisons = run.dual_api.comparisons.lock();
+        assert_eq!(comparisons.compared_permissions, used);
         let responses = comparisons.responses;
         println!("{responses} responses to {} kinds of requests", used.len());
     }
 }
 
-/// A sample of the fault matrix that covers most of the operator's steps: name, first step with faults, scenario.
+/// Scenarios that together cover most of the operator's steps, as (name, first step with faults, scenario).
 fn sample_scenarios() -> Vec<(&'static str, usize, Scenario)> {
-    let mut tls_spec = cluster_spec(3);
+    let mut tls_spec = spec_with_replicas(3);
     tls_spec.tls.enabled = Some(true);
     vec![
         (
             "grow, lose all pods, shrink",
             0,
             vec![
-                create_cluster(1),
-                (Action::ScaleTo(3), Expect::Ready),
-                (Action::DeleteAllPods, Expect::Ready),
-                (Action::ScaleTo(1), Expect::Ready),
+                create_cluster_with_replicas(1),
+                Action::ScaleTo(3).then_wait_for(Expect::Ready),
+                Action::DeleteAllPods.then_wait_for(Expect::Ready),
+                Action::ScaleTo(1).then_wait_for(Expect::Ready),
             ],
         ),
         (
             "TLS, a setting, a disk lost",
             0,
             vec![
-                (Action::CreateCluster(tls_spec), Expect::Ready),
-                (
-                    Action::EditSpec(|spec| spec.etcd.log_level = LogLevel::Debug),
-                    Expect::Ready,
-                ),
-                (Action::DeletePvc("db-1"), Expect::Anything),
-                (Action::DeletePod("db-1-0"), Expect::Anything),
-                (Action::Reconcile(20), Expect::Ready),
+                Action::CreateCluster(tls_spec).then_wait_for(Expect::Ready),
+                Action::EditSpec(|spec| spec.etcd.log_level = LogLevel::Debug)
+                    .then_wait_for(Expect::Ready),
+                Action::DeletePvc("db-1").then_continue(),
+                Action::DeletePod("db-1-0").then_continue(),
+                Action::ReconcileTimes(PASSES_TO_REACT).then_wait_for(Expect::Ready),
             ],
         ),
         (
             "status wiped, hibernated, adopted",
             1,
             vec![
-                create_cluster(3),
-                (Action::WipeStatus, Expect::Ready),
-                (
-                    Action::EditSpec(|spec| spec.hibernated = true),
-                    Expect::Hibernated,
-                ),
-                (
-                    Action::EditSpec(|spec| spec.hibernated = false),
-                    Expect::Ready,
-                ),
-                (Action::DeleteCluster, Expect::NoCluster),
-                (
-                    Action::CreateCluster(cluster_spec(3)),
-                    Expect::Stalled("AdoptionRequired"),
-                ),
-                (Action::Mutate(adopt_old_pvcs), Expect::Ready),
+                create_cluster_with_replicas(3),
+                Action::WipeStatus.then_wait_for(Expect::Ready),
+                Action::EditSpec(|spec| spec.hibernated = true).then_wait_for(Expect::Hibernated),
+                Action::EditSpec(|spec| spec.hibernated = false).then_wait_for(Expect::Ready),
+                Action::DeleteCluster.then_wait_for(Expect::NoCluster),
+                Action::CreateCluster(spec_with_replicas(3))
+                    .then_wait_for(Expect::Stalled("AdoptionRequired")),
+                Action::ChangeWorld(annotate_to_adopt_pvcs).then_wait_for(Expect::Ready),
             ],
         ),
     ]
@@ -520,13 +537,13 @@ fn faults_converge_on_real_api_server() {
     let runs = match *FAULT_COVERAGE {
         FaultCoverage::None => 0,
         FaultCoverage::Sample => 1,
-        // Each run begins with a different kind of fault.
+        // A global counter makes each run begin with a different kind of fault.
         FaultCoverage::All => FAULT_KINDS.len(),
     };
     thread::scope(|scope| {
-        for (name, first_faulty_step, scenario) in sample_scenarios() {
+        for (name, first_step_with_faults, scenario) in sample_scenarios() {
             scope.spawn(move || {
-                (0..runs).for_each(|_| play_with_faults(name, &scenario, first_faulty_step))
+                (0..runs).for_each(|_| play_with_faults(name, &scenario, first_step_with_faults))
             });
         }
     });

@@ -1,21 +1,21 @@
 //! Quorum recovery: one member forces a new cluster if a user requests it, and never otherwise.
 
 use crds::status::condition;
-use planner::{
-    names::{FENCE, RECOVER},
-    plan::plan,
-};
+use planner::names::{FENCE, RECOVER};
 
 use crate::model::{
     CLUSTER_NAME,
-    faults::{Faults, play_with_faults, sample_of},
+    faults::{FaultPoints, assert_survives_faults, sample_delays},
     scenario::{
-        Action, Expect, HIBERNATE, Scenario, WAKE_UP, adopt_old_pvcs, cluster_spec, create_cluster,
+        Action, Expect, HIBERNATE, PASSES_IN_5_MINUTES, PASSES_TO_MAKE_PROGRESS, PASSES_TO_REACT,
+        PASSES_TO_STAY_STABLE, PASSES_TO_SYNC_STATUS, Scenario, WAKE_UP, annotate_to_adopt_pvcs,
+        create_cluster_with_replicas, spec_with_replicas,
     },
-    simulation::{Simulation, final_members, runtime, try_play},
+    simulation::{Simulation, member_names_after, paused_clock_runtime, try_run_scenario},
     world::World,
 };
 
+// Values of the recovery annotation. The second accepts that the discarded members may still run (split brain).
 const RECOVER_FROM_DB_0: &str = r#"{"from":"db-0","discard":["db-1","db-2"]}"#;
 const RECOVER_ACCEPTING_SPLIT: &str =
     r#"{"from":"db-0","discard":["db-1","db-2"],"acceptSplitRisk":"db"}"#;
@@ -23,36 +23,36 @@ const RECOVER_ACCEPTING_SPLIT: &str =
 const RECOVERY_REFUSED: Expect = Expect::Stalled("RecoveryRefused");
 
 fn request_recovery(annotation: &'static str) -> Action {
-    Action::Annotate(RECOVER, Some(annotation))
+    Action::SetAnnotation(RECOVER, annotation)
 }
 
 /// Two of three members have lost their data.
-fn two_disks_lost() -> Scenario {
+fn scenario_losing_two_disks() -> Scenario {
     vec![
-        create_cluster(3),
-        (Action::WipeDisk("db-1"), Expect::Anything),
-        (Action::WipeDisk("db-2"), Expect::Anything),
-        (Action::DeleteAllPods, Expect::Stalled("QuorumLost")),
+        create_cluster_with_replicas(3),
+        Action::WipeDisk("db-1").then_continue(),
+        Action::WipeDisk("db-2").then_continue(),
+        Action::DeleteAllPods.then_wait_for(Expect::Stalled("QuorumLost")),
     ]
 }
 
 /// Two of three members are on failed nodes, with local volumes.
-fn two_nodes_dead() -> Scenario {
-    let fail: fn(&mut World) = |world| {
+fn scenario_losing_two_nodes() -> Scenario {
+    let fail_two_nodes: fn(&mut World) = |world| {
         world.use_local_volumes();
         world.fail_node_of("db-1-0");
         world.fail_node_of("db-2-0");
     };
     vec![
-        create_cluster(3),
-        (Action::Mutate(fail), Expect::Stalled("QuorumLost")),
+        create_cluster_with_replicas(3),
+        Action::ChangeWorld(fail_two_nodes).then_wait_for(Expect::Stalled("QuorumLost")),
     ]
 }
 
-/// Plays a scenario to its end.
-async fn play_new(scenario: &Scenario) -> Simulation {
-    let mut sim = Simulation::new(plan);
-    sim.play(scenario).await;
+/// Plays a scenario in a new world, and returns the simulation so that a test can continue it.
+async fn simulation_after(scenario: &Scenario) -> Simulation {
+    let mut sim = Simulation::new();
+    sim.run_steps(scenario).await;
     sim
 }
 
@@ -63,36 +63,39 @@ fn stalled_message(sim: &Simulation) -> String {
 
 #[test]
 fn survivor_forces_new_cluster_and_scales_out() {
-    let mut scenario = two_disks_lost();
-    scenario.push((request_recovery(RECOVER_FROM_DB_0), Expect::Ready));
-    assert_eq!(final_members(&scenario), ["db-0", "db-3", "db-4"]);
+    let mut scenario = scenario_losing_two_disks();
+    scenario.push(request_recovery(RECOVER_FROM_DB_0).then_wait_for(Expect::Ready));
+    assert_eq!(member_names_after(&scenario), ["db-0", "db-3", "db-4"]);
     // The annotation may stay: a later outage discards no member.
-    scenario.push((Action::DeleteAllPods, Expect::Ready));
-    scenario.push((Action::Reconcile(10), Expect::Ready));
-    let faults = Faults {
+    scenario.push(Action::DeleteAllPods.then_wait_for(Expect::Ready));
+    scenario.push(Action::ReconcileTimes(PASSES_TO_SYNC_STATUS).then_wait_for(Expect::Ready));
+    let faults = FaultPoints {
         first_step: 4,
         every_nth_write: 1,
+        // The scenario makes many calls, so only a few of its reads get a fault.
         every_nth_call: 101,
     };
-    play_with_faults("quorum recovery", &scenario, faults);
+    assert_survives_faults("quorum recovery", &scenario, faults);
 }
 
 #[test]
 fn pvcs_of_discarded_members_are_kept() {
-    let mut spec = cluster_spec(3);
+    let mut spec = spec_with_replicas(3);
+    // The PVCs of replaced members would be deleted at once. Those that a recovery discards must still be kept.
     spec.storage.retain.on_replace = "0s".into();
-    let mut scenario = two_nodes_dead();
-    scenario[0] = (Action::CreateCluster(spec), Expect::Ready);
+    let mut scenario = scenario_losing_two_nodes();
+    // Replace the step that creates the cluster.
+    scenario[0] = Action::CreateCluster(spec).then_wait_for(Expect::Ready);
     let taint_out_of_service: fn(&mut World) = |world| {
-        world.put_out_of_service("db-1-0");
-        world.put_out_of_service("db-2-0");
+        world.put_node_out_of_service("db-1-0");
+        world.put_node_out_of_service("db-2-0");
     };
-    scenario.push((Action::Mutate(taint_out_of_service), Expect::Anything));
-    scenario.push((request_recovery(RECOVER_FROM_DB_0), Expect::Ready));
-    scenario.push((Action::Reconcile(30), Expect::Ready));
+    scenario.push(Action::ChangeWorld(taint_out_of_service).then_continue());
+    scenario.push(request_recovery(RECOVER_FROM_DB_0).then_wait_for(Expect::Ready));
+    scenario.push(Action::ReconcileTimes(PASSES_TO_MAKE_PROGRESS).then_wait_for(Expect::Ready));
 
-    runtime().block_on(async {
-        let sim = play_new(&scenario).await;
+    paused_clock_runtime().block_on(async {
+        let sim = simulation_after(&scenario).await;
         let world = sim.world.lock();
         assert_eq!(world.member_names(), ["db-0", "db-3", "db-4"]);
         for pvc in ["db-1", "db-2"] {
@@ -101,10 +104,10 @@ fn pvcs_of_discarded_members_are_kept() {
             assert_eq!(annotations["cairn.dev/retired-by"], "Recover");
         }
     });
-    play_with_faults(
+    assert_survives_faults(
         "nodes out of service",
         &scenario,
-        Faults::sparse_from_step(3),
+        FaultPoints::sampled_after_steps(3),
     );
 }
 
@@ -116,52 +119,52 @@ fn discarding_partitioned_members_needs_accepted_split_risk() {
         }
     };
     let request = r#"{"from":"db-0","discard":["db-2","db-3","db-4"]}"#;
+    // A user accepts the risk by giving the cluster's name.
     let request_accepting_split =
         r#"{"from":"db-0","discard":["db-2","db-3","db-4"],"acceptSplitRisk":"db"}"#;
     let mut scenario = vec![
-        create_cluster(5),
-        (
-            Action::Mutate(partition_majority),
-            Expect::Stalled("QuorumLost"),
-        ),
-        (request_recovery(request), RECOVERY_REFUSED),
-        (Action::Reconcile(30), RECOVERY_REFUSED),
+        create_cluster_with_replicas(5),
+        Action::ChangeWorld(partition_majority).then_wait_for(Expect::Stalled("QuorumLost")),
+        request_recovery(request).then_wait_for(RECOVERY_REFUSED),
+        Action::ReconcileTimes(PASSES_TO_MAKE_PROGRESS).then_wait_for(RECOVERY_REFUSED),
     ];
 
-    runtime().block_on(async {
-        let mut sim = play_new(&scenario).await;
+    paused_clock_runtime().block_on(async {
+        let mut sim = simulation_after(&scenario).await;
         assert!(
             stalled_message(&sim).contains("out-of-service"),
             "{}",
             stalled_message(&sim)
         );
-        // They keep running behind the partition, and the operator has not touched them.
-        let sets = sim.world.lock().store.all("statefulsets");
+        // The three members keep running behind the partition, and the operator has not scaled them down.
+        let sets = sim.world.lock().store.list_objects("statefulsets");
         assert!(sets.iter().all(|set| set["spec"]["replicas"] == 1));
         assert_eq!(sim.world.lock().count_partitioned(), 3);
 
         let heal_partition = vec![
-            (Action::Mutate(World::restore_nodes), RECOVERY_REFUSED),
-            (Action::Annotate(RECOVER, None), Expect::Ready),
+            Action::ChangeWorld(World::restore_nodes).then_wait_for(RECOVERY_REFUSED),
+            Action::RemoveAnnotation(RECOVER).then_wait_for(Expect::Ready),
         ];
-        sim.play(&heal_partition).await;
+        sim.run_steps(&heal_partition).await;
         let names = sim.world.lock().member_names();
         assert_eq!(names, ["db-0", "db-1", "db-2", "db-3", "db-4"]);
     });
 
-    scenario.push((
-        Action::Mutate(|world| world.accepts_split_brain = true),
-        Expect::Anything,
-    ));
-    scenario.push((request_recovery(request_accepting_split), Expect::Ready));
-    // When the partition heals, they find that they were discarded.
-    scenario.push((Action::Mutate(World::restore_nodes), Expect::Ready));
-    scenario.push((Action::Reconcile(10), Expect::Ready));
+    // With `acceptSplitRisk` the recovery proceeds. `accepts_split_brain` only disables the model's invariant.
+    scenario.push(Action::ChangeWorld(|world| world.accepts_split_brain = true).then_continue());
+    scenario.push(request_recovery(request_accepting_split).then_wait_for(Expect::Ready));
+    // When the partition heals, the three old members find that they were discarded.
+    scenario.push(Action::ChangeWorld(World::restore_nodes).then_wait_for(Expect::Ready));
+    scenario.push(Action::ReconcileTimes(PASSES_TO_SYNC_STATUS).then_wait_for(Expect::Ready));
     assert_eq!(
-        final_members(&scenario),
+        member_names_after(&scenario),
         ["db-0", "db-5", "db-6", "db-7", "db-8"]
     );
-    play_with_faults("split accepted", &scenario, Faults::sparse_from_step(5));
+    assert_survives_faults(
+        "split accepted",
+        &scenario,
+        FaultPoints::sampled_after_steps(5),
+    );
 }
 
 #[test]
@@ -183,7 +186,7 @@ fn invalid_recovery_requests_are_refused_with_advice() {
             r#"{"from":"db-0","discard":["db-1","db-2","db-0"]}"#,
             "\"db-0\", which is not one of the other members",
         ),
-        // No member ever had this number, and it does not substitute for another.
+        // There is no db-3, and naming it does not make up for the missing db-2.
         (
             r#"{"from":"db-0","discard":["db-1","db-3"]}"#,
             "must also name db-2",
@@ -199,13 +202,13 @@ fn invalid_recovery_requests_are_refused_with_advice() {
         (RECOVER_FROM_DB_0, "may still run and accept writes"),
     ];
 
-    runtime().block_on(async {
-        let mut sim = play_new(&two_nodes_dead()).await;
-        let before = sim.world.lock().store.all("statefulsets");
+    paused_clock_runtime().block_on(async {
+        let mut sim = simulation_after(&scenario_losing_two_nodes()).await;
+        let before = sim.world.lock().store.list_objects("statefulsets");
         for (annotation, expected_message) in cases {
-            sim.try_play(&vec![
-                (request_recovery(annotation), RECOVERY_REFUSED),
-                (Action::Reconcile(3), RECOVERY_REFUSED),
+            sim.try_run_steps(&vec![
+                request_recovery(annotation).then_wait_for(RECOVERY_REFUSED),
+                Action::ReconcileTimes(3).then_wait_for(RECOVERY_REFUSED),
             ])
             .await
             .unwrap_or_else(|report| panic!("{annotation}: {report}"));
@@ -215,82 +218,92 @@ fn invalid_recovery_requests_are_refused_with_advice() {
                 "{annotation}: {message}"
             );
         }
-        assert_eq!(before, sim.world.lock().store.all("statefulsets"));
+        assert_eq!(before, sim.world.lock().store.list_objects("statefulsets"));
     });
 }
 
 #[test]
 fn recovery_is_refused_while_quorum_exists() {
-    // This also holds if the quorum is lost briefly later, while the annotation is still set.
+    // The request stays refused even if the quorum is lost briefly while the annotation is still set.
     let scenario = vec![
-        create_cluster(3),
-        (request_recovery(RECOVER_ACCEPTING_SPLIT), RECOVERY_REFUSED),
-        (Action::DeleteAllPods, Expect::Anything),
-        (Action::Reconcile(20), RECOVERY_REFUSED),
-        (Action::Annotate(RECOVER, None), Expect::Ready),
+        create_cluster_with_replicas(3),
+        request_recovery(RECOVER_ACCEPTING_SPLIT).then_wait_for(RECOVERY_REFUSED),
+        Action::DeleteAllPods.then_continue(),
+        Action::ReconcileTimes(PASSES_TO_REACT).then_wait_for(RECOVERY_REFUSED),
+        Action::RemoveAnnotation(RECOVER).then_wait_for(Expect::Ready),
     ];
-    assert_eq!(final_members(&scenario), ["db-0", "db-1", "db-2"]);
-    play_with_faults(
-        "annotation beside a quorum",
+    assert_eq!(member_names_after(&scenario), ["db-0", "db-1", "db-2"]);
+    assert_survives_faults(
+        "recovery requested despite a quorum",
         &scenario,
-        Faults::sparse_from_step(1),
+        FaultPoints::sampled_after_steps(1),
     );
 
+    // Keep the creation and the refused request, and then lose two nodes. The stale request must not take effect.
     let mut scenario = scenario;
     scenario.truncate(2);
-    scenario.extend(two_nodes_dead().into_iter().skip(1));
-    scenario.push((Action::Reconcile(60), Expect::Stalled("QuorumLost")));
-    runtime().block_on(async {
-        let mut sim = play_new(&scenario).await;
+    let steps_after_creation = scenario_losing_two_nodes().into_iter().skip(1);
+    scenario.extend(steps_after_creation);
+    scenario.push(
+        Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_wait_for(Expect::Stalled("QuorumLost")),
+    );
+    paused_clock_runtime().block_on(async {
+        let mut sim = simulation_after(&scenario).await;
         assert!(
             stalled_message(&sim).contains("set it again"),
             "{}",
             stalled_message(&sim)
         );
         // Setting the annotation again confirms it.
-        let accept_split: fn(&mut World) = |world| world.accepts_split_brain = true;
+        let waive_split_brain_invariant: fn(&mut World) = |world| world.accepts_split_brain = true;
         let confirm = vec![
-            (Action::Mutate(accept_split), Expect::Anything),
-            (Action::Annotate(RECOVER, None), Expect::Anything),
-            (request_recovery(RECOVER_ACCEPTING_SPLIT), Expect::Ready),
+            Action::ChangeWorld(waive_split_brain_invariant).then_continue(),
+            Action::RemoveAnnotation(RECOVER).then_continue(),
+            request_recovery(RECOVER_ACCEPTING_SPLIT).then_wait_for(Expect::Ready),
         ];
-        sim.play(&confirm).await;
+        sim.run_steps(&confirm).await;
     });
 }
 
-/// A refused annotation may stay while the nodes are repaired. It is stale afterwards.
+/// A refused recovery annotation stays set while the nodes are repaired. It must not discard the members that return.
 #[test]
 fn returning_member_with_data_is_not_discarded() {
-    let mut requested = two_nodes_dead();
-    requested.push((request_recovery(RECOVER_FROM_DB_0), RECOVERY_REFUSED));
-    let mut hibernated = requested.clone();
-    hibernated.push((Action::EditSpec(HIBERNATE), Expect::Anything));
-    hibernated.push((Action::Reconcile(20), Expect::Anything));
-    hibernated.push((Action::Mutate(World::restore_nodes), Expect::Hibernated));
-    hibernated.push((Action::EditSpec(WAKE_UP), RECOVERY_REFUSED));
+    let mut refused_scenario = scenario_losing_two_nodes();
+    refused_scenario.push(request_recovery(RECOVER_FROM_DB_0).then_wait_for(RECOVERY_REFUSED));
+    let mut with_hibernation = refused_scenario.clone();
+    with_hibernation.push(Action::EditSpec(HIBERNATE).then_continue());
+    with_hibernation.push(Action::ReconcileTimes(PASSES_TO_REACT).then_continue());
+    with_hibernation
+        .push(Action::ChangeWorld(World::restore_nodes).then_wait_for(Expect::Hibernated));
+    with_hibernation.push(Action::EditSpec(WAKE_UP).then_wait_for(RECOVERY_REFUSED));
 
-    // Their nodes return long before their servers.
-    let restore_nodes_only: fn(&mut World) = |world| {
+    // The nodes of the two members return long before their servers start.
+    let restore_nodes_without_servers: fn(&mut World) = |world| {
         world
-            .unstartable
+            .unstartable_members
             .extend(["db-1".to_owned(), "db-2".to_owned()]);
         world.restore_nodes();
     };
-    let mut slow_return = requested;
-    slow_return.push((Action::Reconcile(70), RECOVERY_REFUSED));
-    slow_return.push((Action::Mutate(restore_nodes_only), RECOVERY_REFUSED));
-    slow_return.push((Action::Reconcile(40), RECOVERY_REFUSED));
-    slow_return.push((Action::Mutate(World::unblock_pod_starts), RECOVERY_REFUSED));
+    let mut with_slow_start = refused_scenario;
+    // The nodes stay down for more than five minutes.
+    with_slow_start.push(Action::ReconcileTimes(70).then_wait_for(RECOVERY_REFUSED));
+    with_slow_start
+        .push(Action::ChangeWorld(restore_nodes_without_servers).then_wait_for(RECOVERY_REFUSED));
+    with_slow_start
+        .push(Action::ReconcileTimes(PASSES_TO_STAY_STABLE).then_wait_for(RECOVERY_REFUSED));
+    with_slow_start
+        .push(Action::ChangeWorld(World::unblock_pod_starts).then_wait_for(RECOVERY_REFUSED));
 
-    for mut scenario in [hibernated, slow_return] {
-        let return_step = scenario.len() - 1;
-        scenario.push((Action::Reconcile(30), RECOVERY_REFUSED));
-        scenario.push((Action::Annotate(RECOVER, None), Expect::Ready));
-        assert_eq!(final_members(&scenario), ["db-0", "db-1", "db-2"]);
-        play_with_faults(
+    for mut scenario in [with_hibernation, with_slow_start] {
+        let members_return_step = scenario.len() - 1;
+        scenario
+            .push(Action::ReconcileTimes(PASSES_TO_MAKE_PROGRESS).then_wait_for(RECOVERY_REFUSED));
+        scenario.push(Action::RemoveAnnotation(RECOVER).then_wait_for(Expect::Ready));
+        assert_eq!(member_names_after(&scenario), ["db-0", "db-1", "db-2"]);
+        assert_survives_faults(
             "back with their data",
             &scenario,
-            Faults::sparse_from_step(return_step),
+            FaultPoints::sampled_after_steps(members_return_step),
         );
     }
 }
@@ -300,53 +313,68 @@ fn fail_three_of_five(world: &mut World) {
     world.use_local_volumes();
     for pod in ["db-2-0", "db-3-0", "db-4-0"] {
         world.fail_node_of(pod);
-        world.put_out_of_service(pod);
+        world.put_node_out_of_service(pod);
     }
 }
 
 #[test]
 fn member_with_longest_log_survives() {
-    assert_longest_log_survives(95, 100, |world| {
-        world.with_short_log.insert("db-0".to_owned());
+    // The model's logs end at index 100, and a short one at 95.
+    let (last_index_of_db_0, last_index_of_db_1) = (95, 100);
+    assert_longest_log_survives(last_index_of_db_0, last_index_of_db_1, |world| {
+        world.short_log_members.insert("db-0".to_owned());
         fail_three_of_five(world);
     });
 }
 
-/// It has the last acknowledged writes, but no remaining member can confirm that they are committed.
+/// db-1 has the last acknowledged writes, but no remaining member can confirm that they are committed.
 #[test]
 fn uncommitted_entries_count_for_survivor_choice() {
-    assert_longest_log_survives(100, 103, |world| {
-        world.with_uncommitted_entries.insert("db-1".to_owned());
+    // The model's logs end at index 100, and three uncommitted entries follow on db-1.
+    let (last_index_of_db_0, last_index_of_db_1) = (100, 103);
+    assert_longest_log_survives(last_index_of_db_0, last_index_of_db_1, |world| {
+        world
+            .members_with_uncommitted_entries
+            .insert("db-1".to_owned());
         fail_three_of_five(world);
     });
 }
 
-/// The last log entry of db-1 is newer than that of db-0.
-fn assert_longest_log_survives(index_of_db_0: i64, index_of_db_1: i64, fail: fn(&mut World)) {
+/// Asserts that after `lose_quorum` the operator reports the last log index of db-0 and db-1, and recovers from db-1,
+/// which has the longer log. All entries in the model have term 2.
+fn assert_longest_log_survives(
+    last_index_of_db_0: i64,
+    last_index_of_db_1: i64,
+    lose_quorum: fn(&mut World),
+) {
     let from_db_0 = r#"{"from":"db-0","discard":["db-2","db-3","db-4"]}"#;
     let from_db_1 = r#"{"from":"db-1","discard":["db-2","db-3","db-4"]}"#;
     let mut scenario = vec![
-        create_cluster(5),
-        (Action::Mutate(fail), Expect::Stalled("QuorumLost")),
+        create_cluster_with_replicas(5),
+        Action::ChangeWorld(lose_quorum).then_wait_for(Expect::Stalled("QuorumLost")),
     ];
 
-    runtime().block_on(async {
-        let mut sim = play_new(&scenario).await;
+    paused_clock_runtime().block_on(async {
+        let mut sim = simulation_after(&scenario).await;
         let message = stalled_message(&sim);
         for expected in [
-            format!("db-0 has entry {index_of_db_0} of term 2"),
-            format!("db-1 has entry {index_of_db_1} of term 2"),
+            format!("db-0 has entry {last_index_of_db_0} of term 2"),
+            format!("db-1 has entry {last_index_of_db_1} of term 2"),
             "the last entry seen before the failure is entry 100 of term 2".to_owned(),
         ] {
             assert!(message.contains(&expected), "{message}");
         }
 
-        // Another member responds, and has a longer log.
-        sim.play(&vec![(request_recovery(from_db_0), RECOVERY_REFUSED)])
-            .await;
+        // Recovery from db-0 is refused, because db-1 responds too and has a longer log.
+        sim.run_steps(&vec![
+            request_recovery(from_db_0).then_wait_for(RECOVERY_REFUSED),
+        ])
+        .await;
         assert!(stalled_message(&sim).contains("must also name db-1"));
-        sim.play(&vec![(request_recovery(from_db_1), Expect::Ready)])
-            .await;
+        sim.run_steps(&vec![
+            request_recovery(from_db_1).then_wait_for(Expect::Ready),
+        ])
+        .await;
 
         let world = sim.world.lock();
         assert_eq!(
@@ -357,86 +385,88 @@ fn assert_longest_log_survives(index_of_db_0: i64, index_of_db_1: i64, fail: fn(
         let survivor = status.recovery.unwrap().survivor.unwrap();
         assert_eq!(
             (survivor.member.as_str(), survivor.index),
-            ("db-1", index_of_db_1)
+            ("db-1", last_index_of_db_1)
         );
     });
 
-    scenario.push((request_recovery(from_db_1), Expect::Ready));
-    play_with_faults(
+    scenario.push(request_recovery(from_db_1).then_wait_for(Expect::Ready));
+    assert_survives_faults(
         "one of two survives",
         &scenario,
-        Faults::sparse_from_step(2),
+        FaultPoints::sampled_after_steps(2),
     );
 }
 
 #[test]
 fn recovery_is_cancellable_before_force_new() {
-    for passes in sample_of((1..45).step_by(2)) {
-        let accept_split: fn(&mut World) = |world| world.accepts_split_brain = true;
-        let mut scenario = two_nodes_dead();
-        scenario.push((Action::Mutate(accept_split), Expect::Anything));
-        scenario.push((request_recovery(RECOVER_ACCEPTING_SPLIT), Expect::Anything));
-        scenario.push((Action::Reconcile(passes), Expect::Anything));
-        scenario.push((Action::Annotate(RECOVER, None), Expect::Anything));
-        scenario.push((Action::Reconcile(passes % 7 + 1), Expect::Anything));
-        scenario.push((Action::Mutate(World::restore_nodes), Expect::Ready));
-        try_play(&scenario, plan)
-            .unwrap_or_else(|report| panic!("after {passes} passes: {report}"));
+    for delay_in_passes in sample_delays((1..45).step_by(2)) {
+        let waive_split_brain_invariant: fn(&mut World) = |world| world.accepts_split_brain = true;
+        let mut scenario = scenario_losing_two_nodes();
+        scenario.push(Action::ChangeWorld(waive_split_brain_invariant).then_continue());
+        scenario.push(request_recovery(RECOVER_ACCEPTING_SPLIT).then_continue());
+        scenario.push(Action::ReconcileTimes(delay_in_passes).then_continue());
+        scenario.push(Action::RemoveAnnotation(RECOVER).then_continue());
+        // The nodes return between one and seven passes after the cancellation.
+        scenario.push(Action::ReconcileTimes(delay_in_passes % 7 + 1).then_continue());
+        scenario.push(Action::ChangeWorld(World::restore_nodes).then_wait_for(Expect::Ready));
+        try_run_scenario(&scenario)
+            .unwrap_or_else(|report| panic!("after {delay_in_passes} passes: {report}"));
     }
 }
 
 #[test]
 fn recovery_survives_status_wipe_and_hibernation() {
-    for passes in sample_of((1..60).step_by(4)) {
-        let mut scenario = two_disks_lost();
-        scenario.push((request_recovery(RECOVER_FROM_DB_0), Expect::Anything));
-        scenario.push((Action::Reconcile(passes), Expect::Anything));
-        let mut hibernated = scenario.clone();
-        scenario.push((Action::WipeStatus, Expect::Ready));
-        try_play(&scenario, plan)
-            .unwrap_or_else(|report| panic!("after {passes} passes: {report}"));
-        hibernated.push((Action::EditSpec(HIBERNATE), Expect::Hibernated));
-        hibernated.push((Action::EditSpec(WAKE_UP), Expect::Ready));
-        try_play(&hibernated, plan)
-            .unwrap_or_else(|report| panic!("asleep after {passes}: {report}"));
+    for delay_in_passes in sample_delays((1..60).step_by(4)) {
+        let mut scenario = scenario_losing_two_disks();
+        scenario.push(request_recovery(RECOVER_FROM_DB_0).then_continue());
+        scenario.push(Action::ReconcileTimes(delay_in_passes).then_continue());
+        let mut with_hibernation = scenario.clone();
+        scenario.push(Action::WipeStatus.then_wait_for(Expect::Ready));
+        try_run_scenario(&scenario)
+            .unwrap_or_else(|report| panic!("after {delay_in_passes} passes: {report}"));
+        with_hibernation.push(Action::EditSpec(HIBERNATE).then_wait_for(Expect::Hibernated));
+        with_hibernation.push(Action::EditSpec(WAKE_UP).then_wait_for(Expect::Ready));
+        try_run_scenario(&with_hibernation)
+            .unwrap_or_else(|report| panic!("hibernated after {delay_in_passes} passes: {report}"));
     }
 }
 
 #[test]
 fn failed_survivor_can_be_replaced_by_another() {
-    let block_survivor: fn(&mut World) = |world| {
+    let keep_survivor_from_starting: fn(&mut World) = |world| {
         world.accepts_split_brain = true;
         world.block_pod_start("db-0");
     };
-    let mut scenario = two_nodes_dead();
-    scenario.push((Action::Mutate(block_survivor), Expect::Anything));
-    scenario.push((
-        request_recovery(RECOVER_ACCEPTING_SPLIT),
-        Expect::Stalled("RecoveryFailed"),
-    ));
-    scenario.push((Action::Mutate(World::restore_nodes), Expect::Anything));
+    let mut scenario = scenario_losing_two_nodes();
+    scenario.push(Action::ChangeWorld(keep_survivor_from_starting).then_continue());
+    scenario.push(
+        request_recovery(RECOVER_ACCEPTING_SPLIT).then_wait_for(Expect::Stalled("RecoveryFailed")),
+    );
+    // db-0 cannot start. After the other nodes return, the user chooses db-1 instead.
+    scenario.push(Action::ChangeWorld(World::restore_nodes).then_continue());
     let from_db_1 = r#"{"from":"db-1","discard":["db-0","db-2"]}"#;
-    scenario.push((request_recovery(from_db_1), Expect::Ready));
-    assert_eq!(final_members(&scenario), ["db-1", "db-3", "db-4"]);
-    play_with_faults(
+    scenario.push(request_recovery(from_db_1).then_wait_for(Expect::Ready));
+    assert_eq!(member_names_after(&scenario), ["db-1", "db-3", "db-4"]);
+    assert_survives_faults(
         "another survivor named",
         &scenario,
-        Faults::sparse_from_step(4),
+        FaultPoints::sampled_after_steps(4),
     );
 }
 
 #[test]
 fn fenced_member_cannot_be_survivor() {
     let mut scenario = vec![
-        create_cluster(3),
-        (Action::Annotate(FENCE, Some("db-1")), Expect::Anything),
-        (Action::Reconcile(30), Expect::Anything),
-        (Action::WipeDisk("db-2"), Expect::Anything),
-        (Action::DeletePod("db-2-0"), Expect::Stalled("QuorumLost")),
+        create_cluster_with_replicas(3),
+        // Fencing stops db-1 and keeps its data.
+        Action::SetAnnotation(FENCE, "db-1").then_continue(),
+        Action::ReconcileTimes(PASSES_TO_MAKE_PROGRESS).then_continue(),
+        Action::WipeDisk("db-2").then_continue(),
+        Action::DeletePod("db-2-0").then_wait_for(Expect::Stalled("QuorumLost")),
     ];
 
-    runtime().block_on(async {
-        let mut sim = play_new(&scenario).await;
+    paused_clock_runtime().block_on(async {
+        let mut sim = simulation_after(&scenario).await;
         for (annotation, expected_message) in [
             (r#"{"from":"db-1","discard":["db-0","db-2"]}"#, "is fenced"),
             (
@@ -444,9 +474,9 @@ fn fenced_member_cannot_be_survivor() {
                 "must also name db-1",
             ),
         ] {
-            sim.try_play(&vec![
-                (request_recovery(annotation), RECOVERY_REFUSED),
-                (Action::Reconcile(3), RECOVERY_REFUSED),
+            sim.try_run_steps(&vec![
+                request_recovery(annotation).then_wait_for(RECOVERY_REFUSED),
+                Action::ReconcileTimes(3).then_wait_for(RECOVERY_REFUSED),
             ])
             .await
             .unwrap_or_else(|report| panic!("{annotation}: {report}"));
@@ -458,43 +488,41 @@ fn fenced_member_cannot_be_survivor() {
         }
     });
 
-    // It was only fenced, and restores the quorum when the fence is removed.
-    scenario.push((Action::Annotate(FENCE, None), Expect::Ready));
-    assert_eq!(final_members(&scenario), ["db-0", "db-1", "db-3"]);
+    // db-1 still has its data, and restores the quorum when the fence is removed.
+    scenario.push(Action::RemoveAnnotation(FENCE).then_wait_for(Expect::Ready));
+    assert_eq!(member_names_after(&scenario), ["db-0", "db-1", "db-3"]);
 }
 
-/// Only a minority of the PVCs of a deleted cluster is left.
+/// A new EtcdCluster takes over the PVCs of a deleted one, but only a minority of them still exists.
 #[test]
 fn adopted_minority_can_recover() {
     let discard_four = r#"{"from":"db-0","discard":["db-1","db-2","db-3","db-4"]}"#;
-    let two_pvcs = vec!["db-1", "db-2"];
+    let two_deleted_pvcs = vec!["db-1", "db-2"];
+    // (replicas, deleted PVCs, recovery annotation, number of the first new member)
     for (replicas, deleted_pvcs, request, first_new_number) in [
-        (3, two_pvcs.clone(), RECOVER_FROM_DB_0, 3),
-        (3, two_pvcs, r#"{"from":"db-0"}"#, 1),
+        // New members are numbered after the highest name that the annotation mentions.
+        (3, two_deleted_pvcs.clone(), RECOVER_FROM_DB_0, 3),
+        (3, two_deleted_pvcs, r#"{"from":"db-0"}"#, 1),
         (5, vec!["db-2", "db-3", "db-4"], discard_four, 5),
     ] {
         let mut scenario = vec![
-            create_cluster(replicas),
-            (Action::DeleteCluster, Expect::NoCluster),
+            create_cluster_with_replicas(replicas),
+            Action::DeleteCluster.then_wait_for(Expect::NoCluster),
         ];
         scenario.extend(
             deleted_pvcs
                 .iter()
-                .map(|pvc| (Action::DeletePvc(pvc), Expect::NoCluster)),
+                .map(|pvc| Action::DeletePvc(pvc).then_wait_for(Expect::NoCluster)),
         );
         scenario.extend([
-            (
-                Action::CreateCluster(cluster_spec(replicas)),
-                Expect::Stalled("AdoptionRequired"),
-            ),
-            (
-                Action::Mutate(adopt_old_pvcs),
-                Expect::Stalled("QuorumLost"),
-            ),
+            Action::CreateCluster(spec_with_replicas(replicas))
+                .then_wait_for(Expect::Stalled("AdoptionRequired")),
+            Action::ChangeWorld(annotate_to_adopt_pvcs)
+                .then_wait_for(Expect::Stalled("QuorumLost")),
         ]);
 
-        runtime().block_on(async {
-            let mut sim = play_new(&scenario).await;
+        paused_clock_runtime().block_on(async {
+            let mut sim = simulation_after(&scenario).await;
             let message = stalled_message(&sim);
             assert!(message.contains("found no leader"), "{message}");
             assert!(
@@ -502,9 +530,9 @@ fn adopted_minority_can_recover() {
                 "{message}"
             );
 
-            sim.play(&vec![
-                (request_recovery(request), Expect::Ready),
-                (Action::Reconcile(10), Expect::Ready),
+            sim.run_steps(&vec![
+                request_recovery(request).then_wait_for(Expect::Ready),
+                Action::ReconcileTimes(PASSES_TO_SYNC_STATUS).then_wait_for(Expect::Ready),
             ])
             .await;
             // The names of discarded members are not reused.
@@ -516,11 +544,11 @@ fn adopted_minority_can_recover() {
             assert_eq!(sim.world.lock().member_names(), names);
         });
 
-        scenario.push((request_recovery(request), Expect::Ready));
-        play_with_faults(
+        scenario.push(request_recovery(request).then_wait_for(Expect::Ready));
+        assert_survives_faults(
             "a minority adopted",
             &scenario,
-            Faults::sparse_from_step(scenario.len() - 2),
+            FaultPoints::sampled_after_steps(scenario.len() - 2),
         );
     }
 }

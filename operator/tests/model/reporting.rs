@@ -1,34 +1,33 @@
-//! Reports of failures: they last as long as they matter, and always name the cluster.
+//! Reports of failures: they disappear once their cause is gone, and always name the cluster.
 
 use std::{collections::BTreeSet, fs, sync::Arc};
 
 use kube::core::DeserializeGuard;
 use operator::reconcile::run;
-use planner::plan::plan;
 use serde_json::json;
 use tracing_subscriber::EnvFilter;
 
 use crate::model::{
     CLUSTER_NAME,
-    faults::{Faults, list_faults, play_with_faults},
-    scenario::{Action, Expect, SpecEdit, create_cluster},
-    simulation::{Simulation, play_to_end, runtime, try_play},
+    faults::{FaultPoints, assert_survives_faults, list_faults},
+    scenario::{Action, Expect, PASSES_TO_REACT, SpecEdit, create_cluster_with_replicas},
+    simulation::{Simulation, paused_clock_runtime, run_scenario, try_run_scenario},
     world::{Fault, FaultKind, NAMESPACE, World, invariants::find_formatting_flaw, string_of},
 };
 
-/// The call took effect, but the operator never got the response.
+/// A leadership transfer takes effect, but the operator never gets the response. The cluster must still become ready.
 #[test]
 fn a_lost_response_is_not_reported_forever() {
     let scenario = vec![
-        create_cluster(3),
-        (Action::CordonNodeOf("db-0-0"), Expect::Ready),
+        create_cluster_with_replicas(3),
+        Action::CordonNodeOf("db-0-0").then_wait_for(Expect::Ready),
     ];
-    let checkpoints = try_play(&scenario, plan).unwrap();
-    let mut faults = list_faults(&checkpoints, Faults::from_step(1));
+    let checkpoints = try_run_scenario(&scenario).unwrap();
+    let mut faults = list_faults(&checkpoints, FaultPoints::every_write_after_steps(1));
     faults.retain(|(_, fault)| matches!(fault.kind, FaultKind::LoseResponse));
     let mut lost_transfers = 0;
     for (checkpoint, fault) in faults {
-        runtime().block_on(async {
+        paused_clock_runtime().block_on(async {
             let mut sim = Simulation::with_fault(checkpoint, fault);
             let result = sim
                 .play_from(&scenario, checkpoint.position, &mut |_, _| true)
@@ -52,20 +51,22 @@ fn name_conflict_ends_when_policy_is_disabled() {
     };
     let disable_policy: SpecEdit = |spec| spec.network_policy.enabled = false;
     let scenario = vec![
-        create_cluster(1),
-        (
-            Action::Mutate(replace_with_foreign_policy),
-            Expect::Stalled("NameConflict"),
-        ),
-        (Action::EditSpec(disable_policy), Expect::Ready),
+        create_cluster_with_replicas(1),
+        Action::ChangeWorld(replace_with_foreign_policy)
+            .then_wait_for(Expect::Stalled("NameConflict")),
+        Action::EditSpec(disable_policy).then_wait_for(Expect::Ready),
     ];
-    play_with_faults("foreign NetworkPolicy", &scenario, Faults::from_step(1));
+    assert_survives_faults(
+        "foreign NetworkPolicy",
+        &scenario,
+        FaultPoints::every_write_after_steps(1),
+    );
 }
 
 #[test]
 fn each_member_gets_its_own_event() {
-    let sim = play_to_end(&vec![create_cluster(3)]);
-    let events = sim.world.lock().store.all("events");
+    let sim = run_scenario(&vec![create_cluster_with_replicas(3)]);
+    let events = sim.world.lock().store.list_objects("events");
     let notes = |reason: &str| {
         events
             .iter()
@@ -75,15 +76,21 @@ fn each_member_gets_its_own_event() {
     };
     let expected = ["db-0", "db-1", "db-2"].map(|name| format!("member {name}: creating its pod"));
     assert_eq!(notes("MemberCreated"), BTreeSet::from(expected));
+    // The first member starts as a voter, so only the other two are promoted.
     assert_eq!(notes("MemberPromoted").len(), 2);
 }
 
 /// A repeated event increments a counter instead of creating more objects.
 #[test]
 fn repeated_event_increments_its_count() {
-    let restart = || (Action::DeletePod("db-1-0"), Expect::Ready);
-    let sim = play_to_end(&vec![create_cluster(3), restart(), restart(), restart()]);
-    let events = sim.world.lock().store.all("events");
+    let restart = || Action::DeletePod("db-1-0").then_wait_for(Expect::Ready);
+    let sim = run_scenario(&vec![
+        create_cluster_with_replicas(3),
+        restart(),
+        restart(),
+        restart(),
+    ]);
+    let events = sim.world.lock().store.list_objects("events");
     let not_ready: Vec<_> = events
         .iter()
         .filter(|event| event["reason"] == "NotReady")
@@ -98,13 +105,13 @@ fn repeated_event_increments_its_count() {
 
 #[test]
 fn out_of_memory_event_names_the_member() {
-    let sim = play_to_end(&vec![
-        create_cluster(3),
-        (Action::OomKillServers, Expect::Anything),
-        (Action::Reconcile(20), Expect::Anything),
+    let sim = run_scenario(&vec![
+        create_cluster_with_replicas(3),
+        Action::RaiseMemoryNeedTo4Gi.then_continue(),
+        Action::ReconcileTimes(PASSES_TO_REACT).then_continue(),
     ]);
     let world = sim.world.lock();
-    let events = world.store.all("events");
+    let events = world.store.list_objects("events");
     let notes: BTreeSet<String> = events
         .iter()
         .filter(|event| event["reason"] == "OutOfMemory")
@@ -143,13 +150,15 @@ fn failure_log_names_cluster_at_warn_level() {
         .with_writer(log.reopen().unwrap())
         .with_ansi(false)
         .finish();
-    // While there is only one subscriber, tracing switches a line off for all threads if another test reaches it first.
+    // While there is only one subscriber, tracing disables a log statement for all threads if another test reaches it
+    // first. A second subscriber prevents that.
     let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     let subscriber_guard = tracing::subscriber::set_default(subscriber);
 
-    runtime().block_on(async {
-        let sim = Simulation::new(plan);
-        sim.apply(&create_cluster(1).0);
+    paused_clock_runtime().block_on(async {
+        let sim = Simulation::new();
+        let (create, _) = create_cluster_with_replicas(1);
+        sim.apply(&create);
         let cluster = sim.world.lock().cluster(CLUSTER_NAME).unwrap();
         sim.world.lock().fault = Some(Fault {
             call_number: 1,
@@ -157,7 +166,7 @@ fn failure_log_names_cluster_at_warn_level() {
             kind: FaultKind::Refuse(500),
         });
         let cluster = Arc::new(DeserializeGuard(Ok(cluster)));
-        run(cluster, Arc::new(sim.context)).await.unwrap_err();
+        run(cluster, Arc::new(sim.operator)).await.unwrap_err();
     });
 
     drop(subscriber_guard);

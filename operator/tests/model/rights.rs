@@ -1,12 +1,12 @@
-//! Checks that the chart grants exactly the RBAC permissions that the operator uses, because it may hold them in every
-//! namespace.
+//! Checks that the chart grants exactly the RBAC permissions that the operator uses. They may apply in every namespace,
+//! so none must be superfluous.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
 use crds::cluster::{ExtraArg, Services};
 use kube::Client;
 use operator::kind;
-use planner::{names::DEFRAGMENT, plan::plan};
+use planner::names::DEFRAGMENT;
 use serde_json::{Value, json};
 
 use crate::model::{
@@ -14,19 +14,19 @@ use crate::model::{
     api::{ModelApi, Permission},
     backups,
     edited_objects::same_namespace,
-    scenario::{Action, Expect, Scenario, SpecEdit, cluster_spec},
-    simulation::{Simulation, runtime},
+    scenario::{Action, Expect, PASSES_TO_ROTATE_CA, Scenario, SpecEdit, spec_with_replicas},
+    simulation::{Simulation, paused_clock_runtime},
     wal,
     world::{NAMESPACE, World},
 };
 
 /// The verbs that the operator's watches need. The model has no watches.
 const WATCH_VERBS: [&str; 2] = ["list", "watch"];
-/// Kubernetes requires it to set `blockOwnerDeletion` in an owner reference. No request shows it.
+/// Kubernetes requires this permission to set `blockOwnerDeletion` in an owner reference. No request uses it directly.
 const FINALIZERS: &str = "etcdclusters/finalizers";
 
-/// Names that a cluster needs. If another object has one, the operator reads it to find its owner.
-const CONFLICTING_OBJECTS: [(&str, &str); 7] = [
+/// Objects that the operator creates for a cluster. If such a name is taken, it reads the object to find its owner.
+const OBJECTS_OF_CLUSTER: [(&str, &str); 7] = [
     ("secrets", "db-client-ca"),
     ("services", "db-peer"),
     ("networkpolicies", "db"),
@@ -47,7 +47,7 @@ fn granted_permissions() -> BTreeSet<Permission> {
         .filter(|line| !line.starts_with("{{"))
         .collect();
     let rules: Vec<Value> = serde_saphyr::from_str(&yaml.join("\n")).unwrap();
-    let list = |rule: &Value, field: &str| -> Vec<String> {
+    let strings_of = |rule: &Value, field: &str| -> Vec<String> {
         rule[field]
             .as_array()
             .unwrap()
@@ -57,9 +57,9 @@ fn granted_permissions() -> BTreeSet<Permission> {
     };
     let mut permissions = BTreeSet::new();
     for rule in &rules {
-        for group in list(rule, "apiGroups") {
-            for resource in list(rule, "resources") {
-                for verb in list(rule, "verbs") {
+        for group in strings_of(rule, "apiGroups") {
+            for resource in strings_of(rule, "resources") {
+                for verb in strings_of(rule, "verbs") {
                     permissions.insert((group.clone(), resource.clone(), verb));
                 }
             }
@@ -70,7 +70,7 @@ fn granted_permissions() -> BTreeSet<Permission> {
 
 /// Scenarios that together make every kind of request of the operator. Add each new step of the planner to one of them.
 pub fn scenarios_with_all_requests() -> Vec<Scenario> {
-    let label_grow_and_restrict: SpecEdit = |spec| {
+    let change_service_storage_and_policy: SpecEdit = |spec| {
         let labels = &mut spec.services.client.labels;
         labels.insert("a".into(), "b".into());
         spec.storage.size.0 = "16Gi".into();
@@ -88,8 +88,8 @@ pub fn scenarios_with_all_requests() -> Vec<Scenario> {
     };
     let remove_flags: SpecEdit = |spec| spec.etcd.extra_args.clear();
 
-    let mut spec = cluster_spec(3);
-    spec.storage.storage_class_name = Some("elastic".into());
+    let mut spec = spec_with_replicas(3);
+    spec.storage.storage_class_name = Some("expandable".into());
     spec.tls.enabled = Some(true);
     let annotations = &mut spec.services.client.annotations;
     annotations.insert("c".into(), "d".into());
@@ -98,19 +98,16 @@ pub fn scenarios_with_all_requests() -> Vec<Scenario> {
         backups::backup_lifecycle(),
         wal::wal_lifecycle(),
         vec![
-            (Action::CreateCluster(spec), Expect::Ready),
-            (Action::EditSpec(label_grow_and_restrict), Expect::Ready),
-            (Action::Annotate(DEFRAGMENT, Some("now")), Expect::Ready),
-            (Action::RotateCa("now"), Expect::Anything),
-            (Action::Reconcile(140), Expect::Ready),
-            (
-                Action::EditSpec(add_unknown_flag),
-                Expect::Stalled("InvalidExtraArgs"),
-            ),
-            (Action::EditSpec(remove_flags), Expect::Ready),
-            (Action::ScaleTo(5), Expect::Ready),
-            (Action::ScaleTo(1), Expect::Ready),
-            (Action::EditSpec(remove_policy_and_labels), Expect::Ready),
+            Action::CreateCluster(spec).then_wait_for(Expect::Ready),
+            Action::EditSpec(change_service_storage_and_policy).then_wait_for(Expect::Ready),
+            Action::SetAnnotation(DEFRAGMENT, "now").then_wait_for(Expect::Ready),
+            Action::AnnotateRotateCa("any-token").then_continue(),
+            Action::ReconcileTimes(PASSES_TO_ROTATE_CA).then_wait_for(Expect::Ready),
+            Action::EditSpec(add_unknown_flag).then_wait_for(Expect::Stalled("InvalidExtraArgs")),
+            Action::EditSpec(remove_flags).then_wait_for(Expect::Ready),
+            Action::ScaleTo(5).then_wait_for(Expect::Ready),
+            Action::ScaleTo(1).then_wait_for(Expect::Ready),
+            Action::EditSpec(remove_policy_and_labels).then_wait_for(Expect::Ready),
         ],
     ]
 }
@@ -120,7 +117,7 @@ fn used_permissions() -> BTreeSet<Permission> {
     let mut used = access::used_permissions();
 
     // The operator reads the CRD before it starts.
-    runtime().block_on(async {
+    paused_clock_runtime().block_on(async {
         let world = World::new();
         let client = Client::new(ModelApi(world.clone()), NAMESPACE);
         let _ = kind::check(&client).await;
@@ -128,20 +125,20 @@ fn used_permissions() -> BTreeSet<Permission> {
     });
 
     for scenario in scenarios_with_all_requests() {
-        runtime().block_on(async {
-            let mut sim = Simulation::new(plan);
-            sim.play(&scenario).await;
+        paused_clock_runtime().block_on(async {
+            let mut sim = Simulation::new();
+            sim.run_steps(&scenario).await;
             used.extend(sim.world.lock().used_permissions.clone());
         });
     }
 
     // A foreign object with one of the cluster's names makes the operator read it.
-    for (plural, name) in CONFLICTING_OBJECTS {
-        runtime().block_on(async {
-            let mut sim = Simulation::new(plan);
+    for (plural, name) in OBJECTS_OF_CLUSTER {
+        paused_clock_runtime().block_on(async {
+            let mut sim = Simulation::new();
             let object = json!({ "metadata": { "name": name }, "spec": { "replicas": 1 } });
             sim.world.lock().store.create(plural, NAMESPACE, object);
-            let mut spec = cluster_spec(3);
+            let mut spec = spec_with_replicas(3);
             spec.tls.enabled = Some(true);
             sim.apply(&Action::CreateCluster(spec));
             for _ in 0..60 {
@@ -151,7 +148,7 @@ fn used_permissions() -> BTreeSet<Permission> {
         });
     }
 
-    // No scenario has such a conflict for these kinds, but whatever the operator creates it may also have to read.
+    // No scenario has a name conflict for these kinds, but the operator would need to read the object in that case.
     let reads: Vec<Permission> = used
         .iter()
         .filter(|(_, resource, verb)| {
@@ -173,6 +170,7 @@ fn chart_grants_exactly_the_used_permissions() {
         "used and not granted by charts/cairn-operator/templates/clusterrole.yaml: {missing:#?}"
     );
 
+    // The model has no watches, and Kubernetes requires the finalizers permission only implicitly.
     let unused: Vec<&Permission> = granted
         .difference(&used)
         .filter(|(_, resource, verb)| {

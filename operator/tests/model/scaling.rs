@@ -3,21 +3,27 @@
 use std::time::Duration;
 
 use crds::cluster::RetainPolicy;
-use planner::plan::plan;
 
 use crate::model::{
-    faults::{Faults, play_with_faults, sample_of},
-    scenario::{Action, Expect, SpecEdit, cluster_spec, create_cluster},
-    simulation::{MAX_PASSES, Simulation, final_members, play_to_end, runtime, try_play},
+    faults::{FaultPoints, assert_survives_faults, sample_delays},
+    scenario::{
+        Action, Expect, PASSES_IN_25_MINUTES, PASSES_IN_50_MINUTES, PASSES_TO_MAKE_PROGRESS,
+        PASSES_TO_REACT, PASSES_TO_SYNC_STATUS, SpecEdit, create_cluster_with_replicas,
+        spec_with_replicas,
+    },
+    simulation::{
+        MAX_PASSES, Simulation, member_names_after, paused_clock_runtime, run_scenario,
+        try_run_scenario,
+    },
     world::World,
 };
 
 #[test]
 fn one_member_is_created() {
-    play_with_faults(
+    assert_survives_faults(
         "create 1",
-        &vec![create_cluster(1)],
-        Faults {
+        &vec![create_cluster_with_replicas(1)],
+        FaultPoints {
             first_step: 0,
             every_nth_write: 1,
             every_nth_call: 3,
@@ -27,36 +33,40 @@ fn one_member_is_created() {
 
 #[test]
 fn three_members_are_created() {
-    play_with_faults("create 3", &vec![create_cluster(3)], Faults::from_step(0));
+    assert_survives_faults(
+        "create 3",
+        &vec![create_cluster_with_replicas(3)],
+        FaultPoints::every_write_after_steps(0),
+    );
 }
 
 #[test]
 fn five_members_are_created() {
-    play_with_faults(
+    assert_survives_faults(
         "create 5",
-        &vec![create_cluster(5)],
-        Faults::sparse_from_step(0),
+        &vec![create_cluster_with_replicas(5)],
+        FaultPoints::sampled_after_steps(0),
     );
 }
 
 #[test]
 fn cluster_scales_out_from_one_to_five() {
     let scenario = vec![
-        create_cluster(1),
-        (Action::ScaleTo(3), Expect::Ready),
-        (Action::ScaleTo(5), Expect::Ready),
+        create_cluster_with_replicas(1),
+        Action::ScaleTo(3).then_wait_for(Expect::Ready),
+        Action::ScaleTo(5).then_wait_for(Expect::Ready),
     ];
-    play_with_faults("grow", &scenario, Faults::from_step(1));
+    assert_survives_faults("grow", &scenario, FaultPoints::every_write_after_steps(1));
 }
 
 #[test]
 fn cluster_scales_in_from_five_to_one() {
     let scenario = vec![
-        create_cluster(5),
-        (Action::ScaleTo(3), Expect::Ready),
-        (Action::ScaleTo(1), Expect::Ready),
+        create_cluster_with_replicas(5),
+        Action::ScaleTo(3).then_wait_for(Expect::Ready),
+        Action::ScaleTo(1).then_wait_for(Expect::Ready),
     ];
-    play_with_faults("shrink", &scenario, Faults::from_step(1));
+    assert_survives_faults("shrink", &scenario, FaultPoints::every_write_after_steps(1));
 }
 
 #[test]
@@ -64,20 +74,20 @@ fn every_size_is_reached_from_every_other() {
     for from in [1, 3, 5, 7, 9] {
         for to in [1, 3, 5, 7, 9] {
             let scenario = vec![
-                create_cluster(from),
-                (Action::ScaleTo(to), Expect::Ready),
-                (Action::ScaleTo(from), Expect::Ready),
+                create_cluster_with_replicas(from),
+                Action::ScaleTo(to).then_wait_for(Expect::Ready),
+                Action::ScaleTo(from).then_wait_for(Expect::Ready),
             ];
-            try_play(&scenario, plan).unwrap_or_else(|report| panic!("{from} to {to}: {report}"));
+            try_run_scenario(&scenario).unwrap_or_else(|report| panic!("{from} to {to}: {report}"));
         }
     }
 }
 
 #[test]
 fn two_learners_join_and_are_promoted_together() {
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        sim.play(&vec![create_cluster(3)]).await;
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        sim.run_steps(&vec![create_cluster_with_replicas(3)]).await;
         sim.apply(&Action::ScaleTo(5));
         let mut saw_two_learners = false;
         let mut passes_with_even_voters = 0;
@@ -93,7 +103,8 @@ fn two_learners_join_and_are_promoted_together() {
             "{}",
             sim.failure_report("the learners joined one by one")
         );
-        // The second promotion follows the first, and the steps that send clients to the first new voter.
+        // The number of voters is even only between the two promotions, while clients are directed to the first new
+        // voter.
         assert!(
             passes_with_even_voters <= 6,
             "{}",
@@ -104,21 +115,21 @@ fn two_learners_join_and_are_promoted_together() {
 }
 
 #[test]
-fn unresponsive_new_members_delay_a_pass_one_second() {
-    let mut spec = cluster_spec(1);
+fn starting_members_delay_a_pass_by_only_one_second() {
+    let mut spec = spec_with_replicas(1);
     spec.tls.enabled = Some(true);
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        let creation = vec![(Action::CreateCluster(spec), Expect::Ready)];
-        sim.play(&creation).await;
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        let creation = vec![Action::CreateCluster(spec).then_wait_for(Expect::Ready)];
+        sim.run_steps(&creation).await;
         sim.apply(&Action::ScaleTo(3));
 
         let mut outcome = None;
-        let mut longest = Duration::ZERO;
+        let mut longest_pass = Duration::ZERO;
         for _ in 0..MAX_PASSES {
             let started_at = tokio::time::Instant::now();
             outcome = sim.reconcile().await;
-            longest = longest.max(started_at.elapsed());
+            longest_pass = longest_pass.max(started_at.elapsed());
             if sim.has_reached(outcome, Expect::Ready) {
                 break;
             }
@@ -131,7 +142,10 @@ fn unresponsive_new_members_delay_a_pass_one_second() {
         );
         // The new members were queried, with one timeout of a second for all of them.
         let about_a_second = Duration::from_secs(1)..Duration::from_millis(1100);
-        assert!(about_a_second.contains(&longest), "a pass took {longest:?}");
+        assert!(
+            about_a_second.contains(&longest_pass),
+            "a pass took {longest_pass:?}"
+        );
     });
 }
 
@@ -145,116 +159,122 @@ fn rescaling_during_scaling_converges() {
         (3, 1, 5),
         (3, 7, 1),
     ] {
-        for passes in sample_of((1..90).step_by(5)) {
+        for delay_in_passes in sample_delays((1..90).step_by(5)) {
             let scenario = vec![
-                create_cluster(initial),
-                (Action::ScaleTo(first_target), Expect::Anything),
-                (Action::Reconcile(passes), Expect::Anything),
-                (Action::ScaleTo(second_target), Expect::Ready),
+                create_cluster_with_replicas(initial),
+                Action::ScaleTo(first_target).then_continue(),
+                Action::ReconcileTimes(delay_in_passes).then_continue(),
+                Action::ScaleTo(second_target).then_wait_for(Expect::Ready),
             ];
-            try_play(&scenario, plan).unwrap_or_else(|report| {
-                panic!("{initial} to {first_target}, after {passes} passes to {second_target}: {report}")
+            try_run_scenario(&scenario).unwrap_or_else(|report| {
+                panic!("{initial} to {first_target}, after {delay_in_passes} passes to {second_target}: {report}")
             });
         }
     }
 
+    // Revert one scale-out midway, with faults.
     let scenario = vec![
-        create_cluster(3),
-        (Action::ScaleTo(5), Expect::Anything),
-        (Action::Reconcile(24), Expect::Anything),
-        (Action::ScaleTo(3), Expect::Ready),
+        create_cluster_with_replicas(3),
+        Action::ScaleTo(5).then_continue(),
+        // The scale-out is then under way, and not yet complete.
+        Action::ReconcileTimes(24).then_continue(),
+        Action::ScaleTo(3).then_wait_for(Expect::Ready),
     ];
-    play_with_faults("scale-out reverted", &scenario, Faults::sparse_from_step(1));
+    assert_survives_faults(
+        "scale-out reverted",
+        &scenario,
+        FaultPoints::sampled_after_steps(1),
+    );
 }
 
 #[test]
 fn surplus_learner_is_removed() {
     let scenario = vec![
-        create_cluster(3),
-        (Action::NeverCatchUp("db-4"), Expect::Anything),
-        (Action::ScaleTo(5), Expect::Anything),
-        (Action::Reconcile(30), Expect::Anything),
-        (Action::RemoveFromEtcd("db-2"), Expect::Anything),
-        (Action::ScaleTo(3), Expect::Ready),
+        create_cluster_with_replicas(3),
+        Action::KeepLearnerLagging("db-4").then_continue(),
+        Action::ScaleTo(5).then_continue(),
+        Action::ReconcileTimes(PASSES_TO_MAKE_PROGRESS).then_continue(),
+        // Without db-2 the cluster has three voters, so the learner db-4 is no longer needed.
+        Action::RemoveFromEtcd("db-2").then_continue(),
+        Action::ScaleTo(3).then_wait_for(Expect::Ready),
     ];
-    let sim = play_to_end(&scenario);
+    let sim = run_scenario(&scenario);
     assert_eq!(sim.world.lock().member_names(), ["db-0", "db-1", "db-3"]);
-    play_with_faults(
+    assert_survives_faults(
         "one learner too many",
         &scenario,
-        Faults::sparse_from_step(2),
+        FaultPoints::sampled_after_steps(2),
     );
 }
 
 #[test]
 fn lagging_learner_is_abandoned_and_replaced() {
     let scenario = vec![
-        create_cluster(1),
-        (Action::NeverCatchUp("db-2"), Expect::Anything),
-        (Action::ScaleTo(3), Expect::Ready),
+        create_cluster_with_replicas(1),
+        Action::KeepLearnerLagging("db-2").then_continue(),
+        Action::ScaleTo(3).then_wait_for(Expect::Ready),
     ];
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        sim.play(&scenario).await;
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        sim.run_steps(&scenario).await;
         let members = sim.status().members;
         let names: Vec<String> = members.into_iter().map(|member| member.name).collect();
         assert_eq!(names, ["db-0", "db-1", "db-3"]);
         assert_eq!(sim.world.lock().store.pvc("db-2"), None);
     });
 
-    play_with_faults(
+    assert_survives_faults(
         "slow learner",
         &scenario,
-        Faults {
+        FaultPoints {
             first_step: 2,
             every_nth_write: 3,
+            // The scenario makes many calls, so only a few of its reads get a fault.
             every_nth_call: 401,
         },
     );
 }
 
-/// A new member that is not scheduled blocks nothing, so neither it nor the member that joins with it is abandoned.
+/// The learner timeout removes neither an unscheduled new member nor the one that joins with it: they harm no voter.
 #[test]
 fn an_unscheduled_new_member_is_not_abandoned() {
     let scenario = vec![
-        create_cluster(1),
-        (
-            Action::Mutate(|world| world.block_pod_start("db-2")),
-            Expect::Anything,
-        ),
-        (Action::ScaleTo(3), Expect::Anything),
-        (Action::Reconcile(600), Expect::Anything),
-        (Action::Mutate(World::unblock_pod_starts), Expect::Anything),
-        (Action::Reconcile(30), Expect::Ready),
+        create_cluster_with_replicas(1),
+        Action::ChangeWorld(|world| world.block_pod_start("db-2")).then_continue(),
+        Action::ScaleTo(3).then_continue(),
+        Action::ReconcileTimes(PASSES_IN_50_MINUTES).then_continue(),
+        Action::ChangeWorld(World::unblock_pod_starts).then_continue(),
+        Action::ReconcileTimes(PASSES_TO_MAKE_PROGRESS).then_wait_for(Expect::Ready),
     ];
-    let sim = play_to_end(&scenario);
+    let sim = run_scenario(&scenario);
     assert_eq!(sim.world.lock().member_names(), ["db-0", "db-1", "db-2"]);
 }
 
 #[test]
 fn learner_timeout_follows_spec() {
-    let mut spec = cluster_spec(1);
+    let mut spec = spec_with_replicas(1);
     spec.repair.learner_timeout = "30m".into();
     let mut scenario = vec![
-        (Action::CreateCluster(spec), Expect::Ready),
-        (Action::NeverCatchUp("db-2"), Expect::Anything),
-        (Action::ScaleTo(3), Expect::Anything),
-        (Action::Reconcile(300), Expect::Anything),
+        Action::CreateCluster(spec).then_wait_for(Expect::Ready),
+        Action::KeepLearnerLagging("db-2").then_continue(),
+        Action::ScaleTo(3).then_continue(),
+        Action::ReconcileTimes(PASSES_IN_25_MINUTES).then_continue(),
     ];
-    assert_eq!(final_members(&scenario), ["db-0", "db-1", "db-2"]);
-    scenario.push((Action::Reconcile(10), Expect::Ready));
-    assert_eq!(final_members(&scenario), ["db-0", "db-1", "db-3"]);
+    // After 25 minutes the learner is still there, although the default timeout is 15. After 30 it is replaced.
+    assert_eq!(member_names_after(&scenario), ["db-0", "db-1", "db-2"]);
+    scenario.push(Action::ReconcileTimes(PASSES_TO_SYNC_STATUS).then_wait_for(Expect::Ready));
+    assert_eq!(member_names_after(&scenario), ["db-0", "db-1", "db-3"]);
 }
 
 #[test]
 fn scale_in_chooses_members_by_zone_and_cordon() {
     let remaining_after = |actions: Vec<Action>| {
-        runtime().block_on(async {
-            let mut sim = Simulation::new(plan);
-            let mut scenario = vec![create_cluster(5)];
-            scenario.extend(actions.into_iter().map(|action| (action, Expect::Anything)));
-            scenario.push((Action::ScaleTo(3), Expect::Ready));
-            sim.play(&scenario).await;
+        paused_clock_runtime().block_on(async {
+            let mut sim = Simulation::new();
+            let mut scenario = vec![create_cluster_with_replicas(5)];
+            scenario.extend(actions.into_iter().map(|action| action.then_continue()));
+            scenario.push(Action::ScaleTo(3).then_wait_for(Expect::Ready));
+            sim.run_steps(&scenario).await;
             let members = sim.status().members;
             members
                 .into_iter()
@@ -273,8 +293,8 @@ fn scale_in_chooses_members_by_zone_and_cordon() {
 #[test]
 fn retention_policy_applies_to_removed_members() {
     let has_pvc = |sim: &Simulation, name: &str| sim.world.lock().store.pvc(name).is_some();
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
         let scale_in_and_retain: SpecEdit = |spec| {
             spec.storage.retain.on_scale_down = RetainPolicy::Retain;
             spec.replicas = 1;
@@ -282,32 +302,37 @@ fn retention_policy_applies_to_removed_members() {
         let delete_on_scale_in: SpecEdit =
             |spec| spec.storage.retain.on_scale_down = RetainPolicy::Delete;
 
-        sim.play(&vec![
-            create_cluster(3),
-            (Action::EditSpec(scale_in_and_retain), Expect::Ready),
+        sim.run_steps(&vec![
+            create_cluster_with_replicas(3),
+            Action::EditSpec(scale_in_and_retain).then_wait_for(Expect::Ready),
         ])
         .await;
         assert!(has_pvc(&sim, "db-1") && has_pvc(&sim, "db-2"));
-        sim.play(&vec![(Action::EditSpec(delete_on_scale_in), Expect::Ready)])
-            .await;
+        sim.run_steps(&vec![
+            Action::EditSpec(delete_on_scale_in).then_wait_for(Expect::Ready),
+        ])
+        .await;
         assert!(!has_pvc(&sim, "db-1") && !has_pvc(&sim, "db-2"));
     });
 
     // The PVC of a replaced member is kept for ten minutes.
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        let mut spec = cluster_spec(3);
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        let mut spec = spec_with_replicas(3);
         spec.storage.retain.on_replace = "10m".into();
         let scenario = vec![
-            (Action::CreateCluster(spec), Expect::Ready),
-            (Action::RemoveFromEtcd("db-1"), Expect::Anything),
-            (Action::Reconcile(20), Expect::Ready),
+            Action::CreateCluster(spec).then_wait_for(Expect::Ready),
+            Action::RemoveFromEtcd("db-1").then_continue(),
+            Action::ReconcileTimes(PASSES_TO_REACT).then_wait_for(Expect::Ready),
         ];
-        sim.play(&scenario).await;
+        sim.run_steps(&scenario).await;
         assert!(has_pvc(&sim, "db-1") && has_pvc(&sim, "db-3"));
 
-        sim.play(&vec![(Action::Reconcile(130), Expect::Ready)])
-            .await;
+        // At 5 seconds each, 130 passes exceed the PVC's retention of ten minutes.
+        sim.run_steps(&vec![
+            Action::ReconcileTimes(130).then_wait_for(Expect::Ready),
+        ])
+        .await;
         assert!(!has_pvc(&sim, "db-1") && has_pvc(&sim, "db-3"));
     });
 }

@@ -1,4 +1,4 @@
-//! Plays scenarios: one operator process in one world, pass by pass.
+//! Plays scenarios: one operator process in a simulated cluster (`World`), one reconciliation ("pass") at a time.
 
 use std::{rc::Rc, sync::Arc, time::Duration};
 
@@ -6,8 +6,8 @@ use crds::EtcdClusterStatus;
 use jiff::Timestamp;
 use kube::Client;
 use operator::{
-    lease::Fence,
-    reconcile::{Context, Memories, PassOutcome, REST},
+    lease::LeaseDeadline,
+    reconcile::{Context, IDLE_INTERVAL as RESYNC_INTERVAL, Memories, PassOutcome},
     telemetry::Telemetry,
 };
 use parking_lot::Mutex;
@@ -22,20 +22,22 @@ use crate::model::{
     api::ModelApi,
     operator_settings,
     prefix_cache::play_cached,
-    scenario::{Action, Expect, Scenario},
+    scenario::{Action, Expect, PASSES_TO_SYNC_STATUS, Scenario},
     world::{Fault, NAMESPACE, World, members::ModelEtcd},
 };
 
-/// Passes after which a step counts as stuck.
+/// A step that has not reached its expected state after this many passes counts as stuck.
 pub const MAX_PASSES: usize = 900;
 /// The number of log lines in the report of a failure.
 const REPORTED_LINES: usize = 60;
 
+/// The function that chooses the operator's next step: the real `plan`, or a deliberately broken one.
 pub type Planner = fn(&Observed) -> Plan;
 
 /// How far a scenario has been played, before a pass.
 #[derive(Clone, Copy, Hash)]
 pub struct Position {
+    /// The index of the step in the scenario.
     pub step: usize,
     /// The number of passes in this step so far.
     pub passes: usize,
@@ -64,12 +66,17 @@ pub struct Checkpoint {
 /// An operator process and the world that it manages.
 pub struct Simulation {
     pub world: Arc<Mutex<World>>,
-    pub context: Context<ModelEtcd>,
+    pub operator: Context<ModelEtcd>,
     pub planner: Planner,
 }
 
 impl Simulation {
-    pub fn new(planner: Planner) -> Self {
+    /// An empty world, and an operator with the real planner.
+    pub fn new() -> Self {
+        Self::with_planner(plan)
+    }
+
+    pub fn with_planner(planner: Planner) -> Self {
         Self::in_world(World::new(), planner)
     }
 
@@ -77,24 +84,25 @@ impl Simulation {
     pub fn with_fault(checkpoint: &Checkpoint, fault: Fault) -> Self {
         let mut world = checkpoint.world.clone();
         world.fault = Some(fault);
-        world.killed = Arc::default();
+        // A clone shares the original's notification, which must not carry a kill from one run to another.
+        world.kill_signal = Arc::default();
         Self::in_world(Arc::new(Mutex::new(world)), plan)
     }
 
     /// Continues from a checkpoint with the in-memory state that the operator had there.
     pub fn resume(checkpoint: &Checkpoint, planner: Planner) -> Self {
         let mut world = checkpoint.world.clone();
-        world.killed = Arc::default();
+        world.kill_signal = Arc::default();
         let mut sim = Self::in_world(Arc::new(Mutex::new(world)), planner);
-        sim.context = sim.context.with_memories(checkpoint.memories.clone());
+        sim.operator = sim.operator.with_memories(checkpoint.memories.clone());
         sim
     }
 
     fn in_world(world: Arc<Mutex<World>>, planner: Planner) -> Self {
-        let context = Self::new_operator(&world, planner);
+        let operator = Self::new_operator(&world, planner);
         Self {
             world,
-            context,
+            operator,
             planner,
         }
     }
@@ -119,13 +127,13 @@ impl Simulation {
         planner: Planner,
         settings: Settings,
     ) -> Context<ModelEtcd> {
-        // The Lease never expires.
-        let fence = Fence::open_for(Duration::from_secs(1 << 30));
+        // The fence allows writes while the operator holds its Lease: here for 34 years, so it never closes in a test.
+        let fence = LeaseDeadline::valid_for(Duration::from_secs(1 << 30));
         let etcd = ModelEtcd::new(world);
-        let clock = world.clone();
+        let world_for_clock = world.clone();
         let certificates = world.lock().certificate_cache.clone();
         Context::new(client, etcd, settings, fence, Telemetry::new(), "model")
-            .with_clock(Box::new(move || clock.lock().now()))
+            .with_clock(Box::new(move || world_for_clock.lock().now()))
             .with_issue_fn(Box::new(move |request, now| {
                 certificates.issue(request, now)
             }))
@@ -140,27 +148,42 @@ impl Simulation {
 
     /// Runs one pass, then one tick of the world. Returns `None` if the pass failed or the operator was killed.
     pub async fn reconcile(&mut self) -> Option<PassOutcome> {
-        let killed = self.world.lock().killed.clone();
-        let result = tokio::select! {
-            result = self.context.run_pass(NAMESPACE, CLUSTER_NAME) => Some(result),
-            () = killed.notified() => None,
+        let kill_signal = self.world.lock().kill_signal.clone();
+        let result_unless_killed = tokio::select! {
+        result = self.operator.run_pass(NAMESPACE, CLUSTER_NAME) => Some(result),
+        () = kill_signal.notified() => None,
         };
-        if result.is_none() {
-            self.context = Self::new_operator(&self.world, self.planner);
+        // Kubernetes restarts a killed operator, which loses its in-memory state.
+        if result_unless_killed.is_none() {
+            self.operator = Self::new_operator(&self.world, self.planner);
         }
         self.world.lock().tick();
-        result?.ok()
+        // A killed pass and a failed pass both yield `None`.
+        result_unless_killed?.ok()
     }
 
+    /// Logs and performs an action, without reconciling.
     pub fn apply(&self, action: &Action) {
         let mut world = self.world.lock();
         let line = format!("tick {}: action {action:?}", world.tick);
+        // The line is truncated, because an action may contain a whole spec.
         world.log.push(line.chars().take(120).collect());
         action.apply_to(&mut world);
     }
 
     pub fn has_reached(&self, outcome: Option<PassOutcome>, expected: Expect) -> bool {
         expected.is_met(&self.world.lock(), outcome)
+    }
+
+    /// Asserts that the operator has disarmed all of etcd's alarms.
+    pub fn assert_no_alarms(&self) {
+        let alarms = self.world.lock().alarm_count();
+        assert_eq!(
+            alarms,
+            0,
+            "{}",
+            self.failure_report("the alarm was not disarmed")
+        );
     }
 
     /// Fails with a report if an invariant has been violated.
@@ -173,20 +196,25 @@ impl Simulation {
     ///
     /// # Panics
     /// If it fails, with its log.
-    pub async fn play(&mut self, scenario: &Scenario) {
-        if let Err(report) = self.try_play(scenario).await {
+    pub async fn run_steps(&mut self, scenario: &Scenario) {
+        if let Err(report) = self.try_run_steps(scenario).await {
             panic!("{report}");
         }
     }
 
     /// Plays a scenario to its end, and returns a checkpoint from before each pass.
-    pub async fn try_play(&mut self, scenario: &Scenario) -> Result<Vec<Rc<Checkpoint>>, String> {
-        self.apply(&scenario[0].0);
-        self.record_from(scenario, Position::start_of(0)).await
+    pub async fn try_run_steps(
+        &mut self,
+        scenario: &Scenario,
+    ) -> Result<Vec<Rc<Checkpoint>>, String> {
+        let (first_action, _) = &scenario[0];
+        self.apply(first_action);
+        self.try_run_steps_from(scenario, Position::start_of(0))
+            .await
     }
 
-    /// Like [`Simulation::try_play`], from the position `start`.
-    pub async fn record_from(
+    /// Like [`Simulation::try_run_steps`], from the position `start`.
+    pub async fn try_run_steps_from(
         &mut self,
         scenario: &Scenario,
         start: Position,
@@ -196,8 +224,9 @@ impl Simulation {
             checkpoints.push(Rc::new(Checkpoint {
                 position,
                 world: sim.world.lock().clone(),
-                memories: sim.context.clone_memories(),
+                memories: sim.operator.clone_memories(),
             }));
+            // Recording never ends a run early.
             true
         };
         self.play_from(scenario, start, &mut save_checkpoint)
@@ -205,7 +234,7 @@ impl Simulation {
         Ok(checkpoints)
     }
 
-    /// Plays from `start` to the end, or until `should_continue` returns false. It is called before each pass.
+    /// Plays from `start` to the end. Calls `should_continue` before each pass, and stops if that returns false.
     pub async fn play_from(
         &mut self,
         scenario: &Scenario,
@@ -217,26 +246,28 @@ impl Simulation {
             idle_until: None,
             ..start
         };
-        let mut is_step_done = self.play_step(scenario, start, should_continue).await?;
+        let mut is_stopped = !self.play_step(scenario, start, should_continue).await?;
         for (step, (action, _)) in scenario.iter().enumerate().skip(start.step + 1) {
-            if !is_step_done {
+            if is_stopped {
                 break;
             }
             self.apply(action);
             let position = Position::start_of(step);
-            is_step_done = self.play_step(scenario, position, should_continue).await?;
+            is_stopped = !self.play_step(scenario, position, should_continue).await?;
         }
         Ok(())
     }
 
     /// Plays on without further actions. The cluster must converge to its spec.
     pub async fn play_until_converged(&mut self) -> Result<(), String> {
-        let scenario = vec![(Action::Reconcile(10), Expect::Ready)];
-        self.play_from(&scenario, Position::start_of(0), &mut |_, _| true)
+        let scenario =
+            vec![Action::ReconcileTimes(PASSES_TO_SYNC_STATUS).then_wait_for(Expect::Ready)];
+        let mut never_stop = |_: &Self, _: Position| true;
+        self.play_from(&scenario, Position::start_of(0), &mut never_stop)
             .await
     }
 
-    /// Plays one step. Returns whether it reached the end of the step.
+    /// Plays one step. Returns true at the end of the step, and false if `should_continue` stopped the run.
     async fn play_step(
         &mut self,
         scenario: &Scenario,
@@ -247,15 +278,17 @@ impl Simulation {
         let min_passes = action.min_passes();
         let mut reconciled_revision = None;
         loop {
-            let (revision, now) = {
+            let (api_revision, now) = {
                 let world = self.world.lock();
                 (world.store.revision(), world.now())
             };
 
-            // An idle cluster is reconciled when its objects change, or after the resync interval.
+            // An idle period ends when the cluster's objects change, or after the resync interval.
+            let is_unchanged = reconciled_revision == Some(api_revision);
             position.idle_until = position
                 .idle_until
-                .filter(|until| reconciled_revision == Some(revision) && now < *until);
+                .filter(|until| is_unchanged && now < *until);
+            // While the operator would sleep, only advance the clock. The last required pass always reconciles.
             if position.idle_until.is_some() && position.passes + 1 < min_passes {
                 self.world.lock().tick();
                 position.passes += 1;
@@ -267,8 +300,9 @@ impl Simulation {
 
             let outcome = self.reconcile().await;
             position.passes += 1;
-            position.idle_until = (outcome == Some(PassOutcome::Resting)).then(|| now + REST);
-            reconciled_revision = Some(revision);
+            position.idle_until =
+                (outcome == Some(PassOutcome::Idle)).then(|| now + RESYNC_INTERVAL);
+            reconciled_revision = Some(api_revision);
 
             self.check_violations()?;
             if position.passes >= min_passes && self.has_reached(outcome, *expected) {
@@ -283,13 +317,13 @@ impl Simulation {
     /// The message, followed by the end of the log and the cluster's status.
     pub fn failure_report(&self, message: &str) -> String {
         let world = self.world.lock();
-        let cluster = world
+        let status = world
             .cluster(CLUSTER_NAME)
             .and_then(|cluster| cluster.status);
-        let status = serde_json::to_string_pretty(&cluster).unwrap();
+        let status = serde_json::to_string_pretty(&status).unwrap();
 
         // A stuck operator writes only the status, which would push earlier lines out of the report. A fault at such a
-        // write is still shown.
+        // write is still shown, because only the line of a completed write ends with a space.
         let is_shown = |line: &&String| !line.ends_with("etcdclusters/db/status ");
         let mut log: Vec<&str> = world
             .log
@@ -303,7 +337,7 @@ impl Simulation {
 }
 
 /// A runtime with a paused clock, so that a call that times out costs no real time.
-pub fn runtime() -> tokio::runtime::Runtime {
+pub fn paused_clock_runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .start_paused(true)
@@ -312,18 +346,26 @@ pub fn runtime() -> tokio::runtime::Runtime {
 }
 
 /// Plays a scenario in a new world. Returns a checkpoint from before each pass, or the report of a failure.
-pub fn try_play(scenario: &Scenario, planner: Planner) -> Result<Vec<Rc<Checkpoint>>, String> {
+pub fn try_run_scenario(scenario: &Scenario) -> Result<Vec<Rc<Checkpoint>>, String> {
+    try_run_with_planner(scenario, plan)
+}
+
+/// Like [`try_run_scenario`], with a deliberately broken planner.
+pub fn try_run_with_planner(
+    scenario: &Scenario,
+    planner: Planner,
+) -> Result<Vec<Rc<Checkpoint>>, String> {
     play_cached(scenario, planner).map(|(_, checkpoints)| checkpoints)
 }
 
 /// Plays a scenario that must succeed, and returns its final state.
-pub fn play_to_end(scenario: &Scenario) -> Simulation {
+pub fn run_scenario(scenario: &Scenario) -> Simulation {
     let (sim, _) = play_cached(scenario, plan).unwrap_or_else(|report| panic!("{report}"));
     sim
 }
 
 /// Plays a scenario that must succeed, and returns the names in etcd's member list.
-pub fn final_members(scenario: &Scenario) -> Vec<String> {
-    let sim = play_to_end(scenario);
+pub fn member_names_after(scenario: &Scenario) -> Vec<String> {
+    let sim = run_scenario(scenario);
     sim.world.lock().member_names()
 }

@@ -1,18 +1,17 @@
-//! Long random runs. From one seed, users change the spec, delete objects and remove members, and the operator is
-//! killed at random calls. Then the events stop, and the cluster must converge to its spec. The invariants are checked
-//! at each tick.
+//! Long random runs, each determined by a seed. Users change the spec, delete objects and remove members, and the
+//! operator is killed at random calls. Then the events stop, and the cluster must converge to its spec. The invariants
+//! are checked at each tick.
 
 use std::{env, thread};
 
 use parking_lot::Mutex;
-use planner::plan::plan;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde_json::json;
 
 use crate::model::{
     faults::FAULT_KINDS,
-    scenario::{Action, Expect, cluster_spec},
-    simulation::{Simulation, runtime},
+    scenario::{Action, Expect, spec_with_replicas},
+    simulation::{Simulation, paused_clock_runtime},
     world::{Fault, World, string_of},
 };
 
@@ -28,7 +27,7 @@ fn number_from_env(variable: &str, default: u64) -> u64 {
 
 /// The name of a random object of a kind, if there is one.
 fn random_name(world: &World, plural: &str, rng: &mut StdRng) -> Option<String> {
-    let objects = world.store.all(plural);
+    let objects = world.store.list_objects(plural);
     if objects.is_empty() {
         return None;
     }
@@ -36,12 +35,13 @@ fn random_name(world: &World, plural: &str, rng: &mut StdRng) -> Option<String> 
     Some(string_of(&object["metadata"]["name"]))
 }
 
-/// Applies a random event, regardless of the state. Returns its description, or `None` if it was not possible.
-fn random_event(world: &mut World, rng: &mut StdRng) -> Option<String> {
+/// Applies a random event. Returns its description, or `None` if it was not possible or would have lost the quorum.
+fn apply_random_event(world: &mut World, rng: &mut StdRng) -> Option<String> {
     let pod = random_name(world, "pods", rng);
     let member = random_name(world, "statefulsets", rng);
-    let record = random_name(world, "configmaps", rng);
+    let config_map = random_name(world, "configmaps", rng);
 
+    // The width of each range is the weight of its event.
     match rng.random_range(0..24) {
         0..=4 => Some(scale_randomly(world, rng)),
         5 | 6 => {
@@ -53,8 +53,8 @@ fn random_event(world: &mut World, rng: &mut StdRng) -> Option<String> {
             Some(format!("deletes StatefulSet {member:?}"))
         }
         8 => {
-            world.store.remove("configmaps", record.as_ref()?);
-            Some(format!("deletes record {record:?}"))
+            world.store.remove("configmaps", config_map.as_ref()?);
+            Some(format!("deletes ConfigMap {config_map:?}"))
         }
         9 => {
             world.wipe_status();
@@ -68,7 +68,7 @@ fn random_event(world: &mut World, rng: &mut StdRng) -> Option<String> {
         13 => {
             let member = member?;
             world.can_lose_data_of(&member).then(|| {
-                world.corrupt(&member, &member);
+                world.corrupt_member(&member);
                 format!("corrupts {member}")
             })
         }
@@ -78,19 +78,19 @@ fn random_event(world: &mut World, rng: &mut StdRng) -> Option<String> {
         }
         15 => {
             world.restore_nodes();
-            Some("returns all nodes".to_owned())
+            Some("restores all failed nodes".to_owned())
         }
         16 => {
             world.cordon_node_of(pod.as_ref()?);
             Some(format!("cordons the node of {pod:?}"))
         }
         17 => {
-            world.fill_quota_with_history();
+            world.fill_quota_with_old_revisions();
             Some("fills the databases".to_owned())
         }
         18 | 19 => Some(change_log_level(world, rng)),
-        20 => Some(toggle_unknown_flag(world, rng)),
-        21 => Some(toggle_hibernation(world, rng)),
+        20 => Some(set_invalid_flag_randomly(world, rng)),
+        21 => Some(set_hibernation_randomly(world, rng)),
         22 => Some(change_storage(world, rng)),
         _ => {
             let member = member?;
@@ -103,6 +103,7 @@ fn random_event(world: &mut World, rng: &mut StdRng) -> Option<String> {
 }
 
 fn scale_randomly(world: &mut World, rng: &mut StdRng) -> String {
+    // An odd number from 1 to 9.
     let replicas = 1 + 2 * rng.random_range(0..5);
     world.edit_cluster(|cluster| cluster["spec"]["replicas"] = json!(replicas));
     format!("scales to {replicas} replicas")
@@ -127,7 +128,7 @@ fn change_log_level(world: &mut World, rng: &mut StdRng) -> String {
     format!("sets the log level {level}")
 }
 
-fn toggle_unknown_flag(world: &mut World, rng: &mut StdRng) -> String {
+fn set_invalid_flag_randomly(world: &mut World, rng: &mut StdRng) -> String {
     let flags = match rng.random_range(0..2) {
         1 => json!([{ "name": "frobnicate", "value": "x" }]),
         _ => json!([]),
@@ -137,7 +138,7 @@ fn toggle_unknown_flag(world: &mut World, rng: &mut StdRng) -> String {
     description
 }
 
-fn toggle_hibernation(world: &mut World, rng: &mut StdRng) -> String {
+fn set_hibernation_randomly(world: &mut World, rng: &mut StdRng) -> String {
     let hibernated = rng.random_range(0..2) == 1;
     world.edit_cluster(|cluster| cluster["spec"]["hibernated"] = hibernated.into());
     format!("sets hibernated to {hibernated}")
@@ -146,6 +147,7 @@ fn toggle_hibernation(world: &mut World, rng: &mut StdRng) -> String {
 /// Adds or removes the WAL volumes, or changes the size of the data volumes.
 fn change_storage(world: &mut World, rng: &mut StdRng) -> String {
     if rng.random_range(0..3) == 0 {
+        // In two of three cases members get a WAL volume.
         let wal = json!((rng.random_range(0..3) > 0).then(|| json!({})));
         let description = format!("sets the WAL volumes to {wal}");
         world.edit_cluster(|cluster| cluster["spec"]["storage"]["wal"] = wal);
@@ -157,7 +159,7 @@ fn change_storage(world: &mut World, rng: &mut StdRng) -> String {
     }
 }
 
-/// Injects a fault of any kind at one of the next calls, mostly at a write.
+/// Injects a fault of any kind at one of the next calls. Three of four faults hit a write.
 fn arm_random_fault(world: &mut World, rng: &mut StdRng) {
     let counts_only_writes = rng.random_range(0..4) > 0;
     let call_number = if counts_only_writes {
@@ -174,21 +176,25 @@ fn arm_random_fault(world: &mut World, rng: &mut StdRng) {
 }
 
 fn play_random_run(seed: u64) -> Result<(), String> {
-    runtime().block_on(async {
+    paused_clock_runtime().block_on(async {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut sim = Simulation::new(plan);
-        let mut spec = cluster_spec([1, 3, 5][rng.random_range(0..3)]);
+        let mut sim = Simulation::new();
+        let mut spec = spec_with_replicas([1, 3, 5][rng.random_range(0..3)]);
+        // Members fail often here, so the default limit would delay their replacement.
         spec.repair.max_per_hour = 20;
-        sim.try_play(&vec![(Action::CreateCluster(spec), Expect::Ready)])
-            .await?;
+        sim.try_run_steps(&vec![
+            Action::CreateCluster(spec).then_wait_for(Expect::Ready),
+        ])
+        .await?;
 
         for _ in 0..EVENTS_PER_RUN {
-            let event = random_event(&mut sim.world.lock(), &mut rng);
+            let event = apply_random_event(&mut sim.world.lock(), &mut rng);
             if let Some(event) = event {
                 let mut world = sim.world.lock();
                 let line = format!("tick {}: the test {event}", world.tick);
                 world.log.push(line);
             }
+            // Two of three events are followed by a fault.
             if rng.random_range(0..3) > 0 {
                 arm_random_fault(&mut sim.world.lock(), &mut rng);
             }
@@ -217,16 +223,16 @@ fn play_random_run(seed: u64) -> Result<(), String> {
 fn random_event_sequences_converge() {
     let seed = number_from_env("CAIRN_SEED", 0);
     let runs = number_from_env("CAIRN_LIVES", DEFAULT_RUNS);
-    let end = seed + runs;
+    let end_seed = seed + runs;
 
-    // With many runs this test ends last, so it uses all processors.
+    // With many runs this test outlasts all others, so it uses all processors.
     let processors = thread::available_parallelism().map_or(1, usize::from);
     let failed = Mutex::new(Vec::new());
     thread::scope(|scope| {
-        for first in (seed..end).take(processors) {
+        for first_seed in (seed..end_seed).take(processors) {
             let failed = &failed;
             scope.spawn(move || {
-                for seed in (first..end).step_by(processors) {
+                for seed in (first_seed..end_seed).step_by(processors) {
                     if let Err(report) = play_random_run(seed) {
                         println!("CAIRN_SEED={seed} CAIRN_LIVES=1: {report}");
                         failed.lock().push(seed);

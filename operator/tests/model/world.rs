@@ -36,7 +36,7 @@ use serde_json::{Value, json};
 use tokio::sync::Notify;
 
 use self::{
-    certificates::{CaLedger, CertificateCache, MountedCertificates},
+    certificates::{CaHistory, CertificateCache, MountedCertificates},
     databases::Databases,
     invariants::min_available,
     nodes::Nodes,
@@ -45,13 +45,15 @@ use self::{
 use crate::model::api::{self, Permission, Store};
 
 pub const NAMESPACE: &str = "prod";
+/// The namespace of objects that have none.
+pub const CLUSTER_SCOPED: &str = "";
 pub const TICK_SECONDS: i64 = 5;
 /// The start time: 2026-01-01.
-const EPOCH: i64 = 1_767_225_600;
+const START_UNIX_SECONDS: i64 = 1_767_225_600;
 /// The annotation that marks the default StorageClass.
 const DEFAULT_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
 
-/// How a call of the operator fails.
+/// Whether and how a call of the operator fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultKind {
     None,
@@ -76,42 +78,46 @@ pub struct Fault {
     pub kind: FaultKind,
 }
 
-/// A volume, identified by the UID of its PVC.
+/// The content of a member's data volume.
 #[derive(Clone, Debug, Default)]
 struct Disk {
+    /// The identity file that the bootstrap guard writes.
     identity: Option<Identity>,
-    /// etcd's cluster and member ID.
+    /// The cluster ID and member ID of the etcd data on the volume. `None` if it is empty.
     data: Option<(u64, u64)>,
-    /// The UID of the PVC with the WAL of this data, if that is another one.
+    /// The UID of the PVC with the WAL of this data, if the WAL has a volume of its own.
     wal: Option<String>,
 }
 
 /// A pod whose container has started.
 #[derive(Clone, Debug, Default)]
 pub struct PodProcess {
+    /// The bootstrap record as the kubelet last mounted it.
     mounted_record: Option<Record>,
     /// The mounted certificates, if it uses TLS.
     pub certificates: Option<MountedCertificates>,
     /// The schemes of the URLs that it listens on, for clients and members alike.
     pub schemes: BTreeSet<String>,
-    /// The annotations and the tick of the last refresh.
-    refreshed: (Value, u64),
+    /// The pod's annotations when the kubelet last refreshed its mounted files.
+    annotations_at_refresh: Value,
+    refreshed_at_tick: u64,
     /// The bootstrap records that this pod has already followed.
     used_record_ids: BTreeSet<String>,
     /// The cluster ID and member ID of the running server.
-    pub running_as: Option<(u64, u64)>,
+    pub cluster_and_member_id: Option<(u64, u64)>,
     started_at_tick: u64,
     /// Whether it is behind a network partition: it runs, but the operator's side cannot reach it.
     pub is_partitioned: bool,
     /// Whether it accepts connections from everything except the operator.
-    blocks_operator: bool,
+    is_ready_but_unresponsive: bool,
     /// The etcd version that its server implements.
     etcd_version: Number,
     /// Its database quota, in MiB.
     quota: u64,
 }
 
-/// A running hash calculation: the members, the alarms that caused it, and the hashes at the first request.
+/// A running calculation of key hashes for the members at `addresses`, caused by `alarms`. The result is fixed when the
+/// job starts.
 #[derive(Clone, Debug)]
 struct HashJob {
     addresses: Vec<String>,
@@ -119,6 +125,7 @@ struct HashJob {
     hashes: Hashes,
 }
 
+/// An etcd cluster: its member list and its replicated state.
 #[derive(Clone, Debug, Default)]
 struct Cluster {
     members: Vec<Member>,
@@ -131,21 +138,25 @@ struct Cluster {
 /// The whole model. A clone is a checkpoint.
 #[derive(Clone, Default)]
 pub struct World {
+    /// The objects in the Kubernetes API server.
     pub store: Store,
     pub tick: u64,
+    /// The volumes, by the UID of their PVC.
     disks: BTreeMap<String, Disk>,
+    /// The started pods, by their UID.
     pub processes: BTreeMap<String, PodProcess>,
     /// All CAs that ever existed.
-    pub ca_ledger: CaLedger,
-    /// The versions of the CA Secrets that the ledger has recorded.
+    pub ca_history: CaHistory,
+    /// The resource versions of the CA Secrets that `ca_history` has recorded.
     recorded_ca_versions: BTreeMap<String, Value>,
     pub certificate_cache: CertificateCache,
+    /// The etcd clusters, by cluster ID.
     clusters: BTreeMap<u64, Cluster>,
     pub nodes: Nodes,
     pub archive: backups::Archive,
-    /// Members that never catch up, by name.
+    /// The names of learners that never catch up.
     pub lagging_learners: BTreeSet<String>,
-    /// The member that is being defragmented, and until when.
+    /// The ID of the member that is being defragmented, and the tick at which that ends.
     defragmenting: Option<(u64, u64)>,
     /// The URL schemes that clients use, if the scenario has clients.
     pub client_schemes: BTreeSet<&'static str>,
@@ -154,15 +165,15 @@ pub struct World {
     /// Whether servers run out of memory unless their limit is 4Gi.
     pub needs_4gi_memory: bool,
     /// The prefix of images that can no longer be pulled. Running pods continue.
-    pub unpullable_image: Option<&'static str>,
-    /// Volumes with I/O errors, by PVC. They fail for the pod with this UID, or for all pods.
+    pub unpullable_image_prefix: Option<&'static str>,
+    /// Volumes with I/O errors, by PVC. `Some` has the UID of the only affected pod; `None` affects every pod.
     pub failing_disks: BTreeMap<String, Option<String>>,
     /// Members whose pods do not start, by name.
-    pub unstartable: BTreeSet<String>,
+    pub unstartable_members: BTreeSet<String>,
     /// Members whose volumes cannot be attached for their next pods, by name.
-    pub unattachable: BTreeSet<String>,
+    pub unattachable_pvcs: BTreeSet<String>,
     /// A permanent refusal by the API server: whether it refuses this body for this resource.
-    pub refuses_request: Option<fn(&str, &Value) -> bool>,
+    pub refusal_predicate: Option<fn(&str, &Value) -> bool>,
     /// The delay of the StatefulSet controller when it scales to zero, in ticks.
     pub scale_down_lag_ticks: u64,
     /// The tick at which each StatefulSet was scaled to zero, by UID.
@@ -170,9 +181,9 @@ pub struct World {
     /// The running hash calculation, and the tick at which it ends.
     hash_job: Option<(HashJob, u64)>,
     /// Members without the last entries of the log, by name.
-    pub with_short_log: BTreeSet<String>,
-    /// Members that have the last entries of the log and do not know yet that they are committed, by name.
-    pub with_uncommitted_entries: BTreeSet<String>,
+    pub short_log_members: BTreeSet<String>,
+    /// Members whose logs have entries beyond their commit index, by name.
+    pub members_with_uncommitted_entries: BTreeSet<String>,
     /// Members to which a leadership transfer times out, by name.
     pub failing_transferees: BTreeSet<String>,
     /// Members that a quorum recovery discarded.
@@ -183,15 +194,16 @@ pub struct World {
     pub accepts_split_brain: bool,
     /// How often each EtcdCluster was bootstrapped, by UID.
     pub bootstraps: BTreeMap<String, u32>,
-    next_id: u64,
+    last_id: u64,
     /// The number of the operator's calls, reads included.
     pub calls: u64,
+    /// The number of the operator's mutating calls.
     pub writes: u64,
     pub fault: Option<Fault>,
     /// The RBAC permissions that the operator's requests needed.
     pub used_permissions: BTreeSet<Permission>,
     /// Notified when a fault kills the operator.
-    pub killed: Arc<Notify>,
+    pub kill_signal: Arc<Notify>,
     pub violations: Vec<String>,
     /// Every change, in order.
     pub log: Vec<String>,
@@ -205,7 +217,7 @@ pub fn string_of(value: &Value) -> String {
 /// An image that cannot be pulled.
 pub const MISSING_IMAGE: &str = "nowhere.test/none";
 
-/// A pod label that a user's NetworkPolicy selects, which blocks the operator.
+/// A user's NetworkPolicy selects pods with this label, and refuses the operator's connections to them.
 pub const BLOCK_OPERATOR_LABEL: &str = "closed";
 
 /// A PriorityClass that does not exist. The API server refuses pods that use it.
@@ -214,24 +226,25 @@ pub const MISSING_PRIORITY_CLASS: &str = "missing";
 impl World {
     pub fn new() -> Arc<Mutex<Self>> {
         let mut world = Self {
-            next_id: 1,
+            last_id: 1,
             ..Self::default()
         };
         world.store.now = world.now().to_string();
-        for (class, is_expandable) in [("standard", false), ("elastic", true)] {
-            let default = json!({ DEFAULT_CLASS_ANNOTATION: (!is_expandable).to_string() });
+        // The default StorageClass is the one that does not allow expansion.
+        for (class, is_expandable) in [("standard", false), ("expandable", true)] {
+            let annotations = json!({ DEFAULT_CLASS_ANNOTATION: (!is_expandable).to_string() });
             let class = json!({
-                "metadata": { "name": class, "annotations": default },
+                "metadata": { "name": class, "annotations": annotations },
                 "provisioner": "model", "allowVolumeExpansion": is_expandable,
             });
-            world.store.create("storageclasses", "", class);
+            world.store.create("storageclasses", CLUSTER_SCOPED, class);
         }
         world.create_nodes();
         Arc::new(Mutex::new(world))
     }
 
-    /// Counts a call and decides whether it gets the fault.
-    pub fn register_call(&mut self, is_write: bool, description: &str) -> FaultKind {
+    /// Counts a call of the operator. Returns how it must fail, if the run's fault is set for this call.
+    pub fn count_call_and_get_fault(&mut self, is_write: bool, description: &str) -> FaultKind {
         self.calls += 1;
         self.writes += u64::from(is_write);
 
@@ -264,15 +277,16 @@ impl World {
     }
 
     pub fn kill_operator(&mut self) {
-        self.killed.notify_one();
+        self.kill_signal.notify_one();
     }
 
-    /// Logs a change and checks its messages.
+    /// Logs a change, and checks that the messages for users in `object` are well formatted.
     pub fn log_write(&mut self, description: &str, object: &Value) {
         self.check_messages(description, object);
         if description.contains("/events") {
             return;
         }
+        // Bootstrap records decide how members start, so a failure report shows their content.
         let record = object["data"]["record.json"].as_str().unwrap_or_default();
         self.log
             .push(format!("tick {}: {description} {record}", self.tick));
@@ -295,7 +309,7 @@ impl World {
         self.store.now = self.now().to_string();
 
         self.terminate_pods();
-        self.update_nodes();
+        self.schedule_and_expel_pods();
         self.collect_garbage();
         self.run_statefulsets();
         self.stop_removed_members();
@@ -319,6 +333,7 @@ impl World {
             .collect();
         cluster.databases.tick(voter_quotas);
 
+        // The cluster version changes only while all members run.
         let versions: Vec<Number> = self
             .processes
             .values()
@@ -338,7 +353,7 @@ impl World {
             .values()
             .filter_map(|object| object["metadata"]["uid"].as_str())
             .collect();
-        let pods = self.store.all("pods");
+        let pods = self.store.list_objects("pods");
         let mounted_pvcs: BTreeSet<String> = pods.iter().flat_map(|pod| pvcs_of(pod)).collect();
 
         let mut garbage = Vec::new();
@@ -346,38 +361,43 @@ impl World {
             let owners = object["metadata"]["ownerReferences"].as_array();
             let exists =
                 |owner: &Value| owner["uid"].as_str().is_some_and(|uid| uids.contains(uid));
-            let is_orphan =
+            let has_lost_owners =
                 owners.is_some_and(|owners| !owners.is_empty() && !owners.iter().any(exists));
             let is_terminating = object["metadata"]["deletionTimestamp"].is_string();
-            let is_released = match key.0.as_str() {
-                "persistentvolumeclaims" => !mounted_pvcs.contains(&key.2),
+            let (plural, _, name) = key;
+            let can_be_removed = match plural.as_str() {
+                "persistentvolumeclaims" => !mounted_pvcs.contains(name),
                 "etcdclusters" | "etcdusers" | "etcdroles" => {
-                    object["metadata"]["finalizers"][0].is_null()
+                    let has_finalizer = !object["metadata"]["finalizers"][0].is_null();
+                    !has_finalizer
                 }
-                plural => plural != "pods",
+                // `terminate_pods` removes pods after their grace period.
+                other => other != "pods",
             };
-            if is_orphan || (is_terminating && is_released) {
+            if has_lost_owners || (is_terminating && can_be_removed) {
                 garbage.push(key.clone());
             }
         }
 
         for key in garbage {
-            // A pod on a failed node stays Terminating.
-            if key.0 == "pods" && self.is_on_failed_node(&self.store.objects[&key]) {
-                self.delete_pod(&key.2);
+            let (plural, _, name) = &key;
+            // On a failed node, `delete_pod` only marks the pod as Terminating.
+            if plural == "pods" && self.is_on_failed_node(&self.store.objects[&key]) {
+                self.delete_pod(name);
                 continue;
             }
             let object = self.store.objects.remove(&key).unwrap_or_default();
             let uid = string_of(&object["metadata"]["uid"]);
             self.processes.remove(&uid);
-            if key.0 == "persistentvolumeclaims" {
+            if plural == "persistentvolumeclaims" {
                 self.disks.remove(&uid);
             }
         }
     }
 
+    /// Acts as the StatefulSet controller. Each member has a StatefulSet of its own, with one pod or none.
     fn run_statefulsets(&mut self) {
-        for statefulset in self.store.all("statefulsets") {
+        for statefulset in self.store.list_objects("statefulsets") {
             let pod_name = format!("{}-0", string_of(&statefulset["metadata"]["name"]));
             let has_pod = self.store.pod(&pod_name).is_some();
             let status = json!({
@@ -394,12 +414,14 @@ impl World {
                 self.scaled_down_at.remove(&uid);
             }
             match statefulset["spec"]["replicas"].as_i64() {
+                // Only this case goes on to create the pod.
                 Some(1) if !has_pod => {}
                 Some(1) => continue,
                 Some(0) => {
                     let since = *self.scaled_down_at.entry(uid).or_insert(self.tick);
                     if self.tick >= since + self.scale_down_lag_ticks {
-                        self.store.delete_pod(&pod_name, &Value::Null);
+                        let no_delete_options = Value::Null;
+                        self.store.delete_pod(&pod_name, &no_delete_options);
                     }
                     continue;
                 }
@@ -412,6 +434,7 @@ impl World {
             }
 
             let template = &statefulset["spec"]["template"];
+            // The API server refuses to create a pod whose PriorityClass does not exist.
             if template["spec"]["priorityClassName"] == MISSING_PRIORITY_CLASS {
                 continue;
             }
@@ -435,15 +458,15 @@ impl World {
             members.is_some_and(|members| members.iter().all(|entry| entry.id != member))
         };
         for process in self.processes.values_mut() {
-            if process.running_as.is_some_and(is_removed) && !process.is_partitioned {
-                process.running_as = None;
+            if process.cluster_and_member_id.is_some_and(is_removed) && !process.is_partitioned {
+                process.cluster_and_member_id = None;
             }
         }
     }
 
     fn allocate_id(&mut self) -> u64 {
-        self.next_id += 1;
-        self.next_id
+        self.last_id += 1;
+        self.last_id
     }
 
     /// The running members of a cluster on the operator's side of a partition.
@@ -456,12 +479,14 @@ impl World {
         self.processes
             .values()
             .filter(|process| !process.is_partitioned)
-            .filter_map(|process| Some((process.running_as?, process.quota)))
+            .filter_map(|process| Some((process.cluster_and_member_id?, process.quota)))
             .filter(|((cluster_id, _), _)| *cluster_id == cluster)
             .map(|((_, member), quota)| (member, quota))
             .collect()
     }
 
+    /// The leader's member ID: the last transferee if it runs, or else the first running voter. `None` without a
+    /// quorum.
     fn leader(&self, cluster: u64) -> Option<u64> {
         let running = self.running_members(cluster);
         let voters: Vec<u64> = self.clusters.get(&cluster)?.voters().collect();
@@ -475,18 +500,23 @@ impl World {
             .get(&cluster)?
             .transferee
             .filter(|transferee| running_voters.contains(transferee));
-        (running_voters.len() > voters.len() / 2)
-            .then(|| transferee.or_else(|| running_voters.first().copied()))?
+        let has_quorum = running_voters.len() > voters.len() / 2;
+        if !has_quorum {
+            return None;
+        }
+        transferee.or_else(|| running_voters.first().copied())
     }
 
     /// Handles an eviction by the operator, and checks that it was safe.
     pub fn evict_for_operator(&mut self, name: &str, body: &Value) -> api::ApiResponse {
         let pod = self.store.pod(name).cloned();
-        let response = self.evict(name, body);
-        if let Some(pod) = pod.filter(|_| response.0 < 300) {
+        let (status_code, response) = self.evict(name, body);
+        if status_code < 300
+            && let Some(pod) = pod
+        {
             self.check_restart(&pod);
         }
-        response
+        (status_code, response)
     }
 
     /// Evicts a pod if the PodDisruptionBudget allows it, as Kubernetes does.
@@ -494,7 +524,7 @@ impl World {
         let Some(pod) = self.store.pod(name).cloned() else {
             return api::failure(404, "NotFound", "not found");
         };
-        for budget in self.store.all("poddisruptionbudgets") {
+        for budget in self.store.list_objects("poddisruptionbudgets") {
             let labels = budget["spec"]["selector"]["matchLabels"]
                 .as_object()
                 .cloned()
@@ -504,7 +534,7 @@ impl World {
                     .iter()
                     .all(|(key, value)| pod["metadata"]["labels"][key] == *value)
             };
-            let pods = self.store.all("pods");
+            let pods = self.store.list_objects("pods");
             let healthy = pods
                 .iter()
                 .filter(|pod| selects(pod) && is_ready(pod))
@@ -522,14 +552,15 @@ impl World {
     /// The current time.
     pub fn now(&self) -> Timestamp {
         let seconds = i64::try_from(self.tick).unwrap_or_default() * TICK_SECONDS;
-        Timestamp::from_second(EPOCH + seconds).unwrap_or_default()
+        Timestamp::from_second(START_UNIX_SECONDS + seconds).unwrap_or_default()
     }
 }
 
 impl PodProcess {
     /// Whether its server runs as a member of this etcd cluster.
     fn is_member_of(&self, cluster: u64) -> bool {
-        self.running_as.is_some_and(|(own, _)| own == cluster)
+        self.cluster_and_member_id
+            .is_some_and(|(cluster_id, _)| cluster_id == cluster)
     }
 }
 

@@ -20,13 +20,14 @@ use planner::{
     message::ConditionReason,
     names::{ACCESS_FINALIZER, Names, Side},
     observed::pod::INVALID_FLAGS,
-    pki::{Certificate, Issuer, LEAF_LIFE},
+    pki::{Certificate, Issuer, LEAF_LIFETIME},
 };
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::planner::{generate::healthy_cluster, plan_until_stable};
 
+/// The JSON Web Key Set of the Kubernetes issuer.
 const KEYS: &str = r#"{"keys":[{"kty":"RSA"}]}"#;
 
 fn now() -> Timestamp {
@@ -41,7 +42,7 @@ fn cluster_with_auth(auth: Value) -> Cluster {
             cluster: "db".into(),
             uid: "u".into(),
             identity: "u".into(),
-            secure: true,
+            uses_tls: true,
             accepts_tls_and_plaintext: false,
         },
         spec: serde_json::from_value(json!({ "auth": auth })).unwrap(),
@@ -61,6 +62,7 @@ fn cluster_with_auth(auth: Value) -> Cluster {
     }
 }
 
+/// Copies the fields of `overrides` into `into`, recursively.
 fn merge(into: &mut Value, overrides: Value) {
     match overrides {
         Value::Object(fields) if into.is_object() => {
@@ -84,7 +86,7 @@ fn app_object<K: DeserializeOwned>(overrides: Value) -> K {
     serde_json::from_value(object).unwrap()
 }
 
-/// The user `app` with the role `shop` and a certificate of its own, at rest unless `more` changes it.
+/// The user `app` with the role `shop` and a certificate of its own. It needs no action unless `overrides` changes it.
 fn state_with_user(overrides: Value) -> ObservedAccess {
     let mut user = json!({ "spec": { "roles": ["shop"], "certificate": {} }, "status": { "login": "Certificate" } });
     merge(&mut user, overrides);
@@ -109,7 +111,7 @@ fn store_of(observed: &mut ObservedAccess) -> &mut Store {
     cluster_of(observed).store.as_mut().unwrap()
 }
 
-fn etcd_down(observed: &mut ObservedAccess) {
+fn make_etcd_unavailable(observed: &mut ObservedAccess) {
     cluster_of(observed).store = Err(ConditionReason::new("ClusterUnavailable", "down"));
 }
 
@@ -144,14 +146,17 @@ type Edit = fn(&mut ObservedAccess);
 
 #[test]
 fn user_name_is_recorded_and_released_in_order() {
+    // Edits of the observed cluster.
     let unchanged: Edit = |_| {};
     let not_in_etcd: Edit = |observed| store_of(observed).users.clear();
     let no_cluster: Edit = |observed| observed.cluster = None;
-    let is_operators_name: Edit = |observed| cluster_of(observed).operator = "app".into();
+    let etcd_down: Edit = make_etcd_unavailable;
+    let operator_is_app: Edit = |observed| cluster_of(observed).operator = "app".into();
 
+    // Changes to the EtcdUser. An object manages a name in etcd once it has recorded the name in its status.
     let new_object = || json!({ "metadata": { "finalizers": [] }, "status": { "name": null } });
     let unrecorded = |spec: Value| json!({ "spec": spec, "status": { "name": null } });
-    let deleted = |mut overrides: Value| {
+    let being_deleted = |mut overrides: Value| {
         let deleting = json!({ "metadata": { "deletionTimestamp": now().to_string() } });
         merge(&mut overrides, deleting);
         overrides
@@ -161,7 +166,7 @@ fn user_name_is_recorded_and_released_in_order() {
     let adopt_root = || json!({ "username": "root", "adopt": true });
     let service_account = json!({ "certificate": null, "serviceAccount": { "name": "a" } });
 
-    // The EtcdUser, the state of its cluster, and the planned action or the reason of `Ready`.
+    // (overrides of the default EtcdUser "app", an edit of its cluster, the planned action or the reason of `Ready`)
     for (user, edit, expected) in [
         (json!({}), unchanged, "Applied"),
         (new_object(), not_in_etcd, "AddFinalizer"),
@@ -178,7 +183,7 @@ fn user_name_is_recorded_and_released_in_order() {
         (unrecorded(adopt_root()), unchanged, "NameReserved"),
         // An unknown issuer, and the operator's own name.
         (unrecorded(service_account), unchanged, "IssuerMissing"),
-        (json!({}), is_operators_name, "NameReserved"),
+        (json!({}), operator_is_app, "NameReserved"),
         (
             json!({}),
             not_in_etcd,
@@ -188,15 +193,20 @@ fn user_name_is_recorded_and_released_in_order() {
         (renamed("Delete"), unchanged, "delete the user app"),
         (renamed("Retain"), unchanged, "release the name"),
         // The object is being deleted.
-        (deleted(json!({})), unchanged, "delete the user app"),
-        (deleted(json!({})), not_in_etcd, "RemoveFinalizer"),
-        (deleted(json!({})), no_cluster, "RemoveFinalizer"),
-        (deleted(json!({})), is_operators_name, "RemoveFinalizer"),
-        (deleted(json!({})), etcd_down, "ClusterUnavailable"),
-        (deleted(retain()), etcd_down, "RemoveFinalizer"),
-        (deleted(retain()), unchanged, "RemoveFinalizer"),
-        (deleted(unrecorded(json!({}))), unchanged, "RemoveFinalizer"),
-        (deleted(new_object()), unchanged, ""),
+        (being_deleted(json!({})), unchanged, "delete the user app"),
+        (being_deleted(json!({})), not_in_etcd, "RemoveFinalizer"),
+        (being_deleted(json!({})), no_cluster, "RemoveFinalizer"),
+        (being_deleted(json!({})), operator_is_app, "RemoveFinalizer"),
+        (being_deleted(json!({})), etcd_down, "ClusterUnavailable"),
+        (being_deleted(retain()), etcd_down, "RemoveFinalizer"),
+        (being_deleted(retain()), unchanged, "RemoveFinalizer"),
+        (
+            being_deleted(unrecorded(json!({}))),
+            unchanged,
+            "RemoveFinalizer",
+        ),
+        // An object without a finalizer needs neither an action nor a condition.
+        (being_deleted(new_object()), unchanged, ""),
     ] {
         let mut observed = state_with_user(user.clone());
         edit(&mut observed);
@@ -212,11 +222,11 @@ fn deleted_name_is_deleted_again_after_restore() {
     };
     let renamed = Some(json!({ "spec": { "username": "b" } }));
 
-    // "recorded": the status lists the name as deleted. "restored": the cluster ID changed. "exists": etcd has the user.
-    let recorded = true;
-    let unrecorded = false;
-    let same_cluster = "0";
-    let restored = "1";
+    // Whether the status lists the name as deleted, the cluster ID in the status, and whether etcd has the user.
+    let listed = true;
+    let unlisted = false;
+    let same_id = "0";
+    let restored_id = "1";
     let exists = true;
     let absent = false;
     // The expected result: whether the name is in the status afterwards, and whether the user is deleted again.
@@ -224,29 +234,18 @@ fn deleted_name_is_deleted_again_after_restore() {
     let remember = (true, false);
     let delete_again = (true, true);
 
-    for (user, is_recorded, cluster_id, is_in_etcd, expected) in [
-        (
-            deleting("Delete"),
-            unrecorded,
-            same_cluster,
-            exists,
-            remember,
-        ),
-        (
-            deleting("Delete"),
-            unrecorded,
-            same_cluster,
-            absent,
-            remember,
-        ),
-        (deleting("Retain"), recorded, same_cluster, exists, forget),
-        (renamed, unrecorded, same_cluster, exists, remember),
-        (Some(json!({})), recorded, restored, exists, forget),
-        (None, recorded, same_cluster, absent, remember),
-        (None, recorded, same_cluster, exists, forget),
-        (None, recorded, restored, exists, delete_again),
-        (None, recorded, restored, absent, remember),
-        (None, unrecorded, restored, exists, forget),
+    // (the EtcdUser if it exists, recorded as deleted, the cluster ID in the status, in etcd, the expected result)
+    for (user, is_listed_as_deleted, cluster_id, is_in_etcd, expected) in [
+        (deleting("Delete"), unlisted, same_id, exists, remember),
+        (deleting("Delete"), unlisted, same_id, absent, remember),
+        (deleting("Retain"), listed, same_id, exists, forget),
+        (renamed, unlisted, same_id, exists, remember),
+        (Some(json!({})), listed, restored_id, exists, forget),
+        (None, listed, same_id, absent, remember),
+        (None, listed, same_id, exists, forget),
+        (None, listed, restored_id, exists, delete_again),
+        (None, listed, restored_id, absent, remember),
+        (None, unlisted, restored_id, exists, forget),
     ] {
         let mut observed = state_with_user(user.clone().unwrap_or(json!({})));
         observed.users.retain(|_| user.is_some());
@@ -256,7 +255,10 @@ fn deleted_name_is_deleted_again_after_restore() {
         });
         cluster_of(&mut observed).access = Some(AccessStatus {
             cluster_id: Some(cluster_id.into()),
-            deleted_users: is_recorded.then(|| "app".to_owned()).into_iter().collect(),
+            deleted_users: is_listed_as_deleted
+                .then(|| "app".to_owned())
+                .into_iter()
+                .collect(),
             ..AccessStatus::default()
         });
 
@@ -267,21 +269,22 @@ fn deleted_name_is_deleted_again_after_restore() {
         assert_eq!(
             (is_remembered, !deletions.is_empty()),
             expected,
-            "{user:?} {is_recorded} {cluster_id} {is_in_etcd}"
+            "{user:?} {is_listed_as_deleted} {cluster_id} {is_in_etcd}"
         );
     }
 }
 
-/// A list that changed in each pass would keep all of these objects from being deleted.
+/// The status lists at most 500 deleted names. If more objects are being deleted, the list must still be stable.
+/// Otherwise the operator would rewrite it in each pass, and never get to delete the objects.
 #[test]
 fn deleted_names_beyond_limit_stay_stable() {
     let mut observed = state_with_user(json!({}));
-    let deleted = |name: String| {
+    let deleted_user = |name: String| {
         let metadata = json!({ "name": name, "deletionTimestamp": now().to_string() });
         app_object(json!({ "metadata": metadata, "status": { "name": name } }))
     };
     observed.users = (0..600)
-        .map(|number| deleted(format!("u{number}")))
+        .map(|number| deleted_user(format!("u{number}")))
         .collect();
     cluster_of(&mut observed).access = Some(AccessStatus {
         deleted_users: vec!["earlier".into()],
@@ -298,28 +301,28 @@ fn deleted_names_beyond_limit_stay_stable() {
 
 #[test]
 fn only_one_object_manages_a_name() {
-    let other = |created_on_day: &str, recorded: Option<&str>| -> EtcdUser {
+    let rival = |created_on_day: &str, name_in_status: Option<&str>| -> EtcdUser {
         app_object(json!({
             "metadata": { "name": "other", "creationTimestamp": format!("2026-01-{created_on_day}T00:00:00Z") },
             "spec": { "username": "app", "adopt": true, "certificate": {} },
-            "status": { "name": recorded },
+            "status": { "name": name_in_status },
         }))
     };
     let adopting = || json!({ "spec": { "adopt": true }, "status": { "name": null } });
     let deleted = json!({ "metadata": { "deletionTimestamp": now().to_string() } });
 
     // The object (created on day 02), a second object for the same name, and the decision for the first.
-    for (user, other, expected) in [
-        (json!({}), other("01", None), "Applied"),
-        (adopting(), other("03", Some("app")), "NameTaken"),
-        (adopting(), other("01", None), "NameTaken"),
-        (adopting(), other("03", None), "record the name app"),
-        // Both have the record, as after a restore of objects with their status.
-        (json!({}), other("01", Some("app")), "release the name"),
-        (deleted, other("01", Some("app")), "RemoveFinalizer"),
+    for (user, rival_user, expected) in [
+        (json!({}), rival("01", None), "Applied"),
+        (adopting(), rival("03", Some("app")), "NameTaken"),
+        (adopting(), rival("01", None), "NameTaken"),
+        (adopting(), rival("03", None), "record the name app"),
+        // Both objects have the name in their status, as after a restore of objects. The younger one gives way.
+        (json!({}), rival("01", Some("app")), "release the name"),
+        (deleted, rival("01", Some("app")), "RemoveFinalizer"),
     ] {
         let mut observed = state_with_user(user.clone());
-        observed.users.push(other);
+        observed.users.push(rival_user);
         assert_eq!(decision_for_user(&observed), expected, "{user}");
     }
 }
@@ -336,7 +339,8 @@ fn password_is_written_only_when_different() {
         })
     };
 
-    // The login and the Secret's version in the status, etcd's check of the password, and the decision.
+    // (the login in the status, the Secret's version in the status, etcd's check of the password, the decision). The
+    // Secret's current version is "2".
     for (login, recorded_version, check, expected) in [
         (Some("Password"), "1", Some(Matches), "Applied"),
         (Some("Password"), "2", Some(Differs), set_password),
@@ -359,22 +363,23 @@ fn password_is_written_only_when_different() {
             expected,
             "{login:?} {recorded_version} {check:?}"
         );
+        // The password must not appear in debug output.
         assert!(!format!("{decision:?}").contains("sesame"));
         // The version is recorded only once etcd has the password.
         let version = decision.object.status.unwrap().password_version.unwrap();
-        assert_eq!(
-            version,
-            if expected == "Applied" {
-                "2"
-            } else {
-                recorded_version
-            }
-        );
-        cluster_of(&mut observed).names.secure = false;
+        let expected_version = if expected == "Applied" {
+            "2"
+        } else {
+            recorded_version
+        };
+        assert_eq!(version, expected_version);
+
+        // A password needs TLS.
+        cluster_of(&mut observed).names.uses_tls = false;
         assert_eq!(decision_for_user(&observed), "TLSRequired");
     }
 
-    // Without its Secret a user is not created, but an existing one loses roles.
+    // While the password Secret is missing, a user is not created. Roles that leave the spec are still revoked.
     let mut observed = state_with_user(user(Some("Password"), "1"));
     assert_eq!(decision_for_user(&observed), "SecretMissing");
     observed.users[0].spec.roles.clear();
@@ -385,6 +390,7 @@ fn password_is_written_only_when_different() {
     store_of(&mut observed).users.clear();
     assert_eq!(decision_for_user(&observed), "SecretMissing");
 
+    // A user with a certificate loses its password if it had one, or if its earlier login is unknown.
     for login in [json!("Password"), Value::Null] {
         let observed = state_with_user(json!({ "status": { "login": login } }));
         assert_eq!(
@@ -396,10 +402,12 @@ fn password_is_written_only_when_different() {
 
 #[test]
 fn a_user_for_tokens_never_has_a_password() {
+    // The issuer's prefix "a" and the claim "pp" form the user name "app".
     let token =
         json!({ "certificate": null, "roles": [], "token": { "issuer": "id", "claim": "pp" } });
     let issuer =
         json!({ "name": "id", "url": "https://id.test", "audiences": ["b"], "userPrefix": "a" });
+    // (the earlier login in the status, the decision). A user that may have a password is recreated without one.
     for (login, expected) in [
         (Some("Token"), "revoke the role shop from the user app"),
         (
@@ -429,7 +437,7 @@ fn user_certificate_follows_ca_name_and_age() {
             &BTreeSet::new(),
             Use::Client,
             now(),
-            LEAF_LIFE,
+            LEAF_LIFETIME,
         );
         Some(ObservedSecret {
             owners: vec![owner.to_owned()],
@@ -441,16 +449,18 @@ fn user_certificate_follows_ca_name_and_age() {
 
     let valid = || secret(&ca, "app", "app", "bundle");
     let unchanged: Edit = |_| {};
+    // A certificate is due for renewal after 60 of its 90 days.
     let renewal_due: Edit = |observed| observed.now += SignedDuration::from_hours(61 * 24);
     let no_signing_ca: Edit = |observed| cluster_of(observed).signer = None;
 
-    // The Secret that the spec names, the Secret "own" as it is stored, another change, and the decision.
+    // (the Secret that the spec names, the stored Secret "own", an edit of the observed state, the decision)
     for (secret_name, stored, edit, expected) in [
         ("own", valid(), unchanged, "Applied"),
         ("own", None, unchanged, "certify own"),
-        ("own", None, etcd_down, "certify own"),
+        ("own", None, make_etcd_unavailable, "certify own"),
         ("own", valid(), renewal_due, "certify own"),
-        // Issued by another CA, for another name, or with an older bundle.
+        // The stored certificate is from another CA, is for another name, or has an older CA bundle. The arguments of
+        // `secret` are the CA, the common name, the owner and the bundle.
         (
             "own",
             secret(&other_ca, "app", "app", "bundle"),
@@ -477,8 +487,9 @@ fn user_certificate_follows_ca_name_and_age() {
             "SecretTaken",
         ),
         ("own", None, no_signing_ca, "NoSigningCA"),
+        // This name is reserved for the certificates of a member.
         ("db-7-tls", None, unchanged, "SecretTaken"),
-        // The spec names another Secret now.
+        // The spec names another Secret. The old one is deleted first, unless it belongs to another object.
         ("next", valid(), unchanged, "delete own"),
         (
             "next",
@@ -523,7 +534,8 @@ fn a_role_gets_exactly_its_permissions() {
     let key = || read(json!({ "key": "a" }));
     let prefix = || read(json!({ "prefix": "a" }));
 
-    // The permissions in the spec, the key ranges that etcd grants now, and the decision.
+    // (the permissions in the spec, the key ranges that etcd grants, the decision). As in etcd, a range with the end ""
+    // is a single key, and one with the end "\0" has no upper bound.
     for (permissions, granted, expected) in [
         (
             json!([prefix()]),
@@ -545,16 +557,19 @@ fn a_role_gets_exactly_its_permissions() {
             vec![grant("a", "\0", Access::Read)],
             "Applied",
         ),
+        // Read and write permissions on the same key are merged.
         (
             json!([key(), { "key": "a", "access": "Write" }]),
             vec![grant("a", "", Access::Read)],
             "grant ReadWrite on the key a to the role app",
         ),
+        // etcd grants the single key "a" where the spec has the prefix "a".
         (
             json!([prefix()]),
             vec![grant("a", "", Access::Read)],
             "grant Read on the keys from a to b to the role app; revoke the key a from the role app",
         ),
+        // etcd grants more access to the key than the spec has.
         (
             json!([key(), prefix()]),
             vec![
@@ -589,7 +604,7 @@ fn authentication_needs_operator_as_root() {
     let enable_all = "create the user root; create the role root; grant the role root to the user root; enable authentication";
     type Edit = fn(&mut Cluster);
     let unchanged: Edit = |_| {};
-    let without_tls: Edit = |cluster| cluster.names.secure = false;
+    let without_tls: Edit = |cluster| cluster.names.uses_tls = false;
     let during_tls_change: Edit = |cluster| cluster.names.accepts_tls_and_plaintext = true;
     let operator_not_root: Edit = |cluster| cluster.operator = "admin".into();
     let operator_has_root_role: Edit = |cluster| {
@@ -600,7 +615,8 @@ fn authentication_needs_operator_as_root() {
     let on = true;
     let off = false;
 
-    // The spec, etcd's state, another change, the planned changes, and the condition's status and reason.
+    // (`spec.auth.enabled`, whether it is enabled in etcd, another change, the planned changes, the condition's status
+    // and reason)
     for (desired, is_enabled, edit, changes, expected) in [
         (on, off, unchanged, enable_all, (false, "Applying")),
         (
@@ -634,6 +650,7 @@ fn authentication_needs_operator_as_root() {
         assert_eq!(plan.step, None);
     }
 
+    // Without `spec.auth`, the operator changes and reports nothing.
     let unmanaged = plan_settings(
         &cluster_with_auth(Value::Null),
         &ObservedSettings::default(),
@@ -650,18 +667,29 @@ fn with_kubernetes_issuer() -> ObservedSettings {
     }
 }
 
-/// The ConfigMap that a plan writes, and the issuers in it.
-fn written_config_map(plan: &SettingsPlan) -> (ObservedConfigMap, Value) {
-    let Some(Step::WriteMap { files, .. }) = &plan.step else {
+/// The ConfigMap that a plan writes.
+fn written_config_map(plan: &SettingsPlan) -> ObservedConfigMap {
+    let Some(Step::WriteConfigMap { files, .. }) = &plan.step else {
         panic!("{plan:?}");
     };
-    let listed: Value = serde_json::from_str(&files["issuers.json"]).unwrap();
-    let map = ObservedConfigMap {
+    ObservedConfigMap {
         is_own: true,
         files: files.clone(),
         ..ObservedConfigMap::default()
-    };
-    (map, listed["issuers"].clone())
+    }
+}
+
+/// The issuers in the ConfigMap that a plan writes.
+fn written_issuers(plan: &SettingsPlan) -> Value {
+    let map = written_config_map(plan);
+    let file: Value = serde_json::from_str(&map.files["issuers.json"]).unwrap();
+    file["issuers"].clone()
+}
+
+/// The message of the planned condition.
+fn message_of(plan: &SettingsPlan) -> &str {
+    let (_, cause) = plan.condition.as_ref().unwrap();
+    &cause.message
 }
 
 #[test]
@@ -681,13 +709,14 @@ fn invalid_issuer_is_omitted() {
         merge(&mut issuer, overrides);
         let cluster = cluster_with_auth(json!({ "serviceAccounts": {}, "issuers": [issuer] }));
         let plan = plan_settings(&cluster, &with_kubernetes_issuer());
+        // Only the valid Kubernetes issuer is written.
         let expected = json!([{
             "name": "kubernetes", "url": "https://kubernetes.test", "audiences": ["db-client.prod.svc"],
             "jwksFile": "/access/kubernetes.jwks", "userPrefix": "kubernetes:",
         }]);
-        assert_eq!(written_config_map(&plan).1, expected);
+        assert_eq!(written_issuers(&plan), expected);
         assert_eq!(condition_of(&plan), (false, "InvalidIssuer"));
-        let message = plan.condition.unwrap().1.message;
+        let message = message_of(&plan);
         assert!(message.contains(expected_message), "{message}");
     }
 }
@@ -697,13 +726,17 @@ fn issuer_keys_stay_while_members_need_them() {
     let with_issuer = cluster_with_auth(json!({ "serviceAccounts": {} }));
     let without_auth = cluster_with_auth(Value::Null);
     let mut observed = with_kubernetes_issuer();
-    let (map, _) = written_config_map(&plan_settings(&with_issuer, &observed));
+    let map = written_config_map(&plan_settings(&with_issuer, &observed));
+
+    // The keys of Kubernetes cannot be read, and no ConfigMap has earlier ones: the issuer is omitted.
     observed.kubernetes = Some(Err("forbidden".into()));
     let plan = plan_settings(&with_issuer, &observed);
     assert_eq!(
-        (written_config_map(&plan).1, condition_of(&plan)),
+        (written_issuers(&plan), condition_of(&plan)),
         (json!([]), (false, "KeysUnavailable"))
     );
+
+    // A ConfigMap with earlier keys keeps them.
     observed.map = Some(map.clone());
     let plan = plan_settings(&with_issuer, &observed);
     assert_eq!(
@@ -711,23 +744,27 @@ fn issuer_keys_stay_while_members_need_them() {
         ((true, "KeysStale"), None)
     );
 
+    // The settings are not applied while a pod does not mount the ConfigMap. Once it does, they are announced to it.
     observed.pods = vec![ObservedPod::default()];
     assert_eq!(
         condition_of(&plan_settings(&with_issuer, &observed)),
         (false, "Applying")
     );
-    (observed.pods[0].mounts, observed.are_sets_updated) = (true, true);
+    observed.pods[0].mounts = true;
+    observed.are_stateful_sets_updated = true;
     let step = plan_settings(&with_issuer, &observed).step;
     assert!(matches!(step, Some(Step::Announce { .. })), "{step:?}");
     // Removed issuers are refused at once, also while restarts are held back.
     assert_eq!(
-        written_config_map(&plan_settings(&without_auth, &observed)).1,
+        written_issuers(&plan_settings(&without_auth, &observed)),
         json!([])
     );
+    // The ConfigMap is deleted when no pod mounts it.
     observed.pods.clear();
     let step = plan_settings(&without_auth, &observed).step;
-    assert!(matches!(step, Some(Step::DeleteMap(_))), "{step:?}");
+    assert!(matches!(step, Some(Step::DeleteConfigMap(_))), "{step:?}");
 
+    // A ConfigMap that belongs to another object is neither written nor deleted.
     observed.map = Some(ObservedConfigMap::default());
     let plan = plan_settings(&with_issuer, &observed);
     assert_eq!(
@@ -751,19 +788,21 @@ fn invalid_limits_leave_the_previous_ones() {
         )
     };
 
+    // Valid limits are written with their quantities in bytes.
     let clients =
         json!([{ "name": "*", "bytesPerSecond": "1Mi", "leases": 0 }, { "name": "root" }]);
     let valid = plan(json!({ "clients": clients, "fairShare": {} }), None);
     assert_eq!(condition_of(&valid), (true, "Applied"));
-    let (map, _) = written_config_map(&valid);
+    let map = written_config_map(&valid);
     let file: Value = serde_json::from_str(&map.files["limits.json"]).unwrap();
     let clients =
         json!([{ "name": "*", "bytesPerSecond": 1 << 20, "leases": 0 }, { "name": "root" }]);
     assert_eq!(file, json!({ "clients": clients, "fairShare": {} }));
 
+    // A prefix that looks like a pattern is written, and the condition warns about it.
     let pattern = plan(json!({ "prefixes": [{ "prefix": "/events/*" }] }), None);
     assert_eq!(condition_of(&pattern), (true, "LimitNeverMatches"));
-    assert!(written_config_map(&pattern).0.files["limits.json"].contains("/events/*"));
+    assert!(written_config_map(&pattern).files["limits.json"].contains("/events/*"));
 
     for (limits, expected_message) in [
         (
@@ -783,14 +822,15 @@ fn invalid_limits_leave_the_previous_ones() {
             "clients[0].bytesPerSecond",
         ),
     ] {
+        // Without previous limits, none are written. Previous limits are left as they are.
         let first = plan(limits.clone(), None);
-        assert_eq!(written_config_map(&first).0.files["limits.json"], "{}\n");
+        assert_eq!(written_config_map(&first).files["limits.json"], "{}\n");
         let later = plan(limits, Some(map.clone()));
         assert_eq!(
             (condition_of(&later), &later.step),
             ((false, "InvalidLimits"), &None)
         );
-        let message = later.condition.unwrap().1.message;
+        let message = message_of(&later);
         assert!(message.contains(expected_message), "{message}");
     }
 }
@@ -799,8 +839,9 @@ fn invalid_limits_leave_the_previous_ones() {
 fn unsupported_flag_is_reported_with_its_field() {
     let mut observed = healthy_cluster(3);
     let pod = observed.members.get_mut(&2).unwrap().pod.as_mut().unwrap();
-    (pod.ready, pod.running) = (false, false);
-    pod.refused = Some(contract::Termination {
+    pod.ready = false;
+    pod.running = false;
+    pod.start_refusal = Some(contract::Termination {
         reason: INVALID_FLAGS.into(),
         message: "flag provided but not defined: -cairn-oidc-file".into(),
         exit_code: 2,

@@ -7,28 +7,34 @@ use serde_json::{from_value, json};
 
 use crate::planner::{
     generate::{healthy_cluster, in_minutes, minutes_ago},
-    plan_until_stable,
+    plan_until_stable, with_stable_status,
 };
 
-/// The window of a healthy cluster, in milliseconds. It has no whole second.
-const WINDOW: (i64, i64) = (10_200, 10_800);
+/// The recovery window of a healthy cluster, in milliseconds. It contains no whole second, so rounding would be
+/// noticed.
+const WINDOW_START: i64 = 10_200;
+const WINDOW_MIDDLE: i64 = 10_500;
+const WINDOW_END: i64 = 10_800;
+const WINDOW: (i64, i64) = (WINDOW_START, WINDOW_END);
 
+/// A healthy cluster with an hourly base backup, the last one 20 minutes ago.
 fn cluster_with_backups() -> Observed {
-    let mut observed = plan_until_stable(healthy_cluster(3)).0;
+    let mut observed = with_stable_status(healthy_cluster(3));
     let backup = json!({ "volume": { "claimName": "backups" }, "baseInterval": "1h" });
     observed.spec.backup = from_value(backup).unwrap();
     observed.spec.network_policy.enabled = false;
     observed.network_policy = None;
-    observed.backups.archiver = Some((Default::default(), true));
+    let is_archiver_up_to_date = true;
+    observed.backups.archiver = Some((Default::default(), is_archiver_up_to_date));
     observed.backups.report = Some(Report {
         cluster_id: observed.status.cluster_id.clone().unwrap(),
-        recoverable_from: Some(WINDOW.0),
-        recoverable_to: Some(WINDOW.1),
+        recoverable_from: Some(WINDOW_START),
+        recoverable_to: Some(WINDOW_END),
         last_base: Some(minutes_ago(20).as_millisecond()),
         listed: Some(1),
         ..Report::default()
     });
-    plan_until_stable(observed).0
+    with_stable_status(observed)
 }
 
 fn report_of(observed: &mut Observed) -> &mut Report {
@@ -48,7 +54,8 @@ fn recovery_window(observed: &Observed) -> Option<(i64, i64)> {
     Some((from.0.as_millisecond(), to.0.as_millisecond()))
 }
 
-/// The status was written a moment ago, and in half of the runs a step is due. Neither delays bad news.
+/// The operator normally delays a status update if it has just written one, or if it has a step to take. Neither may
+/// delay the report of a failure or of a smaller recovery window.
 #[test]
 fn status_never_promises_more_than_report() {
     // A change of the archiver's report, the expected reason of BackupHealthy, and the expected recovery window.
@@ -73,15 +80,16 @@ fn status_never_promises_more_than_report() {
             "AwaitingBase",
             None,
         ),
+        // The recovery window shrinks at its start, then at its end.
         (
-            |observed| report_of(observed).recoverable_from = Some(10_500),
+            |observed| report_of(observed).recoverable_from = Some(WINDOW_MIDDLE),
             "Archiving",
-            Some((10_500, 10_800)),
+            Some((WINDOW_MIDDLE, WINDOW_END)),
         ),
         (
-            |observed| report_of(observed).recoverable_to = Some(10_500),
+            |observed| report_of(observed).recoverable_to = Some(WINDOW_MIDDLE),
             "Archiving",
-            Some((10_200, 10_500)),
+            Some((WINDOW_START, WINDOW_MIDDLE)),
         ),
         (
             |observed| *report_of(observed) = Report::default(),
@@ -96,19 +104,24 @@ fn status_never_promises_more_than_report() {
     ];
 
     for (row, (change, reason, expected)) in rows.into_iter().enumerate() {
-        for is_step_due in [false, true] {
+        for has_pending_step in [false, true] {
             let mut observed = cluster_with_backups();
             change(&mut observed);
-            observed.peer_service = Some(!is_step_due);
+            // `Some(false)` is an outdated headless Service, which gives the planner a step to take.
+            observed.peer_service = Some(!has_pending_step);
             let (observed, step) = plan_until_stable(observed);
-            assert_eq!(step == Step::ApplyPeerService, is_step_due);
-            let healthy = observed.status.condition(BACKUP_HEALTHY).unwrap();
+            assert_eq!(step == Step::ApplyPeerService, has_pending_step);
+            let backup_condition = observed.status.condition(BACKUP_HEALTHY).unwrap();
             assert_eq!(
-                (&*healthy.reason, recovery_window(&observed)),
+                (&*backup_condition.reason, recovery_window(&observed)),
                 (reason, expected),
                 "row {row}"
             );
-            assert_eq!(healthy.status == "True", reason == "Archiving", "row {row}");
+            assert_eq!(
+                backup_condition.status == "True",
+                reason == "Archiving",
+                "row {row}"
+            );
         }
     }
 }
@@ -116,16 +129,12 @@ fn status_never_promises_more_than_report() {
 #[test]
 fn next_base_stays_due_unless_hibernated() {
     let next_base = |observed| {
-        plan_until_stable(observed)
-            .0
-            .status
-            .backup
-            .unwrap()
-            .next_base
-            .map(|time| time.0)
+        let backup_status = with_stable_status(observed).status.backup.unwrap();
+        backup_status.next_base.map(|time| time.0)
     };
     let mut observed = cluster_with_backups();
     observed.backups.report = None;
+    // The last base was taken 20 minutes ago, and the interval is an hour.
     assert_eq!(next_base(observed.clone()), Some(in_minutes(40)));
     observed.spec.hibernated = true;
     assert_eq!(next_base(observed), None);

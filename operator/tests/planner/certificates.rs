@@ -1,4 +1,5 @@
-//! Generated certificate states. The planner must terminate, and must not let a CA sign or drop a CA too early.
+//! Runs the planner on generated certificate states. It must terminate, and must neither sign with a new CA nor drop an
+//! old one too early. A `Side` is the client port or the peer port, each with its own CAs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,7 +13,7 @@ use planner::{
     names::Side,
     observed::Observed,
     pki::{
-        Authority, CaBundles, Certificate, ClientSecret, Issuer, LEAF_LIFE, MemberCertificates,
+        Authority, CaBundles, Certificate, ClientSecret, Issuer, LEAF_LIFETIME, MemberCertificates,
         Pki, Pod, Port, PresentedCertificates, step::Step as CertificateStep, subject_alt_names,
     },
     plan::{Facts, Step},
@@ -20,19 +21,29 @@ use planner::{
 use proptest::prelude::*;
 
 use crate::planner::{
-    generate::{RandomBytes, arbitrary_state, cluster_names, healthy_cluster, record_tls_mode},
+    generate::{
+        RANDOM_BYTES_PER_STATE, RandomBytes, arbitrary_state, cluster_names, healthy_cluster,
+        set_tls_mode_on_pvcs,
+    },
     invariants::{has_bootstrapped, is_suspended},
     plan_until_stable,
 };
 
 /// The number of CAs for each side.
 const CA_COUNT: usize = 3;
+// The indexes of a side's CAs in `TEST_CAS`, by their usual role.
+const CURRENT_CA: usize = 0;
+const NEXT_CA: usize = 1;
+const OLD_CA: usize = 2;
+/// The number of random bytes from which a PKI state is generated.
+const RANDOM_BYTES_PER_PKI: usize = 120;
 /// The number of members that a state may have.
 const MEMBER_COUNT: i64 = 4;
 
 static NOW: LazyLock<Timestamp> = LazyLock::new(|| "2026-01-01T00:00:00Z".parse().unwrap());
 
-static CAS: LazyLock<BTreeMap<Side, Vec<Issuer>>> = LazyLock::new(|| {
+/// The CAs of each side, created a day before `NOW`.
+static TEST_CAS: LazyLock<BTreeMap<Side, Vec<Issuer>>> = LazyLock::new(|| {
     let issuer = |side| {
         let issued = issue::authority(side, *NOW - SignedDuration::from_hours(24)).unwrap();
         Issuer::read(&issued.certificate, &issued.key).unwrap()
@@ -45,31 +56,41 @@ static CAS: LazyLock<BTreeMap<Side, Vec<Issuer>>> = LazyLock::new(|| {
 static LEAVES: LazyLock<BTreeMap<(Side, i64, usize, bool), Certificate>> = LazyLock::new(|| {
     let mut leaves = BTreeMap::new();
     for side in Side::ALL {
-        for (number, ca, is_due) in (0..MEMBER_COUNT).flat_map(|number| {
-            (0..CA_COUNT).flat_map(move |ca| [false, true].map(|is_due| (number, ca, is_due)))
-        }) {
-            let days = if is_due { 70 } else { 1 };
-            let issued_at = *NOW - SignedDuration::from_hours(24 * days);
-            let hosts = subject_alt_names(&cluster_names(), number, side, "cluster.local", &[]);
-            let issuer = &CAS[&side][ca];
-            let issued = issue::sign(issuer, "db", &hosts, Use::Member, issued_at, LEAF_LIFE);
-            let leaf = Certificate::read(&issued.unwrap().certificate).remove(0);
-            leaves.insert((side, number, ca, is_due), leaf);
+        for number in 0..MEMBER_COUNT {
+            for (ca, issuer) in TEST_CAS[&side].iter().enumerate() {
+                for is_renewal_due in [false, true] {
+                    // A certificate is valid for 90 days, and is due for renewal after 60.
+                    let age_in_days = if is_renewal_due { 70 } else { 1 };
+                    let issued_at = *NOW - SignedDuration::from_hours(24 * age_in_days);
+                    let hosts =
+                        subject_alt_names(&cluster_names(), number, side, "cluster.local", &[]);
+                    let issued =
+                        issue::sign(issuer, "db", &hosts, Use::Member, issued_at, LEAF_LIFETIME);
+                    let leaf = Certificate::read(&issued.unwrap().certificate).remove(0);
+                    leaves.insert((side, number, ca, is_renewal_due), leaf);
+                }
+            }
         }
     }
     leaves
 });
 
+/// A member's certificate that is not due for renewal. `ca` is the index of the CA that signed it.
+fn fresh_leaf(side: Side, member: i64, ca: usize) -> Certificate {
+    let is_renewal_due = false;
+    LEAVES[&(side, member, ca, is_renewal_due)].clone()
+}
 fn random_authority(random: &mut RandomBytes, side: Side) -> Authority {
-    let cas = &CAS[&side];
+    let cas = &TEST_CAS[&side];
     Authority {
         preconditions: ObjectVersion::default(),
-        current: (!random.rarely()).then(|| cas[0].clone()),
-        next: random.maybe(|_| cas[1].clone()),
+        current: random.usually().then(|| cas[CURRENT_CA].clone()),
+        next: random.maybe(|_| cas[NEXT_CA].clone()),
         old: random
-            .maybe(|_| cas[2].certificate.clone())
+            .maybe(|_| cas[OLD_CA].certificate.clone())
             .into_iter()
             .collect(),
+        // Up to 240 hours ago: before or after the end of the default grace period of 168 hours.
         since: random
             .maybe(|random| *NOW - SignedDuration::from_hours(i64::from(random.below(4)) * 80)),
         handled_request: random.maybe(|_| "1".to_owned()),
@@ -78,7 +99,7 @@ fn random_authority(random: &mut RandomBytes, side: Side) -> Authority {
 
 fn random_pki(random: &mut RandomBytes, observed: &Observed) -> Pki {
     let authority = |random: &mut RandomBytes, side| {
-        Some(random_authority(random, side)).filter(|_| !random.rarely())
+        Some(random_authority(random, side)).filter(|_| random.usually())
     };
     let mut pki = Pki {
         client: authority(random, Side::Client),
@@ -97,23 +118,28 @@ fn random_pki(random: &mut RandomBytes, observed: &Observed) -> Pki {
                 .unwrap_or_default()
         }
     };
-    pki.ca_bundles = (!random.rarely()).then(|| CaBundles {
+    pki.ca_bundles = random.usually().then(|| CaBundles {
         client: bundle_file(random, &pki.client),
         peer: bundle_file(random, &pki.peer),
         ..CaBundles::default()
     });
 
-    // Mostly use one CA for all members: few random states would reach the later stages otherwise.
-    let ca = random.pick(&[0, 0, 0, 2]);
-    let has_one_ca = !random.rarely();
+    // Mostly use one CA for all members. Otherwise few random states would reach the later stages of a rotation.
+    let ca = random.pick(&[CURRENT_CA, CURRENT_CA, CURRENT_CA, OLD_CA]);
+    let has_one_ca = random.usually();
     for number in 0..MEMBER_COUNT {
-        if random.one_in(8) || !observed.members.contains_key(&number) && !random.rarely() {
+        // Some members have no certificates. Rarely, those of a removed member are left.
+        if random.one_in(8) || (!observed.members.contains_key(&number) && random.usually()) {
             continue;
         }
         let mut leaf = |side| {
-            let ca = if has_one_ca { ca } else { random.pick(&[0, 2]) };
-            let is_due = random.rarely();
-            Some(LEAVES[&(side, number, ca, is_due)].clone()).filter(|_| !random.rarely())
+            let ca = if has_one_ca {
+                ca
+            } else {
+                random.pick(&[CURRENT_CA, OLD_CA])
+            };
+            let is_renewal_due = random.rarely();
+            Some(LEAVES[&(side, number, ca, is_renewal_due)].clone()).filter(|_| random.usually())
         };
         let leaves = MemberCertificates {
             client: leaf(Side::Client),
@@ -124,15 +150,17 @@ fn random_pki(random: &mut RandomBytes, observed: &Observed) -> Pki {
     }
 
     pki.client_secret = random.maybe(|random| ClientSecret {
-        certificate: random.maybe(|_| LEAVES[&(Side::Client, 0, ca, false)].clone()),
+        certificate: random.maybe(|_| fresh_leaf(Side::Client, 0, ca)),
         trusted: bundle_file(random, &pki.client),
+        // A few minutes ago, while clients may still be reloading, or longer ago than the grace period.
         since: random
             .maybe(|random| *NOW - SignedDuration::from_mins(random.pick(&[0, 4, 8, 12_000]))),
         ..ClientSecret::default()
     });
 
+    // Rarely, a user has marked a CA as leaked, or has confirmed that clients trust it.
     if random.rarely() {
-        let name = CAS[&random.pick(&Side::ALL)][usize::from(random.below(3))]
+        let name = TEST_CAS[&random.pick(&Side::ALL)][usize::from(random.below(3))]
             .certificate
             .name
             .clone();
@@ -143,6 +171,7 @@ fn random_pki(random: &mut RandomBytes, observed: &Observed) -> Pki {
         };
     }
 
+    // Each pod presents its expected certificates, outdated ones, or none.
     let have_all_reloaded = random.coin_flip();
     for number in observed.members.keys() {
         let expected = pki.expected_certificates(*number);
@@ -179,14 +208,14 @@ pub fn settled_pki(observed: &Observed) -> Pki {
     let authority = |side| {
         Some(Authority {
             preconditions: ObjectVersion::default(),
-            current: Some(CAS[&side][0].clone()),
+            current: Some(TEST_CAS[&side][CURRENT_CA].clone()),
             next: None,
             old: Vec::new(),
             since: None,
             handled_request: None,
         })
     };
-    let leaf = |side, number| Some(LEAVES[&(side, number, 0, false)].clone());
+    let leaf = |side, number| Some(fresh_leaf(side, number, CURRENT_CA));
     let bundle = |side| authority(side).as_ref().map(Authority::bundle).unwrap();
     let leaves = |number: &i64| {
         let leaves = MemberCertificates {
@@ -232,14 +261,15 @@ fn mark_certificates_loaded<'a>(pki: &mut Pki, members: impl Iterator<Item = &'a
     }
 }
 
-pub fn arbitrary_tls_state(bytes: Vec<u8>, pki_bytes: Vec<u8>) -> Observed {
-    let mut observed = arbitrary_state(bytes);
-    observed.names.secure = true;
-    record_tls_mode(&mut observed);
+pub fn arbitrary_tls_state(state_bytes: Vec<u8>, pki_bytes: Vec<u8>) -> Observed {
+    let mut observed = arbitrary_state(state_bytes);
+    observed.names.uses_tls = true;
+    set_tls_mode_on_pvcs(&mut observed);
     observed.pki = random_pki(&mut RandomBytes::new(pki_bytes), &observed);
     observed
 }
 
+/// Checks that a step for certificates is safe in this state.
 fn check_certificate_step(observed: &Observed, step: &CertificateStep) {
     let pki = &observed.pki;
     let facts = Facts::of(observed);
@@ -267,9 +297,12 @@ fn check_certificate_step(observed: &Observed, step: &CertificateStep) {
     match step {
         CertificateStep::CreateCa { side, first, .. } => {
             let authority = pki.authority(*side);
-            let is_lost =
+            let is_ca_lost =
                 |authority: &Authority| authority.current.is_none() && authority.next.is_none();
-            assert!(authority.is_none_or(is_lost), "an existing CA is recreated");
+            assert!(
+                authority.is_none_or(is_ca_lost),
+                "an existing CA is recreated"
+            );
             assert!(
                 !first || pki.members.is_empty(),
                 "a first CA although members have certificates"
@@ -278,6 +311,7 @@ fn check_certificate_step(observed: &Observed, step: &CertificateStep) {
         CertificateStep::CreateNextCa { side, .. } => {
             let authority = pki.authority(*side).unwrap();
             let is_leaked = |issuer: &Issuer| pki.leaked.contains(&issuer.certificate.name);
+            // A leaked next CA is replaced at once.
             if authority.next.as_ref().is_some_and(is_leaked) {
                 return;
             }
@@ -285,7 +319,7 @@ fn check_certificate_step(observed: &Observed, step: &CertificateStep) {
             assert!(authority.next.is_none());
             let is_requested =
                 pki.rotation_request != authority.handled_request || is_leaked(current);
-            let is_urgent = current.certificate.urgent_renewal() <= observed.now;
+            let is_urgent = current.certificate.urgent_renewal_time() <= observed.now;
             assert!(
                 is_requested || is_urgent || observed.maintenance.is_allowed(),
                 "the rotation could wait for a maintenance window"
@@ -307,6 +341,7 @@ fn check_certificate_step(observed: &Observed, step: &CertificateStep) {
                 Side::ALL.iter().any(can_sign),
                 "no CA can issue a certificate"
             );
+            // If no CA can sign for one of the ports, the member must already have a certificate for that port.
             assert!(
                 Side::ALL
                     .iter()
@@ -319,8 +354,9 @@ fn check_certificate_step(observed: &Observed, step: &CertificateStep) {
             assert!(!pki.external.contains_key(&Side::Client));
         }
         CertificateStep::DeleteSecret { name, .. } => {
-            let number = cluster_names().number_of_certificates(name).unwrap();
-            assert!(!facts.has_objects(number) && facts.list_entry(number).is_none());
+            // A member's Secret is deleted only when nothing else is left of the member.
+            let number = cluster_names().member_number_from_secret(name).unwrap();
+            assert!(!facts.has_objects(number) && facts.member_list_entry(number).is_none());
         }
         _ => {}
     }
@@ -342,40 +378,43 @@ fn check_ca_switch(observed: &Observed, facts: &Facts<'_>, side: Side) {
     assert!(
         authority.current.is_none()
             || listed.all(|member| trusts_next_ca(facts.member_number(member).unwrap())),
-        "a member does not trust it yet"
+        "a member does not trust the next CA yet"
     );
 
+    // Clients must have loaded the bundle with the next CA, unless they refuse an expired certificate anyway.
     let leaves = pki.members.values();
-    let has_expired = leaves
+    let has_expired_leaf = leaves
         .filter_map(|leaves| leaves.client.as_ref())
         .any(|certificate| certificate.until <= observed.now);
     let client_secret = pki.client_secret.as_ref().filter(|_| side == Side::Client);
     assert!(
-        has_expired
+        has_expired_leaf
             || client_secret
                 .is_none_or(|client_secret| client_secret
                     .has_been_loaded(&authority.bundle(), observed.now)),
-        "clients do not know it yet"
+        "clients have not loaded the next CA yet"
     );
 
     let next = &authority.next.as_ref().unwrap().certificate.name;
     let is_grace_waived = !pki.leaked.is_empty() || pki.clients_trust.contains(next);
-    let is_lost = authority.current.is_none();
-    let since = client_secret.and_then(|client_secret| client_secret.since);
+    let is_ca_lost = authority.current.is_none();
+    let bundle_changed_at = client_secret.and_then(|client_secret| client_secret.since);
+    // The default of `spec.tls.client.bundleGrace`.
     let grace = SignedDuration::from_hours(168);
-    let has_grace_passed = since.is_none_or(|since| observed.now.duration_since(since) >= grace);
+    let has_grace_passed = bundle_changed_at
+        .is_none_or(|bundle_changed_at| observed.now.duration_since(bundle_changed_at) >= grace);
     assert!(
-        has_expired || is_grace_waived || is_lost || has_grace_passed,
+        has_expired_leaf || is_grace_waived || is_ca_lost || has_grace_passed,
         "clients may have read ca.crt before it had the next CA"
     );
 }
 
-/// Certificates are rejected before their start time.
+/// Peers and clients reject a certificate before its start time, so one from a clock that was ahead is reissued.
 #[test]
 fn future_dated_certificates_are_reissued() {
     let mut observed = healthy_cluster(3);
-    observed.names.secure = true;
-    record_tls_mode(&mut observed);
+    observed.names.uses_tls = true;
+    set_tls_mode_on_pvcs(&mut observed);
     observed.pki = settled_pki(&observed);
     let keeps_certificates = |observed: &Observed| {
         let (_, step) = plan_until_stable(observed.clone());
@@ -385,30 +424,33 @@ fn future_dated_certificates_are_reissued() {
         )
     };
     assert!(keeps_certificates(&observed));
+    // Turn the clock back to a day before the certificates were issued.
     observed.now = *NOW - SignedDuration::from_hours(48);
     assert!(!keeps_certificates(&observed));
 }
 
-/// This happens after the loss of its key, or after switching back from external certificates. The old CA can issue
-/// nothing, and clients may trust no other.
+/// Members can have certificates of a CA that no longer signs: after the loss of its key, or after switching back from
+/// external certificates. They keep them during the grace period, because clients may trust no other CA.
 #[test]
 fn certificates_of_old_ca_stay_during_grace() {
-    let reissues_after = |days: i64, edit: fn(&mut Pki)| {
+    let reissues_after_days = |days: i64, edit: fn(&mut Pki)| {
         let mut observed = healthy_cluster(3);
-        observed.names.secure = true;
-        record_tls_mode(&mut observed);
+        observed.names.uses_tls = true;
+        set_tls_mode_on_pvcs(&mut observed);
         observed.pki = settled_pki(&observed);
 
+        // The client CA was replaced `days` ago: the CA of the members' certificates became the old one, and the next
+        // CA the current one. The client Secret has had the new bundle since then.
         let pki = &mut observed.pki;
         let authority = pki.client.as_mut().unwrap();
-        authority.old = vec![CAS[&Side::Client][0].certificate.clone()];
-        authority.current = Some(CAS[&Side::Client][1].clone());
+        authority.old = vec![TEST_CAS[&Side::Client][CURRENT_CA].certificate.clone()];
+        authority.current = Some(TEST_CAS[&Side::Client][NEXT_CA].clone());
         let bundle = authority.bundle();
         pki.ca_bundles.as_mut().unwrap().client.clone_from(&bundle);
         let client_secret = pki.client_secret.as_mut().unwrap();
         client_secret.trusted = bundle;
         client_secret.since = Some(*NOW - SignedDuration::from_hours(24 * days));
-        let renewed = LEAVES[&(Side::Client, 0, 1, false)].clone();
+        let renewed = fresh_leaf(Side::Client, 0, NEXT_CA);
         client_secret.certificate = Some(renewed);
         mark_certificates_loaded(pki, observed.members.keys());
 
@@ -420,9 +462,10 @@ fn certificates_of_old_ca_stay_during_grace() {
         )
     };
 
-    assert!(!reissues_after(6, |_| {}));
-    assert!(reissues_after(7, |_| {}));
-    assert!(reissues_after(1, |pki| {
+    // The default grace period is seven days. A leaked CA has none.
+    assert!(!reissues_after_days(6, |_| {}));
+    assert!(reissues_after_days(7, |_| {}));
+    assert!(reissues_after_days(1, |pki| {
         let authority = pki.client.as_ref().unwrap();
         pki.leaked.insert(authority.old[0].name.clone());
     }));
@@ -434,8 +477,8 @@ fn generated_states_reach_every_certificate_step() {
     let mut rng = rand::rngs::StdRng::seed_from_u64(1);
     let mut reached = BTreeSet::new();
     for _ in 0..40_000 {
-        let mut bytes = vec![0; 320];
-        let mut pki_bytes = vec![0; 120];
+        let mut bytes = vec![0; RANDOM_BYTES_PER_STATE];
+        let mut pki_bytes = vec![0; RANDOM_BYTES_PER_PKI];
         rng.fill_bytes(&mut bytes);
         rng.fill_bytes(&mut pki_bytes);
         let (_, step) = plan_until_stable(arbitrary_tls_state(bytes, pki_bytes));
@@ -468,8 +511,8 @@ proptest! {
 
     #[test]
     fn certificate_steps_keep_invariants_in_any_state(
-        bytes in prop::collection::vec(any::<u8>(), 0..320),
-        pki_bytes in prop::collection::vec(any::<u8>(), 0..120),
+        bytes in prop::collection::vec(any::<u8>(), 0..RANDOM_BYTES_PER_STATE),
+        pki_bytes in prop::collection::vec(any::<u8>(), 0..RANDOM_BYTES_PER_PKI),
     ) {
         let (observed, step) = plan_until_stable(arbitrary_tls_state(bytes, pki_bytes));
         if let Step::Certificates(step) = step {

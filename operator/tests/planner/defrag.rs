@@ -23,12 +23,13 @@ use planner::{
 
 use crate::planner::{
     generate::{
-        GIB, OWN_CLUSTER_ID, OWN_CLUSTER_ID_HEX, RandomBytes, cluster_names, healthy_cluster,
+        GIB, OWN_CLUSTER_ID, OWN_CLUSTER_ID_HEX, RandomBytes, cluster_names, etcd_id_of,
+        healthy_cluster, make_services_up_to_date,
     },
     plan_until_stable,
 };
 
-/// A healthy voter.
+/// A healthy voter whose database has some free space. `leader` is the leader's etcd member ID.
 fn healthy_voter(
     random: &mut RandomBytes,
     observed: &Observed,
@@ -39,11 +40,13 @@ fn healthy_voter(
         uid: "u".into(),
         resource_version: "7".into(),
     };
-    let free_bytes = u64::from(random.below(4)) << 28;
-    let since_last_run = SignedDuration::from_secs(i64::from(random.below(3)) * 45);
+    // 0, 256, 512 or 768 MiB.
+    let unused_db_bytes = u64::from(random.below(4)) << 28;
+    // 0, 45 or 90 seconds. If a run began a minute ago, the member was defragmented during it or before it.
+    let since_defragmented = SignedDuration::from_secs(i64::from(random.below(3)) * 45);
 
     ObservedMember {
-        set: Some(ObservedStatefulSet {
+        stateful_set: Some(ObservedStatefulSet {
             preconditions: version.clone(),
             template: observed.template.clone(),
             serving: true,
@@ -53,7 +56,7 @@ fn healthy_voter(
             preconditions: version.clone(),
             cluster_id: Some(OWN_CLUSTER_ID_HEX.into()),
             requested_bytes: 8 * GIB,
-            defragmented: random.maybe(|_| observed.now - since_last_run),
+            defragmented: random.maybe(|_| observed.now - since_defragmented),
             ..Volume::default()
         }),
         record: Some(ObservedRecord {
@@ -82,7 +85,7 @@ fn healthy_voter(
         response: Some(Ok(StatusReport {
             cluster_id: OWN_CLUSTER_ID,
             leader,
-            db_size: GIB + free_bytes,
+            db_size: GIB + unused_db_bytes,
             db_in_use: GIB,
             db_quota: 2 * GIB,
             ..StatusReport::default()
@@ -91,41 +94,42 @@ fn healthy_voter(
     }
 }
 
-/// Changes a state into a healthy cluster in which a run is due, in progress, or neither.
-pub fn make_scenario(random: &mut RandomBytes, observed: &mut Observed) {
+/// Changes a state into a healthy cluster in which a run of defragmentation is due, in progress, or neither.
+pub fn apply_scenario(random: &mut RandomBytes, observed: &mut Observed) {
     let count = random.pick(&[1, 3]);
-    let leader = u64::from(random.below(3)) % u64::try_from(count).unwrap() + 1;
+    let leader = etcd_id_of(i64::from(random.below(3)) % count);
     observed.spec.replicas = i32::try_from(count).unwrap();
     observed.spec.version = None;
     observed.members = (0..count)
         .map(|number| (number, healthy_voter(random, observed, number, leader)))
         .collect();
 
-    let list_entry = |number: i64| Member {
-        id: u64::try_from(number).unwrap() + 1,
+    let member_list_entry = |number: i64| Member {
+        id: etcd_id_of(number),
         name: cluster_names().member(number),
         peer_urls: vec![cluster_names().peer_url(number)],
         learner: false,
     };
-    observed.member_list = Some((0..count).map(list_entry).collect());
+    observed.member_list = Some((0..count).map(member_list_entry).collect());
 
-    (observed.retired, observed.foreign) = (BTreeMap::new(), Vec::new());
+    observed.retired = BTreeMap::new();
+    observed.foreign = Vec::new();
     observed.alarms.clear();
-    observed.replace.clear();
+    observed.members_to_replace.clear();
     observed.fenced.clear();
-    (observed.peer_service, observed.client_service) = (Some(true), Some(true));
+    make_services_up_to_date(observed);
     observed.spec.network_policy.enabled = observed.network_policy.is_some();
     observed.status.cluster_id = Some(OWN_CLUSTER_ID_HEX.into());
 
-    // A run may be in progress.
-    let from_now = |minutes: i64| Time(observed.now + SignedDuration::from_mins(minutes));
+    // A run may have been in progress for a minute, or for five hours, which exceeds its time limit.
+    let minutes_from_now = |minutes: i64| Time(observed.now + SignedDuration::from_mins(minutes));
     let run = random.maybe(|random| DefragRun {
         cause: random.pick(&[
             DefragCause::Schedule,
             DefragCause::Rule,
             DefragCause::Annotation,
         ]),
-        started_at: from_now(random.pick(&[-1, -300])),
+        started_at: minutes_from_now(random.pick(&[-1, -300])),
         ended_at: None,
         size_before: None,
         size_after: None,
@@ -136,11 +140,13 @@ pub fn make_scenario(random: &mut RandomBytes, observed: &mut Observed) {
         ..DefragStatus::default()
     };
 
-    // The spec may have a schedule, which may be impossible, and a rule.
+    // The spec may have a rule and a schedule. The second schedule is impossible: February 31.
     let schedule = random.pick(&[None, Some("0 3 * * *"), Some("0 3 31 2 *")]);
     if schedule.is_some() && random.coin_flip() {
+        // The status records the schedule together with its time zone.
         defrag.schedule = schedule.map(|cron| format!("{cron} UTC"));
-        defrag.next_run_time = Some(from_now(random.pick(&[-1, -90, 90])));
+        // The next run is due, was missed, or is in the future.
+        defrag.next_run_time = Some(minutes_from_now(random.pick(&[-1, -90, 90])));
     }
     observed.spec.defrag = random.maybe(|random| Defrag {
         schedule: schedule.map(str::to_owned),
@@ -152,6 +158,7 @@ pub fn make_scenario(random: &mut RandomBytes, observed: &mut Observed) {
         }),
     });
 
+    // The annotation may request a run. The request "one" may have been handled already.
     if random.coin_flip() {
         let value = random.pick(&["one", "two"]).to_owned();
         observed
@@ -170,7 +177,7 @@ pub fn make_scenario(random: &mut RandomBytes, observed: &mut Observed) {
     }
 }
 
-/// A clock that was ahead calculated the next run time.
+/// The stored time of the next run was calculated by a clock that was 90 days ahead. It must be calculated again.
 #[test]
 fn next_run_beyond_schedule_is_corrected() {
     let mut observed = healthy_cluster(3);
@@ -193,24 +200,18 @@ fn next_run_beyond_schedule_is_corrected() {
 }
 
 /// Whether a member is being defragmented.
-pub fn is_under_way(observed: &Observed) -> bool {
+pub fn is_in_progress(observed: &Observed) -> bool {
     let operation = observed.status.operation.as_ref();
     operation.is_some_and(|operation| operation.r#type == OperationType::Defragment)
 }
 
-/// Checks that members are defragmented one at a time, only while all are healthy, and never as the leader of other
-/// voters.
-pub fn check(observed: &Observed, facts: &Facts<'_>, step: &Step) {
-    assert!(is_under_way(observed) && are_all_ready(facts), "{step:?}");
+/// Checks that members are defragmented one at a time, and only while all are healthy. The leader is defragmented only
+/// if it is the only voter.
+pub fn check_step(observed: &Observed, facts: &Facts<'_>, step: &Step) {
+    assert!(is_in_progress(observed) && are_all_ready(facts), "{step:?}");
     let operation = observed.status.operation.as_ref().unwrap();
-    let run = observed
-        .status
-        .defrag
-        .as_ref()
-        .unwrap()
-        .run
-        .as_ref()
-        .unwrap();
+    let defrag_status = observed.status.defrag.as_ref().unwrap();
+    let run = defrag_status.run.as_ref().unwrap();
     let limit = SignedDuration::from_hours(3);
     assert!(
         run.started_at.0 + limit > observed.now,
@@ -221,7 +222,7 @@ pub fn check(observed: &Observed, facts: &Facts<'_>, step: &Step) {
             assert_eq!(*member, operation.member);
             assert!(
                 !facts.is_leader(*member) || facts.voters.len() == 1,
-                "the member is the leader"
+                "the leader must not be defragmented"
             );
         }
         Step::MoveLeader { member, to, .. } => {

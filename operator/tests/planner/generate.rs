@@ -30,6 +30,8 @@ use planner::{
 use crate::planner::{defrag, recover};
 
 pub const GIB: u64 = 1 << 30;
+/// The number of random bytes from which a state is generated.
+pub const RANDOM_BYTES_PER_STATE: usize = 320;
 /// The ID of the cluster, as members report it and as the status has it.
 pub const OWN_CLUSTER_ID: u64 = 0xa;
 pub const OWN_CLUSTER_ID_HEX: &str = "a";
@@ -48,7 +50,7 @@ impl RandomBytes {
         self.0.next().unwrap_or_default() % end
     }
 
-    /// True one time in `count`.
+    /// True one time in `count`. It tests for the last value, so that it is false once the bytes have run out.
     pub fn one_in(&mut self, count: u8) -> bool {
         self.below(count) == count - 1
     }
@@ -57,6 +59,7 @@ impl RandomBytes {
         self.one_in(2)
     }
 
+    /// A value from `make` half of the time, and otherwise `None`.
     pub fn maybe<T>(&mut self, make: impl FnOnce(&mut Self) -> T) -> Option<T> {
         if self.coin_flip() {
             Some(make(self))
@@ -69,6 +72,9 @@ impl RandomBytes {
         self.one_in(16)
     }
 
+    pub fn usually(&mut self) -> bool {
+        !self.rarely()
+    }
     pub fn pick<T: Clone>(&mut self, options: &[T]) -> T {
         let index = self.below(u8::try_from(options.len()).unwrap());
         options[usize::from(index)].clone()
@@ -91,26 +97,43 @@ fn random_object_version(random: &mut RandomBytes, kind: &str) -> ObjectVersion 
     }
 }
 
+/// The etcd member ID of a generated member. IDs begin at 1, because a leader ID of 0 means that there is no leader.
+pub fn etcd_id_of(number: i64) -> u64 {
+    u64::try_from(number).unwrap() + 1
+}
+
+/// The number of the member that an entry of etcd's member list stands for.
+fn number_of(entry: &Member) -> i64 {
+    i64::try_from(entry.id).unwrap() - 1
+}
+
+/// Makes the headless Service and the client Service exist and match their desired state.
+pub fn make_services_up_to_date(observed: &mut Observed) {
+    observed.peer_service = Some(true);
+    observed.client_service = Some(true);
+}
 pub fn cluster_names() -> Names {
     Names {
         namespace: "prod".into(),
         cluster: "db".into(),
         uid: "own".into(),
         identity: "own".into(),
-        secure: false,
+        uses_tls: false,
         accepts_tls_and_plaintext: false,
     }
 }
 
 /// The template hash of an object that is up to date.
 pub const CURRENT_SPEC: &str = "same";
-/// That of an object with the current spec, which another version of the operator created.
+/// The template hash of an object with the current spec, which an older version of the operator created.
 pub const OLDER_OPERATOR: &str = "older";
+/// The template hash of an object that was created from an older spec.
 pub const OLDER_SPEC: &str = "other";
 
-/// The settings that an object was created from.
+/// The pod template that an object with this template hash was created from.
 pub fn template_of(hash: &str) -> TemplateId {
     TemplateId {
+        // An older operator changes only the full hash, not that of the spec.
         spec_hash: hash.replace(OLDER_OPERATOR, CURRENT_SPEC),
         full_hash: hash.into(),
         version: "0.1.0".into(),
@@ -147,6 +170,7 @@ fn random_response(random: &mut RandomBytes) -> Result<StatusReport, String> {
         member_id: u64::from(random.below(4)),
         leader: u64::from(random.below(8)),
         version: "3.7.3".into(),
+        // Nearly empty, or at the quota.
         db_size: random.pick(&[1 << 20, 2 * GIB]),
         db_in_use: random.pick(&[1 << 20, 2 * GIB]),
         db_quota: 2 * GIB,
@@ -174,7 +198,7 @@ enum Stage {
 
 /// A member at some stage of its creation, or in an arbitrary state.
 fn random_member(random: &mut RandomBytes, number: i64) -> ObservedMember {
-    let mut member = arbitrary_member(random, number);
+    let mut member = inconsistent_member(random, number);
     let stage = match random.below(7) {
         0 => Stage::HasRecord,
         1 => Stage::HasVolume,
@@ -184,6 +208,7 @@ fn random_member(random: &mut RandomBytes, number: i64) -> ObservedMember {
         _ => return member,
     };
 
+    // Make the arbitrary objects consistent with the stage, except for rare deviations.
     let mut record = random_record(random, number);
     record.member_pod_uid = None;
     record.action = match stage {
@@ -196,40 +221,41 @@ fn random_member(random: &mut RandomBytes, number: i64) -> ObservedMember {
     }
 
     let pod = member.pod.get_or_insert_default();
+    // A record that names a pod names this one half of the time.
     pod.preconditions.uid = "pod-0".into();
     pod.ip = Some("10.0.0.1".into());
-    pod.refused = None;
+    pod.start_refusal = None;
     pod.deleting = false;
-    if stage >= Stage::Starting && !random.rarely() {
+    if stage >= Stage::Starting && random.usually() {
         pod.record = Some(record.record_id.clone());
     }
 
     let volume = member.volume.get_or_insert_default();
     volume.preconditions.uid = "volume-0".into();
     volume.deleting = false;
-    if stage <= Stage::Starting && !random.rarely() {
+    if stage <= Stage::Starting && random.usually() {
         volume.cluster_id = None;
     }
 
-    let set = member.set.get_or_insert_default();
-    set.deleting = false;
-    set.template = template_of(CURRENT_SPEC);
-    set.stopped = false;
-    if stage == Stage::Running && !random.rarely() {
-        set.serving = true;
+    let stateful_set = member.stateful_set.get_or_insert_default();
+    stateful_set.deleting = false;
+    stateful_set.template = template_of(CURRENT_SPEC);
+    stateful_set.stopped = false;
+    if stage == Stage::Running && random.usually() {
+        stateful_set.serving = true;
         pod.serving = true;
         volume.cluster_id = Some(OWN_CLUSTER_ID_HEX.into());
     }
 
     // Remove the objects that do not exist yet.
     match stage {
-        Stage::HasRecord => (member.volume, member.set, member.pod) = (None, None, None),
-        Stage::HasVolume => (member.set, member.pod) = (None, None),
+        Stage::HasRecord => (member.volume, member.stateful_set, member.pod) = (None, None, None),
+        Stage::HasVolume => (member.stateful_set, member.pod) = (None, None),
         _ => {}
     }
     if stage == Stage::Running {
         member.response = Some(random_response(random));
-    } else if !random.rarely() {
+    } else if random.usually() {
         member.response = None;
     }
     member.record = Some(ObservedRecord {
@@ -241,15 +267,16 @@ fn random_member(random: &mut RandomBytes, number: i64) -> ObservedMember {
 }
 
 /// A member whose objects are unrelated to each other.
-fn arbitrary_member(random: &mut RandomBytes, number: i64) -> ObservedMember {
+fn inconsistent_member(random: &mut RandomBytes, number: i64) -> ObservedMember {
     ObservedMember {
-        set: random.maybe(|random| ObservedStatefulSet {
+        stateful_set: random.maybe(|random| ObservedStatefulSet {
             preconditions: random_object_version(random, "set"),
             template: template_of(random.pick(&[CURRENT_SPEC, OLDER_OPERATOR, OLDER_SPEC])),
+            // Larger than the default quota of the spec, so an update would lower it.
             quota: random.rarely().then_some(4 * GIB),
             serving: random.coin_flip(),
             stopped: random.rarely(),
-            idle: false,
+            fully_stopped: false,
             deleting: random.one_in(8),
         }),
         volume: random.maybe(|random| Volume {
@@ -284,7 +311,7 @@ fn arbitrary_member(random: &mut RandomBytes, number: i64) -> ObservedMember {
             created: random.maybe(|random| minutes_ago(random.below(20).into())),
             running: random.coin_flip(),
             ready: random.coin_flip(),
-            since: random.maybe(|random| minutes_ago(random.below(10).into())),
+            readiness_changed_at: random.maybe(|random| minutes_ago(random.below(10).into())),
             was_ready_before_node_loss: false,
             template: template_of(random.pick(&[CURRENT_SPEC, OLDER_OPERATOR, OLDER_SPEC])),
             template_updated_at: random.maybe(|random| minutes_ago(random.below(10).into())),
@@ -292,7 +319,7 @@ fn arbitrary_member(random: &mut RandomBytes, number: i64) -> ObservedMember {
             deletion_deadline: None,
             record: random.maybe(|random| format!("r-{}", random.below(2))),
             serving: random.coin_flip(),
-            refused: Some(Termination {
+            start_refusal: Some(Termination {
                 reason: random.pick(&["DataLost", DISK_FAILED]).to_owned(),
                 message: "gone".into(),
                 exit_code: 64,
@@ -307,6 +334,7 @@ fn arbitrary_member(random: &mut RandomBytes, number: i64) -> ObservedMember {
     }
 }
 
+/// A time before the fixed present of all generated states.
 pub fn minutes_ago(minutes: i64) -> Timestamp {
     let now: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
     now - SignedDuration::from_mins(minutes)
@@ -324,9 +352,11 @@ fn random_retired_volume(random: &mut RandomBytes) -> Volume {
         deleting: random.rarely(),
         retired_by: Some(
             random
+                // "Unheard" stands for an operation type that this operator does not know.
                 .pick(&["Shrink", "Replace", "Abandon", "Unheard"])
                 .to_owned(),
         ),
+        // Before or after the end of the default retention of 24 hours.
         retired_at: random
             .maybe(|random| now - SignedDuration::from_hours(random.below(48).into())),
         ..Volume::default()
@@ -360,6 +390,7 @@ fn random_alarm(random: &mut RandomBytes) -> Alarm {
     }
 }
 
+/// The hash of a member's keys, which rarely differs from that of the others.
 fn random_hash(random: &mut RandomBytes) -> Hash {
     Hash {
         revision: 100,
@@ -385,34 +416,37 @@ fn random_member_status(random: &mut RandomBytes, number: i64, now: Timestamp) -
     }
 }
 
-/// An observed state, which may be impossible. Most are biased towards a situation that one of the later rules handles.
+/// An observed state, which may be impossible. Most are biased towards a situation that only a rule of low priority
+/// handles, because purely random states rarely get past the first rules.
 pub fn arbitrary_state(bytes: Vec<u8>) -> Observed {
     let random = &mut RandomBytes::new(bytes);
     let mut observed = unbiased_state(random);
 
     if random.one_in(8) {
-        defrag::make_scenario(random, &mut observed);
+        defrag::apply_scenario(random, &mut observed);
     }
     bias_to_leaving_leader(random, &mut observed);
     bias_to_healthy_scale_out(random, &mut observed);
+    // Of eight states, two become a rolling update, one a quorum recovery and one a join. Four stay as they are.
     match random.below(8) {
         6 | 7 => {
-            make_healthy_with_update(random, &mut observed);
+            make_members_healthy(random, &mut observed);
             if random.rarely() {
-                let kind = AlarmKind::NoSpace;
-                let member = 1;
-                observed.alarms.push(Alarm { kind, member });
+                observed.alarms.push(Alarm {
+                    kind: AlarmKind::NoSpace,
+                    member: etcd_id_of(0),
+                });
             }
         }
-        5 => recover::make_scenario(random, &mut observed),
+        5 => recover::apply_scenario(random, &mut observed),
         4 => make_healthy_with_join(random, &mut observed),
         _ => {}
     }
 
-    record_tls_mode(&mut observed);
+    set_tls_mode_on_pvcs(&mut observed);
     // Mostly use the correct PodDisruptionBudget. Otherwise the planner would never reach a later rule.
-    if !random.rarely() {
-        correct_budget(&mut observed);
+    if random.usually() {
+        set_desired_disruption_budget(&mut observed);
     }
     observed
 }
@@ -454,16 +488,17 @@ fn unbiased_state(random: &mut RandomBytes) -> Observed {
         spec_hash: "spec".into(),
         members,
         foreign: random.rarely().then(foreign_pvc).into_iter().collect(),
-        peer_service: random_service(random),
-        client_service: random_service(random),
+        peer_service: random_service_state(random),
+        client_service: random_service_state(random),
         budget: random.maybe(|random| Budget {
             min_available: random.pick(&[1, 2, 2, 3]),
-            is_up_to_date: !random.rarely(),
+            is_up_to_date: random.usually(),
             preconditions: random_object_version(random, "budget"),
         }),
         network_policy: random_network_policy(random),
         member_list,
         retired: if random.rarely() {
+            // The PVC of db-7, a number that no generated member has.
             BTreeMap::from([(7, random_retired_volume(random))])
         } else {
             BTreeMap::new()
@@ -472,7 +507,8 @@ fn unbiased_state(random: &mut RandomBytes) -> Observed {
             ("node-0".to_owned(), random_node(random)),
             ("node-1".to_owned(), random_node(random)),
         ]),
-        replace: random
+        // Rarely, the replace annotation names one member, which may not exist.
+        members_to_replace: random
             .maybe(|random| i64::from(random.below(6)))
             .into_iter()
             .filter(|_| random.rarely())
@@ -501,11 +537,12 @@ fn unbiased_state(random: &mut RandomBytes) -> Observed {
     }
 }
 
+/// Up to four members, numbered from 0, rarely with a gap.
 fn random_members(random: &mut RandomBytes) -> BTreeMap<i64, ObservedMember> {
     let mut members = BTreeMap::new();
     let count = random.below(5);
     for number in 0..4 {
-        if i64::from(count) > number && !random.rarely() {
+        if i64::from(count) > number && random.usually() {
             members.insert(number, random_member(random, number));
         }
     }
@@ -518,7 +555,7 @@ fn random_member_list(random: &mut RandomBytes) -> Vec<Member> {
     for number in 0..4 {
         if random.coin_flip() {
             entries.push(Member {
-                id: u64::try_from(number).unwrap() + 1,
+                id: etcd_id_of(number),
                 name: random.pick(&[
                     cluster_names().member(number),
                     cluster_names().member(number),
@@ -562,7 +599,7 @@ fn random_spec(random: &mut RandomBytes) -> EtcdClusterSpec {
         replicas: random.pick(&[1, 3, 5]),
         paused: random.rarely(),
         network_policy: NetworkAccess {
-            enabled: !random.rarely(),
+            enabled: random.usually(),
             ..NetworkAccess::default()
         },
         hibernated: random.rarely(),
@@ -600,7 +637,7 @@ fn foreign_pvc() -> Foreign {
 }
 
 /// Whether a Service is up to date, or `None` if it is missing.
-fn random_service(random: &mut RandomBytes) -> Option<bool> {
+fn random_service_state(random: &mut RandomBytes) -> Option<bool> {
     if random.rarely() {
         random.pick(&[Some(false), None])
     } else {
@@ -623,7 +660,7 @@ fn random_network_policy(random: &mut RandomBytes) -> Option<Policy> {
 }
 
 fn random_deferred_steps(random: &mut RandomBytes) -> BTreeMap<Cow<'static, str>, DeferredStep> {
-    if !random.rarely() {
+    if random.usually() {
         return BTreeMap::new();
     }
     let step = random.pick(&[
@@ -639,23 +676,27 @@ fn random_deferred_steps(random: &mut RandomBytes) -> BTreeMap<Cow<'static, str>
 /// otherwise.
 fn bias_to_leaving_leader(random: &mut RandomBytes, observed: &mut Observed) {
     let operation = observed.status.operation.as_ref();
-    let leaving = operation.filter(|operation| operation.r#type.removes_member());
-    if let Some(number) = leaving.map(|operation| operation.member)
+    let removal = operation.filter(|operation| operation.r#type.removes_member());
+    if let Some(number) = removal.map(|operation| operation.member)
         && random.coin_flip()
     {
         if let Some(member) = observed.members.get_mut(&number) {
-            member.set.iter_mut().for_each(|set| set.serving = false);
+            member
+                .stateful_set
+                .iter_mut()
+                .for_each(|stateful_set| stateful_set.serving = false);
             member.pod.iter_mut().for_each(|pod| pod.serving = false);
         }
         for member in observed.members.values_mut() {
             if let Some(Ok(report)) = &mut member.response {
-                report.leader = u64::try_from(number).unwrap() + 1;
+                report.leader = etcd_id_of(number);
             }
         }
     }
 }
 
-/// Often makes all members healthy while some join.
+/// In half of the states with a scale-out, makes all members healthy, so that the planner gets to add and promote
+/// learners.
 fn bias_to_healthy_scale_out(random: &mut RandomBytes, observed: &mut Observed) {
     let Some(operation) = &mut observed.status.operation else {
         return;
@@ -674,10 +715,12 @@ fn bias_to_healthy_scale_out(random: &mut RandomBytes, observed: &mut Observed) 
     for member in observed.members.values_mut() {
         let Some(pod) = &mut member.pod else { continue };
         pod.running = true;
-        (pod.refused, pod.problem, pod.template) = (None, None, template_of(CURRENT_SPEC));
+        pod.start_refusal = None;
+        pod.problem = None;
+        pod.template = template_of(CURRENT_SPEC);
         let report = StatusReport {
             cluster_id: OWN_CLUSTER_ID,
-            leader: 1,
+            leader: etcd_id_of(0),
             raft_index: 100,
             db_quota: 2 * GIB,
             ..StatusReport::default()
@@ -686,7 +729,7 @@ fn bias_to_healthy_scale_out(random: &mut RandomBytes, observed: &mut Observed) 
     }
     observed.spec.replicas = 5;
     observed.alarms.clear();
-    observed.replace.clear();
+    observed.members_to_replace.clear();
     observed.fenced.clear();
     observed.nodes.clear();
 
@@ -694,10 +737,10 @@ fn bias_to_healthy_scale_out(random: &mut RandomBytes, observed: &mut Observed) 
         make_learners_promotable(random, observed, joining);
     }
 
-    // etcd lists only the members that respond.
+    // Remove the members without a response from the generated member list.
     let members = &observed.members;
     let is_up = |entry: &Member| {
-        let number = i64::try_from(entry.id).unwrap() - 1;
+        let number = number_of(entry);
         members
             .get(&number)
             .is_some_and(|member| member.response.is_some())
@@ -705,13 +748,13 @@ fn bias_to_healthy_scale_out(random: &mut RandomBytes, observed: &mut Observed) 
     observed
         .member_list
         .iter_mut()
-        .for_each(|list| list.retain(is_up));
+        .for_each(|member_list| member_list.retain(is_up));
 }
 
 /// Lets the joining members catch up, so that their promotion is the next step.
 fn make_learners_promotable(random: &mut RandomBytes, observed: &mut Observed, joining: Vec<i64>) {
     for entry in observed.member_list.iter_mut().flatten() {
-        let number = i64::try_from(entry.id).unwrap() - 1;
+        let number = number_of(entry);
         entry.name = cluster_names().member(number);
         entry.learner = joining.contains(&number);
     }
@@ -725,28 +768,31 @@ fn make_learners_promotable(random: &mut RandomBytes, observed: &mut Observed, j
         }
     }
 
-    // No member needs any other step.
+    // Bring all objects up to date, so that no other step comes before the promotion.
     for member in observed.members.values_mut() {
         let record_id = member
             .bootstrap_record()
             .map(|record| record.record_id.clone());
         if let Some(pod) = &mut member.pod {
-            (pod.record, pod.serving, pod.deleting) = (record_id, true, false);
+            pod.record = record_id;
+            pod.serving = true;
+            pod.deleting = false;
         }
-        if let Some(set) = &mut member.set {
-            (set.serving, set.stopped, set.deleting) = (true, false, false);
-            set.template = template_of(CURRENT_SPEC);
+        if let Some(stateful_set) = &mut member.stateful_set {
+            stateful_set.serving = true;
+            stateful_set.stopped = false;
+            stateful_set.deleting = false;
+            stateful_set.template = template_of(CURRENT_SPEC);
         }
         if let Some(volume) = &mut member.volume {
-            (volume.cluster_id, volume.deleting) = (Some(OWN_CLUSTER_ID_HEX.into()), false);
-            (volume.owned, volume.requested_bytes) = (false, 8 * GIB);
+            make_volume_up_to_date(volume);
         }
     }
 
     observed.status.cluster_id = Some(OWN_CLUSTER_ID_HEX.into());
     observed.status.version = Some("0.1.0".into());
     observed.spec.version = None;
-    (observed.peer_service, observed.client_service) = (Some(true), Some(true));
+    make_services_up_to_date(observed);
     observed.network_policy = Some(Policy {
         is_up_to_date: true,
         preconditions: ObjectVersion::default(),
@@ -754,13 +800,22 @@ fn make_learners_promotable(random: &mut RandomBytes, observed: &mut Observed, j
     observed.spec.network_policy.enabled = true;
 }
 
+/// Makes a PVC one of this cluster that needs no step under the default spec.
+fn make_volume_up_to_date(volume: &mut Volume) {
+    volume.cluster_id = Some(OWN_CLUSTER_ID_HEX.into());
+    volume.deleting = false;
+    // The default spec retains PVCs, so they have no owner reference.
+    volume.owned = false;
+    volume.requested_bytes = 8 * GIB;
+}
 /// Sets the PodDisruptionBudget that the planner would ask for.
-fn correct_budget(observed: &mut Observed) {
+fn set_desired_disruption_budget(observed: &mut Observed) {
     let budget_of = |min_available| Budget {
         min_available,
         is_up_to_date: true,
         preconditions: ObjectVersion::default(),
     };
+    // The budget depends on the status, so let the status settle first.
     let mut stable = observed.clone();
     for _ in 0..6 {
         stable.status = plan(&stable).status;
@@ -774,8 +829,8 @@ fn correct_budget(observed: &mut Observed) {
     }
 }
 
-/// Sets the TLS mode on the PVCs. The planner updates it before anything else.
-pub fn record_tls_mode(observed: &mut Observed) {
+/// Records the cluster's TLS mode on the PVCs. Otherwise the planner would do so first, and hide the step under test.
+pub fn set_tls_mode_on_pvcs(observed: &mut Observed) {
     let tls_mode = observed.names.tls_mode();
     observed
         .members
@@ -785,12 +840,12 @@ pub fn record_tls_mode(observed: &mut Observed) {
 }
 
 /// Makes all members healthy. Some were created from an older spec.
-pub fn make_healthy_with_update(random: &mut RandomBytes, observed: &mut Observed) {
+pub fn make_members_healthy(random: &mut RandomBytes, observed: &mut Observed) {
     let operation = observed.status.operation.take();
     observed.status.operation =
         operation.filter(|operation| operation.r#type == OperationType::Roll && random.coin_flip());
     observed.alarms.clear();
-    observed.replace.clear();
+    observed.members_to_replace.clear();
     observed.status.cluster_id = Some(OWN_CLUSTER_ID_HEX.into());
     observed.status.version = Some("0.1.0".into());
     observed.spec.version = None;
@@ -799,11 +854,11 @@ pub fn make_healthy_with_update(random: &mut RandomBytes, observed: &mut Observe
 
     observed.members.retain(|_, member| member.record.is_some());
     let count = observed.members.len();
-    // The smallest odd number that is not below the count, and at least one.
+    // Indexed by the member count: the smallest odd number that is not below it.
     observed.spec.replicas = [1, 1, 3, 3, 5][count];
-    let leader = u64::from(random.below(4)) + 1;
+    let leader = etcd_id_of(random.below(4).into());
 
-    let mut list = Vec::new();
+    let mut member_list = Vec::new();
     for (number, member) in &mut observed.members {
         let config_map = member.record.get_or_insert_default();
         let record = config_map
@@ -812,20 +867,25 @@ pub fn make_healthy_with_update(random: &mut RandomBytes, observed: &mut Observe
         record.action = Action::Run;
         record.member_pod_uid = None;
 
-        let volume = member.volume.get_or_insert_default();
-        (volume.deleting, volume.cluster_id) = (false, Some(OWN_CLUSTER_ID_HEX.into()));
-        (volume.owned, volume.requested_bytes) = (false, 8 * GIB);
-        let set = member.set.get_or_insert_default();
-        (set.deleting, set.serving, set.stopped) = (false, true, false);
-        set.template = template_of(random.pick(&[CURRENT_SPEC, OLDER_OPERATOR, OLDER_SPEC]));
+        make_volume_up_to_date(member.volume.get_or_insert_default());
+        let stateful_set = member.stateful_set.get_or_insert_default();
+        stateful_set.deleting = false;
+        stateful_set.serving = true;
+        stateful_set.stopped = false;
+        stateful_set.template =
+            template_of(random.pick(&[CURRENT_SPEC, OLDER_OPERATOR, OLDER_SPEC]));
         let pod = member.pod.get_or_insert_default();
         pod.ip = Some("10.0.0.1".into());
         pod.record = Some(record.record_id.clone());
-        (pod.running, pod.ready, pod.serving, pod.deleting) = (true, true, true, false);
-        (pod.refused, pod.problem) = (None, None);
+        pod.running = true;
+        pod.ready = true;
+        pod.serving = true;
+        pod.deleting = false;
+        pod.start_refusal = None;
+        pod.problem = None;
         pod.template = template_of(random.pick(&[CURRENT_SPEC, OLDER_OPERATOR, OLDER_SPEC]));
 
-        let id = u64::try_from(*number).unwrap() + 1;
+        let id = etcd_id_of(*number);
         member.response = Some(Ok(StatusReport {
             cluster_id: OWN_CLUSTER_ID,
             member_id: id,
@@ -844,36 +904,49 @@ pub fn make_healthy_with_update(random: &mut RandomBytes, observed: &mut Observe
             pod.ready = false;
             member.response = Some(Err("cannot connect".into()));
         }
-        list.push(Member {
+        member_list.push(Member {
             id,
             name: cluster_names().member(*number),
             peer_urls: vec![cluster_names().peer_url(*number)],
             learner: false,
         });
     }
-    observed.member_list = Some(list);
+    observed.member_list = Some(member_list);
 }
 
-/// Makes all members healthy, and lets the newest join: up to two more, or one replacement. They wait to be added, are
-/// learners, or were just promoted.
+/// Makes all members healthy, and turns the newest one or two into joining members of a scale-out or a replacement.
+/// They wait to be added, are learners, or were just promoted.
 fn make_healthy_with_join(random: &mut RandomBytes, observed: &mut Observed) {
-    make_healthy_with_update(random, observed);
+    make_members_healthy(random, observed);
     let numbers: Vec<i64> = observed.members.keys().copied().collect();
-    let count = usize::from(random.below(2)) + 1;
-    let Some(voters) = numbers.len().checked_sub(count).filter(|count| *count > 0) else {
+    let joining_count = usize::from(random.below(2)) + 1;
+    if numbers.len() <= joining_count {
         return;
-    };
-    let (voters, joining) = numbers.split_at(voters);
+    }
+    let (voters, joining) = numbers.split_at(numbers.len() - joining_count);
 
-    let replaced = voters.first().filter(|_| count == 1 && random.coin_flip());
-    let first = joining[0];
-    let second = joining.get(1).copied();
-    let (r#type, member, partner, desired) = match replaced {
-        Some(old) => (OperationType::Replace, *old, Some(first), voters.len()),
-        None => (OperationType::Grow, first, second, numbers.len()),
+    // A single joining member may be the successor of the first voter. Otherwise the cluster scales out.
+    let replaced = voters
+        .first()
+        .filter(|_| joining_count == 1 && random.coin_flip());
+    let first_joining = joining[0];
+    let second_joining = joining.get(1).copied();
+    let (r#type, member, partner, desired_voters) = match replaced {
+        Some(old) => (
+            OperationType::Replace,
+            *old,
+            Some(first_joining),
+            voters.len(),
+        ),
+        None => (
+            OperationType::Grow,
+            first_joining,
+            second_joining,
+            numbers.len(),
+        ),
     };
-    // `spec.replicas` is odd.
-    observed.spec.replicas = i32::try_from(desired).unwrap() | 1;
+    // Round up to an odd number, as `spec.replicas` must be.
+    observed.spec.replicas = i32::try_from(desired_voters).unwrap() | 1;
     observed.status.operation = Some(Operation {
         id: "join".into(),
         member_name: None,
@@ -888,43 +961,45 @@ fn make_healthy_with_join(random: &mut RandomBytes, observed: &mut Observed) {
         learner_since: None,
     });
 
+    // How far the joining members have come.
     let progress = random.pick(&["learner", "learner", "not added", "promoted"]);
     for (number, member) in &mut observed.members {
         let is_joining = joining.contains(number);
         let learner = is_joining && progress != "promoted";
-        let set = member.set.as_mut().unwrap();
+        let stateful_set = member.stateful_set.as_mut().unwrap();
         let pod = member.pod.as_mut().unwrap();
-        (set.template, pod.template) = (template_of(CURRENT_SPEC), template_of(CURRENT_SPEC));
-        (set.serving, pod.serving) = (!learner, !is_joining);
+        stateful_set.template = template_of(CURRENT_SPEC);
+        pod.template = template_of(CURRENT_SPEC);
+        // A member that was just promoted has the serving label on its StatefulSet, but not yet on its pod.
+        stateful_set.serving = !learner;
+        pod.serving = !is_joining;
         if is_joining && progress == "not added" {
-            member
-                .record
-                .as_mut()
-                .and_then(|config_map| config_map.record.as_mut())
-                .unwrap()
-                .action = Action::Hold;
+            let config_map = member.record.as_mut().unwrap();
+            config_map.record.as_mut().unwrap().action = Action::Hold;
             member.volume.as_mut().unwrap().cluster_id = None;
             member.response = None;
         }
         if let Some(Ok(report)) = &mut member.response {
-            report.leader = u64::try_from(voters[0]).unwrap() + 1;
+            report.leader = etcd_id_of(voters[0]);
             report.learner = learner;
             if learner && random.rarely() {
+                // The learner lags behind the voters, whose raft index is 100.
                 report.raft_index = 10;
             }
         }
     }
 
-    let is_joining = |entry: &Member| joining.contains(&(i64::try_from(entry.id).unwrap() - 1));
-    let list = observed.member_list.as_mut().unwrap();
-    list.retain(|entry| progress != "not added" || !is_joining(entry));
-    for entry in list {
+    let is_joining = |entry: &Member| joining.contains(&number_of(entry));
+    let member_list = observed.member_list.as_mut().unwrap();
+    member_list.retain(|entry| progress != "not added" || !is_joining(entry));
+    for entry in member_list {
         entry.learner = progress == "learner" && is_joining(entry);
     }
 }
 
-/// A cluster of `count` healthy members.
+/// A cluster of `count` healthy members, with db-0 as the leader.
 pub fn healthy_cluster(count: i64) -> Observed {
+    // Without random bytes, every choice is the first option.
     let mut observed = arbitrary_state(Vec::new());
     let random = &mut RandomBytes::new(Vec::new());
     for number in 0..count {
@@ -935,12 +1010,12 @@ pub fn healthy_cluster(count: i64) -> Observed {
         };
         observed.members.insert(number, member);
     }
-    make_healthy_with_update(random, &mut observed);
+    make_members_healthy(random, &mut observed);
     observed.budget = Some(Budget {
         min_available: i32::try_from(quorum(observed.members.len())).unwrap(),
         is_up_to_date: true,
         preconditions: ObjectVersion::default(),
     });
-    record_tls_mode(&mut observed);
+    set_tls_mode_on_pvcs(&mut observed);
     observed
 }

@@ -25,8 +25,8 @@ const DEFAULT_QUOTA: u64 = 2 * GIB;
 /// Whether a member may have had a pod.
 fn may_have_run(member: &ObservedMember) -> bool {
     let record = member.bootstrap_record();
-    let has_begun = record.is_some_and(|record| record.action != Action::Hold);
-    has_begun || member.set.is_some() || member.pod.is_some()
+    let may_start = record.is_some_and(|record| record.action != Action::Hold);
+    may_start || member.stateful_set.is_some() || member.pod.is_some()
 }
 
 pub fn has_bootstrapped(observed: &Observed) -> bool {
@@ -36,49 +36,53 @@ pub fn has_bootstrapped(observed: &Observed) -> bool {
 /// Whether reconciliation is suspended: by `spec.paused`, or because a foreign object has the first member's name. A
 /// running cluster may no longer need that name.
 pub fn is_suspended(observed: &Observed) -> bool {
-    let is_needed =
+    let is_blocked_by_conflict =
         observed.members.get(&0).is_some_and(may_have_run) || !has_bootstrapped(observed);
-    observed.spec.paused || (is_needed && !observed.foreign.is_empty())
+    observed.spec.paused || (is_blocked_by_conflict && !observed.foreign.is_empty())
 }
 
+/// Generates a state from `bytes`, and checks that the planner's step is safe in it.
 pub fn check_invariants(bytes: Vec<u8>) {
     let (observed, step) = plan_until_stable(arbitrary_state(bytes));
     let facts = Facts::of(&observed);
     let member_at = |number: &i64| observed.members.get(number);
-    let is_idle = observed.deleting || is_suspended(&observed);
+    // A deleted or suspended cluster gets no step, except one that keeps a PVC from being deleted with it.
+    let is_deleted_or_suspended = observed.deleting || is_suspended(&observed);
     let releases_volume = matches!(step, Step::OwnVolume { owned: false, .. });
     assert!(
-        !is_idle || releases_volume || step == Step::Rest,
+        !is_deleted_or_suspended || releases_volume || step == Step::Rest,
         "{step:?} while reconciliation is suspended"
     );
 
     match &step {
+        // A new member belongs to an operation, has a reserved number, and has no objects yet.
         Step::Hold(number) => {
             let operation = observed.status.operation.as_ref().expect("an operation");
             assert!(operation.members().any(|member| member == *number));
             assert!(
                 observed.status.next_member > *number,
-                "the number is not used up"
+                "the member's number is not reserved"
             );
             assert!(
                 member_at(number)
-                    .is_none_or(|member| member.set.is_none() && member.record.is_none())
+                    .is_none_or(|member| member.stateful_set.is_none() && member.record.is_none())
             );
         }
         Step::CreateVolume(number) => {
             let member = member_at(number).unwrap();
-            assert!(member.set.is_none() && member.volume.is_none());
+            assert!(member.stateful_set.is_none() && member.volume.is_none());
             let action = member.bootstrap_record().unwrap().action;
             assert_eq!(
                 action,
                 Action::Hold,
-                "an empty disk for a member that may have begun"
+                "an empty disk for a member that may already have run"
             );
         }
+        // No pod may start without a PVC and a bootstrap record.
         Step::CreateSet(number) => {
             let member = member_at(number).unwrap();
             assert!(
-                member.set.is_none()
+                member.stateful_set.is_none()
                     && member.volume.is_some()
                     && member.bootstrap_record().is_some()
             );
@@ -91,40 +95,38 @@ pub fn check_invariants(bytes: Vec<u8>) {
         } => check_record(&observed, &facts, *member, record, volume_uid.as_deref()),
         Step::AddLearner(number) => {
             check_joining(&observed, &facts, *number);
-            assert!(facts.learners.len() < 2 && facts.list_entry(*number).is_none());
+            // At most two learners join together, and only with a running pod.
+            assert!(facts.learners.len() < 2 && facts.member_list_entry(*number).is_none());
             assert!(member_at(number).unwrap().pod.as_ref().unwrap().running);
         }
         Step::Promote { member, .. } => {
             check_joining(&observed, &facts, *member);
             assert!(facts.is_caught_up(*member));
-            assert_eq!(
-                member_at(member)
-                    .unwrap()
-                    .bootstrap_record()
-                    .unwrap()
-                    .action,
-                Action::Run
-            );
+            let record = member_at(member).unwrap().bootstrap_record().unwrap();
+            assert_eq!(record.action, Action::Run);
         }
+        // Only voters get client traffic.
         Step::ServePod { member, .. } | Step::ServeSet { member, .. } => {
             assert!(
                 facts
-                    .list_entry(*member)
+                    .member_list_entry(*member)
                     .is_some_and(|entry| !entry.learner)
             );
         }
+        // The PodDisruptionBudget keeps a majority of the voters.
         Step::CreateBudget(min_available) | Step::ApplyBudget(min_available) => {
             let voters = i32::try_from(facts.voters.len()).unwrap();
             assert!(*min_available > voters / 2, "{min_available} of {voters}");
         }
         Step::DeleteBudget(_) => assert!(facts.voters.len() <= 1 || observed.spec.hibernated),
+        // Without an alarm, defragmentation is routine maintenance, which has stricter rules.
         Step::Defragment { .. } if observed.alarms.is_empty() => {
-            defrag::check(&observed, &facts, &step);
+            defrag::check_step(&observed, &facts, &step);
         }
         Step::MoveLeader { .. }
-            if observed.alarms.is_empty() && defrag::is_under_way(&observed) =>
+            if observed.alarms.is_empty() && defrag::is_in_progress(&observed) =>
         {
-            defrag::check(&observed, &facts, &step);
+            defrag::check_step(&observed, &facts, &step);
         }
         Step::ReplaceSet { .. } | Step::EvictPod { .. } | Step::DeletePod { .. } => {
             check_restart(&observed, &facts, &step);
@@ -138,29 +140,34 @@ pub fn check_invariants(bytes: Vec<u8>) {
         Step::Disarm(_) | Step::Compact(_) | Step::Defragment { .. } => {
             check_alarm_step(&observed, &facts, &step)
         }
+        // The remaining steps either remove something or have no invariant.
         other => check_removal(&observed, &facts, other),
     }
 }
 
 /// Checks that a member is stopped or started only for a reason, and that the others keep a quorum.
-fn check_stop_or_start(observed: &Observed, facts: &Facts<'_>, member: i64, stopped: bool) {
-    // A replaced member may be stopped to free its node for its successor.
-    let is_replaced = observed.status.operation.as_ref().is_some_and(|operation| {
+fn check_stop_or_start(observed: &Observed, facts: &Facts<'_>, member: i64, will_stop: bool) {
+    // A member that is being replaced may be stopped to free its node for its successor.
+    let is_being_replaced = observed.status.operation.as_ref().is_some_and(|operation| {
         operation.r#type == OperationType::Replace && operation.member == member
     });
-    // A fenced member may be needed for the quorum.
-    let is_needed = !stopped && observed.member_list.is_none() && observed.fenced.contains(&member);
+    // A fenced member may be started because the quorum needs it.
+    let is_needed_for_quorum =
+        !will_stop && observed.member_list.is_none() && observed.fenced.contains(&member);
     assert!(
-        recover::is_under_way(observed)
-            || (is_replaced && stopped)
-            || is_needed
-            || stopped == observed.should_stop(member)
+        recover::is_in_progress(observed)
+            || (is_being_replaced && will_stop)
+            || is_needed_for_quorum
+            || will_stop == observed.should_stop(member)
     );
 
-    if stopped && !observed.spec.hibernated && facts.is_voter(member) {
-        let healthy = facts.healthy_voters() - usize::from(facts.is_healthy(member));
-        assert!(healthy >= quorum(facts.voters.len()), "the quorum is lost");
-        assert!(!facts.is_leader(member), "the member is the leader");
+    if will_stop && !observed.spec.hibernated && facts.is_voter(member) {
+        let healthy_others = facts.healthy_voter_count() - usize::from(facts.is_healthy(member));
+        assert!(
+            healthy_others >= quorum(facts.voters.len()),
+            "the quorum is lost"
+        );
+        assert!(!facts.is_leader(member), "the leader must not be stopped");
     }
 }
 
@@ -172,12 +179,16 @@ fn check_joining(observed: &Observed, facts: &Facts<'_>, number: i64) {
         assert!(facts.others_healthy(operation.member) && facts.can_add_member());
         assert!(facts.is_voter(operation.member) && facts.voters.len() <= facts.desired_voters());
     } else {
-        let has_vacancy = facts.voters.len().is_multiple_of(2) && facts.can_add_member();
+        // With an even number of voters, a member may join although another one is unhealthy.
+        let may_join_degraded = facts.voters.len().is_multiple_of(2) && facts.can_add_member();
         assert!(
-            has_vacancy || facts.all_voters_healthy(),
-            "while a voter is unhealthy"
+            may_join_degraded || facts.all_voters_healthy(),
+            "a member must not join while a voter is unhealthy"
         );
-        assert!(facts.voters.len() < facts.desired_voters(), "one too many");
+        assert!(
+            facts.voters.len() < facts.desired_voters(),
+            "no voter is missing"
+        );
     }
 }
 
@@ -187,8 +198,8 @@ fn check_restart(observed: &Observed, facts: &Facts<'_>, step: &Step) {
     let is_remount = match step {
         Step::DeletePod { member, .. } => {
             let pod = observed.members[member].pod.as_ref();
-            let refused = pod.and_then(|pod| pod.refused.as_ref());
-            refused.is_some_and(|refused| refused.reason == DISK_FAILED)
+            let refusal = pod.and_then(|pod| pod.start_refusal.as_ref());
+            refusal.is_some_and(|refusal| refusal.reason == DISK_FAILED)
         }
         _ => false,
     };
@@ -197,7 +208,7 @@ fn check_restart(observed: &Observed, facts: &Facts<'_>, step: &Step) {
         "the spec pauses updates"
     );
 
-    let updating = observed
+    let member_being_updated = observed
         .status
         .operation
         .as_ref()
@@ -213,11 +224,13 @@ fn check_restart(observed: &Observed, facts: &Facts<'_>, step: &Step) {
 
     match step {
         Step::ReplaceSet { member, .. } => {
-            assert!(updating == Some(*member) || !is_serving(*member));
+            // Only the member of the rolling update, or one that has failed, gets a new template.
+            assert!(member_being_updated == Some(*member) || !is_serving(*member));
+            // The spec has the default quota, so the update lowers any quota above it.
             let lowers_quota = observed
                 .members
                 .values()
-                .filter_map(|member_state| member_state.set.as_ref())
+                .filter_map(|member_state| member_state.stateful_set.as_ref())
                 .any(|set| set.quota.is_some_and(|quota| quota > DEFAULT_QUOTA));
             let is_full = observed
                 .members
@@ -232,7 +245,7 @@ fn check_restart(observed: &Observed, facts: &Facts<'_>, step: &Step) {
         Step::DeletePod { member, .. } => {
             assert!(
                 !is_serving(*member),
-                "a serving pod is deleted, not evicted"
+                "a serving pod must be evicted, not deleted"
             );
             let pod = observed.members[member].pod.as_ref().unwrap();
             let node = pod.node.as_ref().and_then(|node| observed.nodes.get(node));
@@ -242,34 +255,37 @@ fn check_restart(observed: &Observed, facts: &Facts<'_>, step: &Step) {
             );
         }
         Step::EvictPod { member, .. } => {
+            // A pod is evicted only to replace it by one from the updated StatefulSet.
             let observed_member = &observed.members[member];
             assert_eq!(
-                observed_member.set.as_ref().unwrap().template,
+                observed_member.stateful_set.as_ref().unwrap().template,
                 observed.template
             );
-            let pod = &observed_member.pod.as_ref().unwrap().template;
-            assert_ne!(*pod, observed.template, "the pod is up to date");
-            let is_requested =
-                pod.spec_hash != observed.template.spec_hash || observed.spec.tls.enabled.is_some();
+            let pod_template = &observed_member.pod.as_ref().unwrap().template;
+            assert_ne!(*pod_template, observed.template, "the pod must be outdated");
+            let is_requested = pod_template.spec_hash != observed.template.spec_hash
+                || observed.spec.tls.enabled.is_some();
             assert!(
                 is_requested || observed.maintenance.open == Some(true),
                 "no user requested it"
             );
 
+            // An unresponsive member needs no rolling update to be restarted, but the others must keep a quorum.
             if !facts.is_responding(*member) {
                 let is_only_member = observed.member_list.is_none() && observed.members.len() == 1;
                 assert!(
-                    is_only_member || facts.can_pause(*member),
+                    is_only_member || facts.keeps_quorum_without(*member),
                     "the quorum is lost"
                 );
                 return;
             }
 
-            assert_eq!(updating, Some(*member));
+            // A rolling update restarts a member only while all voters serve, and the leader only if it is alone.
+            assert_eq!(member_being_updated, Some(*member));
             let voters = facts.voters.len();
             assert!(
                 voters == 1 || !facts.is_leader(*member),
-                "the member is the leader"
+                "the leader must not be restarted"
             );
             let serving_voters = facts
                 .voters
@@ -277,7 +293,7 @@ fn check_restart(observed: &Observed, facts: &Facts<'_>, step: &Step) {
                 .filter_map(|voter| facts.member_number(voter))
                 .filter(|number| is_serving(*number))
                 .count();
-            assert_eq!(serving_voters, voters, "while another one is unhealthy");
+            assert_eq!(serving_voters, voters, "all voters must be serving");
             assert!(voters == 1 || voters > quorum(voters), "the quorum is lost");
         }
         other => panic!("{other:?}"),
@@ -285,7 +301,12 @@ fn check_restart(observed: &Observed, facts: &Facts<'_>, step: &Step) {
 }
 
 /// Checks that leadership moves only for a reason, and only to another healthy voter.
-fn check_leadership_transfer(observed: &Observed, facts: &Facts<'_>, leader: i64, to: u64) {
+fn check_leadership_transfer(
+    observed: &Observed,
+    facts: &Facts<'_>,
+    leader: i64,
+    transferee_id: u64,
+) {
     let will_stop = observed.status.operation.as_ref().is_some_and(|operation| {
         operation.member == leader
             && (operation.r#type.removes_member() || operation.r#type == OperationType::Roll)
@@ -301,7 +322,11 @@ fn check_leadership_transfer(observed: &Observed, facts: &Facts<'_>, leader: i64
     );
     assert!(facts.is_leader(leader));
 
-    let entry = facts.voters.iter().find(|voter| voter.id == to).unwrap();
+    let entry = facts
+        .voters
+        .iter()
+        .find(|voter| voter.id == transferee_id)
+        .unwrap();
     let transferee = facts.member_number(entry).unwrap();
     assert!(transferee != leader && facts.is_healthy(transferee));
 }
@@ -316,7 +341,8 @@ fn check_alarm_step(observed: &Observed, facts: &Facts<'_>, step: &Step) {
                 .iter()
                 .chain(&facts.learners)
                 .filter_map(|entry| facts.member_number(entry));
-            let has_room = |number: i64| {
+            // Whether the member's database is below 90% of its quota. A member without a response counts as such.
+            let is_below_quota = |number: i64| {
                 observed
                     .members
                     .get(&number)
@@ -329,7 +355,7 @@ fn check_alarm_step(observed: &Observed, facts: &Facts<'_>, step: &Step) {
                 AlarmKind::NoSpace => assert!(
                     members
                         .filter(|number| facts.is_voter(*number))
-                        .all(has_room)
+                        .all(is_below_quota)
                 ),
             }
         }
@@ -340,7 +366,7 @@ fn check_alarm_step(observed: &Observed, facts: &Facts<'_>, step: &Step) {
             let voters = facts.voters.len();
             assert!(
                 !facts.is_leader(*member) || voters == 1,
-                "the member is the leader"
+                "the leader must not be defragmented"
             );
 
             // During a NOSPACE alarm no client writes, and the member serves reads while it is defragmented.
@@ -349,7 +375,7 @@ fn check_alarm_step(observed: &Observed, facts: &Facts<'_>, step: &Step) {
                 .iter()
                 .any(|alarm| alarm.kind == AlarmKind::NoSpace);
             assert!(
-                voters == 1 || facts.can_pause(*member) || is_full,
+                voters == 1 || facts.keeps_quorum_without(*member) || is_full,
                 "the quorum is lost"
             );
         }
@@ -374,23 +400,23 @@ fn check_removal(observed: &Observed, facts: &Facts<'_>, step: &Step) {
         let Some(member) = observed.members.get(number) else {
             return false;
         };
-        let is_held = member
+        let has_never_started = member
             .bootstrap_record()
             .is_some_and(|record| record.action == Action::Hold);
         let is_pending = member.volume.as_ref().is_some_and(|volume| volume.pending);
-        is_held && is_pending && facts.list_entry(*number).is_none()
+        has_never_started && is_pending && facts.member_list_entry(*number).is_none()
     };
 
     match step {
         Step::DeleteSet { member, .. } if is_unprovisioned(member) => {}
         Step::DeleteVolume { member, .. } if is_unprovisioned(member) => {
             assert!(
-                observed.members[member].set.is_none(),
-                "removed before its StatefulSet"
+                observed.members[member].stateful_set.is_none(),
+                "the PVC is deleted before its StatefulSet"
             );
         }
         Step::UnserveSet { member, .. } | Step::UnservePod { member, .. } => {
-            let is_stopping = observed.fenced.contains(member) || recover::is_under_way(observed);
+            let is_stopping = observed.fenced.contains(member) || recover::is_in_progress(observed);
             if !is_stopping && !facts.is_foreign(*member) {
                 assert_leaving(observed, *member);
             }
@@ -399,36 +425,38 @@ fn check_removal(observed: &Observed, facts: &Facts<'_>, step: &Step) {
         Step::DeleteSet { member, .. }
         | Step::RetireVolume { member, .. }
         | Step::DeleteRecord { member, .. } => {
+            // The order of removal is: etcd's member list, the StatefulSet, the PVC, the bootstrap record.
             assert_leaving(observed, *member);
             assert!(
-                facts.list_entry(*member).is_none(),
+                facts.member_list_entry(*member).is_none(),
                 "etcd still lists the member"
             );
             let observed_member = &observed.members[member];
-            // A volume with another member's data is retired while its pod still reports that.
+            // A PVC with another member's data is retired while the pod that reports the problem still exists.
             let has_foreign_data =
                 matches!(step, Step::RetireVolume { by, .. } if *by == FOREIGN_DATA);
             let may_have_statefulset = has_foreign_data || matches!(step, Step::DeleteSet { .. });
             assert!(
-                may_have_statefulset || observed_member.set.is_none(),
-                "removed before its StatefulSet"
+                may_have_statefulset || observed_member.stateful_set.is_none(),
+                "the StatefulSet must be deleted first"
             );
             let may_have_volume = matches!(step, Step::RetireVolume { .. });
             assert!(
                 may_have_statefulset || may_have_volume || observed_member.volume.is_none(),
-                "removed before its PVC"
+                "the PVC must be retired first"
             );
         }
         Step::DeleteVolume { member, .. } => {
+            // A retired PVC is deleted only as the retention policy for its operation allows.
             let retain = &observed.spec.storage.retain;
             let volume = &observed.retired[member];
             match volume.retired_by.as_deref() {
                 Some("Shrink") => assert_eq!(retain.on_scale_down, RetainPolicy::Delete),
                 Some("Abandon") => {}
                 Some("Replace") => {
-                    let day = SignedDuration::from_hours(24);
+                    let default_retention = SignedDuration::from_hours(24);
                     assert!(
-                        volume.retired_at.unwrap() + day <= observed.now,
+                        volume.retired_at.unwrap() + default_retention <= observed.now,
                         "the retention time has not passed"
                     );
                 }
@@ -442,7 +470,10 @@ fn check_removal(observed: &Observed, facts: &Facts<'_>, step: &Step) {
 /// Checks that a member leaves etcd only without client traffic, and that the others keep a quorum.
 fn check_member_removal(observed: &Observed, facts: &Facts<'_>, number: i64, id: u64) {
     assert_leaving(observed, number);
-    assert_eq!(facts.list_entry(number).map(|entry| entry.id), Some(id));
+    assert_eq!(
+        facts.member_list_entry(number).map(|entry| entry.id),
+        Some(id)
+    );
     let pod_of = |number: i64| {
         observed
             .members
@@ -454,25 +485,29 @@ fn check_member_removal(observed: &Observed, facts: &Facts<'_>, number: i64, id:
         return;
     }
 
-    let others = facts.voters.len() - 1;
-    let healthy = facts.healthy_voters() - usize::from(facts.is_healthy(number));
+    let other_voters = facts.voters.len() - 1;
+    let healthy_others = facts.healthy_voter_count() - usize::from(facts.is_healthy(number));
     assert!(
-        others > 0 && healthy >= quorum(others),
+        other_voters > 0 && healthy_others >= quorum(other_voters),
         "the quorum is lost"
     );
-    assert!(!facts.is_leader(number), "the member is the leader");
+    assert!(!facts.is_leader(number), "the leader must not be removed");
 
     let operation = observed.status.operation.as_ref().unwrap();
     let has_successor = operation.partner.is_some_and(|successor| {
         facts.is_voter(successor) || pod_of(successor).is_some_and(|pod| pod.running)
     });
-    let is_replaced = operation.r#type == OperationType::Replace;
+    let is_being_replaced = operation.r#type == OperationType::Replace;
     assert!(
-        !is_replaced || has_successor || !facts.is_healthy(number) || facts.has_corrupt_alarm(),
+        !is_being_replaced
+            || has_successor
+            || !facts.is_healthy(number)
+            || facts.has_corrupt_alarm(),
         "a serving member has no successor"
     );
 }
 
+/// Checks the write of a bootstrap record. [`Action::New`] is the dangerous one: it must never create a second cluster.
 fn check_record(
     observed: &Observed,
     facts: &Facts<'_>,
@@ -481,6 +516,7 @@ fn check_record(
     volume_uid: Option<&str>,
 ) {
     let member = &observed.members[&number];
+    // "own" is the UID of every generated cluster.
     assert_eq!(record.cluster_uid, "own");
 
     match record.action {
@@ -504,7 +540,7 @@ fn check_record(
             let action = member.bootstrap_record().unwrap().action;
             assert!(
                 matches!(action, Action::Hold | Action::New),
-                "{action:?} became new"
+                "the record's action changed from {action:?} to New"
             );
             assert!(record.member_pod_uid.is_some());
         }
@@ -513,10 +549,10 @@ fn check_record(
                 !facts.has_started(number),
                 "a member that has started joins again"
             );
-            assert!(facts.list_entry(number).is_some());
+            assert!(facts.member_list_entry(number).is_some());
             assert!(record.member_pod_uid.is_some());
         }
-        Action::ForceNew => recover::check(observed, facts, number),
+        Action::ForceNew => recover::check_step(observed, facts, number),
         Action::Run | Action::Hold => {}
         Action::Restore => panic!("{record:?}"),
     }

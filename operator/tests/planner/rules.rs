@@ -13,7 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use planner::{
     backup::Step as BackupStep,
     etcd::{Alarm, AlarmKind, Member, StatusReport},
-    names::{ADOPT, CLIENTS_MOVED, DEFRAGMENT, FINAL_BACKUP, RECOVER},
+    names::{ADOPT, CLIENTS_MOVED, DEFRAGMENT, FINAL_BACKUP_FINALIZER, RECOVER},
     observed::{
         DeferredStep, Foreign, Observed, ObservedNode,
         backups::{Progress, StagedMember, Task},
@@ -26,11 +26,12 @@ use planner::{
 use serde_json::{from_value, json};
 
 use crate::planner::{
+    UNKNOWN_MEMBER_ID,
     generate::{
-        CURRENT_SPEC, FOREIGN_CLUSTER_ID, GIB, OLDER_SPEC, healthy_cluster, in_minutes,
+        CURRENT_SPEC, FOREIGN_CLUSTER_ID, GIB, OLDER_SPEC, etcd_id_of, healthy_cluster, in_minutes,
         minutes_ago, template_of,
     },
-    plan_until_stable,
+    plan_until_stable, with_stable_status,
 };
 
 /// A change to the healthy cluster, and the rule's expected decision.
@@ -41,7 +42,7 @@ struct TruthTable {
     rows: &'static [Row],
 }
 
-/// The step that a rule chooses, and the reason that it gives for one of two conditions.
+/// The step that a rule chooses, and the reason that it gives for the condition Reconciling or Stalled.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Decision {
     step: Option<&'static str>,
@@ -56,6 +57,8 @@ const NO_DECISION: Decision = Decision {
     stalled: None,
 };
 
+/// The decision to take the step of this name. "Wait" does nothing while something is in progress. "Rest" does nothing
+/// because the cluster is in the desired state, or a user has to act.
 const fn step(name: &'static str) -> Decision {
     Decision {
         step: Some(name),
@@ -81,6 +84,12 @@ impl Decision {
     }
 }
 
+// The members of the cluster that the tables start from.
+const LEADER: i64 = 0;
+const FOLLOWER: i64 = 1;
+const OTHER_FOLLOWER: i64 = 2;
+/// The number that the next member gets.
+const NEW_MEMBER: i64 = 3;
 fn no_change(_: &mut Observed) {}
 
 /// A release that implements an older etcd, and the running one.
@@ -100,7 +109,7 @@ fn member_mut(observed: &mut Observed, number: i64) -> &mut ObservedMember {
 }
 
 fn statefulset_mut(observed: &mut Observed, number: i64) -> &mut ObservedStatefulSet {
-    member_mut(observed, number).set.as_mut().unwrap()
+    member_mut(observed, number).stateful_set.as_mut().unwrap()
 }
 
 fn volume_mut(observed: &mut Observed, number: i64) -> &mut Volume {
@@ -111,16 +120,18 @@ fn pod_mut(observed: &mut Observed, number: i64) -> &mut ObservedPod {
     member_mut(observed, number).pod.as_mut().unwrap()
 }
 
-fn report_mut(observed: &mut Observed, number: i64) -> &mut StatusReport {
+fn response_mut(observed: &mut Observed, number: i64) -> &mut StatusReport {
     let report = member_mut(observed, number).response.as_mut().unwrap();
     report.as_mut().unwrap()
 }
 
-/// Its server does not answer, and its pod has not been ready for ten minutes.
+/// Makes a member fail: its server does not answer, and its pod has not been ready for ten minutes.
 fn fail_member(observed: &mut Observed, number: i64) {
     member_mut(observed, number).response = Some(Err("cannot connect".into()));
     let pod = pod_mut(observed, number);
-    (pod.ready, pod.since, pod.created) = (false, Some(minutes_ago(10)), Some(minutes_ago(60)));
+    pod.ready = false;
+    pod.readiness_changed_at = Some(minutes_ago(10));
+    pod.created = Some(minutes_ago(60));
     let name = observed.names.member(number);
     let status = observed
         .status
@@ -131,10 +142,10 @@ fn fail_member(observed: &mut Observed, number: i64) {
     status.down_since = Some(Time(minutes_ago(10)));
 }
 
-/// Its server exits with this reason.
+/// Makes a member fail because its server exits with this reason.
 fn crash_member(observed: &mut Observed, number: i64, reason: &str) {
     fail_member(observed, number);
-    pod_mut(observed, number).refused = Some(Termination {
+    pod_mut(observed, number).start_refusal = Some(Termination {
         reason: reason.into(),
         message: "no data".into(),
         exit_code: 64,
@@ -143,14 +154,15 @@ fn crash_member(observed: &mut Observed, number: i64, reason: &str) {
 
 fn lose_quorum(observed: &mut Observed) {
     observed.member_list = None;
-    crash_member(observed, 1, DATA_LOST);
-    crash_member(observed, 2, DATA_LOST);
+    crash_member(observed, FOLLOWER, DATA_LOST);
+    crash_member(observed, OTHER_FOLLOWER, DATA_LOST);
 }
 
 fn annotate(observed: &mut Observed, key: &str, value: &str) {
     observed.annotations.insert(key.into(), value.into());
 }
 
+/// Makes a step deferred: the API server has refused it, and its backoff is not over.
 fn defer_step(observed: &mut Observed, step: &'static str) {
     let deferred = DeferredStep {
         attempts: 1,
@@ -161,6 +173,7 @@ fn defer_step(observed: &mut Observed, step: &'static str) {
     observed.deferred.insert(step.into(), deferred);
 }
 
+/// An object of an earlier cluster with the same name, whose UID was `old`.
 fn foreign_object(kind: &'static str, name: &str) -> Foreign {
     Foreign {
         kind,
@@ -171,7 +184,10 @@ fn foreign_object(kind: &'static str, name: &str) -> Foreign {
 }
 
 fn raise_alarm(observed: &mut Observed, kind: AlarmKind) {
-    observed.alarms.push(Alarm { kind, member: 2 });
+    observed.alarms.push(Alarm {
+        kind,
+        member: etcd_id_of(FOLLOWER),
+    });
 }
 
 /// Makes all members run an older spec.
@@ -209,11 +225,13 @@ fn start_operation(observed: &mut Observed, r#type: OperationType, member: i64) 
     });
 }
 
-/// Removes it from etcd's member list, as a user might.
-fn remove_from_etcd(observed: &mut Observed, number: usize) {
-    observed.member_list.as_mut().unwrap().remove(number);
+/// Removes a member from etcd's member list, as a user might.
+fn remove_from_etcd(observed: &mut Observed, number: i64) {
+    let index = usize::try_from(number).unwrap();
+    observed.member_list.as_mut().unwrap().remove(index);
 }
 
+/// Removes every source of the cluster ID: the status, the PVCs, and the responses of the members.
 fn forget_cluster_id(observed: &mut Observed) {
     observed.status.cluster_id = None;
     for number in 0..3 {
@@ -230,11 +248,11 @@ fn enable_backups(observed: &mut Observed) {
 fn delete_with_final_backup(observed: &mut Observed, minutes_since_deletion: i64) {
     enable_backups(observed);
     observed.spec.backup.as_mut().unwrap().before_deletion = true;
-    observed.backups.finalizers = vec![FINAL_BACKUP.into()];
+    observed.backups.finalizers = vec![FINAL_BACKUP_FINALIZER.into()];
     observed.backups.deleted = Some(minutes_ago(minutes_since_deletion));
 }
 
-/// A restore in this phase, whose status is not written now.
+/// Adds an EtcdRestore in this phase. The write of its status is deferred, because it would otherwise come first.
 fn start_restore(observed: &mut Observed, phase: RestorePhase) {
     enable_backups(observed);
     let request =
@@ -244,22 +262,28 @@ fn start_restore(observed: &mut Observed, phase: RestorePhase) {
         request: "r".into(),
         phase,
         since: minutes_ago(1),
-        peer_url: observed.names.peer_url(3),
+        peer_url: observed.names.peer_url(NEW_MEMBER),
         ..Progress::default()
     };
     observed.backups.staged = (phase != RestorePhase::Pending).then(|| StagedMember {
-        member: 3,
+        member: NEW_MEMBER,
         volume: Volume::default(),
         progress,
     });
     defer_step(observed, "ReportRestore");
 }
 
-/// A new cluster with backups, whose check of the archive has this result.
-fn check_archive(observed: &mut Observed, policy: &str, ended: Option<Result<&str, &str>>) {
+/// Makes the cluster a new one with backups. `policy` is `spec.bootstrap.onExistingBackup`, and `pod_result` is the
+/// result of the pod that checks the archive.
+fn set_archive_check(
+    observed: &mut Observed,
+    policy: &str,
+    pod_result: Option<Result<&str, &str>>,
+) {
     enable_backups(observed);
     observed.members.clear();
     observed.status.cluster_id = None;
+    // Ask the rule for the name of the pod that checks the archive.
     let verdict = RULES
         .iter()
         .find(|rule| rule.name == "CheckOwnArchive")
@@ -269,50 +293,53 @@ fn check_archive(observed: &mut Observed, policy: &str, ended: Option<Result<&st
         panic!("no step for backups");
     };
     let BackupStep::CheckArchive(pod) = *step else {
-        panic!("no check");
+        panic!("the step does not check the archive");
     };
     let task = Task {
         pod: ObservedPod {
             created: Some(minutes_ago(1)),
             ..ObservedPod::default()
         },
-        ended: ended.map(|ended| ended.map(str::to_owned).map_err(str::to_owned)),
+        ended: pod_result.map(|result| result.map(str::to_owned).map_err(str::to_owned)),
     };
     observed.backups.tasks.insert(pod, task);
     observed.spec.bootstrap = from_value(json!({ "onExistingBackup": policy })).unwrap();
 }
 
+// The results of the pod that checks the archive.
+const CHECK_RUNNING: Option<Result<&str, &str>> = None;
 const NO_ARCHIVE: Option<Result<&str, &str>> = Some(Err("Error: there is no archive in s3://a/b"));
 const ARCHIVE_WITH_BACKUP: Option<Result<&str, &str>> = Some(Ok(""));
 const DAMAGED_ARCHIVE: Option<Result<&str, &str>> = Some(Err("Error: history.json is damaged"));
 
-/// In the order of the planner.
+/// One table for each rule, in the order of the planner. A row is (a change to the idle cluster, the rule's decision).
 const TABLES: &[TruthTable] = &[
     TruthTable {
         rule: "KeepVolumes",
         rows: &[
             (no_change, NO_DECISION),
+            // The spec retains PVCs by default, so an owner reference is removed, even while the cluster is deleted.
             (
-                |observed| volume_mut(observed, 0).owned = true,
+                |observed| volume_mut(observed, LEADER).owned = true,
                 step("OwnVolume").reconciling("Arranging"),
             ),
             (
                 |observed| {
-                    volume_mut(observed, 0).owned = true;
+                    volume_mut(observed, LEADER).owned = true;
                     observed.deleting = true;
                 },
                 step("OwnVolume").reconciling("Arranging"),
             ),
             (
                 |observed| {
-                    volume_mut(observed, 0).owned = true;
+                    volume_mut(observed, LEADER).owned = true;
                     observed.spec.storage.retain.on_delete = RetainPolicy::Delete;
                 },
                 NO_DECISION,
             ),
             (
                 |observed| {
-                    volume_mut(observed, 0).owned = true;
+                    volume_mut(observed, LEADER).owned = true;
                     defer_step(observed, "OwnVolume");
                 },
                 NO_DECISION,
@@ -322,6 +349,7 @@ const TABLES: &[TruthTable] = &[
     TruthTable {
         rule: "BackUpBeforeDeletion",
         rows: &[
+            // The cluster is deleted without the finalizer for a final backup.
             (
                 |observed| observed.backups.deleted = Some(minutes_ago(1)),
                 NO_DECISION,
@@ -330,6 +358,7 @@ const TABLES: &[TruthTable] = &[
                 |observed| delete_with_final_backup(observed, 1),
                 step("StartBackup").reconciling("Deleting"),
             ),
+            // The pod of the final backup is running.
             (
                 |observed| {
                     delete_with_final_backup(observed, 1);
@@ -340,6 +369,7 @@ const TABLES: &[TruthTable] = &[
                 },
                 step("Wait").reconciling("Deleting"),
             ),
+            // The API server refuses the backup pod, so the finalizer is removed without a final backup.
             (
                 |observed| {
                     delete_with_final_backup(observed, 1);
@@ -347,7 +377,7 @@ const TABLES: &[TruthTable] = &[
                 },
                 step("SetFinalizer").reconciling("Deleting"),
             ),
-            // The final backup has timed out.
+            // The final backup times out 15 minutes after the deletion.
             (
                 |observed| delete_with_final_backup(observed, 16),
                 step("SetFinalizer").reconciling("Deleting"),
@@ -370,6 +400,7 @@ const TABLES: &[TruthTable] = &[
             (no_change, NO_DECISION),
             (lose_quorum, NO_DECISION),
             (|observed| observed.spec.paused = true, step("Rest")),
+            // A paused cluster still reports its problems.
             (
                 |observed| {
                     observed.spec.paused = true;
@@ -380,7 +411,7 @@ const TABLES: &[TruthTable] = &[
             (
                 |observed| {
                     observed.spec.paused = true;
-                    report_mut(observed, 1).cluster_id = FOREIGN_CLUSTER_ID;
+                    response_mut(observed, FOLLOWER).cluster_id = FOREIGN_CLUSTER_ID;
                 },
                 step("Rest").stalled("ClusterIDMismatch"),
             ),
@@ -408,7 +439,7 @@ const TABLES: &[TruthTable] = &[
                 },
                 step("Wait").reconciling("AwaitingRemoval"),
             ),
-            // A running cluster does not need this name.
+            // The running cluster has no member db-7, so it ignores a foreign PVC of that name.
             (
                 |observed| {
                     observed
@@ -417,6 +448,7 @@ const TABLES: &[TruthTable] = &[
                 },
                 NO_DECISION,
             ),
+            // A new cluster adopts the PVC of an earlier one only if an annotation has that cluster's UID, here "old".
             (
                 |observed| {
                     observed.members.clear();
@@ -443,7 +475,8 @@ const TABLES: &[TruthTable] = &[
         rows: &[
             (no_change, NO_DECISION),
             (
-                |observed| observed.names.secure = true,
+                // TLS is enabled and there is no CA yet, so one is created.
+                |observed| observed.names.uses_tls = true,
                 step("FoundAuthority").reconciling("Certifying"),
             ),
         ],
@@ -460,6 +493,7 @@ const TABLES: &[TruthTable] = &[
                 |observed| start_restore(observed, RestorePhase::Stopping),
                 step("ScaleSet").reconciling("Restoring"),
             ),
+            // Deleting the EtcdRestore before the cut-over advances the restore to the phase Failed.
             (
                 |observed| {
                     start_restore(observed, RestorePhase::Stopping);
@@ -470,10 +504,13 @@ const TABLES: &[TruthTable] = &[
             (
                 |observed| {
                     start_restore(observed, RestorePhase::Starting);
-                    observed.members.insert(3, ObservedMember::default());
+                    observed
+                        .members
+                        .insert(NEW_MEMBER, ObservedMember::default());
                 },
                 step("WriteRecord").reconciling("Restoring"),
             ),
+            // Once the cut-over has begun, it continues even without the EtcdRestore.
             (
                 |observed| {
                     start_restore(observed, RestorePhase::CuttingOver);
@@ -481,7 +518,7 @@ const TABLES: &[TruthTable] = &[
                 },
                 step("DeleteSet").reconciling("Restoring"),
             ),
-            // Users are not applied to the restored data yet.
+            // The status shows that users were last applied to the old cluster ID, so the cut-over waits for them.
             (
                 |observed| {
                     start_restore(observed, RestorePhase::CuttingOver);
@@ -489,6 +526,7 @@ const TABLES: &[TruthTable] = &[
                 },
                 step("Wait").reconciling("Restoring"),
             ),
+            // The wait for users ends after two minutes.
             (
                 |observed| {
                     start_restore(observed, RestorePhase::CuttingOver);
@@ -508,14 +546,15 @@ const TABLES: &[TruthTable] = &[
         rows: &[
             (no_change, NO_DECISION),
             (
-                |observed| report_mut(observed, 1).cluster_id = FOREIGN_CLUSTER_ID,
+                |observed| response_mut(observed, FOLLOWER).cluster_id = FOREIGN_CLUSTER_ID,
                 step("UnserveSet").reconciling("ClusterIDMismatch"),
             ),
+            // The foreign member is already out of the client Service.
             (
                 |observed| {
-                    report_mut(observed, 1).cluster_id = FOREIGN_CLUSTER_ID;
-                    statefulset_mut(observed, 1).serving = false;
-                    pod_mut(observed, 1).serving = false;
+                    response_mut(observed, FOLLOWER).cluster_id = FOREIGN_CLUSTER_ID;
+                    statefulset_mut(observed, FOLLOWER).serving = false;
+                    pod_mut(observed, FOLLOWER).serving = false;
                 },
                 step("Rest").stalled("ClusterIDMismatch"),
             ),
@@ -529,6 +568,7 @@ const TABLES: &[TruthTable] = &[
                 |observed| observed.peer_service = None,
                 step("CreatePeerService").reconciling("Arranging"),
             ),
+            // The Service exists, but is not up to date.
             (
                 |observed| observed.peer_service = Some(false),
                 step("ApplyPeerService").reconciling("Arranging"),
@@ -567,27 +607,27 @@ const TABLES: &[TruthTable] = &[
         rows: &[
             (no_change, NO_DECISION),
             (
-                |observed| volume_mut(observed, 1).cluster_id = None,
+                |observed| volume_mut(observed, FOLLOWER).cluster_id = None,
                 step("NoteCluster").reconciling("Arranging"),
             ),
             (
-                |observed| member_mut(observed, 1).record = None,
+                |observed| member_mut(observed, FOLLOWER).record = None,
                 step("WriteRecord").reconciling("Arranging"),
             ),
             (
-                |observed| pod_mut(observed, 1).record = None,
+                |observed| pod_mut(observed, FOLLOWER).record = None,
                 step("Announce").reconciling("Arranging"),
             ),
             (
-                |observed| statefulset_mut(observed, 1).serving = false,
+                |observed| statefulset_mut(observed, FOLLOWER).serving = false,
                 step("ServeSet").reconciling("Arranging"),
             ),
             (
-                |observed| pod_mut(observed, 1).serving = false,
+                |observed| pod_mut(observed, FOLLOWER).serving = false,
                 step("ServePod").reconciling("Arranging"),
             ),
             (
-                |observed| member_mut(observed, 1).set = None,
+                |observed| member_mut(observed, FOLLOWER).stateful_set = None,
                 step("CreateSet").reconciling("Arranging"),
             ),
             (
@@ -597,11 +637,11 @@ const TABLES: &[TruthTable] = &[
                 },
                 step("MoveMember").reconciling("Arranging"),
             ),
-            // It is leaving, and gets no client traffic.
+            // A leaving member is not added to the client Service again.
             (
                 |observed| {
-                    start_operation(observed, OperationType::Shrink, 1);
-                    statefulset_mut(observed, 1).serving = false;
+                    start_operation(observed, OperationType::Shrink, FOLLOWER);
+                    statefulset_mut(observed, FOLLOWER).serving = false;
                 },
                 NO_DECISION,
             ),
@@ -636,6 +676,7 @@ const TABLES: &[TruthTable] = &[
                 },
                 NO_DECISION,
             ),
+            // An archiver still exists although the spec has no backups.
             (
                 |observed| observed.backups.archiver = Some(Default::default()),
                 step("DeleteArchiver"),
@@ -647,54 +688,55 @@ const TABLES: &[TruthTable] = &[
         rows: &[
             (enable_backups, NO_DECISION),
             (
-                |observed| check_archive(observed, "Refuse", None),
+                |observed| set_archive_check(observed, "Refuse", CHECK_RUNNING),
                 step("Wait").reconciling("CheckingArchive"),
             ),
             (
-                |observed| check_archive(observed, "Refuse", NO_ARCHIVE),
+                |observed| set_archive_check(observed, "Refuse", NO_ARCHIVE),
                 NO_DECISION,
             ),
             (
-                |observed| check_archive(observed, "Refuse", ARCHIVE_WITH_BACKUP),
+                |observed| set_archive_check(observed, "Refuse", ARCHIVE_WITH_BACKUP),
                 step("Wait").stalled("ArchiveHasBackup"),
             ),
             (
-                |observed| check_archive(observed, "Refuse", DAMAGED_ARCHIVE),
+                |observed| set_archive_check(observed, "Refuse", DAMAGED_ARCHIVE),
                 step("Wait").stalled("ArchiveUnreadable"),
             ),
             (
-                |observed| check_archive(observed, "Restore", ARCHIVE_WITH_BACKUP),
+                |observed| set_archive_check(observed, "Restore", ARCHIVE_WITH_BACKUP),
                 NO_DECISION,
             ),
             (
-                |observed| check_archive(observed, "Restore", DAMAGED_ARCHIVE),
+                |observed| set_archive_check(observed, "Restore", DAMAGED_ARCHIVE),
                 step("Wait").stalled("ArchiveUnreadable"),
             ),
             (
-                |observed| check_archive(observed, "Ignore", None),
+                |observed| set_archive_check(observed, "Ignore", CHECK_RUNNING),
                 NO_DECISION,
             ),
-            // The answer was about another archive.
+            // The spec names another archive than the one that was checked.
             (
                 |observed| {
-                    check_archive(observed, "Refuse", NO_ARCHIVE);
+                    set_archive_check(observed, "Refuse", NO_ARCHIVE);
                     let other = json!({ "volume": { "claimName": "other" } });
                     observed.spec.backup = from_value(other).unwrap();
                 },
                 step("CheckArchive").reconciling("CheckingArchive"),
             ),
+            // The API server refuses the pod that checks the archive.
             (
                 |observed| {
-                    check_archive(observed, "Refuse", None);
+                    set_archive_check(observed, "Refuse", CHECK_RUNNING);
                     observed.backups.tasks.clear();
                     defer_step(observed, "CheckArchive");
                 },
                 step("Wait").stalled("ArchiveUnreadable"),
             ),
-            // Its pod never starts.
+            // The pod that checks the archive has no result after ten minutes, so it is deleted.
             (
                 |observed| {
-                    check_archive(observed, "Refuse", None);
+                    set_archive_check(observed, "Refuse", CHECK_RUNNING);
                     observed.now = in_minutes(10);
                 },
                 step("DeleteTask").stalled("ArchiveUnreadable"),
@@ -705,11 +747,11 @@ const TABLES: &[TruthTable] = &[
         rule: "PrepareRestore",
         rows: &[
             (
-                |observed| check_archive(observed, "Restore", NO_ARCHIVE),
+                |observed| set_archive_check(observed, "Restore", NO_ARCHIVE),
                 NO_DECISION,
             ),
             (
-                |observed| check_archive(observed, "Restore", ARCHIVE_WITH_BACKUP),
+                |observed| set_archive_check(observed, "Restore", ARCHIVE_WITH_BACKUP),
                 step("BeginRestore").reconciling("Restoring"),
             ),
             (enable_backups, NO_DECISION),
@@ -717,6 +759,7 @@ const TABLES: &[TruthTable] = &[
                 |observed| start_restore(observed, RestorePhase::Pending),
                 step("BeginRestore"),
             ),
+            // The restore of a hibernated cluster is refused in its status, so that write must not be deferred here.
             (
                 |observed| {
                     start_restore(observed, RestorePhase::Pending);
@@ -725,6 +768,7 @@ const TABLES: &[TruthTable] = &[
                 },
                 step("ReportRestore"),
             ),
+            // The PVC of a failed restore is deleted.
             (
                 |observed| {
                     start_restore(observed, RestorePhase::Failed);
@@ -732,6 +776,7 @@ const TABLES: &[TruthTable] = &[
                 },
                 step("DeleteVolume"),
             ),
+            // An existing cluster ignores `spec.bootstrap.restore`. A new one begins the restore.
             (
                 |observed| observed.spec.bootstrap = from_value(json!({ "restore": {} })).unwrap(),
                 NO_DECISION,
@@ -787,23 +832,23 @@ const TABLES: &[TruthTable] = &[
             (
                 |observed| {
                     observed.spec.hibernated = true;
-                    start_operation(observed, OperationType::Roll, 1);
+                    start_operation(observed, OperationType::Roll, FOLLOWER);
                 },
                 NO_DECISION,
             ),
             (
-                |observed| statefulset_mut(observed, 1).stopped = true,
+                |observed| statefulset_mut(observed, FOLLOWER).stopped = true,
                 step("ScaleSet").reconciling("Resuming"),
             ),
             (
-                |observed| _ = observed.fenced.insert(1),
+                |observed| _ = observed.fenced.insert(FOLLOWER),
                 step("UnserveSet").reconciling("Stopping"),
             ),
-            // The others would have no quorum.
+            // The fenced member keeps running, because the others would have no quorum without it.
             (
                 |observed| {
-                    observed.fenced.insert(1);
-                    fail_member(observed, 2);
+                    observed.fenced.insert(FOLLOWER);
+                    fail_member(observed, OTHER_FOLLOWER);
                 },
                 NO_DECISION,
             ),
@@ -816,12 +861,12 @@ const TABLES: &[TruthTable] = &[
             (
                 |observed| {
                     observed.spec.storage.size.0 = "16Gi".into();
-                    volume_mut(observed, 1).class = Some("elastic".into());
+                    volume_mut(observed, FOLLOWER).class = Some("elastic".into());
                     observed.expandable_classes.insert("elastic".into(), true);
                 },
                 step("GrowVolume").reconciling("GrowingStorage"),
             ),
-            // Its StorageClass does not allow expansion.
+            // The StorageClass of the PVCs does not allow expansion.
             (
                 |observed| observed.spec.storage.size.0 = "16Gi".into(),
                 NO_DECISION,
@@ -833,26 +878,27 @@ const TABLES: &[TruthTable] = &[
         rows: &[
             (no_change, NO_DECISION),
             (outdate_all_members, NO_DECISION),
-            (|observed| fail_member(observed, 1), NO_DECISION),
+            (|observed| fail_member(observed, FOLLOWER), NO_DECISION),
+            // A member that is both outdated and failed gets a new StatefulSet template, and then a new pod.
             (
                 |observed| {
                     outdate_all_members(observed);
-                    fail_member(observed, 1);
+                    fail_member(observed, FOLLOWER);
                 },
                 step("ReplaceSet").reconciling("Updating"),
             ),
             (
                 |observed| {
                     outdate_all_members(observed);
-                    fail_member(observed, 1);
-                    statefulset_mut(observed, 1).template = template_of(CURRENT_SPEC);
+                    fail_member(observed, FOLLOWER);
+                    statefulset_mut(observed, FOLLOWER).template = template_of(CURRENT_SPEC);
                 },
                 step("DeletePod").reconciling("Updating"),
             ),
             (
                 |observed| {
                     outdate_all_members(observed);
-                    fail_member(observed, 1);
+                    fail_member(observed, FOLLOWER);
                     observed.spec.update.paused = true;
                 },
                 NO_DECISION,
@@ -864,15 +910,18 @@ const TABLES: &[TruthTable] = &[
         rows: &[
             (no_change, NO_DECISION),
             (
-                |observed| crash_member(observed, 1, DISK_FAILED),
+                |observed| crash_member(observed, FOLLOWER, DISK_FAILED),
                 step("DeletePod").reconciling("Remounting"),
             ),
-            (|observed| crash_member(observed, 1, DATA_LOST), NO_DECISION),
-            // This pod has already remounted the volume.
+            (
+                |observed| crash_member(observed, FOLLOWER, DATA_LOST),
+                NO_DECISION,
+            ),
+            // The pod was recreated five minutes after the member failed, so it has already remounted the volume.
             (
                 |observed| {
-                    crash_member(observed, 1, DISK_FAILED);
-                    pod_mut(observed, 1).created = Some(minutes_ago(5));
+                    crash_member(observed, FOLLOWER, DISK_FAILED);
+                    pod_mut(observed, FOLLOWER).created = Some(minutes_ago(5));
                 },
                 NO_DECISION,
             ),
@@ -883,6 +932,7 @@ const TABLES: &[TruthTable] = &[
         rows: &[
             (no_change, NO_DECISION),
             (lose_quorum, NO_DECISION),
+            // The annotation is not valid JSON.
             (
                 |observed| {
                     lose_quorum(observed);
@@ -897,8 +947,11 @@ const TABLES: &[TruthTable] = &[
         rows: &[
             (no_change, NO_DECISION),
             (lose_quorum, step("Rest").stalled("QuorumLost")),
-            // The others are a quorum.
-            (|observed| crash_member(observed, 1, DATA_LOST), NO_DECISION),
+            // The other two members are a quorum.
+            (
+                |observed| crash_member(observed, FOLLOWER, DATA_LOST),
+                NO_DECISION,
+            ),
         ],
     },
     TruthTable {
@@ -952,11 +1005,11 @@ const TABLES: &[TruthTable] = &[
         rows: &[
             (no_change, NO_DECISION),
             (
-                |observed| cordon_node_of(observed, 0),
+                |observed| cordon_node_of(observed, LEADER),
                 step("MoveLeader").reconciling("VacatingNode"),
             ),
-            (|observed| cordon_node_of(observed, 1), NO_DECISION),
-            // No other member can lead.
+            (|observed| cordon_node_of(observed, FOLLOWER), NO_DECISION),
+            // All nodes are cordoned, so there is no better leader.
             (
                 |observed| (0..3).for_each(|number| cordon_node_of(observed, number)),
                 NO_DECISION,
@@ -967,6 +1020,7 @@ const TABLES: &[TruthTable] = &[
         rule: "UpdateCrowdingMembers",
         rows: &[
             (no_change, NO_DECISION),
+            // The spec no longer requires anti-affinity, but the outdated pods still block the new member.
             (
                 |observed| {
                     outdate_all_members(observed);
@@ -976,6 +1030,7 @@ const TABLES: &[TruthTable] = &[
             ),
             // The members already run the current spec.
             (add_unschedulable_member, NO_DECISION),
+            // The spec still requires anti-affinity, so an update would not help.
             (
                 |observed| {
                     outdate_all_members(observed);
@@ -984,12 +1039,12 @@ const TABLES: &[TruthTable] = &[
                 },
                 NO_DECISION,
             ),
-            // One is being updated already.
+            // A member is being updated already.
             (
                 |observed| {
                     outdate_all_members(observed);
                     add_unschedulable_member(observed);
-                    start_operation(observed, OperationType::Roll, 1);
+                    start_operation(observed, OperationType::Roll, FOLLOWER);
                 },
                 NO_DECISION,
             ),
@@ -1001,56 +1056,58 @@ const TABLES: &[TruthTable] = &[
             (no_change, NO_DECISION),
             // The objects of a manually removed member are deleted.
             (
-                |observed| remove_from_etcd(observed, 1),
+                |observed| remove_from_etcd(observed, FOLLOWER),
                 step("DeleteSet").reconciling("Replacing"),
             ),
+            // A member that has lost its data is replaced. First it leaves the client Service.
             (
-                |observed| crash_member(observed, 1, DATA_LOST),
+                |observed| crash_member(observed, FOLLOWER, DATA_LOST),
                 step("UnserveSet").reconciling("Replacing"),
             ),
             (
                 |observed| {
                     outdate_all_members(observed);
-                    start_operation(observed, OperationType::Roll, 1);
+                    start_operation(observed, OperationType::Roll, FOLLOWER);
                 },
                 step("ReplaceSet").reconciling("Updating"),
             ),
-            // Its successor is unschedulable, and gets this member's node.
+            // The successor is unschedulable. The old member leaves the client Service and is stopped, to free its
+            // node.
             (
-                |observed| replace_without_free_node(observed, 1),
+                |observed| replace_without_free_node(observed, FOLLOWER),
                 step("UnserveSet").reconciling("Replacing"),
             ),
             (
                 |observed| {
-                    replace_without_free_node(observed, 1);
-                    statefulset_mut(observed, 1).serving = false;
-                    pod_mut(observed, 1).serving = false;
+                    replace_without_free_node(observed, FOLLOWER);
+                    statefulset_mut(observed, FOLLOWER).serving = false;
+                    pod_mut(observed, FOLLOWER).serving = false;
                 },
                 step("ScaleSet").reconciling("Replacing"),
             ),
-            // The others would have no quorum without it, or its node is cordoned.
+            // The old member is not stopped if the others would have no quorum without it, or if its node is cordoned.
             (
                 |observed| {
-                    replace_without_free_node(observed, 1);
-                    fail_member(observed, 2);
+                    replace_without_free_node(observed, FOLLOWER);
+                    fail_member(observed, OTHER_FOLLOWER);
                 },
                 step("Wait").reconciling("Replacing"),
             ),
             (
                 |observed| {
-                    replace_without_free_node(observed, 1);
-                    cordon_node_of(observed, 1);
+                    replace_without_free_node(observed, FOLLOWER);
+                    cordon_node_of(observed, FOLLOWER);
                 },
                 step("Wait").reconciling("Replacing"),
             ),
-            // The updated member is ready again.
+            // The member is up to date and ready, so its update is over.
             (
-                |observed| start_operation(observed, OperationType::Roll, 1),
+                |observed| start_operation(observed, OperationType::Roll, FOLLOWER),
                 NO_DECISION,
             ),
-            // The spec has the old number of replicas again.
+            // The spec wants three replicas again, so the scale-in is cancelled.
             (
-                |observed| start_operation(observed, OperationType::Shrink, 1),
+                |observed| start_operation(observed, OperationType::Shrink, FOLLOWER),
                 NO_DECISION,
             ),
         ],
@@ -1080,7 +1137,8 @@ const TABLES: &[TruthTable] = &[
                 },
                 NO_DECISION,
             ),
-            // The volume of a replaced member is kept for 24 hours, and that of a recovery for ever.
+            // The last argument is the hours since the PVC was retired. A PVC is kept for 24 hours after a replacement,
+            // and for ever after a recovery.
             (
                 |observed| add_retired_volume(observed, "Replace", 23),
                 NO_DECISION,
@@ -1099,23 +1157,25 @@ const TABLES: &[TruthTable] = &[
         rule: "ReplaceMember",
         rows: &[
             (no_change, NO_DECISION),
-            (|observed| fail_member(observed, 1), NO_DECISION),
+            // A member that is down without a known cause is not replaced.
+            (|observed| fail_member(observed, FOLLOWER), NO_DECISION),
             (
                 |observed| {
-                    crash_member(observed, 1, DATA_LOST);
+                    crash_member(observed, FOLLOWER, DATA_LOST);
                     observed.spec.repair.mode = RepairMode::Manual;
                 },
                 step("Rest").stalled("DataLost"),
             ),
+            // The grace period for a lost volume is not over.
             (
                 |observed| {
-                    crash_member(observed, 1, DATA_LOST);
+                    crash_member(observed, FOLLOWER, DATA_LOST);
                     observed.spec.repair.disk_grace = "1h".into();
                 },
                 step("Wait").reconciling("DataLost"),
             ),
             (
-                |observed| _ = observed.replace.insert(1),
+                |observed| _ = observed.members_to_replace.insert(FOLLOWER),
                 step("Hold").reconciling("Replacing"),
             ),
         ],
@@ -1126,12 +1186,12 @@ const TABLES: &[TruthTable] = &[
             (no_change, NO_DECISION),
             (
                 |observed| {
-                    volume_mut(observed, 1).size = Some(8 * GIB);
+                    volume_mut(observed, FOLLOWER).size = Some(8 * GIB);
                     observed.spec.storage.size.0 = "256Mi".into();
                 },
                 step("Rest").stalled("StorageTooSmall"),
             ),
-            // The spec never had a larger size.
+            // The PVCs record no larger size from an earlier spec, so this is no reduction.
             (
                 |observed| observed.spec.storage.size.0 = "256Mi".into(),
                 NO_DECISION,
@@ -1152,6 +1212,7 @@ const TABLES: &[TruthTable] = &[
         rule: "PrepareDowngrade",
         rows: &[
             (no_change, NO_DECISION),
+            // Cairn 0.0 implements etcd 3.6, so the cluster must be downgraded first.
             (
                 |observed| {
                     observed.settings.releases = RELEASES;
@@ -1159,11 +1220,11 @@ const TABLES: &[TruthTable] = &[
                 },
                 step("Downgrade").reconciling("Updating"),
             ),
-            // The downgrade was reverted.
+            // The spec no longer needs the enabled downgrade. The step "Downgrade" also serves to cancel it.
             (
                 |observed| {
                     observed.settings.releases = RELEASES;
-                    report_mut(observed, 0).downgrade_target = Some((3, 6));
+                    response_mut(observed, LEADER).downgrade_target = Some((3, 6));
                 },
                 step("Downgrade").reconciling("Updating"),
             ),
@@ -1195,7 +1256,7 @@ const TABLES: &[TruthTable] = &[
             (
                 |observed| {
                     outdate_all_members(observed);
-                    fail_member(observed, 2);
+                    fail_member(observed, OTHER_FOLLOWER);
                 },
                 NO_DECISION,
             ),
@@ -1215,7 +1276,7 @@ const TABLES: &[TruthTable] = &[
             (
                 |observed| {
                     let unknown_member = Member {
-                        id: 77,
+                        id: UNKNOWN_MEMBER_ID,
                         name: "outside".into(),
                         peer_urls: vec!["http://outside:2380".into()],
                         learner: false,
@@ -1234,10 +1295,11 @@ const TABLES: &[TruthTable] = &[
                 |observed| observed.spec.replicas = 1,
                 step("UnserveSet").reconciling("Shrinking"),
             ),
+            // The member to remove is fenced.
             (
                 |observed| {
                     observed.spec.replicas = 1;
-                    observed.fenced.insert(2);
+                    observed.fenced.insert(OTHER_FOLLOWER);
                 },
                 step("Wait").reconciling("Shrinking"),
             ),
@@ -1248,6 +1310,7 @@ const TABLES: &[TruthTable] = &[
         rule: "ScaleOut",
         rows: &[
             (no_change, NO_DECISION),
+            // The step "Hold" creates the new member's bootstrap record, which does not let it start yet.
             (
                 |observed| observed.spec.replicas = 5,
                 step("Hold").reconciling("Growing"),
@@ -1255,7 +1318,7 @@ const TABLES: &[TruthTable] = &[
             (
                 |observed| {
                     observed.spec.replicas = 5;
-                    fail_member(observed, 1);
+                    fail_member(observed, FOLLOWER);
                 },
                 step("Wait").reconciling("Growing"),
             ),
@@ -1283,7 +1346,7 @@ const TABLES: &[TruthTable] = &[
             (
                 |observed| {
                     annotate(observed, DEFRAGMENT, "now");
-                    fail_member(observed, 1);
+                    fail_member(observed, FOLLOWER);
                 },
                 NO_DECISION,
             ),
@@ -1297,6 +1360,7 @@ const TABLES: &[TruthTable] = &[
                 |observed| annotate(observed, RECOVER, r#"{"from":"db-0","discard":["db-1"]}"#),
                 step("Rest").stalled("RecoveryRefused"),
             ),
+            // The annotation discards no current member.
             (
                 |observed| annotate(observed, RECOVER, r#"{"from":"db-0","discard":["db-7"]}"#),
                 NO_DECISION,
@@ -1308,7 +1372,7 @@ const TABLES: &[TruthTable] = &[
         rows: &[
             (no_change, NO_DECISION),
             (
-                |observed| _ = observed.fenced.insert(1),
+                |observed| _ = observed.fenced.insert(FOLLOWER),
                 step("Rest").stalled("FenceRefused"),
             ),
         ],
@@ -1324,7 +1388,7 @@ const TABLES: &[TruthTable] = &[
                 },
                 step("Rest").stalled("RequestRefused"),
             ),
-            // It is no longer needed.
+            // The refused step is no longer needed.
             (
                 |observed| defer_step(observed, "CreateNetworkPolicy"),
                 NO_DECISION,
@@ -1362,12 +1426,13 @@ const TABLES: &[TruthTable] = &[
         rule: "AwaitUpdate",
         rows: &[
             (no_change, NO_DECISION),
+            // Only one member has the new spec, and it has failed.
             (
                 |observed| {
                     outdate_all_members(observed);
-                    fail_member(observed, 1);
-                    statefulset_mut(observed, 1).template = template_of(CURRENT_SPEC);
-                    pod_mut(observed, 1).template = template_of(CURRENT_SPEC);
+                    fail_member(observed, FOLLOWER);
+                    statefulset_mut(observed, FOLLOWER).template = template_of(CURRENT_SPEC);
+                    pod_mut(observed, FOLLOWER).template = template_of(CURRENT_SPEC);
                 },
                 step("Rest").stalled("UpdateHalted"),
             ),
@@ -1380,7 +1445,7 @@ const TABLES: &[TruthTable] = &[
         rows: &[
             (no_change, NO_DECISION),
             (
-                |observed| fail_member(observed, 1),
+                |observed| fail_member(observed, FOLLOWER),
                 step("Wait").reconciling("MembersNotReady"),
             ),
         ],
@@ -1389,35 +1454,36 @@ const TABLES: &[TruthTable] = &[
 
 /// Adds a new member that is unschedulable because of the anti-affinity of the others.
 fn add_unschedulable_member(observed: &mut Observed) {
-    let mut joining = observed.members[&1].clone();
+    let mut joining = observed.members[&FOLLOWER].clone();
     let record = joining.record.as_mut().unwrap().record.as_mut().unwrap();
     record.action = Action::Hold;
     joining.response = None;
-    let set = joining.set.as_mut().unwrap();
-    (set.serving, set.template) = (false, template_of(CURRENT_SPEC));
+    let stateful_set = joining.stateful_set.as_mut().unwrap();
+    (stateful_set.serving, stateful_set.template) = (false, template_of(CURRENT_SPEC));
     joining.volume.as_mut().unwrap().cluster_id = None;
     joining.pod = Some(ObservedPod {
-        since: Some(minutes_ago(6)),
+        readiness_changed_at: Some(minutes_ago(6)),
         template: template_of(CURRENT_SPEC),
         problem: Some("not scheduled: 3 node(s) didn't match pod anti-affinity rules".into()),
         ..ObservedPod::default()
     });
-    observed.members.insert(3, joining);
+    observed.members.insert(NEW_MEMBER, joining);
 }
 
 /// Makes the unschedulable member the successor of a healthy one.
 fn replace_without_free_node(observed: &mut Observed, number: i64) {
     add_unschedulable_member(observed);
     observed.spec.pod.anti_affinity = AntiAffinity::Required;
-    observed.replace.insert(number);
+    observed.members_to_replace.insert(number);
     start_operation(observed, OperationType::Replace, number);
-    observed.status.operation.as_mut().unwrap().partner = Some(3);
+    observed.status.operation.as_mut().unwrap().partner = Some(NEW_MEMBER);
 }
 
-fn add_retired_volume(observed: &mut Observed, operation: &str, hours: i64) {
+/// Adds the PVC of a former member, db-7, that `operation` retired `hours_ago`.
+fn add_retired_volume(observed: &mut Observed, operation: &str, hours_ago: i64) {
     let volume = Volume {
         retired_by: Some(operation.into()),
-        retired_at: Some(minutes_ago(60 * hours)),
+        retired_at: Some(minutes_ago(60 * hours_ago)),
         ..Volume::default()
     };
     observed.retired.insert(7, volume);
@@ -1435,6 +1501,7 @@ fn decision_of(verdict: Option<Verdict>) -> Decision {
     }
 }
 
+/// Three healthy members, for which no rule decides.
 fn idle_cluster() -> Observed {
     let mut observed = healthy_cluster(3);
     // This operator created all objects, so no update is pending.
@@ -1442,7 +1509,7 @@ fn idle_cluster() -> Observed {
         statefulset_mut(&mut observed, number).template = template_of(CURRENT_SPEC);
         pod_mut(&mut observed, number).template = template_of(CURRENT_SPEC);
     }
-    plan_until_stable(observed).0
+    with_stable_status(observed)
 }
 
 #[test]
@@ -1460,9 +1527,13 @@ fn each_rule_matches_its_truth_table() {
             }
         }
 
+        // Each table must have a row in which the rule decides, and one in which it does not.
         let decides = rows.iter().any(|(_, decision)| *decision != NO_DECISION);
-        let yields = rows.iter().any(|(_, decision)| *decision == NO_DECISION);
-        assert!(decides && yields, "{name} has only one answer");
+        let passes_on = rows.iter().any(|(_, decision)| *decision == NO_DECISION);
+        assert!(
+            decides && passes_on,
+            "the table of {name} lacks one of the two outcomes"
+        );
     }
     assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
@@ -1472,6 +1543,7 @@ fn every_rule_has_table_and_unique_name() {
     let rules: Vec<&str> = RULES.iter().map(|rule| rule.name).collect();
     let tables: Vec<&str> = TABLES.iter().map(|table| table.rule).collect();
     assert_eq!(rules, tables);
+    // A duplicate name would make the set smaller.
     let names: BTreeSet<&str> = rules.iter().copied().chain([AT_REST]).collect();
     assert_eq!(names.len(), rules.len() + 1);
 }
@@ -1485,6 +1557,7 @@ fn the_first_rule_that_decides_wins() {
         plan(&observed).rule
     };
     assert_eq!(winning_rule(|_| {}), AT_REST);
+    // A scale-out, an update and a missing Service.
     let three_rules_apply: fn(&mut Observed) = |observed| {
         observed.spec.replicas = 5;
         outdate_all_members(observed);
@@ -1505,8 +1578,8 @@ fn manual_alarm_stays_reported_during_repair() {
     let mut observed = idle_cluster();
     raise_alarm(&mut observed, AlarmKind::NoSpace);
     observed.spec.repair.mode = RepairMode::Manual;
-    crash_member(&mut observed, 1, DATA_LOST);
-    observed.replace.insert(1);
+    crash_member(&mut observed, FOLLOWER, DATA_LOST);
+    observed.members_to_replace.insert(FOLLOWER);
     let (observed, step) = plan_until_stable(observed);
     assert_eq!(step.name(), "UnserveSet");
     assert!(
@@ -1518,7 +1591,7 @@ fn manual_alarm_stays_reported_during_repair() {
     );
 }
 
-/// A record that says `run` is what makes a member one of the cluster.
+/// In the cluster that the truth tables start from, no rule decides, and all three bootstrap records say `run`.
 #[test]
 fn tables_start_from_idle_cluster() {
     let observed = idle_cluster();

@@ -11,27 +11,28 @@ use proptest::prelude::*;
 
 use crate::planner::{
     certificates,
-    generate::{RandomBytes, make_healthy_with_update, record_tls_mode},
+    generate::{RANDOM_BYTES_PER_STATE, RandomBytes, make_members_healthy, set_tls_mode_on_pvcs},
     plan_until_stable,
 };
 
+/// The number of random bytes from which the PKI state and the stage of the change are generated.
+const RANDOM_BYTES_PER_PKI: usize = 160;
+
+/// A healthy cluster at an arbitrary stage of enabling or disabling TLS.
 fn arbitrary_tls_change(bytes: Vec<u8>, pki_bytes: Vec<u8>) -> Observed {
     let mut observed = certificates::arbitrary_tls_state(bytes, pki_bytes.clone());
+    // The PKI state has used these bytes from the front, so the choices below read them from the back.
     let random = &mut RandomBytes::new(pki_bytes.into_iter().rev().collect());
-    (
-        observed.deleting,
-        observed.spec.paused,
-        observed.spec.hibernated,
-    ) = (false, false, false);
+    observed.deleting = false;
+    observed.spec.paused = false;
+    observed.spec.hibernated = false;
     observed.foreign.clear();
     observed.fenced.clear();
-    make_healthy_with_update(random, &mut observed);
+    make_members_healthy(random, &mut observed);
     observed.status.operation = None;
 
-    (
-        observed.names.secure,
-        observed.names.accepts_tls_and_plaintext,
-    ) = (random.coin_flip(), random.coin_flip());
+    observed.names.uses_tls = random.coin_flip();
+    observed.names.accepts_tls_and_plaintext = random.coin_flip();
     observed.spec.tls.enabled = random.pick(&[Some(true), Some(false), None]);
     let stages = if observed.names.accepts_tls_and_plaintext {
         [Some(TlsChange::Preparing), Some(TlsChange::ChangingOver)]
@@ -39,7 +40,7 @@ fn arbitrary_tls_change(bytes: Vec<u8>, pki_bytes: Vec<u8>) -> Observed {
         [Some(TlsChange::Finishing), None]
     };
     observed.status.tls = random.maybe(|random| TlsStatus {
-        enabled: observed.names.secure,
+        enabled: observed.names.uses_tls,
         change: random.pick(&stages),
         ..TlsStatus::default()
     });
@@ -50,7 +51,7 @@ fn arbitrary_tls_change(bytes: Vec<u8>, pki_bytes: Vec<u8>) -> Observed {
     let common_mode = random.pick(&[desired_mode, TlsMode::Both]);
     let tls_modes = TlsMode::ALL;
     for member in observed.members.values_mut() {
-        let set = member.set.iter_mut().map(|set| &mut set.template);
+        let set = member.stateful_set.iter_mut().map(|set| &mut set.template);
         let pod = member.pod.iter_mut().map(|pod| &mut pod.template);
         for template in set.chain(pod) {
             let tls_mode = if random.rarely() {
@@ -63,6 +64,7 @@ fn arbitrary_tls_change(bytes: Vec<u8>, pki_bytes: Vec<u8>) -> Observed {
         }
     }
 
+    // Each peer URL in etcd's member list is either the current one or the desired one.
     let names = observed.names.clone();
     for entry in observed.member_list.iter_mut().flatten() {
         let number = names.member_number(&entry.name).unwrap();
@@ -70,11 +72,12 @@ fn arbitrary_tls_change(bytes: Vec<u8>, pki_bytes: Vec<u8>) -> Observed {
         entry.peer_urls = vec![random.pick(&urls)];
     }
 
-    record_tls_mode(&mut observed);
+    set_tls_mode_on_pvcs(&mut observed);
     if random.coin_flip() {
         observed.pki = certificates::settled_pki(&observed);
     }
 
+    // A user may have confirmed that clients have switched. Rarely, that confirmation is from before the change.
     let confirmation = random
         .maybe(|random| random.pick(&["tls", "plain"]))
         .map(|confirmation| (CLIENTS_MOVED.to_owned(), confirmation.to_owned()));
@@ -86,7 +89,7 @@ fn arbitrary_tls_change(bytes: Vec<u8>, pki_bytes: Vec<u8>) -> Observed {
     observed
 }
 
-/// Checks the plan. Returns what it reached if it leads to a new stage or a new peer URL.
+/// Checks that the planned progress of the TLS change is safe. Returns a label for that progress, if there is any.
 fn check_tls_change(observed: &Observed) -> Option<String> {
     let facts = Facts::of(observed);
     let planned = plan(observed);
@@ -94,16 +97,17 @@ fn check_tls_change(observed: &Observed) -> Option<String> {
     let tls_status = planned.status.tls.clone().unwrap();
     let tls_modes = || {
         observed.members.values().flat_map(|member| {
-            let template = member
-                .set
+            let templates = member
+                .stateful_set
                 .iter()
                 .map(|set| &set.template)
                 .chain(member.pod.iter().map(|pod| &pod.template));
-            template.map(|template| template.effective_tls_mode(names))
+            templates.map(|template| template.effective_tls_mode(names))
         })
     };
 
-    if tls_status.enabled != names.secure {
+    // The scheme switches only when all members accept both and, for TLS, have loaded their certificates.
+    if tls_status.enabled != names.uses_tls {
         assert!(
             tls_modes().all(|tls_mode| tls_mode == TlsMode::Both),
             "a member does not accept both schemes"
@@ -122,23 +126,25 @@ fn check_tls_change(observed: &Observed) -> Option<String> {
     }
 
     let stage = observed.status.tls.as_ref().and_then(|tls| tls.change);
+    // The old scheme is closed only when all peer URLs have the new one, and clients have switched.
     if names.accepts_tls_and_plaintext && tls_status.change == Some(TlsChange::Finishing) {
         for entry in observed.member_list.iter().flatten() {
             let number = facts.member_number(entry).unwrap();
             assert_eq!(entry.peer_urls, [names.desired_peer_url(number)]);
         }
-        let confirmation = if names.secure { "tls" } else { "plain" };
+        let confirmation = if names.uses_tls { "tls" } else { "plain" };
         let annotation = observed.annotations.get(CLIENTS_MOVED);
         let were_clients_redirected = stage != Some(TlsChange::Preparing);
         assert!(
             !were_clients_redirected
-                || annotation.map(String::as_str) == Some(confirmation)
-                    && tls_status.clients_said.is_none(),
+                || (annotation.map(String::as_str) == Some(confirmation)
+                    && tls_status.clients_said.is_none()),
             "clients have not confirmed the switch"
         );
         return Some("finishing".into());
     }
 
+    // The step is executed only once the status is stable.
     if planned.status != observed.status {
         return None;
     }
@@ -167,8 +173,8 @@ fn generated_states_reach_every_tls_stage() {
         "TLS enabled: true",
     ];
     for _ in 0..200_000 {
-        let mut bytes = vec![0; 320];
-        let mut pki_bytes = vec![0; 160];
+        let mut bytes = vec![0; RANDOM_BYTES_PER_STATE];
+        let mut pki_bytes = vec![0; RANDOM_BYTES_PER_PKI];
         rng.fill_bytes(&mut bytes);
         rng.fill_bytes(&mut pki_bytes);
         let (observed, _) =
@@ -191,8 +197,8 @@ proptest! {
 
     #[test]
     fn tls_change_keeps_invariants_in_any_state(
-        bytes in prop::collection::vec(any::<u8>(), 0..320),
-        pki_bytes in prop::collection::vec(any::<u8>(), 0..160),
+        bytes in prop::collection::vec(any::<u8>(), 0..RANDOM_BYTES_PER_STATE),
+        pki_bytes in prop::collection::vec(any::<u8>(), 0..RANDOM_BYTES_PER_PKI),
     ) {
         let observed = arbitrary_tls_change(bytes, pki_bytes);
         check_tls_change(&observed);

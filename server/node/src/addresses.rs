@@ -14,47 +14,53 @@ const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 const DEFAULT_CLIENT_URL: &str = "http://localhost:2379";
 /// The listen address that means all addresses of the machine.
 const ALL_INTERFACES: &str = "0.0.0.0";
-/// Pairs of a local address and an unassigned remote one. The route between them is the default route.
+/// Pairs of a local address and a remote one that no network uses, so the system reaches it by the default route.
 const DEFAULT_ROUTE_PROBES: [(&str, &str); 2] =
     [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")];
 
 /// Advertises the address of the default route instead of `localhost`, if the member listens on all addresses.
 pub(crate) fn advertise_default_host(config: &mut Config) {
+    // Returns the port of the first listen URL in sorted order. Returns `None`, which leaves the advertised URL as it
+    // is, unless the member listens on all addresses and that URL still has its default.
     let port_to_advertise = |listen: &[Url], advertised: &[String], default: &str| {
         let url = listen.iter().min_by_key(|url| url.as_str())?;
         let port = url.port_or_known_default()?;
         (advertised == [default] && url.host_str() == Some(ALL_INTERFACES)).then_some(port)
     };
 
-    let client = port_to_advertise(
+    let client_port = port_to_advertise(
         &config.listen_client,
         &config.advertise_client,
         DEFAULT_CLIENT_URL,
     );
-    // Only if no other flag sets this member's peer URLs: they must match its entry in the initial cluster.
+    // The advertised peer URLs must match this member's entry in the initial cluster. So they are replaced only if
+    // that entry has its default too. As in etcd, a member with the name "default" keeps them.
     let default_peer_urls = BTreeSet::from([DEFAULT_PEER_URL.to_owned()]);
     let listed_peer_urls = config.initial_cluster.get(&config.name);
-    let peer = port_to_advertise(
+    let peer_port = port_to_advertise(
         &config.listen_peer,
         &config.advertise_peer,
         DEFAULT_PEER_URL,
     )
     .filter(|_| config.name != "default" && listed_peer_urls == Some(&default_peer_urls));
 
-    if client.is_none() && peer.is_none() {
+    if client_port.is_none() && peer_port.is_none() {
         return;
     }
     let host = match default_host() {
         Ok(host) => host,
-        Err(error) => return info!(%error, "failed to detect default host"),
+        Err(error) => {
+            info!(%error, "failed to detect default host");
+            return;
+        }
     };
 
     info!(%host, "detected default host for advertise");
     let url = |port| format!("http://{}", SocketAddr::new(host, port));
-    if let Some(port) = client {
+    if let Some(port) = client_port {
         config.advertise_client = vec![url(port)];
     }
-    if let Some(port) = peer {
+    if let Some(port) = peer_port {
         let name = config.name.clone();
         config.advertise_peer = vec![url(port)];
         config
@@ -65,13 +71,14 @@ pub(crate) fn advertise_default_host(config: &mut Config) {
 
 /// The source address of the default route. No packet is sent.
 fn default_host() -> io::Result<IpAddr> {
-    let source_address = |(from, to): (&str, &str)| {
-        let socket = UdpSocket::bind(from)?;
-        socket.connect(to)?;
+    let source_address = |(local, remote): (&str, &str)| {
+        let socket = UdpSocket::bind(local)?;
+        socket.connect(remote)?;
         Ok(socket.local_addr()?.ip())
     };
-    source_address(DEFAULT_ROUTE_PROBES[0])
-        .or_else(|error| source_address(DEFAULT_ROUTE_PROBES[1]).map_err(|_| error))
+    let [ipv4_probe, ipv6_probe] = DEFAULT_ROUTE_PROBES;
+    source_address(ipv4_probe)
+        .or_else(|ipv4_error| source_address(ipv6_probe).map_err(|_| ipv4_error))
 }
 
 /// The source address for calls to peers, with the feature gate `SetMemberLocalAddr`: the first suitable advertised

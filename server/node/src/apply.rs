@@ -1,5 +1,5 @@
-//! The only writer of the state, and the apply thread that runs it. Each batch of entries is one engine write. The new
-//! state is then published, and watchers, callers and raft are notified.
+//! The [`Applier`] is the only writer of the state, and runs in the apply thread. Each batch of entries is one engine
+//! write. The new state is then published, which makes it visible to reads. Watchers, callers and raft are notified.
 
 use std::{
     sync::{
@@ -34,29 +34,31 @@ use tokio::{
 use tracing::{info, warn};
 
 use super::{
-    hasher::Compaction,
+    hasher::CompactionEvent,
     peers,
     raft::{Applied, RaftInput},
     shared::{Shared, Snapshot, StopReason},
-    sweeper::{Job, Swept},
+    sweeper::{DeletionStep, Job},
     tasks,
 };
 
 /// Approximate maximum bytes of entries in one batch.
 const BATCH_BYTES: usize = 8 << 20;
-/// A batch of this size may be part of a backlog that raft holds back.
+/// After this many bytes of entries, raft is woken at once. It limits the committed entries that it hands out, so it
+/// may have more waiting.
 const BACKLOG_BYTES: usize = 256 << 10;
-/// Maximum bytes of applied entries between two flushes. That bounds the replay after a restart. The engine also flushes
-/// by itself when its memtables are full.
+/// Maximum bytes of applied entries between two flushes. That bounds the replay after a restart. The engine also
+/// flushes by itself when its memtables are full.
 pub(crate) const FLUSH_AT_LOG_BYTES: usize = 32 << 20;
 
-/// A small store is flushed earlier: after entries of its size divided by this, but not below a minimum, and not so often
-/// that the engine cannot merge the files. Memtables take about 2.5 times the size of their entries.
-const STORE_PER_FLUSH: usize = 16;
+/// A small store is flushed earlier: when the unflushed entries reach the store's size divided by this number.
+/// Memtables take about 2.5 times the size of their entries, so they stay below a sixth of the store's size.
+const EARLY_FLUSH_DIVISOR: usize = 16;
+/// Lower bounds for such early flushes, so that the engine can keep up with merging the files.
 const MIN_FLUSH_LOG_BYTES: usize = 4 << 20;
 const MIN_FLUSH_INTERVAL: Duration = Duration::from_millis(150);
 
-/// After this time without input, the engine's queue is drained.
+/// After this time without input, the batches that the engine has queued in memory are written to RocksDB.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A message to the apply thread.
@@ -66,37 +68,40 @@ pub(crate) enum ApplyInput {
     /// Replace the state with a received snapshot.
     Install(SnapshotMetadata),
     /// Rows that a compaction deletes.
-    Swept(Box<Swept>),
+    DeletionStep(Box<DeletionStep>),
     /// The engine was defragmented. The sender is notified when the database size is updated.
     Defragmented(oneshot::Sender<()>),
     /// Stop the thread.
     Stop,
 }
 
-/// Applies entries. The apply thread locks it for each input, and the raft thread may for a short batch.
+/// Applies entries to the state. The apply thread locks it for each input, and the raft thread for a short batch.
 pub(crate) struct Applier {
     pub machine: Machine<RocksEngine>,
     pub shared: Arc<Shared>,
     /// Builds engines from snapshots.
     pub engines: Engines,
-    /// Bytes of entries applied at which the engine is flushed.
+    /// The engine is flushed when `unflushed_bytes` reaches this value.
     pub flush_at_bytes: usize,
     /// Runs the work that must not hold up this thread.
     pub runtime: Handle,
-    pub to_hasher: mpsc::UnboundedSender<Compaction>,
+    /// Reports compactions to the task that computes their hashes.
+    pub to_hasher: mpsc::UnboundedSender<CompactionEvent>,
     /// Entry bytes since the last flush.
     pub unflushed_bytes: usize,
     /// When the last flush was requested.
-    pub flushed_at: Instant,
+    pub flush_requested_at: Instant,
+    /// Passes compactions to the sweeper thread, which finds the rows to delete.
     pub to_sweeper: Sender<Job>,
     /// The number of the last job for the sweeper.
-    pub sweep_number: u64,
-    /// When that job began, if it still runs.
-    pub sweep_began: Option<Instant>,
-    /// Whether the published state holds no batches that the engine had queued.
-    pub is_drained: bool,
-    /// Set during each piece of work, so it stays set after an error or a panic. Neither thread may then use the state.
-    pub is_failed: bool,
+    pub compaction_job_number: u64,
+    /// When the sweeper's current job began. `None` while the sweeper is idle.
+    pub compaction_began: Option<Instant>,
+    /// Whether the published state reads from RocksDB alone, without batches from the engine's queue.
+    pub is_engine_queue_empty: bool,
+    /// Set before each piece of work and cleared after its success, so it stays set after an error or a panic. Neither
+    /// thread may then use the state.
+    pub is_poisoned: bool,
 }
 
 /// Runs the apply thread until it is stopped, or a fatal error occurs.
@@ -108,31 +113,33 @@ pub(crate) fn run(applier: &Mutex<Applier>, inputs: &Receiver<ApplyInput>) {
 }
 
 fn apply_inputs(applier: &Mutex<Applier>, inputs: &Receiver<ApplyInput>) -> anyhow::Result<()> {
-    // An input that ended the last batch.
-    let mut next = None;
+    // An input that was received while the previous batch was gathered, but is no part of that batch.
+    let mut deferred_input = None;
     applier.lock().begin_sweep();
     loop {
-        let input = next
+        let input = deferred_input
             .take()
             .map_or_else(|| inputs.recv_timeout(IDLE_TIMEOUT), Ok);
         let mut applier = applier.lock();
-        if std::mem::replace(&mut applier.is_failed, true) {
+        // Set the flag until this input has succeeded. If it is already set, the raft thread, which applies small
+        // batches itself in a cluster of one, has failed on one.
+        if std::mem::replace(&mut applier.is_poisoned, true) {
             return Ok(());
         }
         match input {
             Ok(ApplyInput::Entries(mut entries)) => {
-                next = gather_batch(&mut entries, inputs);
+                deferred_input = gather_batch(&mut entries, inputs);
                 applier.apply(&entries)?;
             }
             Ok(ApplyInput::Install(snapshot)) => applier.install(&snapshot)?,
-            Ok(ApplyInput::Swept(swept)) => applier.apply_sweep(*swept)?,
+            Ok(ApplyInput::DeletionStep(step)) => applier.apply_sweep(*step)?,
             Ok(ApplyInput::Defragmented(done)) => applier.finish_defragmentation(done)?,
             Ok(ApplyInput::Stop) | Err(RecvTimeoutError::Disconnected) => return Ok(()),
-            Err(RecvTimeoutError::Timeout) if applier.is_drained => {}
+            Err(RecvTimeoutError::Timeout) if applier.is_engine_queue_empty => {}
             Err(RecvTimeoutError::Timeout) => applier.drain()?,
         }
         applier.begin_sweep();
-        applier.is_failed = false;
+        applier.is_poisoned = false;
     }
 }
 
@@ -152,28 +159,29 @@ fn gather_batch(entries: &mut Vec<Entry>, inputs: &Receiver<ApplyInput>) -> Opti
 }
 
 impl Applier {
-    /// Applies entries if they follow the last applied one and all are short requests. Returns whether it took them.
+    /// Applies entries if they follow the last applied one and all are quick to apply. Returns whether it took them.
     pub fn apply_if_short(&mut self, entries: &[Entry]) -> bool {
-        let next = self.shared.applied.load(Ordering::Acquire) + 1;
-        if self.is_failed
-            || entries.first().and_then(|entry| entry.index) != Some(next)
+        let next_index = self.shared.applied.load(Ordering::Acquire) + 1;
+        if self.is_poisoned
+            || entries.first().and_then(|entry| entry.index) != Some(next_index)
             || !entries.iter().all(state::is_short)
         {
             return false;
         }
-        self.is_failed = true;
+        // Set in advance, so that the flag stays set if applying panics.
+        self.is_poisoned = true;
         match self.apply(entries) {
-            Ok(()) => self.is_failed = false,
+            Ok(()) => self.is_poisoned = false,
             Err(error) => self.shared.fail_node(error),
         }
         true
     }
 
     fn apply(&mut self, entries: &[Entry]) -> Result<(), state::Fatal> {
-        let is_backlog = data_bytes(entries) >= BACKLOG_BYTES;
-        let mut rest = self.apply_batch(entries, is_backlog)?;
+        let raft_may_have_more = data_bytes(entries) >= BACKLOG_BYTES;
+        let mut rest = self.apply_batch(entries, raft_may_have_more)?;
         while !rest.is_empty() {
-            rest = self.apply_batch(rest, is_backlog)?;
+            rest = self.apply_batch(rest, raft_may_have_more)?;
         }
         Ok(())
     }
@@ -182,13 +190,13 @@ impl Applier {
     fn apply_batch<'a>(
         &mut self,
         entries: &'a [Entry],
-        is_backlog: bool,
+        raft_may_have_more: bool,
     ) -> Result<&'a [Entry], state::Fatal> {
         let shared = Arc::clone(&self.shared);
         let is_awaited = |id| shared.is_awaited(id);
         let began = Instant::now();
-        let version = self.machine.published().cluster_version;
-        let write_time = self.machine.engine().write_time();
+        let previous_cluster_version = self.machine.published().cluster_version;
+        let write_time_before = self.machine.engine().write_time();
         let outcome = self.machine.apply(entries, shared.now(), &is_awaited)?;
 
         let rest = outcome.rest_of(entries);
@@ -197,7 +205,7 @@ impl Applier {
         let slow_threshold = shared.settings.slow.apply;
         shared
             .counters
-            .record_commit(self.write_time_since(write_time));
+            .record_commit(self.write_time_since(write_time_before));
         shared
             .counters
             .record_batch(&outcome.counts, took, took > slow_threshold);
@@ -206,53 +214,54 @@ impl Applier {
         }
 
         self.unflushed_bytes += data_bytes(entries);
-        self.is_drained = false;
+        self.is_engine_queue_empty = false;
 
         if !outcome.conf_changes.is_empty() {
             // Once a removal is acknowledged, the caller may destroy the removed member. So the commit must survive a
             // power cut. Raft writes its commit index without a sync, and a member that restarted without it would wait
             // for the removed member's vote.
-            self.flush_all(true)?;
+            self.flush_and_wait()?;
         }
-        if outcome.published.cluster_version < version {
-            // An older server may start on this data. Its state must be newer than the entry that set the higher
-            // version, because it could not apply that entry.
+        if outcome.published.cluster_version < previous_cluster_version {
+            // An older server may start on this data, and could not apply the entry that set the higher version. The
+            // flush ensures that it never has to replay that entry.
             info!("cluster version downgrade detected, flushing the state");
-            self.flush_all(true)?;
+            self.flush_and_wait()?;
         }
 
         failpoint::BEFORE_WRITEBACK_BUF.hit();
-        self.publish(outcome, is_backlog)?;
+        self.publish(outcome, raft_may_have_more)?;
         failpoint::AFTER_WRITEBACK_BUF.hit();
         self.flush_if_due()?;
         Ok(rest)
     }
 
-    /// The engine's write time since the reading `before`. Only this thread writes to it.
+    /// The time spent in engine writes since the total was `before`. Only this thread writes to the engine.
     fn write_time_since(&self, before: Duration) -> Duration {
         self.machine.engine().write_time().saturating_sub(before)
     }
 
-    /// Publishes the outcome of a batch, which may be part of a backlog that raft holds back.
+    /// Makes a batch visible to reads, and notifies watchers, callers and raft.
     fn publish(
         &mut self,
         outcome: Outcome<Snapshot>,
-        is_backlog: bool,
+        raft_may_have_more: bool,
     ) -> Result<(), state::Fatal> {
         let shared = &self.shared;
         let applied = outcome.published.applied;
         shared.publish(Arc::clone(&outcome.published));
-        // After the state is published, so that a count that begins now has either the state or its changes.
+        // The limiter may begin to count the bytes under a prefix at any time. Recording the growth after publishing
+        // the state ensures that the count sees this batch, either in the state or as growth.
         if let Some(limiter) = shared.limiter() {
-            limiter.stored().record(outcome.changes.growth());
+            limiter.storage_usage().record(outcome.changes.growth());
         }
         shared
             .watches
             .publish(&outcome.changes, &outcome.published.view)?;
 
         if outcome.term_began {
-            // Check under the lessor's lock. If leadership is lost now, the raft thread takes the lock afterwards and
-            // demotes.
+            // Check leadership under the lessor's lock. If leadership is lost now, the raft thread takes the lock
+            // afterwards and demotes the lessor.
             let mut lessor = shared.lock_lessor();
             if shared.is_leader() && applied.term == shared.raft.term.load(Ordering::Acquire) {
                 // All entries of earlier terms are applied. From now on leases expire by this member's clock.
@@ -268,23 +277,25 @@ impl Applier {
             }
         }
 
-        // Raft waits for a report only to change the membership, or to hand out more of a backlog.
-        let is_urgent = !outcome.conf_changes.is_empty() || outcome.term_began || is_backlog;
+        // Wake raft only if it needs the applied index: after a membership change, at the start of a term, or to hand
+        // out more committed entries.
+        let is_urgent =
+            !outcome.conf_changes.is_empty() || outcome.term_began || raft_may_have_more;
         let changes = outcome
             .conf_changes
             .into_iter()
-            .filter_map(|applied| applied.change);
+            .filter_map(|conf_change| conf_change.change);
         self.report_applied(applied.index, changes.collect(), is_urgent);
 
-        if !outcome.beyond_quota.is_empty() {
+        if !outcome.over_quota_request_ids.is_empty() {
             warn!("the store is beyond its quota; raising the NOSPACE alarm");
-            let raise = tasks::raise_no_space(Arc::clone(shared), outcome.beyond_quota);
+            let raise = tasks::raise_no_space(Arc::clone(shared), outcome.over_quota_request_ids);
             self.runtime.spawn(raise);
         }
-        if let Some(hash) = outcome.compaction_hash {
-            // It reads the whole store once, which would evict what clients read from the block cache.
-            let hash = hash.map_snapshot(Snapshot::without_cache_fill);
-            let _ = self.to_hasher.send(Compaction::Scheduled(hash));
+        if let Some(hash_job) = outcome.compaction_hash {
+            // The hash reads the whole store once, which would evict the clients' data from the block cache.
+            let hash_job = hash_job.map_snapshot(Snapshot::without_cache_fill);
+            let _ = self.to_hasher.send(CompactionEvent::Scheduled(hash_job));
         }
         if outcome.removed_self {
             self.runtime.spawn(tasks::stop_removed(Arc::clone(shared)));
@@ -292,6 +303,7 @@ impl Applier {
         Ok(())
     }
 
+    /// Reports the applied index to raft. Only an urgent report wakes the raft thread.
     fn report_applied(&self, index: u64, changes: Vec<ConfChange>, is_urgent: bool) {
         self.shared.inbox.push_applied(Applied { index, changes });
         if is_urgent {
@@ -300,102 +312,109 @@ impl Applier {
         }
     }
 
-    /// Passes the scheduled compactions to the sweeper, unless that is busy.
+    /// Passes the scheduled compactions to the sweeper thread, unless it still runs a job.
     fn begin_sweep(&mut self) {
-        if self.sweep_began.is_none()
+        if self.compaction_began.is_none()
             && let Some(sweep) = self.machine.begin_sweep()
         {
-            self.sweep_number += 1;
-            self.sweep_began = Some(Instant::now());
+            self.compaction_job_number += 1;
+            self.compaction_began = Some(Instant::now());
             let rows = self
                 .machine
                 .published()
                 .view
                 .snapshot()
                 .without_cache_fill();
-            // Fails only after the sweeper has stopped the node.
+            // Sending fails only if the sweeper has exited on an error, and then the node is already stopping.
             let _ = self.to_sweeper.send(Job {
                 sweep,
                 rows,
-                number: self.sweep_number,
+                number: self.compaction_job_number,
             });
         }
     }
 
-    fn apply_sweep(&mut self, swept: Swept) -> Result<(), state::Fatal> {
-        let Some(since) = self.sweep_began.filter(|_| self.sweep_number == swept.job) else {
+    /// Deletes the rows that the sweeper has found for one step of a compaction.
+    fn apply_sweep(&mut self, deletion: DeletionStep) -> Result<(), state::Fatal> {
+        let is_current_job = self.compaction_job_number == deletion.job;
+        let Some(compaction_began) = self.compaction_began.filter(|_| is_current_job) else {
+            // A snapshot has replaced the state since the job began.
             return Ok(());
         };
 
-        let began = Instant::now();
-        let write_time = self.machine.engine().write_time();
-        let progress = self.machine.apply_sweep(swept.step)?;
-        let write_time = self.write_time_since(write_time);
+        let step_began = Instant::now();
+        let write_time_before = self.machine.engine().write_time();
+        let progress = self.machine.apply_sweep(deletion.step)?;
+        let write_time = self.write_time_since(write_time_before);
         if !write_time.is_zero() {
             self.shared.counters.record_commit(write_time);
         }
 
         let is_finished = matches!(progress, CompactionProgress::Finished(_));
         if is_finished {
-            // A defragmentation may follow at once. It cannot drop rows that the published state still holds.
+            // Write the queued deletions to RocksDB, and publish a state without the rows. A defragmentation may follow
+            // at once, and cannot drop rows that the published state still holds.
             self.drain()?;
         } else {
-            self.is_drained = false;
+            self.is_engine_queue_empty = false;
             self.shared.publish(self.machine.published());
         }
 
-        let total = is_finished.then(|| since.elapsed());
+        let compaction_time = is_finished.then(|| compaction_began.elapsed());
         let counters = &self.shared.counters;
-        counters.record_compaction_step(began.elapsed(), total);
+        counters.record_compaction_step(step_began.elapsed(), compaction_time);
         let rows = self.machine.compacted_rows();
         counters.compacted_rows.store(rows, Ordering::Relaxed);
-        let _ = swept.done.send(());
+        let _ = deletion.done.send(());
 
         if let CompactionProgress::Finished(revision) = progress {
-            self.sweep_began = None;
+            self.compaction_began = None;
             info!(
                 "compact-revision" = revision,
                 "finished scheduled compaction"
             );
-            let _ = self.to_hasher.send(Compaction::Swept(revision));
+            // The hasher wakes the callers of a physical compaction, once it has stored the compaction's hash.
+            let _ = self.to_hasher.send(CompactionEvent::RowsDeleted(revision));
         }
         Ok(())
     }
 
-    /// Publishes the same state from RocksDB alone. That frees the last batches, and reads need not search them.
+    /// Writes the engine's queued batches to RocksDB and publishes the same state again. That frees the batches, and
+    /// reads no longer search them.
     fn drain(&mut self) -> Result<(), state::Fatal> {
         self.machine.engine().drain()?;
         self.machine.renew_snapshot()?;
         self.shared.publish(self.machine.published());
-        self.is_drained = true;
+        self.is_engine_queue_empty = true;
         Ok(())
     }
 
     fn flush_if_due(&mut self) -> Result<(), state::Fatal> {
-        if self.unflushed_bytes >= self.flush_at_bytes || self.is_large_for_store() {
-            self.flushed_at = Instant::now();
+        if self.unflushed_bytes >= self.flush_at_bytes || self.is_early_flush_due() {
+            self.flush_requested_at = Instant::now();
             self.unflushed_bytes = 0;
-            self.flush_all(false)?;
+            // The flush continues in the background, so its duration is unknown and not recorded.
+            let wait = false;
+            self.machine.engine().flush_all(wait)?;
         }
         Ok(())
     }
 
-    /// Whether the memtables are large for the size of the store. Those of a small store can be small, because merging
-    /// them with its files is cheap.
-    fn is_large_for_store(&self) -> bool {
+    /// Whether the memtables have grown large relative to the store. A small store can be flushed often, because
+    /// RocksDB merges new files into it cheaply.
+    fn is_early_flush_due(&self) -> bool {
         let store_bytes = || self.machine.published().view.size_in_use() as usize;
         self.unflushed_bytes >= MIN_FLUSH_LOG_BYTES
-            && self.unflushed_bytes >= store_bytes() / STORE_PER_FLUSH
-            && self.flushed_at.elapsed() >= MIN_FLUSH_INTERVAL
+            && self.unflushed_bytes >= store_bytes() / EARLY_FLUSH_DIVISOR
+            && self.flush_requested_at.elapsed() >= MIN_FLUSH_INTERVAL
     }
 
-    fn flush_all(&self, wait: bool) -> Result<(), state::Fatal> {
+    /// Flushes the engine, and waits until the state is durable.
+    fn flush_and_wait(&self) -> Result<(), state::Fatal> {
         let began = Instant::now();
+        let wait = true;
         self.machine.engine().flush_all(wait)?;
-        if wait {
-            // Without `wait` the flush continues in the background, so its duration is unknown.
-            self.shared.counters.record_flush(began.elapsed());
-        }
+        self.shared.counters.record_flush(began.elapsed());
         Ok(())
     }
 
@@ -403,16 +422,16 @@ impl Applier {
     /// current, and the next start repeats the installation.
     fn install(&mut self, snapshot: &SnapshotMetadata) -> anyhow::Result<()> {
         let index = snapshot.index.unwrap_or_default();
-        let before = self.machine.published();
-        if index <= before.applied.index {
+        let current_state = self.machine.published();
+        if index <= current_state.applied.index {
             return Ok(());
         }
 
         let shared = Arc::clone(&self.shared);
         let began = Instant::now();
         info!(index, "applying snapshot");
-        let installing = &shared.counters.snapshots.installing;
-        installing.store(1, Ordering::Relaxed);
+        let installing_gauge = &shared.counters.snapshots.installing;
+        installing_gauge.store(1, Ordering::Relaxed);
 
         let file = shared.snapshots.received_path(index);
         failpoint::APPLY_BEFORE_OPEN_SNAPSHOT.hit();
@@ -427,27 +446,32 @@ impl Applier {
         let replaced = self.machine.replace(Arc::clone(&engine), shared.now())?;
         let published = replaced.published;
         let revision = published.view.revision();
-        installing.store(0, Ordering::Relaxed);
+        installing_gauge.store(0, Ordering::Relaxed);
         info!(index, revision, took = ?began.elapsed(), "applied snapshot");
 
         self.unflushed_bytes = 0;
-        self.sweep_began = None;
+        // A running compaction belongs to the replaced state, so abandon it.
+        self.compaction_began = None;
         shared.engine.store(engine);
         shared.publish(Arc::clone(&published));
         shared.watches.resync_after_snapshot(revision);
         if let Some(limiter) = shared.limiter() {
-            limiter.stored().reset();
+            limiter.storage_usage().reset();
         }
         shared.set_applied(index);
 
         for change in &replaced.members {
             peers::apply_member_change(&shared, change);
         }
-        self.report_applied(index, Vec::new(), true);
+        let is_urgent = true;
+        self.report_applied(index, Vec::new(), is_urgent);
 
         let compact_revision = published.view.compact_revision();
+        // Callers may wait for a physical compaction that the snapshot already contains. The hasher wakes them.
         if !self.machine.compaction_pending() {
-            let _ = self.to_hasher.send(Compaction::Swept(compact_revision));
+            let _ = self
+                .to_hasher
+                .send(CompactionEvent::RowsDeleted(compact_revision));
         }
         if replaced.removed_self {
             self.runtime.spawn(tasks::stop_removed(Arc::clone(&shared)));
@@ -476,6 +500,7 @@ fn log_slow_apply(entries: &[Entry], took: Duration, expected: Duration) {
     let Some(request) = request.filter(|request| request.header.is_some()) else {
         return;
     };
+    // The fields are etcd's, including the empty prefix, and the request is in etcd's text format.
     warn!(
         ?took,
         "expected-duration" = ?expected,

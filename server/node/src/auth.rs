@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::Context;
 use api::{
-    Backend, Caller, Permissions,
+    AuthBackend, Backend, Caller,
     backend::{AuthRequest, ReadPermit, WatchPermit},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -49,49 +49,50 @@ const DEFAULT_BCRYPT_COST: u32 = 10;
 const FINGERPRINT_BYTES: usize = 6;
 /// The same invalid token is logged at most once in this interval.
 const INVALID_TOKEN_LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of times that a request with an OIDC token is proposed, while users or roles keep changing.
+/// A request with an OIDC token is proposed again if users or roles change before it is applied, up to this many times.
 const MAX_OIDC_PROPOSALS: usize = 8;
 
-/// How a caller has proved its user.
+/// The kind of credential that identifies a caller.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Proof {
-    /// By a simple token, a certificate, or not at all.
-    Plain,
-    /// By one of etcd's own JWTs. It carries the auth revision at which it was issued.
-    OwnJwt,
-    /// By the token of an OIDC issuer.
+enum CredentialKind {
+    /// A simple token, a client certificate, or no credential.
+    SimpleOrNone,
+    /// A JWT that this cluster has issued. It carries the auth revision at which it was issued.
+    ClusterJwt,
+    /// The token of an OIDC issuer.
     Oidc,
 }
 
-/// Hashes passwords and issues tokens.
-pub(crate) struct Access {
-    /// The work of a hash is two to the power of this.
+/// Hashes passwords, and issues and verifies tokens.
+pub(crate) struct Authenticator {
+    /// The bcrypt cost. A hash takes two to the power of this many rounds.
     bcrypt_cost: u32,
     /// Limits concurrent hashes, because each occupies a core for some time.
-    hashes: Semaphore,
+    hash_permits: Semaphore,
     tokens: Arc<Mutex<Tokens>>,
     /// Issues and verifies JWTs, which replace simple tokens.
     signer: Option<Arc<Signer>>,
-    /// Verifies the tokens of OIDC issuers, which are accepted besides.
+    /// Verifies the tokens of OIDC issuers, which are accepted in addition to etcd's own.
     oidc: Option<Arc<Verifier>>,
-    /// The last invalid token that was logged, by its fingerprint.
-    logged: Mutex<Option<(String, Instant)>>,
+    /// The fingerprint of the last invalid token that was logged, and when it was logged.
+    last_invalid_token: Mutex<Option<(String, Instant)>>,
 }
 
-impl Access {
-    /// Builds it from the flags.
+impl Authenticator {
+    /// Sets up password hashing and tokens as the flags configure them.
     ///
     /// # Errors
     /// The JWT keys or the OIDC file are unusable.
     pub fn from_config(config: &Config, tokens: Arc<Mutex<Tokens>>) -> anyhow::Result<Self> {
-        let mut access = Self::new(config.bcrypt_cost, tokens);
-        access.tokens().set_ttl(config.auth_token_ttl);
+        let mut authenticator = Self::new(config.bcrypt_cost, tokens);
+        authenticator.tokens().set_ttl(config.auth_token_ttl);
         if let AuthToken::Jwt(options) = &config.auth_token {
             let signer = Signer::load(options).context("--auth-token=jwt cannot be used")?;
-            access.signer = Some(Arc::new(signer));
+            authenticator.signer = Some(Arc::new(signer));
         }
-        access.oidc = super::oidc::open(config).context("--cairn-oidc-file cannot be used")?;
-        Ok(access)
+        authenticator.oidc =
+            super::oidc::open(config).context("--cairn-oidc-file cannot be used")?;
+        Ok(authenticator)
     }
 
     fn new(bcrypt_cost: u32, tokens: Arc<Mutex<Tokens>>) -> Self {
@@ -108,24 +109,27 @@ impl Access {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Self {
             bcrypt_cost,
-            hashes: Semaphore::new(cores),
+            hash_permits: Semaphore::new(cores),
             tokens,
             signer: None,
             oidc: None,
-            logged: Mutex::default(),
+            last_invalid_token: Mutex::default(),
         }
     }
 
     /// Logs an invalid token by its fingerprint, so that a reader of the log cannot use it.
-    fn log_invalid(&self, token: &str) {
+    fn log_invalid_token(&self, token: &str) {
         let fingerprint = fingerprint(token);
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_same = |(last, logged_at): &(String, Instant)| {
-            *last == fingerprint && logged_at.elapsed() < INVALID_TOKEN_LOG_INTERVAL
+        let mut last_invalid_token = self
+            .last_invalid_token
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let is_recent_repeat = |(last_fingerprint, logged_at): &(String, Instant)| {
+            *last_fingerprint == fingerprint && logged_at.elapsed() < INVALID_TOKEN_LOG_INTERVAL
         };
-        if !logged.as_ref().is_some_and(is_same) {
+        if !last_invalid_token.as_ref().is_some_and(is_recent_repeat) {
             warn!("token-fingerprint" = fingerprint, "invalid auth token");
-            *logged = Some((fingerprint, Instant::now()));
+            *last_invalid_token = Some((fingerprint, Instant::now()));
         }
     }
 
@@ -139,8 +143,8 @@ impl Access {
         self.oidc.as_ref()
     }
 
-    /// That verifier, if a text has the form of its tokens.
-    fn oidc_for(&self, token: &str) -> Option<&Verifier> {
+    /// The OIDC verifier, if OIDC is configured and `token` has the form of a JWT.
+    fn oidc_verifier_for(&self, token: &str) -> Option<&Verifier> {
         self.oidc.as_deref().filter(|_| oidc::is_jwt(token))
     }
 
@@ -149,23 +153,27 @@ impl Access {
     }
 
     /// Runs bcrypt on a blocking thread.
-    async fn hash<T: Send + 'static>(
+    async fn run_bcrypt<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let _permit = self.hashes.acquire().await.map_err(|_| Error::Stopped)?;
+        let _permit = self
+            .hash_permits
+            .acquire()
+            .await
+            .map_err(|_| Error::Stopped)?;
         tokio::task::spawn_blocking(work)
             .await
             .map_err(|_| Error::Stopped)
     }
 
-    /// Hashes a password, in the encoding that log entries use.
+    /// Hashes a password, and encodes the hash in base64, as raft entries store it.
     async fn hash_password(&self, password: String) -> Result<String, Error> {
         if password.len() > MAX_PASSWORD_BYTES {
             return Err(Error::PasswordTooLong);
         }
         let cost = self.bcrypt_cost;
-        let hash = self.hash(move || hash_for_log(&password, cost));
+        let hash = self.run_bcrypt(move || hash_for_raft_entry(&password, cost));
         hash.await?.map_err(|error| {
             warn!(%error, "could not hash a password");
             Error::Stopped
@@ -173,8 +181,8 @@ impl Access {
     }
 }
 
-/// Hashes a password on this thread, in the encoding that log entries use.
-pub(super) fn hash_for_log(password: &str, cost: u32) -> Result<String, String> {
+/// Hashes a password on this thread, and encodes the hash in base64, as raft entries store it.
+pub(super) fn hash_for_raft_entry(password: &str, cost: u32) -> Result<String, String> {
     let cost = Some(cost).filter(|cost| BCRYPT_COSTS.contains(cost));
     let hash = bcrypt::hash_with_result(password, cost.unwrap_or(DEFAULT_BCRYPT_COST))
         .map_err(|error| error.to_string())?;
@@ -182,13 +190,13 @@ pub(super) fn hash_for_log(password: &str, cost: u32) -> Result<String, String> 
     Ok(STANDARD.encode(hash.format_for_version(bcrypt::Version::TwoA)))
 }
 
-/// The published auth store.
+/// The users and roles in the newest applied state.
 fn auth_store(shared: &Shared) -> Arc<Auth> {
     Arc::clone(&shared.published.load().auth)
 }
 
-/// Waits until an entry is applied. The index comes from a client's token and may never be reached, so this polls
-/// instead of registering a waiter.
+/// Waits until an entry is applied. The caller must set a timeout, because the index comes from a client's token and
+/// may never be reached. This polls, because a waiter that is registered for such an index would leak.
 async fn wait_for_entry(shared: &Shared, index: u64) {
     while shared.applied.load(Ordering::Acquire) < index {
         sleep(POLL_INTERVAL).await;
@@ -209,16 +217,17 @@ impl NodeBackend {
         if !self.is_auth_enabled() {
             return Ok(None);
         }
-        Ok(self.identify_with_proof(caller).await?.0)
+        let (user, _credential) = self.identify_with_credential_kind(caller).await?;
+        Ok(user)
     }
 
-    /// Like [`Self::identify`], and also returns how the user was proved.
-    async fn identify_with_proof(
+    /// Like [`Self::identify`], and also returns the kind of credential.
+    async fn identify_with_credential_kind(
         &self,
         caller: &Caller,
-    ) -> Result<(Option<AuthInfo>, Proof), Error> {
+    ) -> Result<(Option<AuthInfo>, CredentialKind), Error> {
         if !self.is_auth_enabled() {
-            return Ok((None, Proof::Plain));
+            return Ok((None, CredentialKind::SimpleOrNone));
         }
 
         let shared = self.shared();
@@ -227,18 +236,23 @@ impl NodeBackend {
             revision: auth_store(shared).revision(),
         };
         if caller.is_server() {
-            return Ok((Some(user_named(ROOT)), Proof::Plain));
+            // The server's own calls, such as lease expiries, act as root.
+            return Ok((Some(user_named(ROOT)), CredentialKind::SimpleOrNone));
         }
         let Some(token) = caller.token() else {
-            return Ok((caller.common_name().map(user_named), Proof::Plain));
+            // Without a token, the common name of the client certificate names the user.
+            return Ok((
+                caller.common_name().map(user_named),
+                CredentialKind::SimpleOrNone,
+            ));
         };
 
-        let signer = shared.access.signer();
-        if let Some(verifier) = shared.access.oidc_for(token) {
+        let signer = shared.authenticator.signer();
+        if let Some(verifier) = shared.authenticator.oidc_verifier_for(token) {
             // Boxed, so that the futures of all other calls do not grow.
             match Box::pin(self.oidc_user(verifier, token)).await {
-                Ok(user) => return Ok((Some(user), Proof::Oidc)),
-                // It may be one of etcd's own JWTs.
+                Ok(user) => return Ok((Some(user), CredentialKind::Oidc)),
+                // No OIDC issuer matches, so the token may be one of etcd's own JWTs.
                 Err(refusal) if signer.is_some() && refusal.is_of_no_issuer() => {}
                 Err(refusal) => {
                     verifier.report(token, &refusal);
@@ -247,33 +261,41 @@ impl NodeBackend {
             }
         }
 
-        let user = self.user_of(token).await;
+        let user = self.user_of_cluster_token(token).await;
         if user == Err(Error::InvalidAuthToken) {
-            shared.access.log_invalid(token);
+            shared.authenticator.log_invalid_token(token);
         }
-        Ok((Some(user?), signer.map_or(Proof::Plain, |_| Proof::OwnJwt)))
+        let credential = if signer.is_some() {
+            CredentialKind::ClusterJwt
+        } else {
+            CredentialKind::SimpleOrNone
+        };
+        Ok((Some(user?), credential))
     }
 
-    async fn user_of(&self, token: &str) -> Result<AuthInfo, Error> {
+    /// The user of a token that this cluster has issued: a JWT or a simple token.
+    async fn user_of_cluster_token(&self, token: &str) -> Result<AuthInfo, Error> {
         let shared = self.shared();
-        if let Some(signer) = shared.access.signer() {
+        if let Some(signer) = shared.authenticator.signer() {
             // A JWT carries its auth revision. After a later change the client needs a new token.
             return signer.user_of(token).ok_or(Error::InvalidAuthToken);
         }
         let index = token_index(token).ok_or(Error::InvalidAuthToken)?;
         // This member may lag behind the one that issued the token.
-        let limit = shared.settings.request_timeout();
-        timeout(limit, wait_for_entry(shared, index))
+        let request_timeout = shared.settings.request_timeout();
+        timeout(request_timeout, wait_for_entry(shared, index))
             .await
             .map_err(|_| Error::InvalidAuthToken)?;
 
+        // A token holds the index before the entry that creates it. If that index is the last applied one, the creating
+        // entry is still missing.
         let may_lack_entry = shared.applied.load(Ordering::Acquire) == index;
-        let find = || shared.access.tokens().user_of(token, shared.now());
-        let mut user = find();
+        let find_user = || shared.authenticator.tokens().user_of(token, shared.now());
+        let mut user = find_user();
         if user.is_none() && may_lack_entry {
-            // The token's entry follows its index, if there is such an entry. Without a quorum it stays unknown.
+            // Catch up and look again. Without a quorum, the token stays unknown.
             let _ = Box::pin(self.wait_linearizable()).await;
-            user = find();
+            user = find_user();
         }
         Ok(AuthInfo {
             username: user.ok_or(Error::InvalidAuthToken)?,
@@ -293,11 +315,12 @@ impl NodeBackend {
         if !self.is_auth_enabled() {
             return Ok(self.shared().published.load_full());
         }
-        let (user, proof) = self.identify_with_proof(caller).await?;
+        let (user, credential) = self.identify_with_credential_kind(caller).await?;
         let published = self.shared().published.load_full();
         let mut user = user.unwrap_or_default();
-        if user != AuthInfo::default() && proof != Proof::OwnJwt {
-            // An authenticated user stays the same user at a later auth revision.
+        let is_anonymous = user == AuthInfo::default();
+        if !is_anonymous && credential != CredentialKind::ClusterJwt {
+            // Only this cluster's JWTs are bound to an auth revision. Any other user is checked at the current one.
             user.revision = published.auth.revision();
         }
         check(&published, &user)?;
@@ -305,8 +328,8 @@ impl NodeBackend {
     }
 
     /// Checks a caller's permission for each key of the leases. Root needs none. The returned permit has the auth
-    /// revision of the check.
-    pub(super) async fn permit_lease(
+    /// revision of the check, or `None` if authentication is disabled.
+    pub(super) async fn check_lease_key_permissions(
         &self,
         caller: &Caller,
         leases: &[i64],
@@ -332,7 +355,7 @@ impl NodeBackend {
     }
 
     /// Proposes a caller's request and waits until it is applied.
-    pub(super) fn propose_for(
+    pub(super) fn propose_as_caller(
         &self,
         caller: &Caller,
         request: InternalRaftRequest,
@@ -340,17 +363,17 @@ impl NodeBackend {
         let request = Box::new(request);
         async move {
             self.check_apply_backlog(&request).map_err(trace_failure)?;
-            let (user, proof) = self.identify_with_proof(caller).await?;
+            let (user, credential) = self.identify_with_credential_kind(caller).await?;
             let user = user.unwrap_or_default();
-            if proof == Proof::Oidc {
+            if credential == CredentialKind::Oidc {
                 return Box::pin(self.propose_at_current_revision(caller, user, request)).await;
             }
-            self.propose_by(user, request).await
+            self.propose_as_user(user, request).await
         }
     }
 
-    /// Proposes a request again if a change of users or roles has overtaken it. Such an entry has no effect. etcd's
-    /// clients retry it only if they have a password, and an OIDC token is still valid after the change.
+    /// Proposes a request, and again if users or roles changed before it was applied, which leaves it without effect.
+    /// The server must retry, because etcd's clients do that only if they have a password. The token is still valid.
     async fn propose_at_current_revision(
         &self,
         caller: &Caller,
@@ -358,65 +381,72 @@ impl NodeBackend {
         request: Box<InternalRaftRequest>,
     ) -> Result<Reply, Error> {
         for _ in 1..MAX_OIDC_PROPOSALS {
-            match self.propose_by(user, request.clone()).await {
+            match self.propose_as_user(user, request.clone()).await {
                 Err(Error::AuthOldRevision) => {}
                 outcome => return outcome,
             }
             user = self.identify(caller).await?.unwrap_or_default();
         }
-        self.propose_by(user, request).await
+        // The last attempt returns any error.
+        self.propose_as_user(user, request).await
     }
 
-    /// Only the hash of a password goes into the log.
+    /// Replaces the password by its hash, because only the hash may go into the raft log.
     async fn hash_new_password(
         &self,
-        mut r: AuthUserAddRequest,
+        mut request: AuthUserAddRequest,
     ) -> Result<AuthUserAddRequest, Error> {
-        if !r.options.is_some_and(|options| options.no_password) {
-            let password = std::mem::take(&mut r.password);
-            r.hashed_password = self.shared().access.hash_password(password).await?;
+        if !request.options.is_some_and(|options| options.no_password) {
+            let password = std::mem::take(&mut request.password);
+            request.hashed_password = self.shared().authenticator.hash_password(password).await?;
         }
-        Ok(r)
+        Ok(request)
     }
 
     async fn hash_changed_password(
         &self,
-        mut r: AuthUserChangePasswordRequest,
+        mut request: AuthUserChangePasswordRequest,
     ) -> Result<AuthUserChangePasswordRequest, Error> {
-        if !r.password.is_empty() {
-            let password = std::mem::take(&mut r.password);
-            r.hashed_password = self.shared().access.hash_password(password).await?;
+        if !request.password.is_empty() {
+            let password = std::mem::take(&mut request.password);
+            request.hashed_password = self.shared().authenticator.hash_password(password).await?;
         }
-        Ok(r)
+        Ok(request)
     }
 
     /// Checks a password and issues a token. A simple token is replicated to all members. A JWT is self-contained.
-    async fn authenticate(&self, r: AuthenticateRequest) -> Result<AuthReply, Error> {
+    async fn authenticate(&self, request: AuthenticateRequest) -> Result<AuthReply, Error> {
         self.wait_linearizable().await?;
-        // Each signed token is longer than any password, so no password is taken for one.
-        if r.password.len() > MAX_PASSWORD_BYTES
+        // A client may send an OIDC token as its password. A signed token is longer than any valid password, so a real
+        // password is never mistaken for one.
+        if request.password.len() > MAX_PASSWORD_BYTES
             && self.is_auth_enabled()
-            && let Some(verifier) = self.shared().access.oidc_for(&r.password)
+            && let Some(verifier) = self
+                .shared()
+                .authenticator
+                .oidc_verifier_for(&request.password)
         {
-            return Box::pin(self.authenticate_by_token(verifier, r)).await;
+            return Box::pin(self.authenticate_by_token(verifier, request)).await;
         }
 
+        // Repeat the login if users or roles change while the password is checked.
         loop {
-            let checked_revision = self.check_password(&r).await?;
-            let request = InternalRaftRequest {
+            let checked_revision = self.check_password(&request).await?;
+            let proposal = InternalRaftRequest {
                 authenticate: Some(InternalAuthenticateRequest {
-                    name: r.name.clone(),
-                    simple_token: match self.shared().access.signer() {
+                    name: request.name.clone(),
+                    simple_token: match self.shared().authenticator.signer() {
+                        // With JWTs, the members store no token.
                         Some(_) => String::new(),
-                        None => token_letters(),
+                        None => random_token_prefix(),
                     },
                     ..InternalAuthenticateRequest::default()
                 }),
                 ..InternalRaftRequest::default()
             };
-            let reply = auth_reply(self.propose(request).await?)?;
+            let reply = auth_reply(self.propose(proposal).await?)?;
             if checked_revision == auth_store(self.shared()).revision() {
-                return self.add_jwt(&r.name, reply);
+                return self.add_jwt(&request.name, reply);
             }
             // The password may have been changed between the check and the entry.
             info!("users or roles were changed meanwhile; checking the password again");
@@ -426,7 +456,7 @@ impl NodeBackend {
     /// Adds a JWT to the reply, if JWTs are configured.
     fn add_jwt(&self, user: &str, mut reply: AuthReply) -> Result<AuthReply, Error> {
         if let (Some(signer), AuthReply::Authenticated(response, revision)) =
-            (self.shared().access.signer(), &mut reply)
+            (self.shared().authenticator.signer(), &mut reply)
         {
             let now = UNIX_EPOCH.elapsed().unwrap_or_default();
             let token = signer.sign(user, *revision, now);
@@ -436,51 +466,53 @@ impl NodeBackend {
     }
 
     /// Checks a password. Returns the auth revision at which it was correct.
-    async fn check_password(&self, r: &AuthenticateRequest) -> Result<u64, Error> {
-        let access = &self.shared().access;
+    async fn check_password(&self, request: &AuthenticateRequest) -> Result<u64, Error> {
+        let authenticator = &self.shared().authenticator;
         let auth = auth_store(self.shared());
-        let stored = auth.password_of(&r.name);
-        if let Err(error) = &stored
+        let stored_hash_and_revision = auth.password_of(&request.name);
+        // Return other errors at once. These two reveal something about the user, so they are returned only after
+        // bcrypt has run, and take as long as a wrong password.
+        if let Err(error) = &stored_hash_and_revision
             && !matches!(error, Error::AuthFailed | Error::NoPasswordUser)
         {
             return Err(*error);
         }
 
-        let own_hash = stored
+        let user_hash = stored_hash_and_revision
             .as_ref()
             .map(|(hash, _)| hash.clone())
             .ok()
             .filter(|hash| !hash.is_empty());
-        let has_password = own_hash.is_some();
-        // Check against a decoy if the user has no password. Otherwise the timing would reveal which users exist.
-        let hash = own_hash.or_else(|| auth.decoy_of(&r.name));
+        let has_password = user_hash.is_some();
+        // If the user has no password, check another user's hash. Otherwise the timing would reveal which users exist.
+        let hash = user_hash.or_else(|| auth.decoy_password_hash(&request.name));
 
-        let (password, cost) = (r.password.clone(), access.bcrypt_cost);
-        let checked = access.hash(move || match hash {
+        let (password, cost) = (request.password.clone(), authenticator.bcrypt_cost);
+        let verification = authenticator.run_bcrypt(move || match hash {
             Some(hash) => matches_hash(&hash, &password),
             None => {
-                // No user has a password. Hashing one takes as long as checking it.
+                // The store has no hash to use as a decoy. Hashing the password takes as long as checking it.
                 drop(bcrypt::hash(password, cost));
                 false
             }
         });
 
-        let is_correct = checked.await? && has_password;
-        let checked = stored.and_then(|(_, revision)| {
+        let is_correct = verification.await? && has_password;
+        let outcome = stored_hash_and_revision.and_then(|(_, revision)| {
             if is_correct {
                 Ok(revision)
             } else {
                 Err(Error::AuthFailed)
             }
         });
-        if let Err(Error::AuthFailed | Error::NoPasswordUser) = checked {
-            warn!(user = r.name, "invalid authentication was requested");
+        if let Err(Error::AuthFailed | Error::NoPasswordUser) = outcome {
+            warn!(user = request.name, "invalid authentication was requested");
         }
-        checked
+        outcome
     }
 }
 
-impl Permissions for NodeBackend {
+impl AuthBackend for NodeBackend {
     async fn permit_read(
         &self,
         caller: &Caller,
@@ -507,6 +539,7 @@ impl Permissions for NodeBackend {
         let check = |published: &Published<Snapshot>, user: &AuthInfo| {
             let auth = &published.auth;
             auth.check_read(user, key, range_end)?;
+            // The permit names the user, so that the watch can be checked again after a change of users or roles.
             permit.0 = auth.is_enabled().then(|| user.username.as_str().into());
             Ok(())
         };
@@ -515,7 +548,8 @@ impl Permissions for NodeBackend {
     }
 
     fn recheck_permit(&self, permit: ReadPermit) -> Result<(), Error> {
-        match permit.0 {
+        let ReadPermit(checked_auth_revision) = permit;
+        match checked_auth_revision {
             Some(revision) if revision != auth_store(self.shared()).revision() => {
                 Err(Error::AuthOldRevision)
             }
@@ -538,35 +572,36 @@ impl Permissions for NodeBackend {
     }
 
     async fn auth(&self, caller: &Caller, request: AuthRequest) -> Result<AuthReply, Error> {
-        let mut r = InternalRaftRequest::default();
+        let mut proposal = InternalRaftRequest::default();
         match request {
             AuthRequest::Authenticate(request) => return self.authenticate(request).await,
             AuthRequest::UserAdd(request) => {
-                r.auth_user_add = Some(self.hash_new_password(request).await?)
+                proposal.auth_user_add = Some(self.hash_new_password(request).await?)
             }
             AuthRequest::UserChangePassword(request) => {
-                r.auth_user_change_password = Some(self.hash_changed_password(request).await?);
+                proposal.auth_user_change_password =
+                    Some(self.hash_changed_password(request).await?);
             }
-            AuthRequest::Enable => r.auth_enable = Some(Default::default()),
-            AuthRequest::Disable => r.auth_disable = Some(Default::default()),
-            AuthRequest::Status => r.auth_status = Some(Default::default()),
-            AuthRequest::UserGet(request) => r.auth_user_get = Some(request),
-            AuthRequest::UserList => r.auth_user_list = Some(Default::default()),
-            AuthRequest::UserDelete(request) => r.auth_user_delete = Some(request),
-            AuthRequest::UserGrantRole(request) => r.auth_user_grant_role = Some(request),
-            AuthRequest::UserRevokeRole(request) => r.auth_user_revoke_role = Some(request),
-            AuthRequest::RoleAdd(request) => r.auth_role_add = Some(request),
-            AuthRequest::RoleGet(request) => r.auth_role_get = Some(request),
-            AuthRequest::RoleList => r.auth_role_list = Some(Default::default()),
-            AuthRequest::RoleDelete(request) => r.auth_role_delete = Some(request),
+            AuthRequest::Enable => proposal.auth_enable = Some(Default::default()),
+            AuthRequest::Disable => proposal.auth_disable = Some(Default::default()),
+            AuthRequest::Status => proposal.auth_status = Some(Default::default()),
+            AuthRequest::UserGet(request) => proposal.auth_user_get = Some(request),
+            AuthRequest::UserList => proposal.auth_user_list = Some(Default::default()),
+            AuthRequest::UserDelete(request) => proposal.auth_user_delete = Some(request),
+            AuthRequest::UserGrantRole(request) => proposal.auth_user_grant_role = Some(request),
+            AuthRequest::UserRevokeRole(request) => proposal.auth_user_revoke_role = Some(request),
+            AuthRequest::RoleAdd(request) => proposal.auth_role_add = Some(request),
+            AuthRequest::RoleGet(request) => proposal.auth_role_get = Some(request),
+            AuthRequest::RoleList => proposal.auth_role_list = Some(Default::default()),
+            AuthRequest::RoleDelete(request) => proposal.auth_role_delete = Some(request),
             AuthRequest::RoleGrantPermission(request) => {
-                r.auth_role_grant_permission = Some(request);
+                proposal.auth_role_grant_permission = Some(request);
             }
             AuthRequest::RoleRevokePermission(request) => {
-                r.auth_role_revoke_permission = Some(request);
+                proposal.auth_role_revoke_permission = Some(request);
             }
         }
-        auth_reply(self.propose_for(caller, r).await?)
+        auth_reply(self.propose_as_caller(caller, proposal).await?)
     }
 }
 
@@ -585,7 +620,8 @@ fn fingerprint(token: &str) -> String {
         .collect()
 }
 
-fn token_letters() -> String {
+/// The random part of a simple token.
+fn random_token_prefix() -> String {
     const LETTERS: &[u8] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
     let mut random = rand::rng();
     let letter = |_| char::from(LETTERS[random.random_range(..LETTERS.len())]);
@@ -595,7 +631,7 @@ fn token_letters() -> String {
 fn auth_reply(reply: Reply) -> Result<AuthReply, Error> {
     match reply {
         Reply::Auth(reply) => Ok(reply),
-        // Request IDs are unique, so a reply of another kind belongs to another request. The outcome is unknown.
+        // Cannot happen while request IDs are unique. `Stopped` reports to the client that the outcome is unknown.
         _ => Err(Error::Stopped),
     }
 }
@@ -608,47 +644,57 @@ mod tests {
 
     #[test]
     fn hashes_from_go_are_verified() {
-        let check = |hash: &'static str, password: &str, matches: bool| {
+        let assert_match = |hash: &'static str, password: &str, matches: bool| {
             assert_eq!(matches_hash(&hash.into(), password), matches, "{hash}");
         };
-        // Hashes from golang.org/x/crypto/bcrypt, which etcd uses.
-        let secret = "$2a$04$.Pcf/Xfr0FnVCotX7IdJxuo3ImZhhu5WY0g8wxtd/YH3SsgJ2J71.";
-        check(secret, "secret", true);
-        check(secret, "secret2", false);
-        check(secret, "", false);
-        let empty = "$2a$04$KOPr2EzIHQd9EoLs3RCPK.Y8YbWOCwBXetmKNVZy9avVXTzpGbm0y";
-        check(empty, "", true);
-        check(empty, " ", false);
-        let letters = "$2a$04$CR7omnEPe7acKqD6vZnlOu2rDxzj7XfBPj3tcn12p7Qk.Yz3MQf7q";
-        check(letters, "p\u{e4}ss\u{e9}\u{2603}", true);
-        let longest = "$2a$04$s/9vLqM0Yr3vA4uS0Q/lNOIG2JuK5boMotZkLLAjvjkDNpjNFjJZ2";
-        check(longest, &"x".repeat(72), true);
-        check(longest, &"x".repeat(71), false);
-        check("", "", false);
-        check("ann", "ann", false);
+        // Hashes from golang.org/x/crypto/bcrypt, which etcd uses. The arguments are (hash, password, matches).
+        let hash_of_secret = "$2a$04$.Pcf/Xfr0FnVCotX7IdJxuo3ImZhhu5WY0g8wxtd/YH3SsgJ2J71.";
+        assert_match(hash_of_secret, "secret", true);
+        assert_match(hash_of_secret, "secret2", false);
+        assert_match(hash_of_secret, "", false);
+        let hash_of_empty = "$2a$04$KOPr2EzIHQd9EoLs3RCPK.Y8YbWOCwBXetmKNVZy9avVXTzpGbm0y";
+        assert_match(hash_of_empty, "", true);
+        assert_match(hash_of_empty, " ", false);
+        let hash_of_non_ascii = "$2a$04$CR7omnEPe7acKqD6vZnlOu2rDxzj7XfBPj3tcn12p7Qk.Yz3MQf7q";
+        assert_match(hash_of_non_ascii, "p\u{e4}ss\u{e9}\u{2603}", true);
+        let hash_of_longest = "$2a$04$s/9vLqM0Yr3vA4uS0Q/lNOIG2JuK5boMotZkLLAjvjkDNpjNFjJZ2";
+        assert_match(hash_of_longest, &"x".repeat(72), true);
+        assert_match(hash_of_longest, &"x".repeat(71), false);
+        // An empty or malformed hash matches no password.
+        assert_match("", "", false);
+        assert_match("ann", "ann", false);
     }
 
     #[tokio::test]
     async fn password_hash_has_go_format() {
-        let access = Access::new(4, Arc::default());
-        let hashed = access.hash_password("secret".to_owned()).await.unwrap();
-        let hash = Bytes::from(STANDARD.decode(hashed).unwrap());
+        let lowest_cost = 4;
+        let authenticator = Authenticator::new(lowest_cost, Arc::default());
+        let base64_hash = authenticator
+            .hash_password("secret".to_owned())
+            .await
+            .unwrap();
+        let hash = Bytes::from(STANDARD.decode(base64_hash).unwrap());
         assert!(hash.starts_with(b"$2a$04$"));
         assert!(matches_hash(&hash, "secret") && !matches_hash(&hash, "secre"));
-        let long = access.hash_password("x".repeat(73)).await;
-        assert_eq!(long, Err(Error::PasswordTooLong));
-        assert_eq!(Access::new(3, Arc::default()).bcrypt_cost, 10);
+        // bcrypt accepts at most 72 bytes.
+        let too_long = authenticator.hash_password("x".repeat(73)).await;
+        assert_eq!(too_long, Err(Error::PasswordTooLong));
+        // An invalid cost is replaced by etcd's default, 10.
+        assert_eq!(
+            Authenticator::new(lowest_cost - 1, Arc::default()).bcrypt_cost,
+            10
+        );
     }
 
     #[test]
     fn token_fingerprint_matches_etcd() {
-        // The beginning of its SHA-256.
+        // The first six bytes of the SHA-256 of "abc".
         assert_eq!(fingerprint("abc"), "ba7816bf8f01");
     }
 
     #[test]
     fn simple_tokens_are_random_letters() {
-        let (a, b) = (token_letters(), token_letters());
+        let (a, b) = (random_token_prefix(), random_token_prefix());
         assert!(a.len() == TOKEN_LETTERS && a.bytes().all(|c| c.is_ascii_alphabetic()));
         assert_ne!(a, b);
     }

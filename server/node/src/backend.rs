@@ -1,5 +1,5 @@
-//! The node as the client API sees it: proposals and linearizable reads here, and one module for each group of services.
-//! `auth.rs` has the permissions.
+//! The node as the client API sees it. This file has proposals and linearizable reads, and each submodule has one group
+//! of services. The permission checks are in the crate's `auth.rs`.
 
 mod keys;
 mod leases;
@@ -26,12 +26,12 @@ use tokio::{
 use tracing::warn;
 
 use super::{
-    raft::{Proposal, Ticket},
-    shared::{MAX_APPLY_GAP, MAX_PRIORITY_GAP, Shared, Snapshot},
+    raft::{Proposal, ProposalHandle},
+    shared::{MAX_UNAPPLIED_ENTRIES, MAX_UNAPPLIED_ENTRIES_FOR_REVOKES, Shared, Snapshot},
     tasks, telemetry,
 };
 
-/// Polling interval for a lease revocation, a new leader, or the entry of a token.
+/// Polling interval while waiting for a lease revocation, a new leader, or the raft entry that creates an auth token.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The backend of the client API.
@@ -45,7 +45,7 @@ macro_rules! expect_reply {
     ($reply:expr, $kind:ident) => {
         match $reply {
             Reply::$kind(response) => Ok(response),
-            // Request IDs are unique, so a reply of another kind belongs to another request. The outcome is unknown.
+            // Cannot happen while request IDs are unique. `Stopped` reports to the client that the outcome is unknown.
             _ => Err(Error::Stopped),
         }
     };
@@ -65,94 +65,99 @@ impl NodeBackend {
         self.shared.published.load_full()
     }
 
-    /// Proposes a request without a user. See [`Self::propose_by`].
+    /// Proposes a request without a user. See [`Self::propose_as_user`].
     pub fn propose(
         &self,
         request: InternalRaftRequest,
     ) -> impl Future<Output = Result<Reply, Error>> + Send {
-        self.propose_by(AuthInfo::default(), Box::new(request))
+        self.propose_as_user(AuthInfo::default(), Box::new(request))
     }
 
     /// Proposes a user's request and waits until it is applied.
     ///
-    /// The request has a field for each kind, and is well over a kilobyte. The box avoids copying it from future to
-    /// future.
-    pub async fn propose_by(
+    /// `InternalRaftRequest` has a field for each request type, and is well over a kilobyte. The box avoids copying it
+    /// from future to future.
+    pub async fn propose_as_user(
         &self,
         user: AuthInfo,
         mut request: Box<InternalRaftRequest>,
     ) -> Result<Reply, Error> {
         let shared = &self.shared;
-        let id = self.set_header(user, &mut request).map_err(trace_failure)?;
+        let id = self
+            .assign_id_and_user(user, &mut request)
+            .map_err(trace_failure)?;
         validate::check_request(&request)?;
         let request_type = state::request_type(&request);
-        let length = request.encoded_len();
-        if length > shared.settings.max_request_bytes {
+        let request_bytes = request.encoded_len();
+        if request_bytes > shared.settings.max_request_bytes {
             return Err(trace_failure(Error::RequestTooLarge));
         }
 
         let response_bytes = self.estimate_response_bytes(&request);
-        let _counted = shared.budget.hold_request(length);
+        let _budget_hold = shared.budget.hold_request(request_bytes);
         let began = shared.now();
         let deadline = shared.instant_of(began + shared.settings.request_timeout());
 
-        let mut ticket = None;
-        let outcome = timeout_at(deadline.into(), async {
-            let waiter = shared.wait_for(id).count_failure_on_drop();
+        // Declared outside of the timeout, to find out afterwards whether raft has taken the proposal.
+        let mut handle = None;
+        let propose_and_wait = timeout_at(deadline.into(), async {
+            let waiter = shared.register_waiter(id).count_failure_on_drop();
             // The expected size of the response counts too, so requests with large responses wait for each other.
             let reservation = shared
                 .budget
-                .reserve_write(length.saturating_add(response_bytes));
-            let ticket = ticket.insert(Ticket::new(reservation.await));
-            let mut data = Vec::with_capacity(length);
+                .reserve_write(request_bytes.saturating_add(response_bytes));
+            let handle = handle.insert(ProposalHandle::new(reservation.await));
+            let mut data = Vec::with_capacity(request_bytes);
             request.encode_raw(&mut data);
             drop(request);
             spans::event("Send raft proposal");
             shared.inbox.push_proposal(Proposal {
                 data: data.into(),
                 deadline,
-                ticket: Arc::clone(ticket),
+                handle: Arc::clone(handle),
             });
-            shared.inbox.announce(&shared.to_raft).await?;
+            shared.inbox.wake_raft(&shared.to_raft).await?;
             let reply = waiter.wait_for_reply().await;
             spans::event("Receive raft result");
             reply
         });
 
-        let outcome = outcome.await;
+        let outcome = propose_and_wait.await;
         let took = shared.now().saturating_sub(began);
+        // The outer error is the timeout.
         let was_executed = !matches!(outcome, Err(_) | Ok(Err(Error::Stopped)));
         shared
             .counters
             .record_request(request_type, took, was_executed);
         match outcome {
             Ok(outcome) => outcome,
-            Err(_) if ticket.is_some_and(|ticket| ticket.is_taken()) => {
+            // After a timeout, a proposal that raft has taken may still be applied. Any other never will be.
+            Err(_) if handle.is_some_and(|handle| handle.is_taken_by_raft()) => {
                 Err(trace_failure(shared.timeout_error(began)))
             }
             Err(_) => Err(trace_failure(Error::NotProposed)),
         }
     }
 
-    /// Refuses a request while too many entries are unapplied. As in etcd, this comes before authentication.
+    /// Refuses a request while too many entries are unapplied. As in etcd, call it before authenticating the caller.
     pub(super) fn check_apply_backlog(&self, request: &InternalRaftRequest) -> Result<(), Error> {
         let shared = &self.shared;
         let committed = shared.raft.committed.load(Ordering::Acquire);
         let applied = shared.applied.load(Ordering::Acquire);
-        let gap = if shared.settings.priority_request && request.lease_revoke.is_some() {
-            MAX_PRIORITY_GAP
+        let max_unapplied = if shared.settings.priority_request && request.lease_revoke.is_some() {
+            MAX_UNAPPLIED_ENTRIES_FOR_REVOKES
         } else {
-            MAX_APPLY_GAP
+            MAX_UNAPPLIED_ENTRIES
         };
-        if committed > applied + gap {
+        if committed > applied + max_unapplied {
             Err(Error::TooManyRequests)
         } else {
             Ok(())
         }
     }
 
-    /// Sets the ID and the user of a request, unless too many entries are unapplied.
-    pub fn set_header(
+    /// Gives a request a new ID and its user, and returns the ID. Fails while too many entries are unapplied.
+    pub fn assign_id_and_user(
         &self,
         user: AuthInfo,
         request: &mut InternalRaftRequest,
@@ -168,37 +173,42 @@ impl NodeBackend {
     }
 
     /// Refuses a request that would exceed the quota, and raises the NOSPACE alarm, as in etcd.
-    async fn check_quota(&self, cost: i64) -> Result<(), Error> {
+    async fn check_quota(&self, added_bytes: i64) -> Result<(), Error> {
         let Some(quota) = state::cost::quota(self.shared.settings.quota_bytes) else {
             return Ok(());
         };
-        let is_raised = {
+        let is_alarm_raised = {
             let published = self.shared.published.load();
-            if cost == 0 || published.view.size().saturating_add(cost) < quota {
+            if added_bytes == 0 || published.view.size().saturating_add(added_bytes) < quota {
                 return Ok(());
             }
-            let own = self.shared.settings.member_id;
-            published.alarms.is_raised_by(own, AlarmType::Nospace)
+            let own_id = self.shared.settings.member_id;
+            published.alarms.is_raised_by(own_id, AlarmType::Nospace)
         };
-        if !is_raised {
+        if !is_alarm_raised {
             warn!("a request would go beyond the quota; raising the NOSPACE alarm");
-            // Boxed: few calls get here, but the future would enlarge all of them.
-            Box::pin(tasks::raise_no_space(Arc::clone(&self.shared), Vec::new())).await;
+            // Boxed, because this rarely used future would otherwise enlarge the future of every call.
+            let requests_to_fail = Vec::new();
+            Box::pin(tasks::raise_no_space(
+                Arc::clone(&self.shared),
+                requests_to_fail,
+            ))
+            .await;
         }
         Err(Error::NoSpace)
     }
 
-    /// Reads a state on a blocking thread.
+    /// Runs `read` on the given state, in a blocking thread.
     async fn read_blocking<T: Send + 'static>(
         &self,
         published: Arc<Published<Snapshot>>,
         read: impl FnOnce(&Published<Snapshot>) -> Result<T, mvcc::Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let read = tokio::task::spawn_blocking(move || read(&published)).await;
-        self.map_store_error(read.map_err(|_| Error::Stopped)?)
+        let result = tokio::task::spawn_blocking(move || read(&published)).await;
+        self.map_store_error(result.map_err(|_| Error::Stopped)?)
     }
 
-    /// Converts a store error to a client error. Any other store error is fatal for the node.
+    /// Converts a store error to a client error. One that has no client error, such as an I/O error, stops the node.
     pub(super) fn map_store_error<T>(&self, result: Result<T, mvcc::Error>) -> Result<T, Error> {
         result.map_err(|error| {
             Error::of_store(&error).unwrap_or_else(|| {
@@ -209,7 +219,7 @@ impl NodeBackend {
     }
 
     /// Runs a request that only the leader can answer. Retries while there is no leader, up to the request timeout.
-    async fn retry_until_leader<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, Error>
+    async fn retry_while_leaderless<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
     {
@@ -225,6 +235,7 @@ impl NodeBackend {
         })
         .await
         .map_err(|_| match self.shared.leader() {
+            // The ID 0 means that no leader is known.
             0 => Error::NoLeader,
             _ => Error::Timeout,
         })?
@@ -256,12 +267,12 @@ impl Backend for NodeBackend {
     fn member_state(&self) -> MemberState {
         let shared = &self.shared;
         let published = shared.published.load();
-        let own = published.members.get(shared.settings.member_id);
+        let own_member = published.members.get(shared.settings.member_id);
         MemberState {
             revision: published.view.revision(),
             term: shared.raft.term.load(Ordering::Acquire),
             leader: shared.leader(),
-            is_learner: own.is_some_and(|member| member.is_learner),
+            is_learner: own_member.is_some_and(|member| member.is_learner),
             leaderless_for: shared.leaderless_for(),
         }
     }
@@ -272,6 +283,7 @@ impl Backend for NodeBackend {
             max_request_bytes: settings.max_request_bytes,
             max_txn_ops: settings.max_txn_ops,
             max_concurrent_streams: settings.max_concurrent_streams,
+            // As in etcd, streams that require a leader are closed after three election timeouts without one.
             leaderless_grace: 3 * settings.election_timeout,
             slow: settings.slow,
         }
@@ -287,6 +299,7 @@ impl Backend for NodeBackend {
     }
 
     fn alarms(&self) -> Vec<AlarmMember> {
+        // The type `None` selects all alarms.
         self.shared.published.load().alarms.of(AlarmType::None)
     }
 
@@ -305,29 +318,36 @@ impl Backend for NodeBackend {
     async fn wait_linearizable(&self) -> Result<(), Error> {
         let shared = &self.shared;
         let committed = || shared.raft.committed.load(Ordering::Acquire);
-        if shared.raft.reads_alone.load(Ordering::Acquire)
+        // The only voter of a cluster needs no ReadIndex round.
+        if shared.raft.skips_read_index.load(Ordering::Acquire)
             && shared.applied.load(Ordering::Acquire) >= committed()
         {
             return Ok(());
         }
 
         let read = async {
-            let (reader, index) = oneshot::channel();
-            shared.inbox.push_reader(reader);
-            shared.inbox.announce(&shared.to_raft).await?;
-            let index = index.await.map_err(|_| Error::Stopped)?;
-            shared.wait_applied(index).await;
+            let (index_sender, read_index) = oneshot::channel();
+            shared.inbox.push_reader(index_sender);
+            shared.inbox.wake_raft(&shared.to_raft).await?;
+            let read_index = read_index.await.map_err(|_| Error::Stopped)?;
+            shared.wait_applied(read_index).await;
             Ok(())
         };
 
         match timeout(shared.settings.request_timeout(), read).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => {
-                shared.counters.failed_reads.fetch_add(1, Ordering::Relaxed);
+                shared
+                    .counters
+                    .failed_read_indexes
+                    .fetch_add(1, Ordering::Relaxed);
                 Err(error)
             }
             Err(_) => {
-                shared.counters.slow_reads.fetch_add(1, Ordering::Relaxed);
+                shared
+                    .counters
+                    .timed_out_read_indexes
+                    .fetch_add(1, Ordering::Relaxed);
                 Err(Error::Timeout)
             }
         }

@@ -13,7 +13,7 @@ use state::{Member, ids, version};
 use tokio::time::{sleep, timeout};
 use wal::Metadata;
 
-use super::takeover::UPGRADE_OR_MOVE;
+use super::takeover::UPGRADE_OR_MOVE_ADVICE;
 use crate::discover;
 
 /// How long a joining member retries until the cluster lists it.
@@ -22,7 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Timeout for asking a peer whether this member was already bootstrapped, as in etcd.
 const BOOTSTRAP_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The initial members, and the IDs derived from them.
+/// The initial members, and the IDs of this member and its cluster.
 pub(super) struct InitialCluster {
     /// The members of the new cluster, or the current members when joining.
     pub members: Vec<Member>,
@@ -32,7 +32,7 @@ pub(super) struct InitialCluster {
     pub cluster_id: u64,
 }
 
-/// No member of the cluster to join responds.
+/// A joining member got no response from any existing member.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "could not ask the existing cluster for its members; does --initial-cluster name one that \
@@ -50,7 +50,8 @@ impl InitialCluster {
         if let Some(Discovery::Srv(srv)) = config.discovery.clone()
             && config.initial_cluster.is_empty()
         {
-            // Discovery was skipped because a WAL exists. The member crashed before its first entry.
+            // SRV discovery was skipped at startup because a WAL exists. That WAL is empty after a crash, so run it
+            // now.
             discover::discover_by_srv(&mut config, &srv).await?;
         }
         discover::check_bootstrap(&config).await?;
@@ -67,11 +68,11 @@ impl InitialCluster {
             }
             (true, _) => Self::join(&config, client).await,
             (false, Some(Discovery::Registry(registry))) => {
-                let own = Self::from_config(&config).member_id;
-                discover::discover_by_registry(&mut config, &registry, own).await?;
+                let own_id = Self::from_config(&config).member_id;
+                discover::discover_by_registry(&mut config, &registry, own_id).await?;
                 let cluster = Self::from_config(&config);
                 ensure!(
-                    cluster.member_id == own,
+                    cluster.member_id == own_id,
                     "the members that discovery found have no member {} with the URLs {}: do two \
                      members have one name?",
                     config.name,
@@ -85,26 +86,30 @@ impl InitialCluster {
 
     /// The members that the flags list.
     pub fn from_config(config: &Config) -> Self {
-        let member = |urls: &BTreeSet<String>| {
+        let member_with_urls = |urls: &BTreeSet<String>| {
             let peer_urls: Vec<String> = urls.iter().cloned().collect();
             Member {
+                // Only the ID of a member that is added later includes a time.
                 id: ids::member_id(&peer_urls, &config.cluster_token, None),
                 peer_urls,
                 ..Member::default()
             }
         };
-        let own = config.initial_cluster.get(&config.name).map(member);
+        let own_member = config
+            .initial_cluster
+            .get(&config.name)
+            .map(member_with_urls);
         let members: Vec<Member> = config
             .initial_cluster
             .iter()
             .map(|(name, urls)| Member {
                 name: name.clone(),
-                ..member(urls)
+                ..member_with_urls(urls)
             })
             .collect();
         let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
         Self {
-            member_id: own.map_or(0, |own| own.id),
+            member_id: own_member.map_or(0, |own_member| own_member.id),
             cluster_id: ids::cluster_id(&ids),
             members,
         }
@@ -123,13 +128,14 @@ impl InitialCluster {
                 client.members(slice::from_ref(&url)),
             )
             .await;
-            let Ok(Ok((_, members))) = response else {
+            let Ok(Ok((_cluster_id, members))) = response else {
                 continue;
             };
-            refuse_old_peer(client, slice::from_ref(&url)).await?;
-            let own = members.iter().find(|member| member.id == self.member_id);
+            refuse_pre_3_6_peer(client, slice::from_ref(&url)).await?;
+            let own_member = members.iter().find(|member| member.id == self.member_id);
+            // A member publishes its client URLs when it first starts, so they show that it has run before.
             ensure!(
-                own.is_none_or(|own| own.client_urls.is_empty()),
+                own_member.is_none_or(|own_member| own_member.client_urls.is_empty()),
                 "member {:x} has already been bootstrapped, and its data are not in {}: put them \
                  back, or remove the member from the cluster, add it again, and start it with \
                  --initial-cluster-state=existing",
@@ -141,10 +147,10 @@ impl InitialCluster {
         Ok(())
     }
 
-    /// Gets this member's ID from the existing members. It was added under an ID that only they know.
+    /// Asks the existing members for this member's ID. They assigned it when the member was added.
     pub async fn join(config: &Config, client: &peer::Client) -> anyhow::Result<Self> {
         let urls = other_peer_urls(config);
-        let listed: Vec<String> = config
+        let own_peer_urls: Vec<String> = config
             .initial_cluster
             .get(&config.name)
             .into_iter()
@@ -159,7 +165,7 @@ impl InitialCluster {
                 .await
                 .map_err(anyhow::Error::msg)
                 .context(ClusterUnreachable)?;
-            if let Some(member_id) = find_member(&members, &listed).await {
+            if let Some(member_id) = find_member(&members, &own_peer_urls).await {
                 check_cluster_version(client, &urls, &members, member_id).await?;
                 return Ok(Self {
                     member_id,
@@ -172,7 +178,7 @@ impl InitialCluster {
                 began.elapsed() < JOIN_TIMEOUT,
                 "the existing cluster has no member with the peer URLs {}; add it first, with \
                  'etcdctl member add'",
-                listed.join(",")
+                own_peer_urls.join(",")
             );
             sleep(RETRY_DELAY).await;
         }
@@ -197,23 +203,20 @@ fn other_peer_urls(config: &Config) -> Vec<String> {
         .collect()
 }
 
-/// The ID of the member with these peer URLs, or with URLs that resolve to the same addresses. It may have been added
-/// by IP address and be listed by name.
+/// The ID of the member with these peer URLs, which must be sorted, or with URLs that resolve to the same addresses.
+/// It may have been added by IP address and be listed by name.
 async fn find_member(members: &[Member], urls: &[String]) -> Option<u64> {
-    let is_listed = |member: &&Member| {
-        let theirs: BTreeSet<&String> = member.peer_urls.iter().collect();
-        theirs.into_iter().eq(urls)
+    let has_same_urls = |member: &&Member| {
+        let sorted_urls: BTreeSet<&String> = member.peer_urls.iter().collect();
+        sorted_urls.into_iter().eq(urls)
     };
-    if let Some(own) = members.iter().find(is_listed) {
-        return Some(own.id);
+    if let Some(member) = members.iter().find(has_same_urls) {
+        return Some(member.id);
     }
     let addresses = discovery::resolve_urls(urls.iter()).await?;
     for member in members {
-        if discovery::resolve_urls(member.peer_urls.iter())
-            .await
-            .as_ref()
-            == Some(&addresses)
-        {
+        let member_addresses = discovery::resolve_urls(member.peer_urls.iter()).await;
+        if member_addresses.as_ref() == Some(&addresses) {
             return Some(member.id);
         }
     }
@@ -226,17 +229,20 @@ async fn check_cluster_version(
     client: &peer::Client,
     urls: &[String],
     members: &[Member],
-    own: u64,
+    own_id: u64,
 ) -> anyhow::Result<()> {
-    let cluster = client.cluster_version(urls).await;
-    // A low version is no proof: a restored cluster keeps that of its snapshot until all members have answered.
-    if cluster.is_none_or(|cluster| cluster < version::MIN_CLUSTER) {
-        refuse_old_peers(client, members.iter(), own).await.context(
+    let cluster_version = client.cluster_version(urls).await;
+    // A low cluster version does not prove that a member is old: a restored cluster keeps the version of its snapshot
+    // until all members have reported theirs. So ask each member.
+    if cluster_version.is_none_or(|cluster_version| cluster_version < version::MIN_CLUSTER) {
+        refuse_pre_3_6_peers(client, members.iter(), own_id).await.context(
             "could not join the cluster; remove this member from it with 'etcdctl member remove'",
         )?;
     }
 
-    let Some(newer) = cluster.filter(|cluster| *cluster > version::SERVER.release()) else {
+    let Some(newer) =
+        cluster_version.filter(|cluster_version| *cluster_version > version::SERVER.release())
+    else {
         return Ok(());
     };
     bail!(
@@ -247,42 +253,43 @@ async fn check_cluster_version(
     )
 }
 
-/// Like [`refuse_old_peers`], without waiting for members that are starting too. The transport refuses an old member
-/// that answers later.
-pub(super) async fn refuse_old_peers_at_start(
+/// Like [`refuse_pre_3_6_peers`], but accepts members that do not answer within a short timeout, since they may still
+/// be starting. If one of them turns out to be too old, the transport refuses it.
+pub(super) async fn refuse_pre_3_6_peers_at_start(
     client: &peer::Client,
     members: impl Iterator<Item = &Member>,
-    own: u64,
+    own_id: u64,
 ) -> anyhow::Result<()> {
     let response = timeout(
         BOOTSTRAP_CHECK_TIMEOUT,
-        refuse_old_peers(client, members, own),
+        refuse_pre_3_6_peers(client, members, own_id),
     );
     response.await.unwrap_or(Ok(()))
 }
 
 /// Refuses a cluster in which another member answers as an etcd before 3.6.
-async fn refuse_old_peers(
+async fn refuse_pre_3_6_peers(
     client: &peer::Client,
     members: impl Iterator<Item = &Member>,
-    own: u64,
+    own_id: u64,
 ) -> anyhow::Result<()> {
-    let mut answers = FuturesUnordered::new();
+    let mut checks = FuturesUnordered::new();
     for member in members {
-        if member.id != own {
-            answers.push(refuse_old_peer(client, &member.peer_urls));
+        if member.id != own_id {
+            checks.push(refuse_pre_3_6_peer(client, &member.peer_urls));
         }
     }
-    while let Some(answer) = answers.next().await {
-        answer?;
+    while let Some(check) = checks.next().await {
+        check?;
     }
     Ok(())
 }
 
-async fn refuse_old_peer(client: &peer::Client, urls: &[String]) -> anyhow::Result<()> {
+/// Fails if the member at `urls` runs an etcd that is too old. A member that does not respond is accepted.
+async fn refuse_pre_3_6_peer(client: &peer::Client, urls: &[String]) -> anyhow::Result<()> {
     match client.version(urls).await {
         Some(old) if old < version::MIN_CLUSTER => bail!(
-            "the member at {} runs etcd {old}, and Cairn forms a cluster only with etcd {} or later. {UPGRADE_OR_MOVE}",
+            "the member at {} runs etcd {old}, and Cairn forms a cluster only with etcd {} or later. {UPGRADE_OR_MOVE_ADVICE}",
             urls.join(","),
             version::MIN_CLUSTER.major_minor()
         ),

@@ -4,9 +4,9 @@ use proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
     PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, request_op::Request,
 };
-use spans::{Part, attribute, start_child, text};
+use spans::{Span, attribute, start_child, text};
 
-pub(super) fn range(request: &RangeRequest) -> Part {
+pub(super) fn range(request: &RangeRequest) -> Span {
     start_child("range", || {
         [
             attribute("range_begin", text(&request.key)),
@@ -19,11 +19,11 @@ pub(super) fn range(request: &RangeRequest) -> Part {
     })
 }
 
-pub(super) fn put(request: &PutRequest) -> Part {
+pub(super) fn put(request: &PutRequest) -> Span {
     start_child("put", || [attribute("key", text(&request.key))])
 }
 
-pub(super) fn delete_range(request: &DeleteRangeRequest) -> Part {
+pub(super) fn delete_range(request: &DeleteRangeRequest) -> Span {
     start_child("delete_range", || {
         [
             attribute("range_begin", text(&request.key)),
@@ -32,11 +32,11 @@ pub(super) fn delete_range(request: &DeleteRangeRequest) -> Part {
     })
 }
 
-pub(super) fn txn(request: &TxnRequest) -> Part {
+pub(super) fn txn(request: &TxnRequest) -> Span {
     let length = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
     start_child("txn", || {
         [
-            attribute("compare_first_key", first_compared(&request.compare)),
+            attribute("compare_first_key", first_compared_key(&request.compare)),
             attribute("success_first_key", first_key(&request.success)),
             attribute("success_first_type", first_kind(&request.success)),
             attribute("success_first_lease", first_lease(&request.success)),
@@ -48,7 +48,7 @@ pub(super) fn txn(request: &TxnRequest) -> Part {
     })
 }
 
-pub(super) fn compact(request: &CompactionRequest) -> Part {
+pub(super) fn compact(request: &CompactionRequest) -> Span {
     start_child("compact", || {
         [
             attribute("is_physical", request.physical),
@@ -57,22 +57,22 @@ pub(super) fn compact(request: &CompactionRequest) -> Part {
     })
 }
 
-pub(super) fn lease_grant(request: &LeaseGrantRequest) -> Part {
+pub(super) fn lease_grant(request: &LeaseGrantRequest) -> Span {
     start_child("lease_grant", || {
         [attribute("id", request.id), attribute("ttl", request.ttl)]
     })
 }
 
-pub(super) fn lease_revoke(request: &LeaseRevokeRequest) -> Part {
+pub(super) fn lease_revoke(request: &LeaseRevokeRequest) -> Span {
     start_child("lease_revoke", || [attribute("id", request.id)])
 }
 
-pub(super) fn lease_renew(id: i64) -> Part {
+pub(super) fn lease_renew(id: i64) -> Span {
     start_child("lease_renew", || [attribute("id", id)])
 }
 
-/// Lasts from the watcher's creation until it is cancelled or its stream ends.
-pub(super) fn watch(request: &WatchCreateRequest) -> Part {
+/// Starts the span of a watcher, which lasts until the watcher is cancelled or its stream ends.
+pub(super) fn watch(request: &WatchCreateRequest) -> Span {
     // As in etcd, an empty key becomes the smallest key, and a range end of one zero byte becomes empty.
     let key: &[u8] = if request.key.is_empty() {
         b"\0"
@@ -96,8 +96,8 @@ pub(super) fn watch(request: &WatchCreateRequest) -> Part {
     })
 }
 
-/// The first key that is not empty.
-fn first_compared(compares: &[Compare]) -> String {
+/// The first non-empty key of a transaction's comparisons.
+fn first_compared_key(compares: &[Compare]) -> String {
     compares
         .iter()
         .find(|compare| !compare.key.is_empty())
@@ -128,7 +128,7 @@ fn first_kind(operations: &[RequestOp]) -> &'static str {
     }
 }
 
-/// The lease of the first put; -1 when there is none.
+/// The lease of the first put. As in etcd, -1 if there is no put.
 fn first_lease(operations: &[RequestOp]) -> i64 {
     let lease = operations.iter().find_map(|op| match &op.request {
         Some(Request::RequestPut(request)) => Some(request.lease),

@@ -22,7 +22,7 @@ use tokio::{
 };
 use tracing::{error, info, warn};
 
-use self::compare::{CompactionVerdict, Finding, InitialVerdict, OwnHash, Peer};
+use self::compare::{CompactionVerdict, Finding, InitialVerdict, LeaderHash, PeerHash};
 use super::{backend::NodeBackend, shared::Shared};
 
 /// The intervals of the periodic checks.
@@ -34,7 +34,7 @@ pub(crate) struct CheckIntervals {
     pub compactions: Option<Duration>,
 }
 
-/// The local member for the initial check, before the node runs.
+/// The inputs of the corruption check that a member runs before it starts to serve.
 pub(crate) struct InitialCheck<'a> {
     pub member_id: u64,
     pub cluster_id: u64,
@@ -48,21 +48,22 @@ impl InitialCheck<'_> {
     /// Compares this member's keys with those of its peers, before it serves requests.
     ///
     /// # Errors
-    /// A peer has the same history with different contents. The message is etcd's.
+    /// A peer has the same revisions as this member, but another hash. The message is etcd's.
     pub async fn run<S: Read + Send + 'static>(&self, view: View<S>) -> anyhow::Result<()> {
         let member = format!("{:x}", self.member_id);
         info!("local-member-id" = member, timeout = ?self.timeout, "starting initial corruption check");
+        // Revision 0 means the current one.
         let hash = tokio::task::spawn_blocking(move || view.hash_kv(0)).await?;
         let hash = match hash {
             Ok(hash) => hash,
             Err(error) => bail!("{member} failed to fetch hash ({error})"),
         };
 
-        let others = other_members(self.members, self.member_id);
+        let remote_members = other_members(self.members, self.member_id);
         let peers = fetch_hashes(
             self.client,
             self.cluster_id,
-            others,
+            remote_members,
             hash.revision,
             self.timeout,
         )
@@ -70,11 +71,11 @@ impl InitialCheck<'_> {
 
         let mut mismatches = 0;
         for peer in &peers {
-            let outcome = compare::compare_initial(&hash, peer);
-            if outcome == InitialVerdict::Differs {
+            let verdict = compare::compare_initial(&hash, peer);
+            if verdict == InitialVerdict::Differs {
                 mismatches += 1;
             }
-            log_initial(&member, &hash, peer, outcome);
+            log_initial_verdict(&member, &hash, peer, verdict);
         }
 
         ensure!(
@@ -93,8 +94,13 @@ impl InitialCheck<'_> {
     }
 }
 
-fn log_initial(member: &str, own: &KeyValueHash, peer: &Peer, outcome: InitialVerdict) {
-    let text = match outcome {
+fn log_initial_verdict(
+    member: &str,
+    own_hash: &KeyValueHash,
+    peer: &PeerHash,
+    verdict: InitialVerdict,
+) {
+    let text = match verdict {
         InitialVerdict::Equal | InitialVerdict::Unreachable => return,
         InitialVerdict::Differs => "found different hash values from remote peer",
         InitialVerdict::OtherCompaction => {
@@ -109,9 +115,9 @@ fn log_initial(member: &str, own: &KeyValueHash, peer: &Peer, outcome: InitialVe
     let response = peer.response.as_ref().ok();
     warn!(
         "local-member-id" = member,
-        "local-member-revision" = own.revision,
-        "local-member-compact-revision" = own.compact_revision,
-        "local-member-hash" = own.hash,
+        "local-member-revision" = own_hash.revision,
+        "local-member-compact-revision" = own_hash.compact_revision,
+        "local-member-hash" = own_hash.hash,
         "remote-peer-id" = %format_args!("{:x}", peer.id),
         "remote-peer-endpoints" = ?peer.urls,
         "remote-peer-revision" = response.map(|response| response.current),
@@ -121,11 +127,11 @@ fn log_initial(member: &str, own: &KeyValueHash, peer: &Peer, outcome: InitialVe
     );
 }
 
-/// All members but one.
-fn other_members(members: &Members, own: u64) -> Vec<Member> {
+/// All members except this one.
+fn other_members(members: &Members, own_id: u64) -> Vec<Member> {
     members
         .iter()
-        .filter(|member| member.id != own)
+        .filter(|member| member.id != own_id)
         .cloned()
         .collect()
 }
@@ -137,7 +143,7 @@ async fn fetch_hashes(
     members: Vec<Member>,
     revision: i64,
     timeout: Duration,
-) -> Vec<Peer> {
+) -> Vec<PeerHash> {
     let mut requests = JoinSet::new();
     for member in members
         .into_iter()
@@ -147,7 +153,7 @@ async fn fetch_hashes(
         requests.spawn(async move {
             let urls = member.peer_urls;
             let response = client.hash_kv(cluster_id, &urls, revision, timeout).await;
-            Peer {
+            PeerHash {
                 id: member.id,
                 urls,
                 response,
@@ -188,13 +194,15 @@ async fn check_keys_periodically(shared: Arc<Shared>, period: Duration) {
     }
 }
 
+/// Compares the hash of all keys at the current revision with the peers' hashes, and raises the alarm on a mismatch.
 async fn check_keys(shared: &Arc<Shared>) -> Result<(), Error> {
     let backend = NodeBackend::new(Arc::clone(shared));
-    let before = OwnHash::new(backend.hash_at(0).await?);
+    let current_revision = 0;
+    let before = LeaderHash::new(backend.hash_at(current_revision).await?);
     let peers = fetch_peer_hashes(shared, before.hash.revision).await;
     // A peer may be ahead because of requests in flight. Catch up first, so that only real differences remain.
     backend.wait_linearizable().await?;
-    let after = OwnHash::new(backend.hash_at(0).await?);
+    let after = LeaderHash::new(backend.hash_at(current_revision).await?);
 
     let findings = compare::compare_keys(shared.settings.member_id, &before, &after, &peers);
     for finding in &findings {
@@ -205,17 +213,18 @@ async fn check_keys(shared: &Arc<Shared>) -> Result<(), Error> {
         raise_corrupt_alarm(shared, finding.member());
     }
 
-    let checked = peers.iter().filter(|peer| peer.response.is_ok()).count();
+    let checked_peers = peers.iter().filter(|peer| peer.response.is_ok()).count();
     info!(
-        "number-of-peers-checked" = checked,
+        "number-of-peers-checked" = checked_peers,
         "finished peer corruption check"
     );
     Ok(())
 }
 
+/// Logs a finding with etcd's message and field names.
 fn log_finding(finding: &Finding) {
     match *finding {
-        Finding::OwnChanged { before, after, .. } => warn!(
+        Finding::LeaderHashChanged { before, after, .. } => warn!(
             "revision-1" = before.revision,
             "compact-revision-1" = before.compact_revision,
             "hash-1" = before.hash,
@@ -249,85 +258,87 @@ fn log_finding(finding: &Finding) {
 
 async fn check_compactions_periodically(shared: Arc<Shared>, period: Duration) {
     // The last revision that all members agreed on.
-    let mut checked = i64::MIN;
+    let mut last_agreed_revision = i64::MIN;
     loop {
         sleep(period).await;
         if shared.is_leader() {
-            checked = checked.max(check_compactions(&shared, checked).await);
+            last_agreed_revision = last_agreed_revision
+                .max(check_newest_compaction(&shared, last_agreed_revision).await);
         }
     }
 }
 
-/// Finds the newest compaction after `checked` for which all members have a hash. Returns its revision if they agree.
-async fn check_compactions(shared: &Arc<Shared>, checked: i64) -> i64 {
-    let leader = shared.settings.member_id;
+/// Checks the newest compaction after `last_agreed_revision` for which all members have a hash. Returns its revision
+/// if they agree, and otherwise `last_agreed_revision`.
+async fn check_newest_compaction(shared: &Arc<Shared>, last_agreed_revision: i64) -> i64 {
+    let leader_id = shared.settings.member_id;
     let mut hashes = shared.published.load().view.compaction_hashes();
-    hashes.retain(|hash| hash.revision > checked);
-    let count = hashes.len();
+    hashes.retain(|hash| hash.revision > last_agreed_revision);
+    let hash_count = hashes.len();
 
     info!(
-        "local-member-id" = %format_args!("{leader:x}"),
+        "local-member-id" = %format_args!("{leader_id:x}"),
         timeout = ?shared.settings.request_timeout(),
         "starting compact hash check"
     );
 
-    let mut agreed = checked;
-    let mut examined = 0;
-    for own in hashes.into_iter().rev() {
-        examined += 1;
-        let peers = fetch_peer_hashes(shared, own.revision).await;
+    let mut agreed_revision = last_agreed_revision;
+    let mut examined_count = 0;
+    for own_hash in hashes.into_iter().rev() {
+        examined_count += 1;
+        let peers = fetch_peer_hashes(shared, own_hash.revision).await;
         if peers.is_empty() {
             continue;
         }
-        log_skipped(leader, &own, &peers);
-        match compare::compare_compaction(leader, &own, &peers) {
+        log_skipped_peers(leader_id, &own_hash, &peers);
+        match compare::compare_compaction(leader_id, &own_hash, &peers) {
             CompactionVerdict::Agreed => {
                 info!(
                     "number-of-peers-checked" = peers.len(),
-                    revision = own.revision,
-                    compactRevision = own.compact_revision,
+                    revision = own_hash.revision,
+                    compactRevision = own_hash.compact_revision,
                     "successfully checked hash on whole cluster"
                 );
-                agreed = own.revision;
+                agreed_revision = own_hash.revision;
                 break;
             }
             CompactionVerdict::Incomplete { compared } => warn!(
                 "number-of-peers-checked" = compared,
                 "number-of-peers" = peers.len(),
-                revision = own.revision,
-                compactRevision = own.compact_revision,
+                revision = own_hash.revision,
+                compactRevision = own_hash.compact_revision,
                 "skipped revision in compaction hash check; was not able to check all peers"
             ),
             CompactionVerdict::Differ { alarms, groups } => {
                 for id in &alarms {
                     raise_corrupt_alarm(shared, *id);
                 }
-                log_differing(leader, &own, &alarms, &groups);
+                log_hash_mismatch(leader_id, &own_hash, &alarms, &groups);
                 break;
             }
         }
     }
 
     info!(
-        "number-of-hashes-checked" = examined.min(count),
+        "number-of-hashes-checked" = examined_count.min(hash_count),
         "finished compaction hash check"
     );
-    agreed
+    agreed_revision
 }
 
-fn log_skipped(leader: u64, own: &KeyValueHash, peers: &[Peer]) {
+fn log_skipped_peers(leader_id: u64, own_hash: &KeyValueHash, peers: &[PeerHash]) {
     for peer in peers {
         let reason = match &peer.response {
             Err(_) => "no response".to_owned(),
-            Ok(response) if response.compact_revision != own.compact_revision => format!(
+            Ok(response) if response.compact_revision != own_hash.compact_revision => format!(
                 "the peer's CompactRevision {} doesn't match leader's CompactRevision {}",
-                response.compact_revision, own.compact_revision
+                response.compact_revision, own_hash.compact_revision
             ),
             Ok(_) => continue,
         };
         warn!(
             "number-of-peers" = peers.len(),
-            "leader-id" = %format_args!("{leader:x}"),
+            "leader-id" = %format_args!("{leader_id:x}"),
             "peer-id" = %format_args!("{:x}", peer.id),
             reason,
             "Skipped peer's hash"
@@ -335,14 +346,20 @@ fn log_skipped(leader: u64, own: &KeyValueHash, peers: &[Peer]) {
     }
 }
 
-fn log_differing(leader: u64, own: &KeyValueHash, alarms: &[u64], groups: &[(u32, Vec<u64>)]) {
-    let has_no_majority = alarms == [compare::WHOLE_CLUSTER];
+/// Logs each group of members whose hash differs from the majority's. A group is a hash and its members' IDs.
+fn log_hash_mismatch(
+    leader_id: u64,
+    own_hash: &KeyValueHash,
+    flagged_member_ids: &[u64],
+    groups: &[(u32, Vec<u64>)],
+) {
+    let has_no_majority = flagged_member_ids == [compare::WHOLE_CLUSTER];
     if has_no_majority {
         error!(
-            "leader-id" = %format_args!("{leader:x}"),
-            "leader-revision" = own.revision,
-            "leader-compact-revision" = own.compact_revision,
-            "leader-hash" = own.hash,
+            "leader-id" = %format_args!("{leader_id:x}"),
+            "leader-revision" = own_hash.revision,
+            "leader-compact-revision" = own_hash.compact_revision,
+            "leader-hash" = own_hash.hash,
             "Detected compaction hash mismatch but cannot identify the corrupted members, so \
              intentionally set the memberID as 0"
         );
@@ -350,10 +367,10 @@ fn log_differing(leader: u64, own: &KeyValueHash, alarms: &[u64], groups: &[(u32
     for (hash, ids) in groups {
         let ids: Vec<String> = ids.iter().map(|id| format!("{id:x}")).collect();
         error!(
-            "leader-id" = %format_args!("{leader:x}"),
-            "leader-revision" = own.revision,
-            "leader-compact-revision" = own.compact_revision,
-            "leader-hash" = own.hash,
+            "leader-id" = %format_args!("{leader_id:x}"),
+            "leader-revision" = own_hash.revision,
+            "leader-compact-revision" = own_hash.compact_revision,
+            "leader-hash" = own_hash.hash,
             "peer-hash" = hash,
             "peer-ids" = ids.join(","),
             "quorum-exist" = !has_no_majority,
@@ -362,7 +379,7 @@ fn log_differing(leader: u64, own: &KeyValueHash, alarms: &[u64], groups: &[(u32
     }
 }
 
-async fn fetch_peer_hashes(shared: &Shared, revision: i64) -> Vec<Peer> {
+async fn fetch_peer_hashes(shared: &Shared, revision: i64) -> Vec<PeerHash> {
     let settings = &shared.settings;
     let Some(transport) = shared.transport() else {
         return Vec::new();

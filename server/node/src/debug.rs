@@ -13,11 +13,10 @@ use crate::node::Node;
 
 /// The routes below `/debug`.
 pub(crate) fn router(node: &Node) -> Router {
-    let raft = node.raft_status();
-    let raft: Arc<dyn Fn() -> Value + Send + Sync> = Arc::new(raft);
+    let get_raft_status: Arc<dyn Fn() -> Value + Send + Sync> = Arc::new(node.raft_status());
     let vars = move || {
-        let raft = Arc::clone(&raft);
-        async move { render_vars(&raft()) }
+        let get_raft_status = Arc::clone(&get_raft_status);
+        async move { render_vars(&get_raft_status()) }
     };
     Router::new().route("/debug/vars", api::get(vars))
 }
@@ -40,17 +39,18 @@ fn render_vars(raft: &Value) -> Response {
     ];
     let lines = variables.map(|(name, value)| format!("{}: {value}", json!(name)));
     let text = format!("{{\n{}\n}}\n", lines.join(",\n"));
-    let kind = "application/json; charset=utf-8";
-    ([(header::CONTENT_TYPE, kind)], text).into_response()
+    let content_type = "application/json; charset=utf-8";
+    ([(header::CONTENT_TYPE, content_type)], text).into_response()
 }
 
-/// The resident memory of the process, under Go's name for it.
+/// The resident memory of the process. It is reported as `Sys`, the closest field in Go's memory statistics.
 fn memory_stats() -> Value {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-    let resident: u64 = statm
+    // The second field is the number of resident pages.
+    let resident_pages: u64 = statm
         .split(' ')
         .nth(1)
         .and_then(|pages| pages.parse().ok())
         .unwrap_or_default();
-    json!({ "Sys": resident * rustix::param::page_size() as u64 })
+    json!({ "Sys": resident_pages * rustix::param::page_size() as u64 })
 }

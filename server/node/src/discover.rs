@@ -16,7 +16,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs SRV discovery if it is configured and this member has no data yet. Returns the name that peer certificates must
 /// be valid for.
-pub(crate) async fn prepare_srv(config: &mut Config) -> anyhow::Result<ExpectedName> {
+pub(crate) async fn discover_srv_and_peer_name(
+    config: &mut Config,
+) -> anyhow::Result<ExpectedName> {
     let Some(Discovery::Srv(srv)) = config.discovery.clone() else {
         return Ok(ExpectedName::Host);
     };
@@ -25,18 +27,19 @@ pub(crate) async fn prepare_srv(config: &mut Config) -> anyhow::Result<ExpectedN
         let name = ServerName::try_from(domain.clone());
         name.with_context(|| format!("--discovery-srv={domain} is no domain"))
     };
-    let trusts_system = config.peer_tls.trusted_ca.is_none();
+    // As in etcd, the SRV domain is expected in peer certificates only if no CA bundle is configured.
+    let uses_system_roots = config.peer_tls.trusted_ca.is_none();
     if has_data(config)? {
-        // The membership is already known. On a restart etcd accepts only the host names of the peer URLs, which
-        // rejects certificates that were issued for the first start. Accept both.
-        return Ok(if trusts_system {
+        // The membership is already known, so no discovery runs. On a restart etcd accepts only certificates for the
+        // hosts of the peer URLs, and rejects those for the SRV domain that the first start needed. Cairn accepts both.
+        return Ok(if uses_system_roots {
             ExpectedName::Either(domain()?)
         } else {
             ExpectedName::Host
         });
     }
-    let secure = discover_by_srv(config, &srv).await?;
-    Ok(if secure && trusts_system {
+    let any_member_uses_tls = discover_by_srv(config, &srv).await?;
+    Ok(if any_member_uses_tls && uses_system_roots {
         ExpectedName::Only(domain()?)
     } else {
         ExpectedName::Host
@@ -80,15 +83,15 @@ pub(crate) async fn discover_by_registry(
     member_id: u64,
 ) -> anyhow::Result<()> {
     info!("Bootstrapping cluster using v3 discovery.");
-    let pairs: Vec<String> = config
+    let named_peer_urls: Vec<String> = config
         .advertise_peer
         .iter()
         .map(|url| format!("{}={url}", config.name))
         .collect();
-    let options = options(registry).map_err(|error| discovery_error(&error))?;
+    let options = discovery_options(registry).map_err(|error| discovery_error(&error))?;
 
-    let joined = discovery::join(&options, member_id, &pairs.join(",")).await;
-    if joined == Err(discovery::Error::Full) {
+    let join_result = discovery::join(&options, member_id, &named_peer_urls.join(",")).await;
+    if join_result == Err(discovery::Error::Full) {
         warn!(
             "discovery-token" = registry.token,
             "discovery-endpoints" = ?registry.endpoints,
@@ -97,7 +100,7 @@ pub(crate) async fn discover_by_registry(
         warn!("do not reuse discovery token; generate a new one to bootstrap a cluster");
     }
 
-    let cluster = joined.map_err(|error| discovery_error(&error))?;
+    let cluster = join_result.map_err(|error| discovery_error(&error))?;
     config
         .discovered(&cluster)
         .map_err(|_| discovery_error(&"discovery: invalid peer URL"))?;
@@ -108,16 +111,16 @@ pub(crate) async fn discover_by_registry(
     Ok(())
 }
 
-fn discovery_error(why: &dyn std::fmt::Display) -> anyhow::Error {
-    anyhow::anyhow!("failed to join discovery cluster ({why})")
+fn discovery_error(reason: &dyn std::fmt::Display) -> anyhow::Error {
+    anyhow::anyhow!("failed to join discovery cluster ({reason})")
 }
 
-fn options(registry: &Registry) -> Result<discovery::Options, tls::Error> {
+fn discovery_options(registry: &Registry) -> Result<discovery::Options, tls::Error> {
     let certificate = registry.certificate.as_ref().map(|pair| Pair {
         certificate: pair.certificate.clone(),
         key: pair.key.clone(),
     });
-    let secure = certificate.is_some()
+    let uses_tls = certificate.is_some()
         || registry.ca.is_some()
         || registry.insecure_skip_verify
         || !registry.insecure_transport;
@@ -135,7 +138,7 @@ fn options(registry: &Registry) -> Result<discovery::Options, tls::Error> {
     Ok(discovery::Options {
         token: registry.token.clone(),
         endpoints: registry.endpoints.clone(),
-        secure,
+        secure: uses_tls,
         dial_timeout: registry.dial_timeout,
         request_timeout: registry.request_timeout,
         keepalive_time: registry.keepalive_time,
@@ -147,22 +150,23 @@ fn options(registry: &Registry) -> Result<discovery::Options, tls::Error> {
 }
 
 /// Checks that `--initial-cluster` lists this member. For a new cluster, also checks that the member advertises the
-/// listed URLs. As in etcd, URLs that resolve to the same address are equal.
+/// listed URLs. As in etcd, URLs that resolve to the same address are equal. No URL may be listed twice.
 pub(crate) async fn check_bootstrap(config: &Config) -> anyhow::Result<()> {
-    let own = config.listed()?;
+    let listed_urls = config.listed()?;
     if !config.join
         && let Err(error) = config.check_bootstrap()
     {
-        let until = Instant::now() + RESOLVE_TIMEOUT;
+        // The URLs differ as text. Compare their addresses, and retry while a name does not resolve.
+        let deadline = Instant::now() + RESOLVE_TIMEOUT;
         loop {
-            let listed = resolve_urls(own.iter()).await;
+            let listed = resolve_urls(listed_urls.iter()).await;
             let advertised = resolve_urls(config.advertise_peer.iter()).await;
             match (listed, advertised) {
                 (Some(listed), Some(advertised)) if listed == advertised => break,
                 (Some(_), Some(_)) => return Err(error.into()),
-                _ if Instant::now() >= until => return Err(error.into()),
+                _ if Instant::now() >= deadline => return Err(error.into()),
                 _ => warn!(
-                    listed = ?own,
+                    listed = ?listed_urls,
                     advertised = ?config.advertise_peer,
                     "failed to resolve URL Host; trying again"
                 ),

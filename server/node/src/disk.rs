@@ -1,9 +1,9 @@
 //! Handles low disk space early. Below a low-water mark the member raises the NOSPACE alarm, so that the cluster
 //! accepts no writes that this member could not store. It disarms the alarm when space is free again.
 //!
-//! Two files persist across restarts. The ballast is an empty file that reserves space for the next start, in case the
-//! disk fills up anyway. The marker records that low space raised the alarm, not the quota. Only a user disarms a quota
-//! alarm.
+//! Two files persist across restarts. The ballast file holds no data, but occupies space that is freed for the next
+//! start if the disk fills up anyway. The low-space marker file records that low space raised the alarm, not the quota.
+//! Only a user disarms a quota alarm.
 
 use std::{
     collections::BTreeMap,
@@ -29,11 +29,11 @@ use super::{backend::NodeBackend, shared::Shared};
 
 /// How often free space is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The alarm of an unreachable member is disarmed after this time.
+/// The alarm of an unreachable member is disarmed after this time, because it would block all writes indefinitely.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Names below `member`.
+/// The names of the ballast file and the marker file, in the folder `member`.
 const BALLAST: &str = "ballast";
-const MARKER: &str = "low-water";
+const LOW_SPACE_MARKER: &str = "low-water";
 /// Lower bounds of the low-water mark and the ballast. The engine's small files need space too.
 const MIN_LOW_BYTES: u64 = 16 << 20;
 const MIN_BALLAST_BYTES: u64 = 8 << 20;
@@ -46,38 +46,39 @@ pub(crate) struct Policy {
     /// Folders on the disks that are written to.
     folders: Vec<PathBuf>,
     /// The member's folder.
-    member: PathBuf,
+    member_folder: PathBuf,
     engines: Engines,
     /// The low-water mark: two WAL segments and two flushes. With less free space, writes are refused.
-    low_bytes: u64,
+    low_water_bytes: u64,
+    /// The size of the ballast, a file that reserves space for the next start.
     ballast_bytes: u64,
 }
 
 impl Policy {
     pub fn from_config(config: &Config) -> Self {
         let paths = datadir::DataPaths::of(config);
-        let segment = config.wal_segment_bytes;
-        let flush = (engine::MEMTABLE_BYTES as u64).min(2 * segment);
+        let segment_bytes = config.wal_segment_bytes;
+        let flush_bytes = (engine::MEMTABLE_BYTES as u64).min(2 * segment_bytes);
         Self {
-            low_bytes: (2 * segment + 2 * flush).max(MIN_LOW_BYTES),
-            ballast_bytes: segment.max(MIN_BALLAST_BYTES),
+            low_water_bytes: (2 * segment_bytes + 2 * flush_bytes).max(MIN_LOW_BYTES),
+            ballast_bytes: segment_bytes.max(MIN_BALLAST_BYTES),
             engines: paths.engines(),
             folders: vec![paths.folder.clone(), paths.log],
-            member: paths.folder,
+            member_folder: paths.folder,
         }
     }
 
     /// Writes are accepted again with this much free space.
-    fn resume_bytes(&self) -> u64 {
-        self.low_bytes + self.low_bytes / 2
+    fn resume_writes_bytes(&self) -> u64 {
+        self.low_water_bytes + self.low_water_bytes / 2
     }
 
     fn ballast_path(&self) -> PathBuf {
-        self.member.join(BALLAST)
+        self.member_folder.join(BALLAST)
     }
 
-    fn marker_path(&self) -> PathBuf {
-        self.member.join(MARKER)
+    fn low_space_marker_path(&self) -> PathBuf {
+        self.member_folder.join(LOW_SPACE_MARKER)
     }
 
     /// Deletes the ballast if the disk is nearly full, so that the member has space to start and then to compact. It
@@ -85,12 +86,12 @@ impl Policy {
     ///
     /// # Errors
     /// The disk fails.
-    pub fn release_ballast(&self) -> io::Result<()> {
+    pub fn release_ballast_if_disk_is_low(&self) -> io::Result<()> {
         if !self.ballast_path().exists() {
             return Ok(());
         }
         match self.fullest_disk() {
-            Ok((folder, free)) if free < self.low_bytes => {
+            Ok((folder, free)) if free < self.low_water_bytes => {
                 warn!(
                     folder = %folder.display(),
                     "free-bytes" = free,
@@ -99,7 +100,7 @@ impl Policy {
                 fs::remove_file(self.ballast_path())
             }
             Ok(_) => Ok(()),
-            // The start reports a missing folder itself.
+            // A missing folder is reported by a later step of the startup.
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             Err(error) => Err(error),
         }
@@ -110,33 +111,37 @@ impl Policy {
         let mut fullest: Option<(&Path, u64)> = None;
         for folder in &self.folders {
             let free = free_bytes(folder)?;
-            if fullest.is_none_or(|(_, other)| free < other) {
+            if fullest.is_none_or(|(_, least_free)| free < least_free) {
                 fullest = Some((folder, free));
             }
         }
         fullest.ok_or_else(|| ErrorKind::NotFound.into())
     }
 
-    /// Reserves the ballast, if there is enough space.
-    fn reserve_ballast(&self, free: u64) -> io::Result<()> {
+    /// Creates the ballast file, which reserves space for the next start, if `free` bytes are enough for it.
+    fn reserve_ballast_if_free(&self, free: u64) -> io::Result<()> {
         let path = self.ballast_path();
         let current_bytes = fs::metadata(&path).map_or(0, |metadata| metadata.len());
         // Compare the length, because a power cut can leave a partial file.
-        if free < self.resume_bytes() + self.ballast_bytes || current_bytes == self.ballast_bytes {
+        if free < self.resume_writes_bytes() + self.ballast_bytes
+            || current_bytes == self.ballast_bytes
+        {
             return Ok(());
         }
-        let reserved = reserve(&path, self.ballast_bytes);
+        let reserved = allocate_file(&path, self.ballast_bytes);
         if reserved.is_err() {
-            // A partial file could be mistaken for a complete one.
+            // A failed allocation can leave the full length without the blocks, which would pass the check above.
             fs::remove_file(&path)?;
         }
         reserved
     }
 }
 
-fn reserve(path: &Path, bytes: u64) -> io::Result<()> {
+/// Creates a file that occupies `bytes` on the disk.
+fn allocate_file(path: &Path, bytes: u64) -> io::Result<()> {
     let mut file = File::create(path)?;
     match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
+        // The file system has no `fallocate`, so zeros are written below.
         Err(rustix::io::Errno::OPNOTSUPP) => {}
         reserved => return Ok(reserved?),
     }
@@ -155,42 +160,43 @@ fn reserve(path: &Path, bytes: u64) -> io::Result<()> {
 struct DiskState {
     free: u64,
     /// This member's alarm is raised.
-    raised: bool,
-    /// The marker exists: low space raised the alarm.
-    marked: bool,
-    /// The store also exceeds its quota.
+    is_alarm_raised: bool,
+    /// Whether the marker file exists, which records across restarts that low space raised the alarm.
+    has_low_space_marker: bool,
+    /// Whether the store exceeds its quota, which is a second reason for the alarm.
     beyond_quota: bool,
     /// The previous check disarmed the alarm.
-    cleared: bool,
+    was_just_disarmed: bool,
 }
 
 /// The action after a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    Nothing,
+    LeaveAlarm,
     /// Create the marker, then raise the alarm.
-    Raise,
-    /// Disarm the alarm, even if none is active. Its entry may not be applied yet, for example after a restart.
-    Clear,
+    RaiseAlarm,
+    /// Disarm the alarm. This is done even if none is visible, because after a restart the entry that raised it may not
+    /// be applied yet.
+    DisarmAlarm,
     /// Remove the marker: the alarm was disarmed, or the quota keeps it active.
-    Unmark,
+    RemoveLowSpaceMarker,
 }
 
 fn next_step(policy: &Policy, disk_state: DiskState) -> Step {
-    if disk_state.free < policy.low_bytes {
-        return if disk_state.raised {
-            Step::Nothing
+    if disk_state.free < policy.low_water_bytes {
+        return if disk_state.is_alarm_raised {
+            Step::LeaveAlarm
         } else {
-            Step::Raise
+            Step::RaiseAlarm
         };
     }
-    if disk_state.free < policy.resume_bytes() || !disk_state.marked {
-        return Step::Nothing;
+    if disk_state.free < policy.resume_writes_bytes() || !disk_state.has_low_space_marker {
+        return Step::LeaveAlarm;
     }
-    if disk_state.beyond_quota || disk_state.cleared {
-        Step::Unmark
+    if disk_state.beyond_quota || disk_state.was_just_disarmed {
+        Step::RemoveLowSpaceMarker
     } else {
-        Step::Clear
+        Step::DisarmAlarm
     }
 }
 
@@ -199,9 +205,9 @@ pub(crate) async fn run(shared: Arc<Shared>, policy: Policy) {
     let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let policy = Arc::new(policy);
-    let own = shared.settings.member_id;
+    let own_id = shared.settings.member_id;
     let mut unreachable_since = BTreeMap::new();
-    let mut cleared = false;
+    let mut was_just_disarmed = false;
 
     loop {
         ticks.tick().await;
@@ -209,7 +215,7 @@ pub(crate) async fn run(shared: Arc<Shared>, policy: Policy) {
             // A background flush or compaction failed. No further write would become durable.
             shared.fail_node(format!(
                 "the engine in {} could not write to its disk; its LOG file there says why",
-                policy.member.display()
+                policy.member_folder.display()
             ));
             return;
         }
@@ -217,14 +223,17 @@ pub(crate) async fn run(shared: Arc<Shared>, policy: Policy) {
         let task_policy = Arc::clone(&policy);
         let task_shared = Arc::clone(&shared);
         // A hung disk must not block other tasks.
-        let result =
-            tokio::task::spawn_blocking(move || check_disk(&task_policy, &task_shared, cleared))
-                .await;
-        cleared = false;
+        let result = tokio::task::spawn_blocking(move || {
+            check_disk(&task_policy, &task_shared, was_just_disarmed)
+        })
+        .await;
+        was_just_disarmed = false;
         match result {
-            Ok(Ok(Step::Raise)) => _ = propose_alarm(&shared, AlarmAction::Activate, own).await,
-            Ok(Ok(Step::Clear)) => {
-                cleared = propose_alarm(&shared, AlarmAction::Deactivate, own).await;
+            Ok(Ok(Step::RaiseAlarm)) => {
+                _ = propose_alarm(&shared, AlarmAction::Activate, own_id).await
+            }
+            Ok(Ok(Step::DisarmAlarm)) => {
+                was_just_disarmed = propose_alarm(&shared, AlarmAction::Deactivate, own_id).await;
             }
             Ok(Ok(_)) => {}
             Ok(Err(error)) => warn!(%error, "could not read the free space of the disk"),
@@ -239,10 +248,10 @@ pub(crate) async fn run(shared: Arc<Shared>, policy: Policy) {
 }
 
 /// On the leader, finds a member whose NOSPACE alarm blocks the cluster although the member is removed or unreachable.
-/// If it returns with a full disk, it raises the alarm again.
+/// If that member comes back with a full disk, it raises the alarm again.
 ///
-/// Only that member knows whether its disk or the quota caused the alarm. So no alarm is disarmed while the store
-/// exceeds its quota. `unreachable_since` records since when members with an alarm are unreachable.
+/// No alarm is disarmed while the store exceeds its quota, because the leader cannot know whether the quota caused it.
+/// `unreachable_since` maps each unreachable member with an alarm to the time when that was first noticed.
 fn find_stale_alarm(
     shared: &Shared,
     unreachable_since: &mut BTreeMap<u64, Instant>,
@@ -253,25 +262,29 @@ fn find_stale_alarm(
         return None;
     }
 
-    let raised: Vec<u64> = published
+    let alarmed_members: Vec<u64> = published
         .alarms
         .of(AlarmType::Nospace)
         .into_iter()
         .map(|alarm| alarm.member_id)
         .collect();
     // Alarms that a user raised for an unknown member ID stay, as in etcd.
-    let is_other = |id| id != shared.settings.member_id && published.members.get(id).is_some();
+    let is_other_member =
+        |id| id != shared.settings.member_id && published.members.get(id).is_some();
     let is_connected = |id| {
         let transport = shared.transport();
         transport.is_some_and(|transport| transport.active_since(id).is_some())
     };
-    let is_unreachable = |id: &u64| raised.contains(id) && is_other(*id) && !is_connected(*id);
-    for id in raised.iter().filter(|id| is_unreachable(id)) {
+    let is_unreachable =
+        |id: &u64| alarmed_members.contains(id) && is_other_member(*id) && !is_connected(*id);
+    for id in alarmed_members.iter().filter(|id| is_unreachable(id)) {
         unreachable_since.entry(*id).or_insert_with(Instant::now);
     }
     unreachable_since.retain(|id, _| is_unreachable(id));
 
-    let removed = raised.iter().find(|id| published.members.is_removed(**id));
+    let removed = alarmed_members
+        .iter()
+        .find(|id| published.members.is_removed(**id));
     let timed_out = unreachable_since
         .iter()
         .find(|(_, since)| since.elapsed() >= UNREACHABLE_TIMEOUT);
@@ -283,56 +296,58 @@ fn quota(shared: &Shared) -> i64 {
     state::cost::quota(shared.settings.quota_bytes).unwrap_or(i64::MAX)
 }
 
-fn check_disk(policy: &Policy, shared: &Shared, cleared: bool) -> io::Result<Step> {
+/// Measures the free space, decides the next step, and updates the marker or the ballast for it.
+fn check_disk(policy: &Policy, shared: &Shared, was_just_disarmed: bool) -> io::Result<Step> {
     let published = shared.published.load();
-    // Measure before the free space. Files deleted in between then count as free twice until the next check, but never
-    // as used.
+    // Measure the temporary files before the free space. If one is deleted in between, the sum below is too high until
+    // the next check, which is harmless. In the other order it would be too low, and could raise the alarm.
     let snapshot_bytes = shared.snapshots.pending_bytes(published.applied.index)?;
     let temporary_bytes = snapshot_bytes + policy.engines.spare_bytes()?;
-    let engine = shared.engine.load().disk_bytes();
+    let engine_bytes = shared.engine.load().disk_bytes();
     // The space of a pending snapshot is free again after its installation.
-    let free_after_install = free_bytes(&policy.member)? + temporary_bytes;
+    let free_after_install = free_bytes(&policy.member_folder)? + temporary_bytes;
     shared
         .snapshots
-        .record_space(free_after_install, engine, &published);
+        .record_space(free_after_install, engine_bytes, &published);
 
     let (folder, free) = policy.fullest_disk()?;
-    let disk = |folder: &Path| fs::metadata(folder).map(|metadata| metadata.dev());
-    let is_on_same_disk = temporary_bytes > 0 && disk(folder)? == disk(&policy.member)?;
-    if is_on_same_disk && free + temporary_bytes >= policy.low_bytes {
-        // The temporary space of a snapshot is no reason to refuse writes in the whole cluster.
-        return Ok(Step::Nothing);
+    let device_of = |folder: &Path| fs::metadata(folder).map(|metadata| metadata.dev());
+    let is_on_same_disk =
+        temporary_bytes > 0 && device_of(folder)? == device_of(&policy.member_folder)?;
+    if is_on_same_disk && free + temporary_bytes >= policy.low_water_bytes {
+        // The space is low only until a snapshot is installed, which must not block writes in the whole cluster.
+        return Ok(Step::LeaveAlarm);
     }
 
-    let raised = published.alarms.of(AlarmType::Nospace);
-    let own = shared.settings.member_id;
+    let alarms = published.alarms.of(AlarmType::Nospace);
+    let own_id = shared.settings.member_id;
     let disk_state = DiskState {
         free,
-        raised: raised.iter().any(|alarm| alarm.member_id == own),
-        marked: policy.marker_path().exists(),
+        is_alarm_raised: alarms.iter().any(|alarm| alarm.member_id == own_id),
+        has_low_space_marker: policy.low_space_marker_path().exists(),
         beyond_quota: published.view.size() >= quota(shared),
-        cleared,
+        was_just_disarmed,
     };
     let step = next_step(policy, disk_state);
 
     match step {
-        Step::Raise => {
+        Step::RaiseAlarm => {
             error!(
                 folder = %folder.display(),
                 "free-bytes" = free,
-                "low-water-bytes" = policy.low_bytes,
+                "low-water-bytes" = policy.low_water_bytes,
                 "the disk is nearly full: the cluster accepts only deletes and compactions. Free space on this \
                  disk or enlarge it; writes resume automatically when {} bytes are free",
-                policy.resume_bytes()
+                policy.resume_writes_bytes()
             );
             // If the disk is too full for the marker, a user must disarm the alarm after a restart.
-            if let Err(error) = File::create(policy.marker_path()) {
+            if let Err(error) = File::create(policy.low_space_marker_path()) {
                 warn!(%error, "could not create the low-water marker; after a restart, run 'etcdctl alarm disarm' once space is free");
             }
         }
-        Step::Clear => info!("free-bytes" = free, "the disk has enough free space again"),
-        Step::Unmark => fs::remove_file(policy.marker_path())?,
-        Step::Nothing => policy.reserve_ballast(free)?,
+        Step::DisarmAlarm => info!("free-bytes" = free, "the disk has enough free space again"),
+        Step::RemoveLowSpaceMarker => fs::remove_file(policy.low_space_marker_path())?,
+        Step::LeaveAlarm => policy.reserve_ballast_if_free(free)?,
     }
     Ok(step)
 }
@@ -348,11 +363,11 @@ async fn propose_alarm(shared: &Arc<Shared>, action: AlarmAction, member_id: u64
         ..InternalRaftRequest::default()
     };
     let backend = NodeBackend::new(Arc::clone(shared));
-    let changed = backend.propose(request).await;
-    if let Err(error) = &changed {
+    let result = backend.propose(request).await;
+    if let Err(error) = &result {
         warn!(%error, "could not change the NOSPACE alarm; retrying");
     }
-    changed.is_ok()
+    result.is_ok()
 }
 
 #[cfg(test)]
@@ -361,12 +376,12 @@ mod tests {
 
     use super::*;
 
-    fn policy(member: &Path) -> Policy {
+    fn policy(member_folder_path: &Path) -> Policy {
         Policy {
-            folders: vec![member.to_owned()],
-            member: member.to_owned(),
-            engines: Engines::new(member.join("engine")),
-            low_bytes: 100,
+            folders: vec![member_folder_path.to_owned()],
+            member_folder: member_folder_path.to_owned(),
+            engines: Engines::new(member_folder_path.join("engine")),
+            low_water_bytes: 100,
             ballast_bytes: 3 << 20,
         }
     }
@@ -374,38 +389,44 @@ mod tests {
     #[test]
     fn only_a_low_space_alarm_is_disarmed() {
         let policy = policy(Path::new("member"));
-        // The low-water mark is 100 bytes, and writes resume at 150.
-        for (free, raised, marked, beyond_quota, expected) in [
-            (99, false, false, false, Step::Raise),
-            (0, false, true, true, Step::Raise),
-            (99, true, false, false, Step::Nothing),
-            (99, true, true, false, Step::Nothing),
-            (100, false, false, false, Step::Nothing),
-            (149, true, true, false, Step::Nothing),
-            (150, true, true, false, Step::Clear),
-            (150, true, true, true, Step::Unmark),
-            (150, false, true, false, Step::Clear),
-            (150, false, true, true, Step::Unmark),
-            (150, true, false, false, Step::Nothing),
-            (150, false, false, true, Step::Nothing),
+        // The low-water mark is 100 bytes, and writes resume at 1.5 times that.
+        for (free, is_alarm_raised, has_low_space_marker, beyond_quota, expected) in [
+            (99, false, false, false, Step::RaiseAlarm),
+            (0, false, true, true, Step::RaiseAlarm),
+            (99, true, false, false, Step::LeaveAlarm),
+            (99, true, true, false, Step::LeaveAlarm),
+            (100, false, false, false, Step::LeaveAlarm),
+            (149, true, true, false, Step::LeaveAlarm),
+            // (free bytes, alarm is raised, low-space marker exists, store is beyond its quota, expected step)
+            (150, true, true, false, Step::DisarmAlarm),
+            (150, true, true, true, Step::RemoveLowSpaceMarker),
+            (150, false, true, false, Step::DisarmAlarm),
+            (150, false, true, true, Step::RemoveLowSpaceMarker),
+            (150, true, false, false, Step::LeaveAlarm),
+            (150, false, false, true, Step::LeaveAlarm),
         ] {
             let disk_state = DiskState {
                 free,
-                raised,
-                marked,
+                is_alarm_raised,
+                has_low_space_marker,
                 beyond_quota,
-                cleared: false,
+                was_just_disarmed: false,
             };
             assert_eq!(next_step(&policy, disk_state), expected, "{disk_state:?}");
-            let cleared = DiskState {
-                cleared: true,
+            // Directly after disarming, the next check removes the marker instead of disarming again.
+            let after_disarming = DiskState {
+                was_just_disarmed: true,
                 ..disk_state
             };
             let expected_next = match expected {
-                Step::Clear => Step::Unmark,
+                Step::DisarmAlarm => Step::RemoveLowSpaceMarker,
                 same => same,
             };
-            assert_eq!(next_step(&policy, cleared), expected_next, "{cleared:?}");
+            assert_eq!(
+                next_step(&policy, after_disarming),
+                expected_next,
+                "{after_disarming:?}"
+            );
         }
     }
 
@@ -413,19 +434,21 @@ mod tests {
     fn ballast_follows_free_space() {
         let folder = tempfile::tempdir().unwrap();
         let mut policy = policy(folder.path());
-        policy.release_ballast().unwrap();
-        policy.reserve_ballast(149).unwrap();
+        // Without a ballast file there is nothing to release, and 149 free bytes are too few to create one.
+        policy.release_ballast_if_disk_is_low().unwrap();
+        policy.reserve_ballast_if_free(149).unwrap();
         assert!(!policy.ballast_path().exists());
+        // With enough space the ballast is reserved. A second call changes nothing.
         for _ in 0..2 {
-            policy.reserve_ballast(u64::MAX).unwrap();
+            policy.reserve_ballast_if_free(u64::MAX).unwrap();
             let length = fs::metadata(policy.ballast_path()).unwrap().len();
             assert_eq!(length, policy.ballast_bytes);
         }
-        // There is enough space, so it stays.
-        policy.release_ballast().unwrap();
+        // The ballast stays while there is enough space, and is deleted below the low-water mark.
+        policy.release_ballast_if_disk_is_low().unwrap();
         assert!(policy.ballast_path().exists());
-        policy.low_bytes = u64::MAX;
-        policy.release_ballast().unwrap();
+        policy.low_water_bytes = u64::MAX;
+        policy.release_ballast_if_disk_is_low().unwrap();
         assert!(!policy.ballast_path().exists());
         let (fullest, free) = policy.fullest_disk().unwrap();
         assert!(fullest == folder.path() && free > 0);

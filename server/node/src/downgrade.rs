@@ -18,7 +18,7 @@ use super::{backend::NodeBackend, peers, shared::Shared};
 
 impl NodeBackend {
     /// Executes a downgrade request, and returns the cluster version.
-    pub(super) async fn change_downgrade(
+    pub(super) async fn handle_downgrade_request(
         &self,
         request: &DowngradeRequest,
     ) -> Result<Version, Error> {
@@ -77,6 +77,7 @@ impl NodeBackend {
         self.set_downgrade(None).await
     }
 
+    /// Starts the downgrade job with a target version, or ends it with `None`.
     async fn set_downgrade(&self, target: Option<Version>) -> Result<(), Error> {
         let proposal = InternalRaftRequest {
             downgrade_info_set: Some(DowngradeInfoSetRequest {

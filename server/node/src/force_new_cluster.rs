@@ -11,6 +11,8 @@ use wal::{OsVfs, Reader, Wal};
 
 /// Bytes of entries that are read at once.
 const READ_BYTES: usize = 8 << 20;
+/// The request ID of a membership change for which no client waits.
+const NO_REQUEST_ID: u64 = 0;
 
 /// The member's state and WAL before the new cluster is forced.
 pub(crate) struct LocalState<'a> {
@@ -20,12 +22,12 @@ pub(crate) struct LocalState<'a> {
     pub is_removed: bool,
     /// The voters and learners as of entry `applied`.
     pub conf_state: &'a ConfState,
-    /// The last entry in the state.
+    /// The index of the last applied entry.
     pub applied: u64,
     /// Term and commit index from the WAL.
     pub hard_state: HardState,
-    /// Whether uncommitted entries are kept, as the operator's record requires. The last acknowledged writes are often
-    /// in the WAL but not yet known to be committed. etcd's flag discards them.
+    /// Whether uncommitted entries are kept, as they are under the operator. The last acknowledged writes are often in
+    /// the WAL but not yet known to be committed. etcd's `--force-new-cluster` discards them.
     pub keeps_uncommitted: bool,
 }
 
@@ -35,34 +37,38 @@ pub(crate) struct LocalState<'a> {
 pub(crate) struct CannotForce(&'static str);
 
 /// Makes this member the only one. Entries not known to be committed are discarded, unless
-/// [`LocalState::keeps_uncommitted`] is set. Entries that count as committed then remove the other members.
+/// [`LocalState::keeps_uncommitted`] is set. New entries, marked as committed, then remove the other members.
 ///
-/// Both steps are one durable write. A crash can leave a part of it, which does not count as committed. Starting with
-/// the same flag repeats the write.
+/// Both steps are one WAL write. If a crash tears it, the part that remains is uncommitted, and the next start with
+/// `--force-new-cluster` repeats the write.
 ///
 /// Returns whether the WAL changed. The caller must then reopen it.
 ///
 /// # Errors
-/// [`CannotForce`] for a learner, a removed member, or a member without data. Otherwise the WAL could not be read or written.
-pub(crate) fn restart_alone(wal: &mut Wal<OsVfs>, local: &LocalState<'_>) -> anyhow::Result<bool> {
-    // The commit index is written without its own sync. Every applied entry was committed.
-    let known_commit = local.hard_state.commit().max(local.applied);
+/// [`CannotForce`] for a learner, a removed member, or a member without data. Otherwise the WAL could not be read or
+/// written.
+pub(crate) fn rewrite_wal_as_only_member(
+    wal: &mut Wal<OsVfs>,
+    local: &LocalState<'_>,
+) -> anyhow::Result<bool> {
+    // The WAL's commit index is written without a sync, so it may be behind. Every applied entry was committed too.
+    let last_known_committed = local.hard_state.commit().max(local.applied);
     let commit = if local.keeps_uncommitted {
         wal.last_index()
     } else {
-        known_commit
+        last_known_committed
     };
 
     let members = members_at(&wal.reader(), local, commit)?;
-    let own = local.own.id;
-    let obstacle = if local.is_removed || members.removed.contains(&own) {
+    let own_id = local.own.id;
+    let refusal = if local.is_removed || members.removed.contains(&own_id) {
         Some(
             "this member was removed from its cluster, and an ID never comes back. Force a member \
              that was not, or restore a snapshot with 'etcdutl snapshot restore'",
         )
     } else if commit == 0 || members.all.is_empty() {
         Some("this member has received nothing of its cluster yet; force one that has data")
-    } else if members.learners.contains(&own) {
+    } else if members.learners.contains(&own_id) {
         Some(
             "this member is a learner and has no vote; force a voter, or restore a snapshot with \
              'etcdutl snapshot restore'",
@@ -70,17 +76,17 @@ pub(crate) fn restart_alone(wal: &mut Wal<OsVfs>, local: &LocalState<'_>) -> any
     } else {
         None
     };
-    if let Some(reason) = obstacle {
+    if let Some(reason) = refusal {
         return Err(CannotForce(reason).into());
     }
 
     let mut changes = Vec::new();
     // Add this member first: there must be a voter at each step.
-    if !members.all.contains(&own) {
-        changes.push(members::add(0, &local.own));
+    if !members.all.contains(&own_id) {
+        changes.push(members::add(NO_REQUEST_ID, &local.own));
     }
-    let others = members.all.iter().filter(|&&id| id != own);
-    changes.extend(others.map(|&id| members::remove(0, id)));
+    let others = members.all.iter().filter(|&&id| id != own_id);
+    changes.extend(others.map(|&id| members::remove(NO_REQUEST_ID, id)));
 
     let term = local.hard_state.term();
     let mut entries: Vec<Entry> = (commit + 1..)
@@ -95,11 +101,12 @@ pub(crate) fn restart_alone(wal: &mut Wal<OsVfs>, local: &LocalState<'_>) -> any
 
     let discarded = wal.last_index().saturating_sub(commit);
     if entries.is_empty() {
-        if wal.last_index() == known_commit {
+        if wal.last_index() == last_known_committed {
             return Ok(false);
         }
-        // An empty entry overwrites the discarded entries, or carries the commit index for the kept ones. A crash may
-        // have left the removals uncommitted, and committing them would need the votes of members that no longer run.
+        // This member is already the only one, but its log has an uncommitted tail. An empty entry overwrites the tail
+        // or, with `keeps_uncommitted`, commits it. The tail may hold member removals from an earlier attempt that
+        // crashed, and raft could commit those only with the votes of members that no longer run.
         entries.push(Entry {
             r#type: Some(EntryType::EntryNormal as i32),
             term: Some(term),
@@ -119,43 +126,44 @@ pub(crate) fn restart_alone(wal: &mut Wal<OsVfs>, local: &LocalState<'_>) -> any
         );
     }
 
-    wal.append(&entries, Some(&hard_state), true)
+    let sync = true;
+    wal.append(&entries, Some(&hard_state), sync)
         .context("could not write the entries that force a new cluster")?;
     info!(
-        removed = format_other_ids(&members.all, own),
+        removed = format_other_ids(&members.all, own_id),
         commit_index = hard_state.commit(),
         "forcing restart member"
     );
     Ok(true)
 }
 
-fn format_other_ids(all: &BTreeSet<u64>, own: u64) -> String {
+fn format_other_ids(all: &BTreeSet<u64>, own_id: u64) -> String {
     let others: Vec<String> = all
         .iter()
-        .filter(|&&id| id != own)
+        .filter(|&&id| id != own_id)
         .map(|id| format!("{id:x}"))
         .collect();
     others.join(",")
 }
 
-/// Members at an entry of the log.
-struct Members {
+/// The membership at one index of the log, as member IDs.
+struct MemberIds {
     all: BTreeSet<u64>,
     learners: BTreeSet<u64>,
-    /// Members that are removed by unapplied entries.
+    /// Members that unapplied entries remove. They are not in `all`.
     removed: BTreeSet<u64>,
 }
 
-/// The membership at index `commit`: that of the state, plus the later changes.
+/// The membership at index `commit`: the applied one, with the changes of the later entries.
 fn members_at(
     reader: &Reader<OsVfs>,
     local: &LocalState<'_>,
     commit: u64,
-) -> anyhow::Result<Members> {
-    let state = local.conf_state;
-    let learners: BTreeSet<u64> = state.learners.iter().copied().collect();
-    let mut members = Members {
-        all: state
+) -> anyhow::Result<MemberIds> {
+    let conf_state = local.conf_state;
+    let learners: BTreeSet<u64> = conf_state.learners.iter().copied().collect();
+    let mut members = MemberIds {
+        all: conf_state
             .voters
             .iter()
             .copied()
@@ -165,12 +173,12 @@ fn members_at(
         removed: BTreeSet::new(),
     };
 
-    let mut next = local.applied + 1;
-    while next <= commit {
+    let mut next_index = local.applied + 1;
+    while next_index <= commit {
         let entries = reader
-            .read(next, commit + 1, READ_BYTES)
+            .read(next_index, commit + 1, READ_BYTES)
             .context("could not read the log")?;
-        let Some(last) = entries.last().and_then(|entry| entry.index) else {
+        let Some(last_index) = entries.last().and_then(|entry| entry.index) else {
             break;
         };
         for entry in &entries {
@@ -180,12 +188,12 @@ fn members_at(
                 members.apply_change(&change);
             }
         }
-        next = last + 1;
+        next_index = last_index + 1;
     }
     Ok(members)
 }
 
-impl Members {
+impl MemberIds {
     fn apply_change(&mut self, change: &ConfChange) {
         let id = change.node_id();
         match change.r#type() {
@@ -217,9 +225,9 @@ mod tests {
 
     use super::*;
 
-    const OWN: u64 = 1;
+    const OWN_ID: u64 = 1;
 
-    fn change(index: u64, term: u64, change: &ConfChange) -> Entry {
+    fn conf_change_entry(index: u64, term: u64, change: &ConfChange) -> Entry {
         Entry {
             r#type: Some(EntryType::EntryConfChange as i32),
             term: Some(term),
@@ -236,20 +244,25 @@ mod tests {
         }
     }
 
-    /// A WAL with three initial members, and an uncommitted entry that adds a fourth.
+    /// A WAL whose committed entries 1 to 3 add the members 1 to 3. The uncommitted entry 4, of term 2, adds member 4.
     fn create_wal(folder: &std::path::Path) -> (Arc<OsVfs>, Wal<OsVfs>) {
         let vfs = Arc::new(OsVfs::new());
         let metadata = Metadata {
-            node_id: OWN,
+            node_id: OWN_ID,
             cluster_id: 9,
         };
         let mut wal = Wal::create(Arc::clone(&vfs), folder, metadata, Options::default()).unwrap();
         let initial_members: Vec<Member> = (1..=3).map(member).collect();
         let mut entries: Vec<Entry> = (1..)
             .zip(members::bootstrap_changes(&initial_members))
-            .map(|(index, found)| change(index, 1, &found))
+            .map(|(index, change)| conf_change_entry(index, 1, &change))
             .collect();
-        entries.push(change(4, 2, &members::add(7, &member(4))));
+        let request_id = 7;
+        entries.push(conf_change_entry(
+            4,
+            2,
+            &members::add(request_id, &member(4)),
+        ));
         let state = HardState {
             term: Some(2),
             vote: Some(2),
@@ -259,9 +272,10 @@ mod tests {
         (vfs, wal)
     }
 
-    fn local_state(conf_state: &ConfState, applied: u64) -> LocalState<'_> {
+    /// The state of member `OWN_ID` after applying entry `applied`, with the hard state that `create_wal` writes.
+    fn state_applied_up_to(conf_state: &ConfState, applied: u64) -> LocalState<'_> {
         LocalState {
-            own: member(OWN),
+            own: member(OWN_ID),
             is_removed: false,
             conf_state,
             applied,
@@ -276,7 +290,7 @@ mod tests {
 
     fn member_ids_at(wal: &Wal<OsVfs>, commit: u64) -> Vec<u64> {
         let no_members = ConfState::default();
-        members_at(&wal.reader(), &local_state(&no_members, 0), commit)
+        members_at(&wal.reader(), &state_applied_up_to(&no_members, 0), commit)
             .unwrap()
             .all
             .into_iter()
@@ -288,19 +302,22 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (vfs, mut wal) = create_wal(&folder.path().join("wal"));
         let no_members = ConfState::default();
-        assert!(restart_alone(&mut wal, &local_state(&no_members, 0)).unwrap());
+        assert!(
+            rewrite_wal_as_only_member(&mut wal, &state_applied_up_to(&no_members, 0)).unwrap()
+        );
         drop(wal);
         let dir = folder.path().join("wal");
         let (mut wal, recovered) = Wal::open(vfs, &dir, 0, Options::default()).unwrap();
+        // The removals of members 2 and 3 follow the three committed entries, and overwrite the uncommitted entry 4.
         assert_eq!(wal.last_index(), 5);
         assert_eq!(recovered.hard_state.commit(), 5);
-        assert_eq!(member_ids_at(&wal, 5), [OWN]);
-        // The second time there is nothing to do.
+        assert_eq!(member_ids_at(&wal, 5), [OWN_ID]);
+        // Forcing a second time leaves the WAL unchanged.
         let again = LocalState {
             hard_state: recovered.hard_state,
-            ..local_state(&no_members, 0)
+            ..state_applied_up_to(&no_members, 0)
         };
-        assert!(!restart_alone(&mut wal, &again).unwrap());
+        assert!(!rewrite_wal_as_only_member(&mut wal, &again).unwrap());
     }
 
     #[test]
@@ -310,13 +327,13 @@ mod tests {
         let no_members = ConfState::default();
         let local = LocalState {
             keeps_uncommitted: true,
-            ..local_state(&no_members, 0)
+            ..state_applied_up_to(&no_members, 0)
         };
-        assert!(restart_alone(&mut wal, &local).unwrap());
-        // The fourth entry, which is not known to be committed, and three removals.
+        assert!(rewrite_wal_as_only_member(&mut wal, &local).unwrap());
+        // The uncommitted entry 4 is kept and adds member 4. Entries 5 to 7 remove the three other members.
         assert_eq!(wal.last_index(), 7);
         assert_eq!(member_ids_at(&wal, 4), [1, 2, 3, 4]);
-        assert_eq!(member_ids_at(&wal, 7), [OWN]);
+        assert_eq!(member_ids_at(&wal, 7), [OWN_ID]);
     }
 
     /// A power cut may tear the write between its entries and its hard state.
@@ -325,22 +342,23 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let dir = folder.path().join("wal");
         let (vfs, mut wal) = create_wal(&dir);
-        // Entries 5 to 7 remove the members 2 to 4.
+        // The torn write left the entries 5 to 7, which remove the members 2 to 4, but no new commit index.
         let removals: Vec<Entry> = (5..)
             .zip(2..=4)
-            .map(|(index, id)| change(index, 2, &members::remove(0, id)))
+            .map(|(index, id)| conf_change_entry(index, 2, &members::remove(NO_REQUEST_ID, id)))
             .collect();
         wal.append(&removals, None, true).unwrap();
         let no_members = ConfState::default();
         let torn = LocalState {
             keeps_uncommitted: true,
-            ..local_state(&no_members, 0)
+            ..state_applied_up_to(&no_members, 0)
         };
-        assert!(restart_alone(&mut wal, &torn).unwrap());
+        assert!(rewrite_wal_as_only_member(&mut wal, &torn).unwrap());
         drop(wal);
         let (wal, recovered) = Wal::open(vfs, &dir, 0, Options::default()).unwrap();
+        // The retry has appended the empty entry 8, which commits the removals.
         assert_eq!((wal.last_index(), recovered.hard_state.commit()), (8, 8));
-        assert_eq!(member_ids_at(&wal, 8), [OWN]);
+        assert_eq!(member_ids_at(&wal, 8), [OWN_ID]);
     }
 
     /// The applied index may be ahead of the WAL's commit index, which has no sync of its own.
@@ -348,26 +366,33 @@ mod tests {
     fn applied_entries_count_as_committed() {
         let folder = tempfile::tempdir().unwrap();
         let (_, mut wal) = create_wal(&folder.path().join("wal"));
-        let state = ConfState {
+        let conf_state = ConfState {
             voters: vec![1, 2, 3, 4],
             ..ConfState::default()
         };
-        assert!(restart_alone(&mut wal, &local_state(&state, 4)).unwrap());
+        assert!(
+            rewrite_wal_as_only_member(&mut wal, &state_applied_up_to(&conf_state, 4)).unwrap()
+        );
+        // The applied entry 4 is kept, although the WAL's commit index is 3. Three removals follow it.
         assert_eq!(wal.last_index(), 7);
-        assert_eq!(member_ids_at(&wal, 7), [OWN]);
+        assert_eq!(member_ids_at(&wal, 7), [OWN_ID]);
     }
 
     #[test]
     fn empty_entry_overwrites_single_members_tail() {
         let folder = tempfile::tempdir().unwrap();
         let (_, mut wal) = create_wal(&folder.path().join("wal"));
-        let state = ConfState {
-            voters: vec![OWN],
+        let conf_state = ConfState {
+            voters: vec![OWN_ID],
             ..ConfState::default()
         };
-        assert!(restart_alone(&mut wal, &local_state(&state, 3)).unwrap());
+        assert!(
+            rewrite_wal_as_only_member(&mut wal, &state_applied_up_to(&conf_state, 3)).unwrap()
+        );
+        // The uncommitted entry 4 was a membership change. An empty entry has replaced it.
         assert_eq!(wal.last_index(), 4);
-        let entry = wal.reader().read(4, 5, 1).unwrap().remove(0);
+        let max_bytes = 1;
+        let entry = wal.reader().read(4, 5, max_bytes).unwrap().remove(0);
         assert_eq!(entry.r#type(), EntryType::EntryNormal);
         assert_eq!(entry.data, None);
     }
@@ -378,38 +403,45 @@ mod tests {
         let (_, mut wal) = create_wal(&folder.path().join("wal"));
         let learner = ConfState {
             voters: vec![2],
-            learners: vec![OWN],
+            learners: vec![OWN_ID],
             ..ConfState::default()
         };
-        let mut check = |local: LocalState<'_>, expected: &str| {
-            let error = restart_alone(&mut wal, &local).unwrap_err().to_string();
+        let mut assert_refused = |local: LocalState<'_>, expected: &str| {
+            let error = rewrite_wal_as_only_member(&mut wal, &local)
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(expected), "{error}");
+            // The WAL still ends with the last entry of `create_wal`.
             assert_eq!(wal.last_index(), 4);
         };
 
-        check(local_state(&learner, 3), "is a learner");
+        assert_refused(state_applied_up_to(&learner, 3), "is a learner");
         let no_members = ConfState::default();
         let empty = LocalState {
             hard_state: HardState::default(),
-            ..local_state(&no_members, 0)
+            ..state_applied_up_to(&no_members, 0)
         };
-        check(empty, "has received nothing");
+        assert_refused(empty, "has received nothing");
 
         let removed = LocalState {
             is_removed: true,
-            ..local_state(&learner, 3)
+            ..state_applied_up_to(&learner, 3)
         };
-        check(removed, "was removed");
+        assert_refused(removed, "was removed");
 
-        // Also when the state does not know it yet.
-        let entry = change(4, 2, &members::remove(7, OWN));
-        wal.append(&[entry], None, true).unwrap();
+        // A member is also refused if its removal is in the WAL but not yet applied.
+        let request_id = 7;
+        let (index, term, sync) = (4, 2, true);
+        let entry = conf_change_entry(index, term, &members::remove(request_id, OWN_ID));
+        wal.append(&[entry], None, sync).unwrap();
         let no_members = ConfState::default();
-        let all = LocalState {
+        let keeping_uncommitted = LocalState {
             keeps_uncommitted: true,
-            ..local_state(&no_members, 0)
+            ..state_applied_up_to(&no_members, 0)
         };
-        let error = restart_alone(&mut wal, &all).unwrap_err().to_string();
+        let error = rewrite_wal_as_only_member(&mut wal, &keeping_uncommitted)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("was removed"), "{error}");
     }
 }

@@ -1,15 +1,15 @@
 //! The bootstrap guard: reads the bootstrap record and the disk, waits if needed, and maintains the identity file.
 //!
 //! The decision table is in the crate `contract`. The order of steps makes every crash safe:
-//! 1. The identity is synced, with the bootstrap settings.
+//! 1. The identity file, which holds the bootstrap settings, is written and synced to disk.
 //! 2. The node creates and syncs the data.
 //! 3. The record is marked as used, and the mark is synced. Only then are clients and peers served.
 //!
-//! After a crash before step 2 the member starts over, with nothing lost. After a crash between 2 and 3 it finds its
-//! data, which needs no record, even if the WAL is empty. If the disk is lost after 3, the member finds a used record.
+//! After a crash before step 2 the member starts over, with nothing lost. After a crash between 2 and 3 it has data,
+//! possibly an empty WAL, and starts without a record. If the disk is lost after 3, the mark prevents a new bootstrap.
 //!
-//! For `force-new`, the member first syncs its intent to the identity, then changes its WAL. It records completion
-//! before it serves any request. Forcing twice would lose the writes in between.
+//! For `force-new`, the member first notes in the identity file that it forces, then changes its WAL. It notes
+//! completion before it serves any request. Forcing twice would lose the writes in between.
 
 use std::{
     fs,
@@ -46,7 +46,8 @@ pub(crate) async fn start(
 ) -> anyhow::Result<Node> {
     loop {
         let admitted = wait_until_admitted(config, guard, startup_router).await?;
-        match Node::start(config, true, tls).await {
+        let is_guarded = true;
+        match Node::start(config, is_guarded, tls).await {
             Ok(node) => {
                 failpoint::GUARD_BEFORE_MARK.hit();
                 admitted.mark_started(node.cluster_id())?;
@@ -54,12 +55,12 @@ pub(crate) async fn start(
             }
             // Pod names may not resolve yet, other members may still be starting, and the record may change.
             Err(error) if error.is::<ClusterUnreachable>() => {
-                let why = format_error(&error);
+                let reason = format_error(&error);
                 warn!(
-                    error = why,
+                    error = reason,
                     "no member of the cluster to join responds yet; retrying"
                 );
-                startup_router.set_wait_reason(&why);
+                startup_router.set_wait_reason(&reason);
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             Err(error) => return Err(admitted.handle_failed_start(error)),
@@ -93,9 +94,9 @@ async fn wait_until_admitted(
     };
     let mut logged_reason = String::new();
     loop {
-        match evaluate(config, guard, &pod)? {
-            Evaluation::Start(admitted) => return Ok(*admitted),
-            Evaluation::Wait(why) if why != logged_reason => {
+        match check_admission(config, guard, &pod)? {
+            Admission::Start(admitted) => return Ok(*admitted),
+            Admission::Wait(why) if why != logged_reason => {
                 info!(
                     why,
                     record = %guard.record.display(),
@@ -104,19 +105,20 @@ async fn wait_until_admitted(
                 startup_router.set_wait_reason(&why);
                 logged_reason = why;
             }
-            Evaluation::Wait(_) => {}
+            Admission::Wait(_) => {}
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-enum Evaluation {
+/// Whether the member may start, or the reason why it must wait.
+enum Admission {
     Start(Box<AdmittedMember>),
     Wait(String),
 }
 
-/// Evaluates the disk and the record once. Writes only if the member bootstraps or is forced.
-fn evaluate(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Result<Evaluation> {
+/// Decides once from the disk and the bootstrap record. Writes only to bootstrap, or to force a new cluster.
+fn check_admission(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Result<Admission> {
     let disk = Disk {
         data: datadir::has_data(config)?,
         identity: read_identity(&config.data_dir)?,
@@ -126,7 +128,8 @@ fn evaluate(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Result<Eva
         Err(problem) => (None, Some(format!("the record cannot be read: {problem}"))),
     };
 
-    // Existing data needs neither record nor marks, so errors in those must not block it.
+    // Check whether a marker file shows that the record was used before. A member with data needs neither, so an
+    // unreadable marker must not block its start.
     let is_used = match &record {
         Some(record) if !disk.data => is_marked(&guard.marks, record)?,
         _ => false,
@@ -142,26 +145,28 @@ fn evaluate(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Result<Eva
             }
             let is_for_this_pod =
                 |record: &Record| record.member_pod_uid.as_ref() == Some(&pod.uid);
+            // Only a record that bootstraps this very pod has to be marked as used.
             let record = record
                 .filter(is_for_this_pod)
                 .filter(|record| record.bootstrap_settings().is_some());
             let admitted = AdmittedMember::new(config, guard, disk, record, pod);
             admitted.restore_bootstrap_flags(config);
-            Ok(Evaluation::Start(admitted))
+            Ok(Admission::Start(admitted))
         }
         Decision::Begin => {
             let mut admitted = AdmittedMember::new(config, guard, disk, record, pod);
-            match admitted.begin(config)? {
-                Some(problem) => Ok(Evaluation::Wait(problem)),
-                None => Ok(Evaluation::Start(admitted)),
+            match admitted.begin_bootstrap(config)? {
+                Some(problem) => Ok(Admission::Wait(problem)),
+                None => Ok(Admission::Start(admitted)),
             }
         }
         Decision::Force(record) => {
             let mut admitted = AdmittedMember::new(config, guard, disk, None, pod);
             admitted.force_new_cluster(config, record)?;
-            Ok(Evaluation::Start(admitted))
+            Ok(Admission::Start(admitted))
         }
-        Decision::Wait(why) => Ok(Evaluation::Wait(problem.unwrap_or(why))),
+        // An unreadable record explains the wait better than the missing record that `decide_start` saw.
+        Decision::Wait(reason) => Ok(Admission::Wait(problem.unwrap_or(reason))),
         Decision::Refuse(refusal) => Err(refusal.into()),
     }
 }
@@ -169,7 +174,8 @@ fn evaluate(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Result<Eva
 /// A member that may start.
 struct AdmittedMember {
     data_dir: PathBuf,
-    marks: PathBuf,
+    /// The folder with one file for each record that was used.
+    marks_folder: PathBuf,
     identity: Identity,
     /// The record to mark as used.
     record: Option<Record>,
@@ -195,7 +201,7 @@ impl AdmittedMember {
         });
         Box::new(Self {
             data_dir: config.data_dir.clone(),
-            marks: guard.marks.clone(),
+            marks_folder: guard.marks.clone(),
             identity,
             record,
             had_no_data: !disk.data,
@@ -204,33 +210,33 @@ impl AdmittedMember {
 
     /// Sets the flags of the original bootstrap. An empty WAL is bootstrapped with them.
     fn restore_bootstrap_flags(&self, config: &mut Config) {
-        if let Some(begun) = &self.identity.begun {
-            // Newer flags may contradict a bootstrap that finished long ago. That is harmless, because the WAL has the
-            // membership.
-            let _ = config.begin(begun.join, &begun.initial_cluster, &begun.token);
+        if let Some(settings) = &self.identity.begun {
+            // Ignore the error: newer flags may contradict a bootstrap that finished long ago. That is harmless,
+            // because the WAL has the membership.
+            let _ = config.begin(settings.join, &settings.initial_cluster, &settings.token);
         }
     }
 
     /// Writes the identity and sets the flags from the record. Returns the problem if the record is unusable.
-    fn begin(&mut self, config: &mut Config) -> anyhow::Result<Option<String>> {
-        let Some((record, begun)) = self
-            .record
-            .as_ref()
-            .and_then(|r| Some((r, r.bootstrap_settings()?)))
-        else {
+    fn begin_bootstrap(&mut self, config: &mut Config) -> anyhow::Result<Option<String>> {
+        let record = self.record.as_ref();
+        let settings = record.and_then(|record| record.bootstrap_settings());
+        let (Some(record), Some(settings)) = (record, settings) else {
             bail!("a member cannot begin without a record");
         };
-        if let Err(error) = config.begin(begun.join, &begun.initial_cluster, &begun.token) {
+        if let Err(error) = config.begin(settings.join, &settings.initial_cluster, &settings.token)
+        {
             return Ok(Some(format!("the record cannot be acted on: {error}")));
         }
 
-        // Check first that the mark can be written. Without it, a member that lost its disk could bootstrap twice.
-        write_synced(&self.marks, ".writable", b"").context("nothing was touched")?;
+        // Check first that the record can be marked as used. Otherwise a member that lost its disk could bootstrap
+        // twice.
+        write_synced(&self.marks_folder, ".writable", b"").context("nothing was touched")?;
         info!(action = ?record.action, record = record.record_id, "bootstrapping as the bootstrap record says");
         self.identity.last_record_id = Some(record.record_id.clone());
-        self.identity.begun = Some(begun);
+        self.identity.begun = Some(settings);
 
-        datadir::make_private(&self.data_dir)?;
+        datadir::create_private_folder(&self.data_dir)?;
         // Sync the folder's directory entry. A mount point has none on its own disk, and needs none.
         if let Some(parent) = self.data_dir.parent() {
             let _ = datadir::sync_folder(parent);
@@ -240,16 +246,20 @@ impl AdmittedMember {
     }
 
     /// Records the intent to force a new cluster, and sets `--force-new-cluster`.
-    fn force_new_cluster(&mut self, config: &mut Config, record: String) -> anyhow::Result<()> {
+    fn force_new_cluster(&mut self, config: &mut Config, record_id: String) -> anyhow::Result<()> {
         self.restore_bootstrap_flags(config);
-        info!(record, "forcing a new cluster as the bootstrap record says");
-        self.identity.forcing = Some(record);
+        info!(
+            record = record_id,
+            "forcing a new cluster as the bootstrap record says"
+        );
+        self.identity.forcing = Some(record_id);
         self.write_identity()?;
         config.force_new_cluster = true;
         Ok(())
     }
 
-    /// Handles a failed start. If the member cannot be forced, its WAL is unchanged, so the intent is cleared again.
+    /// Handles a failed start. If a new cluster could not be forced, the WAL is unchanged, so the recorded intent to
+    /// force one is cleared.
     fn handle_failed_start(mut self, error: anyhow::Error) -> anyhow::Error {
         match error.downcast::<CannotForce>() {
             Ok(cannot_force) => {
@@ -263,19 +273,20 @@ impl AdmittedMember {
         }
     }
 
-    /// Runs once the data is durable. Stores the cluster ID and marks the record as used, so this pod cannot act on it
-    /// again, even after losing its disk.
+    /// Runs once the data is durable. Stores the cluster ID, and marks the bootstrap record as used. The marker file is
+    /// outside the data directory, so this pod cannot bootstrap again even if it loses its data.
     fn mark_started(mut self, cluster_id: u64) -> anyhow::Result<()> {
         let cluster_id = Some(format!("{cluster_id:x}"));
-        if let Some(record) = self.identity.forcing.take() {
-            self.identity.last_record_id = Some(record);
+        // Record that forcing has completed, so that the next start does not force again.
+        if let Some(record_id) = self.identity.forcing.take() {
+            self.identity.last_record_id = Some(record_id);
             self.identity.cluster_id.clone_from(&cluster_id);
             self.write_identity()?;
         }
 
         if self.identity.cluster_id != cluster_id {
             self.identity.cluster_id = cluster_id;
-            // Only informational: the data has the ID too.
+            // A failure is harmless, because the data holds the cluster ID too.
             if let Err(error) = self.write_identity() {
                 warn!(
                     error = format_error(&error),
@@ -287,10 +298,12 @@ impl AdmittedMember {
         let Some(record) = &self.record else {
             return Ok(());
         };
-        match write_synced(&self.marks, &record.record_id, b"") {
+        match write_synced(&self.marks_folder, &record.record_id, b"") {
+            // A member that has just bootstrapped must not serve without the mark.
             Err(error) if self.had_no_data => Err(error),
             Err(error) => {
-                // Existing data still runs. But until the record says `run`, a disk lost now would go unnoticed.
+                // A member with existing data may run without the marker file. If it then lost its disk before the
+                // operator sets the record to `run`, it would bootstrap a second time.
                 warn!(
                     error = format_error(&error),
                     "could not mark the record as used"
@@ -307,7 +320,7 @@ impl AdmittedMember {
     }
 }
 
-/// Whether a record was already used. An unreadable folder must not count as "no".
+/// Whether a record is marked as used. An unreadable folder is an error, and must not count as an unused record.
 fn is_marked(marks: &Path, record: &Record) -> anyhow::Result<bool> {
     let mark = marks.join(&record.record_id);
     mark.try_exists()

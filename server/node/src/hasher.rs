@@ -1,5 +1,5 @@
 //! Computes the hash of each compaction, and reports a compaction as finished once its hash is stored. A hash reads all
-//! versions, which takes minutes in a large store, so no other work shares this queue.
+//! versions, which takes minutes in a large store, so hashes have a task and a queue of their own.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -18,27 +18,31 @@ const STEP_BYTES: usize = 256 << 10;
 const MAX_WAITING_HASHES: usize = 2;
 
 /// What the apply thread reports of compactions, in their order.
-pub(crate) enum Compaction {
-    /// One is scheduled, and needs this hash.
+pub(crate) enum CompactionEvent {
+    /// A compaction is scheduled, and its hash must be computed.
     Scheduled(CompactionHash<Snapshot>),
     /// The rows up to this revision are deleted.
-    Swept(i64),
+    RowsDeleted(i64),
 }
 
 /// Runs until the applier is dropped.
-pub(super) async fn run(shared: Arc<Shared>, mut compactions: mpsc::UnboundedReceiver<Compaction>) {
+pub(super) async fn run(
+    shared: Arc<Shared>,
+    mut compactions: mpsc::UnboundedReceiver<CompactionEvent>,
+) {
     let mut waiting = VecDeque::new();
     let mut running = JoinSet::new();
     loop {
+        // One hash runs at a time. Later reports wait for it, so a compaction is announced only with its hash stored.
         while running.is_empty()
             && let Some(compaction) = waiting.pop_front()
         {
             match compaction {
-                Compaction::Scheduled(hash) => {
+                CompactionEvent::Scheduled(hash_job) => {
                     let shared = Arc::clone(&shared);
-                    running.spawn_blocking(move || compute(&shared, hash));
+                    running.spawn_blocking(move || compute(&shared, hash_job));
                 }
-                Compaction::Swept(revision) => {
+                CompactionEvent::RowsDeleted(revision) => {
                     shared.compacted.send_replace(revision);
                 }
             }
@@ -55,16 +59,17 @@ pub(super) async fn run(shared: Arc<Shared>, mut compactions: mpsc::UnboundedRec
 
 /// Adds to the queue, and drops its oldest hash if there are too many. etcd also keeps no hash for a compaction that
 /// overlaps another one. The members compare the newest hash that all of them have.
-fn enqueue(waiting: &mut VecDeque<Compaction>, next: Compaction) {
-    let is_hash = |compaction: &Compaction| matches!(compaction, Compaction::Scheduled(_));
+fn enqueue(waiting: &mut VecDeque<CompactionEvent>, next: CompactionEvent) {
+    let is_hash =
+        |compaction: &CompactionEvent| matches!(compaction, CompactionEvent::Scheduled(_));
     waiting.push_back(next);
-    if waiting
+    let waiting_hashes = waiting
         .iter()
         .filter(|compaction| is_hash(compaction))
-        .count()
-        > MAX_WAITING_HASHES
+        .count();
+    if waiting_hashes > MAX_WAITING_HASHES
         && let Some(oldest) = waiting.iter().position(is_hash)
-        && let Some(Compaction::Scheduled(hash)) = waiting.remove(oldest)
+        && let Some(CompactionEvent::Scheduled(hash)) = waiting.remove(oldest)
     {
         info!(
             revision = hash.revision(),
@@ -72,7 +77,7 @@ fn enqueue(waiting: &mut VecDeque<Compaction>, next: Compaction) {
         );
     }
 
-    // Of two adjacent reports, the later one includes the earlier.
+    // Of two adjacent `RowsDeleted` reports, keep only the later one, which has the higher revision.
     while let Some(index) =
         (1..waiting.len()).find(|index| !is_hash(&waiting[index - 1]) && !is_hash(&waiting[*index]))
     {
@@ -80,10 +85,10 @@ fn enqueue(waiting: &mut VecDeque<Compaction>, next: Compaction) {
     }
 }
 
-/// No request waits for the result. A failure is fatal, like any failed read.
-fn compute(shared: &Shared, hash: CompactionHash<Snapshot>) {
+/// Computes and stores a compaction's hash. A failure is fatal for the node, like any failed read.
+fn compute(shared: &Shared, hash_job: CompactionHash<Snapshot>) {
     failpoint::COMPACT_BEFORE_HASH.hit();
-    let revision = hash.revision();
+    let revision = hash_job.revision();
     let mut pace = Pace::new(shared);
     let mut bytes_since_pause = 0;
     let on_row = |bytes| {
@@ -92,12 +97,12 @@ fn compute(shared: &Shared, hash: CompactionHash<Snapshot>) {
             return;
         }
         bytes_since_pause = 0;
-        // Each hash that waits keeps an old state on the disk. So this one hurries once a later compaction has begun.
+        // Each waiting hash keeps an old state on the disk. So stop pausing once a later compaction has begun.
         if shared.published.load().view.compact_revision() <= revision {
-            pace.rest(shared);
+            pace.pause_after_step(shared);
         }
     };
-    match hash.compute(on_row) {
+    match hash_job.compute(on_row) {
         Ok(hash) => info!(
             hash = hash.hash,
             "compact-revision" = hash.compact_revision,

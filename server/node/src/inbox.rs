@@ -1,7 +1,7 @@
-//! What waits for the raft thread without waking it: proposals, reads, and reports of applied entries.
+//! The queue of proposals, reads and reports of applied entries. Adding to it does not wake the raft thread.
 //!
-//! A wake-up costs more than a small request. So the requests that arrive together on a connection are all queued before
-//! one of them wakes the thread. They then share one write of the log, or one ReadIndex round.
+//! A wake-up costs more than a small request. So the requests that arrive together on a connection are all queued
+//! before one of them wakes the thread. They then share one write of the log, or one ReadIndex round.
 
 use std::{future::poll_fn, task::Poll};
 
@@ -19,34 +19,36 @@ pub(crate) struct Inbox(Mutex<Queued>);
 pub(crate) struct Queued {
     pub proposals: Vec<Proposal>,
     pub readers: Vec<Reader>,
-    /// In order.
+    /// Reports of applied entries, oldest first.
     pub applied: Vec<Applied>,
-    /// Whether a message is on its way to the raft thread.
-    is_announced: bool,
+    /// Whether a [`RaftInput::Inbox`] is already on its way to the raft thread.
+    is_wake_up_sent: bool,
 }
 
 impl Inbox {
-    /// Queues a proposal. Call [`Inbox::announce`] next.
+    /// Queues a proposal. Call [`Inbox::wake_raft`] next.
     pub fn push_proposal(&self, proposal: Proposal) {
         self.0.lock().proposals.push(proposal);
     }
 
-    /// Queues a read. Call [`Inbox::announce`] next.
+    /// Queues a read. Call [`Inbox::wake_raft`] next.
     pub fn push_reader(&self, reader: Reader) {
         self.0.lock().readers.push(reader);
     }
 
-    /// Queues a report. Raft gets it with its next tick at the latest.
+    /// Queues a report of applied entries. Raft gets it with its next tick at the latest.
     pub fn push_applied(&self, applied: Applied) {
         self.0.lock().applied.push(applied);
     }
 
-    /// Lets the other calls of the caller's connection run, and then starts a round of raft unless one of them has.
+    /// Makes raft process the inbox. It yields first, so that the other calls on the same connection can add their
+    /// requests to the batch. Only the first of them wakes raft.
     ///
     /// # Errors
     /// The raft thread has stopped.
-    pub async fn announce(&self, to_raft: &RaftQueue) -> Result<(), Error> {
-        // Tokio's `yield_now` would wait for all other tasks of the thread, and for a poll of the sockets.
+    pub async fn wake_raft(&self, to_raft: &RaftQueue) -> Result<(), Error> {
+        // Yield once by hand. Tokio's `yield_now` would also wait for all other tasks of the thread, and for a poll of
+        // the sockets.
         let mut has_yielded = false;
         poll_fn(|cx| {
             if std::mem::replace(&mut has_yielded, true) {
@@ -56,13 +58,14 @@ impl Inbox {
             Poll::Pending
         })
         .await;
-        let is_first = {
+        let must_wake = {
             let mut queued = self.0.lock();
             let has_requests = !queued.proposals.is_empty() || !queued.readers.is_empty();
-            has_requests && !std::mem::replace(&mut queued.is_announced, true)
+            has_requests && !std::mem::replace(&mut queued.is_wake_up_sent, true)
         };
-        if is_first && to_raft.run_or_send(RaftInput::Inbox).is_err() {
-            // Dropping the requests lets the next caller fail too.
+        if must_wake && to_raft.handle_inline_or_send(RaftInput::Inbox).is_err() {
+            // Raft has stopped. Emptying the inbox resets `is_wake_up_sent`, so that the next caller gets the error
+            // too.
             self.take();
             return Err(Error::Stopped);
         }
@@ -86,16 +89,20 @@ mod tests {
     async fn concurrent_requests_wake_raft_once() {
         let inbox = Inbox::default();
         let (to_raft, inputs) = RaftQueue::new();
+        // Queues a read. Returns the result of waking raft, and the number of queued reads afterwards.
         let read = async || {
             inbox.push_reader(oneshot::channel().0);
-            let announced = inbox.announce(&to_raft).await;
-            (announced, inbox.0.lock().readers.len())
+            let woken = inbox.wake_raft(&to_raft).await;
+            (woken, inbox.0.lock().readers.len())
         };
+        // Each read yields before it wakes raft, so all three are queued and one message is sent. The second pass shows
+        // that emptying the inbox allows the next wake-up.
         for _ in 0..2 {
             assert_eq!(join_all([read(), read(), read()]).await, [(Ok(()), 3); 3]);
             assert_eq!(inputs.try_iter().count(), 1);
             assert_eq!(inbox.take().readers.len(), 3);
         }
+        // After raft has stopped, every read fails and leaves the inbox empty.
         drop(inputs);
         for _ in 0..2 {
             assert_eq!(read().await, (Err(Error::Stopped), 0));

@@ -1,4 +1,4 @@
-//! Sets up the limits and the audit stream, and gives the limiter what it needs of the store.
+//! Sets up the rate limits and the audit stream, and answers the limiter's questions about keys, leases and users.
 
 use std::{
     fs::File,
@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context, bail};
-use api::{Caller, Interception, Interceptor};
+use api::{Caller, Interceptor, InterceptorBackend};
 use audit::Audit;
 use bytes::Bytes;
 use client::collector_channel;
@@ -31,10 +31,11 @@ use super::{
     shared::{Shared, Snapshot},
 };
 
-/// How often idle accounts are dropped.
-const IDLE_POLL: Duration = Duration::from_millis(500);
-/// How often ended leases are looked for.
-const LEASE_POLL: Duration = Duration::from_millis(100);
+/// How often the limiter drops the usage records of idle clients.
+const DROP_IDLE_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the limiter drops its records of leases that no longer exist.
+const DROP_LEASES_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum size of the file of limits.
 const MAX_FILE_BYTES: usize = 1 << 20;
 const COLLECTOR_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -45,9 +46,10 @@ const COLLECTOR_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) fn open(config: &Config) -> anyhow::Result<Option<Interceptor>> {
     let limiter = config.limits_file.as_deref().map(|path| {
         let limiter = Limiter::default();
+        let is_under_operator = config.guard.is_some();
         let rules = reload::read(path, MAX_FILE_BYTES)
             .map_err(anyhow::Error::from)
-            .and_then(|bytes| parse_rules(&bytes, config.guard.is_some()));
+            .and_then(|bytes| parse_rules(&bytes, is_under_operator));
         let unusable = || format!("--cairn-limits-file={} cannot be used", path.display());
         limiter.set_rules(rules.with_context(unusable)?);
         anyhow::Ok(Arc::new(limiter))
@@ -61,8 +63,8 @@ pub(super) fn open(config: &Config) -> anyhow::Result<Option<Interceptor>> {
     Ok((limiter.is_some() || audit.is_some()).then_some(Interceptor { limiter, audit }))
 }
 
-/// Refuses rules that would never match, except under the operator. There they may be from before an upgrade, which
-/// must not stop the members, and the cluster's status reports them.
+/// Parses the file of limits, and refuses a rule that would never match. Under the operator such a rule is only logged:
+/// it may date from before an upgrade, which must not stop the members, and the cluster's status reports it.
 fn parse_rules(bytes: &[u8], is_under_operator: bool) -> anyhow::Result<Rules> {
     let rules = Rules::parse(bytes)?;
     match rules.find_unmatchable() {
@@ -86,7 +88,7 @@ fn open_audit(settings: &config::Audit, member: &str) -> anyhow::Result<Arc<Audi
     });
 
     match &settings.log {
-        // A rotation would rename a pipe or a device.
+        // A pipe or a device is opened without rotation, which would rename it.
         Some(AuditLog::File(path, _)) if path.exists() && !path.is_file() => {
             let file = File::options().append(true).open(path);
             audit.add_file(file.context("--cairn-audit-log cannot be used")?)?;
@@ -120,19 +122,23 @@ pub(super) fn spawn(tasks: &mut JoinSet<()>, shared: &Arc<Shared>, config: &Conf
     let (Some(limiter), Some(path)) = (shared.limiter(), &config.limits_file) else {
         return;
     };
+    let is_under_operator = config.guard.is_some();
     tasks.spawn(reload_limits(
         Arc::clone(shared),
         Arc::clone(limiter),
         path.clone(),
-        config.guard.is_some(),
+        is_under_operator,
     ));
-    tasks.spawn(count_prefixes(Arc::clone(shared), Arc::clone(limiter)));
+    tasks.spawn(count_bytes_under_prefixes(
+        Arc::clone(shared),
+        Arc::clone(limiter),
+    ));
 
-    let accounts = Arc::clone(limiter);
+    let task_limiter = Arc::clone(limiter);
     tasks.spawn(async move {
         loop {
-            sleep(IDLE_POLL).await;
-            accounts.drop_idle();
+            sleep(DROP_IDLE_INTERVAL).await;
+            task_limiter.drop_idle();
         }
     });
 
@@ -140,7 +146,7 @@ pub(super) fn spawn(tasks: &mut JoinSet<()>, shared: &Arc<Shared>, config: &Conf
     let limiter = Arc::clone(limiter);
     tasks.spawn(async move {
         loop {
-            sleep(LEASE_POLL).await;
+            sleep(DROP_LEASES_INTERVAL).await;
             limiter
                 .leases()
                 .sweep(|id| shared.lock_lessor().contains(id));
@@ -155,7 +161,8 @@ async fn reload_limits(
     path: PathBuf,
     is_under_operator: bool,
 ) {
-    let mut changes = Changes::new(path.clone(), MAX_FILE_BYTES, None);
+    let known_content = None;
+    let mut changes = Changes::new(path.clone(), MAX_FILE_BYTES, known_content);
     loop {
         let rules = changes.wait().await.and_then(|bytes| {
             parse_rules(&bytes, is_under_operator).map_err(|error| error.to_string())
@@ -174,34 +181,39 @@ async fn reload_limits(
     }
 }
 
-/// Reads the size of each prefix that gets a limit, one at a time.
-async fn count_prefixes(shared: Arc<Shared>, limiter: Arc<Limiter>) {
+/// Counts the stored bytes of each prefix that gets a limit, one prefix at a time.
+async fn count_bytes_under_prefixes(shared: Arc<Shared>, limiter: Arc<Limiter>) {
     loop {
-        let load = || {
+        let load_view_and_revision = || {
             let view = &shared.published.load().view;
             (
                 view.map_snapshot(Snapshot::without_cache_fill),
                 view.revision(),
             )
         };
-        let (count, view) = limiter.stored().begin_count(load).await;
-        let prefix = count.prefix().to_vec();
+        let (pending_count, view) = limiter
+            .storage_usage()
+            .begin_scan(load_view_and_revision)
+            .await;
+        let prefix = pending_count.prefix().to_vec();
         let end = proto::keys::prefix_end(&prefix);
         match spawn_blocking(move || view.stored_bytes(&prefix, end.as_deref())).await {
-            Ok(Ok(bytes)) => limiter.stored().finish_count(&count, bytes),
+            Ok(Ok(bytes)) => limiter.storage_usage().finish_scan(&pending_count, bytes),
             Ok(Err(error)) => return shared.fail_node(error),
+            // The blocking task has panicked, or the runtime is shutting down.
             Err(_) => return,
         }
     }
 }
 
-impl Interception for NodeBackend {
+impl InterceptorBackend for NodeBackend {
     fn interceptor(&self) -> Option<&Interceptor> {
         self.shared().interceptor.as_ref()
     }
 
     async fn user_name(&self, caller: &Caller) -> Option<String> {
-        Some(self.identify(caller).await.ok()??.username)
+        let user = self.identify(caller).await.ok().flatten()?;
+        Some(user.username)
     }
 
     fn is_permitted(

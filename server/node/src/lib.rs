@@ -14,7 +14,7 @@
 //! - `backend.rs` serves clients, and `peers.rs` serves other members.
 //! - `snapshots.rs` sends and receives snapshots, and `truncate.rs` truncates the WAL.
 //! - `corruption.rs` compares hashes between members, and `disk.rs` handles low disk space.
-//! - `sweeper.rs` reads what compactions delete, and `hasher.rs` computes their hashes.
+//! - `sweeper.rs` finds the rows that a compaction deletes, and `hasher.rs` computes each compaction's hash.
 //! - `pace.rs` slows background work, and `reclaim.rs` frees memory.
 //! - `compactor.rs` is auto-compaction, and `downgrade.rs` is the cluster downgrade.
 

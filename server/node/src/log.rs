@@ -30,9 +30,9 @@ pub(crate) fn write(
     append: &Append,
 ) -> Result<(), wal::Error> {
     let began = Instant::now();
-    let state = append.hard_state.as_ref();
+    let new_hard_state = append.hard_state.as_ref();
     let mut wal = wal.lock();
-    let before = wal.appended_bytes();
+    let bytes_before = wal.appended_bytes();
 
     if let Some(snapshot) = &append.snapshot {
         let mark = SnapshotMark {
@@ -40,32 +40,37 @@ pub(crate) fn write(
             term: snapshot.term.unwrap_or_default(),
         };
         let members = snapshot.conf_state.clone().unwrap_or_default();
-        let hard_state = state.copied().unwrap_or_default();
+        let hard_state = new_hard_state.copied().unwrap_or_default();
         failpoint::RAFT_BEFORE_SAVE_SNAP.hit();
         wal.restart_at(mark, members, &hard_state)?;
         failpoint::RAFT_AFTER_SAVE_SNAP.hit();
     }
 
     failpoint::RAFT_BEFORE_SAVE.hit();
-    wal.append(&append.entries, state, false)?;
-    let write = began.elapsed();
-    let bytes = wal.appended_bytes() - before;
+    // Write without a sync first, so that the write and the sync are timed separately.
+    let sync = false;
+    wal.append(&append.entries, new_hard_state, sync)?;
+    let write_time = began.elapsed();
+    let bytes = wal.appended_bytes() - bytes_before;
 
-    let sync = if append.must_sync {
+    let sync_time = if append.must_sync {
         // An empty append syncs all earlier ones.
-        wal.append(&[], None, true)?;
-        Some(began.elapsed() - write)
+        let sync = true;
+        wal.append(&[], None, sync)?;
+        Some(began.elapsed() - write_time)
     } else {
         None
     };
 
-    if let Some(took) = sync {
+    if let Some(took) = sync_time {
         failpoint::RAFT_AFTER_SAVE.hit();
         if took > SLOW_SYNC {
             warn!(?took, "expected-duration" = ?SLOW_SYNC, "slow fdatasync");
         }
     }
-    shared.counters.record_wal_write(bytes, write, sync);
+    shared
+        .counters
+        .record_wal_write(bytes, write_time, sync_time);
     Ok(())
 }
 
@@ -74,7 +79,7 @@ pub(crate) fn run(
     wal: &Mutex<Wal<OsVfs>>,
     shared: &Arc<Shared>,
     appends: &Receiver<Append>,
-    outbox: &Outbox,
+    send_to_peers: &Outbox,
 ) {
     while let Ok(first) = appends.recv() {
         let mut batch = vec![first];
@@ -85,21 +90,21 @@ pub(crate) fn run(
             }
         }
 
-        // One sync, with the last write, makes all before it durable too.
-        let sync = batch.iter().any(|append| append.must_sync);
-        let last = batch.len() - 1;
+        // A single sync after the last write makes the whole batch durable.
+        let batch_needs_sync = batch.iter().any(|append| append.must_sync);
+        let last_position = batch.len() - 1;
         for (position, append) in batch.iter_mut().enumerate() {
-            append.must_sync = sync && position == last;
+            append.must_sync = batch_needs_sync && position == last_position;
             if let Err(error) = write(wal, shared, append) {
                 shared.fail_node(error);
                 return;
             }
         }
 
-        let number = batch[last].number;
-        // Notify raft first: a response to these messages may arrive at once.
-        let persisted = RaftInput::Persisted(number);
-        if shared.to_raft.run_or_send(persisted).is_err() {
+        let write_number = batch[last_position].number;
+        // Notify raft before sending the messages that waited for the write, because a response may arrive at once.
+        let persisted = RaftInput::Persisted(write_number);
+        if shared.to_raft.handle_inline_or_send(persisted).is_err() {
             return;
         }
         let messages: Vec<_> = batch
@@ -108,13 +113,13 @@ pub(crate) fn run(
             .collect();
         if !messages.is_empty() {
             failpoint::RAFT_BEFORE_FOLLOWER_SEND.hit();
-            outbox(messages);
+            send_to_peers(messages);
         }
     }
 }
 
-/// Reads the entries that raft requests. Returns none if a new leader has truncated the log since, because they are no
-/// longer needed.
+/// Reads the entries that raft requests. If a new leader has overwritten them since, raft no longer needs them, and
+/// the list is empty.
 fn fetch<V: Vfs>(reader: &Reader<V>, request: &FetchRequest) -> Result<Vec<Entry>, wal::Error> {
     let max_bytes = usize::try_from(request.max_bytes).unwrap_or(usize::MAX);
     match reader.read(request.lo, request.hi, max_bytes) {
@@ -177,7 +182,9 @@ mod tests {
             hi: 10,
             max_bytes: u64::MAX,
         };
+        // A fetch from index 4 returns the entries 4 to 9.
         assert_eq!(fetch(&wal.reader(), &request(4)).unwrap(), entries[3..]);
+        // A new leader overwrites the log from index 3 on, so no range up to index 9 exists any more.
         wal.append(&[entry(3, 2)], None, true).unwrap();
         for lo in [3, 4, 9] {
             assert!(fetch(&wal.reader(), &request(lo)).unwrap().is_empty());

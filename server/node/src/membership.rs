@@ -19,12 +19,12 @@ use tracing::warn;
 
 use super::{peers, raft::RaftInput, shared::Shared};
 
-/// A learner can be promoted when it has this percentage of the leader's log.
+/// A learner can be promoted when it has replicated this percentage of the leader's log.
 const READY_PERCENT: u64 = 90;
 
 type ChangeResult = Result<Arc<Members>, Error>;
 
-/// Adds a member that is known by its URLs only.
+/// Adds a member with the given peer URLs; it publishes its name when it starts. Returns it and the new member list.
 pub(crate) async fn add(
     shared: &Shared,
     request: MemberAddRequest,
@@ -70,11 +70,14 @@ pub(crate) async fn promote(
     id: u64,
     token: Option<&str>,
 ) -> Result<Vec<MemberProto>, Error> {
-    // The leader validates the member, because this member's view may be stale.
+    // Leave all checks to the leader, because a follower's member list may be stale.
     if !shared.is_leader() {
-        let promoted = peers::promote_at_leader(shared, id, token).await;
-        // etcd reports a refused token as an internal error, which would be retried until the request times out.
-        if matches!(promoted, Err(Error::Unhealthy)) && is_oidc_token_at_etcd(shared, token).await {
+        let promoted = peers::forward_promotion_to_leader(shared, id, token).await;
+        // An etcd leader reports a refused token as an internal error, which arrives here as `Unhealthy`. The caller
+        // would retry that until the request times out.
+        if matches!(promoted, Err(Error::Unhealthy))
+            && is_oidc_token_and_leader_is_etcd(shared, token).await
+        {
             warn!(
                 "the leader is an etcd, and accepts no OIDC token for a promotion; transfer leadership to a Cairn member"
             );
@@ -104,9 +107,9 @@ pub(crate) async fn promote(
     promoted
 }
 
-/// Whether a token is of an OIDC issuer, and the leader is a server that knows no such tokens.
-async fn is_oidc_token_at_etcd(shared: &Shared, token: Option<&str>) -> bool {
-    let (Some(verifier), Some(token)) = (shared.access.oidc(), token) else {
+/// Whether the token is a valid OIDC token while the leader is an etcd, which does not support them.
+async fn is_oidc_token_and_leader_is_etcd(shared: &Shared, token: Option<&str>) -> bool {
+    let (Some(verifier), Some(token)) = (shared.authenticator.oidc(), token) else {
         return false;
     };
     let (Some(urls), Some(transport)) = (shared.leader_urls(), shared.transport()) else {
@@ -116,6 +119,7 @@ async fn is_oidc_token_at_etcd(shared: &Shared, token: Option<&str>) -> bool {
         return false;
     }
     let probe = transport.client().probe(&urls).await;
+    // Only a Cairn member reports an engine format.
     probe.is_some_and(|probe| probe.engine_format.is_none())
 }
 
@@ -127,19 +131,22 @@ async fn promote_as_leader(shared: &Shared, id: u64) -> Result<Vec<MemberProto>,
     Ok(propose_change(shared, change).await?.to_proto())
 }
 
+/// Whether the learner has replicated [`READY_PERCENT`] of the leader's log.
 async fn is_learner_ready(shared: &Shared, id: u64) -> Result<bool, Error> {
     let (sender, status) = oneshot::channel();
     shared.to_raft.send(RaftInput::Status(sender))?;
     let status = status.await.map_err(|_| Error::Stopped)?;
-    let matched = |id| {
+    let match_index_of = |id| {
         status
             .peers
             .iter()
             .find(|peer| peer.id == id)
             .map(|peer| peer.matched)
     };
-    Ok(match (matched(status.id), matched(id)) {
-        (Some(leader), Some(learner)) => learner * 100 >= leader * READY_PERCENT,
+    Ok(match (match_index_of(status.id), match_index_of(id)) {
+        (Some(leader_index), Some(learner_index)) => {
+            learner_index * 100 >= leader_index * READY_PERCENT
+        }
         _ => false,
     })
 }
@@ -148,7 +155,7 @@ async fn is_learner_ready(shared: &Shared, id: u64) -> Result<bool, Error> {
 /// before proposing: the change may have waited for another one that made it unsafe.
 ///
 /// # Errors
-/// The change would break the quorum.
+/// The change would break the quorum. `MemberBadUrls` if it cannot be decoded.
 pub(crate) fn check_strict_reconfig(shared: &Shared, change: &ConfChange) -> Result<(), Error> {
     let Ok(change) = members::decode(change) else {
         return Err(Error::MemberBadUrls);
@@ -157,37 +164,41 @@ pub(crate) fn check_strict_reconfig(shared: &Shared, change: &ConfChange) -> Res
         return Ok(());
     }
 
-    let (enough_started, enough_connected) = {
+    // Two conditions must hold after the change: a quorum of voters has started, and a quorum is connected.
+    let (is_quorum_started, is_quorum_connected) = {
         let members = &shared.published.load().members;
         match &change {
-            // As in etcd, the active quorum is checked for a learner too.
+            // A learner needs no started quorum, but etcd requires the connected quorum for it too.
             MemberChange::Add(member) => (
                 member.is_learner || members.may_add_voter(),
                 peers::addition_keeps_quorum(shared),
             ),
-            // As in etcd, an unknown member is checked too.
+            // Removing a learner passes both checks. etcd checks an unknown member like a voter.
             MemberChange::Remove(id) => (
                 members.get(*id).is_some_and(|member| member.is_learner)
                     || members.may_remove_voter(*id),
                 peers::removal_keeps_quorum(shared, *id),
             ),
+            // etcd does not check the connections for a promotion, and checks nothing for an update.
             MemberChange::Promote(_) => (members.may_promote(), true),
             MemberChange::Update(_) => (true, true),
         }
     };
 
-    let refusal = match (enough_started, enough_connected) {
-        (true, true) => return Ok(()),
-        (false, _) => Error::MemberNotEnoughStarted,
-        (true, false) => Error::Unhealthy,
+    let refusal = if !is_quorum_started {
+        Error::MemberNotEnoughStarted
+    } else if !is_quorum_connected {
+        Error::Unhealthy
+    } else {
+        return Ok(());
     };
     log_rejected(shared, &change, refusal);
     Err(refusal)
 }
 
-/// Logs etcd's warning that a change would break the quorum.
+/// Logs that a change would break the quorum, in etcd's words, which say "majority" only for an addition.
 fn log_rejected(shared: &Shared, change: &MemberChange, refusal: Error) {
-    let (verb, id, peers) = match change {
+    let (verb, id, required_peers) = match change {
         MemberChange::Add(member) => ("add", member.id, "majority"),
         MemberChange::Remove(id) => ("remove", *id, "all"),
         MemberChange::Promote(id) => ("promote", *id, "all"),
@@ -195,7 +206,7 @@ fn log_rejected(shared: &Shared, change: &MemberChange, refusal: Error) {
     };
     let problem = match refusal {
         Error::Unhealthy => format!(
-            "local member has not been connected to {peers} peers, reconfigure breaks active quorum"
+            "local member has not been connected to {required_peers} peers, reconfigure breaks active quorum"
         ),
         _ => "not enough healthy members".to_owned(),
     };
@@ -220,20 +231,21 @@ async fn propose_change(shared: &Shared, change: ConfChange) -> ChangeResult {
         return Err(Error::MemberBadUrls);
     }
 
-    let id = change.id.unwrap_or_default();
+    let request_id = change.id.unwrap_or_default();
     let began = shared.now();
-    let limit = shared.settings.request_timeout();
-    let waiter = shared.wait_for(id);
+    let request_timeout = shared.settings.request_timeout();
+    let waiter = shared.register_waiter(request_id);
     let input = RaftInput::ConfChange {
         change,
-        deadline: Instant::now() + limit,
+        deadline: Instant::now() + request_timeout,
     };
     if shared.to_raft.send(input).is_err() {
         return Err(Error::Stopped);
     }
 
-    match timeout(limit, waiter.wait_for_reply()).await {
+    match timeout(request_timeout, waiter.wait_for_reply()).await {
         Ok(Ok(Reply::Members(members))) => Ok(members),
+        // Cannot happen while request IDs are unique. `Stopped` reports to the client that the outcome is unknown.
         Ok(Ok(_)) => Err(Error::Stopped),
         Ok(Err(refused)) => Err(refused),
         Err(_) => Err(shared.timeout_error(began)),

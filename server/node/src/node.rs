@@ -49,7 +49,7 @@ struct ThreadInputs {
 }
 
 impl Node {
-    /// Opens the data directory and starts all threads and tasks. A member with the bootstrap guard (`is_guarded`)
+    /// Opens the data directory and starts all threads and tasks. A member that runs under the operator (`is_guarded`)
     /// refuses to start if the cluster has removed it.
     ///
     /// # Errors
@@ -63,7 +63,7 @@ impl Node {
         let had_data = has_data(config)?;
         let disk_policy = disk::Policy::from_config(config);
         disk_policy
-            .release_ballast()
+            .release_ballast_if_disk_is_low()
             .context("could not delete the ballast file in the data directory")?;
         let mut data = open::open(config, min_lease_ttl(election_timeout), &client).await?;
 
@@ -74,20 +74,20 @@ impl Node {
         }
         let settings = Settings::new(config, &data.metadata, election_timeout);
         if had_data && config.initial_corrupt_check {
-            check_for_corruption(&settings, &data.machine.published(), &client).await?;
+            run_initial_corruption_check(&settings, &data.machine.published(), &client).await?;
         }
 
         let driver = create_driver(config, settings.member_id, data.boot)?;
         let (to_raft, raft_inputs) = RaftQueue::new();
-        // Crossbeam's receiver yields the core before it sleeps, and a message cannot wake it meanwhile. That lets batches
-        // gather for raft and the log. For apply, it only delays the responses.
+        // Crossbeam's receiver yields the core a few times before it sleeps. That lets batches gather for raft and the
+        // WAL, but would only delay apply. So apply gets a channel of the standard library.
         let (to_apply, apply_inputs) = std::sync::mpsc::channel();
         let (to_log, appends) = unbounded();
         let (to_fetch, fetches) = unbounded();
         let (to_sweeper, sweep_jobs) = unbounded();
         let (to_hasher, compactions) = mpsc::unbounded_channel();
 
-        let access = auth::Access::from_config(config, data.machine.tokens())?;
+        let authenticator = auth::Authenticator::from_config(config, data.machine.tokens())?;
         let budget = Budget::new(config.client_memory_bytes);
         data.machine.limit_responses(budget.max_response_bytes());
         let shared = Arc::new(Shared::new(SharedParts {
@@ -96,9 +96,9 @@ impl Node {
             snapshot_folder: data.snapshot_folder,
             published: data.machine.published(),
             log: data.wal.reader(),
-            alone_from: data.alone_from,
+            ignore_peers_until_index: data.ignore_peers_until_index,
             lessor: data.machine.lessor(),
-            access,
+            authenticator,
             interceptor,
             tls: tls.all(),
             extensive_metrics: config.extensive_metrics,
@@ -121,12 +121,12 @@ impl Node {
             runtime: tokio::runtime::Handle::current(),
             to_hasher,
             unflushed_bytes: 0,
-            flushed_at: Instant::now(),
+            flush_requested_at: Instant::now(),
             to_sweeper,
-            sweep_number: 0,
-            sweep_began: None,
-            is_drained: true,
-            is_failed: false,
+            compaction_job_number: 0,
+            compaction_began: None,
+            is_engine_queue_empty: true,
+            is_poisoned: false,
         };
         let raft = Raft {
             driver,
@@ -146,8 +146,8 @@ impl Node {
             sweep: sweep_jobs,
         };
 
-        // The start can no longer be refused, and the state changes from here on.
-        data.leftovers.clear()?;
+        // Nothing can refuse the data any more, so no etcd has to restart on it. Retire the files that were imported.
+        data.leftovers.retire_files()?;
         let threads = spawn_threads(&shared, raft, wal_reader, inputs)?;
         let tasks = spawn_tasks(&shared, config, wal, compactions, disk_policy);
         Ok(Self {
@@ -191,6 +191,7 @@ impl Node {
                 "lead": format!("{:x}", shared.leader()),
                 "raftState": match (shared.is_leader(), shared.leader()) {
                     (true, _) => "StateLeader",
+                    // A member that knows no leader is reported as a candidate.
                     (false, 0) => "StateCandidate",
                     (false, _) => "StateFollower",
                 },
@@ -199,7 +200,7 @@ impl Node {
         }
     }
 
-    /// Where the peer port must be served.
+    /// The runtime on which the peer port must be served.
     pub fn peer_runtime(&self) -> &tokio::runtime::Handle {
         &self.peer_runtime
     }
@@ -222,8 +223,8 @@ impl Node {
         self.shared.interceptor.as_ref()?.audit.clone()
     }
 
-    /// Waits until the member is known in the cluster and may serve clients.
-    pub async fn wait_ready(&self) {
+    /// Publishes this member's name and client URLs through raft, and waits until that succeeds. It may then serve.
+    pub async fn register_with_cluster(&self) {
         tasks::publish_attributes(&self.shared).await;
     }
 
@@ -235,6 +236,7 @@ impl Node {
                 return reason;
             }
             if stop_reason.changed().await.is_err() {
+                // Cannot happen, because `self.shared` holds the sender.
                 return StopReason::Signal;
             }
         }
@@ -250,18 +252,18 @@ impl Node {
         let _ = self.shared.to_raft.send(RaftInput::Stop);
 
         let threads = std::mem::take(&mut self.threads);
-        let joined = tokio::task::spawn_blocking(move || {
+        let joining = tokio::task::spawn_blocking(move || {
             for thread in threads {
-                // A panic has been reported where it was caught.
+                // `spawn_thread` has already reported a panic of the thread.
                 let _ = thread.join();
             }
         });
-        let _ = joined.await;
+        let _ = joining.await;
     }
 }
 
 /// Compares the hash of this member's keys with those of its peers.
-async fn check_for_corruption(
+async fn run_initial_corruption_check(
     settings: &Settings,
     published: &Published<Snapshot>,
     client: &peer::Client,
@@ -273,6 +275,7 @@ async fn check_for_corruption(
         client,
         timeout: settings.request_timeout(),
     };
+    // The hash reads the whole store once, so it bypasses the block cache.
     check
         .run(published.view.map_snapshot(Snapshot::without_cache_fill))
         .await
@@ -286,6 +289,7 @@ fn create_driver(config: &Config, member_id: u64, boot: Boot) -> anyhow::Result<
 
     let mut driver = Driver::new(raft_config, boot).context("raft cannot start")?;
     if config.election_tick_advance {
+        // As in etcd, skip all but two ticks of the first election timeout, so that a new cluster elects a leader soon.
         driver.advance_election_clock(config.election_ticks.saturating_sub(2));
     }
     Ok(driver)
@@ -323,7 +327,7 @@ fn spawn_tasks(
     shared: &Arc<Shared>,
     config: &Config,
     wal: Arc<Mutex<Wal<OsVfs>>>,
-    compactions: mpsc::UnboundedReceiver<hasher::Compaction>,
+    compactions: mpsc::UnboundedReceiver<hasher::CompactionEvent>,
     disk_policy: disk::Policy,
 ) -> JoinSet<()> {
     let truncation = truncate::Policy {
@@ -356,16 +360,17 @@ fn spawn_tasks(
     if let Some(policy) = config.auto_compaction {
         tasks.spawn(compactor::run(Arc::clone(shared), policy));
     }
-    if let Some(signer) = shared.access.signer() {
+    if let Some(signer) = shared.authenticator.signer() {
         tasks.spawn(Arc::clone(signer).reload_on_change());
     }
-    if let Some(verifier) = shared.access.oidc() {
+    if let Some(verifier) = shared.authenticator.oidc() {
         tasks.spawn(Arc::clone(verifier).run());
     }
     tasks
 }
 
-/// Differs for each start, so that members that start together do not campaign at the same time.
+/// A seed for the election timeouts. It differs for each start, so that members that start together do not campaign
+/// at the same time.
 fn process_seed() -> u64 {
     let time = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     time.unwrap_or_default().as_nanos() as u64 ^ u64::from(std::process::id())

@@ -1,7 +1,7 @@
 //! Logins with the tokens of OIDC issuers. The crate `oidc` verifies a token, and this file matches it to an etcd user.
 //!
-//! Each member verifies tokens on its own. The log gets only the user's name and the auth revision, as for any user,
-//! so etcd members can apply the entries.
+//! Each member verifies tokens on its own. Raft entries hold only the user's name and the auth revision, as for any
+//! user, so etcd members can apply them.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use state::{AuthInfo, AuthReply, Error};
 
 use super::backend::NodeBackend;
 
-/// The folder in the data directory with the last keys of each issuer. It is outside `member`, which is etcd's.
+/// The folder that caches each issuer's most recently fetched keys. It is beside `member`, which has etcd's layout.
 const KEY_FOLDER: &str = "oidc-keys";
 
 /// Reads `--cairn-oidc-file`, if it is set.
@@ -21,8 +21,8 @@ const KEY_FOLDER: &str = "oidc-keys";
 /// # Errors
 /// The file is unreadable or invalid.
 pub(super) fn open(config: &config::Config) -> Result<Option<Arc<Verifier>>, oidc::Error> {
-    let open = |path| Verifier::open(path, Some(config.data_dir.join(KEY_FOLDER)));
-    config.oidc_file.as_deref().map(open).transpose()
+    let open_verifier = |path| Verifier::open(path, Some(config.data_dir.join(KEY_FOLDER)));
+    config.oidc_file.as_deref().map(open_verifier).transpose()
 }
 
 impl NodeBackend {
@@ -41,11 +41,12 @@ impl NodeBackend {
         self.passwordless_user(&name)
     }
 
-    /// A user with a password belongs to the holder of that password, even if its name has an issuer's prefix.
+    /// Finds the etcd user for a token's name. Only a user without a password qualifies: one with a password belongs to
+    /// the holder of that password, even if its name has an issuer's prefix.
     fn passwordless_user(&self, name: &str) -> Result<AuthInfo, Refusal> {
         let published = self.shared().published.load();
         let problem = match published.auth.password_of(name) {
-            // Authentication may have been disabled during this call. The name then has no effect.
+            // A user without a password is the good case. If authentication was just disabled, the name has no effect.
             Err(Error::NoPasswordUser | Error::AuthNotEnabled) => {
                 return Ok(AuthInfo {
                     username: name.to_owned(),
@@ -60,27 +61,29 @@ impl NodeBackend {
         )))
     }
 
-    /// Answers `Authenticate` with a token as the password. The reply is the same token, so it gains no lifetime, and
-    /// nothing is written to the log.
+    /// Answers `Authenticate` with an OIDC token as the password. The reply is that same token, so its expiry time
+    /// stays the same, and no raft entry is needed.
     pub(super) async fn authenticate_by_token(
         &self,
         verifier: &Verifier,
         request: AuthenticateRequest,
     ) -> Result<AuthReply, Error> {
+        let token = request.password;
         let user = self
-            .oidc_user(verifier, &request.password)
+            .oidc_user(verifier, &token)
             .await
             .and_then(|user| {
                 if user.username == request.name {
                     return Ok(user);
                 }
-                let own = user.username;
-                let problem =
-                    format!("it was sent as the password of another user: log in as {own:?}");
+                let token_user = user.username;
+                let problem = format!(
+                    "it was sent as the password of another user: log in as {token_user:?}"
+                );
                 Err(Reason::User.because(problem))
             })
             .map_err(|refusal| {
-                verifier.report(&request.password, &refusal);
+                verifier.report(&token, &refusal);
                 Error::AuthFailed
             })?;
         let response = AuthenticateResponse {
@@ -88,7 +91,7 @@ impl NodeBackend {
                 revision: self.shared().published.load().view.revision(),
                 ..ResponseHeader::default()
             }),
-            token: request.password,
+            token,
         };
         Ok(AuthReply::Authenticated(response, user.revision))
     }
@@ -105,11 +108,11 @@ pub(super) fn write_metrics(verifier: Option<&Arc<Verifier>>, text: &mut Text) {
         status.verified as f64,
     );
 
-    let refused = "cairn_oidc_tokens_refused_total";
-    text.family(refused, "counter", "Failed checks of OIDC tokens.");
+    let refused_metric = "cairn_oidc_tokens_refused_total";
+    text.family(refused_metric, "counter", "Failed checks of OIDC tokens.");
     for (reason, count) in status.refused {
         let label = format!("reason=\"{}\"", reason.label());
-        text.value(refused, &label, count as f64);
+        text.value(refused_metric, &label, count as f64);
     }
 
     text.gauge(
@@ -118,25 +121,25 @@ pub(super) fn write_metrics(verifier: Option<&Arc<Verifier>>, text: &mut Text) {
         f64::from(u8::from(status.is_reload_failing)),
     );
 
-    let mut by_issuer = |name, kind, help, value: fn(&IssuerStatus) -> f64| {
+    let mut write_per_issuer = |name, kind, help, value: fn(&IssuerStatus) -> f64| {
         text.family(name, kind, help);
         for issuer in &status.issuers {
             text.value(name, &format!("issuer=\"{}\"", issuer.name), value(issuer));
         }
     };
-    by_issuer(
+    write_per_issuer(
         "cairn_oidc_keys",
         "gauge",
         "Signing keys of an OIDC issuer that are in use.",
         |issuer| issuer.keys as f64,
     );
-    by_issuer(
+    write_per_issuer(
         "cairn_oidc_key_fetch_failures_total",
         "counter",
         "Failed fetches of an OIDC issuer's keys.",
         |issuer| issuer.failures as f64,
     );
-    by_issuer(
+    write_per_issuer(
         "cairn_oidc_keys_fetched_timestamp_seconds",
         "gauge",
         "Time of the last successful fetch of an OIDC issuer's keys, in seconds since 1970. 0 if there was none.",

@@ -1,5 +1,5 @@
 //! Opens a data directory for a node. A new directory is bootstrapped and an existing one is recovered. One that
-//! belongs to another member is refused unchanged.
+//! belongs to another member is refused, and left unchanged.
 
 use std::{
     os::unix::fs::MetadataExt,
@@ -11,10 +11,10 @@ use anyhow::{Context, ensure};
 use config::Config;
 use consensus::Boot;
 use datadir::{
-    DataPaths, LOG,
+    DataPaths, LOG, create_private_folder,
     database::{self, Engines, Source},
     failure::Damaged,
-    has_log, make_private, owner, received, sync_folder,
+    has_log, owner, received, sync_folder,
 };
 use engine::RocksEngine;
 use process::{files, format_error};
@@ -30,11 +30,13 @@ use super::{
     takeover,
 };
 
-/// Suffix of data that is kept but no longer used.
+/// The file name extension of data that is kept but no longer used.
 const SUPERSEDED: &str = "superseded";
 /// Advice for data with missing parts.
 const REPLACE_ADVICE: &str = "Put the data back as it was, or remove this member from the cluster, \
                        delete its data directory and add it again";
+/// Makes [`open_log`] use the newest snapshot record, whatever its index.
+const ANY_SNAPSHOT_INDEX: u64 = u64::MAX;
 /// The term of the bootstrap entries.
 pub(super) const BOOTSTRAP_TERM: u64 = 1;
 
@@ -45,24 +47,27 @@ pub(crate) struct MemberData {
     pub members: Vec<Member>,
     pub wal: Wal<OsVfs>,
     pub engine: Arc<RocksEngine>,
+    /// Builds new engines from snapshots.
     pub engines: Engines,
     /// The folder for received snapshots.
     pub snapshot_folder: PathBuf,
     pub machine: Machine<RocksEngine>,
+    /// The state that raft starts with.
     pub boot: Boot,
-    /// With `--force-new-cluster`, the index of the entry that removes the last other member. Otherwise 0.
-    pub alone_from: u64,
+    /// Peers are ignored until this entry is applied. With `--force-new-cluster` it is the entry that removes the last
+    /// other member. Otherwise 0.
+    pub ignore_peers_until_index: u64,
     pub leftovers: Leftovers,
 }
 
-/// Files that the start has imported and no longer needs. They stay as long as the start can still fail, because the
-/// etcd that left them could not restart without them.
+/// Files that were imported at startup and are no longer needed. They stay as long as the startup can still fail,
+/// because the etcd that left them could not restart without them.
 pub(crate) struct Leftovers {
     /// etcd's database.
     database: Option<PathBuf>,
     /// The folder for received snapshots.
     snapshots: PathBuf,
-    /// The last entry in the state.
+    /// The last applied index. Received snapshots up to it are obsolete.
     applied: u64,
 }
 
@@ -75,17 +80,17 @@ impl Leftovers {
         }
     }
 
-    /// Renames etcd's database, so that no etcd starts on the stale state. Deletes received snapshots that are
-    /// installed.
+    /// Renames etcd's database, so that no etcd starts on the stale state. Deletes received snapshots that are partial
+    /// or already installed.
     ///
     /// # Errors
     /// The disk fails.
-    pub fn clear(&self) -> anyhow::Result<()> {
+    pub fn retire_files(&self) -> anyhow::Result<()> {
         if let Some(database) = &self.database {
             rename_superseded(database)?;
         }
         // The engine's lock is held, so no other process writes there.
-        received::remove_parts(&self.snapshots)
+        received::remove_partial(&self.snapshots)
             .and_then(|()| received::delete_received_in(&self.snapshots, self.applied))
             .with_context(|| format!("could not clean {}", self.snapshots.display()))
     }
@@ -104,27 +109,29 @@ pub(crate) async fn open(
     });
     let paths = DataPaths::of(config);
     for folder in [&config.data_dir, &paths.folder, &paths.snapshot_folder()] {
-        files::warn_of_access(folder);
+        files::warn_if_not_private(folder);
     }
-    // Check first, because opening the WAL changes it.
+    // Check the engine's folder first, because opening the WAL changes the WAL.
     engine::check(&paths.engine()).context("could not open the engine")?;
-    // Fails if an etcd runs on this directory: it locks its database and its WAL.
+    // This fails if an etcd runs on this directory, because etcd locks its database and its WAL.
     let mut etcd_db = find_etcd_state(&paths)?;
 
     // Inspect an existing WAL, or create one.
     let mut initial_cluster = None;
-    let mut old_member = None;
+    let mut pre_3_6_member = None;
     if has_log(&vfs, &paths.log)? {
         let applied = etcd_db.as_ref().map(|etcd_db| etcd_db.applied);
-        old_member = takeover::inspect(config, &paths, applied, client).await?;
+        pre_3_6_member = takeover::inspect(config, &paths, applied, client).await?;
     } else {
         initial_cluster =
             Some(create_member(config, &vfs, &paths, etcd_db.as_ref(), client).await?);
     }
 
-    // Open the WAL at its newest snapshot record. That is the start, if the state for it exists. An interrupted
-    // conversion may have added a record that is newer than the database.
-    let max_snapshot_index = old_member.as_ref().map_or(u64::MAX, |old| old.applied);
+    // Open the WAL at its newest snapshot record. If the state turns out to be older, it is reopened below. For the
+    // data of an etcd before 3.6, skip records newer than its database: an interrupted conversion may have added one.
+    let max_snapshot_index = pre_3_6_member
+        .as_ref()
+        .map_or(ANY_SNAPSHOT_INDEX, |old| old.applied);
     let (mut wal, mut recovered) = open_log(config, &vfs, &paths.log, max_snapshot_index)?;
     if let Some(repair) = &recovered.repair {
         warn!(segment = %repair.segment.display(), copy = %repair.copy.display(),
@@ -145,23 +152,23 @@ pub(crate) async fn open(
     engine::record_owner(&paths.engine(), &owner).context("could not open the engine")?;
     failpoint::BOOT_AFTER_CLAIM.hit();
 
-    // Convert the data of an etcd before 3.6. That adds a snapshot record, at which the WAL is reopened.
     let options = state::Options {
         member_id: metadata.node_id,
         quota_bytes: config.quota_bytes,
         max_learners: config.max_learners,
         min_lease_ttl,
     };
-    if let Some(old_member) = old_member {
-        old_member.convert(config, &paths, options, &mut wal)?;
+    // Convert the data of an etcd before 3.6. That adds a snapshot record, at which the WAL is reopened.
+    if let Some(pre_3_6_member) = pre_3_6_member {
+        pre_3_6_member.convert(config, &paths, options, &mut wal)?;
         drop(wal);
-        (wal, recovered) = open_log(config, &vfs, &paths.log, u64::MAX)?;
+        (wal, recovered) = open_log(config, &vfs, &paths.log, ANY_SNAPSHOT_INDEX)?;
         etcd_db = None;
     }
 
-    // Load the newest state, and make the WAL continue it.
+    // Load the newest state, and ensure that the WAL has all entries after it.
     if let Some(etcd_db) = &mut etcd_db {
-        etcd_db.is_of_other_log = is_of_other_log(&vfs, &paths, &wal, etcd_db.applied)?;
+        etcd_db.is_from_other_wal = is_from_other_wal(&vfs, &paths, &wal, etcd_db.applied)?;
     }
     let engine = Arc::new(open_newest_state(
         &paths,
@@ -183,14 +190,14 @@ pub(crate) async fn open(
     )?;
     takeover::check_imported_members(&paths, &wal, recovered.start.mark, &machine.published())?;
 
-    // A cluster that was bootstrapped in this start has nothing to recover from.
-    let mut alone_from = 0;
+    // `--force-new-cluster` has no effect on a cluster that was bootstrapped in this very start.
+    let mut ignore_peers_until_index = 0;
     if config.force_new_cluster && initial_cluster.is_none() {
         if remove_other_members(config, metadata.node_id, &machine, &mut wal, &recovered)? {
             drop(wal);
             (wal, recovered) = open_log(config, &vfs, &paths.log, applied)?;
         }
-        alone_from = recovered.hard_state.commit();
+        ignore_peers_until_index = recovered.hard_state.commit();
     }
 
     let boot = read_boot_state(&wal, &machine, recovered, applied)?;
@@ -205,7 +212,7 @@ pub(crate) async fn open(
         snapshot_folder: paths.snapshot_folder(),
         machine,
         boot,
-        alone_from,
+        ignore_peers_until_index,
         leftovers: Leftovers::find(&paths, applied),
     })
 }
@@ -219,7 +226,7 @@ async fn create_member(
     client: &peer::Client,
 ) -> anyhow::Result<InitialCluster> {
     let cluster = InitialCluster::find(config, client).await?;
-    make_private(&config.data_dir)?;
+    create_private_folder(&config.data_dir)?;
     vfs.create_dir(&paths.folder)
         .with_context(|| format!("could not make {}", paths.folder.display()))?;
     create_log(config, vfs, paths, etcd_db, cluster.metadata())?;
@@ -257,9 +264,10 @@ fn remove_other_members(
         conf_state: &machine.conf_state(),
         applied: published.applied.index,
         hard_state: raise_to_log_term(recovered.hard_state, last_term),
+        // Only a member under the operator has a guard.
         keeps_uncommitted: config.guard.is_some(),
     };
-    force_new_cluster::restart_alone(wal, &local)
+    force_new_cluster::rewrite_wal_as_only_member(wal, &local)
 }
 
 /// The members to connect to at the start: those in the state, or the initial ones while the state has none.
@@ -274,8 +282,8 @@ async fn find_peers(
     }
     match initial_cluster {
         Some(cluster) => cluster.members,
-        // No entry of the joined cluster's log is applied yet, so only its members know their IDs. If none responds,
-        // they still reach this member by its URLs.
+        // This member has applied no entry yet, so it must ask the existing members for their IDs. If none responds,
+        // they can still connect to this member.
         None if config.join => match InitialCluster::join(config, client).await {
             Ok(cluster) => cluster.members,
             Err(error) => {
@@ -290,8 +298,8 @@ async fn find_peers(
     }
 }
 
-/// Makes the WAL continue the state of `machine`, and reopens it if needed. It was opened at its newest snapshot
-/// record. `etcd_applied` is the last entry in the database that etcd left.
+/// Ensures that the WAL has no gap after the last applied entry, and reopens it if needed. The WAL passed in was opened
+/// at its newest snapshot record. `etcd_applied` is the last entry in the database that etcd left.
 fn align_log_with_state(
     config: &Config,
     vfs: &Arc<OsVfs>,
@@ -303,7 +311,7 @@ fn align_log_with_state(
     let log = &paths.log;
     let applied = machine.published().applied.index;
     if applied < recovered.start.mark.index {
-        // That snapshot was never installed. The WAL may reach further back.
+        // The snapshot of that record was never installed. Reopen the WAL at an earlier record, if it has one.
         drop(wal);
         (wal, recovered) = open_log(config, vfs, log, applied).with_context(|| {
             Damaged(format!(
@@ -314,17 +322,18 @@ fn align_log_with_state(
         })?;
     }
 
+    // etcd crashed after it had applied entries that its WAL did not have yet.
     if applied > wal.last_index() && etcd_applied == Some(applied) {
-        restart_log_after_state(&mut wal, paths, machine, recovered.hard_state)?;
+        restart_wal_at_applied_index(&mut wal, paths, machine, recovered.hard_state)?;
         drop(wal);
         (wal, recovered) = open_log(config, vfs, log, applied)?;
     }
 
-    let last = wal.last_index();
+    let last_index = wal.last_index();
     ensure!(
-        applied <= last,
+        applied <= last_index,
         Damaged(format!(
-            "the engine in {} holds entry {applied}, but the log in {} ends at {last}: parts of \
+            "the engine in {} holds entry {applied}, but the log in {} ends at {last_index}: parts of \
              the log are missing. {REPLACE_ADVICE}",
             paths.engine().display(),
             log.display()
@@ -333,12 +342,12 @@ fn align_log_with_state(
     Ok((wal, recovered))
 }
 
-/// Restarts the WAL after a state that etcd left ahead of it, as after a received snapshot.
+/// Restarts the WAL at the applied index, when etcd's database is ahead of it. A received snapshot has the same effect.
 ///
 /// etcd applies committed entries while it writes them to its WAL, so a crash can leave them only in its database. It
-/// has acknowledged neither those entries nor later ones to its peers. etcd can also start on the restarted WAL, which
-/// it may have to if this start fails.
-fn restart_log_after_state(
+/// has acknowledged neither those entries nor later ones to its peers. If this start fails, etcd can still use the
+/// restarted WAL.
+fn restart_wal_at_applied_index(
     wal: &mut Wal<OsVfs>,
     paths: &DataPaths,
     machine: &Machine<RocksEngine>,
@@ -353,7 +362,7 @@ fn restart_log_after_state(
     );
 
     let mark = SnapshotMark { index, term };
-    // Write the file before the WAL record: etcd needs a file for each record, but no record for each file.
+    // Write the .snap file first. etcd needs one for each snapshot record in the WAL, but tolerates an extra file.
     datadir::write_snap(&published, &paths.snapshot_folder())?;
     sync_folder(&paths.snapshot_folder())?;
     let hard_state = raise_to_log_term(hard_state, term);
@@ -365,12 +374,12 @@ fn restart_log_after_state(
 struct EtcdState {
     file: PathBuf,
     applied: Applied,
-    /// Whether it belongs to another log than this member's.
-    is_of_other_log: bool,
+    /// Whether it was built from another WAL than this member's, and so holds another cluster's data.
+    is_from_other_wal: bool,
 }
 
-/// Finds the state in the database that an etcd left. `None` if there is no database, or it can be ignored: an etcd that
-/// is started on Cairn's data creates one before it fails.
+/// Finds the state in the database that an etcd left. `None` if there is no database, or it can be ignored. For
+/// example, an etcd that is started on Cairn's data fails, but leaves an empty database.
 ///
 /// # Errors
 /// When an etcd runs on this directory, or the file is damaged and the member has no engine.
@@ -383,13 +392,14 @@ fn find_etcd_state(paths: &DataPaths) -> anyhow::Result<Option<EtcdState>> {
         database::EtcdDatabase::State(applied) => Ok(Some(EtcdState {
             file,
             applied,
-            is_of_other_log: false,
+            is_from_other_wal: false,
         })),
         database::EtcdDatabase::Nothing(why) => {
             warn!(file = %file.display(), why, "ignoring a database of etcd that holds no state");
             Ok(None)
         }
-        // Everything that etcd acknowledged is in the WAL, and the start checks that the WAL continues the engine.
+        // The member's own engine can replace the damaged file: everything that etcd acknowledged is in the WAL, and
+        // the start checks that the WAL continues the engine.
         database::EtcdDatabase::Damaged(error) if paths.engines().exists() => {
             warn!(file = %file.display(), error = format_error(&error),
                 "ignoring a damaged database of etcd; this member has a state of its own");
@@ -401,21 +411,19 @@ fn find_etcd_state(paths: &DataPaths) -> anyhow::Result<Option<EtcdState>> {
     }
 }
 
-/// Whether a state that ends with `applied` belongs to another log than this member's. An etcd that is started without
-/// the member's `--wal-dir` finds no log and bootstraps a new cluster in the data directory.
-fn is_of_other_log(
+/// Whether a database that ends with `applied` was built from another WAL than this member's. That happens if an etcd
+/// is started without the member's `--wal-dir`: it finds no WAL, and bootstraps a new cluster in the data directory.
+fn is_from_other_wal(
     vfs: &OsVfs,
     paths: &DataPaths,
     wal: &Wal<OsVfs>,
     applied: Applied,
 ) -> anyhow::Result<bool> {
     let default_log = paths.folder.join(LOG);
-    let differs = wal
-        .reader()
-        .term(applied.index)
-        .is_some_and(|term| term != applied.term);
-    // etcd before 3.5 does not store the term.
-    Ok((differs && applied.term > 0) || (default_log != paths.log && has_log(vfs, &default_log)?))
+    let term_in_log = wal.reader().term(applied.index);
+    // etcd before 3.5 does not store the term, which then reads as 0.
+    let has_other_term = applied.term > 0 && term_in_log.is_some_and(|term| term != applied.term);
+    Ok(has_other_term || (default_log != paths.log && has_log(vfs, &default_log)?))
 }
 
 /// Opens or builds the engine with the newest local state. The candidates are the member's own engine, the database
@@ -436,9 +444,10 @@ fn open_newest_state(
     };
     let own_applied = own_engine.as_ref().map_or(0, |(_, applied)| *applied);
 
-    // Ignoring it loses nothing if the log continues the engine.
+    // Ignore a database from another WAL if the member has its own engine, and its WAL has all entries after that.
+    let wal_has_gap_after_engine = own_applied < recovered.oldest_start_index;
     let etcd_db = etcd_db.filter(|etcd_db| {
-        let is_needed = !etcd_db.is_of_other_log || own_applied < recovered.continues || own_engine.is_none();
+let is_needed = !etcd_db.is_from_other_wal || wal_has_gap_after_engine || own_engine.is_none();
         if !is_needed {
             warn!(file = %etcd_db.file.display(), "ignoring a database of etcd that belongs to another log");
         }
@@ -453,19 +462,23 @@ fn open_newest_state(
         .find(|(index, _)| *index == recovered.start.mark.index);
 
     match (own_engine, received, etcd_db) {
+        // The received snapshot is the newest state: its installation was interrupted.
         (own_engine, Some((index, file)), _) if index > own_applied.max(etcd_applied) => {
             drop(own_engine);
             info!(index, file = %file.display(), "installing a snapshot that was received");
             let source = Source::open(&file)?;
-            if own_applied < recovered.continues {
-                engines.import_alone(&source)
+            if wal_has_gap_after_engine {
+                // The old engine could never catch up, so it is deleted.
+                engines.clear_and_import(&source)
             } else {
                 engines.import(&source)
             }
         }
+        // etcd's database is the newest state, or the only one.
         (mut own_engine, _, Some(etcd_db))
             if etcd_applied > own_applied || own_engine.is_none() =>
         {
+            // Close the old engine and move it aside. Its new, empty folder needs the owner again.
             if own_engine.take().is_some() {
                 rename_superseded(&paths.engine())?;
                 engine::record_owner(&paths.engine(), owner)?;
@@ -473,12 +486,13 @@ fn open_newest_state(
             info!(index = etcd_applied, file = %etcd_db.file.display(), "taking over a database of etcd");
             engines.import(&Source::open(&etcd_db.file)?)
         }
+        // The member's own engine is the newest state. A new member gets an empty one.
         (Some((engine, _)), ..) => Ok(engine),
         (None, ..) => engines.open(),
     }
 }
 
-/// Durably renames unused data to a free name, and keeps it.
+/// Durably renames superseded data to an unused name, so that it is kept.
 fn rename_superseded(path: &Path) -> anyhow::Result<()> {
     let mut new_path = path.with_extension(SUPERSEDED);
     for number in 2.. {
@@ -497,6 +511,7 @@ fn rename_superseded(path: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Collects what raft needs to start from the WAL and the state.
 fn read_boot_state(
     wal: &Wal<OsVfs>,
     machine: &Machine<RocksEngine>,
@@ -505,7 +520,7 @@ fn read_boot_state(
 ) -> anyhow::Result<Boot> {
     let (first_index, last_index) = (wal.first_index(), wal.last_index());
     let reader = wal.reader();
-    // Raft also needs the term of the entry before the first one.
+    // Raft also needs the term of the entry before the first one. Indexes begin at 1.
     let first_with_term = first_index.saturating_sub(1).max(1);
     let terms = consensus::term_runs(first_with_term, last_index, |index| reader.term(index));
     let last_term = reader.term(last_index).unwrap_or_default();
@@ -523,9 +538,9 @@ fn read_boot_state(
 
 /// Raises the term of the hard state to that of the last entry.
 ///
-/// Entries and their hard state are one write, and a power cut can keep only the entries. They may then have a later
-/// term than the stored state. A vote is sent only after that write is durable, so no vote was sent in that term. It is
-/// safe to begin the term without one.
+/// Entries and their hard state are one write, and a power cut may lose the hard state but keep the entries. They may
+/// then have a later term than the stored state. A vote is sent only after that write is durable, so no vote was sent
+/// in that term. It is safe to begin the term without a vote.
 fn raise_to_log_term(mut state: HardState, last_term: u64) -> HardState {
     if state.term.unwrap_or_default() < last_term {
         warn!(
@@ -538,6 +553,7 @@ fn raise_to_log_term(mut state: HardState, last_term: u64) -> HardState {
     state
 }
 
+/// Creates an empty WAL. Refuses if the data directory already has a state, because its WAL must then be elsewhere.
 fn create_log(
     config: &Config,
     vfs: &Arc<OsVfs>,
@@ -580,7 +596,7 @@ fn create_log(
 
 fn is_mount_point(folder: &Path, parent: &Path) -> bool {
     let device = |path: &Path| std::fs::metadata(path).map(|found| found.dev()).ok();
-    device(folder).is_some_and(|own| device(parent) != Some(own))
+    device(folder).is_some_and(|folder_device| device(parent) != Some(folder_device))
 }
 
 fn log_options(config: &Config) -> wal::Options {
@@ -590,6 +606,7 @@ fn log_options(config: &Config) -> wal::Options {
     }
 }
 
+/// Opens the WAL at its newest snapshot record with an index of at most `max_snapshot_index`.
 fn open_log(
     config: &Config,
     vfs: &Arc<OsVfs>,
@@ -609,7 +626,7 @@ fn open_log(
 ///
 /// A crash between creating the WAL and its first append leaves it empty. A crash during the bootstrap leaves a WAL
 /// without a hard state, which every later append would have written. After a power cut it may hold some of the
-/// bootstrap entries.
+/// bootstrap entries. A joining member writes none of those, so only an empty WAL counts for it.
 fn needs_bootstrap(config: &Config, wal: &Wal<OsVfs>, recovered: &wal::Recovered) -> bool {
     recovered.hard_state == HardState::default() && (!config.join || wal.last_index() == 0)
 }
@@ -633,7 +650,8 @@ fn write_bootstrap_entries(
     }
 
     let (entries, hard_state) = bootstrap_entries(&cluster.members);
-    wal.append(&entries, Some(&hard_state), true)
+    let sync = true;
+    wal.append(&entries, Some(&hard_state), sync)
         .context("could not write the founding entries")?;
     failpoint::BOOT_AFTER_FOUND.hit();
     recovered.entries = entries;
@@ -667,6 +685,7 @@ mod tests {
 
     use super::*;
 
+    /// The configuration of member `a` in a new cluster of two members.
     fn config(folder: &Path) -> Config {
         let args = [
             format!("--data-dir={}", folder.display()),
@@ -685,14 +704,19 @@ mod tests {
 
     #[test]
     fn lost_hard_state_raises_term_without_vote() {
-        let state = |term, vote| HardState {
+        let hard_state = |term, vote| HardState {
             term: Some(term),
             vote: Some(vote),
             commit: Some(5),
         };
-        assert_eq!(raise_to_log_term(state(2, 7), 3), state(3, 0));
+        // The stored term is 2, with a vote for member 7. An entry of term 3 raises the term and clears the vote.
+        assert_eq!(raise_to_log_term(hard_state(2, 7), 3), hard_state(3, 0));
+        // Entries up to the stored term change nothing.
         for last_term in [0, 1, 2] {
-            assert_eq!(raise_to_log_term(state(2, 7), last_term), state(2, 7));
+            assert_eq!(
+                raise_to_log_term(hard_state(2, 7), last_term),
+                hard_state(2, 7)
+            );
         }
     }
 
@@ -705,16 +729,19 @@ mod tests {
         let (entries, hard_state) = bootstrap_entries(&cluster.members);
         assert_eq!(entries.len(), 2);
 
-        for written in 0..=entries.len() {
+        // The power cut leaves none, some or all of the entries, and never the hard state.
+        for written_count in 0..=entries.len() {
             let vfs = Arc::new(OsVfs::new());
-            let log = folder.path().join(format!("wal{written}"));
+            let log = folder.path().join(format!("wal{written_count}"));
             let options = wal::Options::default();
             Wal::create(Arc::clone(&vfs), &log, cluster.metadata(), options)
                 .unwrap()
-                .append(&entries[..written], None, true)
+                .append(&entries[..written_count], None, true)
                 .unwrap();
+            // The first start repeats the bootstrap, and the second one finds it complete.
             for _ in 0..2 {
-                let (mut wal, mut recovered) = open_log(&config, &vfs, &log, u64::MAX).unwrap();
+                let (mut wal, mut recovered) =
+                    open_log(&config, &vfs, &log, ANY_SNAPSHOT_INDEX).unwrap();
                 if needs_bootstrap(&config, &wal, &recovered) {
                     write_bootstrap_entries(&config, &log, &cluster, &mut wal, &mut recovered)
                         .unwrap();

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use api::{Caller, Permissions};
+use api::{AuthBackend, Caller};
 use peer::{
     Client, Config, Handler, HandlerFuture, MemberHash, OutgoingSnapshot, SnapshotBody,
     SnapshotForm, Transport,
@@ -27,7 +27,7 @@ use super::{
     snapshots,
 };
 
-/// A connection that was lost before counts as stable after this time. It is etcd's health interval.
+/// Any connection counts as stable once it has lasted this long. It is etcd's health interval.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 /// Polling interval during a leadership transfer.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -76,7 +76,8 @@ pub(crate) fn apply_member_change(shared: &Shared, change: &MemberChange) {
                 .find(|traffic| traffic.id == *id);
             transport.remove_peer(*id);
             shared.counters.record_removed_peer(*id, traffic);
-            // A snapshot to it is aborted without a report to raft, and the WAL would be retained for it.
+            // Removing the peer aborts a snapshot transfer to it, and `report_snapshot` is not called. Forget the
+            // transfer here, or the WAL entries after the snapshot would be retained forever.
             shared.snapshots.forget_member(*id);
         }
         MemberChange::Promote(_) => {}
@@ -88,13 +89,14 @@ pub(crate) async fn versions(shared: &Shared) -> Vec<Option<Version>> {
     let members: Vec<Member> = shared.published.load().members.iter().cloned().collect();
     let mut versions = Vec::with_capacity(members.len());
     for member in members {
-        versions.push(
-            match (member.id == shared.settings.member_id, shared.transport()) {
-                (true, _) => Some(version::SERVER),
-                (false, Some(transport)) => transport.client().version(&member.peer_urls).await,
-                (false, None) => None,
-            },
-        );
+        let version = if member.id == shared.settings.member_id {
+            Some(version::SERVER)
+        } else if let Some(transport) = shared.transport() {
+            transport.client().version(&member.peer_urls).await
+        } else {
+            None
+        };
+        versions.push(version);
     }
     versions
 }
@@ -106,40 +108,41 @@ fn connected_since(shared: &Shared, id: u64) -> Option<Instant> {
         .and_then(|transport| transport.active_since(id))
 }
 
-/// Counts the voters whose connection satisfies `is_stable`, including this member. Also returns the number of all voters.
+/// Returns the number of voters whose connection satisfies `is_stable`, including this member, and the number of all
+/// voters.
 fn count_connected_voters(
     shared: &Shared,
     is_stable: impl Fn(&Member, Instant) -> bool,
 ) -> (usize, usize) {
     let published = shared.published.load();
-    let own = shared.settings.member_id;
+    let own_id = shared.settings.member_id;
     let is_connected = |member: &Member| {
         let since = connected_since(shared, member.id);
-        member.id == own || since.is_some_and(|since| is_stable(member, since))
+        member.id == own_id || since.is_some_and(|since| is_stable(member, since))
     };
-    let count = published
+    let connected_voters = published
         .members
         .voters()
         .filter(|member| is_connected(member))
         .count();
-    (count, published.members.voters().count())
+    (connected_voters, published.members.voters().count())
 }
 
 /// Counts the voters with a stable connection, and all voters.
 ///
-/// In etcd each connection must have lasted for [`STABLE_AFTER`], and its test suite expects the refusal after a start. Cairn
-/// counts that time from its own start, so it never refuses for longer. After it, a connection that was never lost counts
-/// as soon as its member has published its name. Before that, the member may have little of the log.
+/// In etcd a connection is stable once it has lasted for [`STABLE_AFTER`], and etcd's tests expect that a membership
+/// change is refused right after a start. Cairn also accepts a younger connection, if this member has been up that
+/// long, the connection was never lost, and the peer has published its name, which shows that it has caught up.
 fn count_stable_voters(shared: &Shared) -> (usize, usize) {
     let traffic = shared
         .transport()
         .map(|transport| transport.traffic())
         .unwrap_or_default();
-    let was_lost = |id| traffic.iter().any(|link| link.id == id && link.lost > 0);
+    let was_disconnected = |id| traffic.iter().any(|link| link.id == id && link.lost > 0);
     let has_run_long_enough = shared.now() >= STABLE_AFTER;
     count_connected_voters(shared, |member, since| {
         since.elapsed() >= STABLE_AFTER
-            || (has_run_long_enough && member.is_started() && !was_lost(member.id))
+            || (has_run_long_enough && member.is_started() && !was_disconnected(member.id))
     })
 }
 
@@ -147,39 +150,40 @@ fn count_stable_voters(shared: &Shared) -> (usize, usize) {
 /// a quorum.
 pub(crate) fn was_connected_since(shared: &Shared, began: Instant) -> bool {
     let leader = shared.leader();
-    let is_before = |since| since < began;
+    let is_early_enough = |since| since < began;
     if leader != shared.settings.member_id {
-        return connected_since(shared, leader).is_some_and(is_before);
+        return connected_since(shared, leader).is_some_and(is_early_enough);
     }
-    let (connected, voters) = count_connected_voters(shared, |_, since| is_before(since));
+    let (connected, voters) = count_connected_voters(shared, |_, since| is_early_enough(since));
     connected > voters / 2
 }
 
 /// Whether the connected voters would still be a quorum after adding an unreachable one. A single member can always
 /// grow.
 pub(crate) fn addition_keeps_quorum(shared: &Shared) -> bool {
-    let (stable, voters) = count_stable_voters(shared);
-    voters == 1 || stable > voters.div_ceil(2)
+    let (stable_voters, voters) = count_stable_voters(shared);
+    // The right side is half of `voters + 1`, rounded down.
+    voters == 1 || stable_voters > voters.div_ceil(2)
 }
 
 /// Whether the connected voters are still a quorum without the member `id`.
 pub(crate) fn removal_keeps_quorum(shared: &Shared, id: u64) -> bool {
-    let own = shared.settings.member_id;
+    let own_id = shared.settings.member_id;
     let is_voter = {
         let published = shared.published.load();
         let member = published.members.get(id);
         member.is_some_and(|member| !member.is_learner)
     };
-    // An unreachable member is not part of the active quorum.
-    if !is_voter || (id != own && connected_since(shared, id).is_none()) {
+    // Removing a learner or an unreachable member cannot shrink the active quorum.
+    if !is_voter || (id != own_id && connected_since(shared, id).is_none()) {
         return true;
     }
-    let (stable, voters) = count_stable_voters(shared);
-    stable.saturating_sub(1) > voters.saturating_sub(1) / 2
+    let (stable_voters, voters) = count_stable_voters(shared);
+    stable_voters.saturating_sub(1) > voters.saturating_sub(1) / 2
 }
 
 /// Asks the leader to promote a learner.
-pub(crate) async fn promote_at_leader(
+pub(crate) async fn forward_promotion_to_leader(
     shared: &Shared,
     id: u64,
     token: Option<&str>,
@@ -199,8 +203,8 @@ pub(crate) async fn transfer_leadership(shared: &Shared) {
     }
     let successor = {
         let published = shared.published.load();
-        let others = published.members.voters().map(|member| member.id);
-        others
+        let voter_ids = published.members.voters().map(|member| member.id);
+        voter_ids
             .filter_map(|id| Some((connected_since(shared, id)?, id)))
             .min()
             .map(|(_, id)| id)
@@ -212,12 +216,12 @@ pub(crate) async fn transfer_leadership(shared: &Shared) {
     if shared.to_raft.send(RaftInput::Transfer(successor)).is_err() {
         return;
     }
-    let moved = async {
+    let wait_for_transfer = async {
         while shared.is_leader() {
             sleep(POLL_INTERVAL).await;
         }
     };
-    match timeout(shared.settings.election_timeout, moved).await {
+    match timeout(shared.settings.election_timeout, wait_for_transfer).await {
         Ok(()) => info!(to = %format_args!("{successor:x}"), "leadership transferred"),
         Err(_) => warn!("leadership transfer took too long; shutting down anyway"),
     }
@@ -250,14 +254,15 @@ impl Handler for NodeHandler {
                     "dropped a proposal of another member");
                 return;
             }
+            // Reserve the message's size in the queue budget. A message larger than the budget takes all of it.
             let length = message.encoded_len();
-            let units = (length / PEER_QUEUE_PERMIT_BYTES + 1)
+            let permit_count = (length / PEER_QUEUE_PERMIT_BYTES + 1)
                 .min(PEER_QUEUE_BYTES / PEER_QUEUE_PERMIT_BYTES);
-            let permit = Arc::clone(&self.shared.peer_queue_budget);
-            if let Ok(permit) = permit.acquire_many_owned(units as u32).await {
+            let queue_budget = Arc::clone(&self.shared.peer_queue_budget);
+            if let Ok(permit) = queue_budget.acquire_many_owned(permit_count as u32).await {
                 let step = RaftInput::Step(Box::new(message), permit);
                 // Fails only during shutdown.
-                let _ = self.shared.to_raft.run_or_send(step);
+                let _ = self.shared.to_raft.handle_inline_or_send(step);
             }
         })
     }
@@ -266,18 +271,21 @@ impl Handler for NodeHandler {
         self.send_to_raft(RaftInput::Unreachable(id));
     }
 
-    fn report_snapshot(&self, id: u64, ok: bool) {
-        self.shared.snapshots.record_result(id, ok);
-        self.shared.counters.snapshots.record_send_end(id, ok);
-        self.send_to_raft(RaftInput::Snapshot(id, ok));
+    fn report_snapshot(&self, id: u64, succeeded: bool) {
+        self.shared.snapshots.record_result(id, succeeded);
+        self.shared
+            .counters
+            .snapshots
+            .record_send_end(id, succeeded);
+        self.send_to_raft(RaftInput::SnapshotSent(id, succeeded));
     }
 
     fn open_snapshot(
         &self,
         message: Message,
-        best: SnapshotForm,
+        best_form: SnapshotForm,
     ) -> HandlerFuture<'_, Result<OutgoingSnapshot, String>> {
-        Box::pin(snapshots::open(&self.shared, message, best))
+        Box::pin(snapshots::open(&self.shared, message, best_form))
     }
 
     fn receive_snapshot(
@@ -289,14 +297,16 @@ impl Handler for NodeHandler {
         Box::pin(snapshots::receive(&self.shared, message, form, body))
     }
 
-    fn removed(&self) {
+    fn report_self_removed(&self) {
         self.shared.stop_node(StopReason::Removed);
     }
 
     fn is_removed(&self, id: u64) -> bool {
         let published = self.shared.published.load();
-        // Members that a forced start removes may still run, and even lead. Their log has diverged.
-        published.applied.index < self.shared.alone_from || published.members.is_removed(id)
+        // After `--force-new-cluster`, the former members may still run and even have a leader. Their log has diverged,
+        // so all peers count as removed until their removal is applied.
+        published.applied.index < self.shared.ignore_peers_until_index
+            || published.members.is_removed(id)
     }
 
     fn members(&self) -> Vec<Member> {

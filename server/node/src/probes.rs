@@ -7,18 +7,18 @@ use tracing::warn;
 
 use super::shared::Shared;
 
-/// Time between two probes of a member. etcd closes connections that are idle for five seconds.
+/// Time between two probes of a member. It is below the five seconds after which etcd closes an idle connection.
 const INTERVAL: Duration = Duration::from_secs(4);
 /// A larger clock drift is logged.
 const MAX_DRIFT: Duration = Duration::from_secs(1);
-/// The warning is repeated once in this many probes.
+/// The warning about clock drift is logged for only one in this many probes.
 const WARN_EVERY: u64 = 8;
 
 /// Probes all peers periodically.
 pub(crate) async fn run(shared: Arc<Shared>) {
     let mut ticks = interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut count = 0;
+    let mut round = 0;
     loop {
         ticks.tick().await;
         let others: Vec<(u64, Vec<String>)> = {
@@ -30,23 +30,19 @@ pub(crate) async fn run(shared: Arc<Shared>) {
                 .map(|member| (member.id, member.peer_urls.clone()))
                 .collect()
         };
+        let may_log_drift = round % WARN_EVERY == 0;
         for (id, urls) in others {
-            tokio::spawn(probe(
-                Arc::clone(&shared),
-                id,
-                urls,
-                count % WARN_EVERY == 0,
-            ));
+            tokio::spawn(probe(Arc::clone(&shared), id, urls, may_log_drift));
         }
-        count += 1;
+        round += 1;
     }
 }
 
-async fn probe(shared: Arc<Shared>, id: u64, urls: Vec<String>, should_warn: bool) {
+async fn probe(shared: Arc<Shared>, id: u64, urls: Vec<String>, may_log_drift: bool) {
     let Some(transport) = shared.transport() else {
         return;
     };
-    // The peer's streams already report that it is unreachable.
+    // A failed probe is not logged, because the peer's streams already report that it is unreachable.
     let Some(response) = transport.client().probe(&urls).await else {
         return;
     };
@@ -63,7 +59,8 @@ async fn probe(shared: Arc<Shared>, id: u64, urls: Vec<String>, should_warn: boo
         return;
     };
     let drift = now.duration_since(peer_time).unsigned_abs();
-    if should_warn && drift > MAX_DRIFT + response.took {
+    // The peer's time was read during the round trip, so that much of the difference may be no drift.
+    if may_log_drift && drift > MAX_DRIFT + response.took {
         warn!("remote-peer-id" = %format_args!("{id:x}"), "clock-drift" = ?drift, rtt = ?response.took,
             "prober found high clock drift");
     }

@@ -1,5 +1,5 @@
-//! The rounds of raft, the only user of the driver. Each round takes its inputs, and sends the outputs to the WAL, the
-//! peers and the apply thread. `queue.rs` says which thread runs it.
+//! Runs the raft driver, in rounds. Each round takes the waiting inputs, and sends the outputs to the WAL, the peers
+//! and the apply thread. `queue.rs` decides which thread runs a round.
 
 mod queue;
 mod rounds;
@@ -40,15 +40,16 @@ pub(crate) use self::{
     rounds::Reader,
 };
 
-/// Maximum number of entries that this thread applies itself. Larger batches are applied while it writes the next ones.
-const MAX_APPLIED_INLINE: usize = 4;
-/// Maximum number of entries that this thread writes itself. Larger batches are worth two wake-ups: while the log thread
-/// syncs one, this thread hands out the last and prepares the next.
-const MAX_WRITTEN_INLINE: usize = 32;
+/// Maximum number of entries that the raft thread applies itself. The apply thread takes larger batches, while the raft
+/// thread writes the next ones.
+const MAX_ENTRIES_APPLIED_INLINE: usize = 4;
+/// Maximum number of entries that the raft thread writes to the WAL itself. A larger batch is worth waking the log
+/// thread: during its sync, the raft thread sends out the previous batch and prepares the next.
+const MAX_ENTRIES_WRITTEN_INLINE: usize = 32;
 /// A heartbeat is late after more than this many ticks, as in etcd.
 const LATE_TICKS: u32 = 2;
 /// A leader transfers leadership when its apply thread has been stalled for this many election timeouts.
-const STALL_ELECTIONS: u32 = 5;
+const MAX_STALL_IN_ELECTION_TIMEOUTS: u32 = 5;
 
 /// A request that waits to be proposed.
 pub(crate) struct Proposal {
@@ -56,35 +57,36 @@ pub(crate) struct Proposal {
     /// The caller's deadline.
     pub deadline: Instant,
     /// The caller holds a reference until it gets a reply or gives up.
-    pub ticket: Arc<Ticket>,
+    pub handle: Arc<ProposalHandle>,
 }
 
-/// What a proposal and its caller share.
-pub(crate) struct Ticket {
-    /// It is held until raft takes the proposal, even if the caller is gone.
+/// Links a queued proposal to its caller: raft sees whether the caller still waits, and the caller whether raft took
+/// it.
+pub(crate) struct ProposalHandle {
+    /// The proposal's memory reservation. It is held until raft takes the proposal, even if the caller is gone.
     _reservation: WriteReservation,
-    is_taken: AtomicBool,
+    is_taken_by_raft: AtomicBool,
 }
 
-impl Ticket {
+impl ProposalHandle {
     pub fn new(reservation: WriteReservation) -> Arc<Self> {
         Arc::new(Self {
             _reservation: reservation,
-            is_taken: AtomicBool::new(false),
+            is_taken_by_raft: AtomicBool::new(false),
         })
     }
 
     /// Whether raft has taken the proposal.
-    pub fn is_taken(&self) -> bool {
-        self.is_taken.load(Ordering::Acquire)
+    pub fn is_taken_by_raft(&self) -> bool {
+        self.is_taken_by_raft.load(Ordering::Acquire)
     }
 }
 
 /// A report that entries are applied.
 pub(crate) struct Applied {
-    /// The last of them.
+    /// The index of the last applied entry.
     pub index: u64,
-    /// The membership changes among them that were not refused, in order.
+    /// The membership changes in these entries that were not refused, in order.
     pub changes: Vec<ConfChange>,
 }
 
@@ -92,12 +94,14 @@ impl Proposal {
     /// Whether the caller still waits. An abandoned proposal must not be committed later: its client may have written
     /// something else since, through another member.
     fn is_awaited(&self, now: Instant) -> bool {
-        Arc::strong_count(&self.ticket) > 1 && self.deadline > now
+        // The caller holds the only other reference.
+        Arc::strong_count(&self.handle) > 1 && self.deadline > now
     }
 }
 
 /// A request that the leader makes based on its own clock, such as a lease expiry.
-pub(crate) struct Decision {
+pub(crate) struct LeaseRequest {
+    /// The request ID.
     pub id: u64,
     /// The term in which this member was the leader.
     pub term: u64,
@@ -108,26 +112,26 @@ pub(crate) struct Decision {
 pub(crate) enum RaftInput {
     /// The inbox has something that must not wait for the next tick.
     Inbox,
-    /// A request that raft takes now or never. Its caller gets an error if raft does not.
-    Decide(Decision),
+    /// A lease expiry or checkpoint. It is never retried: if raft does not take it, its caller gets an error.
+    LeaseRequest(LeaseRequest),
     /// A membership change.
     ConfChange {
         change: ConfChange,
         deadline: Instant,
     },
-    /// A message from a peer. It holds its share of the budget until it is stepped.
+    /// A message from a peer, and the permit that counts its size against the peer queue's limit until it is stepped.
     Step(Box<Message>, OwnedSemaphorePermit),
     /// A message to a member could not be sent.
     Unreachable(u64),
-    /// Whether a member has received its snapshot.
-    Snapshot(u64, bool),
-    /// A received snapshot whose data is durable. The sender is notified when raft has persisted or ignored it.
-    Received(Box<Message>, SnapshotAck),
+    /// A snapshot transfer has ended: the member's ID, and whether the transfer succeeded.
+    SnapshotSent(u64, bool),
+    /// A received snapshot whose data is durable. The ack is sent when raft has persisted or ignored it.
+    SnapshotReceived(Box<Message>, SnapshotAck),
     /// The WAL now begins at this entry.
     Compacted(u64),
-    /// A WAL write is durable.
+    /// The WAL write with this number is durable.
     Persisted(u64),
-    /// The result of a fetch.
+    /// The entries that were read from the WAL for a lagging follower.
     Fetched(FetchRequest, Vec<Entry>),
     /// Transfer leadership to this member.
     Transfer(u64),
@@ -143,7 +147,7 @@ pub(crate) type SnapshotAck = oneshot::Sender<Result<(), String>>;
 /// Sends messages to other members; never blocks.
 pub(crate) type Outbox = Arc<dyn Fn(Vec<Message>) + Send + Sync>;
 
-/// The driver, and the ways to the other threads.
+/// The raft driver, and its channels to the other threads.
 pub(crate) struct Raft {
     pub driver: Driver,
     pub wal: Arc<Mutex<Wal<OsVfs>>>,
@@ -159,47 +163,49 @@ pub(crate) struct Raft {
 #[derive(Default)]
 pub(crate) struct Pending {
     proposals: VecDeque<Proposal>,
-    decisions: Vec<Decision>,
-    changes: VecDeque<(ConfChange, Instant)>,
+    lease_requests: Vec<LeaseRequest>,
+    /// Membership changes, with their callers' deadlines.
+    conf_changes: VecDeque<(ConfChange, Instant)>,
     readers: Vec<Reader>,
-    rounds: Rounds,
-    /// WAL writes in progress, with their start times.
+    read_index_requests: Rounds,
+    /// The sequence number and start time of each WAL write in progress, oldest first.
     appends: VecDeque<(u64, Instant)>,
     /// Detects a stalled apply thread while entries wait for it.
     stall_detector: StallDetector,
     /// The waiter for a received snapshot, and the number of the WAL write that persists it. There is no number until
     /// raft produces that write.
-    received: Option<(Option<u64>, SnapshotAck)>,
+    received_snapshot: Option<(Option<u64>, SnapshotAck)>,
     /// When a stalled leader resumed ticking. Cleared once a quorum confirms its leadership.
-    resumed_at: Option<Instant>,
-    /// The entries in the messages of this round.
+    resumed_from_stall_at: Option<Instant>,
+    /// The number of entries in the peer messages of this round.
     received_entries: usize,
-    /// Whether the load was not light in some round since the last tick.
+    /// Whether any round since the last tick had more than a light load.
     was_busy: bool,
-    /// Whether this round runs in the raft thread. No other thread may wait for a disk.
+    /// Whether this round may wait for a disk. That is allowed only in the raft thread.
     may_block: bool,
-    stop: bool,
+    must_stop: bool,
 }
 
 impl Raft {
     fn take_inputs(&mut self, inputs: impl IntoIterator<Item = RaftInput>) {
         self.pending.received_entries = 0;
-        // In this order, an input is handled after every report of applied entries that was made before it.
+        // Take the inbox first, so that each input is handled after all earlier reports of applied entries.
         self.take_inbox();
         for input in inputs {
             self.handle_input(input);
         }
     }
 
-    /// The requests of this round, and the WAL writes and ReadIndex rounds that earlier ones have left unfinished.
-    fn load(&self) -> usize {
+    /// The current load: the number of this round's requests, plus the unfinished WAL writes and ReadIndex rounds.
+    fn current_load(&self) -> usize {
         let pending = &self.pending;
-        let new = pending.proposals.len() + pending.readers.len() + pending.received_entries;
-        new + pending.appends.len() + pending.rounds.count()
+        let new_requests =
+            pending.proposals.len() + pending.readers.len() + pending.received_entries;
+        new_requests + pending.appends.len() + pending.read_index_requests.count()
     }
 
     fn finish_round(&mut self) {
-        self.propose_timed_requests();
+        self.propose_lease_requests();
         self.propose();
         self.request_read_index();
         self.poll();
@@ -213,7 +219,7 @@ impl Raft {
             for change in changes {
                 let applied = self.driver.apply_conf_change(&change).map(|_| ());
                 self.handle_result("change the members", applied);
-                self.publish_reads_alone();
+                self.update_skips_read_index();
             }
             self.driver.report_applied(index);
         }
@@ -221,10 +227,11 @@ impl Raft {
 
     fn handle_input(&mut self, input: RaftInput) {
         match input {
+            // This input only wakes the thread. Every round empties the inbox.
             RaftInput::Inbox => {}
-            RaftInput::Decide(decision) => self.pending.decisions.push(decision),
+            RaftInput::LeaseRequest(request) => self.pending.lease_requests.push(request),
             RaftInput::ConfChange { change, deadline } => {
-                self.pending.changes.push_back((change, deadline));
+                self.pending.conf_changes.push_back((change, deadline));
             }
             RaftInput::Step(message, permit) => {
                 self.pending.received_entries += message.entries.len();
@@ -233,10 +240,11 @@ impl Raft {
                 self.handle_result("take a message", stepped);
             }
             RaftInput::Unreachable(id) => self.driver.report_unreachable(id),
-            RaftInput::Snapshot(id, ok) => self.driver.report_snapshot(id, ok),
-            RaftInput::Received(message, ack) => {
+            RaftInput::SnapshotSent(id, succeeded) => self.driver.report_snapshot(id, succeeded),
+            RaftInput::SnapshotReceived(message, ack) => {
                 // This replaces an earlier snapshot that is still unacknowledged.
-                self.pending.received = match self.driver.step(*message) {
+                self.pending.received_snapshot = match self.driver.step(*message) {
+                    // Raft has not produced the WAL write yet, so there is no write number.
                     Ok(()) => Some((None, ack)),
                     Err(error) => {
                         let _ = ack.send(Err(error.to_string()));
@@ -245,21 +253,21 @@ impl Raft {
                     }
                 };
             }
-            RaftInput::Compacted(first) => self.driver.report_compacted(first),
-            RaftInput::Persisted(number) => self.record_persisted(number),
+            RaftInput::Compacted(first_index) => self.driver.report_compacted(first_index),
+            RaftInput::Persisted(write_number) => self.record_persisted(write_number),
             RaftInput::Fetched(request, entries) => {
                 let fetched = self.driver.report_fetched(request, entries);
                 self.handle_result("take entries from the log", fetched);
             }
-            RaftInput::Transfer(to) => self.driver.transfer_leader(to),
+            RaftInput::Transfer(transferee) => self.driver.transfer_leader(transferee),
             RaftInput::Status(sender) => {
                 let _ = sender.send(self.driver.status());
             }
-            RaftInput::Stop => self.pending.stop = true,
+            RaftInput::Stop => self.pending.must_stop = true,
         }
     }
 
-    /// Logs an error that only loses a message. Any other error is fatal.
+    /// Stops the node on a fatal raft error. Any other error only drops a message, and is logged.
     fn handle_result(&self, action: &str, result: Result<(), consensus::Error>) {
         match result {
             Ok(()) => {}
@@ -270,116 +278,126 @@ impl Raft {
 
     /// Counts late heartbeats of a leader, and logs etcd's warning. They mean that the process or this thread did not
     /// run.
-    fn record_late_heartbeat(&self, since: Duration, tick: Duration) {
-        let expected = LATE_TICKS * tick;
+    fn record_late_heartbeat(&self, since_last_tick: Duration, tick_interval: Duration) {
+        let expected = LATE_TICKS * tick_interval;
         let followers = self.shared.published.load().members.len().saturating_sub(1);
-        if since <= expected || followers == 0 || !self.shared.is_leader() {
+        if since_last_tick <= expected || followers == 0 || !self.shared.is_leader() {
             return;
         }
-        let late = &self.shared.counters.late_heartbeats;
-        late.fetch_add(followers as u64, Ordering::Relaxed);
+        let late_heartbeats = &self.shared.counters.late_heartbeats;
+        // The heartbeat to each follower was late.
+        late_heartbeats.fetch_add(followers as u64, Ordering::Relaxed);
         warn!(
-            "heartbeat-interval" = ?tick,
+            "heartbeat-interval" = ?tick_interval,
             "expected-duration" = ?expected,
-            "exceeded-duration" = ?(since - expected),
+            "exceeded-duration" = ?(since_last_tick - expected),
             "leader failed to send out heartbeat on time; took too long, leader is overloaded \
              likely from slow disk"
         );
     }
 
-    fn tick(&mut self, tick: Duration) {
-        let oldest = self
+    fn tick(&mut self, tick_interval: Duration) {
+        let oldest_write_age = self
             .pending
             .appends
             .front()
             .map(|(_, began)| began.elapsed());
-        let age = oldest.unwrap_or_default().as_nanos() / tick.as_nanos().max(1);
-        self.driver.tick(usize::try_from(age).unwrap_or(usize::MAX));
+        // The driver detects a stalled WAL from the age of the oldest unfinished write.
+        let age_in_ticks =
+            oldest_write_age.unwrap_or_default().as_nanos() / tick_interval.as_nanos().max(1);
+        self.driver
+            .tick(usize::try_from(age_in_ticks).unwrap_or(usize::MAX));
         self.record_tick();
-        self.transfer_if_disk_hangs();
+        self.transfer_leadership_if_disk_hangs();
         let leader = self.shared.leader();
-        let (overdue, late) = self.pending.rounds.take_overdue(leader, Instant::now());
-        self.retry_read_index(overdue);
-        if late > 0 {
-            warn!(reads = late, "retry-timeout" = ?RETRY_TIMEOUT,
+        let (overdue_rounds, delayed_reads) = self
+            .pending
+            .read_index_requests
+            .retry_overdue(leader, Instant::now());
+        self.retry_read_index(overdue_rounds);
+        if delayed_reads > 0 {
+            warn!(reads = delayed_reads, "retry-timeout" = ?RETRY_TIMEOUT,
                 "waiting for ReadIndex response took too long, retrying");
         }
     }
 
-    fn retry_read_index(&mut self, rounds: Vec<u64>) {
-        for number in rounds {
+    fn retry_read_index(&mut self, request_ids: Vec<u64>) {
+        for request_id in request_ids {
             // This fails on a removed member. Its readers time out.
-            let _ = self.driver.read_index(number);
+            let _ = self.driver.read_index(request_id);
         }
     }
 
     /// Transfers leadership if the data disk hangs. With a healthy WAL disk, the leader would keep committing but
     /// answer no request.
-    fn transfer_if_disk_hangs(&mut self) {
+    fn transfer_leadership_if_disk_hangs(&mut self) {
         if !self.shared.is_leader() || !self.driver.is_applying() {
             return self.pending.stall_detector.reset();
         }
 
         let stalled_for = self.pending.stall_detector.sample() * self.shared.settings.tick;
-        if stalled_for < STALL_ELECTIONS * self.shared.settings.election_timeout {
+        if stalled_for < MAX_STALL_IN_ELECTION_TIMEOUTS * self.shared.settings.election_timeout {
             return;
         }
         self.pending.stall_detector.reset();
 
         let status = self.driver.status();
-        let active = status
+        let active_voters = status
             .peers
             .iter()
             .filter(|peer| peer.id != status.id && !peer.is_learner)
             .filter(|peer| peer.recent_active);
-        if let Some(next) = active.max_by_key(|peer| peer.matched) {
-            warn!(to = %format_args!("{:x}", next.id), still = ?stalled_for,
+        if let Some(transferee) = active_voters.max_by_key(|peer| peer.matched) {
+            warn!(to = %format_args!("{:x}", transferee.id), still = ?stalled_for,
                 "no entries are being applied: the data disk seems to hang; transferring leadership");
-            self.driver.transfer_leader(next.id);
+            self.driver.transfer_leader(transferee.id);
         }
     }
 
-    /// Records a tick. A leader that was stalled may have been replaced, and the new leader's message may still wait in
-    /// a socket. In that case the tick is recorded only after the leadership is confirmed.
+    /// Records the time of a tick. While ticks are recent, a leader serves leases without asking a quorum. A leader
+    /// that was stalled may have been replaced, and the new leader's message may still wait in a socket. Its ticks are
+    /// therefore not recorded until a quorum confirms its leadership.
     fn record_tick(&mut self) {
         if self.driver.is_stalled() {
             return;
         }
         let shared = &self.shared;
-        if shared.is_leader() && !shared.is_active() && !self.driver.reads_alone() {
-            self.pending.resumed_at.get_or_insert_with(Instant::now);
+        if shared.is_leader() && !shared.has_raft_ticked_recently() && !self.driver.reads_alone() {
+            self.pending
+                .resumed_from_stall_at
+                .get_or_insert_with(Instant::now);
         }
-        if self.pending.resumed_at.is_none() {
-            shared.set_ticked();
+        if self.pending.resumed_from_stall_at.is_none() {
+            shared.record_raft_tick();
         }
     }
 
     /// Treats the response to a ReadIndex request, sent at `requested_at`, as a confirmation of leadership.
     fn record_confirmed_leadership(&mut self, requested_at: Instant) {
-        if self
-            .pending
-            .resumed_at
-            .take_if(|since| *since <= requested_at)
+        // If this leader was stalled, only a request from after it resumed proves that it still leads.
+        let resumed_from_stall_at = &mut self.pending.resumed_from_stall_at;
+        if resumed_from_stall_at
+            .take_if(|resumed_from_stall_at| *resumed_from_stall_at <= requested_at)
             .is_some()
         {
-            self.shared.set_ticked();
+            self.shared.record_raft_tick();
         }
     }
 
-    /// Proposes the leader's clock-based requests. They are never queued, or they could reach the next leader, which
-    /// may have renewed a lease that this one considered expired.
-    fn propose_timed_requests(&mut self) {
-        let decisions = std::mem::take(&mut self.pending.decisions);
-        for same_term in decisions.chunk_by(|decision, next| decision.term == next.term) {
+    /// Proposes lease expiries and checkpoints. Refused ones are not retried, or they could reach the next leader,
+    /// which may have renewed a lease that this one considered expired.
+    fn propose_lease_requests(&mut self) {
+        let lease_requests = std::mem::take(&mut self.pending.lease_requests);
+        for same_term in lease_requests.chunk_by(|request, next| request.term == next.term) {
             let entries = same_term
                 .iter()
-                .map(|decision| decision.data.clone())
+                .map(|request| request.data.clone())
                 .collect();
             if let Err(error) = self.driver.propose_as_leader(same_term[0].term, entries) {
                 debug!(%error, "dropped lease expiries or checkpoints that raft did not accept");
                 let refused = same_term
                     .iter()
-                    .map(|decision| (decision.id, Err(Error::NotLeader)));
+                    .map(|request| (request.id, Err(Error::NotLeader)));
                 self.shared.send_replies(refused.collect());
             }
         }
@@ -390,10 +408,11 @@ impl Raft {
         let now = Instant::now();
         let pending = &mut self.pending;
         let shared = &self.shared;
+        // Drop the requests whose callers no longer wait.
         pending
             .proposals
             .retain(|proposal| proposal.is_awaited(now));
-        pending.changes.retain(|(change, deadline)| {
+        pending.conf_changes.retain(|(change, deadline)| {
             *deadline > now && shared.is_awaited(change.id.unwrap_or_default())
         });
 
@@ -406,7 +425,10 @@ impl Raft {
             match self.driver.propose(entries.collect()) {
                 Ok(()) => {
                     for proposal in self.pending.proposals.drain(..) {
-                        proposal.ticket.is_taken.store(true, Ordering::Release);
+                        proposal
+                            .handle
+                            .is_taken_by_raft
+                            .store(true, Ordering::Release);
                     }
                 }
                 Err(error) if error.is_fatal() => self.shared.fail_node(error),
@@ -414,15 +436,16 @@ impl Raft {
             }
         }
 
-        while let Some((change, _)) = self.pending.changes.front() {
+        // Membership changes are proposed in order. One that raft does not accept yet holds back the later ones.
+        while let Some((change, _)) = self.pending.conf_changes.front() {
             if let Err(refusal) = membership::check_strict_reconfig(&self.shared, change) {
                 let id = change.id.unwrap_or_default();
                 self.shared.send_replies(vec![(id, Err(refusal))]);
-                self.pending.changes.pop_front();
+                self.pending.conf_changes.pop_front();
                 continue;
             }
             match self.driver.propose_conf_change(change) {
-                Ok(()) => self.pending.changes.pop_front(),
+                Ok(()) => self.pending.conf_changes.pop_front(),
                 Err(error) if error.is_fatal() => return self.shared.fail_node(error),
                 Err(error) => {
                     debug!(%error, "a membership change waits");
@@ -438,14 +461,15 @@ impl Raft {
             return;
         }
         let readers = std::mem::take(&mut self.pending.readers);
-        let ctx = self.shared.next_id();
-        if let Err(error) = self.driver.read_index(ctx) {
+        let request_id = self.shared.next_id();
+        if let Err(error) = self.driver.read_index(request_id) {
             debug!(%error, "reads go unanswered");
         }
+        // Track the request even after an error, so that a later tick retries it.
         let leader = self.shared.leader();
         self.pending
-            .rounds
-            .begin(ctx, readers, leader, Instant::now());
+            .read_index_requests
+            .begin(request_id, readers, leader, Instant::now());
     }
 
     fn poll(&mut self) {
@@ -453,21 +477,22 @@ impl Raft {
             self.handle_output(output);
             failpoint::RAFT_BEFORE_ADVANCE.hit();
         }
-        // A snapshot without a WAL write was ignored by raft.
-        self.acknowledge_snapshot(|durable_at| durable_at.is_none());
+        // If a received snapshot has produced no WAL write by now, raft has ignored it.
+        self.acknowledge_snapshot(|write_number| write_number.is_none());
     }
 
     fn handle_output(&mut self, output: Output) {
         if let Some(soft) = output.soft {
             let was_leader = self.shared.is_leader();
-            self.shared.set_soft(soft);
-            self.pending.resumed_at = None;
+            self.shared.store_soft_state(soft);
+            self.pending.resumed_from_stall_at = None;
+            // The previous leader will not answer its ReadIndex requests, so send them to the new one.
             if soft.leader != 0 {
-                let lost = self
+                let unanswered_rounds = self
                     .pending
-                    .rounds
-                    .take_after_leader_change(soft.leader, Instant::now());
-                self.retry_read_index(lost);
+                    .read_index_requests
+                    .retry_after_leader_change(soft.leader, Instant::now());
+                self.retry_read_index(unanswered_rounds);
             }
             info!(leader = %format_args!("{:x}", soft.leader), term = soft.term,
                 role = ?soft.role, "raft state changed");
@@ -478,11 +503,11 @@ impl Raft {
             }
         }
 
-        // Store it before sending messages. A client that saw the commit on a peer and then reads here must wait for
-        // it.
+        // Store the commit index before sending messages. A client that saw the commit on a peer and then reads here
+        // must wait until it is applied.
         let committed = &self.shared.raft.committed;
         committed.store(self.driver.commit(), Ordering::Release);
-        self.publish_reads_alone();
+        self.update_skips_read_index();
         if !output.send.is_empty() {
             if self.shared.is_leader() {
                 failpoint::RAFT_BEFORE_LEADER_SEND.hit();
@@ -491,10 +516,11 @@ impl Raft {
         }
 
         if let Some(append) = output.append {
+            // The received snapshot is acknowledged when this write is durable.
             if append.snapshot.is_some()
-                && let Some((durable_at, _)) = &mut self.pending.received
+                && let Some((write_number, _)) = &mut self.pending.received_snapshot
             {
-                *durable_at = Some(append.number);
+                *write_number = Some(append.number);
             }
             self.append(append);
         }
@@ -504,12 +530,13 @@ impl Raft {
             self.send_to_apply(ApplyInput::Install(snapshot));
             failpoint::RAFT_AFTER_APPLY_SNAP.hit();
         }
-        if !output.apply.is_empty() && !self.apply_inline(&output.apply) {
+        let was_applied_inline = !output.apply.is_empty() && self.apply_inline(&output.apply);
+        if !output.apply.is_empty() && !was_applied_inline {
             self.send_to_apply(ApplyInput::Entries(output.apply));
         }
 
         for read in output.reads {
-            if let Some((began, readers)) = self.pending.rounds.take_round(read.ctx) {
+            if let Some((began, readers)) = self.pending.read_index_requests.take_round(read.ctx) {
                 self.record_confirmed_leadership(began);
                 for reader in readers {
                     let _ = reader.send(read.index);
@@ -520,7 +547,7 @@ impl Raft {
         if let Some(request) = output.fetch
             && self.to_fetch.send(request).is_err()
         {
-            self.pending.stop = true;
+            self.pending.must_stop = true;
         }
         for peer in output.needs_snapshot {
             let published = self.shared.published.load_full();
@@ -534,17 +561,21 @@ impl Raft {
         }
     }
 
-    fn publish_reads_alone(&self) {
+    /// Publishes whether linearizable reads may skip ReadIndex, because this member is the only voter.
+    fn update_skips_read_index(&self) {
         let alone = self.driver.reads_alone();
-        self.shared.raft.reads_alone.store(alone, Ordering::Release);
+        self.shared
+            .raft
+            .skips_read_index
+            .store(alone, Ordering::Release);
     }
 
-    /// Applies a few short requests of a single member in this thread, which saves a lone client a wake-up. Returns
-    /// whether it did. With other members, a data disk that hangs must not stop the heartbeats.
+    /// In a cluster of one, applies a few short requests in the raft thread, which saves a wake-up. Returns whether it
+    /// did. Larger clusters never do this, because a hanging data disk must not stop the heartbeats.
     fn apply_inline(&self, entries: &[Entry]) -> bool {
-        entries.len() <= MAX_APPLIED_INLINE
+        entries.len() <= MAX_ENTRIES_APPLIED_INLINE
             && self.pending.may_block
-            && self.is_only_voter()
+            && self.is_only_member()
             && self
                 .applier
                 .try_lock()
@@ -553,15 +584,16 @@ impl Raft {
 
     fn send_to_apply(&mut self, input: ApplyInput) {
         if self.shared.to_apply.send(input).is_err() {
-            self.pending.stop = true;
+            self.pending.must_stop = true;
         }
     }
 
-    /// Writes to the WAL. A single member writes small batches in this thread. All else goes to the log thread.
+    /// Writes to the WAL. A cluster of one writes small batches in the raft thread. All else goes to the log thread.
     fn append(&mut self, append: Append) {
+        // No message waits for this write, and no earlier write is in progress.
         let is_independent = append.then_send.is_empty() && self.pending.appends.is_empty();
-        let is_small = append.entries.len() <= MAX_WRITTEN_INLINE;
-        if is_independent && is_small && self.pending.may_block && self.is_only_voter() {
+        let is_small = append.entries.len() <= MAX_ENTRIES_WRITTEN_INLINE;
+        if is_independent && is_small && self.pending.may_block && self.is_only_member() {
             let number = append.number;
             match log::write(&self.wal, &self.shared, &append) {
                 Ok(()) => self.record_persisted(number),
@@ -569,44 +601,48 @@ impl Raft {
             }
             return;
         }
-        let entry = (append.number, Instant::now());
-        self.pending.appends.push_back(entry);
+        self.pending
+            .appends
+            .push_back((append.number, Instant::now()));
         if self.to_log.send(append).is_err() {
-            self.pending.stop = true;
+            self.pending.must_stop = true;
         }
     }
 
-    fn is_only_voter(&self) -> bool {
+    /// Whether this member is a voter, and the cluster has no other member, not even a learner.
+    fn is_only_member(&self) -> bool {
         let published = self.shared.published.load();
         let mut voters = published.members.voters();
-        let first = voters.next().map(|member| member.id);
-        first == Some(self.shared.settings.member_id)
+        let first_voter = voters.next().map(|member| member.id);
+        first_voter == Some(self.shared.settings.member_id)
             && voters.next().is_none()
             && published.members.len() == 1
     }
 
-    fn record_persisted(&mut self, number: u64) {
+    /// Records that the WAL writes up to `durable_number` are durable.
+    fn record_persisted(&mut self, durable_number: u64) {
         while self
             .pending
             .appends
             .front()
-            .is_some_and(|(oldest, _)| *oldest <= number)
+            .is_some_and(|(oldest, _)| *oldest <= durable_number)
         {
             self.pending.appends.pop_front();
         }
-        self.driver.persisted(number);
-        self.acknowledge_snapshot(|durable_at| {
-            durable_at.is_some_and(|write_number| write_number <= number)
+        self.driver.report_persisted(durable_number);
+        self.acknowledge_snapshot(|snapshot_write| {
+            snapshot_write.is_some_and(|write_number| write_number <= durable_number)
         });
     }
 
-    /// Acknowledges the received snapshot if `is_done` accepts the number of its WAL write.
+    /// Acknowledges the received snapshot if `is_done` returns true. It gets the sequence number of the WAL write that
+    /// persists the snapshot, or `None` if raft has produced no such write.
     fn acknowledge_snapshot(&mut self, is_done: impl FnOnce(Option<u64>) -> bool) {
-        let received = self
+        let received_snapshot = self
             .pending
-            .received
+            .received_snapshot
             .take_if(|(write_number, _)| is_done(*write_number));
-        if let Some((_, ack)) = received {
+        if let Some((_, ack)) = received_snapshot {
             let _ = ack.send(Ok(()));
         }
     }

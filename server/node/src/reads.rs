@@ -1,4 +1,5 @@
-//! Runs reads: small ones in the caller's task, and others on blocking threads in the turns that the memory budget gives.
+//! Runs reads. Small ones run in the caller's task. Others run on blocking threads, each with a `ReadTurn`: a permit of
+//! the memory budget that limits the size of the response.
 
 use std::sync::Arc;
 
@@ -16,9 +17,9 @@ use state::{AuthInfo, Error, Published};
 
 use super::{backend::NodeBackend, shared::Snapshot};
 
-/// A range with a higher limit is read on a blocking thread.
-const SMALL_RANGE: i64 = 16;
-/// Estimated bytes for each key in the response to a write.
+/// A range whose limit is more keys than this is read on a blocking thread.
+const MAX_SMALL_RANGE_KEYS: i64 = 16;
+/// Estimated bytes for each key that a transaction or a delete returns.
 const RESPONSE_BYTES_PER_KEY: u64 = 256;
 
 /// A read-only request.
@@ -28,13 +29,17 @@ pub(super) trait ReadRequest: Send + Sized + 'static {
     /// Whether it returns few keys.
     fn is_small(&self) -> bool;
 
-    /// Whether it is read on the connection's task. The other calls of the connection wait for it there.
-    fn is_quick(&self, _state: &Published<Snapshot>) -> bool {
+    /// Whether it is cheap enough to run in the caller's task, where it holds up the connection's other calls.
+    fn runs_inline(&self, _state: &Published<Snapshot>) -> bool {
         self.is_small()
     }
 
     /// Checks the user's permission in a state.
-    fn may_read(&self, state: &Published<Snapshot>, user: &AuthInfo) -> Result<(), Error>;
+    fn check_read_permission(
+        &self,
+        state: &Published<Snapshot>,
+        user: &AuthInfo,
+    ) -> Result<(), Error>;
 
     /// Reads a state. Fails with `TooLong` above roughly `max_bytes`.
     fn read(
@@ -47,24 +52,30 @@ pub(super) trait ReadRequest: Send + Sized + 'static {
 /// The response to a read.
 pub(super) trait ReadResponse: Send + 'static {
     /// How many bytes of keys and values it has.
-    fn length(&self) -> usize;
+    fn byte_count(&self) -> usize;
 
-    /// Holds the turn until the response reaches its connection, if the type supports that.
-    fn with_guard(self, turn: ReadTurn) -> Self;
+    /// Keeps the memory permit until the response reaches its connection. A type that cannot hold it drops it.
+    fn with_guard(self, memory_permit: ReadTurn) -> Self;
 }
 
 impl ReadRequest for RangeRequest {
     type ReadResponse = framed::RangeResponse;
 
     fn is_small(&self) -> bool {
-        self.range_end.is_empty() || self.count_only || (1..=SMALL_RANGE).contains(&self.limit)
+        self.range_end.is_empty()
+            || self.count_only
+            || (1..=MAX_SMALL_RANGE_KEYS).contains(&self.limit)
     }
 
-    fn is_quick(&self, state: &Published<Snapshot>) -> bool {
+    fn runs_inline(&self, state: &Published<Snapshot>) -> bool {
         self.is_small() && state.view.visits_few_rows(self)
     }
 
-    fn may_read(&self, state: &Published<Snapshot>, user: &AuthInfo) -> Result<(), Error> {
+    fn check_read_permission(
+        &self,
+        state: &Published<Snapshot>,
+        user: &AuthInfo,
+    ) -> Result<(), Error> {
         state.auth.check_read(user, &self.key, &self.range_end)
     }
 
@@ -78,12 +89,12 @@ impl ReadRequest for RangeRequest {
 }
 
 impl ReadResponse for framed::RangeResponse {
-    fn length(&self) -> usize {
+    fn byte_count(&self) -> usize {
         self.kvs.byte_len()
     }
 
-    fn with_guard(mut self, turn: ReadTurn) -> Self {
-        self.kvs = self.kvs.with_guard(turn);
+    fn with_guard(mut self, memory_permit: ReadTurn) -> Self {
+        self.kvs = self.kvs.with_guard(memory_permit);
         self
     }
 }
@@ -96,8 +107,12 @@ impl ReadRequest for TxnRequest {
         state::is_short_txn(self)
     }
 
-    fn may_read(&self, state: &Published<Snapshot>, user: &AuthInfo) -> Result<(), Error> {
-        // There are no puts in it, so no leases.
+    fn check_read_permission(
+        &self,
+        state: &Published<Snapshot>,
+        user: &AuthInfo,
+    ) -> Result<(), Error> {
+        // A read-only transaction has no puts, so the keys of leases need no lookup.
         state.auth.check_txn(user, self, &|_| Vec::new())
     }
 
@@ -107,14 +122,15 @@ impl ReadRequest for TxnRequest {
         max_bytes: usize,
     ) -> Result<Self::ReadResponse, mvcc::Error> {
         let response = state.view.txn(self, max_bytes)?;
-        let ranges = state::ranges_of(self, &response);
-        Ok((response, ranges))
+        let range_count = state::ranges_of(self, &response);
+        Ok((response, range_count))
     }
 }
 
 impl ReadResponse for (TxnResponse, u64) {
-    fn length(&self) -> usize {
-        self.0.encoded_len()
+    fn byte_count(&self) -> usize {
+        let (response, _range_count) = self;
+        response.encoded_len()
     }
 
     fn with_guard(self, _: ReadTurn) -> Self {
@@ -124,95 +140,106 @@ impl ReadResponse for (TxnResponse, u64) {
 
 impl NodeBackend {
     /// Checks the caller's permission and reads, both on the same state.
-    pub(super) async fn read_for<R: ReadRequest>(
+    pub(super) async fn read_as_caller<R: ReadRequest>(
         &self,
         caller: &Caller,
-        r: R,
+        request: R,
     ) -> Result<R::ReadResponse, Error> {
-        let may_read = |state: &Published<Snapshot>, user: &AuthInfo| r.may_read(state, user);
-        let state = self.check_permission(caller, may_read).await?;
-        if r.is_quick(&state) {
-            match r.read(&state, LARGE_RESPONSE_BYTES) {
-                Ok(response) if self.shared().budget.admits_response(response.length()) => {
+        let check_read_permission = |state: &Published<Snapshot>, user: &AuthInfo| {
+            request.check_read_permission(state, user)
+        };
+        let state = self.check_permission(caller, check_read_permission).await?;
+        if request.runs_inline(&state) {
+            match request.read(&state, LARGE_RESPONSE_BYTES) {
+                Ok(response) if self.shared().budget.admits_response(response.byte_count()) => {
                     return Ok(response);
                 }
+                // The response is too large after all, or the budget is full. Read again, within the budget.
                 Ok(_) | Err(mvcc::Error::TooLong) => {}
                 Err(error) => return self.map_store_error(Err(error)),
             }
         }
         // Boxed, so that the futures of small reads stay small.
-        Box::pin(self.read_in_turn(caller, r, state)).await
+        Box::pin(self.read_within_budget(caller, request, state)).await
     }
 
-    async fn read_in_turn<R: ReadRequest>(
+    /// Reads on a blocking thread. If the response does not fit in the memory budget, it is dropped, and the read is
+    /// repeated when there is enough memory.
+    async fn read_within_budget<R: ReadRequest>(
         &self,
         caller: &Caller,
-        mut r: R,
+        mut request: R,
         mut state: Arc<Published<Snapshot>>,
     ) -> Result<R::ReadResponse, Error> {
         let budget = &self.shared().budget;
-        let mut turn = budget.begin_read().await;
+        let mut memory_permit = budget.begin_read().await;
         loop {
             // If the caller disconnects, the read continues and keeps its turn until it ends.
             let read = tokio::task::spawn_blocking(move || {
-                let response = r.read(&state, turn.max_bytes());
-                (r, turn, response)
+                let response = request.read(&state, memory_permit.max_bytes());
+                (request, memory_permit, response)
             });
             let response;
-            (r, turn, response) = read.await.map_err(|_| Error::Stopped)?;
-            let length = match response {
-                Ok(response) => match budget.finish_read(turn, response.length()) {
-                    Some(turn) => return Ok(response.with_guard(turn)),
-                    None => response.length(),
+            (request, memory_permit, response) = read.await.map_err(|_| Error::Stopped)?;
+            let needed_bytes = match response {
+                Ok(response) => match budget.finish_read(memory_permit, response.byte_count()) {
+                    Some(memory_permit) => return Ok(response.with_guard(memory_permit)),
+                    // The response does not fit in the budget.
+                    None => response.byte_count(),
                 },
-                Err(mvcc::Error::TooLong) if !turn.is_large() => {
-                    drop(turn);
+                // The response is too large for this permit, so wait for one that allows large responses.
+                Err(mvcc::Error::TooLong) if !memory_permit.is_large() => {
+                    drop(memory_permit);
                     LARGE_RESPONSE_BYTES
                 }
                 Err(error) => return self.map_store_error(Err(error)),
             };
-            turn = budget.wait_to_read(length).await;
-            // Load the state again: a read must not hold one while it waits.
-            let may_read = |state: &Published<Snapshot>, user: &AuthInfo| r.may_read(state, user);
-            state = self.check_permission(caller, may_read).await?;
+            memory_permit = budget.wait_to_repeat_read(needed_bytes).await;
+            // Load a new state, because a read must not hold an engine snapshot while it waits.
+            let check_read_permission = |state: &Published<Snapshot>, user: &AuthInfo| {
+                request.check_read_permission(state, user)
+            };
+            state = self.check_permission(caller, check_read_permission).await?;
         }
     }
 
     /// Estimates the size of the response to a write from its number of keys.
-    pub(super) fn estimate_response_bytes(&self, r: &InternalRaftRequest) -> usize {
-        let keys = match (&r.txn, &r.delete_range) {
-            (Some(txn), _) => self.txn_keys(txn),
-            (_, Some(delete)) => self.deleted_keys(delete),
+    pub(super) fn estimate_response_bytes(&self, request: &InternalRaftRequest) -> usize {
+        let key_count = match (&request.txn, &request.delete_range) {
+            (Some(txn), _) => self.txn_response_keys(txn),
+            (_, Some(delete)) => self.delete_response_keys(delete),
             _ => 0,
         };
-        usize::try_from(keys * RESPONSE_BYTES_PER_KEY).unwrap_or(usize::MAX)
+        usize::try_from(key_count * RESPONSE_BYTES_PER_KEY).unwrap_or(usize::MAX)
     }
 
-    fn txn_keys(&self, r: &TxnRequest) -> u64 {
-        let keys = r
+    /// An upper bound of the keys that a transaction returns from its large ranges and deletes, in both branches.
+    fn txn_response_keys(&self, txn: &TxnRequest) -> u64 {
+        let key_count = txn
             .success
             .iter()
-            .chain(&r.failure)
+            .chain(&txn.failure)
             .map(|op| match &op.request {
-                Some(Request::RequestRange(r)) if !r.is_small() => {
-                    self.keys_in(&r.key, &r.range_end)
+                Some(Request::RequestRange(range)) if !range.is_small() => {
+                    self.max_keys_in_range(&range.key, &range.range_end)
                 }
-                Some(Request::RequestDeleteRange(r)) => self.deleted_keys(r),
-                Some(Request::RequestTxn(r)) => self.txn_keys(r),
+                Some(Request::RequestDeleteRange(delete)) => self.delete_response_keys(delete),
+                Some(Request::RequestTxn(nested)) => self.txn_response_keys(nested),
                 _ => 0,
             });
-        keys.sum()
+        key_count.sum()
     }
 
-    fn deleted_keys(&self, r: &DeleteRangeRequest) -> u64 {
-        if r.prev_kv && !r.range_end.is_empty() {
-            self.keys_in(&r.key, &r.range_end)
+    /// An upper bound of the keys that a range delete returns. A delete of a single key is too small to be counted.
+    fn delete_response_keys(&self, delete: &DeleteRangeRequest) -> u64 {
+        if delete.prev_kv && !delete.range_end.is_empty() {
+            self.max_keys_in_range(&delete.key, &delete.range_end)
         } else {
             0
         }
     }
 
-    fn keys_in(&self, key: &[u8], range_end: &[u8]) -> u64 {
+    fn max_keys_in_range(&self, key: &[u8], range_end: &[u8]) -> u64 {
         let state = self.shared().published.load();
         state.view.key_count_at_most(key, range_end)
     }

@@ -12,11 +12,11 @@ use super::shared::Shared;
 
 /// How often the CPU use of the process is sampled.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Seconds of CPU in an interval from which it counts as a burst.
+/// An interval that uses at least this many seconds of CPU counts as a burst.
 const MIN_BURST_SECONDS: f64 = 0.2;
 /// A burst is over when an interval uses less than its peak divided by this.
 const CALM_DIVISOR: f64 = 4.0;
-/// Smaller memtables are not worth a file.
+/// Smaller memtables are not flushed, because the freed memory is not worth another file.
 const MIN_FLUSH_BYTES: u64 = 4 << 20;
 
 /// Runs until the node stops.
@@ -25,46 +25,49 @@ pub(super) async fn run(shared: Arc<Shared>) {
     let mut cpu_seconds = 0.0;
     loop {
         sleep(INTERVAL).await;
-        let before = std::mem::replace(&mut cpu_seconds, metrics::cpu_seconds());
-        if !bursts.has_ended(cpu_seconds - before) {
+        let previous_cpu_seconds = std::mem::replace(&mut cpu_seconds, metrics::cpu_seconds());
+        if !bursts.record_and_detect_end(cpu_seconds - previous_cpu_seconds) {
             continue;
         }
         let task_shared = Arc::clone(&shared);
-        // The engine may wait for its disk. Either call fails only at shutdown.
-        let _ = tokio::task::spawn_blocking(move || flush(&task_shared)).await;
+        // The engine may wait for its disk, so use a blocking thread. Such a task fails only at shutdown.
+        let _ = tokio::task::spawn_blocking(move || flush_memtables(&task_shared)).await;
+        // The flush runs in the background. Give it time to free the memtables.
         sleep(INTERVAL).await;
         let _ = tokio::task::spawn_blocking(allocator::release_free_pages).await;
-        // Otherwise the flush would be the next burst.
+        // Skip the CPU time of the flush, which would otherwise count as the next burst.
         cpu_seconds = metrics::cpu_seconds();
     }
 }
 
-fn flush(shared: &Shared) {
+fn flush_memtables(shared: &Shared) {
     let engine = shared.engine.load_full();
     // On a nearly full disk, the flush could be the write that fails.
     let has_space = !shared.published.load().alarms.is_raised(AlarmType::Nospace);
+    let wait = false;
     if has_space
         && engine.unflushed_bytes() >= MIN_FLUSH_BYTES
-        && let Err(error) = engine.flush_all(false)
+        && let Err(error) = engine.flush_all(wait)
     {
         shared.fail_node(error);
     }
 }
 
-/// Recognizes the end of a burst. A server with a steady load has none, and keeps what it uses.
+/// Recognizes the end of a burst of CPU use. A server with a steady load has none, and keeps its memory.
 #[derive(Debug, Default)]
 struct BurstDetector {
+    /// The most seconds of CPU in one interval since the last burst ended.
     peak: f64,
 }
 
 impl BurstDetector {
-    /// Takes the seconds of CPU in the last interval.
-    fn has_ended(&mut self, seconds: f64) -> bool {
-        let has_ended = self.peak >= MIN_BURST_SECONDS && seconds < self.peak / CALM_DIVISOR;
+    /// Records the seconds of CPU in the last interval, and returns whether a burst has ended with it.
+    fn record_and_detect_end(&mut self, cpu_seconds: f64) -> bool {
+        let has_ended = self.peak >= MIN_BURST_SECONDS && cpu_seconds < self.peak / CALM_DIVISOR;
         self.peak = if has_ended {
-            seconds
+            cpu_seconds
         } else {
-            self.peak.max(seconds)
+            self.peak.max(cpu_seconds)
         };
         has_ended
     }
@@ -77,9 +80,13 @@ mod tests {
     #[test]
     fn each_burst_ends_exactly_once() {
         let mut bursts = BurstDetector::default();
-        let seconds = [0.1, 0.0, 0.3, 0.2, 0.3, 2.0, 1.0, 0.3, 0.3, 0.2, 0.0, 0.0];
-        let ends = seconds.map(|seconds| bursts.has_ended(seconds));
-        let ends: Vec<usize> = (0..ends.len()).filter(|index| ends[*index]).collect();
-        assert_eq!(ends, [7, 10]);
+        let cpu_seconds = [0.1, 0.0, 0.3, 0.2, 0.3, 2.0, 1.0, 0.3, 0.3, 0.2, 0.0, 0.0];
+        let has_ended = cpu_seconds.map(|cpu_seconds| bursts.record_and_detect_end(cpu_seconds));
+        let end_indexes: Vec<usize> = (0..has_ended.len())
+            .filter(|index| has_ended[*index])
+            .collect();
+        // At index 7 the CPU time falls below a quarter of the peak 2.0, and at index 10 below a quarter of the new
+        // peak 0.3.
+        assert_eq!(end_indexes, [7, 10]);
     }
 }

@@ -2,30 +2,26 @@
 
 mod exit;
 mod listeners;
-mod signals;
 
 use std::{process::ExitCode, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use audit::Audit;
 use config::Config;
-use process::{allocator, files, format_error, systemd};
+use process::{allocator, files, format_error, signals::ShutdownSignals, systemd};
 use rustix::mm::{MlockAllFlags, mlockall};
 use serde_json::json;
 use spans::{Collector, Tracer};
 use tracing::{info, warn};
 
 pub use self::exit::report_invalid_flags;
-use self::{
-    listeners::{ClientRoutes, Listeners, Servers},
-    signals::ShutdownSignals,
-};
+use self::listeners::{ClientRoutes, Listeners, Servers};
 use crate::{
     addresses, discover, guard, node::Node, security::MemberTls, settings, shared::StopReason,
     startup_router::StartupRouter,
 };
 
-/// With tracing or an audit stream, how long shutdown waits for the tasks of interrupted calls.
+/// How long shutdown waits for the tasks of interrupted calls to finish their spans and audit records.
 const TASK_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Runs a member until a signal or a fatal error, and returns the exit code.
@@ -33,7 +29,7 @@ pub fn start(mut config: Config) -> ExitCode {
     if let Err(error) = logging::init(&config.log) {
         return report_invalid_flags(&format_error(&error), None);
     }
-    if has_profiles(&config) {
+    if is_pprof_enabled(&config) {
         allocator::start_sampling();
     }
 
@@ -43,29 +39,30 @@ pub fn start(mut config: Config) -> ExitCode {
 
 /// Runs the member in a new runtime. The span exporter and the audit stream outlive that runtime, and are flushed last.
 fn run_in_runtime(config: &mut Config) -> anyhow::Result<StopReason> {
+    // Mask the signals before any thread exists, so that all threads inherit the mask.
     ShutdownSignals::block()?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .context("could not start the runtime")?;
-    let collector = start_collector(config)?;
-    let tracer = collector.as_ref().map(Collector::tracer);
+    let span_exporter = start_span_exporter(config)?;
+    let tracer = span_exporter.as_ref().map(Collector::tracer);
 
     let mut audit = None;
     let outcome = runtime.block_on(run(config, tracer, &mut audit));
 
     let is_orderly = matches!(outcome, Ok(StopReason::Signal | StopReason::Removed));
-    if is_orderly && (collector.is_some() || audit.is_some()) {
-        // Interrupted calls end with their tasks, and so do their spans and audit records.
+    if is_orderly && (span_exporter.is_some() || audit.is_some()) {
+        // Wait for the tasks of interrupted calls, which finish their spans and audit records when they are dropped.
         runtime.shutdown_timeout(TASK_DRAIN_TIMEOUT);
     } else {
-        // Do not wait: a thread may hang in the call that failed.
+        // Do not wait: no records are left to finish, or a thread may hang in the call that failed.
         runtime.shutdown_background();
     }
 
-    match collector {
-        Some(collector) if is_orderly => collector.shut_down(),
-        Some(collector) => collector.abandon(),
+    match span_exporter {
+        Some(span_exporter) if is_orderly => span_exporter.shut_down(),
+        Some(span_exporter) => span_exporter.abandon(),
         None => {}
     }
     if let Some(audit) = audit {
@@ -74,7 +71,8 @@ fn run_in_runtime(config: &mut Config) -> anyhow::Result<StopReason> {
     outcome
 }
 
-/// Runs the server until a signal or a fatal error. It sets `audit` to the stream that the caller must drain.
+/// Runs the server until a signal or a fatal error. It stores the audit log in `audit`, so that the caller can flush
+/// it.
 async fn run(
     config: &mut Config,
     tracer: Option<Tracer>,
@@ -87,6 +85,7 @@ async fn run(
         lock_memory()?;
     }
     let mut signals = ShutdownSignals::listen()?;
+    // Zero selects the default budget.
     if config.client_memory_bytes == 0 {
         config.client_memory_bytes = budget::default_bytes();
     }
@@ -94,16 +93,17 @@ async fn run(
     // Bind sockets first, so that a port in use fails the start before the data is touched.
     let listen_options = listen::Options::of(config);
     let listeners = Listeners::bind(config, listen_options)?;
-    files::keep_private();
+    // Restrict the umask only now, so that unix sockets keep the permissions of the original one, as in etcd.
+    files::set_private_umask();
 
     // Discovery decides which name the certificates of peers must have.
-    let peer_name = tokio::select! {
-        peer_name = discover::prepare_srv(config) => peer_name?,
+    let peer_certificate_name = tokio::select! {
+        peer_certificate_name = discover::discover_srv_and_peer_name(config) => peer_certificate_name?,
         () = signals.recv() => return Ok(StopReason::Signal),
     };
-    let effective = settings::effective_settings(config, datadir::has_data(config)?);
-    info!(settings = %json!(effective), "starting an etcd server");
-    let tls = MemberTls::load(config, peer_name)?;
+    let effective_settings = settings::effective_settings(config, datadir::has_data(config)?);
+    info!(settings = %json!(effective_settings), "starting an etcd server");
+    let tls = MemberTls::load(config, peer_certificate_name)?;
 
     // Serve probes from the start: a member that waits, or replays its WAL, is alive.
     let mut servers = Servers::new(&tls, listen_options);
@@ -113,7 +113,10 @@ async fn run(
     let start_node = async {
         match config.guard.clone() {
             Some(guard) => guard::start(config, &guard, &startup_router, &tls).await,
-            None => Node::start(config, false, &tls).await,
+            None => {
+                let is_guarded = false;
+                Node::start(config, is_guarded, &tls).await
+            }
         }
     };
     let node = tokio::select! {
@@ -124,16 +127,19 @@ async fn run(
 
     startup_router.forward_to(api::metrics_router(node.backend()));
     servers.serve_peers(listeners.peers, config, &node);
-    let urls = json!(settings::select(&effective, &settings::URL_SETTINGS));
+    let urls = json!(settings::select(
+        &effective_settings,
+        &settings::URL_SETTINGS
+    ));
     info!("local-member-id" = %format_args!("{:x}", node.member_id()), settings = %urls,
         "now serving peer/client/metrics");
 
     // Clients are served once the cluster knows this member.
     let client_routes = ClientRoutes::new(config, &node, tracer)?;
     let serve_clients = async {
-        node.wait_ready().await;
+        node.register_with_cluster().await;
         servers.serve_clients(listeners.clients, config, &client_routes);
-        // A systemd unit of type "notify" counts as started only now.
+        // A systemd unit of type "notify" counts as started only when clients are served.
         systemd::notify_ready();
         node.wait_stop_reason().await
     };
@@ -179,27 +185,27 @@ fn log_config_sources(config: &Config) {
 }
 
 /// Whether the pprof endpoints are served. As in etcd, the debug log level enables them too.
-fn has_profiles(config: &Config) -> bool {
+fn is_pprof_enabled(config: &Config) -> bool {
     config.enable_pprof || config.log.level == "debug"
 }
 
 /// Starts the span exporter, if tracing is enabled.
-fn start_collector(config: &Config) -> anyhow::Result<Option<Collector>> {
+fn start_span_exporter(config: &Config) -> anyhow::Result<Option<Collector>> {
     let Some(tracing) = &config.tracing else {
         return Ok(None);
     };
-    let collector = Collector::start(&spans::Settings {
+    let span_exporter = Collector::start(&spans::Settings {
         address: tracing.address.clone(),
         service_name: tracing.service_name.clone(),
         instance_id: tracing.instance_id.clone(),
-        per_million: tracing.per_million,
+        samples_per_million: tracing.samples_per_million,
     })?;
     info!("distributed tracing setup enabled");
-    Ok(Some(collector))
+    Ok(Some(span_exporter))
 }
 
-/// Keeps all current and future memory of the process out of swap. etcd locks its mapped database. Cairn maps none, and
-/// holds its data in caches instead.
+/// Keeps all current and future memory of the process out of swap. etcd locks only its mapped database. Cairn's data is
+/// in caches on the heap, so it locks everything.
 fn lock_memory() -> anyhow::Result<()> {
     // Lock pages on first use: stacks and arenas are far larger than their used part.
     let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;

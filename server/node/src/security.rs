@@ -1,4 +1,4 @@
-//! Builds the TLS settings for clients, peers and calls to peers from the flags.
+//! Builds the TLS settings from the flags: for the client ports, the peer ports, and outgoing calls to peers.
 
 use std::sync::Arc;
 
@@ -19,30 +19,30 @@ pub(crate) struct MemberTls {
     peer: Arc<Tls>,
     skip_peer_san_check: bool,
     /// Whether a client certificate authenticates a user.
-    names_users: bool,
+    is_common_name_the_user: bool,
     _reloaders: JoinSet<()>,
 }
 
 impl MemberTls {
-    /// Reads all TLS files, and creates self-signed certificates if the flags ask for them. `peer_name` is the name that
-    /// peer certificates must be valid for.
+    /// Reads all TLS files, and creates self-signed certificates if the flags ask for them. `peer_name` is the name
+    /// that peer certificates must be valid for.
     ///
     /// # Errors
     /// A file or a setting is unusable. The error says what to do.
     pub fn load(config: &Config, peer_name: ExpectedName) -> anyhow::Result<Self> {
-        let clients: Vec<Url> = config
+        let client_urls: Vec<Url> = config
             .listen_client
             .iter()
             .chain(&config.listen_client_http)
             .cloned()
             .collect();
-        let mut all = clients.iter().chain(&config.listen_metrics);
-        let client = if all.any(is_secure) {
+        let mut client_and_metrics_urls = client_urls.iter().chain(&config.listen_metrics);
+        let client = if client_and_metrics_urls.any(is_secure) {
             Some(load_tls(
                 config,
                 "client",
                 &config.client_tls,
-                &clients,
+                &client_urls,
                 ExpectedName::Host,
             )?)
         } else {
@@ -65,7 +65,7 @@ impl MemberTls {
             client,
             peer,
             skip_peer_san_check: config.peer_tls.skip_san_check,
-            names_users: config.client_tls.client_cert_auth,
+            is_common_name_the_user: config.client_tls.client_cert_auth,
             _reloaders: reloaders,
         })
     }
@@ -82,8 +82,11 @@ impl MemberTls {
 
     /// The mode of a client listener: plain, TLS, or both.
     pub fn client_tls_mode(&self, accepts_plain: bool, accepts_tls: bool) -> TlsMode {
-        let acceptor =
-            |tls: &Arc<Tls>| Acceptor::new(Arc::clone(tls), false).naming_users(self.names_users);
+        let checks_address = false;
+        let acceptor = |tls: &Arc<Tls>| {
+            Acceptor::new(Arc::clone(tls), checks_address)
+                .with_common_name_auth(self.is_common_name_the_user)
+        };
         match (&self.client, accepts_plain, accepts_tls) {
             (Some(tls), false, true) => TlsMode::Tls(acceptor(tls)),
             (Some(tls), true, true) => TlsMode::Both(acceptor(tls)),
@@ -94,8 +97,9 @@ impl MemberTls {
     /// The mode of a metrics listener. As in etcd, it uses the client listener's certificate, but also checks the
     /// client's address against the client's certificate.
     pub fn metrics_tls_mode(&self, url: &Url) -> TlsMode {
+        let checks_address = true;
         match (&self.client, is_secure(url)) {
-            (Some(tls), true) => TlsMode::Tls(Acceptor::new(Arc::clone(tls), true)),
+            (Some(tls), true) => TlsMode::Tls(Acceptor::new(Arc::clone(tls), checks_address)),
             _ => TlsMode::Plain,
         }
     }
@@ -111,6 +115,7 @@ impl MemberTls {
     }
 }
 
+/// Loads the TLS settings of one side, which `name` gives as "client" or "peer".
 fn load_tls(
     config: &Config,
     name: &'static str,
@@ -118,25 +123,24 @@ fn load_tls(
     listeners: &[Url],
     peer_name: ExpectedName,
 ) -> anyhow::Result<Arc<Tls>> {
-    let pair = |pair: &config::KeyPair| Pair {
+    let to_tls_pair = |pair: &config::KeyPair| Pair {
         certificate: pair.certificate.clone(),
         key: pair.key.clone(),
     };
-    let limits = &config.tls;
-    let version = |is_set: bool, version: Version| is_set.then_some(version);
+    let tls_flags = &config.tls;
 
     let options = Options {
-        certificate: if security.self_signed_pair {
+        certificate: if security.auto_tls {
             let folder = config.data_dir.join(SELF_MADE).join(name);
             Some(self_signed_pair(
                 &folder,
                 listeners,
-                limits.self_signed_years,
+                tls_flags.self_signed_years,
             )?)
         } else {
-            security.certificate.as_ref().map(pair)
+            security.certificate.as_ref().map(to_tls_pair)
         },
-        client_certificate: security.client_certificate.as_ref().map(pair),
+        client_certificate: security.client_certificate.as_ref().map(to_tls_pair),
         forbids_common_name: false,
         trusted_ca: security.trusted_ca.clone(),
         client_cert_auth: security.client_cert_auth,
@@ -146,11 +150,16 @@ fn load_tls(
             (_, names) if !names.is_empty() => Allowed::Hostnames(names.clone()),
             _ => Allowed::All,
         },
-        insecure_skip_verify: security.self_signed_pair,
+        // Each member makes its own self-signed certificate, so no CA could verify it.
+        insecure_skip_verify: security.auto_tls,
         expected_name: peer_name,
-        min_version: version(limits.min_is_13, Version::Tls13).unwrap_or_default(),
-        max_version: version(limits.max_is_12, Version::Tls12),
-        cipher_suites: limits.cipher_suites.clone(),
+        min_version: if tls_flags.min_is_tls13 {
+            Version::Tls13
+        } else {
+            Version::default()
+        },
+        max_version: tls_flags.max_is_tls12.then_some(Version::Tls12),
+        cipher_suites: tls_flags.cipher_suites.clone(),
     };
 
     if options.certificate.is_some() {

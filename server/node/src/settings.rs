@@ -17,29 +17,35 @@ pub(crate) const URL_SETTINGS: [&str; 5] = [
     "listen-metrics-urls",
 ];
 
-/// The effective settings, with etcd's names and formats. The bootstrap flags are empty for a member that has data
-/// already (`initialized`).
-pub(crate) fn effective_settings(config: &Config, initialized: bool) -> Map<String, Value> {
-    let dir = |path: &Path| json!(path.display().to_string());
-    let wal_dir = dir(config.wal_dir.as_deref().unwrap_or(Path::new("")));
-    let cluster: Vec<String> = config
-        .initial_cluster
-        .iter()
-        .flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")))
-        .collect();
-    let bootstrap_flag = |text: &str| json!(if initialized { "" } else { text });
-    let (mode, retention) = match config.auto_compaction {
+/// The mode of automatic compaction and its retention, as etcd logs them.
+fn compaction_mode_and_retention(config: &Config) -> (&'static str, Duration) {
+    match config.auto_compaction {
         None => ("periodic", Duration::ZERO),
         Some(AutoCompaction::Periodic(time)) => ("periodic", time),
         // etcd stores the count in the same field as the duration.
         Some(AutoCompaction::Revisions(count)) => {
             ("revision", Duration::from_nanos(count.unsigned_abs()))
         }
-    };
+    }
+}
+
+/// The effective settings, with etcd's names and formats. The bootstrap flags are empty for a member that has data
+/// already (`initialized`).
+pub(crate) fn effective_settings(config: &Config, initialized: bool) -> Map<String, Value> {
+    let path_json = |path: &Path| json!(path.display().to_string());
+    let wal_dir = path_json(config.wal_dir.as_deref().unwrap_or(Path::new("")));
+    let initial_cluster: Vec<String> = config
+        .initial_cluster
+        .iter()
+        .flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")))
+        .collect();
+    let blank_if_initialized = |text: &str| json!(if initialized { "" } else { text });
+    let (mode, retention) = compaction_mode_and_retention(config);
     let election_timeout =
         config.heartbeat * u32::try_from(config.election_ticks).unwrap_or(u32::MAX);
+    // A negative setting disables the quota, and is logged as it is.
     let quota = state::cost::quota(config.quota_bytes).unwrap_or(config.quota_bytes);
-    let local = addresses::local_address(config).map(|address| address.to_string());
+    let local_address = addresses::local_address(config).map(|address| address.to_string());
 
     let settings = [
         ("etcd-version", json!(state::version::SERVER.to_string())),
@@ -47,35 +53,42 @@ pub(crate) fn effective_settings(config: &Config, initialized: bool) -> Map<Stri
         ("max-cpu-set", json!(cores())),
         ("member-initialized", json!(initialized)),
         ("name", json!(config.name)),
-        ("data-dir", dir(&config.data_dir)),
+        ("data-dir", path_json(&config.data_dir)),
         ("wal-dir", wal_dir.clone()),
+        // etcd logs the same path under both names.
         ("wal-dir-dedicated", wal_dir),
-        ("member-dir", dir(&config.data_dir.join("member"))),
+        ("member-dir", path_json(&config.data_dir.join("member"))),
         ("force-new-cluster", json!(config.force_new_cluster)),
-        ("heartbeat-interval", format_duration(config.heartbeat)),
-        ("election-timeout", format_duration(election_timeout)),
+        ("heartbeat-interval", duration_json(config.heartbeat)),
+        ("election-timeout", duration_json(election_timeout)),
         (
             "initial-election-tick-advance",
             json!(config.election_tick_advance),
         ),
         ("snapshot-catchup-entries", json!(config.catch_up_entries)),
         ("initial-advertise-peer-urls", json!(config.advertise_peer)),
-        ("listen-peer-urls", urls(&config.listen_peer)),
+        ("listen-peer-urls", urls_json(&config.listen_peer)),
         ("advertise-client-urls", json!(config.advertise_client)),
-        ("listen-client-urls", urls(&config.listen_client)),
-        ("listen-client-http-urls", urls(&config.listen_client_http)),
-        ("listen-metrics-urls", urls(&config.listen_metrics)),
-        ("local-address", json!(local.unwrap_or_default())),
+        ("listen-client-urls", urls_json(&config.listen_client)),
+        (
+            "listen-client-http-urls",
+            urls_json(&config.listen_client_http),
+        ),
+        ("listen-metrics-urls", urls_json(&config.listen_metrics)),
+        ("local-address", json!(local_address.unwrap_or_default())),
         ("cors", json!(config.cors)),
         ("host-whitelist", json!(config.host_whitelist)),
-        ("initial-cluster", bootstrap_flag(&cluster.join(","))),
+        (
+            "initial-cluster",
+            blank_if_initialized(&initial_cluster.join(",")),
+        ),
         (
             "initial-cluster-state",
             json!(if config.join { "existing" } else { "new" }),
         ),
         (
             "initial-cluster-token",
-            bootstrap_flag(&config.cluster_token),
+            blank_if_initialized(&config.cluster_token),
         ),
         ("quota-backend-bytes", json!(quota)),
         ("max-request-bytes", json!(config.max_request_bytes)),
@@ -84,18 +97,22 @@ pub(crate) fn effective_settings(config: &Config, initialized: bool) -> Map<Stri
             json!(config.max_concurrent_streams),
         ),
         ("pre-vote", json!(config.pre_vote)),
-        ("feature-gates", json!(changed_gates(&config.feature_gates))),
+        (
+            "feature-gates",
+            json!(non_default_gates(&config.feature_gates)),
+        ),
         ("initial-corrupt-check", json!(config.initial_corrupt_check)),
         (
             "corrupt-check-time-interval",
-            format_duration(config.corrupt_check_time),
+            duration_json(config.corrupt_check_time),
         ),
         ("auto-compaction-mode", json!(mode)),
-        ("auto-compaction-retention", format_duration(retention)),
-        ("auto-compaction-interval", format_duration(retention)),
+        ("auto-compaction-retention", duration_json(retention)),
+        // etcd logs the retention under this name too.
+        ("auto-compaction-interval", duration_json(retention)),
         (
             "downgrade-check-interval",
-            format_duration(config.downgrade_check_time),
+            duration_json(config.downgrade_check_time),
         ),
         ("max-learners", json!(config.max_learners)),
     ];
@@ -107,7 +124,7 @@ pub(crate) fn effective_settings(config: &Config, initialized: bool) -> Map<Stri
     if let Some(interval) = config.compact_hash_check_time {
         settings.insert(
             "compact-check-time-interval".to_owned(),
-            format_duration(interval),
+            duration_json(interval),
         );
     }
     if let Some(Discovery::Registry(registry)) = &config.discovery {
@@ -118,7 +135,7 @@ pub(crate) fn effective_settings(config: &Config, initialized: bool) -> Map<Stri
     settings
 }
 
-/// Selects some settings for another log line.
+/// The settings with the given names.
 pub(crate) fn select(settings: &Map<String, Value>, names: &[&str]) -> Map<String, Value> {
     names
         .iter()
@@ -131,16 +148,16 @@ fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-fn urls(urls: &[Url]) -> Value {
+fn urls_json(urls: &[Url]) -> Value {
     urls.iter().map(Url::as_str).collect()
 }
 
-/// The feature gates that differ from their defaults.
-fn changed_gates(gates: &[(&str, &str, bool)]) -> String {
+/// The feature gates that differ from their defaults. Each gate is given as (name, stage, is enabled).
+fn non_default_gates(gates: &[(&str, &str, bool)]) -> String {
     let changed: BTreeMap<&str, bool> = gates
         .iter()
         .filter(|(name, stage, is_enabled)| {
-            // `AllAlpha` and `AllBeta` are off by default.
+            // Beta gates are on by default. The switches for whole stages, `AllAlpha` and `AllBeta`, are off.
             let default = *stage == "BETA" && !name.starts_with("All");
             *is_enabled != default
         })
@@ -154,7 +171,7 @@ fn changed_gates(gates: &[(&str, &str, bool)]) -> String {
 }
 
 /// Formats a duration as Go does.
-fn format_duration(time: Duration) -> Value {
+fn duration_json(time: Duration) -> Value {
     if time.is_zero() {
         return json!("0s");
     }
@@ -187,7 +204,7 @@ mod tests {
             (7_200_000, "2h0m0s"),
         ] {
             assert_eq!(
-                format_duration(Duration::from_millis(millis)),
+                duration_json(Duration::from_millis(millis)),
                 json!(expected)
             );
         }
@@ -195,6 +212,7 @@ mod tests {
 
     #[test]
     fn only_changed_gates_are_logged() {
+        // (name, stage, is enabled). `AllBeta` is off by default, so only the two enabled alpha gates have changed.
         let all = [
             ("AllBeta", "BETA", false),
             ("FastLeaseKeepAlive", "BETA", true),
@@ -203,7 +221,7 @@ mod tests {
             ("AllAlpha", "ALPHA", true),
         ];
         assert_eq!(
-            changed_gates(&all),
+            non_default_gates(&all),
             "AllAlpha=true,InitialCorruptCheck=true"
         );
     }

@@ -28,7 +28,7 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use wal::{Metadata, OsVfs, Reader};
 
 use super::{
-    apply::ApplyInput, auth::Access, inbox::Inbox, journal::Journal, peers, raft::RaftQueue,
+    apply::ApplyInput, auth::Authenticator, inbox::Inbox, journal::Journal, peers, raft::RaftQueue,
     snapshots::Snapshots, telemetry::Counters, watches::Watches,
 };
 
@@ -36,20 +36,21 @@ use super::{
 pub(crate) type Snapshot = <RocksEngine as Engine>::Snapshot;
 /// Maximum bytes of peer messages queued for raft. Beyond that, peer streams are not read.
 pub(crate) const PEER_QUEUE_BYTES: usize = 64 << 20;
-/// Bytes for each permit of that budget.
+/// Bytes for each permit of the semaphore that enforces [`PEER_QUEUE_BYTES`].
 pub(crate) const PEER_QUEUE_PERMIT_BYTES: usize = 1 << 10;
 /// As in etcd, a leader trusts its own leadership unless raft has been stalled for more than this many ticks.
-const ACTIVE_TICKS: u32 = 3;
+const MAX_TRUSTED_STALL_TICKS: u32 = 3;
 /// New requests are refused while more committed entries than this are unapplied, as in etcd.
-pub(crate) const MAX_APPLY_GAP: u64 = 5000;
-/// The limit for lease revocations, which free resources, with the feature gate `PriorityRequest`.
-pub(crate) const MAX_PRIORITY_GAP: u64 = 2 * MAX_APPLY_GAP;
+pub(crate) const MAX_UNAPPLIED_ENTRIES: u64 = 5000;
+/// The higher limit for lease revocations, which free resources. It applies if the feature gate `PriorityRequest` is
+/// on.
+pub(crate) const MAX_UNAPPLIED_ENTRIES_FOR_REVOKES: u64 = 2 * MAX_UNAPPLIED_ENTRIES;
 /// A fragment of a watch response may exceed the maximum request size by this much, as in etcd.
 const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
 
-type Waiter = oneshot::Sender<Result<Reply, Error>>;
+type ReplySender = oneshot::Sender<Result<Reply, Error>>;
 
-/// Settings that do not change.
+/// A node's settings, which stay the same while it runs.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub member_id: u64,
@@ -70,7 +71,7 @@ pub(crate) struct Settings {
     pub stop_service_on_defrag: bool,
     /// The thresholds for logging slow requests.
     pub slow: api::SlowThresholds,
-    /// For etcd's metric: name, stage, and whether it is enabled.
+    /// The feature gates, for etcd's metric: name, stage, and whether the gate is enabled.
     pub feature_gates: Vec<(&'static str, &'static str, bool)>,
     /// A peer stream is closed after this time without data.
     pub peer_read_timeout: Duration,
@@ -95,8 +96,8 @@ impl Settings {
             priority_request: config.priority_request,
             stop_service_on_defrag: config.stop_service_on_defrag,
             slow: api::SlowThresholds {
-                unary: config.warning_unary_request,
-                apply: config.warning_apply,
+                unary: config.slow_unary_threshold,
+                apply: config.slow_apply_threshold,
             },
             feature_gates: config.feature_gates.clone(),
             peer_read_timeout: config.raft_read_timeout,
@@ -125,14 +126,14 @@ pub(crate) struct RaftState {
     pub committed: AtomicU64,
     /// Whether linearizable reads skip ReadIndex and only wait for `committed`. See [`consensus::Driver::reads_alone`].
     /// It is cleared before this member sends anything that could let another member become leader.
-    pub reads_alone: AtomicBool,
-    /// When the leader was lost, in milliseconds since the origin; 0 while there is one.
-    leader_lost_ms: AtomicU64,
-    /// When the last leader was elected, likewise.
-    leader_elected_ms: AtomicU64,
+    pub skips_read_index: AtomicBool,
+    /// When the leader was lost, in milliseconds since the node started; 0 while there is a leader.
+    leader_lost_at_ms: AtomicU64,
+    /// When the last leader was elected, in milliseconds since the node started.
+    leader_elected_at_ms: AtomicU64,
     pub leader_changes: AtomicU64,
-    /// When raft last ticked, likewise.
-    ticked_ms: AtomicU64,
+    /// When raft last ticked, in milliseconds since the node started.
+    last_tick_at_ms: AtomicU64,
 }
 
 /// The shared state of one node.
@@ -142,21 +143,23 @@ pub(crate) struct Shared {
     pub engine: ArcSwap<RocksEngine>,
     /// Snapshots in transfer to and from peers.
     pub snapshots: Snapshots,
+    /// The newest applied state, which reads use.
     pub published: ArcSwap<Published<Snapshot>>,
     /// Reads the WAL concurrently with its writers.
     pub log: Reader<OsVfs>,
-    /// The times at which entries were applied.
+    /// The times at which entries were applied, for the clients that follow the WAL.
     pub journal: Journal,
     pub raft: RaftState,
+    /// The index of the last entry that is applied and published.
     pub applied: AtomicU64,
     /// After `--force-new-cluster`, peers are ignored until this entry, which removes them, is applied.
-    pub alone_from: u64,
+    pub ignore_peers_until_index: u64,
     pub lessor: Arc<StdMutex<Lessor>>,
     /// Whether authentication is enabled in the published state.
     pub auth_enabled: AtomicBool,
-    pub access: Access,
+    pub authenticator: Authenticator,
     pub interceptor: Option<api::Interceptor>,
-    /// For metrics.
+    /// The client and peer TLS settings, for the certificate metrics.
     pub tls: Vec<Arc<Tls>>,
     pub watches: Watches,
     pub counters: Counters,
@@ -173,9 +176,11 @@ pub(crate) struct Shared {
     /// The reason, once the node must stop.
     pub stop_reason: watch::Sender<Option<StopReason>>,
     request_ids: Mutex<RequestIds>,
-    waiters: Mutex<FxHashMap<u64, Waiter>>,
+    /// The callers that wait for a reply, by request ID.
+    reply_waiters: Mutex<FxHashMap<u64, ReplySender>>,
+    /// The tasks that wait until an entry is applied, by its index.
     applied_waiters: Mutex<BTreeMap<u64, Vec<oneshot::Sender<()>>>>,
-    origin: Instant,
+    started_at: Instant,
 }
 
 /// Why a node stops.
@@ -197,10 +202,10 @@ pub(crate) struct SharedParts {
     pub snapshot_folder: PathBuf,
     pub published: Arc<Published<Snapshot>>,
     pub log: Reader<OsVfs>,
-    /// See [`Shared::alone_from`].
-    pub alone_from: u64,
+    /// The log index until which peers are ignored, after `--force-new-cluster`.
+    pub ignore_peers_until_index: u64,
     pub lessor: Arc<StdMutex<Lessor>>,
-    pub access: Access,
+    pub authenticator: Authenticator,
     pub interceptor: Option<api::Interceptor>,
     pub tls: Vec<Arc<Tls>>,
     /// Whether the duration of each call is measured.
@@ -213,21 +218,25 @@ pub(crate) struct SharedParts {
 
 impl Shared {
     pub fn new(parts: SharedParts) -> Self {
-        let origin = Instant::now();
+        let started_at = Instant::now();
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
         let now_ms = since_epoch.unwrap_or_default().as_millis() as u64;
         let view = &parts.published.view;
-        let fragment_bytes = parts.settings.max_request_bytes + GRPC_OVERHEAD_BYTES;
+        let watch_fragment_bytes = parts.settings.max_request_bytes + GRPC_OVERHEAD_BYTES;
 
         Self {
             request_ids: Mutex::new(RequestIds::new(parts.settings.member_id, now_ms)),
             applied: AtomicU64::new(parts.published.applied.index),
-            watches: Watches::new(view.revision(), fragment_bytes, parts.budget.event_bytes()),
+            watches: Watches::new(
+                view.revision(),
+                watch_fragment_bytes,
+                parts.budget.event_bytes(),
+            ),
             compacted: watch::Sender::new(view.compact_revision()),
             auth_enabled: AtomicBool::new(parts.published.auth.is_enabled()),
-            access: parts.access,
+            authenticator: parts.authenticator,
             interceptor: parts.interceptor,
-            alone_from: parts.alone_from,
+            ignore_peers_until_index: parts.ignore_peers_until_index,
             published: ArcSwap::new(parts.published),
             log: parts.log,
             journal: Journal::default(),
@@ -243,11 +252,12 @@ impl Shared {
                 term: AtomicU64::new(0),
                 role: AtomicU8::new(0),
                 committed: AtomicU64::new(0),
-                reads_alone: AtomicBool::new(false),
-                leader_lost_ms: AtomicU64::new(1),
-                leader_elected_ms: AtomicU64::new(0),
+                skips_read_index: AtomicBool::new(false),
+                // A node starts without a leader, and 0 would mean that it has one.
+                leader_lost_at_ms: AtomicU64::new(1),
+                leader_elected_at_ms: AtomicU64::new(0),
                 leader_changes: AtomicU64::new(0),
-                ticked_ms: AtomicU64::new(0),
+                last_tick_at_ms: AtomicU64::new(0),
             },
             counters: Counters::default(),
             meter: Arc::new(api::Meter::new(parts.extensive_metrics)),
@@ -256,25 +266,28 @@ impl Shared {
             peer_queue_budget: Arc::new(Semaphore::new(PEER_QUEUE_BYTES / PEER_QUEUE_PERMIT_BYTES)),
             transport: OnceLock::new(),
             stop_reason: watch::Sender::new(None),
-            waiters: Mutex::default(),
+            reply_waiters: Mutex::default(),
             applied_waiters: Mutex::default(),
-            origin,
+            started_at,
         }
     }
 
-    /// Publishes a new state. `auth_enabled` is set before a state with authentication becomes visible, and cleared
-    /// only after that state is replaced.
+    /// Makes a new state visible to reads. `auth_enabled` is set before a state with authentication becomes visible,
+    /// and cleared only after that state is replaced. So no request skips a check that its state requires.
     pub fn publish(&self, published: Arc<Published<Snapshot>>) {
-        let enabled = published.auth.is_enabled();
-        let revision = published.auth.revision();
-        if enabled {
+        let is_auth_enabled = published.auth.is_enabled();
+        let auth_revision = published.auth.revision();
+        if is_auth_enabled {
             self.auth_enabled.store(true, Ordering::Release);
         }
-        let before = self.published.swap(published);
-        if !enabled {
+        let previous = self.published.swap(published);
+        if !is_auth_enabled {
             self.auth_enabled.store(false, Ordering::Release);
         }
-        if enabled && (!before.auth.is_enabled() || before.auth.revision() != revision) {
+        // Watchers must check their permissions again when authentication is turned on, or users or roles change.
+        if is_auth_enabled
+            && (!previous.auth.is_enabled() || previous.auth.revision() != auth_revision)
+        {
             self.watches.notify_auth_change();
         }
     }
@@ -283,7 +296,7 @@ impl Shared {
         self.lessor.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The limiter, with `--cairn-limits-file`.
+    /// The limiter, if `--cairn-limits-file` is set.
     pub fn limiter(&self) -> Option<&Arc<limiter::Limiter>> {
         self.interceptor.as_ref()?.limiter.as_ref()
     }
@@ -314,16 +327,16 @@ impl Shared {
 
     /// Time since the node started. Leases use this clock.
     pub fn now(&self) -> Duration {
-        self.origin.elapsed()
+        self.started_at.elapsed()
     }
 
     /// The instant of a time on the clock of [`Shared::now`].
     pub fn instant_of(&self, time: Duration) -> Instant {
-        self.origin + time
+        self.started_at + time
     }
 
     fn now_ms(&self) -> u64 {
-        // 0 means "never" in the fields that hold these.
+        // At least 1, because 0 means "never" in the timestamps of `RaftState`.
         (self.now().as_millis() as u64).max(1)
     }
 
@@ -350,34 +363,34 @@ impl Shared {
     }
 
     /// Registers a waiter for the reply of a request.
-    pub fn wait_for(&self, id: u64) -> ReplyWaiter<'_> {
-        let (waiter, reply) = oneshot::channel();
-        self.waiters.lock().insert(id, waiter);
+    pub fn register_waiter(&self, id: u64) -> ReplyWaiter<'_> {
+        let (reply_sender, reply) = oneshot::channel();
+        self.reply_waiters.lock().insert(id, reply_sender);
         ReplyWaiter {
             shared: self,
             id,
             reply: Some(reply),
-            counts_failure: false,
+            counts_drop_as_failed_proposal: false,
         }
     }
 
     /// Whether a request still has a waiter.
     pub fn is_awaited(&self, id: u64) -> bool {
-        self.waiters.lock().contains_key(&id)
+        self.reply_waiters.lock().contains_key(&id)
     }
 
     /// How many requests wait for their reply.
     pub fn pending_count(&self) -> usize {
-        self.waiters.lock().len()
+        self.reply_waiters.lock().len()
     }
 
     /// Sends replies to their waiters.
     pub fn send_replies(&self, replies: Vec<(u64, Result<Reply, Error>)>) {
         let mut deliveries = Vec::with_capacity(replies.len());
         {
-            let mut waiters = self.waiters.lock();
+            let mut reply_waiters = self.reply_waiters.lock();
             for (id, reply) in replies {
-                if let Some(waiter) = waiters.remove(&id) {
+                if let Some(waiter) = reply_waiters.remove(&id) {
                     deliveries.push((waiter, reply));
                 }
             }
@@ -392,18 +405,18 @@ impl Shared {
     /// Records that all entries up to `index` are applied and published, and wakes their waiters.
     pub fn set_applied(&self, index: u64) {
         self.applied.store(index, Ordering::Release);
-        let reached = {
-            let mut waiters = self.applied_waiters.lock();
-            if waiters
+        let due_waiters = {
+            let mut reply_waiters = self.applied_waiters.lock();
+            if reply_waiters
                 .first_key_value()
-                .is_none_or(|(first, _)| *first > index)
+                .is_none_or(|(lowest_index, _)| *lowest_index > index)
             {
                 return;
             }
-            let later = waiters.split_off(&(index + 1));
-            std::mem::replace(&mut *waiters, later)
+            let later_waiters = reply_waiters.split_off(&(index + 1));
+            std::mem::replace(&mut *reply_waiters, later_waiters)
         };
-        for waiter in reached.into_values().flatten() {
+        for waiter in due_waiters.into_values().flatten() {
             let _ = waiter.send(());
         }
     }
@@ -414,34 +427,35 @@ impl Shared {
             return;
         }
         let reached = {
-            let mut waiters = self.applied_waiters.lock();
+            let mut reply_waiters = self.applied_waiters.lock();
             // Check again under the lock: set_applied stores the index before it locks.
             if self.applied.load(Ordering::Acquire) >= index {
                 return;
             }
             let (waiter, reached) = oneshot::channel();
-            let at_index = waiters.entry(index).or_default();
-            at_index.retain(|waiter| !waiter.is_closed());
-            at_index.push(waiter);
+            let index_waiters = reply_waiters.entry(index).or_default();
+            index_waiters.retain(|waiter| !waiter.is_closed());
+            index_waiters.push(waiter);
             reached
         };
         let _ = reached.await;
     }
 
     /// Stores raft's soft state.
-    pub fn set_soft(&self, soft: SoftState) {
+    pub fn store_soft_state(&self, soft: SoftState) {
         let raft = &self.raft;
         raft.term.store(soft.term, Ordering::Release);
         raft.role.store(soft.role as u8, Ordering::Release);
-        let before = raft.leader.swap(soft.leader, Ordering::AcqRel);
-        if before == soft.leader {
+        let previous_leader = raft.leader.swap(soft.leader, Ordering::AcqRel);
+        if previous_leader == soft.leader {
             return;
         }
         if soft.leader == 0 {
-            raft.leader_lost_ms.store(self.now_ms(), Ordering::Release);
+            raft.leader_lost_at_ms
+                .store(self.now_ms(), Ordering::Release);
         } else {
-            raft.leader_lost_ms.store(0, Ordering::Release);
-            raft.leader_elected_ms
+            raft.leader_lost_at_ms.store(0, Ordering::Release);
+            raft.leader_elected_at_ms
                 .store(self.now_ms(), Ordering::Release);
             raft.leader_changes.fetch_add(1, Ordering::Relaxed);
         }
@@ -458,28 +472,34 @@ impl Shared {
     }
 
     /// Records a raft tick.
-    pub fn set_ticked(&self) {
-        self.raft.ticked_ms.store(self.now_ms(), Ordering::Release);
+    pub fn record_raft_tick(&self) {
+        self.raft
+            .last_tick_at_ms
+            .store(self.now_ms(), Ordering::Release);
     }
 
     /// Whether raft has ticked recently. Ticks stop while the process is paused or WAL writes hang.
-    pub fn is_active(&self) -> bool {
-        let ticked = Duration::from_millis(self.raft.ticked_ms.load(Ordering::Acquire));
-        self.now().saturating_sub(ticked) <= ACTIVE_TICKS * self.settings.tick
+    pub fn has_raft_ticked_recently(&self) -> bool {
+        let ticked = Duration::from_millis(self.raft.last_tick_at_ms.load(Ordering::Acquire));
+        self.now().saturating_sub(ticked) <= MAX_TRUSTED_STALL_TICKS * self.settings.tick
     }
 
     /// How long there has been no leader.
     pub fn leaderless_for(&self) -> Option<Duration> {
-        let lost = self.raft.leader_lost_ms.load(Ordering::Acquire);
-        let since = |lost| Duration::from_millis(self.now_ms().saturating_sub(lost));
-        (lost != 0).then(|| since(lost))
+        let lost_ms = self.raft.leader_lost_at_ms.load(Ordering::Acquire);
+        if lost_ms == 0 {
+            return None;
+        }
+        Some(Duration::from_millis(self.now_ms().saturating_sub(lost_ms)))
     }
 
     /// The error for a request that started at `began` and timed out.
     pub fn timeout_error(&self, began: Duration) -> Error {
-        let elected = Duration::from_millis(self.raft.leader_elected_ms.load(Ordering::Acquire));
-        let lost = elected.saturating_sub(2 * self.settings.election_timeout);
-        if began > lost && began < elected {
+        let elected_at =
+            Duration::from_millis(self.raft.leader_elected_at_ms.load(Ordering::Acquire));
+        // As in etcd, assume that the previous leader failed two election timeouts before the last election.
+        let presumed_lost_at = elected_at.saturating_sub(2 * self.settings.election_timeout);
+        if began > presumed_lost_at && began < elected_at {
             return Error::TimeoutDueToLeaderFail;
         }
         if self.leader() != 0 && !peers::was_connected_since(self, self.instant_of(began)) {
@@ -497,14 +517,14 @@ pub(crate) struct ReplyWaiter<'a> {
     /// `None` once the reply has arrived.
     reply: Option<oneshot::Receiver<Result<Reply, Error>>>,
     /// Whether dropping it early counts as a failed proposal.
-    counts_failure: bool,
+    counts_drop_as_failed_proposal: bool,
 }
 
 impl ReplyWaiter<'_> {
     /// Counts a failed proposal if the waiter is dropped early. etcd does that for requests, but not for membership
     /// changes.
     pub fn count_failure_on_drop(mut self) -> Self {
-        self.counts_failure = true;
+        self.counts_drop_as_failed_proposal = true;
         self
     }
 
@@ -525,9 +545,12 @@ impl ReplyWaiter<'_> {
 impl Drop for ReplyWaiter<'_> {
     fn drop(&mut self) {
         if self.reply.is_some() {
-            self.shared.waiters.lock().remove(&self.id);
-            let failed = &self.shared.counters.failed_proposals;
-            failed.fetch_add(u64::from(self.counts_failure), Ordering::Relaxed);
+            self.shared.reply_waiters.lock().remove(&self.id);
+            let failed_proposals = &self.shared.counters.failed_proposals;
+            failed_proposals.fetch_add(
+                u64::from(self.counts_drop_as_failed_proposal),
+                Ordering::Relaxed,
+            );
         }
     }
 }

@@ -31,18 +31,19 @@ pub(crate) struct Signer {
     options: config::Jwt,
     algorithm: Algorithm,
     keys: ArcSwap<Keys>,
-    /// The digest of the files at the last check, whether or not they were usable.
+    /// The digest of the key files at the last check, whether or not they were usable. All zeros if they were
+    /// unreadable.
     last_digest: Mutex<[u8; 32]>,
 }
 
 struct Keys {
     verifying: VerifyingKey,
-    /// Without it, the server only verifies tokens from an external issuer.
+    /// The private key. Without it, the server only verifies tokens from an external issuer.
     signing: Option<SigningKey>,
 }
 
 /// The contents of the key files.
-struct Files {
+struct KeyFiles {
     public: Option<Vec<u8>>,
     private: Option<Vec<u8>>,
 }
@@ -55,7 +56,7 @@ impl Signer {
     pub fn load(options: &config::Jwt) -> anyhow::Result<Self> {
         let algorithm = Algorithm::from_name(&options.method)
             .with_context(|| format!("there is no sign-method {}", options.method))?;
-        let files = Files::read(options)?;
+        let files = KeyFiles::read(options)?;
         let keys = Keys::parse(algorithm, &files)?;
         Ok(Self {
             options: options.clone(),
@@ -70,7 +71,7 @@ impl Signer {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let signer = Arc::clone(&self);
-            // It only fails when the process ends.
+            // The blocking task fails only at shutdown.
             let _ = tokio::task::spawn_blocking(move || signer.refresh()).await;
         }
     }
@@ -83,18 +84,20 @@ impl Signer {
                 "could not use the new JWT keys; the old ones stay in use"
             );
         };
-        let files = match Files::read(&self.options) {
+        let files = match KeyFiles::read(&self.options) {
             Ok(files) => files,
             Err(error) => {
-                // Log it only once.
-                if std::mem::take(&mut *self.last_digest.lock()) != [0; 32] {
+                // Log only the first failure in a row. `take` leaves a digest of zeros, which marks it as logged.
+                let previous_digest = std::mem::take(&mut *self.last_digest.lock());
+                if previous_digest != [0; 32] {
                     log_unusable(&error);
                 }
                 return;
             }
         };
         let digest = files.digest();
-        if std::mem::replace(&mut *self.last_digest.lock(), digest) == digest {
+        let previous_digest = std::mem::replace(&mut *self.last_digest.lock(), digest);
+        if previous_digest == digest {
             return;
         }
         match Keys::parse(self.algorithm, &files) {
@@ -124,7 +127,7 @@ impl Signer {
     /// The user of a token. `None` if the token is invalid or expired.
     pub fn user_of(&self, token: &str) -> Option<AuthInfo> {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-        match self.read(token, now) {
+        match self.verify(token, now) {
             Ok(user) => Some(user),
             Err(error) => {
                 warn!(%error, "failed to parse a JWT token");
@@ -133,9 +136,10 @@ impl Signer {
         }
     }
 
-    fn read(&self, token: &str, now: Duration) -> anyhow::Result<AuthInfo> {
+    /// Checks a token's method, signature and validity period, and returns its user.
+    fn verify(&self, token: &str, now: Duration) -> anyhow::Result<AuthInfo> {
         let token = Token::parse(token)?;
-        // The flag decides the method, never the token.
+        // The `sign-method` of `--auth-token` decides the algorithm, never the token.
         ensure!(
             token.header["alg"] == self.options.method,
             "it is signed by another method"
@@ -147,13 +151,14 @@ impl Signer {
 
         let claims = token.claims;
         let now = now.as_secs_f64();
-        if let Some(end) = time_claim(&claims, "exp")? {
-            ensure!(now < end, "it has expired");
+        if let Some(expires_at) = time_claim(&claims, "exp")? {
+            ensure!(now < expires_at, "it has expired");
         }
-        if let Some(begin) = time_claim(&claims, "nbf")? {
-            ensure!(now >= begin, "it is not valid yet");
+        if let Some(not_before) = time_claim(&claims, "nbf")? {
+            ensure!(now >= not_before, "it is not valid yet");
         }
         let username = claims.get("username").and_then(Value::as_str);
+        // etcd reads the revision as a float too, and truncates it.
         let revision = claims.get("revision").and_then(Value::as_f64);
         Ok(AuthInfo {
             username: username.context("it names no user")?.to_owned(),
@@ -174,9 +179,10 @@ fn time_claim(claims: &Value, name: &str) -> anyhow::Result<Option<f64>> {
 }
 
 impl Keys {
-    fn parse(algorithm: Algorithm, files: &Files) -> anyhow::Result<Self> {
-        let is_secret = algorithm.key_type() == KeyType::Secret;
-        let signing = if is_secret {
+    fn parse(algorithm: Algorithm, files: &KeyFiles) -> anyhow::Result<Self> {
+        // The HMAC methods use one shared secret, from the file of the private key, to sign and to verify.
+        let is_hmac = algorithm.key_type() == KeyType::Secret;
+        let signing = if is_hmac {
             let secret = files.private.as_deref().unwrap_or_default();
             ensure!(!secret.is_empty(), "the file priv-key is empty");
             Some(SigningKey::new(algorithm, secret)?)
@@ -185,9 +191,10 @@ impl Keys {
             files.private.as_deref().map(parse).transpose()?
         };
 
-        let verifying = match (files.public.as_deref().filter(|_| !is_secret), &signing) {
+        let public_file = files.public.as_deref().filter(|_| !is_hmac);
+        let verifying = match (public_file, &signing) {
             (Some(file), _) => {
-                let key = PublicKey::Encoded(public_bytes(file).context("pub-key")?);
+                let key = PublicKey::Encoded(parse_public_key(file).context("pub-key")?);
                 VerifyingKey::new(algorithm, &key)
             }
             (None, Some(signing)) => signing.verifying_key(),
@@ -195,7 +202,7 @@ impl Keys {
         };
         let verifying = verifying.context("pub-key is no key for this sign-method")?;
 
-        // Mismatched keys would issue tokens that no member accepts.
+        // Sign and verify a token without claims. Mismatched keys would issue tokens that no member accepts.
         if let Some(token) = signing.as_ref().and_then(|key| key.sign("{}")) {
             ensure!(
                 verifying.has_signed(&Token::parse(&token)?),
@@ -212,7 +219,7 @@ fn parse_private_key(algorithm: Algorithm, file: &[u8]) -> anyhow::Result<Signin
 }
 
 /// Parses a PEM file with a public key or a certificate.
-fn public_bytes(file: &[u8]) -> anyhow::Result<Vec<u8>> {
+fn parse_public_key(file: &[u8]) -> anyhow::Result<Vec<u8>> {
     let block = pem::parse(file).context("it is not in PEM form")?;
     if block.tag() != "CERTIFICATE" {
         return Ok(block.into_contents());
@@ -222,12 +229,13 @@ fn public_bytes(file: &[u8]) -> anyhow::Result<Vec<u8>> {
     Ok(key.to_der()?)
 }
 
-impl Files {
+impl KeyFiles {
     fn read(options: &config::Jwt) -> anyhow::Result<Self> {
-        let read = |path: &Option<std::path::PathBuf>| path.as_deref().map(read).transpose();
+        let read_optional =
+            |path: &Option<std::path::PathBuf>| path.as_deref().map(read_key_file).transpose();
         Ok(Self {
-            public: read(&options.public_key)?,
-            private: read(&options.private_key)?,
+            public: read_optional(&options.public_key)?,
+            private: read_optional(&options.private_key)?,
         })
     }
 
@@ -242,15 +250,15 @@ impl Files {
     }
 }
 
-fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
-    let file = || format!("could not read {}", path.display());
-    let length = std::fs::metadata(path).with_context(file)?.len();
+fn read_key_file(path: &Path) -> anyhow::Result<Vec<u8>> {
+    let describe_error = || format!("could not read {}", path.display());
+    let length = std::fs::metadata(path).with_context(describe_error)?.len();
     ensure!(
         length <= MAX_FILE_BYTES,
         "{} is too long for a key",
         path.display()
     );
-    std::fs::read(path).with_context(file)
+    std::fs::read(path).with_context(describe_error)
 }
 
 #[cfg(test)]
@@ -263,6 +271,7 @@ mod tests {
 
     const NOW: Duration = Duration::from_secs(1_000_000);
 
+    /// Writes `secret` to a key file in `folder`, and returns options that use it. Tokens last for 60 seconds.
     fn options(method: &str, folder: &Path, secret: &str) -> config::Jwt {
         let file = folder.join("secret");
         std::fs::write(&file, secret).unwrap();
@@ -289,31 +298,35 @@ mod tests {
     fn token_is_valid_until_expiry() {
         let folder = tempfile::tempdir().unwrap();
         let signer = Signer::load(&options("HS256", folder.path(), "shared secret")).unwrap();
-        let token = signer.sign("ann", 7, NOW).unwrap();
+        let auth_revision = 7;
+        let token = signer.sign("ann", auth_revision, NOW).unwrap();
         let ann = AuthInfo {
             username: "ann".to_owned(),
-            revision: 7,
+            revision: auth_revision,
         };
-        assert_eq!(signer.read(&token, NOW).unwrap(), ann);
+        // The token is valid until just before its TTL of 60 seconds has passed.
+        assert_eq!(signer.verify(&token, NOW).unwrap(), ann);
         assert_eq!(
-            signer.read(&token, NOW + Duration::from_secs(59)).unwrap(),
+            signer
+                .verify(&token, NOW + Duration::from_secs(59))
+                .unwrap(),
             ann
         );
-        let late = signer.read(&token, NOW + Duration::from_secs(60));
+        let late = signer.verify(&token, NOW + Duration::from_secs(60));
         assert!(late.unwrap_err().to_string().contains("expired"));
 
-        // What etcd signs.
+        // The claims are byte for byte those that etcd signs.
         let claims = token.split('.').nth(1).unwrap();
         let claims = URL_SAFE_NO_PAD.decode(claims).unwrap();
         assert_eq!(claims, br#"{"exp":1000060,"revision":7,"username":"ann"}"#);
 
         // No truncated token is valid, and none with a flipped bit.
-        for cut in 0..token.len() {
-            signer.read(&token[..cut], NOW).unwrap_err();
+        for position in 0..token.len() {
+            signer.verify(&token[..position], NOW).unwrap_err();
             let mut flipped = token.clone().into_bytes();
-            flipped[cut] ^= 1;
+            flipped[position] ^= 1;
             if let Ok(flipped) = String::from_utf8(flipped) {
-                signer.read(&flipped, NOW).unwrap_err();
+                signer.verify(&flipped, NOW).unwrap_err();
             }
         }
     }
@@ -321,32 +334,37 @@ mod tests {
     #[test]
     fn a_token_cannot_choose_its_method() {
         let folder = tempfile::tempdir().unwrap();
-        let long = Signer::load(&options("HS512", folder.path(), "shared secret")).unwrap();
-        let token = long.sign("root", 1, NOW).unwrap();
-        let short = Signer::load(&options("HS256", folder.path(), "shared secret")).unwrap();
-        let error = short.read(&token, NOW).unwrap_err();
+        let hs512_signer = Signer::load(&options("HS512", folder.path(), "shared secret")).unwrap();
+        let token = hs512_signer.sign("root", 1, NOW).unwrap();
+        let hs256_signer = Signer::load(&options("HS256", folder.path(), "shared secret")).unwrap();
+        let error = hs256_signer.verify(&token, NOW).unwrap_err();
         assert!(error.to_string().contains("another method"), "{error}");
-        let none = URL_SAFE_NO_PAD.encode(r#"{"alg":"none","typ":"JWT"}"#);
+        // An unsigned token with the method "none" is refused too.
+        let unsigned_header = URL_SAFE_NO_PAD.encode(r#"{"alg":"none","typ":"JWT"}"#);
         let claims = token.split('.').nth(1).unwrap();
-        short.read(&format!("{none}.{claims}."), NOW).unwrap_err();
+        hs256_signer
+            .verify(&format!("{unsigned_header}.{claims}."), NOW)
+            .unwrap_err();
     }
 
     #[test]
     fn claims_are_parsed_as_in_etcd() {
         let folder = tempfile::tempdir().unwrap();
         let signer = Signer::load(&options("HS256", folder.path(), "shared secret")).unwrap();
-        let read = |claims: &str| {
+        let revision_of = |claims: &str| {
             let token = sign_claims(&signer, claims);
-            signer.read(&token, NOW).map(|user| user.revision)
+            signer.verify(&token, NOW).map(|user| user.revision)
         };
-        for good in [
+        // `NOW` is second 1000000. Fractions are truncated, a time of 0 means unset, and unknown claims are ignored.
+        for valid_claims in [
             r#"{"username":"a","revision":7}"#,
             r#"{"username":"a","revision":7.9,"exp":0,"nbf":0,"more":[1]}"#,
             r#"{"username":"a","revision":7,"exp":1000001.5,"nbf":1000000}"#,
         ] {
-            assert_eq!(read(good).unwrap(), 7, "{good}");
+            assert_eq!(revision_of(valid_claims).unwrap(), 7, "{valid_claims}");
         }
-        for bad in [
+        // Claims that are missing or of the wrong type, an expired token, one that is not valid yet, and non-objects.
+        for invalid_claims in [
             r#"{"username":"a"}"#,
             r#"{"revision":7}"#,
             r#"{"username":1,"revision":7}"#,
@@ -358,7 +376,7 @@ mod tests {
             "[]",
             "{",
         ] {
-            read(bad).unwrap_err();
+            revision_of(invalid_claims).unwrap_err();
         }
     }
 
@@ -371,6 +389,7 @@ mod tests {
         let claims = r#"{"username":"a","revision":-1e308,"exp":1e999,"nbf":[{"\ud800":null}]}"#;
         let mut random = StdRng::seed_from_u64(5);
 
+        // Makes up to three random edits: replaces a byte, inserts one of 12 JSON characters, or truncates.
         let mut mutate = |text: &str| {
             let mut bytes = text.as_bytes().to_vec();
             for _ in 0..random.random_range(0..4) {
@@ -385,10 +404,11 @@ mod tests {
         };
 
         for _ in 0..20_000 {
+            // Verify damaged claims with a valid signature, then a damaged token. Any result but a panic is fine.
             let token = sign_claims(&signer, mutate(claims));
-            let _ = signer.read(&token, NOW);
+            let _ = signer.verify(&token, NOW);
             let token = String::from_utf8_lossy(&mutate(&token)).into_owned();
-            let _ = signer.read(&token, NOW);
+            let _ = signer.verify(&token, NOW);
         }
     }
 
@@ -397,21 +417,25 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let options = options("HS256", folder.path(), "old");
         let signer = Signer::load(&options).unwrap();
-        let old = signer.sign("ann", 7, NOW).unwrap();
-        let secret = options.private_key.clone().unwrap();
+        let auth_revision = 7;
+        let old_token = signer.sign("ann", auth_revision, NOW).unwrap();
+        let secret_file = options.private_key.clone().unwrap();
+        // While the file is empty or missing, the old key stays in use.
         for unusable in [Some(""), None] {
             match unusable {
-                Some(text) => std::fs::write(&secret, text).unwrap(),
-                None => std::fs::remove_file(&secret).unwrap(),
+                Some(text) => std::fs::write(&secret_file, text).unwrap(),
+                None => std::fs::remove_file(&secret_file).unwrap(),
             }
             signer.refresh();
-            assert_eq!(signer.sign("ann", 7, NOW).unwrap(), old);
+            assert_eq!(signer.sign("ann", auth_revision, NOW).unwrap(), old_token);
         }
-        std::fs::write(&secret, "new").unwrap();
+        // A new key invalidates the old token.
+        std::fs::write(&secret_file, "new").unwrap();
         signer.refresh();
-        signer.read(&old, NOW).unwrap_err();
-        let new = signer.sign("ann", 7, NOW).unwrap();
-        signer.read(&new, NOW).unwrap();
+        signer.verify(&old_token, NOW).unwrap_err();
+        let new_token = signer.sign("ann", auth_revision, NOW).unwrap();
+        signer.verify(&new_token, NOW).unwrap();
+        // A plain secret is no key for an RSA method.
         Signer::load(&config::Jwt {
             method: "RS256".to_owned(),
             ..options

@@ -1,5 +1,5 @@
-//! Sends and receives snapshots. Clients and lagging members get a database file in etcd's format. Members that support
-//! it get the engine's own files instead. A received snapshot is stored until it is installed.
+//! Sends and receives snapshots. Clients get a database file in etcd's format. Lagging members get the engine's own
+//! files if they support those, and otherwise a database file too. A received snapshot is stored until it is installed.
 //!
 //! This file tracks the transfers. `send.rs` and `receive.rs` move the data.
 
@@ -33,9 +33,9 @@ pub(crate) use self::{
 use super::shared::Snapshot;
 
 /// Maximum number of concurrent snapshots to members. Each reads the whole state.
-const MAX_SENDS: usize = 2;
+const MAX_MEMBER_SNAPSHOTS: usize = 2;
 /// Maximum number of concurrent snapshots to clients. Further requests wait.
-const MAX_FOR_CLIENTS: usize = 2;
+const MAX_CLIENT_SNAPSHOTS: usize = 2;
 /// The entries after a snapshot are kept this long after the transfer, because the receiver installs it before it
 /// requests them. An offer that raft does not use is held equally long.
 const RETENTION_AFTER_TRANSFER: Duration = Duration::from_secs(30);
@@ -44,37 +44,43 @@ const RETENTION_AFTER_TRANSFER: Duration = Duration::from_secs(30);
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(16);
 
-/// A snapshot for one member.
+/// A snapshot that was offered to raft for one lagging member, and the progress of its transfer.
 struct Offer {
+    /// The index of the last entry in the snapshot.
     index: u64,
-    /// The state to send. `None` after the transfer, or when a checkpoint is sent instead.
+    /// The state to send. `None` after the transfer, or when the engine's files are sent instead.
     state: Option<Arc<Published<Snapshot>>>,
-    is_over: bool,
-    /// When it was offered, then when it was opened or ended.
+    is_finished: bool,
+    /// The time of the latest event: the offer, the start of the transfer, or its end.
     changed_at: Instant,
-    is_opened: bool,
+    /// Whether the transport has begun to send it.
+    has_begun: bool,
     /// The backoff before the next offer. It grows with each consecutive refusal.
     backoff: Duration,
 }
 
 impl Offer {
+    /// Whether the entries after this snapshot may be truncated from the WAL. A running transfer never expires.
     fn is_expired(&self) -> bool {
-        (self.is_over || !self.is_opened) && self.changed_at.elapsed() > RETENTION_AFTER_TRANSFER
+        (self.is_finished || !self.has_begun)
+            && self.changed_at.elapsed() > RETENTION_AFTER_TRANSFER
     }
 
     fn is_backing_off(&self) -> bool {
-        self.is_over && self.changed_at.elapsed() < self.backoff
+        self.is_finished && self.changed_at.elapsed() < self.backoff
     }
 }
 
 /// Snapshots in transfer to and from peers.
 pub(crate) struct Snapshots {
     folder: PathBuf,
+    /// The snapshots to send, by the receiver's ID.
     offers: Mutex<HashMap<u64, Offer>>,
+    /// Allows one incoming snapshot at a time.
     receiving: Semaphore,
     client_permits: Arc<Semaphore>,
     /// Members that neither send nor take engine files: an etcd, or an earlier version of Cairn.
-    without_files: Mutex<HashSet<u64>>,
+    members_without_engine_files: Mutex<HashSet<u64>>,
     room: Mutex<Option<SnapshotRoom>>,
 }
 
@@ -85,41 +91,41 @@ impl Snapshots {
             folder,
             offers: Mutex::default(),
             receiving: Semaphore::new(1),
-            client_permits: Arc::new(Semaphore::new(MAX_FOR_CLIENTS)),
-            without_files: Mutex::default(),
+            client_permits: Arc::new(Semaphore::new(MAX_CLIENT_SNAPSHOTS)),
+            members_without_engine_files: Mutex::default(),
             room: Mutex::default(),
         }
     }
 
     /// Records whether a member supports engine files.
-    pub fn record_engine_file_support(&self, member: u64, has_files: bool) {
-        let mut without = self.without_files.lock();
-        if has_files {
-            without.remove(&member)
+    pub fn record_engine_file_support(&self, member: u64, is_supported: bool) {
+        let mut members_without_engine_files = self.members_without_engine_files.lock();
+        if is_supported {
+            members_without_engine_files.remove(&member);
         } else {
-            without.insert(member)
-        };
+            members_without_engine_files.insert(member);
+        }
     }
 
-    /// Records the free space and the space that a snapshot needs. `engine` is the size of the engine that holds
+    /// Records the free space and the space that a snapshot needs. `engine_bytes` is the size of the engine that holds
     /// `published`.
-    pub fn record_space(&self, free: u64, engine: u64, published: &Published<Snapshot>) {
+    pub fn record_space(&self, free: u64, engine_bytes: u64, published: &Published<Snapshot>) {
         let members = &published.members;
-        // A member counts as the same version until it has answered a probe.
-        let without_files = self.without_files.lock();
+        // A member is assumed to support engine files until its response to a probe shows otherwise.
+        let members_without_engine_files = self.members_without_engine_files.lock();
         let transfer = if members
             .iter()
-            .any(|member| without_files.contains(&member.id))
+            .any(|member| members_without_engine_files.contains(&member.id))
         {
             Transfer::Database
         } else {
             Transfer::EngineFiles
         };
-        let database = u64::try_from(published.view.size()).unwrap_or_default();
+        let database_bytes = u64::try_from(published.view.size()).unwrap_or_default();
         let needed = match members.len() {
             // A single member receives no snapshots.
             0 | 1 => 0,
-            _ => room::to_receive(database, engine, transfer),
+            _ => room::free_bytes_to_receive(database_bytes, engine_bytes, transfer),
         };
         *self.room.lock() = Some(SnapshotRoom { free, needed });
     }
@@ -134,7 +140,7 @@ impl Snapshots {
         Arc::clone(&self.client_permits).acquire_owned().await.ok()
     }
 
-    /// The snapshot for a lagging member. `None` if the member has to wait.
+    /// Prepares a snapshot for a lagging member. `None` during its backoff, or while too many transfers run.
     pub fn offer_snapshot(
         &self,
         to: u64,
@@ -149,10 +155,10 @@ impl Snapshots {
             return None;
         }
         let backoff = previous.map_or(Duration::ZERO, |offer| offer.backoff);
-        let others = offers
+        let other_running_offers = offers
             .iter()
-            .filter(|(id, offer)| **id != to && !offer.is_over);
-        if others.count() >= MAX_SENDS {
+            .filter(|(id, offer)| **id != to && !offer.is_finished);
+        if other_running_offers.count() >= MAX_MEMBER_SNAPSHOTS {
             return None;
         }
 
@@ -160,25 +166,26 @@ impl Snapshots {
         let offer = Offer {
             index: published.applied.index,
             state: Some(published),
-            is_over: false,
+            is_finished: false,
             changed_at: Instant::now(),
-            is_opened: false,
+            has_begun: false,
             backoff,
         };
         offers.insert(to, offer);
         Some(snapshot)
     }
 
-    /// The state that belongs to a snapshot message to `to`.
-    fn open_offer(&self, to: u64, index: u64) -> Option<Arc<Published<Snapshot>>> {
+    /// Records that the transfer to the member `to` begins, and returns the state to send. `None` if another index was
+    /// offered.
+    fn begin_transfer(&self, to: u64, index: u64) -> Option<Arc<Published<Snapshot>>> {
         let mut offers = self.offers.lock();
         let offer = offers.get_mut(&to).filter(|offer| offer.index == index)?;
         offer.changed_at = Instant::now();
-        offer.is_opened = true;
+        offer.has_begun = true;
         offer.state.clone()
     }
 
-    /// Releases the state held for `to`, which gets engine files at entry `index` instead.
+    /// Releases the state held for the member `to`. It gets the engine's files instead, which end with entry `index`.
     fn switch_to_engine_files(&self, to: u64, index: u64) {
         if let Some(offer) = self.offers.lock().get_mut(&to) {
             offer.index = index;
@@ -191,7 +198,7 @@ impl Snapshots {
         if let Some(offer) = self.offers.lock().get_mut(&to) {
             offer.changed_at = Instant::now();
             offer.state = None;
-            offer.is_over = true;
+            offer.is_finished = true;
         }
     }
 
@@ -207,22 +214,22 @@ impl Snapshots {
         self.end_transfer(to);
     }
 
-    /// Forgets the removed member `to`.
-    pub fn forget_member(&self, to: u64) {
-        self.without_files.lock().remove(&to);
-        self.offers.lock().remove(&to);
+    /// Forgets the removed member `member_id`.
+    pub fn forget_member(&self, member_id: u64) {
+        self.members_without_engine_files.lock().remove(&member_id);
+        self.offers.lock().remove(&member_id);
     }
 
-    /// Drops the transfers that the WAL no longer continues, now that it begins at `first`. Their receivers need
-    /// another snapshot anyway.
-    pub fn drop_stale_transfers(&self, first: u64) {
+    /// Drops the transfers whose next entry is before `first_index`, where the WAL begins after a truncation. Their
+    /// receivers need another snapshot anyway.
+    pub fn drop_stale_transfers(&self, first_index: u64) {
         self.offers.lock().retain(|to, offer| {
-            let needed = offer.index + 1 >= first;
-            if !needed {
+            let is_next_entry_in_wal = offer.index + 1 >= first_index;
+            if !is_next_entry_in_wal {
                 warn!(peer = %format_args!("{to:x}"), index = offer.index,
                     "a snapshot takes so long that the log no longer continues it");
             }
-            needed
+            is_next_entry_in_wal
         });
     }
 
@@ -253,10 +260,10 @@ impl Snapshots {
         let received = list_received(&self.folder)?
             .into_iter()
             .filter(|(index, _)| *index > applied);
-        let all = list_partial(&self.folder)?
+        let pending_paths = list_partial(&self.folder)?
             .into_iter()
             .chain(received.map(|(_, path)| path));
-        Ok(all.map(|path| unshared_bytes(&path)).sum())
+        Ok(pending_paths.map(|path| unshared_bytes(&path)).sum())
     }
 }
 
@@ -282,14 +289,15 @@ mod tests {
     fn cleanup_removes_only_partial_snapshots() {
         let folder = tempfile::tempdir().unwrap();
         let path = |index, form| received_path(folder.path(), index, form);
-        let complete = path(0x1f, SnapshotForm::Database);
-        let part = partial_path(&path(0x20, SnapshotForm::Database));
-        let files = path(0x21, SnapshotForm::EngineFiles);
-        let files_part = partial_path(&path(0x22, SnapshotForm::EngineFiles));
+        let complete_database = path(0x1f, SnapshotForm::Database);
+        let partial_database = partial_path(&path(0x20, SnapshotForm::Database));
+        let complete_files = path(0x21, SnapshotForm::EngineFiles);
+        let partial_files = partial_path(&path(0x22, SnapshotForm::EngineFiles));
 
-        fs::write(&complete, "all").unwrap();
-        fs::write(&part, "some").unwrap();
-        for folder in [&files, &files_part] {
+        // A complete and a partial snapshot in each form, and the temporary files that etcd leaves.
+        fs::write(&complete_database, "all").unwrap();
+        fs::write(&partial_database, "some").unwrap();
+        for folder in [&complete_files, &partial_files] {
             fs::create_dir(folder).unwrap();
             fs::write(folder.join("1.sst"), "rows").unwrap();
         }
@@ -298,14 +306,16 @@ mod tests {
             fs::write(file, "some").unwrap();
         }
 
-        datadir::received::remove_parts(folder.path()).unwrap();
-        datadir::received::remove_parts(&folder.path().join("none")).unwrap();
-        assert!(!part.exists() && !files_part.exists());
+        // The cleanup removes everything partial, and accepts a missing folder.
+        datadir::received::remove_partial(folder.path()).unwrap();
+        datadir::received::remove_partial(&folder.path().join("none")).unwrap();
+        assert!(!partial_database.exists() && !partial_files.exists());
         assert!(!etcd_temp_files.iter().any(|file| file.exists()));
 
         let mut found = list_received(folder.path()).unwrap();
         found.sort();
-        assert_eq!(found, [(0x1f, complete), (0x21, files)]);
+        assert_eq!(found, [(0x1f, complete_database), (0x21, complete_files)]);
+        // With entry 0x1f applied, only the snapshot at 0x21 is pending. Its one file has 4 bytes.
         assert_eq!(
             Snapshots::new(folder.path().into())
                 .pending_bytes(0x1f)

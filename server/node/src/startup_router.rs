@@ -18,7 +18,7 @@ use tower::ServiceExt;
 /// The router of the metrics port. It switches to the node's router after the start. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct StartupRouter {
-    node: Arc<ArcSwapOption<Router>>,
+    node_router: Arc<ArcSwapOption<Router>>,
     wait_reason: Arc<ArcSwap<String>>,
 }
 
@@ -26,7 +26,7 @@ impl StartupRouter {
     /// Creates the router in the starting state.
     pub fn new() -> Self {
         Self {
-            node: Arc::default(),
+            node_router: Arc::default(),
             wait_reason: Arc::new(ArcSwap::from_pointee("the server is starting".to_owned())),
         }
     }
@@ -38,14 +38,14 @@ impl StartupRouter {
 
     /// Serves `router` from now on.
     pub fn forward_to(&self, router: Router) {
-        self.node.store(Some(Arc::new(router)));
+        self.node_router.store(Some(Arc::new(router)));
     }
 
-    /// A router for the port.
+    /// The router to serve on the metrics port. It answers by itself until [`Self::forward_to`] is called.
     pub fn router(&self) -> Router {
         let this = self.clone();
         Router::new().fallback(move |request: Request| async move {
-            match this.node.load_full() {
+            match this.node_router.load_full() {
                 Some(router) => {
                     let router = Router::clone(&router);
                     let served = router.oneshot(request).await;

@@ -23,7 +23,7 @@ use tracing::{info, warn};
 use super::{
     backend::NodeBackend,
     journal, peers, probes,
-    raft::{Decision, RaftInput},
+    raft::{LeaseRequest, RaftInput},
     shared::{Shared, StopReason},
 };
 
@@ -33,8 +33,8 @@ const LEASE_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_SCAN_GAP: Duration = Duration::from_secs(2);
 /// How often the leader compares the cluster's version with its members'.
 const VERSION_CHECK_INTERVAL: Duration = Duration::from_secs(4);
-/// Delay of the first check, so that a new cluster gets its version quickly.
-const FIRST_VERSION_CHECK_DELAY: Duration = Duration::from_millis(100);
+/// Delay of the first check, and of retries, so that a new cluster or leader sets the version quickly.
+const SHORT_VERSION_CHECK_DELAY: Duration = Duration::from_millis(100);
 /// How long a removed member keeps running.
 const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Delay between two attempts to publish this member's attributes.
@@ -43,16 +43,16 @@ const PUBLISH_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often watch streams are checked against their memory budget.
 const WATCH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Starts all tasks. Dropping the set stops them. `progress` is the interval of progress notifications, for which each
-/// watch stream has its own timer.
-pub(crate) fn spawn(shared: &Arc<Shared>, progress: Duration) -> JoinSet<()> {
-    shared.watches.set_progress_interval(progress);
+/// Starts the tasks that every node runs. Dropping the set stops them. Watch progress notifications need only their
+/// interval and no task, because each watch stream has its own timer.
+pub(crate) fn spawn(shared: &Arc<Shared>, progress_interval: Duration) -> JoinSet<()> {
+    shared.watches.set_progress_interval(progress_interval);
     let mut tasks = JoinSet::new();
     tasks.spawn(expire_leases(Arc::clone(shared)));
-    tasks.spawn(decide_versions(Arc::clone(shared)));
+    tasks.spawn(update_cluster_version(Arc::clone(shared)));
     tasks.spawn(probes::run(Arc::clone(shared)));
-    tasks.spawn(catch_up(Arc::clone(shared)));
-    tasks.spawn(disconnect_slow_watchers(Arc::clone(shared)));
+    tasks.spawn(catch_up_watchers(Arc::clone(shared)));
+    tasks.spawn(disconnect_slow_clients(Arc::clone(shared)));
     tasks.spawn(journal::record_times(Arc::clone(shared)));
     tasks
 }
@@ -61,11 +61,11 @@ pub(crate) fn spawn(shared: &Arc<Shared>, progress: Duration) -> JoinSet<()> {
 async fn expire_leases(shared: Arc<Shared>) {
     let mut ticks = interval(LEASE_SCAN_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut last = Instant::now();
+    let mut last_scan = Instant::now();
     loop {
         ticks.tick().await;
-        let pause = last.elapsed();
-        last = Instant::now();
+        let pause = last_scan.elapsed();
+        last_scan = Instant::now();
 
         let (term, expired) = {
             let mut lessor = shared.lock_lessor();
@@ -78,41 +78,44 @@ async fn expire_leases(shared: Arc<Shared>) {
                     ?pause,
                     "the process was paused; extending all leases by the pause"
                 );
+                // One scan interval of the gap is the normal wait, and the rest is the pause.
                 lessor.extend_by_pause(pause - LEASE_SCAN_INTERVAL);
             }
             (
-                term_of_leases(&shared),
+                current_raft_term(&shared),
                 lessor.take_expired(shared.now(), REVOKES_PER_SCAN),
             )
         };
 
         if !expired.is_empty() {
-            tokio::spawn(revoke(Arc::clone(&shared), term, expired));
+            tokio::spawn(revoke_expired(Arc::clone(&shared), term, expired));
         }
     }
 }
 
-/// The term in which this member is the primary lessor. Call it with the lessor locked.
+/// The raft term for a lease expiry or checkpoint. Call it with the lessor locked, together with reading the leases.
 ///
-/// A leader that steps down stores the new term before it takes that lock, and never leads in the old term again. So
-/// raft drops the decision whichever of the two terms is read here.
-fn term_of_leases(shared: &Shared) -> u64 {
+/// If this member is just stepping down, it may already have stored the new term, before it demotes the lessor. That is
+/// safe: it is no longer the leader in either term, so raft drops the request.
+fn current_raft_term(shared: &Shared) -> u64 {
     shared.raft.term.load(Ordering::Acquire)
 }
 
 /// Revokes leases that expired by the clock of the leader of `term`, if this member still is that leader.
-async fn revoke(shared: Arc<Shared>, term: u64, mut expired: Vec<i64>) {
+async fn revoke_expired(shared: Arc<Shared>, term: u64, mut expired: Vec<i64>) {
     let backend = NodeBackend::new(Arc::clone(&shared));
     let confirm_leadership = async {
         backend.check_still_leader().await?;
-        // A client may have revoked a lease meanwhile, and granted another one with the same ID.
-        backend.wait_committed_applied().await
+        // Catch up before checking the leases again below. A client may have revoked one meanwhile, and granted
+        // another with the same ID.
+        backend.wait_until_committed_is_applied().await
     };
     if let Err(error) = confirm_leadership.await {
         warn!(%error, "expired leases are not revoked: another member may be the leader");
         return;
     }
 
+    // Skip leases that were revoked meanwhile, or granted again with the same ID.
     {
         let lessor = shared.lock_lessor();
         expired.retain(|id| lessor.has_ended(*id));
@@ -127,9 +130,10 @@ async fn revoke(shared: Arc<Shared>, term: u64, mut expired: Vec<i64>) {
             };
             match propose_as_leader(&shared, term, request).await {
                 Ok(_) => {
-                    let expired = &shared.counters.leases_expired;
-                    expired.fetch_add(1, Ordering::Relaxed);
+                    let expired_counter = &shared.counters.leases_expired;
+                    expired_counter.fetch_add(1, Ordering::Relaxed);
                 }
+                // The lease was revoked meanwhile.
                 Err(Error::LeaseNotFound) => {}
                 Err(error) => {
                     let id = format!("{id:016x}");
@@ -140,8 +144,8 @@ async fn revoke(shared: Arc<Shared>, term: u64, mut expired: Vec<i64>) {
     }
 }
 
-/// Proposes a request that is based on this member's clock as the leader of `term`, and waits until it is applied. It
-/// is never forwarded, because the next leader uses its own clock.
+/// Proposes a lease expiry or checkpoint if this member still is the leader of `term`, and waits until it is applied.
+/// It is never forwarded, because it is based on this member's clock, and the next leader uses its own.
 ///
 /// # Errors
 /// The request failed. `NotLeader` if raft did not accept it in that term.
@@ -153,13 +157,13 @@ async fn propose_as_leader(
     // Act as root: a lease expires regardless of the permissions on its keys.
     let backend = NodeBackend::new(Arc::clone(shared));
     let user = backend.identify(&api::Caller::server()).await?;
-    let id = backend.set_header(user.unwrap_or_default(), &mut request)?;
+    let id = backend.assign_id_and_user(user.unwrap_or_default(), &mut request)?;
 
     let request_type = state::request_type(&request);
     let began = shared.now();
-    let waiter = shared.wait_for(id);
+    let waiter = shared.register_waiter(id);
     let data = request.encode_to_vec().into();
-    let input = RaftInput::Decide(Decision { id, term, data });
+    let input = RaftInput::LeaseRequest(LeaseRequest { id, term, data });
     shared.to_raft.send(input)?;
     let reply = timeout(shared.settings.request_timeout(), waiter.wait_for_reply()).await;
 
@@ -179,8 +183,8 @@ pub(crate) async fn checkpoint_leases(shared: Arc<Shared>) {
         ticks.tick().await;
         let (term, due) = {
             let mut lessor = shared.lock_lessor();
-            let due = lessor.due_checkpoints(shared.now(), CHECKPOINTS_PER_ENTRY);
-            (term_of_leases(&shared), due)
+            let due = lessor.take_due_checkpoints(shared.now(), CHECKPOINTS_PER_ENTRY);
+            (current_raft_term(&shared), due)
         };
         if due.is_empty() || !shared.is_leader() {
             continue;
@@ -191,7 +195,7 @@ pub(crate) async fn checkpoint_leases(shared: Arc<Shared>) {
     }
 }
 
-/// Replicates the remaining TTL of leases, in seconds. 0 clears the checkpoint.
+/// Replicates the remaining TTL of leases, given as (lease ID, seconds). A TTL of 0 clears the checkpoint.
 pub(crate) async fn checkpoint(
     shared: &Arc<Shared>,
     remaining_ttls: Vec<(i64, i64)>,
@@ -216,29 +220,29 @@ fn checkpoint_request(remaining_ttls: Vec<(i64, i64)>) -> InternalRaftRequest {
 }
 
 /// Raises the cluster version to the highest that all members support, or lowers it during a downgrade.
-async fn decide_versions(shared: Arc<Shared>) {
-    let mut wait = FIRST_VERSION_CHECK_DELAY;
+async fn update_cluster_version(shared: Arc<Shared>) {
+    let mut delay = SHORT_VERSION_CHECK_DELAY;
     loop {
-        tokio::time::sleep(wait).await;
-        wait = VERSION_CHECK_INTERVAL;
+        tokio::time::sleep(delay).await;
+        delay = VERSION_CHECK_INTERVAL;
         if !shared.is_leader() {
-            wait = FIRST_VERSION_CHECK_DELAY;
+            delay = SHORT_VERSION_CHECK_DELAY;
             continue;
         }
 
-        let members = peers::versions(&shared).await;
+        let member_versions = peers::versions(&shared).await;
         let (current, decided) = {
             let published = shared.published.load();
             let current = published.cluster_version;
             (
                 current,
-                version::next_cluster_version(current, members, &published.downgrade),
+                version::next_cluster_version(current, member_versions, &published.downgrade),
             )
         };
         let Some(decided) = decided else {
             // A member may not have responded. Retry soon, so that a new cluster gets its version quickly.
             if current.is_none() {
-                wait = FIRST_VERSION_CHECK_DELAY;
+                delay = SHORT_VERSION_CHECK_DELAY;
             }
             continue;
         };
@@ -266,8 +270,8 @@ pub(crate) async fn stop_removed(shared: Arc<Shared>) {
     shared.stop_node(StopReason::Removed);
 }
 
-/// Raises the NOSPACE alarm through the log, then fails the requests that exceeded the quota.
-pub(crate) async fn raise_no_space(shared: Arc<Shared>, callers: Vec<u64>) {
+/// Raises the NOSPACE alarm through the log, then fails the requests that exceeded the quota, given by their IDs.
+pub(crate) async fn raise_no_space(shared: Arc<Shared>, request_ids: Vec<u64>) {
     let request = InternalRaftRequest {
         alarm: Some(AlarmRequest {
             action: AlarmAction::Activate as i32,
@@ -280,31 +284,34 @@ pub(crate) async fn raise_no_space(shared: Arc<Shared>, callers: Vec<u64>) {
     if let Err(error) = backend.propose(request).await {
         warn!(%error, "could not raise the NOSPACE alarm");
     }
-    let replies = callers.into_iter().map(|id| (id, Err(Error::NoSpace)));
+    let replies = request_ids.into_iter().map(|id| (id, Err(Error::NoSpace)));
     shared.send_replies(replies.collect());
 }
 
 /// Reads history for watchers that are behind.
-async fn catch_up(shared: Arc<Shared>) {
+async fn catch_up_watchers(shared: Arc<Shared>) {
     loop {
-        shared.watches.wait_behind().await;
-        let reader = Arc::clone(&shared);
+        shared.watches.wait_for_lagging_watcher().await;
+        let task_shared = Arc::clone(&shared);
         let read = tokio::task::spawn_blocking(move || {
-            let view =
-                || -> Box<dyn watch::History> { Box::new(reader.published.load().view.clone()) };
-            if let Err(error) = reader.watches.catch_up(view) {
-                reader.fail_node(error);
+            let view = || -> Box<dyn watch::History> {
+                Box::new(task_shared.published.load().view.clone())
+            };
+            if let Err(error) = task_shared.watches.catch_up(view) {
+                task_shared.fail_node(error);
             }
         });
         let _ = read.await;
     }
 }
 
-/// Disconnects slow clients while watch streams or small responses exceed their memory budget. No caller waits for these.
-async fn disconnect_slow_watchers(shared: Arc<Shared>) {
+/// Disconnects slow clients while watch events or small responses exceed their memory budgets. Requests never wait for
+/// either budget, so both need this periodic check.
+async fn disconnect_slow_clients(shared: Arc<Shared>) {
     loop {
         tokio::time::sleep(WATCH_CHECK_INTERVAL).await;
-        if shared.watches.is_full() || shared.budget.small_response_bytes() > http2::MAX_SMALL_BYTES
+        if shared.watches.is_full()
+            || shared.budget.small_response_bytes() > http2::MAX_QUEUED_SMALL_BYTES
         {
             shared.budget.disconnect_slow_clients().await;
         }

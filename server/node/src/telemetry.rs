@@ -1,7 +1,7 @@
 //! A node's metrics, in the Prometheus text format and with etcd's names. Events are counted in atomics where they
 //! happen. All other values are read from the state at each scrape.
 //!
-//! `counters.rs` has those atomics, `snapshots.rs` snapshots and probes, and `tls.rs` the certificates in use.
+//! `counters.rs` has those atomics, `snapshots.rs` the metrics of snapshots and peer probes, and `tls.rs` those of TLS.
 //! `e2e/tests/process/metrics.rs` lists the etcd metrics that are missing, with reasons.
 
 mod counters;
@@ -37,46 +37,47 @@ pub(crate) fn metrics(shared: &Shared) -> String {
     write_cairn_metrics(shared, &mut text);
     interceptor::write(shared, &mut text);
     tls::write(&shared.tls, &mut text);
-    super::oidc::write_metrics(shared.access.oidc(), &mut text);
+    super::oidc::write_metrics(shared.authenticator.oidc(), &mut text);
     write_process_metrics(&mut text);
     shared.meter.write(&mut text);
     text.0
 }
 
-fn value(counter: &AtomicU64) -> f64 {
+fn counter_value(counter: &AtomicU64) -> f64 {
     counter.load(Relaxed) as f64
 }
 
 fn write_server_metrics(shared: &Shared, published: &Published<Snapshot>, text: &mut Text) {
     let counters = &shared.counters;
-    let flag = |on: bool| f64::from(u8::from(on));
+    let as_gauge = |on: bool| f64::from(u8::from(on));
     let settings = &shared.settings;
     let member = published.members.get(settings.member_id);
 
     text.gauge(
         "etcd_server_has_leader",
         "Whether or not a leader exists. 1 is existence, 0 is not.",
-        flag(shared.leader() != 0),
+        as_gauge(shared.leader() != 0),
     );
     text.gauge(
         "etcd_server_is_leader",
         "Whether or not this member is a leader. 1 if is, 0 otherwise.",
-        flag(shared.is_leader()),
+        as_gauge(shared.is_leader()),
     );
     text.gauge(
         "etcd_server_is_learner",
         "Whether or not this member is a learner. 1 if is, 0 otherwise.",
-        flag(member.is_some_and(|member| member.is_learner)),
+        as_gauge(member.is_some_and(|member| member.is_learner)),
     );
+    // etcd declares these two totals as gauges.
     text.gauge(
         "etcd_server_proposals_committed_total",
         "The total number of consensus proposals committed.",
-        value(&shared.raft.committed),
+        counter_value(&shared.raft.committed),
     );
     text.gauge(
         "etcd_server_proposals_applied_total",
         "The total number of consensus proposals applied.",
-        value(&shared.applied),
+        counter_value(&shared.applied),
     );
     text.gauge(
         "etcd_server_proposals_pending",
@@ -89,6 +90,7 @@ fn write_server_metrics(shared: &Shared, published: &Published<Snapshot>, text: 
         state::cost::quota(settings.quota_bytes).unwrap_or(settings.quota_bytes) as f64,
     );
 
+    // Counters, as (name, help text, source).
     for (name, help, counter) in [
         (
             "etcd_server_leader_changes_seen_total",
@@ -104,12 +106,12 @@ fn write_server_metrics(shared: &Shared, published: &Published<Snapshot>, text: 
             "etcd_server_slow_read_indexes_total",
             "The total number of pending read indexes not in sync with leader's or timed out read \
              index requests.",
-            &counters.slow_reads,
+            &counters.timed_out_read_indexes,
         ),
         (
             "etcd_server_read_indexes_failed_total",
             "The total number of failed read indexes seen.",
-            &counters.failed_reads,
+            &counters.failed_read_indexes,
         ),
         (
             "etcd_server_slow_apply_total",
@@ -127,16 +129,16 @@ fn write_server_metrics(shared: &Shared, published: &Published<Snapshot>, text: 
             &counters.late_heartbeats,
         ),
     ] {
-        text.counter(name, help, value(counter));
+        text.counter(name, help, counter_value(counter));
     }
 
-    let failed = counters.failed_promotions.lock();
-    if !failed.is_empty() {
+    let failed_promotions = counters.failed_promotions.lock();
+    if !failed_promotions.is_empty() {
         let name = "etcd_server_learner_promote_failures";
         let help = "The total number of failed learner promotions (likely learner not ready) while \
                     this member is leader.";
         text.family(name, "counter", help);
-        for (reason, count) in failed.iter() {
+        for (reason, count) in failed_promotions.iter() {
             text.value(name, &format!("Reason=\"{reason}\""), *count as f64);
         }
     }
@@ -149,6 +151,7 @@ fn write_store_gauges(
     text: &mut Text,
 ) {
     let view = &published.view;
+    // Gauges, as (name, help text, value).
     for (name, help, value) in [
         (
             "etcd_mvcc_db_total_size_in_bytes",
@@ -203,7 +206,7 @@ fn write_store_gauges(
         (
             "etcd_debugging_mvcc_total_put_size_in_bytes",
             "The total size of put kv pairs seen by this member.",
-            value(&counters.put_bytes),
+            counter_value(&counters.put_bytes),
         ),
         (
             "etcd_debugging_mvcc_db_compaction_last",
@@ -243,7 +246,7 @@ fn write_store_counters(counters: &Counters, watches: &watch::Gauges, text: &mut
             &counters.compacted_rows,
         ),
     ] {
-        text.counter(name, help, value(counter));
+        text.counter(name, help, counter_value(counter));
     }
 
     text.counter(
@@ -255,17 +258,17 @@ fn write_store_counters(counters: &Counters, watches: &watch::Gauges, text: &mut
     text.histogram(
         "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
         "Bucketed histogram of db compaction pause duration.",
-        &counters.compaction_pause,
+        &counters.compaction_step_duration,
     );
     text.histogram(
         "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
         "Bucketed histogram of db compaction total duration.",
-        &counters.compaction_total,
+        &counters.compaction_duration,
     );
     text.histogram(
         "etcd_mvcc_hash_duration_seconds",
         "The latency distribution of storage hash operation.",
-        &counters.hash_all,
+        &counters.full_hash_duration,
     );
     text.histogram(
         "etcd_mvcc_hash_rev_duration_seconds",
@@ -298,7 +301,7 @@ fn write_lease_metrics(shared: &Shared, text: &mut Text) {
             &counters.leases_renewed,
         ),
     ] {
-        text.counter(name, help, value(counter));
+        text.counter(name, help, counter_value(counter));
     }
 
     text.histogram(
@@ -318,12 +321,13 @@ fn write_disk_metrics(shared: &Shared, text: &mut Text) {
     text.histogram(
         "etcd_disk_wal_write_duration_seconds",
         "The latency distributions of write called by WAL.",
-        &counters.log_write,
+        &counters.wal_write_duration,
     );
+    // etcd declares this total as a gauge. The help texts below are etcd's, and "here" adds their meaning in Cairn.
     text.gauge(
         "etcd_disk_wal_write_bytes_total",
         "Total number of bytes written in WAL.",
-        value(&counters.log_bytes),
+        counter_value(&counters.wal_bytes),
     );
 
     text.histogram(
@@ -353,7 +357,7 @@ fn write_disk_metrics(shared: &Shared, text: &mut Text) {
     text.gauge(
         "etcd_disk_defrag_inflight",
         "Whether or not defrag is active on the member. 1 means active, 0 means not.",
-        value(&counters.defragmenting).min(1.0),
+        counter_value(&counters.defragmenting).min(1.0),
     );
 }
 
@@ -373,12 +377,13 @@ fn write_duration_metrics(counters: &Counters, text: &mut Text) {
     let applies = counters.applies.lock();
     if !applies.is_empty() {
         let name = "etcd_server_apply_duration_seconds";
+        // The help text is etcd's, including "v2".
         let help = "The latency distributions of v2 apply called by backend: here, of the batch \
                     that a request was applied in.";
         text.family(name, "histogram", help);
-        for ((op, success), times) in applies.iter() {
+        for ((op, success), histogram) in applies.iter() {
             let labels = format!("op=\"{op}\",success=\"{success}\",version=\"v3\"");
-            text.histogram_values(name, &labels, times);
+            text.histogram_values(name, &labels, histogram);
         }
     }
     drop(applies);
@@ -434,6 +439,7 @@ fn write_info_metrics(shared: &Shared, published: &Published<Snapshot>, text: &m
         text.value(name, &labels, f64::from(u8::from(*is_enabled)));
     }
 
+    // The type `None` selects all alarms.
     let alarms = published.alarms.of(AlarmType::None);
     if alarms.is_empty() {
         return;
@@ -449,72 +455,79 @@ fn write_info_metrics(shared: &Shared, published: &Published<Snapshot>, text: &m
 }
 
 fn write_network_metrics(shared: &Shared, published: &Published<Snapshot>, text: &mut Text) {
-    let own = shared.settings.member_id;
+    let own_id = shared.settings.member_id;
+    // As in etcd, a removed member keeps its series, with the value 0.
     let known = published.members.iter().map(|member| (member.id, 1.0));
     let removed = published.members.removed().map(|id| (id, 0.0));
     let name = "etcd_network_known_peers";
     text.family(name, "gauge", "The current number of known peers.");
     for (id, is_known) in known.chain(removed) {
-        let labels = format!("Local=\"{own:x}\",Remote=\"{id:x}\"");
+        let labels = format!("Local=\"{own_id:x}\",Remote=\"{id:x}\"");
         text.value(name, &labels, is_known);
     }
 
     let Some(transport) = shared.transport() else {
         return;
     };
-    let mut links = transport.traffic();
-    links.extend(shared.counters.removed_peers.lock().iter());
-    if links.is_empty() {
+    let mut peer_traffic = transport.traffic();
+    peer_traffic.extend(shared.counters.removed_peers.lock().iter());
+    if peer_traffic.is_empty() {
         return;
     }
 
+    // Writes one metric with a series for each peer. `sample` returns the labels and the value of a peer's series.
     let mut write_family =
         |name: &str, kind: &str, help: &str, sample: &dyn Fn(&peer::Traffic) -> (String, f64)| {
             text.family(name, kind, help);
-            for link in &links {
-                let (labels, value) = sample(link);
+            for traffic in &peer_traffic {
+                let (labels, value) = sample(traffic);
                 text.value(name, &labels, value);
             }
         };
-    let local_and_remote = |id: u64| format!("Local=\"{own:x}\",Remote=\"{id:x}\"");
-    let from = |id: u64| format!("From=\"{id:x}\"");
-    let to = |id: u64| format!("To=\"{id:x}\"");
+    let local_and_remote = |id: u64| format!("Local=\"{own_id:x}\",Remote=\"{id:x}\"");
+    let sender_label = |id: u64| format!("From=\"{id:x}\"");
+    let receiver_label = |id: u64| format!("To=\"{id:x}\"");
 
     write_family(
         "etcd_network_active_peers",
         "gauge",
         "The current number of active peer connections.",
-        &|link| (local_and_remote(link.id), f64::from(u8::from(link.active))),
+        &|traffic| {
+            (
+                local_and_remote(traffic.id),
+                f64::from(u8::from(traffic.active)),
+            )
+        },
     );
     write_family(
         "etcd_network_disconnected_peers_total",
         "counter",
         "The total number of disconnected peers.",
-        &|link| (local_and_remote(link.id), link.lost as f64),
+        &|traffic| (local_and_remote(traffic.id), traffic.lost as f64),
     );
     write_family(
         "etcd_network_peer_sent_bytes_total",
         "counter",
         "The total number of bytes sent to peers.",
-        &|link| (to(link.id), link.sent_bytes as f64),
+        &|traffic| (receiver_label(traffic.id), traffic.sent_bytes as f64),
     );
     write_family(
         "etcd_network_peer_received_bytes_total",
         "counter",
         "The total number of bytes received from peers.",
-        &|link| (from(link.id), link.received_bytes as f64),
+        &|traffic| (sender_label(traffic.id), traffic.received_bytes as f64),
     );
     write_family(
         "etcd_network_peer_sent_failures_total",
         "counter",
         "The total number of send failures from peers.",
-        &|link| (to(link.id), link.unsent as f64),
+        &|traffic| (receiver_label(traffic.id), traffic.unsent as f64),
     );
     write_family(
         "etcd_network_peer_received_failures_total",
         "counter",
         "The total number of receive failures from peers.",
-        &|link| (from(link.id), link.unreceived as f64),
+        &|traffic| (sender_label(traffic.id), traffic.unreceived as f64),
     );
 }
 
@@ -539,16 +552,16 @@ fn write_cairn_metrics(shared: &Shared, text: &mut Text) {
         shared.engine.load().unmerged_files().into(),
     );
 
-    if let Some(room) = shared.snapshots.recorded_space() {
+    if let Some(space) = shared.snapshots.recorded_space() {
         text.gauge(
             "cairn_disk_free_bytes",
             "Free space on the disk of the data directory, in bytes.",
-            room.free as f64,
+            space.free as f64,
         );
         text.gauge(
             "cairn_snapshot_needed_bytes",
             "Free space that this member needs to receive a snapshot from another member, in bytes.",
-            room.needed as f64,
+            space.needed as f64,
         );
     }
 }

@@ -1,4 +1,4 @@
-//! The locked watch hub, and the handles of watch streams.
+//! The watch streams of clients, and the mutex around the `Hub`, which holds all watchers and routes events to them.
 
 use std::{
     collections::HashMap,
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use mvcc::{Changes, View};
 use parking_lot::{Mutex, MutexGuard};
 use proto::{etcdserverpb::WatchCreateRequest, framed::WatchResponse};
-use spans::Part;
+use spans::Span;
 use state::AuthInfo;
 use tokio::{
     sync::Notify,
@@ -27,35 +27,35 @@ use super::{
 };
 
 /// Bytes of responses that a stream takes from the hub at once.
-const TAKE_BYTES: usize = 256 << 10;
+const MAX_TAKE_BYTES: usize = 256 << 10;
 /// Bytes of history that are read while the hub is locked.
-const CATCH_UP_BYTES: usize = 256 << 10;
+const MAX_CATCH_UP_BYTES: usize = 256 << 10;
 /// The default interval of progress notifications.
 const DEFAULT_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 /// The minimum interval, as in etcd.
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Each stream adds a jitter of up to the interval divided by this, as in etcd. Clients that reconnected together then
 /// get their notifications at different times.
-const PROGRESS_SPREAD: u32 = 10;
+const PROGRESS_JITTER_DIVISOR: u32 = 10;
 
 /// The hub, and the wakers of its streams.
 pub(crate) struct Watches {
-    hub: Mutex<HubState>,
+    state: Mutex<HubState>,
     /// Wakes the task that reads history for watchers that are behind.
-    behind: Notify,
+    catch_up_signal: Notify,
 }
 
 struct HubState {
     hub: Hub,
-    streams: HashMap<StreamId, Arc<Notify>>,
+    stream_wakers: HashMap<StreamId, Arc<Notify>>,
     /// The interval of progress notifications.
-    progress: Duration,
+    progress_interval: Duration,
 }
 
 impl HubState {
     fn wake(&self, streams: Vec<StreamId>) {
         for stream in streams {
-            if let Some(notify) = self.streams.get(&stream) {
+            if let Some(notify) = self.stream_wakers.get(&stream) {
                 notify.notify_one();
             }
         }
@@ -63,18 +63,18 @@ impl HubState {
 }
 
 impl Watches {
-    /// Creates a hub whose streams queue at most `bytes` of events in total.
-    pub fn new(revision: i64, fragment_bytes: usize, bytes: usize) -> Self {
+    /// Creates a hub whose streams queue at most `max_event_bytes` of events in total.
+    pub fn new(revision: i64, fragment_bytes: usize, max_event_bytes: usize) -> Self {
         let mut hub = Hub::new(revision, fragment_bytes);
-        hub.limit_total(bytes);
-        hub.hold_ids();
+        hub.set_memory_budget(max_event_bytes);
+        hub.hold_compacted_ids();
         Self {
-            hub: Mutex::new(HubState {
+            state: Mutex::new(HubState {
                 hub,
-                streams: HashMap::new(),
-                progress: DEFAULT_PROGRESS_INTERVAL,
+                stream_wakers: HashMap::new(),
+                progress_interval: DEFAULT_PROGRESS_INTERVAL,
             }),
-            behind: Notify::new(),
+            catch_up_signal: Notify::new(),
         }
     }
 
@@ -83,16 +83,17 @@ impl Watches {
     /// # Errors
     /// Previous values cannot be read.
     pub fn publish(&self, changes: &Changes, view: &View<Snapshot>) -> Result<(), mvcc::Error> {
-        let mut locked = self.hub.lock();
+        let mut locked = self.state.lock();
         let events = match locked.hub.demand(changes) {
             Demand::History => {
                 locked.hub.publish_in_history(changes, view.revision());
-                self.wake_reader_if_behind(&locked);
+                self.wake_catch_up_task(&locked);
                 return Ok(());
             }
             Demand::Nothing => Vec::new(),
             Demand::Events => changes.events_without_previous(),
-            // Streams go on during these reads. The result serves any watcher that is created meanwhile.
+            // Previous values are read without the lock, so that streams go on. The resulting events are complete, so
+            // they also serve any watcher that is created meanwhile.
             Demand::EventsWithPrevious => {
                 MutexGuard::unlocked(&mut locked, || changes.events(view))?
             }
@@ -100,64 +101,64 @@ impl Watches {
         let PublishOutcome { wake, behind } = locked.hub.publish(&events, view.revision());
         locked.wake(wake);
         if behind {
-            self.behind.notify_one();
+            self.catch_up_signal.notify_one();
         }
         Ok(())
     }
 
     /// Wakes all streams to check their watchers' permissions, after a change of users or roles.
     pub fn notify_auth_change(&self) {
-        let locked = self.hub.lock();
+        let locked = self.state.lock();
         locked
-            .streams
+            .stream_wakers
             .values()
             .for_each(|notify| notify.notify_one());
     }
 
     /// Makes watchers read the events that they missed, after a snapshot replaced the state.
     pub fn resync_after_snapshot(&self, revision: i64) {
-        let mut locked = self.hub.lock();
+        let mut locked = self.state.lock();
         locked.hub.resync_after_snapshot(revision);
-        self.wake_reader_if_behind(&locked);
+        self.wake_catch_up_task(&locked);
     }
 
     /// Sets the interval of progress notifications for new streams.
     pub fn set_progress_interval(&self, period: Duration) {
-        self.hub.lock().progress = period.max(MIN_PROGRESS_INTERVAL);
+        self.state.lock().progress_interval = period.max(MIN_PROGRESS_INTERVAL);
     }
 
     /// Waits until a watcher is behind.
-    pub async fn wait_behind(&self) {
-        self.behind.notified().await;
+    pub async fn wait_for_lagging_watcher(&self) {
+        self.catch_up_signal.notified().await;
     }
 
     /// Reads history for unsynced watchers, until each has caught up or its stream is full.
     pub fn catch_up(&self, history: impl Fn() -> Box<dyn History>) -> Result<(), mvcc::Error> {
         loop {
             let view = history();
-            let mut locked = self.hub.lock();
-            if !locked.hub.is_behind() {
+            let mut locked = self.state.lock();
+            if !locked.hub.can_catch_up() {
                 return Ok(());
             }
-            let wake = locked.hub.catch_up(&*view, CATCH_UP_BYTES)?;
-            locked.wake(wake);
-            // Otherwise this thread could take the lock again before those that wait for it.
+            let streams_to_wake = locked.hub.catch_up(&*view, MAX_CATCH_UP_BYTES)?;
+            locked.wake(streams_to_wake);
+            // Unlock fairly, or this thread could take the lock again before the threads that wait for it.
             MutexGuard::unlock_fair(locked);
         }
     }
 
-    /// Whether slow clients have filled the event budget, so that other watchers must read history.
+    /// Whether slow clients have filled the event budget. Other watchers then get their events by reading history.
     pub fn is_full(&self) -> bool {
-        self.hub.lock().hub.is_full()
+        self.state.lock().hub.is_full()
     }
 
     pub fn gauges(&self) -> Gauges {
-        self.hub.lock().hub.gauges()
+        self.state.lock().hub.gauges()
     }
 
-    fn wake_reader_if_behind(&self, locked: &HubState) {
-        if locked.hub.is_behind() {
-            self.behind.notify_one();
+    fn wake_catch_up_task(&self, locked: &HubState) {
+        if locked.hub.can_catch_up() {
+            self.catch_up_signal.notify_one();
         }
     }
 }
@@ -170,52 +171,53 @@ struct WatchedRange {
 }
 
 /// One client's stream.
-pub(crate) struct Handle {
+pub(crate) struct WatchStream {
     shared: Arc<Shared>,
-    stream: StreamId,
+    stream_id: StreamId,
     notify: Arc<Notify>,
     /// The timer for progress notifications.
-    progress: Interval,
+    progress_timer: Interval,
     /// The spans of the watchers, by ID. Only sampled calls have any.
-    spans: HashMap<i64, Part>,
+    trace_spans: HashMap<i64, Span>,
     /// The permissions that the watchers need, by ID. Watchers without a user are not listed.
     watched_ranges: HashMap<i64, WatchedRange>,
     /// The state of the auth store (enabled, revision) at the last check of all watchers.
-    permitted_at: Option<(bool, u64)>,
+    checked_auth_state: Option<(bool, u64)>,
 }
 
-impl Handle {
+impl WatchStream {
     pub fn open(shared: &Arc<Shared>) -> Self {
         let notify = Arc::new(Notify::new());
-        let mut locked = shared.watches.hub.lock();
-        let stream = locked.hub.open_stream();
-        locked.streams.insert(stream, Arc::clone(&notify));
-        let period = locked.progress;
+        let mut locked = shared.watches.state.lock();
+        let stream_id = locked.hub.open_stream();
+        locked.stream_wakers.insert(stream_id, Arc::clone(&notify));
+        let period = locked.progress_interval;
         drop(locked);
-        let period = period + (period / PROGRESS_SPREAD).mul_f64(rand::random());
-        let mut progress = interval_at(Instant::now() + period, period);
-        progress.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        // Add a random jitter, so that streams that were opened together are not notified together.
+        let period = period + (period / PROGRESS_JITTER_DIVISOR).mul_f64(rand::random());
+        let mut progress_timer = interval_at(Instant::now() + period, period);
+        progress_timer.set_missed_tick_behavior(MissedTickBehavior::Skip);
         Self {
             shared: Arc::clone(shared),
-            stream,
+            stream_id,
             notify,
-            progress,
-            spans: HashMap::new(),
+            progress_timer,
+            trace_spans: HashMap::new(),
             watched_ranges: HashMap::new(),
-            permitted_at: None,
+            checked_auth_state: None,
         }
     }
 
-    /// Cancels watchers whose users may no longer read their keys, and removes their events from `responses`. Writes after
-    /// the permission change are published after it, so none of them is sent.
+    /// Cancels watchers whose users may no longer read their keys, and removes their events from `responses`. A
+    /// permission change is published before any later write, so no event of such a write is sent.
     ///
     /// It does real work only after a change of users or roles.
-    fn revoke(&mut self, responses: &mut Vec<WatchResponse>) {
+    fn revoke_denied_watchers(&mut self, responses: &mut Vec<WatchResponse>) {
         if self.watched_ranges.is_empty() {
             return;
         }
         for response in responses.iter().filter(|response| response.canceled) {
-            // A new watcher may already use the same ID.
+            // Forget the range of a cancelled watcher, unless a new watcher already uses the same ID.
             if !self.has_watcher(response.watch_id) {
                 self.watched_ranges.remove(&response.watch_id);
             }
@@ -223,11 +225,11 @@ impl Handle {
 
         let published = self.shared.published.load();
         let auth = &published.auth;
-        let now = Some((auth.is_enabled(), auth.revision()));
-        if self.permitted_at == now {
+        let auth_state = Some((auth.is_enabled(), auth.revision()));
+        if self.checked_auth_state == auth_state {
             return;
         }
-        self.permitted_at = now;
+        self.checked_auth_state = auth_state;
 
         let is_revoked = |(_, range): &(&i64, &WatchedRange)| {
             let user = AuthInfo {
@@ -247,31 +249,32 @@ impl Handle {
 
         for id in revoked {
             self.watched_ranges.remove(&id);
-            self.spans.remove(&id);
+            self.trace_spans.remove(&id);
             responses.retain(|response| response.watch_id != id || response.events.is_empty());
-            self.with_hub(|hub| hub.revoke(self.stream, id, PERMISSION_DENIED));
+            self.with_hub(|hub| hub.revoke(self.stream_id, id, PERMISSION_DENIED));
         }
     }
 
+    /// Runs `action` on the locked hub, then wakes this stream for the responses that it may have queued.
     fn with_hub<T>(&self, action: impl FnOnce(&mut Hub) -> T) -> T {
         let watches = &self.shared.watches;
-        let mut locked = watches.hub.lock();
-        let done = action(&mut locked.hub);
-        watches.wake_reader_if_behind(&locked);
+        let mut locked = watches.state.lock();
+        let result = action(&mut locked.hub);
+        watches.wake_catch_up_task(&locked);
         drop(locked);
         self.notify.notify_one();
-        done
+        result
     }
 
-    /// Whether progress notifications are due. True once in each interval.
-    fn is_progress_due(&mut self) -> bool {
+    /// Consumes the timer's tick if progress notifications are due, and returns whether they are.
+    fn take_progress_tick(&mut self) -> bool {
         let mut noop_context = Context::from_waker(Waker::noop());
-        self.progress.poll_tick(&mut noop_context).is_ready()
+        self.progress_timer.poll_tick(&mut noop_context).is_ready()
     }
 
     /// Sends progress notifications to the watchers that requested them.
     fn notify_progress(&self) {
-        self.with_hub(|hub| hub.notify_progress(self.stream));
+        self.with_hub(|hub| hub.notify_progress(self.stream_id));
     }
 
     /// Waits for memory budget for the encoded copy of the queued responses. `None` if no reservation is needed.
@@ -281,91 +284,93 @@ impl Handle {
             return None;
         }
         let bytes = {
-            let locked = self.shared.watches.hub.lock();
-            locked.hub.next_bytes(self.stream, TAKE_BYTES)
+            let locked = self.shared.watches.state.lock();
+            locked.hub.next_bytes(self.stream_id, MAX_TAKE_BYTES)
         };
-        budget.wait_for_responses(bytes).await
+        budget.wait_for_response_memory(bytes).await
     }
 
     /// Takes the queued responses. `None` if the stream was closed.
     fn take(&mut self) -> Option<Vec<WatchResponse>> {
         let watches = &self.shared.watches;
-        let mut locked = watches.hub.lock();
-        let responses = locked.hub.take(self.stream, TAKE_BYTES)?;
+        let mut locked = watches.state.lock();
+        let responses = locked.hub.take(self.stream_id, MAX_TAKE_BYTES)?;
         // A stream that was full may accept events again.
-        watches.wake_reader_if_behind(&locked);
+        watches.wake_catch_up_task(&locked);
         Some(responses)
     }
 }
 
-impl WatchHandle for Handle {
-    fn create(&mut self, request: WatchCreateRequest, user: WatchPermit) -> Option<i64> {
-        // As in etcd, a refused watcher has no span.
-        let id = self.with_hub(|hub| hub.create(self.stream, &request))?;
-        if let WatchPermit(Some(user)) = user {
+impl WatchHandle for WatchStream {
+    fn create(&mut self, request: WatchCreateRequest, permit: WatchPermit) -> Option<i64> {
+        let id = self.with_hub(|hub| hub.create(self.stream_id, &request))?;
+        if let WatchPermit(Some(user)) = permit {
             let range = WatchedRange {
                 user,
                 key: request.key.clone(),
                 range_end: request.range_end.clone(),
             };
             self.watched_ranges.insert(id, range);
-            // Users or roles may have changed since the permission check.
-            self.permitted_at = None;
+            // Force another permission check, because users or roles may have changed since the first one.
+            self.checked_auth_state = None;
         }
+        // As in etcd, only a watcher that was created gets a span.
         let span = child_spans::watch(&request);
         if span.is_traced() {
-            self.spans.insert(id, span);
+            self.trace_spans.insert(id, span);
         }
         Some(id)
     }
 
     fn has_watcher(&self, watch_id: i64) -> bool {
-        let locked = self.shared.watches.hub.lock();
-        locked.hub.has_watcher(self.stream, watch_id)
+        let locked = self.shared.watches.state.lock();
+        locked.hub.has_watcher(self.stream_id, watch_id)
     }
 
     fn reject_create(&mut self, reason: &str) {
-        self.with_hub(|hub| hub.reject_create(self.stream, reason));
+        self.with_hub(|hub| hub.reject_create(self.stream_id, reason));
     }
 
     fn cancel(&mut self, watch_id: i64) {
-        self.with_hub(|hub| hub.cancel(self.stream, watch_id));
-        self.spans.remove(&watch_id);
+        self.with_hub(|hub| hub.cancel(self.stream_id, watch_id));
+        self.trace_spans.remove(&watch_id);
         self.watched_ranges.remove(&watch_id);
     }
 
     fn progress(&mut self) {
-        self.with_hub(|hub| hub.request_progress(self.stream));
+        self.with_hub(|hub| hub.request_progress(self.stream_id));
     }
 
     async fn next(&mut self) -> Option<Vec<WatchResponse>> {
         loop {
             // Check on a busy stream too, because some of its watchers may have no events.
-            if self.is_progress_due() {
+            if self.take_progress_tick() {
                 self.notify_progress();
             }
-            // Wait before taking responses. They would be lost if the caller cancelled this future.
+            // Reserve memory before taking the responses. Responses taken before this wait would be lost if the caller
+            // cancelled the future.
             let reservation = self.reserve_budget().await;
             let mut responses = self.take()?;
-            self.revoke(&mut responses);
-            if let (Some(held), Some(last)) = (reservation, responses.last_mut()) {
-                last.events = std::mem::take(&mut last.events).with_guard(held);
+            self.revoke_denied_watchers(&mut responses);
+            // Attach the reservation to the last response, so that it lasts until that response is sent.
+            if let (Some(reservation), Some(last)) = (reservation, responses.last_mut()) {
+                last.events = std::mem::take(&mut last.events).with_guard(reservation);
             }
             if !responses.is_empty() {
                 return Some(responses);
             }
             tokio::select! {
                 () = self.notify.notified() => {}
-                _ = self.progress.tick() => self.notify_progress(),
+                _ = self.progress_timer.tick() => self.notify_progress(),
             }
         }
     }
 }
 
-impl Drop for Handle {
+impl Drop for WatchStream {
     fn drop(&mut self) {
-        let mut locked = self.shared.watches.hub.lock();
-        locked.hub.close_stream(self.stream);
-        locked.streams.remove(&self.stream);
+        let mut locked = self.shared.watches.state.lock();
+        locked.hub.close_stream(self.stream_id);
+        locked.stream_wakers.remove(&self.stream_id);
     }
 }

@@ -13,85 +13,102 @@ use proto::etcdserverpb::{RequestOp, TxnRequest, request_op::Request};
 use tokio::{task::JoinSet, time::Interval};
 
 use crate::{
-    Figure,
-    cluster::{Cluster, VALUE_BYTES, half_random_put},
+    Metric,
+    cluster::{Cluster, VALUE_BYTES, half_compressible_put},
     report::{Report, median},
     workload::{self, Workload},
 };
 
 /// Bytes of a value in the large store, about as in Kubernetes.
-const LARGE_VALUE: usize = 2000;
+const LARGE_VALUE_BYTES: usize = 2000;
 /// Maximum memory of the archiver while it archives, in MiB.
 const MAX_ARCHIVING_MIB: f64 = 100.0;
 /// Maximum memory of a verification, in MiB.
 const MAX_VERIFYING_MIB: f64 = 300.0;
-/// Maximum CPU time per put on the leader with an archiver, as a multiple of that without. Throughput has no limit,
+/// Maximum ratio of the leader's CPU time per put with an archiver to that without one. Throughput is not checked,
 /// because here the archiver shares the cores with the leader.
 const MAX_LEADER_CPU_RATIO: f64 = 1.1;
-/// Time in which the archiver writes all that it has read.
-const ARCHIVER_LAG: Duration = Duration::from_secs(10);
-/// Bytes a second with which the store is filled. An archiver that shares two cores with the member and the client falls
-/// behind at twice that, and the log would have a gap.
+/// How long to wait after the last write, so that the archiver has written all entries that it has read.
+const ARCHIVER_CATCH_UP_TIME: Duration = Duration::from_secs(10);
+/// The write rate that fills the store. At twice this rate, an archiver that shares two cores with the member and the
+/// client falls behind, and the archived log has a gap.
 const FILL_BYTES_PER_SECOND: usize = 50_000_000;
-/// Bytes a second that the cluster writes while a base is taken under load.
+/// The write rate while the archiver takes a base backup under load.
 const LOAD_BYTES_PER_SECOND: usize = 20_000_000;
-/// Puts of one transaction of both loads.
-const LOAD_PUTS: usize = 100;
-const LOAD_TXN_BYTES: usize = LOAD_PUTS * LARGE_VALUE;
-/// Transactions that may be in flight, so that one slow commit does not lower the rate.
-const LOAD_IN_FLIGHT: usize = 8;
+/// The number of puts in each transaction of a [`SteadyLoad`].
+const PUTS_PER_TXN: usize = 100;
+const BYTES_PER_TXN: usize = PUTS_PER_TXN * LARGE_VALUE_BYTES;
+/// Several transactions may be in flight, so that one slow commit does not lower the write rate.
+const MAX_TXNS_IN_FLIGHT: usize = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-const ARCHIVE: &str = "--archive=archive --encryption-key-file=key --scratch-dir=.";
+const ARCHIVE_FLAGS: &str = "--archive=archive --encryption-key-file=key --scratch-dir=.";
 
-/// A working directory with a key, for one archive.
-struct Workspace(tempfile::TempDir);
+/// The duration and the peak memory of a command.
+struct CommandUsage {
+    seconds: f64,
+    peak_mib: f64,
+}
 
-impl Workspace {
+/// A temporary working directory for one archive and its encryption key.
+struct ArchiveFolder {
+    folder: tempfile::TempDir,
+}
+
+impl ArchiveFolder {
     fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
+        // The key is 32 zero bytes in base64.
         fs::write(folder.path().join("key"), "A".repeat(43) + "=").unwrap();
-        Self(folder)
+        Self { folder }
     }
 
+    /// Starts a program in this directory. `arguments` are separated by spaces.
     fn spawn(&self, program: &Path, arguments: &str) -> Process {
         let mut command = Command::new(program);
-        command.current_dir(&self.0);
+        command.current_dir(&self.folder);
         let arguments: Vec<&str> = arguments.split(' ').collect();
 
-        Process::spawn(command, &self.0.path().join("log"), &arguments, &[])
+        let extra_env = [];
+        Process::spawn(
+            command,
+            &self.folder.path().join("log"),
+            &arguments,
+            &extra_env,
+        )
     }
 
     fn spawn_archiver(&self, cluster: &Cluster) -> Process {
         let arguments = format!(
-            "backup run {ARCHIVE} --verify=false --endpoints={}",
+            "backup run {ARCHIVE_FLAGS} --verify=false --endpoints={}",
             cluster.url()
         );
         self.spawn(&program(Kind::Cairn), &arguments)
     }
 
-    fn start_archiver(&self, cluster: &Cluster) -> Process {
+    /// Starts an archiver, and waits until it has archived its first base backup.
+    fn start_archiver_and_wait(&self, cluster: &Cluster) -> Process {
         let mut archiver = self.spawn_archiver(cluster);
         archiver.wait_for("archived a base");
         archiver
     }
 
-    /// Runs a command to its end. Returns its seconds and its peak memory in MiB.
-    fn measure(&self, program: &Path, arguments: &str) -> (f64, f64) {
+    /// Runs a command, which must succeed. Deletes any data directory that it has restored.
+    fn measure(&self, program: &Path, arguments: &str) -> CommandUsage {
         let began = Instant::now();
         let mut process = self.spawn(program, arguments);
-        let mut peak = 0.0;
+        let mut peak_mib = 0.0;
         while process.is_running() {
-            peak = process.peak_mib().unwrap_or(peak);
+            peak_mib = process.peak_mib().unwrap_or(peak_mib);
             std::thread::sleep(POLL_INTERVAL);
         }
 
         let seconds = began.elapsed().as_secs_f64();
-        assert!(process.wait_end().success(), "{}", process.log());
-        let restored = self.0.path().join("restored");
+        assert!(process.wait_for_exit().success(), "{}", process.log());
+        let restored = self.folder.path().join("restored");
         if restored.exists() {
             fs::remove_dir_all(restored).unwrap();
         }
-        (seconds, peak)
+        CommandUsage { seconds, peak_mib }
     }
 }
 
@@ -103,24 +120,24 @@ struct SteadyLoad {
 
 impl SteadyLoad {
     fn new(bytes_per_second: usize) -> Self {
-        let period = Duration::from_secs_f64(LOAD_TXN_BYTES as f64 / bytes_per_second as f64);
+        let period = Duration::from_secs_f64(BYTES_PER_TXN as f64 / bytes_per_second as f64);
         Self {
             ticks: tokio::time::interval(period),
             in_flight: JoinSet::new(),
         }
     }
 
-    /// Starts the next transaction when it is due.
+    /// Waits until the next transaction is due, and sends it in the background. It puts the keys from `first_key` on.
     async fn write(&mut self, cluster: &Cluster, prefix: &str, first_key: u64) {
         self.ticks.tick().await;
-        if self.in_flight.len() == LOAD_IN_FLIGHT {
+        if self.in_flight.len() == MAX_TXNS_IN_FLIGHT {
             self.in_flight.join_next().await.unwrap().unwrap();
         }
-        let puts = (first_key..).take(LOAD_PUTS).map(|key| RequestOp {
-            request: Some(Request::RequestPut(half_random_put(
+        let puts = (first_key..).take(PUTS_PER_TXN).map(|key| RequestOp {
+            request: Some(Request::RequestPut(half_compressible_put(
                 prefix,
                 key,
-                LARGE_VALUE,
+                LARGE_VALUE_BYTES,
             ))),
         });
         let request = TxnRequest {
@@ -133,169 +150,202 @@ impl SteadyLoad {
     }
 }
 
+/// How often the archiver has logged that it missed entries of the member's log.
 fn count_gaps(archiver: &Process) -> usize {
     archiver.log().matches("entries are missing").count()
 }
 
-/// Measures each command on a store with `megabytes` of values.
+/// Measures each backup and snapshot command, of Cairn and of etcd, on a store with `megabytes` of values.
 pub async fn measure_commands(report: &mut Report, megabytes: u64) {
-    let keys = megabytes * 1_000_000 / LARGE_VALUE as u64;
+    let keys = megabytes * 1_000_000 / LARGE_VALUE_BYTES as u64;
     report.print(&format!(
         "{keys} keys with {megabytes} MB of values; each command runs once"
     ));
 
-    let mut print_row = |name: &str, (seconds, peak): (f64, f64)| {
-        let speed = megabytes as f64 / seconds;
-        report.print(&format!(
-            "{name:<36} {seconds:>7.1} s {speed:>6.0} MB/s {peak:>6.0} MiB"
-        ));
-        peak
-    };
+    // Prints one row of the table, and returns its peak memory for the limits below.
+    let mut print_and_get_peak_mib =
+        |name: &str, CommandUsage { seconds, peak_mib }: CommandUsage| {
+            let speed = megabytes as f64 / seconds;
+            report.print(&format!(
+                "{name:<36} {seconds:>7.1} s {speed:>6.0} MB/s {peak_mib:>6.0} MiB"
+            ));
+            peak_mib
+        };
 
-    let workspace = Workspace::new();
+    // Fill the store while an archiver runs, so that all data is in the archived log.
+    let member_count = 1;
+    let archive_folder = ArchiveFolder::new();
     let cairn = program(Kind::Cairn);
-    let cluster = Cluster::start(Kind::Cairn, 1, LARGE_VALUE).await;
-    let mut archiver = workspace.start_archiver(&cluster);
+    let cluster = Cluster::start(Kind::Cairn, member_count, LARGE_VALUE_BYTES).await;
+    let mut archiver = archive_folder.start_archiver_and_wait(&cluster);
 
     let began = Instant::now();
     let mut load = SteadyLoad::new(FILL_BYTES_PER_SECOND);
-    for first_key in (0..keys).step_by(LOAD_PUTS) {
+    for first_key in (0..keys).step_by(PUTS_PER_TXN) {
         load.write(&cluster, "many/", first_key).await;
     }
     load.in_flight.join_all().await;
     let seconds = began.elapsed().as_secs_f64();
 
-    tokio::time::sleep(ARCHIVER_LAG).await;
-    let archiving_mib = print_row(
+    tokio::time::sleep(ARCHIVER_CATCH_UP_TIME).await;
+    let archiving_mib = print_and_get_peak_mib(
         "cairn backup run, during the fill",
-        (seconds, archiver.peak_mib().unwrap()),
+        CommandUsage {
+            seconds,
+            peak_mib: archiver.peak_mib().unwrap(),
+        },
     );
     archiver.signal("TERM");
-    archiver.wait_end();
-    // Otherwise the first restore would not replay all of the log.
+    archiver.wait_for_exit();
+    // With a gap in the archive, the first restore below would not replay the whole log.
     assert_eq!(count_gaps(&archiver), 0, "the archiver fell behind");
 
-    let backup =
-        |arguments: &str| workspace.measure(&cairn, &format!("backup {arguments} {ARCHIVE}"));
-    print_row(
+    // Restore from the log. Then take a new base backup, and restore from that.
+    let measure_backup_command = |arguments: &str| {
+        archive_folder.measure(&cairn, &format!("backup {arguments} {ARCHIVE_FLAGS}"))
+    };
+    print_and_get_peak_mib(
         "cairn backup restore, from the log",
-        backup("restore --data-dir=restored"),
+        measure_backup_command("restore --data-dir=restored"),
     );
-    let base_mib = print_row(
+    let base_mib = print_and_get_peak_mib(
         "cairn backup now",
-        backup(&format!("now --endpoints={}", cluster.url())),
+        measure_backup_command(&format!("now --endpoints={}", cluster.url())),
     );
-    print_row(
+    print_and_get_peak_mib(
         "cairn backup restore, from a base",
-        backup("restore --data-dir=restored"),
+        measure_backup_command("restore --data-dir=restored"),
     );
-    let verifying_mib = print_row("cairn backup verify", backup("verify"));
-    // A snapshot is twice as large as its values. What is no longer needed is deleted early, to save disk space.
-    drop(workspace);
+    let verifying_mib =
+        print_and_get_peak_mib("cairn backup verify", measure_backup_command("verify"));
+    // Delete the archive to make room on the disk for the snapshot file, which is twice the size of all stored values.
+    drop(archive_folder);
 
-    let workspace = Workspace::new();
-    let save = |cluster: &Cluster| format!("snapshot save saved.db --endpoints={}", cluster.url());
-    let restore = "snapshot restore saved.db --data-dir=restored";
-    print_row(
+    let archive_folder = ArchiveFolder::new();
+    let save_arguments =
+        |cluster: &Cluster| format!("snapshot save saved.db --endpoints={}", cluster.url());
+    let restore_arguments = "snapshot restore saved.db --data-dir=restored";
+    print_and_get_peak_mib(
         "cairn snapshot save",
-        workspace.measure(&cairn, &save(&cluster)),
+        archive_folder.measure(&cairn, &save_arguments(&cluster)),
     );
-    print_row("cairn snapshot restore", workspace.measure(&cairn, restore));
+    print_and_get_peak_mib(
+        "cairn snapshot restore",
+        archive_folder.measure(&cairn, restore_arguments),
+    );
 
-    drop(workspace);
-    let loaded = measure_base_under_load(&cluster).await;
-    let under_load_mib = print_row(
-        "a base of backup run, under load",
-        (loaded.seconds, loaded.peak_mib),
-    );
+    drop(archive_folder);
+    let under_load = measure_base_under_load(&cluster).await;
+    let under_load_mib =
+        print_and_get_peak_mib("a base of backup run, under load", under_load.usage);
     drop(cluster);
 
-    let cluster = Cluster::start(Kind::Etcd, 1, LARGE_VALUE).await;
-    let workspace = Workspace::new();
-    cluster.fill_with("many/", keys, half_random_put).await;
-    print_row(
+    // For comparison, run etcd's own tools on an etcd with the same amount of data.
+    let cluster = Cluster::start(Kind::Etcd, member_count, LARGE_VALUE_BYTES).await;
+    let archive_folder = ArchiveFolder::new();
+    cluster
+        .fill_with("many/", keys, half_compressible_put)
+        .await;
+    print_and_get_peak_mib(
         "etcdctl snapshot save, of etcd",
-        workspace.measure(&tool("etcdctl"), &save(&cluster)),
+        archive_folder.measure(&tool("etcdctl"), &save_arguments(&cluster)),
     );
     drop(cluster);
-    print_row(
+    print_and_get_peak_mib(
         "etcdutl snapshot restore",
-        workspace.measure(&tool("etcdutl"), restore),
+        archive_folder.measure(&tool("etcdutl"), restore_arguments),
     );
 
     report.print(&format!(
         "the load beside that base wrote {:.1} MB/s; the archive has {} gaps",
-        loaded.megabytes_per_second, loaded.gaps
+        under_load.megabytes_per_second, under_load.archive_gaps
     ));
-    report.check_limit("gaps under load", loaded.gaps as f64, 0.0);
-    let archiving_mib = archiving_mib.max(base_mib).max(under_load_mib);
-    report.check_limit("MiB while archiving", archiving_mib, MAX_ARCHIVING_MIB);
+    report.check_limit("gaps under load", under_load.archive_gaps as f64, 0.0);
+    let peak_archiving_mib = archiving_mib.max(base_mib).max(under_load_mib);
+    report.check_limit("MiB while archiving", peak_archiving_mib, MAX_ARCHIVING_MIB);
     report.check_limit("MiB while verifying", verifying_mib, MAX_VERIFYING_MIB);
 }
 
-/// The result of an archiver under write load.
-struct BaseUnderLoad {
-    seconds: f64,
-    peak_mib: f64,
+/// The measurements of an archiver that takes a base backup under write load.
+struct BaseBackupUnderLoad {
+    usage: CommandUsage,
+    /// The write rate that the load reached.
     megabytes_per_second: f64,
-    gaps: usize,
+    archive_gaps: usize,
 }
 
-/// Starts an archiver under a steady load and waits for its first base. The archiver must keep up with the log
-/// meanwhile.
-async fn measure_base_under_load(cluster: &Cluster) -> BaseUnderLoad {
-    let workspace = Workspace::new();
-    let mut archiver = workspace.spawn_archiver(cluster);
+/// Starts an archiver under a steady write load and waits for its first base backup. The archiver must keep up with
+/// the log meanwhile.
+async fn measure_base_under_load(cluster: &Cluster) -> BaseBackupUnderLoad {
+    let archive_folder = ArchiveFolder::new();
+    let mut archiver = archive_folder.spawn_archiver(cluster);
     let mut load = SteadyLoad::new(LOAD_BYTES_PER_SECOND);
 
     let began = Instant::now();
-    let mut written = 0;
+    let mut written_bytes = 0;
     while !archiver.log().contains("archived a base") {
         assert!(archiver.is_running(), "{}", archiver.log());
-        load.write(cluster, "load/", 0).await;
-        written += LOAD_TXN_BYTES;
+        // Every transaction overwrites the same keys.
+        let first_key = 0;
+        load.write(cluster, "load/", first_key).await;
+        written_bytes += BYTES_PER_TXN;
     }
     load.in_flight.join_all().await;
 
     let seconds = began.elapsed().as_secs_f64();
-    tokio::time::sleep(ARCHIVER_LAG).await;
-    BaseUnderLoad {
-        seconds,
-        peak_mib: archiver.peak_mib().unwrap(),
-        megabytes_per_second: written as f64 / 1e6 / seconds,
-        gaps: count_gaps(&archiver),
+    tokio::time::sleep(ARCHIVER_CATCH_UP_TIME).await;
+    BaseBackupUnderLoad {
+        usage: CommandUsage {
+            seconds,
+            peak_mib: archiver.peak_mib().unwrap(),
+        },
+        megabytes_per_second: written_bytes as f64 / 1e6 / seconds,
+        archive_gaps: count_gaps(&archiver),
     }
 }
 
-/// Measures puts on two members in turns. One of them has an archiver.
-pub async fn measure_leader(report: &mut Report, rounds: u64, time: Duration) {
-    let start = || Cluster::start(Kind::Cairn, 1, VALUE_BYTES);
-    let clusters = [start().await, start().await];
-    let workspace = Workspace::new();
-    let _archiver = workspace.start_archiver(&clusters[1]);
+/// Measures what an archiver costs the leader: compares puts on two single-member clusters, one with an archiver.
+pub async fn measure_leader(report: &mut Report, rounds: u64, round_duration: Duration) {
+    const WITHOUT_ARCHIVER: usize = 0;
+    const WITH_ARCHIVER: usize = 1;
+    const CLIENTS: usize = 256;
 
-    let mut turns = [Vec::new(), Vec::new()];
+    let member_count = 1;
+    let start_cluster = || Cluster::start(Kind::Cairn, member_count, VALUE_BYTES);
+    let clusters = [start_cluster().await, start_cluster().await];
+    let archive_folder = ArchiveFolder::new();
+    let _archiver = archive_folder.start_archiver_and_wait(&clusters[WITH_ARCHIVER]);
+
+    let mut measurements = [Vec::new(), Vec::new()];
     for round in 0..rounds {
-        for index in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
-            turns[index].push(workload::turn(&clusters[index], Workload::Put, 256, time).await);
+        // Alternate the order, so that neither cluster always runs first.
+        let order = if round % 2 == 0 {
+            [WITHOUT_ARCHIVER, WITH_ARCHIVER]
+        } else {
+            [WITH_ARCHIVER, WITHOUT_ARCHIVER]
+        };
+        for index in order {
+            measurements[index].push(
+                workload::measure(&clusters[index], Workload::Put, CLIENTS, round_duration).await,
+            );
         }
     }
 
-    let mut compare = |name: &str, figure: Figure| {
-        let [without, with] = turns
+    let mut print_ratio = |name: &str, metric: Metric| {
+        let [without, with] = measurements
             .each_ref()
-            .map(|turns| median(turns.iter().map(figure)));
+            .map(|measurements| median(measurements.iter().map(metric)));
         let ratio = with / without;
         report.print(&format!("put-256, {name:<8} {without:>9.1} without an archiver {with:>9.1} with one {ratio:>6.2}"));
         ratio
     };
 
-    compare("per s", |turn| turn.per_second);
-    compare("p99 ms", |turn| turn.p99_millis);
-    let cpu = compare("cpu us", |turn| turn.cpu_micros);
+    print_ratio("per s", |measurement| measurement.per_second);
+    print_ratio("p99 ms", |measurement| measurement.p99_millis);
+    let cpu_ratio = print_ratio("cpu us", |measurement| measurement.cpu_micros_per_unit);
     report.check_limit(
         "the leader's CPU with an archiver",
-        cpu,
+        cpu_ratio,
         MAX_LEADER_CPU_RATIO,
     );
 }

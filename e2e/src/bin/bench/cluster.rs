@@ -1,4 +1,4 @@
-//! The servers of one kind, with the client's connections to them.
+//! A Cairn or etcd cluster under test, with the benchmark client's connections to it.
 
 use std::{
     sync::{
@@ -17,38 +17,41 @@ use proto::etcdserverpb::{
 use rand::RngCore;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::threads::Threads;
+use crate::threads::ThreadCpuSample;
 
-/// Bytes of a value, as in the figures of etcd's own reports.
+/// The default size of a value. etcd's own benchmark reports use the same size.
 pub const VALUE_BYTES: usize = 256;
+/// The member count of a cluster without replication.
+pub const SINGLE_MEMBER: usize = 1;
 /// A server is idle when it uses less than this share of a core during [`IDLE_WINDOW`].
 const IDLE_CPU_SHARE: f64 = 0.1;
 const IDLE_WINDOW: Duration = Duration::from_millis(500);
 /// Timeout for a server to become idle.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Connections of the client until a line sets its own number.
-const CONNECTIONS: usize = 8;
+/// The number of client connections, until a benchmark calls [`Cluster::connect`] with its own number.
+const DEFAULT_CONNECTIONS: usize = 8;
 /// Puts per transaction when filling the store. etcd allows 128.
-const FILL_PUTS: u64 = 100;
+const PUTS_PER_FILL_TXN: u64 = 100;
 /// Concurrent transactions when filling the store.
 const FILL_CLIENTS: usize = 32;
-const QUOTA: &str = "--quota-backend-bytes=32000000000";
+/// A quota of 32 GB, enough for the largest store that is measured.
+const QUOTA_FLAG: &str = "--quota-backend-bytes=32000000000";
 /// Maximum size of a response, in bytes.
 pub const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Timeout for the first response of a new cluster.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// The field of `/proc/PID/stat` with the resident pages.
+/// The index of the resident pages for [`Server::stat`]. proc(5) calls it field 24.
 const STAT_RSS: usize = 21;
 const PAGE_BYTES: f64 = 4096.0;
 
-/// One member or one cluster.
+/// A running cluster of one or more members.
 pub struct Cluster {
     kind: Kind,
     members: Vec<Member>,
     servers: Vec<Server>,
-    /// Bytes of a value.
-    value: usize,
+    /// The size of each value that the benchmark writes.
+    value_bytes: usize,
     channels: Vec<Channel>,
     /// The client URLs of the voters, the leader's first.
     urls: Vec<String>,
@@ -57,57 +60,71 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `members` members and waits until they respond. Values have `value` bytes.
-    pub async fn start(kind: Kind, members: usize, value: usize) -> Self {
-        Self::start_with(kind, members, value, &[]).await
+    /// Starts a cluster and waits until it responds. Each value that is written to it has `value_bytes` bytes.
+    pub async fn start(kind: Kind, member_count: usize, value_bytes: usize) -> Self {
+        Self::start_with(kind, member_count, value_bytes, &[]).await
     }
 
     /// Like [`Cluster::start`], with more flags.
-    pub async fn start_with(kind: Kind, members: usize, value: usize, flags: &[String]) -> Self {
+    pub async fn start_with(
+        kind: Kind,
+        member_count: usize,
+        value_bytes: usize,
+        flags: &[String],
+    ) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let members: Vec<Member> = (0..members).map(|n| member(kind, n, flags)).collect();
-        let servers = Server::found(folder.path(), &members);
+        let members: Vec<Member> = (0..member_count)
+            .map(|index| member_config(kind, index, flags))
+            .collect();
+        let servers = Server::start_cluster(folder.path(), &members);
         let mut cluster = Self {
             kind,
             members,
             servers,
-            value,
+            value_bytes,
             channels: Vec::new(),
             urls: Vec::new(),
             folder,
         };
-        cluster.connect(CONNECTIONS).await;
+        cluster.connect(DEFAULT_CONNECTIONS).await;
         cluster
     }
 
-    /// Puts keys under a prefix, as fast as possible.
-    pub async fn fill(&self, prefix: &str, keys: u64) {
-        self.fill_with(prefix, keys, put).await;
+    /// Puts `key_count` numbered keys under a prefix, as fast as possible.
+    pub async fn fill(&self, prefix: &str, key_count: u64) {
+        self.fill_with(prefix, key_count, put).await;
     }
 
-    /// Like [`Cluster::fill`], with the requests that `put` creates from prefix, key and size.
+    /// Like [`Cluster::fill`], but `build_put` creates each request from the prefix, the key number and the value size.
     pub async fn fill_with(
         &self,
         prefix: &str,
-        keys: u64,
-        put: fn(&str, u64, usize) -> PutRequest,
+        key_count: u64,
+        build_put: fn(&str, u64, usize) -> PutRequest,
     ) {
-        let next = Arc::new(AtomicU64::new(0));
+        let next_key = Arc::new(AtomicU64::new(0));
         let mut tasks = tokio::task::JoinSet::new();
         for client in 0..FILL_CLIENTS {
             let mut kv = self.kv(client);
-            let next = Arc::clone(&next);
+            let next_key = Arc::clone(&next_key);
             let prefix = prefix.to_owned();
-            let value = self.value;
+            let value_bytes = self.value_bytes;
             tasks.spawn(async move {
                 loop {
-                    let from = next.fetch_add(FILL_PUTS, Ordering::Relaxed);
-                    if from >= keys {
+                    let first_key = next_key.fetch_add(PUTS_PER_FILL_TXN, Ordering::Relaxed);
+                    if first_key >= key_count {
                         return;
                     }
-                    let puts = (from..keys.min(from + FILL_PUTS)).map(|key| RequestOp {
-                        request: Some(Request::RequestPut(put(&prefix, key, value))),
-                    });
+                    let puts =
+                        (first_key..key_count.min(first_key + PUTS_PER_FILL_TXN)).map(|key| {
+                            RequestOp {
+                                request: Some(Request::RequestPut(build_put(
+                                    &prefix,
+                                    key,
+                                    value_bytes,
+                                ))),
+                            }
+                        });
                     let request = TxnRequest {
                         success: puts.collect(),
                         ..TxnRequest::default()
@@ -117,47 +134,50 @@ impl Cluster {
             });
         }
 
-        // A task that failed ends the run here.
+        // `join_all` passes on the panic of any task, which ends the benchmark.
         tasks.join_all().await;
     }
 
-    /// Bytes of a value.
-    pub fn value(&self) -> usize {
-        self.value
+    /// The size of each value that the benchmark writes, in bytes.
+    pub fn value_bytes(&self) -> usize {
+        self.value_bytes
     }
 
-    /// Builds a put with this side's value size.
-    pub fn put(&self, prefix: &str, key: u64) -> PutRequest {
-        put(prefix, key, self.value)
+    /// Builds a put with this cluster's value size.
+    pub fn put_request(&self, prefix: &str, key: u64) -> PutRequest {
+        put(prefix, key, self.value_bytes)
     }
 
     /// Adds a learner and starts it. Does not wait until it has caught up.
     pub async fn add_learner(&mut self) {
-        let learner = member(self.kind, self.members.len(), &[]);
-        let add = MemberAddRequest {
+        let learner = member_config(self.kind, self.members.len(), &[]);
+        let request = MemberAddRequest {
             peer_ur_ls: vec![learner.peer_url().to_owned()],
             is_learner: true,
         };
-        let mut cluster = ClusterClient::new(self.channel(0));
-        cluster.member_add(add).await.unwrap();
+        let mut client = ClusterClient::new(self.channel(0));
+        client.member_add(request).await.unwrap();
 
         self.members.push(learner);
-        let all: Vec<&Member> = self.members.iter().collect();
-        let launched = all[all.len() - 1].launch(self.folder.path(), &all, "existing");
+        let members: Vec<&Member> = self.members.iter().collect();
+        let learner = members[members.len() - 1];
+        let launched = learner.launch(self.folder.path(), &members, "existing");
         self.servers.push(launched);
     }
 
     /// Whether the newest member has caught up enough to serve.
     pub fn is_newest_member_ready(&mut self) -> bool {
         let newest = self.servers.last_mut().unwrap();
-        assert!(newest.ended().is_none(), "{}", newest.log());
+        assert!(newest.exit_status().is_none(), "{}", newest.log());
         newest.is_ready()
     }
 
+    /// A KV client on the connection of client number `client`.
     pub fn kv(&self, client: usize) -> KvClient<Channel> {
         KvClient::new(self.channel(client)).max_decoding_message_size(MAX_RESPONSE_BYTES)
     }
 
+    /// The connection of client number `client`. Clients share the connections in round-robin order.
     pub fn channel(&self, client: usize) -> Channel {
         self.channels[client % self.channels.len()].clone()
     }
@@ -167,7 +187,7 @@ impl Cluster {
         self.servers[0].url()
     }
 
-    /// The addresses that the client's connections go to.
+    /// The addresses that the client is connected to, separated by commas, as `--endpoints` takes them.
     pub fn endpoints(&self) -> String {
         let used: Vec<_> = self
             .urls
@@ -182,6 +202,7 @@ impl Cluster {
     pub fn compact(&self) -> impl Future<Output = ()> + use<> {
         let mut kv = self.kv(0);
         async move {
+            // This read only serves to get the current revision from its header.
             let any_key = RangeRequest {
                 key: "none".into(),
                 ..RangeRequest::default()
@@ -195,7 +216,7 @@ impl Cluster {
         }
     }
 
-    /// Defragments the leader.
+    /// Defragments the leader, to which connection 0 goes.
     pub fn defragment(&self) -> impl Future<Output = ()> + use<> {
         let mut client = MaintenanceClient::new(self.channel(0));
         async move {
@@ -210,24 +231,25 @@ impl Cluster {
         }
     }
 
-    /// Restarts the member. Returns the seconds from its start to the first response.
+    /// Restarts all members. Returns the seconds from their start until each connection has a response.
     pub async fn restart(&mut self) -> f64 {
         self.stop();
         let began = Instant::now();
         for server in &mut self.servers {
             server.restart();
         }
-        self.connect(CONNECTIONS).await;
+        self.connect(DEFAULT_CONNECTIONS).await;
         began.elapsed().as_secs_f64()
     }
 
-    /// Waits until the engine has merged the files of earlier writes. That work would count for the next requests.
+    /// Waits until the servers use almost no CPU. After many writes the engine merges files in the background, and
+    /// that work would otherwise be counted in the next measurement.
     pub async fn wait_until_idle(&self) {
         let began = Instant::now();
         loop {
-            let before = self.cpu();
+            let cpu_before = self.cpu_seconds();
             tokio::time::sleep(IDLE_WINDOW).await;
-            if self.cpu() - before < IDLE_CPU_SHARE * IDLE_WINDOW.as_secs_f64() {
+            if self.cpu_seconds() - cpu_before < IDLE_CPU_SHARE * IDLE_WINDOW.as_secs_f64() {
                 return;
             }
             assert!(
@@ -238,7 +260,7 @@ impl Cluster {
     }
 
     /// Seconds of CPU that the servers have used.
-    pub fn cpu(&self) -> f64 {
+    pub fn cpu_seconds(&self) -> f64 {
         self.servers.iter().map(Server::cpu).sum()
     }
 
@@ -248,11 +270,11 @@ impl Cluster {
     }
 
     /// The CPU that each running thread of the first member has used.
-    pub fn threads(&self) -> Threads {
-        Threads::read(self.servers[0].pid())
+    pub fn sample_thread_cpu(&self) -> ThreadCpuSample {
+        ThreadCpuSample::read(self.servers[0].pid())
     }
 
-    /// Memory of the servers.
+    /// The resident memory of all servers together, in MiB.
     pub fn rss_mib(&self) -> f64 {
         let pages: f64 = self
             .servers
@@ -262,31 +284,43 @@ impl Cluster {
         pages * PAGE_BYTES / f64::from(1 << 20)
     }
 
-    /// Opens `count` connections in place of the present ones, and waits for a response on each. They are spread over
-    /// the members. The first goes to the leader, so that a single client is not placed by chance.
+    /// Replaces all connections with `count` new ones, spread over the members, and waits for a response on each. The
+    /// first goes to the leader, so that the latency of a single client does not depend on which member was elected.
     pub async fn connect(&mut self, count: usize) {
-        let open = |url: &String| Endpoint::from_shared(url.clone()).unwrap().connect_lazy();
+        let open_channel =
+            |url: &String| Endpoint::from_shared(url.clone()).unwrap().connect_lazy();
         self.urls = self
             .servers
             .iter()
             .map(|server| server.url().to_owned())
             .collect();
+        // Move the leader's URL to the front.
         for index in 1..self.urls.len() {
-            let mut client = MaintenanceClient::new(open(&self.urls[index]));
-            let status = client.status(StatusRequest {}).await.unwrap().into_inner();
+            let mut maintenance = MaintenanceClient::new(open_channel(&self.urls[index]));
+            let status = maintenance
+                .status(StatusRequest {})
+                .await
+                .unwrap()
+                .into_inner();
             if status.header.unwrap().member_id == status.leader {
                 self.urls.swap(0, index);
             }
         }
 
-        self.channels = self.urls.iter().cycle().take(count).map(open).collect();
+        self.channels = self
+            .urls
+            .iter()
+            .cycle()
+            .take(count)
+            .map(open_channel)
+            .collect();
         let began = Instant::now();
-        for n in 0..count {
+        for client in 0..count {
             let request = RangeRequest {
                 key: "key".into(),
                 ..RangeRequest::default()
             };
-            while let Err(error) = self.kv(n).range(request.clone()).await {
+            while let Err(error) = self.kv(client).range(request.clone()).await {
                 assert!(
                     began.elapsed() < FIRST_RESPONSE_TIMEOUT,
                     "no answer: {error}"
@@ -297,25 +331,27 @@ impl Cluster {
     }
 }
 
-fn member(kind: Kind, number: usize, flags: &[String]) -> Member {
-    Member::new(kind, &format!("m{number}")).with_flags([&[QUOTA.to_owned()], flags].concat())
+/// The configuration of the member with this number. It has the benchmark's quota and the given flags.
+fn member_config(kind: Kind, number: usize, flags: &[String]) -> Member {
+    Member::new(kind, &format!("m{number}")).with_flags([&[QUOTA_FLAG.to_owned()], flags].concat())
 }
 
-/// Builds a put with a value of `value` bytes.
-pub fn put(prefix: &str, key: u64, value: usize) -> PutRequest {
+/// Builds a put of key number `key` under `prefix`. Its value is one repeated byte.
+pub fn put(prefix: &str, key: u64, value_bytes: usize) -> PutRequest {
     PutRequest {
         key: format!("{prefix}{key:08}").into(),
-        value: vec![b'v'; value].into(),
+        value: vec![b'v'; value_bytes].into(),
         ..PutRequest::default()
     }
 }
 
 /// A put whose value compresses to half of its size.
-pub fn half_random_put(prefix: &str, key: u64, bytes: usize) -> PutRequest {
-    let mut value = vec![b'v'; bytes];
-    rand::rng().fill_bytes(&mut value[..bytes / 2]);
+pub fn half_compressible_put(prefix: &str, key: u64, value_bytes: usize) -> PutRequest {
+    let mut value = vec![b'v'; value_bytes];
+    rand::rng().fill_bytes(&mut value[..value_bytes / 2]);
     PutRequest {
         value: value.into(),
+        // Only the key is taken from this put, so its value may be empty.
         ..put(prefix, key, 0)
     }
 }

@@ -1,85 +1,89 @@
-//! The cross-check: the same lines with etcd's own load generator. A different client, in a different language, should
-//! give the same results. The generator takes no snapshots, so etcdctl does.
+//! A cross-check that runs the same benchmarks with etcd's own load generator. A different client, in a different
+//! language, should give the same results. The generator cannot take snapshots, so etcdctl is used for those.
 
 use std::{process::Command, time::Instant};
 
 use e2e::tool;
 
 use crate::{
-    Line,
+    Case,
     cluster::{Cluster, VALUE_BYTES},
-    report::Turn,
+    report::Measurement,
     workload::{WATCHERS_PER_STREAM, Workload},
 };
 
-/// What precedes the name of a line that etcd's generator measures.
+/// In the result table, this prefix marks the benchmark cases that were measured with etcd's generator.
 pub const PREFIX: &str = "foreign-";
-/// The generator's watch lines put this many keys, at this rate per second.
-const WATCHED_PUTS: usize = 200;
-const WATCHED_RATE: usize = 100;
-/// Snapshots are saved in memory, if this folder has this much space. On a disk, the line would measure that disk.
-const MEMORY_FOLDER: (&str, u64) = ("/dev/shm", 1 << 30);
+/// The generator's watch benchmark makes this many puts, at [`WATCH_PUTS_PER_SECOND`] puts per second.
+const WATCH_TOTAL_PUTS: usize = 200;
+const WATCH_PUTS_PER_SECOND: usize = 100;
+/// Snapshots are saved in this in-memory folder if it has enough free space. Otherwise the disk limits the result.
+const MEMORY_FOLDER: &str = "/dev/shm";
+const MIN_FREE_BYTES: u64 = 1 << 30;
 
-/// The generator's command for a line, and its units of work. A turn takes etcd about two seconds. `None` if the
-/// generator has no such workload.
-fn generator_command(line: &Line) -> Option<(String, usize)> {
-    let keys = format!("--key-space-size=100000 --val-size={VALUE_BYTES}");
-    let (command, total) = match line.workload {
-        Workload::Put if line.clients == 1 => (format!("put {keys}"), 3000),
-        Workload::Put => (format!("put {keys}"), 40_000),
-        Workload::Txn => (format!("txn-put {keys}"), 40_000),
+/// The arguments of etcd's generator for a benchmark case, and the number of requests or events that they cause. That
+/// number is chosen so that etcd needs about two seconds. `None` if the generator has no such workload.
+fn generator_command(case: &Case) -> Option<(String, usize)> {
+    let key_flags = format!("--key-space-size=100000 --val-size={VALUE_BYTES}");
+    let (command, total) = match case.workload {
+        Workload::Put if case.clients == 1 => (format!("put {key_flags}"), 3000),
+        Workload::Put => (format!("put {key_flags}"), 40_000),
+        Workload::Txn => (format!("txn-put {key_flags}"), 40_000),
         Workload::Get => ("range many/00000001".to_owned(), 60_000),
         Workload::ListAll => ("range page/ page0".to_owned(), 2000),
         Workload::KeepAlive => ("lease-keepalive".to_owned(), 100_000),
         Workload::Watch => {
-            let streams = line.clients / WATCHERS_PER_STREAM;
+            let streams = case.clients / WATCHERS_PER_STREAM;
             let command = format!(
                 "watch-latency --streams={streams} --watchers-per-stream={WATCHERS_PER_STREAM} \
-                 --put-total={WATCHED_PUTS} --put-rate={WATCHED_RATE} --val-size={VALUE_BYTES}"
+                 --put-total={WATCH_TOTAL_PUTS} --put-rate={WATCH_PUTS_PER_SECOND} --val-size={VALUE_BYTES}"
             );
-            return Some((command, WATCHED_PUTS * line.clients));
+            return Some((command, WATCH_TOTAL_PUTS * case.clients));
         }
         Workload::ListPage | Workload::Count | Workload::Snapshot => return None,
     };
-    let clients = line.clients;
-    let connections = line.connections;
+    let clients = case.clients;
+    let connections = case.connections;
     let command = format!("{command} --clients={clients} --conns={connections} --total={total}");
     Some((command, total))
 }
 
-/// Whether the generator can measure a line.
-pub fn supports(line: &Line) -> bool {
-    line.workload == Workload::Snapshot || generator_command(line).is_some()
+/// Whether etcd's tools can measure a benchmark case.
+pub fn supports(case: &Case) -> bool {
+    case.workload == Workload::Snapshot || generator_command(case).is_some()
 }
 
-/// Runs one turn of a line that the generator has.
-pub fn turn(cluster: &Cluster, line: &Line) -> Turn {
-    if line.workload == Workload::Snapshot {
+/// Measures a benchmark case once with etcd's tools. [`supports`] must be true for the case.
+pub fn measure(cluster: &Cluster, case: &Case) -> Measurement {
+    if case.workload == Workload::Snapshot {
         return save_snapshot(cluster);
     }
 
-    let (arguments, units) = generator_command(line).unwrap();
+    let (arguments, work_units) = generator_command(case).unwrap();
     let mut command = Command::new(tool("benchmark"));
     command.args(arguments.split_whitespace());
     command.args(["--precise", "--endpoints", &cluster.endpoints()]);
 
-    let before = cluster.cpu();
+    let cpu_before = cluster.cpu_seconds();
     let output = command.output().unwrap();
-    let cpu = cluster.cpu() - before;
+    let cpu_seconds = cluster.cpu_seconds() - cpu_before;
 
-    let [text, errors] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
-    // Failed requests are quick, and the generator only lists them.
-    let is_clean = output.status.success() && !text.contains("Error distribution");
-    assert!(is_clean, "{}: {text}{errors}", line.name);
-    parse_summary(line.name, &text, units as f64, cpu)
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    // The generator exits with success even if requests failed, and quick failures would inflate the throughput.
+    let has_no_errors = output.status.success() && !stdout.contains("Error distribution");
+    assert!(has_no_errors, "{}: {stdout}{stderr}", case.name);
+    parse_summary(case.name, &stdout, work_units as f64, cpu_seconds)
 }
 
-/// Runs `etcdctl snapshot save`. The units are megabytes.
-fn save_snapshot(cluster: &Cluster) -> Turn {
-    let (memory, needed) = MEMORY_FOLDER;
-    let folder = match rustix::fs::statvfs(memory) {
-        Ok(disk) if disk.f_bavail * disk.f_frsize >= needed => tempfile::tempdir_in(memory),
-        _ => tempfile::tempdir(),
+/// Measures one `etcdctl snapshot save`. The unit of work is a megabyte of the snapshot.
+fn save_snapshot(cluster: &Cluster) -> Measurement {
+    let fits_in_memory = rustix::fs::statvfs(MEMORY_FOLDER)
+        .is_ok_and(|stats| stats.f_bavail * stats.f_frsize >= MIN_FREE_BYTES);
+    let folder = if fits_in_memory {
+        tempfile::tempdir_in(MEMORY_FOLDER)
+    } else {
+        tempfile::tempdir()
     };
     let folder = folder.unwrap();
     let file = folder.path().join("snapshot.db");
@@ -87,41 +91,48 @@ fn save_snapshot(cluster: &Cluster) -> Turn {
     let mut command = Command::new(tool("etcdctl"));
     command.args(["--endpoints", cluster.url(), "snapshot", "save"]);
 
-    let before = cluster.cpu();
+    let cpu_before = cluster.cpu_seconds();
     let began = Instant::now();
     let output = command.arg(&file).output().unwrap();
     let seconds = began.elapsed().as_secs_f64();
-    let cpu = cluster.cpu() - before;
+    let cpu_seconds = cluster.cpu_seconds() - cpu_before;
     assert!(output.status.success(), "{output:?}");
 
-    let units = file.metadata().unwrap().len() as f64 / 1e6;
-    Turn {
-        per_second: units / seconds,
-        units,
-        cpu_micros: cpu * 1e6 / units,
+    let work_units = file.metadata().unwrap().len() as f64 / 1e6;
+    Measurement {
+        per_second: work_units / seconds,
+        work_units,
+        cpu_micros_per_unit: cpu_seconds * 1e6 / work_units,
+        // There is only one request, so its duration is every percentile.
         p50_millis: seconds * 1e3,
         p99_millis: seconds * 1e3,
         worst_millis: seconds * 1e3,
     }
 }
 
-/// Takes the figures from the generator's last summary.
-fn parse_summary(name: &str, text: &str, units: f64, cpu_seconds: f64) -> Turn {
-    let number = |before: &str, after: &str| -> f64 {
+/// Parses the output of etcd's load generator for the benchmark case `name`. Of several summaries, the last one counts.
+fn parse_summary(name: &str, text: &str, work_units: f64, cpu_seconds: f64) -> Measurement {
+    let text_after = |label: &str| {
         let mut lines = text.lines().rev().map(str::trim);
-        let line = lines
-            .find_map(|line| line.strip_prefix(before))
-            .unwrap_or_else(|| panic!("{name} says no {before}: {text}"));
-        line.trim_end_matches(after).trim().parse().unwrap()
+        lines
+            .find_map(|line| line.strip_prefix(label))
+            .unwrap_or_else(|| panic!("{name} says no {label}: {text}"))
+    };
+    let parse_number = |label: &str| -> f64 {
+        text_after(label)
+            .trim_end_matches("secs.")
+            .trim()
+            .parse()
+            .unwrap()
     };
 
-    Turn {
-        per_second: number("Requests/sec:", ""),
-        units,
-        cpu_micros: cpu_seconds * 1e6 / units,
-        p50_millis: number("50% in", "secs.") * 1e3,
-        p99_millis: number("99% in", "secs.") * 1e3,
-        worst_millis: number("Slowest:", "secs.") * 1e3,
+    Measurement {
+        per_second: parse_number("Requests/sec:"),
+        work_units,
+        cpu_micros_per_unit: cpu_seconds * 1e6 / work_units,
+        p50_millis: parse_number("50% in") * 1e3,
+        p99_millis: parse_number("99% in") * 1e3,
+        worst_millis: parse_number("Slowest:") * 1e3,
     }
 }
 
@@ -134,8 +145,13 @@ mod tests {
         let text = "Summary:\n  Slowest:\t1.5 secs.\n  Requests/sec:\t1.0\n  50% in 1 secs.\n  99% in 1 secs.\n\n\
                     Summary:\n  Requests/sec:\t4617.7018\n\nLatency distribution:\n  \
                     50% in 0.0021 secs.\n  99% in 0.0135 secs.\n  99.9% in 0.0222 secs.\n";
-        let turn = parse_summary("x", text, 1000.0, 3.0);
-        assert!((turn.per_second - 4617.7018).abs() < 1e-9);
-        assert!((turn.p50_millis - 2.1).abs() < 1e-9 && (turn.p99_millis - 13.5).abs() < 1e-9);
+        let (work_units, cpu_seconds) = (1000.0, 3.0);
+        let measurement = parse_summary("x", text, work_units, cpu_seconds);
+        // The figures come from the second summary, with latencies converted to milliseconds.
+        assert!((measurement.per_second - 4617.7018).abs() < 1e-9);
+        assert!(
+            (measurement.p50_millis - 2.1).abs() < 1e-9
+                && (measurement.p99_millis - 13.5).abs() < 1e-9
+        );
     }
 }

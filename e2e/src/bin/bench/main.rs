@@ -1,16 +1,16 @@
-//! Compares Cairn with real etcd, or with an earlier Cairn. One client measures both in turns: throughput, latency,
-//! memory, and server CPU per request, which is the most stable figure on a noisy machine. `make bench` runs it. The
-//! last lines and the exit code report whether Cairn meets its limits.
+//! Compares Cairn with real etcd, or with an earlier Cairn. One client measures both alternately: throughput, latency,
+//! memory, and server CPU per request, which is the most stable metric on a noisy machine. `make bench` runs it. The
+//! end of the output and the exit code report whether Cairn meets its performance targets.
 //!
-//! Start reading here, then `workload.rs`, `cluster.rs` (the servers) and `report.rs` (the table and the limits).
+//! Start reading here, then `workload.rs`, `cluster.rs` (the servers) and `report.rs` (the table and the targets).
 //!
-//! - `foreign.rs` repeats the lines with etcd's own load generator.
+//! - `foreign.rs` repeats the benchmark cases with etcd's own load generator.
 //! - `threads.rs` splits the CPU by thread.
 //! - `scale.rs` measures how Cairn scales: `bench --scale`.
-//! - `shapes.rs` measures reads on awkward stores: `bench --shapes`.
-//! - `backups.rs` measures backups and restores: `bench --backups 1000`.
+//! - `shapes.rs` measures reads on unfavorable data, such as many deleted keys: `bench --shapes`.
+//! - `backups.rs` measures backups and restores, here of 1000 MB: `bench --backups 1000`.
 //! - `timelines.rs` records latencies during a failover and a rolling restart: `bench --timelines FOLDER`.
-//! - `neighbours.rs` measures floods, and the cost of limits and of the audit stream.
+//! - `neighbours.rs` measures noisy neighbours, and the cost of client rate limits and of the audit log.
 //! - `train.rs` is the training of profile-guided optimization: `bench --train`.
 
 #![allow(clippy::unwrap_used)]
@@ -33,11 +33,11 @@ use clap::Parser;
 use e2e::Kind;
 
 use cluster::{Cluster, VALUE_BYTES};
-use report::{Baseline, LineTurns, Report, Rule, Turn};
+use report::{Baseline, CaseMeasurements, Measurement, Report, RequiredSpeedup};
 use threads::ThreadUsage;
 use workload::Workload;
 
-/// The client should use as little CPU as possible. glibc would return the buffer to the system after each list.
+/// jemalloc saves client CPU: glibc's allocator would return the response buffer to the system after each list.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
@@ -47,10 +47,10 @@ const PAGE_KEYS: u64 = 1000;
 const MANY_KEYS: u64 = 100_000;
 /// Keys of the large store.
 const MILLION_KEYS: u64 = 1_000_000;
-/// Warm-up time of both servers before the first turn of a line.
+/// Warm-up time of both servers before the first measurement of a benchmark case.
 const WARM_UP: Duration = Duration::from_millis(300);
-/// Maximum number of turns with etcd's load generator, whose turns are longer.
-const FOREIGN_ROUNDS: u64 = 3;
+/// Maximum number of measurements with etcd's load generator, whose measurements are longer.
+const ETCD_GENERATOR_ROUNDS: u64 = 3;
 /// How long both servers are idle before their memory at rest is measured.
 const IDLE_TIME: Duration = Duration::from_secs(15);
 /// The number of restarts of the large store.
@@ -107,9 +107,9 @@ impl Arguments {
     }
 }
 
-/// The cluster size and data set of a line.
+/// The cluster size and data set of a benchmark case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum Setup {
     /// One member with [`PAGE_KEYS`] and [`MANY_KEYS`] keys.
     OneMember,
     /// Three members.
@@ -118,97 +118,98 @@ enum Stage {
     MillionKeys,
 }
 
-/// One line of the table.
-struct Line {
+/// A benchmark case, which is one line of the result table.
+struct Case {
     name: &'static str,
-    stage: Stage,
+    setup: Setup,
     workload: Workload,
     clients: usize,
     connections: usize,
-    /// The limit that applies in addition to those of every line.
-    rule: Option<Rule>,
+    /// The speedup over etcd that this case must reach, if any.
+    required_speedup: Option<RequiredSpeedup>,
 }
 
-const fn line(
+const fn case(
     name: &'static str,
-    stage: Stage,
+    setup: Setup,
     workload: Workload,
     clients: usize,
     connections: usize,
-) -> Line {
-    Line {
+) -> Case {
+    Case {
         name,
-        stage,
+        setup,
         workload,
         clients,
         connections,
-        rule: match (workload, stage) {
-            (Workload::ListAll | Workload::ListPage, _) => Some(Rule::List),
-            (Workload::Count, Stage::MillionKeys) => Some(Rule::LargeCount),
+        required_speedup: match (workload, setup) {
+            (Workload::ListAll | Workload::ListPage, _) => Some(RequiredSpeedup::List),
+            (Workload::Count, Setup::MillionKeys) => Some(RequiredSpeedup::LargeCount),
             _ => None,
         },
     }
 }
 
-const LINES: &[Line] = &[
-    // Name, stage, workload, clients, connections.
-    line("put-1", Stage::OneMember, Workload::Put, 1, 1),
-    line("put-256", Stage::OneMember, Workload::Put, 256, 1),
-    line("put-256-on-100", Stage::OneMember, Workload::Put, 256, 100),
-    line("put-1000", Stage::OneMember, Workload::Put, 1000, 100),
-    line("get-1000", Stage::OneMember, Workload::Get, 1000, 100),
-    line("list-1000", Stage::OneMember, Workload::ListAll, 100, 10),
-    line(
+const CASES: &[Case] = &[
+    // Name, setup, workload, clients, connections. A number in a name counts clients, or keys for lists and counts.
+    case("put-1", Setup::OneMember, Workload::Put, 1, 1),
+    case("put-256", Setup::OneMember, Workload::Put, 256, 1),
+    case("put-256-on-100", Setup::OneMember, Workload::Put, 256, 100),
+    case("put-1000", Setup::OneMember, Workload::Put, 1000, 100),
+    case("get-1000", Setup::OneMember, Workload::Get, 1000, 100),
+    case("list-1000", Setup::OneMember, Workload::ListAll, 100, 10),
+    case(
         "list-1000-of-100k",
-        Stage::OneMember,
+        Setup::OneMember,
         Workload::ListPage,
         16,
         8,
     ),
-    line("count-100k", Stage::OneMember, Workload::Count, 16, 8),
-    line("txn-256", Stage::OneMember, Workload::Txn, 256, 10),
-    line("watch-1000", Stage::OneMember, Workload::Watch, 1000, 10),
-    line(
+    case("count-100k", Setup::OneMember, Workload::Count, 16, 8),
+    case("txn-256", Setup::OneMember, Workload::Txn, 256, 10),
+    case("watch-1000", Setup::OneMember, Workload::Watch, 1000, 10),
+    case(
         "keepalive-100",
-        Stage::OneMember,
+        Setup::OneMember,
         Workload::KeepAlive,
         100,
         10,
     ),
-    line("three-put-1", Stage::ThreeMembers, Workload::Put, 1, 1),
-    line(
+    case("three-put-1", Setup::ThreeMembers, Workload::Put, 1, 1),
+    case(
         "three-put-1000",
-        Stage::ThreeMembers,
+        Setup::ThreeMembers,
         Workload::Put,
         1000,
         100,
     ),
-    line(
+    case(
         "three-get-1000",
-        Stage::ThreeMembers,
+        Setup::ThreeMembers,
         Workload::Get,
         1000,
         100,
     ),
-    line("count-1m", Stage::MillionKeys, Workload::Count, 16, 8),
-    line(
+    // Name, setup, workload, clients, connections. "1m" stands for a million keys.
+    case("count-1m", Setup::MillionKeys, Workload::Count, 16, 8),
+    case(
         "list-1000-of-1m",
-        Stage::MillionKeys,
+        Setup::MillionKeys,
         Workload::ListPage,
         16,
         8,
     ),
-    line(
+    case(
         "snapshot-mb-1m",
-        Stage::MillionKeys,
+        Setup::MillionKeys,
         Workload::Snapshot,
         1,
         2,
     ),
 ];
 
-/// The line that measures memory and startup time of the large store. It has no turns.
-const RESTART_LINE: &str = "restart-1m";
+/// The name of the case that measures memory and startup time of the large store. It runs no workload.
+const RESTART_CASE: &str = "restart-1m";
 
 struct Bench {
     arguments: Arguments,
@@ -216,8 +217,8 @@ struct Bench {
 }
 
 impl Bench {
-    /// Whether a line is measured, with etcd's load generator or with ours.
-    fn is_selected(&self, name: &str, stage: Stage, is_foreign: bool) -> bool {
+    /// Whether the command line selects a benchmark case, with etcd's load generator or with ours.
+    fn is_selected(&self, name: &str, setup: Setup, uses_etcd_generator: bool) -> bool {
         let Arguments {
             only,
             quick,
@@ -226,16 +227,21 @@ impl Bench {
             ..
         } = &self.arguments;
         if !only.is_empty() {
-            let prefix = if is_foreign { foreign::PREFIX } else { "" };
+            let prefix = if uses_etcd_generator {
+                foreign::PREFIX
+            } else {
+                ""
+            };
             return only.contains(&format!("{prefix}{name}"));
         }
 
-        let has_generator = if is_foreign {
+        // By default both generators run. A quick run, and a comparison with the previous release, use only ours.
+        let is_generator_selected = if uses_etcd_generator {
             *foreign || !(*quick || *before)
         } else {
             !foreign
         };
-        has_generator && (stage == Stage::OneMember || !quick)
+        is_generator_selected && (setup == Setup::OneMember || !quick)
     }
 
     fn rounds(&self) -> u64 {
@@ -243,105 +249,118 @@ impl Bench {
         self.arguments.rounds.unwrap_or(default)
     }
 
-    fn time(&self) -> Duration {
+    fn round_duration(&self) -> Duration {
         let default = if self.arguments.quick { 1.0 } else { 2.0 };
         Duration::from_secs_f64(self.arguments.seconds.unwrap_or(default))
     }
 
-    async fn run_stage(&mut self, stage: Stage) {
-        let lines = LINES.iter().filter(|line| line.stage == stage);
-        let foreign = lines.clone().filter(|line| foreign::supports(line));
-        let all = lines
-            .map(|line| (line, false))
-            .chain(foreign.map(|line| (line, true)));
-        let lines: Vec<_> = all
-            .filter(|(line, is_foreign)| self.is_selected(line.name, stage, *is_foreign))
-            .collect();
+    async fn run_setup(&mut self, setup: Setup) {
+        let mut cases = Vec::new();
+        for uses_etcd_generator in [false, true] {
+            cases.extend(
+                CASES
+                    .iter()
+                    .filter(|case| {
+                        case.setup == setup
+                            && (!uses_etcd_generator || foreign::supports(case))
+                            && self.is_selected(case.name, setup, uses_etcd_generator)
+                    })
+                    .map(|case| (case, uses_etcd_generator)),
+            );
+        }
         let measures_restart =
-            stage == Stage::MillionKeys && self.is_selected(RESTART_LINE, stage, false);
-        if lines.is_empty() && !measures_restart {
+            setup == Setup::MillionKeys && self.is_selected(RESTART_CASE, setup, false);
+        if cases.is_empty() && !measures_restart {
             return;
         }
 
-        let members = stage.members();
+        let members = setup.members();
         let mut cairn = Cluster::start(Kind::Cairn, members, VALUE_BYTES).await;
         let mut baseline =
             Cluster::start(self.arguments.baseline().kind(), members, VALUE_BYTES).await;
-        self.report_memory(stage, "empty", &cairn, &baseline);
-        fill(&cairn, stage).await;
-        fill(&baseline, stage).await;
-        self.report_memory(stage, "filled", &cairn, &baseline);
+        self.report_memory(setup, "empty", &cairn, &baseline);
+        fill(&cairn, setup).await;
+        fill(&baseline, setup).await;
+        self.report_memory(setup, "filled", &cairn, &baseline);
 
-        for (line, is_foreign) in lines {
-            cairn.connect(line.connections).await;
-            baseline.connect(line.connections).await;
-            self.measure(line, is_foreign, &cairn, &baseline).await;
-            if line.workload == Workload::Snapshot && !is_foreign {
-                self.put_beside_snapshots(&cairn, &baseline).await;
+        for (case, uses_etcd_generator) in cases {
+            cairn.connect(case.connections).await;
+            baseline.connect(case.connections).await;
+            self.measure(case, uses_etcd_generator, &cairn, &baseline)
+                .await;
+            if case.workload == Workload::Snapshot && !uses_etcd_generator {
+                self.measure_puts_during_snapshots(&cairn, &baseline).await;
             }
         }
 
-        self.report_memory(stage, "worked on", &cairn, &baseline);
+        self.report_memory(setup, "worked on", &cairn, &baseline);
         if !self.arguments.quick {
             tokio::time::sleep(IDLE_TIME).await;
-            self.report_memory(stage, "at rest", &cairn, &baseline);
+            self.report_memory(setup, "at rest", &cairn, &baseline);
         }
         if measures_restart {
-            self.restart(&mut cairn, &mut baseline).await;
+            self.measure_restarts(&mut cairn, &mut baseline).await;
         }
     }
 
-    fn report_memory(&mut self, stage: Stage, when: &str, cairn: &Cluster, baseline: &Cluster) {
+    fn report_memory(&mut self, setup: Setup, when: &str, cairn: &Cluster, baseline: &Cluster) {
         self.report
-            .print_memory(stage.name(), when, cairn.rss_mib(), baseline.rss_mib());
+            .print_memory(setup.name(), when, cairn.rss_mib(), baseline.rss_mib());
     }
 
     async fn measure(
         &mut self,
-        line: &Line,
-        is_foreign: bool,
+        case: &Case,
+        uses_etcd_generator: bool,
         cairn: &Cluster,
         baseline: &Cluster,
     ) {
         for cluster in [cairn, baseline] {
-            workload::turn(cluster, line.workload, line.clients, WARM_UP).await;
+            workload::measure(cluster, case.workload, case.clients, WARM_UP).await;
         }
 
-        let time = self.time();
-        let turn = async |cluster| {
-            if is_foreign {
-                foreign::turn(cluster, line)
+        let round_duration = self.round_duration();
+        let measure_once = async |cluster| {
+            if uses_etcd_generator {
+                foreign::measure(cluster, case)
             } else {
-                workload::turn(cluster, line.workload, line.clients, time).await
+                workload::measure(cluster, case.workload, case.clients, round_duration).await
             }
         };
-        let (prefix, rounds, rule) = if is_foreign {
-            // Its client decodes whole lists, and limits their speed.
-            (foreign::PREFIX, self.rounds().min(FOREIGN_ROUNDS), None)
+        let (prefix, rounds, required_speedup) = if uses_etcd_generator {
+            // etcd's generator decodes whole lists and is then the bottleneck, so no speedup is required.
+            (
+                foreign::PREFIX,
+                self.rounds().min(ETCD_GENERATOR_ROUNDS),
+                None,
+            )
         } else {
-            ("", self.rounds(), line.rule)
+            ("", self.rounds(), case.required_speedup)
         };
 
-        let mut figures = LineTurns::default();
+        let mut measurements = CaseMeasurements::default();
         let mut threads = ThreadUsage::default();
         for round in 0..rounds {
             // Alternate the order: the first server may find the machine in a different state than the second.
             let is_cairn_first = round % 2 == 0;
             for is_cairn in [is_cairn_first, !is_cairn_first] {
                 if is_cairn {
-                    let before = cairn.threads();
-                    let turn = turn(cairn).await;
-                    threads.add(&before, cairn.threads(), turn.units);
-                    figures.ours.push(turn);
+                    let before = cairn.sample_thread_cpu();
+                    let measurement = measure_once(cairn).await;
+                    threads.add(&before, cairn.sample_thread_cpu(), measurement.work_units);
+                    measurements.cairn.push(measurement);
                 } else {
-                    figures.theirs.push(turn(baseline).await);
+                    measurements.baseline.push(measure_once(baseline).await);
                 }
             }
         }
 
-        self.report
-            .check_line(&format!("{prefix}{}", line.name), rule, &figures);
-        if line.stage == Stage::OneMember && matches!(line.workload, Workload::Put | Workload::Txn)
+        self.report.check_case(
+            &format!("{prefix}{}", case.name),
+            required_speedup,
+            &measurements,
+        );
+        if case.setup == Setup::OneMember && matches!(case.workload, Workload::Put | Workload::Txn)
         {
             self.report
                 .print(&format!("  us by thread: {}", threads.to_text()));
@@ -349,33 +368,37 @@ impl Bench {
     }
 
     /// Measures the slowest put of one client while snapshots are sent.
-    async fn put_beside_snapshots(&mut self, cairn: &Cluster, baseline: &Cluster) {
+    async fn measure_puts_during_snapshots(&mut self, cairn: &Cluster, baseline: &Cluster) {
         let mut worst = [Vec::new(), Vec::new()];
         for _ in 0..self.rounds() {
             for (cluster, worst) in [cairn, baseline].into_iter().zip(&mut worst) {
-                let turn = |workload| workload::turn(cluster, workload, 1, self.time());
-                let (_, puts) = tokio::join!(turn(Workload::Snapshot), turn(Workload::Put));
+                let clients = 1;
+                let run =
+                    |workload| workload::measure(cluster, workload, clients, self.round_duration());
+                let (_, puts) = tokio::join!(run(Workload::Snapshot), run(Workload::Put));
                 worst.push(puts.worst_millis);
             }
         }
-        let [ours, theirs] = worst.map(|worst| worst.into_iter().fold(0.0, f64::max));
+        let [cairn_result, baseline_result] =
+            worst.map(|worst| worst.into_iter().fold(0.0, f64::max));
         self.report
-            .print_latency("worst put beside snapshots", ours, theirs);
+            .print_latency("worst put beside snapshots", cairn_result, baseline_result);
     }
 
-    async fn restart(&mut self, cairn: &mut Cluster, baseline: &mut Cluster) {
-        let mut ours = Vec::new();
-        let mut theirs = Vec::new();
+    async fn measure_restarts(&mut self, cairn: &mut Cluster, baseline: &mut Cluster) {
+        let mut cairn_result = Vec::new();
+        let mut baseline_result = Vec::new();
         for _ in 0..RESTARTS {
-            ours.push(cairn.restart().await);
-            theirs.push(baseline.restart().await);
+            cairn_result.push(cairn.restart().await);
+            baseline_result.push(baseline.restart().await);
         }
-        self.report.print_restart(RESTART_LINE, &ours, &theirs);
-        self.report_memory(Stage::MillionKeys, "started again", cairn, baseline);
+        self.report
+            .print_restart(RESTART_CASE, &cairn_result, &baseline_result);
+        self.report_memory(Setup::MillionKeys, "started again", cairn, baseline);
     }
 }
 
-impl Stage {
+impl Setup {
     fn members(self) -> usize {
         if self == Self::ThreeMembers { 3 } else { 1 }
     }
@@ -389,14 +412,14 @@ impl Stage {
     }
 }
 
-async fn fill(cluster: &Cluster, stage: Stage) {
-    match stage {
-        Stage::OneMember => {
+async fn fill(cluster: &Cluster, setup: Setup) {
+    match setup {
+        Setup::OneMember => {
             cluster.fill("page/", PAGE_KEYS).await;
             cluster.fill("many/", MANY_KEYS).await;
         }
-        Stage::ThreeMembers => cluster.fill("many/", MANY_KEYS).await,
-        Stage::MillionKeys => cluster.fill("many/", MILLION_KEYS).await,
+        Setup::ThreeMembers => cluster.fill("many/", MANY_KEYS).await,
+        Setup::MillionKeys => cluster.fill("many/", MILLION_KEYS).await,
     }
 }
 
@@ -412,21 +435,24 @@ async fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
 
-    let own_names = LINES.iter().map(|line| line.name).chain([
-        RESTART_LINE,
+    let case_names = CASES.iter().map(|case| case.name).chain([
+        RESTART_CASE,
         neighbours::FLOOD,
         neighbours::AUDIT,
     ]);
-    let foreign_names = LINES
+    let etcd_generator_case_names = CASES
         .iter()
-        .filter(|line| foreign::supports(line))
-        .map(|line| format!("{}{}", foreign::PREFIX, line.name));
+        .filter(|case| foreign::supports(case))
+        .map(|case| format!("{}{}", foreign::PREFIX, case.name));
     let known: Vec<String> = if arguments.scale {
         scale::PARTS.map(str::to_owned).into()
     } else if arguments.shapes {
         shapes::names()
     } else {
-        own_names.map(str::to_owned).chain(foreign_names).collect()
+        case_names
+            .map(str::to_owned)
+            .chain(etcd_generator_case_names)
+            .collect()
     };
     if let Some(unknown) = arguments.only.iter().find(|name| !known.contains(name)) {
         eprintln!("there is no line {unknown}; there are {}", known.join(", "));
@@ -436,9 +462,11 @@ async fn main() -> ExitCode {
     let report_file = arguments.keep.clone();
     let report = Report::new(arguments.baseline());
     let mut bench = Bench { arguments, report };
-    bench.report.print_machine(bench.rounds(), bench.time());
+    bench
+        .report
+        .print_machine_and_settings(bench.rounds(), bench.round_duration());
     let rounds = bench.rounds();
-    let time = bench.time();
+    let round_duration = bench.round_duration();
 
     let meets_limits = if bench.arguments.scale {
         let Arguments { quick, only, .. } = &bench.arguments;
@@ -451,28 +479,28 @@ async fn main() -> ExitCode {
             baseline,
             &bench.arguments.only,
             rounds,
-            time,
+            round_duration,
         )
         .await
     } else if let Some(megabytes) = bench.arguments.backups {
-        backups::measure_leader(&mut bench.report, rounds, time).await;
+        backups::measure_leader(&mut bench.report, rounds, round_duration).await;
         backups::measure_commands(&mut bench.report, megabytes).await;
         backups::print_verdict(&mut bench.report)
     } else {
         bench.report.print_header();
-        for stage in [Stage::OneMember, Stage::ThreeMembers, Stage::MillionKeys] {
-            bench.run_stage(stage).await;
+        for setup in [Setup::OneMember, Setup::ThreeMembers, Setup::MillionKeys] {
+            bench.run_setup(setup).await;
         }
-        // Like the large store, these are left out of a quick run.
+        // A quick run leaves these two out. They are selected like the cases with a million keys, which it also skips.
         let is_selected =
-            |name| !bench.arguments.before && bench.is_selected(name, Stage::MillionKeys, false);
+            |name| !bench.arguments.before && bench.is_selected(name, Setup::MillionKeys, false);
         let measures_floods = is_selected(neighbours::FLOOD);
-        let measures_costs = is_selected(neighbours::AUDIT);
+        let measures_audit = is_selected(neighbours::AUDIT);
         if measures_floods {
-            neighbours::measure_floods(&mut bench.report, rounds, time).await;
+            neighbours::measure_floods(&mut bench.report, rounds, round_duration).await;
         }
-        if measures_costs {
-            neighbours::measure_costs(&mut bench.report, rounds, time).await;
+        if measures_audit {
+            neighbours::measure_costs(&mut bench.report, rounds, round_duration).await;
         }
         bench.report.print_verdict()
     };
@@ -487,5 +515,5 @@ async fn main() -> ExitCode {
     }
 }
 
-/// One number of a turn.
-type Figure = fn(&Turn) -> f64;
+/// Extracts one metric, such as the throughput, from a measurement.
+type Metric = fn(&Measurement) -> f64;

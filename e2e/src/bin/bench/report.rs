@@ -12,7 +12,7 @@ use std::{
 
 use e2e::{Kind, program};
 
-use crate::Figure;
+use crate::Metric;
 
 /// Minimum speed of lists, as a multiple of etcd's.
 const LIST_FACTOR: f64 = 3.0;
@@ -21,45 +21,48 @@ const LARGE_COUNT_FACTOR: f64 = 100.0;
 /// The number of writes that measure the disk's sync rate.
 const SYNCS: u32 = 200;
 const SYNC_BYTES: usize = 4096;
-/// The least spread of operations per second. Where the client limits both servers, their turns hardly differ.
-const MIN_RATE_SPREAD: f64 = 0.05;
-/// With at least this many turns, the spread ignores the highest and the lowest.
-const TURNS_FOR_OUTLIERS: usize = 5;
+/// Cairn's throughput may be lower than the baseline's by the noise between measurements, and always by this fraction.
+/// The noise alone is too strict a tolerance: it is almost zero when the client is the bottleneck.
+const MIN_THROUGHPUT_TOLERANCE: f64 = 0.05;
+/// With at least this many measurements, the spread ignores the highest and the lowest.
+const MIN_SAMPLES_TO_DROP_OUTLIERS: usize = 5;
 
-/// One turn of one server.
+/// The result of one timed run of a workload against one server.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Turn {
+pub struct Measurement {
     /// Units of work: requests, events or megabytes.
-    pub units: f64,
+    pub work_units: f64,
     /// Units of work in a second.
     pub per_second: f64,
     /// Microseconds of server CPU per unit of work.
-    pub cpu_micros: f64,
+    pub cpu_micros_per_unit: f64,
     pub p50_millis: f64,
     pub p99_millis: f64,
     pub worst_millis: f64,
 }
 
-/// All turns of a line.
+/// All measurements of one benchmark case, for each of the two servers.
 #[derive(Debug, Default)]
-pub struct LineTurns {
-    pub ours: Vec<Turn>,
-    pub theirs: Vec<Turn>,
+pub struct CaseMeasurements {
+    pub cairn: Vec<Measurement>,
+    pub baseline: Vec<Measurement>,
 }
 
 /// Cairn's figures relative to the baseline.
 struct Ratios {
     rate_ratio: f64,
     cpu_ratio: f64,
-    /// The spread of the CPU figures, as a fraction of their median.
+    /// How much the CPU time varies between measurements, as a fraction of its median. It serves as the tolerance for
+    /// noise.
     cpu_spread: f64,
-    /// The same for the operations per second.
+    /// How much the throughput varies between measurements, as a fraction of its median.
     rate_spread: f64,
 }
 
-/// An additional limit of a line, relative to etcd. No line may use more CPU than the baseline, or be slower.
+/// A minimum speedup over etcd that some benchmark cases must reach. In addition, no case may use more CPU than the
+/// baseline, or be slower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rule {
+pub enum RequiredSpeedup {
     List,
     LargeCount,
 }
@@ -79,10 +82,10 @@ pub enum Baseline {
 pub struct Report {
     baseline: Baseline,
     text: String,
-    /// Lines that were measured.
-    lines: usize,
-    /// For each [`Rule`], the number of lines that it applies to.
-    lines_by_rule: [usize; 2],
+    /// The number of results that were checked against a limit.
+    checked_results: usize,
+    /// The number of checked cases, indexed by their [`RequiredSpeedup`].
+    checked_cases_by_speedup: [usize; 2],
     violations: Vec<String>,
 }
 
@@ -96,11 +99,11 @@ impl Report {
     }
 
     /// Prints the machine and the settings of the run.
-    pub fn print_machine(&mut self, rounds: u64, time: Duration) {
+    pub fn print_machine_and_settings(&mut self, rounds: u64, round_duration: Duration) {
         let cores = std::thread::available_parallelism().map_or(0, usize::from);
         let folder = tempfile::tempdir().unwrap();
         let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap();
-        let model = cpuinfo
+        let cpu_model = cpuinfo
             .lines()
             .find_map(|line| line.strip_prefix("model name"))
             .map_or(std::env::consts::ARCH, |name| {
@@ -108,11 +111,11 @@ impl Report {
             });
 
         let commit = first_line(Command::new("git").args(["describe", "--always", "--dirty"]));
-        self.print(&format!("commit {commit}; {model}"));
+        self.print(&format!("commit {commit}; {cpu_model}"));
         self.print(&format!(
             "{cores} cores shared with the client; {rounds} turns of {:.1}s each, medians; \
              fdatasync {:.0}/s",
-            time.as_secs_f64(),
+            round_duration.as_secs_f64(),
             sync_rate(folder.path())
         ));
     }
@@ -125,6 +128,7 @@ impl Report {
             ));
         }
         let baseline = self.baseline.name();
+        // The latency columns are narrow, so their headers have only the first letter of each server's name.
         let initial = &baseline[..1];
         self.print(&format!(
             "{:<23} {:>9} {:>9} {:>7} | {:>9} {:>9} {:>6} {:>7} | {:>7} {:>7} | {:>7} {:>7}",
@@ -143,19 +147,26 @@ impl Report {
         ));
     }
 
-    /// Prints one line of the table and checks its limits.
-    pub fn check_line(&mut self, name: &str, rule: Option<Rule>, figures: &LineTurns) {
+    /// Prints the result of one benchmark case and checks its limits.
+    pub fn check_case(
+        &mut self,
+        name: &str,
+        speedup: Option<RequiredSpeedup>,
+        measurements: &CaseMeasurements,
+    ) {
         let Ratios {
             rate_ratio,
             cpu_ratio,
             cpu_spread,
             rate_spread,
-        } = self.print_line(name, figures);
-        self.lines += 1;
+        } = self.print_and_compare(name, measurements);
+        self.checked_results += 1;
 
-        // NaN fails the check too.
-        let order = cpu_ratio.partial_cmp(&(1.0 + cpu_spread));
-        if !order.is_some_and(Ordering::is_le) {
+        // Cairn may use more CPU than the baseline only within the noise. A NaN fails the check too.
+        let is_cpu_within_limit = cpu_ratio
+            .partial_cmp(&(1.0 + cpu_spread))
+            .is_some_and(Ordering::is_le);
+        if !is_cpu_within_limit {
             self.violations.push(format!(
                 "{name} uses {cpu_ratio:.2} times the CPU of {}, beyond the spread of {:.0}%",
                 self.baseline.name(),
@@ -163,7 +174,8 @@ impl Report {
             ));
         }
 
-        if rate_ratio < 1.0 - rate_spread.max(MIN_RATE_SPREAD) {
+        // Likewise, Cairn may be slower only within the noise.
+        if rate_ratio < 1.0 - rate_spread.max(MIN_THROUGHPUT_TOLERANCE) {
             self.violations.push(format!(
                 "{name} does {rate_ratio:.2} times the operations of {}, beyond the spread of {:.0}%",
                 self.baseline.name(),
@@ -171,43 +183,49 @@ impl Report {
             ));
         }
 
-        let (Some(rule), Baseline::Etcd) = (rule, self.baseline) else {
+        // The required speedups apply against etcd, and not against an earlier Cairn.
+        let (Some(speedup), Baseline::Etcd) = (speedup, self.baseline) else {
             return;
         };
-        let factor = rule.factor();
-        self.lines_by_rule[rule as usize] += 1;
-        let order = rate_ratio.partial_cmp(&factor);
-        if !order.is_some_and(Ordering::is_ge) {
+        let factor = speedup.factor();
+        self.checked_cases_by_speedup[speedup as usize] += 1;
+        let is_fast_enough = rate_ratio.partial_cmp(&factor).is_some_and(Ordering::is_ge);
+        if !is_fast_enough {
             self.violations.push(format!(
                 "{name} is {rate_ratio:.2} times as fast as etcd, not {factor:.0}"
             ));
         }
     }
 
-    /// Prints one line of the table without checking limits.
-    fn print_line(&mut self, name: &str, figures: &LineTurns) -> Ratios {
-        let ours = |figure: Figure| median(figures.ours.iter().map(figure));
-        let theirs = |figure: Figure| median(figures.theirs.iter().map(figure));
-        let rate: Figure = |turn| turn.per_second;
-        let cpu: Figure = |turn| turn.cpu_micros;
-        let [rate_spread, cpu_spread] = [rate, cpu].map(|figure| {
-            spread(figures.ours.iter().map(figure)).max(spread(figures.theirs.iter().map(figure)))
-        });
+    /// Prints the result of one benchmark case, and returns Cairn's ratios to the baseline.
+    fn print_and_compare(&mut self, name: &str, measurements: &CaseMeasurements) -> Ratios {
+        let our_median = |metric: Metric| median(measurements.cairn.iter().map(metric));
+        let their_median = |metric: Metric| median(measurements.baseline.iter().map(metric));
+        let rate: Metric = |measurement| measurement.per_second;
+        let cpu: Metric = |measurement| measurement.cpu_micros_per_unit;
+        // The noise of a metric is the larger of the two servers' spreads.
+        let larger_spread = |metric: Metric| {
+            let our_spread = spread(measurements.cairn.iter().map(metric));
+            let their_spread = spread(measurements.baseline.iter().map(metric));
+            our_spread.max(their_spread)
+        };
+        let rate_spread = larger_spread(rate);
+        let cpu_spread = larger_spread(cpu);
 
-        let rate_ratio = ours(rate) / theirs(rate);
-        let cpu_ratio = ours(cpu) / theirs(cpu);
+        let rate_ratio = our_median(rate) / their_median(rate);
+        let cpu_ratio = our_median(cpu) / their_median(cpu);
         self.print(&format!(
             "{name:<23} {:>9.0} {:>9.0} {rate_ratio:>7.2} | {:>9.1} {:>9.1} {cpu_ratio:>6.2} {:>6.0}% | \
              {:>7.2} {:>7.2} | {:>7.2} {:>7.2}",
-            ours(rate),
-            theirs(rate),
-            ours(cpu),
-            theirs(cpu),
+            our_median(rate),
+            their_median(rate),
+            our_median(cpu),
+            their_median(cpu),
             100.0 * cpu_spread,
-            ours(|turn| turn.p50_millis),
-            theirs(|turn| turn.p50_millis),
-            ours(|turn| turn.p99_millis),
-            theirs(|turn| turn.p99_millis),
+            our_median(|measurement| measurement.p50_millis),
+            their_median(|measurement| measurement.p50_millis),
+            our_median(|measurement| measurement.p99_millis),
+            their_median(|measurement| measurement.p99_millis),
         ));
 
         Ratios {
@@ -218,21 +236,21 @@ impl Report {
         }
     }
 
-    /// Checks a figure against its upper limit.
-    pub fn check_limit(&mut self, what: &str, figure: f64, limit: f64) {
-        self.lines += 1;
-        // NaN fails the check too.
-        let order = figure.partial_cmp(&limit);
-        if !order.is_some_and(Ordering::is_le) {
+    /// Checks a metric against its upper limit.
+    pub fn check_limit(&mut self, what: &str, value: f64, limit: f64) {
+        self.checked_results += 1;
+        // A NaN fails the check too.
+        let is_within_limit = value.partial_cmp(&limit).is_some_and(Ordering::is_le);
+        if !is_within_limit {
             self.violations
-                .push(format!("{what}: {figure:.2}, not {limit:.2}"));
+                .push(format!("{what}: {value:.2}, not {limit:.2}"));
         }
     }
 
-    /// Prints the memory of both servers.
-    pub fn print_memory(&mut self, stage: &str, when: &str, ours: f64, theirs: f64) {
+    /// Prints the resident memory of Cairn (`ours`) and of the baseline (`theirs`), in MiB.
+    pub fn print_memory(&mut self, setup: &str, when: &str, ours: f64, theirs: f64) {
         self.print(&format!(
-            "rss, {stage}, {when}: cairn {ours:.0} MiB, {} {theirs:.0} MiB ({:.2})",
+            "rss, {setup}, {when}: cairn {ours:.0} MiB, {} {theirs:.0} MiB ({:.2})",
             self.baseline.name(),
             ours / theirs
         ));
@@ -257,36 +275,38 @@ impl Report {
         ));
     }
 
-    /// Reports whether the table meets all limits.
+    /// Prints the verdict of the comparison. Returns whether all limits are met.
     pub fn print_verdict(&mut self) -> bool {
         let mut success_text = format!(
             "no line of {} uses more CPU than {} or is slower, beyond the spread",
-            self.lines,
+            self.checked_results,
             self.baseline.name()
         );
         if self.baseline == Baseline::Etcd {
             let _ = write!(
                 success_text,
                 "; {} lists at least {LIST_FACTOR}x; {} counts at 1M keys at least {LARGE_COUNT_FACTOR}x",
-                self.lines_by_rule[Rule::List as usize],
-                self.lines_by_rule[Rule::LargeCount as usize],
+                self.checked_cases_by_speedup[RequiredSpeedup::List as usize],
+                self.checked_cases_by_speedup[RequiredSpeedup::LargeCount as usize],
             );
         }
         self.conclude(&success_text)
     }
 
-    /// Prints the limits that were exceeded, or `success_text` if there are none. Without any checked line it prints that
-    /// instead.
+    /// Prints the exceeded limits and a verdict, which is `success_text` if results were checked and all passed.
+    /// Returns whether no limit was exceeded.
     pub fn conclude(&mut self, success_text: &str) -> bool {
         let violations = std::mem::take(&mut self.violations);
-        for problem in &violations {
-            self.print(&format!("BROKEN: {problem}"));
+        for violation in &violations {
+            self.print(&format!("BROKEN: {violation}"));
         }
 
-        let verdict = match (self.lines, violations.len()) {
-            (0, _) => "nothing was measured under a rule".to_owned(),
-            (_, 0) => format!("kept: {success_text}"),
-            (_, violations) => format!("{violations} rules are broken"),
+        let verdict = if self.checked_results == 0 {
+            "nothing was measured under a rule".to_owned()
+        } else if violations.is_empty() {
+            format!("kept: {success_text}")
+        } else {
+            format!("{} rules are broken", violations.len())
         };
         self.print(&verdict);
         violations.is_empty()
@@ -310,7 +330,7 @@ impl Baseline {
     pub fn kind(self) -> Kind {
         match self {
             Self::Etcd => Kind::Etcd,
-            Self::PreviousRelease => Kind::CairnBefore(e2e::previous::newest()),
+            Self::PreviousRelease => Kind::CairnRelease(e2e::previous::newest()),
         }
     }
 
@@ -322,7 +342,8 @@ impl Baseline {
     }
 }
 
-impl Rule {
+impl RequiredSpeedup {
+    /// How many times faster than etcd Cairn must be.
     fn factor(self) -> f64 {
         match self {
             Self::List => LIST_FACTOR,
@@ -331,23 +352,24 @@ impl Rule {
     }
 }
 
-fn sorted(figures: impl Iterator<Item = f64>) -> Vec<f64> {
-    let mut values: Vec<f64> = figures.collect();
+fn sorted(samples: impl Iterator<Item = f64>) -> Vec<f64> {
+    let mut values: Vec<f64> = samples.collect();
     values.sort_by(f64::total_cmp);
     values
 }
 
-pub fn median(figures: impl Iterator<Item = f64>) -> f64 {
-    let values = sorted(figures);
+pub fn median(samples: impl Iterator<Item = f64>) -> f64 {
+    let values = sorted(samples);
     values[values.len() / 2]
 }
 
-/// The spread of a figure over the turns, as a share of its median.
-fn spread(figures: impl Iterator<Item = f64>) -> f64 {
-    let values = sorted(figures);
-    let outliers = usize::from(values.len() >= TURNS_FOR_OUTLIERS);
-    let low = values[outliers];
-    let high = values[values.len() - 1 - outliers];
+/// The difference between the highest and the lowest figure, as a share of the median. With enough measurements, one
+/// outlier at each end is ignored.
+fn spread(samples: impl Iterator<Item = f64>) -> f64 {
+    let values = sorted(samples);
+    let ignored_per_end = usize::from(values.len() >= MIN_SAMPLES_TO_DROP_OUTLIERS);
+    let low = values[ignored_per_end];
+    let high = values[values.len() - 1 - ignored_per_end];
     (high - low) / values[values.len() / 2]
 }
 
@@ -358,7 +380,7 @@ fn first_line(command: &mut Command) -> String {
     output.lines().next().unwrap_or("unknown").to_owned()
 }
 
-/// Measures the syncs per second of the disk under `folder`.
+/// Measures how many small writes, each with an fdatasync, the disk under `folder` completes per second.
 fn sync_rate(folder: &Path) -> f64 {
     let mut file = File::create(folder.join("sync")).unwrap();
     let began = std::time::Instant::now();
@@ -373,56 +395,65 @@ fn sync_rate(folder: &Path) -> f64 {
 mod tests {
     use super::*;
 
-    fn turns(rates: [f64; 5], cpu: [f64; 5]) -> Vec<Turn> {
-        let turns = rates.into_iter().zip(cpu);
-        turns
-            .map(|(per_second, cpu_micros)| Turn {
+    /// Five measurements with these throughputs and CPU times.
+    fn five_measurements(rates: [f64; 5], cpu: [f64; 5]) -> Vec<Measurement> {
+        let measurements = rates.into_iter().zip(cpu);
+        measurements
+            .map(|(per_second, cpu_micros_per_unit)| Measurement {
                 per_second,
-                cpu_micros,
-                ..Turn::default()
+                cpu_micros_per_unit,
+                ..Measurement::default()
             })
             .collect()
     }
 
-    fn meets_limits(rule: Option<Rule>, rate: f64, cpu: f64) -> bool {
-        meets_limits_against(Baseline::Etcd, rule, rate, cpu)
+    fn meets_limits(speedup: Option<RequiredSpeedup>, rate: f64, cpu: f64) -> bool {
+        meets_limits_against(Baseline::Etcd, speedup, rate, cpu)
     }
 
-    fn meets_limits_against(baseline: Baseline, rule: Option<Rule>, rate: f64, cpu: f64) -> bool {
+    /// The verdict for a case in which Cairn has `rate` times the baseline's throughput and `cpu` times its CPU time.
+    fn meets_limits_against(
+        baseline: Baseline,
+        speedup: Option<RequiredSpeedup>,
+        rate: f64,
+        cpu: f64,
+    ) -> bool {
         let mut report = Report::new(baseline);
         let ones = [1.0; 5];
-        let figures = LineTurns {
-            ours: turns(
-                ones.map(|unit| unit * rate),
-                [0.1, 0.95, 1.0, 1.05, 9.0].map(|c| c * cpu),
-            ),
-            theirs: turns(ones, ones),
+        // Without the two outliers, the CPU time has a spread of 10 %.
+        let cpu_noise = [0.1, 0.95, 1.0, 1.05, 9.0];
+        let measurements = CaseMeasurements {
+            cairn: five_measurements([rate; 5], cpu_noise.map(|noise| noise * cpu)),
+            baseline: five_measurements(ones, ones),
         };
-        report.check_line("a line", rule, &figures);
+        report.check_case("a line", speedup, &measurements);
         report.print_verdict()
     }
 
     #[test]
     fn verdict_follows_rate_and_cpu_limits() {
+        // The arguments are (rule, throughput ratio, CPU ratio). Throughput may be up to 5 % lower than etcd's.
         assert!(meets_limits(None, 0.97, 1.0));
         assert!(!meets_limits(None, 0.9, 1.0));
+        // CPU time may be higher by up to its spread, which is 10 % in these measurements.
         assert!(meets_limits(None, 1.0, 1.09));
         assert!(!meets_limits(None, 1.0, 1.2));
         assert!(!meets_limits(None, 1.0, f64::NAN));
-        assert!(meets_limits(Some(Rule::List), 3.0, 1.0));
-        assert!(!meets_limits(Some(Rule::List), 2.9, 1.0));
-        assert!(meets_limits(Some(Rule::LargeCount), 100.0, 1.0));
-        assert!(!meets_limits(Some(Rule::LargeCount), 99.0, 1.0));
-        // The speed limits do not apply against an earlier Cairn.
+        // Lists must be 3 times as fast as etcd's, and counts on the large store 100 times.
+        assert!(meets_limits(Some(RequiredSpeedup::List), 3.0, 1.0));
+        assert!(!meets_limits(Some(RequiredSpeedup::List), 2.9, 1.0));
+        assert!(meets_limits(Some(RequiredSpeedup::LargeCount), 100.0, 1.0));
+        assert!(!meets_limits(Some(RequiredSpeedup::LargeCount), 99.0, 1.0));
+        // Against an earlier Cairn no speedup is required, but the CPU limit still applies.
         assert!(meets_limits_against(
             Baseline::PreviousRelease,
-            Some(Rule::List),
+            Some(RequiredSpeedup::List),
             1.0,
             1.0
         ));
         assert!(!meets_limits_against(
             Baseline::PreviousRelease,
-            Some(Rule::List),
+            Some(RequiredSpeedup::List),
             1.0,
             1.2
         ));

@@ -1,57 +1,77 @@
-//! The CPU of each thread of a server. Raft and apply are one thread each, so their CPU for a put bounds what a machine
-//! with many cores can do.
+//! The CPU time of each thread of a server. Raft and apply each run on a single thread, so their CPU time per put
+//! limits the throughput on a machine with many cores.
 
 use std::{collections::BTreeMap, fs};
 
 /// Threads below this many microseconds per request are not shown.
-const MIN_MICROS: f64 = 0.05;
+const MIN_SHOWN_MICROS_PER_REQUEST: f64 = 0.05;
 
-/// The name and the seconds of CPU of each thread, by its ID.
+/// A sample of the CPU time of all threads of a process.
 #[derive(Debug, Default)]
-pub struct Threads(BTreeMap<String, (String, f64)>);
+pub struct ThreadCpuSample {
+    by_id: BTreeMap<String, ThreadCpu>,
+}
 
-/// Seconds of CPU by the name of the threads, summed over several turns, and the requests of those turns.
+#[derive(Debug)]
+struct ThreadCpu {
+    name: String,
+    seconds: f64,
+}
+
+/// The CPU time that threads used over several measurements, and the number of requests that they served meanwhile.
 #[derive(Debug, Default)]
 pub struct ThreadUsage {
-    seconds: BTreeMap<String, f64>,
+    seconds_by_name: BTreeMap<String, f64>,
     requests: f64,
 }
 
-impl Threads {
-    /// Reads the threads of a process. One that ends meanwhile is left out.
+impl ThreadCpuSample {
+    /// Samples the threads of a process. A thread that exits during the read is left out.
     pub fn read(pid: u32) -> Self {
         let threads = fs::read_dir(format!("/proc/{pid}/task"))
             .unwrap()
             .flatten()
             .filter_map(|thread| {
                 let read = |file| fs::read_to_string(thread.path().join(file)).ok();
+                // The first field of `schedstat` is the thread's CPU time in nanoseconds.
                 let nanos: f64 = read("schedstat")?.split(' ').next()?.parse().ok()?;
                 let name = read("comm")?.trim_end().to_owned();
-                Some((thread.file_name().into_string().ok()?, (name, nanos / 1e9)))
+                let id = thread.file_name().into_string().ok()?;
+                Some((
+                    id,
+                    ThreadCpu {
+                        name,
+                        seconds: nanos / 1e9,
+                    },
+                ))
             });
-        Self(threads.collect())
+        Self {
+            by_id: threads.collect(),
+        }
     }
 }
 
 impl ThreadUsage {
-    /// Adds a turn.
-    pub fn add(&mut self, before: &Threads, after: Threads, requests: f64) {
+    /// Adds the CPU time between two samples, during which the server handled `requests` requests.
+    pub fn add(&mut self, before: &ThreadCpuSample, after: ThreadCpuSample, requests: f64) {
         self.requests += requests;
-        for (id, (name, seconds)) in after.0 {
-            let earlier = before.0.get(&id).map_or(0.0, |(_, seconds)| *seconds);
-            *self.seconds.entry(name).or_default() += seconds - earlier;
+        for (id, thread) in after.by_id {
+            // A thread that is missing from the first sample was started in between.
+            let seconds_before = before.by_id.get(&id).map_or(0.0, |earlier| earlier.seconds);
+            *self.seconds_by_name.entry(thread.name).or_default() +=
+                thread.seconds - seconds_before;
         }
     }
 
-    /// Microseconds per request, the busiest first.
+    /// Lists each thread name with its microseconds of CPU per request, the busiest first.
     pub fn to_text(&self) -> String {
         let mut threads: Vec<_> = self
-            .seconds
+            .seconds_by_name
             .iter()
             .map(|(name, seconds)| (name, seconds * 1e6 / self.requests))
             .collect();
-        threads.retain(|(_, micros)| *micros >= MIN_MICROS);
-        threads.sort_by(|one, other| other.1.total_cmp(&one.1));
+        threads.retain(|(_, micros)| *micros >= MIN_SHOWN_MICROS_PER_REQUEST);
+        threads.sort_by(|(_, left_micros), (_, right_micros)| right_micros.total_cmp(left_micros));
         let threads = threads
             .iter()
             .map(|(name, micros)| format!("{name} {micros:.1}"));
@@ -65,13 +85,22 @@ mod tests {
 
     #[test]
     fn cpu_is_summed_by_thread_name() {
-        let threads = |all: &[(&str, &str, f64)]| {
-            let all = all
-                .iter()
-                .map(|(id, name, cpu)| (id.to_string(), (name.to_string(), *cpu)));
-            Threads(all.collect())
+        let sample = |rows: &[(&str, &str, f64)]| {
+            let threads = rows.iter().map(|(id, name, seconds)| {
+                (
+                    id.to_string(),
+                    ThreadCpu {
+                        name: name.to_string(),
+                        seconds: *seconds,
+                    },
+                )
+            });
+            ThreadCpuSample {
+                by_id: threads.collect(),
+            }
         };
-        let before = threads(&[
+        // (thread ID, name, seconds of CPU)
+        let before = sample(&[
             ("1", "apply", 1.0),
             ("2", "worker", 5.0),
             ("3", "idle", 9.0),
@@ -83,8 +112,10 @@ mod tests {
             ("4", "worker", 1.0),
         ];
         let mut usage = ThreadUsage::default();
-        usage.add(&before, threads(&after), 1e6);
+        // With a million requests, each second of CPU is one microsecond per request. The workers used 2 + 1 seconds.
+        let requests = 1e6;
+        usage.add(&before, sample(&after), requests);
         assert_eq!(usage.to_text(), "worker 3.0, apply 2.0");
-        assert!(!Threads::read(std::process::id()).0.is_empty());
+        assert!(!ThreadCpuSample::read(std::process::id()).by_id.is_empty());
     }
 }

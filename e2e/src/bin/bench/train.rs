@@ -1,34 +1,41 @@
-//! Gives a server that counts its branches the work that the release should be fast at. `.ci/pgo` runs it.
+//! The training run for profile-guided optimization: runs all workloads on an instrumented server. `.ci/pgo` calls it.
 
 use std::time::Duration;
 
 use e2e::Kind;
 
 use crate::{
-    LINES, Stage,
+    CASES, Setup,
     cluster::{Cluster, VALUE_BYTES},
     fill, foreign,
     workload::{self, Workload},
 };
 
-/// How long each line runs. The compiler needs only the proportions.
-const TURN: Duration = Duration::from_secs(2);
+/// How long each workload runs. A short time is enough, because the compiler only needs relative branch counts.
+const WORKLOAD_DURATION: Duration = Duration::from_secs(2);
 
-/// Runs each line with both load generators, then snapshots and a compaction. The servers write their counts when they
-/// exit.
+/// Runs each workload with both load generators, then snapshots and a compaction. The servers write their profiles when
+/// they exit.
 pub async fn run() {
-    for stage in [Stage::OneMember, Stage::ThreeMembers] {
-        let mut cluster = Cluster::start(Kind::Cairn, stage.members(), VALUE_BYTES).await;
-        fill(&cluster, stage).await;
-        for line in LINES.iter().filter(|line| line.stage == stage) {
-            println!("{}", line.name);
-            cluster.connect(line.connections).await;
-            workload::turn(&cluster, line.workload, line.clients, TURN).await;
-            if foreign::supports(line) {
-                foreign::turn(&cluster, line);
+    for setup in [Setup::OneMember, Setup::ThreeMembers] {
+        let mut cluster = Cluster::start(Kind::Cairn, setup.members(), VALUE_BYTES).await;
+        fill(&cluster, setup).await;
+        for case in CASES.iter().filter(|case| case.setup == setup) {
+            println!("{}", case.name);
+            cluster.connect(case.connections).await;
+            workload::measure(&cluster, case.workload, case.clients, WORKLOAD_DURATION).await;
+            if foreign::supports(case) {
+                foreign::measure(&cluster, case);
             }
         }
-        workload::turn(&cluster, Workload::Snapshot, 1, TURN).await;
+        let snapshot_clients = 1;
+        workload::measure(
+            &cluster,
+            Workload::Snapshot,
+            snapshot_clients,
+            WORKLOAD_DURATION,
+        )
+        .await;
         cluster.compact().await;
         cluster.stop();
     }

@@ -38,28 +38,28 @@ use tonic_prost::ProstCodec;
 use crate::{
     PAGE_KEYS,
     cluster::{Cluster, MAX_RESPONSE_BYTES, put},
-    report::Turn,
+    report::Measurement,
 };
 
 /// Keys that puts are spread over.
 const PUT_KEYS: u64 = 200_000;
-/// The distance between the keys of two clients.
-const CLIENT_STEP: u64 = 1_000_003;
+/// The distance between the first key numbers of two clients. A large prime spreads them over the key space.
+const CLIENT_KEY_DISTANCE: u64 = 1_000_003;
 /// Lease TTL in seconds. No lease expires during a run.
 const TTL: i64 = 10_000;
 /// Watchers of one stream, as in etcd's own load generator.
 pub const WATCHERS_PER_STREAM: usize = 100;
 /// The number of puts in flight. Each goes to all watchers.
-const WATCHED_PUTS: u64 = 8;
+const PUTS_PER_ROUND: u64 = 8;
 
-/// The workload of one line.
+/// The workload of one benchmark case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Workload {
-    /// Puts of one key.
+    /// Puts, each of a single key.
     Put,
-    /// Linearizable reads of one key.
+    /// Linearizable reads, each of a single key.
     Get,
-    /// Lists of all of [`PAGE_KEYS`] keys.
+    /// Lists of a whole prefix that has [`PAGE_KEYS`] keys.
     ListAll,
     /// Lists of the first [`PAGE_KEYS`] of many keys.
     ListPage,
@@ -71,29 +71,34 @@ pub enum Workload {
     Watch,
     /// Renewals of one lease for each client, one after the other on one stream.
     KeepAlive,
-    /// Megabytes of whole snapshots, one after the other.
+    /// Whole snapshots, one after the other. The unit of work is a megabyte.
     Snapshot,
 }
 
-/// The samples of a turn: the seconds of each request (or round), and the total units of work.
+/// The samples of a measurement: the seconds of each request (or round), and the total units of work.
 struct Samples {
     latencies: Vec<f64>,
-    units: f64,
+    work_units: f64,
 }
 
-/// Runs a workload on a side for `time`.
-pub async fn turn(cluster: &Cluster, workload: Workload, clients: usize, time: Duration) -> Turn {
+/// Runs a workload with `clients` concurrent clients against `cluster` for `duration`, and measures it.
+pub async fn measure(
+    cluster: &Cluster,
+    workload: Workload,
+    clients: usize,
+    duration: Duration,
+) -> Measurement {
     match workload {
         Workload::Watch => {
             let watched = Watchers::open(cluster, clients, WATCHERS_PER_STREAM).await;
-            watched.turn(cluster, time).await
+            watched.measure(cluster, duration).await
         }
-        _ => measure(cluster, run_clients(cluster, workload, clients, time)).await,
+        _ => time_workload(cluster, run_clients(cluster, workload, clients, duration)).await,
     }
 }
 
-/// Grants `count` leases, which do not expire during a run.
-pub async fn grant_leases(cluster: &Cluster, count: usize, clients: usize) -> Turn {
+/// Grants `count` leases, which do not expire during a run, and measures the grants.
+pub async fn grant_leases(cluster: &Cluster, count: usize, clients: usize) -> Measurement {
     let grant = async {
         let mut tasks = JoinSet::new();
         for client in 0..clients {
@@ -111,18 +116,18 @@ pub async fn grant_leases(cluster: &Cluster, count: usize, clients: usize) -> Tu
         }
         Samples::per_request(tasks.join_all().await.concat())
     };
-    measure(cluster, grant).await
+    time_workload(cluster, grant).await
 }
 
-/// Lets each of `clients` repeat `send` on its connection for `time`.
+/// Measures `clients` concurrent clients, each of which repeats `send` on its connection for `duration`.
 pub async fn repeat<F: Future + Send + 'static>(
     cluster: &Cluster,
     clients: usize,
-    time: Duration,
+    duration: Duration,
     send: impl Fn(Channel) -> F + Copy + Send + 'static,
-) -> Turn {
+) -> Measurement {
     let run = async {
-        let deadline = Instant::now() + time;
+        let deadline = Instant::now() + duration;
         let mut tasks = JoinSet::new();
         for client in 0..clients {
             let channel = cluster.channel(client);
@@ -138,15 +143,15 @@ pub async fn repeat<F: Future + Send + 'static>(
         }
         Samples::per_request(tasks.join_all().await.concat())
     };
-    measure(cluster, run).await
+    time_workload(cluster, run).await
 }
 
-async fn measure(cluster: &Cluster, workload: impl Future<Output = Samples>) -> Turn {
-    let before = cluster.cpu();
+async fn time_workload(cluster: &Cluster, workload: impl Future<Output = Samples>) -> Measurement {
+    let before = cluster.cpu_seconds();
     let began = Instant::now();
     let mut samples = workload.await;
     let elapsed = began.elapsed().as_secs_f64();
-    let cpu = cluster.cpu() - before;
+    let cpu = cluster.cpu_seconds() - before;
 
     samples.latencies.sort_by(f64::total_cmp);
     let percentile = |share: f64| {
@@ -158,10 +163,10 @@ async fn measure(cluster: &Cluster, workload: impl Future<Output = Samples>) -> 
             .copied()
             .unwrap_or_default()
     };
-    Turn {
-        units: samples.units,
-        per_second: samples.units / elapsed,
-        cpu_micros: cpu * 1e6 / samples.units.max(1.0),
+    Measurement {
+        work_units: samples.work_units,
+        per_second: samples.work_units / elapsed,
+        cpu_micros_per_unit: cpu * 1e6 / samples.work_units.max(1.0),
         p50_millis: percentile(0.5) * 1e3,
         p99_millis: percentile(0.99) * 1e3,
         worst_millis: percentile(1.0) * 1e3,
@@ -172,28 +177,28 @@ async fn run_clients(
     cluster: &Cluster,
     workload: Workload,
     clients: usize,
-    time: Duration,
+    duration: Duration,
 ) -> Samples {
     let stop = Arc::new(AtomicBool::new(false));
     let mut tasks = JoinSet::new();
     for client in 0..clients {
         let stop = Arc::clone(&stop);
-        let caller = Caller::new(cluster, client);
+        let bench_client = BenchClient::new(cluster, client);
         tasks.spawn(async move {
             match workload {
-                Workload::KeepAlive => Samples::per_request(caller.keep_alive(&stop).await),
-                Workload::Snapshot => caller.snapshots(&stop).await,
-                _ => Samples::per_request(caller.requests(workload, &stop).await),
+                Workload::KeepAlive => Samples::per_request(bench_client.keep_alive(&stop).await),
+                Workload::Snapshot => bench_client.download_snapshots(&stop).await,
+                _ => Samples::per_request(bench_client.send_requests(workload, &stop).await),
             }
         });
     }
 
-    tokio::time::sleep(time).await;
+    tokio::time::sleep(duration).await;
     stop.store(true, Ordering::Relaxed);
     let mut all = Samples::per_request(Vec::new());
     for samples in tasks.join_all().await {
         all.latencies.extend(samples.latencies);
-        all.units += samples.units;
+        all.work_units += samples.work_units;
     }
     all
 }
@@ -201,52 +206,55 @@ async fn run_clients(
 impl Samples {
     /// Each request is one unit.
     fn per_request(latencies: Vec<f64>) -> Self {
-        let units = latencies.len() as f64;
-        Self { latencies, units }
+        let work_units = latencies.len() as f64;
+        Self {
+            latencies,
+            work_units,
+        }
     }
 }
 
 /// One client.
-struct Caller {
-    client: u64,
+struct BenchClient {
+    number: u64,
     channel: Channel,
     kv: proto::etcdserverpb::kv_client::KvClient<Channel>,
-    value: usize,
+    value_bytes: usize,
 }
 
-impl Caller {
+impl BenchClient {
     fn new(cluster: &Cluster, client: usize) -> Self {
         Self {
-            client: client as u64,
+            number: client as u64,
             channel: cluster.channel(client),
             kv: cluster.kv(client),
-            value: cluster.value(),
+            value_bytes: cluster.value_bytes(),
         }
     }
 
-    fn put(&self, prefix: &str, key: u64) -> PutRequest {
-        put(prefix, key % PUT_KEYS, self.value)
+    fn put_request(&self, prefix: &str, key: u64) -> PutRequest {
+        put(prefix, key % PUT_KEYS, self.value_bytes)
     }
 
     /// Sends requests sequentially until `stop` is set. Returns the seconds that each took.
-    async fn requests(mut self, workload: Workload, stop: &AtomicBool) -> Vec<f64> {
+    async fn send_requests(mut self, workload: Workload, stop: &AtomicBool) -> Vec<f64> {
         let mut latencies = Vec::new();
         let mut n = 0;
         while !stop.load(Ordering::Relaxed) {
-            let key = self.client * CLIENT_STEP + n;
+            let key = self.number * CLIENT_KEY_DISTANCE + n;
             n += 1;
             let began = Instant::now();
-            self.request(workload, key).await;
+            self.send_request(workload, key).await;
             latencies.push(began.elapsed().as_secs_f64());
         }
         latencies
     }
 
-    async fn request(&mut self, workload: Workload, key: u64) {
+    async fn send_request(&mut self, workload: Workload, key: u64) {
         match workload {
-            Workload::Put => drop(self.kv.put(self.put("put/", key)).await.unwrap()),
+            Workload::Put => drop(self.kv.put(self.put_request("put/", key)).await.unwrap()),
             Workload::Txn => {
-                let put = Request::RequestPut(self.put("txn/", key));
+                let put = Request::RequestPut(self.put_request("txn/", key));
                 let request = TxnRequest {
                     success: vec![RequestOp { request: Some(put) }],
                     ..TxnRequest::default()
@@ -257,20 +265,23 @@ impl Caller {
                 let response = read_range(self.channel.clone(), workload, key)
                     .await
                     .unwrap();
-                let found = response.kvs;
-                let count = response.count;
+                let RangeSummary {
+                    kv_count: returned,
+                    count: total,
+                } = response;
                 let is_expected = match workload {
-                    Workload::Get => (found, count) == (1, 1),
-                    Workload::ListAll => (found, count) == (PAGE_KEYS, PAGE_KEYS),
-                    Workload::ListPage => found == PAGE_KEYS && count > PAGE_KEYS,
-                    _ => found == 0 && count > PAGE_KEYS,
+                    Workload::Get => (returned, total) == (1, 1),
+                    Workload::ListAll => (returned, total) == (PAGE_KEYS, PAGE_KEYS),
+                    Workload::ListPage => returned == PAGE_KEYS && total > PAGE_KEYS,
+                    // `Workload::Count` returns no keys.
+                    _ => returned == 0 && total > PAGE_KEYS,
                 };
-                assert!(is_expected, "{workload:?} found {found} of {count}");
+                assert!(is_expected, "{workload:?} found {returned} of {total}");
             }
         }
     }
 
-    async fn snapshots(self, stop: &AtomicBool) -> Samples {
+    async fn download_snapshots(self, stop: &AtomicBool) -> Samples {
         let mut client =
             MaintenanceClient::new(self.channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
         let mut latencies = Vec::new();
@@ -287,22 +298,32 @@ impl Caller {
             }
             latencies.push(began.elapsed().as_secs_f64());
             if stop.load(Ordering::Relaxed) {
-                let units = bytes as f64 / 1e6;
-                return Samples { latencies, units };
+                let megabytes = bytes as f64 / 1e6;
+                return Samples {
+                    latencies,
+                    work_units: megabytes,
+                };
             }
         }
     }
 
     async fn keep_alive(self, stop: &AtomicBool) -> Vec<f64> {
-        let mut lease = LeaseClient::new(self.channel);
-        let id = self.client as i64 + 1;
-        // The lease may exist from an earlier turn.
-        let _ = lease.lease_grant(LeaseGrantRequest { id, ttl: TTL }).await;
+        let mut lease_client = LeaseClient::new(self.channel);
+        // Client numbers start at 0, but lease ID 0 would let the server choose an ID.
+        let id = self.number as i64 + 1;
+        // The lease may exist from an earlier measurement.
+        let _ = lease_client
+            .lease_grant(LeaseGrantRequest { id, ttl: TTL })
+            .await;
 
         let (requests, outbound) = mpsc::channel(1);
         requests.send(LeaseKeepAliveRequest { id }).await.unwrap();
         let stream = ReceiverStream::new(outbound);
-        let mut responses = lease.lease_keep_alive(stream).await.unwrap().into_inner();
+        let mut responses = lease_client
+            .lease_keep_alive(stream)
+            .await
+            .unwrap()
+            .into_inner();
 
         let mut latencies = Vec::new();
         let mut began = Instant::now();
@@ -340,9 +361,11 @@ pub async fn send_range(channel: Channel, request: RangeRequest) -> Result<Range
     Ok(response?.into_inner())
 }
 
+/// The read request of a workload. The prefix `page/` has exactly one page of keys, and `many/` has many pages.
 pub fn range(workload: Workload, key: u64) -> RangeRequest {
     let list = |prefix: &str, limit, count_only| RangeRequest {
         key: format!("{prefix}/").into(),
+        // '0' is the byte after '/', so the range covers the prefix.
         range_end: format!("{prefix}0").into(),
         limit,
         count_only,
@@ -353,7 +376,7 @@ pub fn range(workload: Workload, key: u64) -> RangeRequest {
         Workload::ListPage => list("many", PAGE_KEYS as i64, false),
         Workload::Count => list("many", 0, true),
         _ => RangeRequest {
-            // Every stage has at least this many keys.
+            // Every setup has at least this many keys.
             key: format!("many/{:08}", key % crate::MANY_KEYS).into(),
             ..RangeRequest::default()
         },
@@ -365,7 +388,7 @@ pub fn range(workload: Workload, key: u64) -> RangeRequest {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct RangeSummary {
     /// The number of KeyValues.
-    kvs: u64,
+    kv_count: u64,
     /// The response's field `count`.
     count: u64,
 }
@@ -381,7 +404,7 @@ impl RangeSummary {
             match field {
                 Self::COUNT_FIELD => summary.count = encoding::decode_varint(&mut bytes)?,
                 _ => {
-                    summary.kvs += u64::from(field == Self::KVS_FIELD);
+                    summary.kv_count += u64::from(field == Self::KVS_FIELD);
                     encoding::skip_field(wire_type, field, &mut bytes, DecodeContext::default())?;
                 }
             }
@@ -393,7 +416,7 @@ impl RangeSummary {
 /// Sends RangeRequests and reads [`RangeSummary`]s.
 #[derive(Debug, Default)]
 struct RangeSummaryCodec {
-    requests: ProstCodec<RangeRequest, ()>,
+    request_codec: ProstCodec<RangeRequest, ()>,
 }
 
 impl Codec for RangeSummaryCodec {
@@ -403,7 +426,7 @@ impl Codec for RangeSummaryCodec {
     type Decoder = Self;
 
     fn encoder(&mut self) -> Self::Encoder {
-        self.requests.encoder()
+        self.request_codec.encoder()
     }
 
     fn decoder(&mut self) -> Self {
@@ -425,89 +448,94 @@ impl Decoder for RangeSummaryCodec {
 
 /// Open watchers, and the number of events that they have received.
 pub struct Watchers {
-    watchers: u64,
-    events: Arc<AtomicU64>,
-    arrived: Arc<Notify>,
+    watcher_count: u64,
+    event_count: Arc<AtomicU64>,
+    events_arrived: Arc<Notify>,
     /// Dropping it closes the streams.
     _streams: JoinSet<()>,
+    /// These keep the request side of each stream open.
     _requests: Vec<mpsc::Sender<WatchRequest>>,
 }
 
 impl Watchers {
     /// Creates watchers of one prefix, `per_stream` on each stream.
-    pub async fn open(cluster: &Cluster, watchers: usize, per_stream: usize) -> Self {
-        let events = Arc::new(AtomicU64::new(0));
-        let arrived = Arc::new(Notify::new());
+    pub async fn open(cluster: &Cluster, watcher_count: usize, per_stream: usize) -> Self {
+        let event_count = Arc::new(AtomicU64::new(0));
+        let events_arrived = Arc::new(Notify::new());
         let mut streams = JoinSet::new();
         let mut requests = Vec::new();
-        for first in (0..watchers).step_by(per_stream) {
-            let count = per_stream.min(watchers - first);
+        for first in (0..watcher_count).step_by(per_stream) {
+            let count = per_stream.min(watcher_count - first);
             let (sender, mut responses) = watch(cluster.channel(first / per_stream), count).await;
             requests.push(sender);
-            let events = Arc::clone(&events);
-            let arrived = Arc::clone(&arrived);
+            let event_count = Arc::clone(&event_count);
+            let events_arrived = Arc::clone(&events_arrived);
             streams.spawn(async move {
                 while let Ok(Some(response)) = responses.message().await {
                     assert!(!response.canceled, "{}", response.cancel_reason);
-                    let found = response.events.count() as u64;
-                    events.fetch_add(found, Ordering::Release);
-                    arrived.notify_one();
+                    let new_events = response.events.count() as u64;
+                    event_count.fetch_add(new_events, Ordering::Release);
+                    events_arrived.notify_one();
                 }
             });
         }
 
         Self {
-            watchers: watchers as u64,
-            events,
-            arrived,
+            watcher_count: watcher_count as u64,
+            event_count,
+            events_arrived,
             _streams: streams,
             _requests: requests,
         }
     }
 
-    /// Measures the events of puts for `time`.
-    pub async fn turn(&self, cluster: &Cluster, time: Duration) -> Turn {
-        measure(cluster, self.rounds(cluster, time)).await
+    /// Sends puts for `duration`, and measures the delivery of their events to the watchers.
+    pub async fn measure(&self, cluster: &Cluster, duration: Duration) -> Measurement {
+        time_workload(cluster, self.run_put_rounds(cluster, duration)).await
     }
 
     /// Runs rounds of puts. A round ends when every watcher has all its events, so that neither server can run ahead of
     /// its watchers.
-    async fn rounds(&self, cluster: &Cluster, time: Duration) -> Samples {
+    async fn run_put_rounds(&self, cluster: &Cluster, duration: Duration) -> Samples {
         let began = Instant::now();
         let mut latencies = Vec::new();
-        while began.elapsed() < time {
-            let round = Instant::now();
-            let expected = self.events.load(Ordering::Acquire) + self.watchers * WATCHED_PUTS;
+        while began.elapsed() < duration {
+            let round_began = Instant::now();
+            let expected =
+                self.event_count.load(Ordering::Acquire) + self.watcher_count * PUTS_PER_ROUND;
 
             let mut puts = JoinSet::new();
-            for key in 0..WATCHED_PUTS {
+            for key in 0..PUTS_PER_ROUND {
                 let mut kv = cluster.kv(key as usize);
-                let put = cluster.put("watched/", key);
+                let put = cluster.put_request("watched/", key);
                 puts.spawn(async move { drop(kv.put(put).await.unwrap()) });
             }
             puts.join_all().await;
 
-            while self.events.load(Ordering::Acquire) < expected {
-                self.arrived.notified().await;
+            while self.event_count.load(Ordering::Acquire) < expected {
+                self.events_arrived.notified().await;
             }
-            assert_eq!(self.events.load(Ordering::Acquire), expected);
-            latencies.push(round.elapsed().as_secs_f64());
+            assert_eq!(self.event_count.load(Ordering::Acquire), expected);
+            latencies.push(round_began.elapsed().as_secs_f64());
         }
 
-        let units = latencies.len() as f64 * (self.watchers * WATCHED_PUTS) as f64;
-        Samples { latencies, units }
+        let work_units = latencies.len() as f64 * (self.watcher_count * PUTS_PER_ROUND) as f64;
+        Samples {
+            latencies,
+            work_units,
+        }
     }
 }
 
 /// Opens a stream and waits until all its watchers are created.
 async fn watch(
     channel: Channel,
-    watchers: usize,
+    watcher_count: usize,
 ) -> (mpsc::Sender<WatchRequest>, Streaming<framed::WatchResponse>) {
     let mut client = Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
     client.ready().await.unwrap();
-    let (requests, outbound) = mpsc::channel(watchers);
-    for _ in 0..watchers {
+    let (requests, outbound) = mpsc::channel(watcher_count);
+    for _ in 0..watcher_count {
         let create = WatchCreateRequest {
             key: "watched/".into(),
             range_end: "watched0".into(),
@@ -528,7 +556,7 @@ async fn watch(
         .unwrap()
         .into_inner();
 
-    for _ in 0..watchers {
+    for _ in 0..watcher_count {
         let response = responses.message().await.unwrap().unwrap();
         assert!(response.created && !response.canceled);
     }
@@ -558,7 +586,7 @@ mod tests {
         };
         let bytes = response.encode_to_vec();
         let summary = RangeSummary::read(&bytes[..]).unwrap();
-        assert_eq!((summary.kvs, summary.count), (3, 300));
+        assert_eq!((summary.kv_count, summary.count), (3, 300));
         assert!(RangeSummary::read(&bytes[..bytes.len() - 1]).is_err());
     }
 }

@@ -5,12 +5,15 @@ use std::{fs, io};
 use anyhow::{Result, ensure};
 use e2e::{Etcdctl, Kind, Member, Server, target_folder, tool};
 
-use crate::{CLUSTER_SIZE, show::Step};
+use crate::{
+    CLUSTER_SIZE,
+    show::{ExpectedMinutes, Step},
+};
 
-/// Starts them. They run until the result is dropped.
+/// Starts three members on loopback, and shows a put and a get. The members run until the result is dropped.
 pub fn start_members() -> Result<Vec<Server>> {
-    let step = Step::begin("Three servers on this machine", 1);
-    // Not a temporary folder: ctrl-C would leave one behind in each run.
+    let step = Step::begin("Three servers on this machine", ExpectedMinutes(1));
+    // The folder is fixed, because Ctrl-C would leave a temporary folder behind in each run.
     let folder = target_folder().join("demo-data");
     match fs::remove_dir_all(&folder) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
@@ -20,7 +23,7 @@ pub fn start_members() -> Result<Vec<Server>> {
     let members: Vec<Member> = (0..CLUSTER_SIZE)
         .map(|number| Member::new(Kind::Cairn, &format!("local-{number}")))
         .collect();
-    let servers = Server::found(&folder, &members);
+    let servers = Server::start_cluster(&folder, &members);
     let urls: Vec<&str> = servers.iter().map(Server::url).collect();
 
     let program = tool("etcdctl");

@@ -1,7 +1,8 @@
-//! `make demo`: three members on loopback, then a Kubernetes of three nodes, the operator by helm, a cluster that etcdctl
-//! uses, and a failover under writes. Each step checks what it shows; `tests/` go further.
+//! `make demo`. It starts three members on loopback, and then a Kubernetes of three nodes. There it installs the
+//! operator with helm, creates a cluster, uses it with etcdctl, and shows a failover under writes. Each step checks its
+//! result.
 //!
-//! Start reading at `run`. `show` prints the steps, and `writer` has the client's pod.
+//! Start reading at `run`. `show` prints the steps, and `writer` defines the pods that run etcdctl.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -23,38 +24,41 @@ use e2e::k8s::{self, Image, Kubernetes};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use crate::{show::Step, writer::Writes};
+use crate::{
+    show::{ExpectedMinutes, Step},
+    writer::Writes,
+};
 
-/// Nodes of the Kubernetes, and members of the cluster.
+/// The number of Kubernetes nodes, and of members in the cluster.
 const CLUSTER_SIZE: usize = 3;
-/// Where the cluster lives. Each run recreates it.
+/// The cluster's namespace. Each run recreates it.
 const NAMESPACE: &str = "demo";
-/// The cluster.
+/// The name of the `EtcdCluster`.
 const CLUSTER: &str = "my-etcd";
-/// Where the operator lives. It stays from run to run.
+/// The operator's namespace. It is kept between runs.
 const OPERATOR_NAMESPACE: &str = "cairn-system";
-/// The operator's release.
+/// The name of the operator's helm release.
 const RELEASE: &str = "cairn-operator";
 /// The registry in the names of our images.
 const REGISTRY: &str = "cairn.test";
 
-/// How long all nodes may take to be ready in a Kubernetes that runs already.
+/// Timeout for all nodes of an already running Kubernetes to be ready.
 const NODES_READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long three members may take, or one to come back.
+/// Timeout for the cluster to become Ready, after its creation or the loss of a member's pod.
 const CLUSTER_READY_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long a pod of ours may take.
+/// Timeout for a pod to become ready, and for the writer to make progress.
 const POD_READY_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long members may take to have the same data.
+/// Timeout for all members to reach the same data.
 const EQUAL_HASHES_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause between two reads of the status.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// Writes that are acknowledged before the leader's pod is deleted, and again after it is back.
-const WRITES: usize = 100;
+/// The number of acknowledged writes to wait for before the leader's pod is deleted, and again after it is back.
+const WRITES_PER_PHASE: usize = 100;
 
 fn main() -> ExitCode {
     match run() {
-        Ok(passed) => {
-            println!("demo passed: {passed}");
+        Ok(summary) => {
+            println!("demo passed: {summary}");
             ExitCode::SUCCESS
         }
         Err(error) => {
@@ -69,6 +73,7 @@ fn main() -> ExitCode {
 
 fn run() -> Result<String> {
     let began = Instant::now();
+    // These members are the demo's first step. They run until the end of this function.
     let _members = local::start_members()?;
     let demo = Demo {
         kubernetes: attach_or_start_kubernetes()?,
@@ -87,24 +92,29 @@ fn run() -> Result<String> {
 fn attach_or_start_kubernetes() -> Result<Kubernetes> {
     let step = Step::begin(
         "Kubernetes: three nodes, with a Cairn server as their store",
-        10,
+        ExpectedMinutes(10),
     );
     if let Ok(running) = Kubernetes::attach() {
-        let nodes = running.nodes()?;
+        let node_count = running.node_count()?;
         ensure!(
-            nodes == CLUSTER_SIZE,
-            "a Kubernetes with {nodes} node(s) is running, the demo wants {CLUSTER_SIZE}: \
+            node_count == CLUSTER_SIZE,
+            "a Kubernetes with {node_count} node(s) is running, the demo wants {CLUSTER_SIZE}: \
              `make k8s-down` ends it"
         );
 
-        let all_ready = || {
-            let ready = (1..=nodes)
-                .map(|number| running.node_ready(number))
+        let check_all_ready = || {
+            let readiness = (1..=node_count)
+                .map(|number| running.is_node_ready(number))
                 .collect::<Result<Vec<bool>>>()?;
-            Ok(ready.iter().all(|&ready| ready).then_some(()))
+            let are_all_ready = readiness.iter().all(|&is_ready| is_ready);
+            Ok(are_all_ready.then_some(()))
         };
-        let waited = running.wait_for("all nodes to be ready", NODES_READY_TIMEOUT, all_ready);
-        waited
+        running
+            .wait_for(
+                "all nodes to be ready",
+                NODES_READY_TIMEOUT,
+                check_all_ready,
+            )
             .context("the Kubernetes that runs already is not healthy: `make k8s-down` ends it")?;
         step.end("it runs already");
         return Ok(running);
@@ -119,7 +129,7 @@ fn attach_or_start_kubernetes() -> Result<Kubernetes> {
     let mut is_hint = false;
     for line in BufReader::new(output).lines() {
         let line = line?;
-        // The remaining lines are hints for `make k8s-up`.
+        // From this line on, the output has hints for users of `make k8s-up`, which the demo does not show.
         is_hint = is_hint || line.starts_with("Kubernetes is up");
         if !is_hint {
             step.report(&line);
@@ -132,7 +142,7 @@ fn attach_or_start_kubernetes() -> Result<Kubernetes> {
     Ok(started)
 }
 
-/// A program that lies beside this one.
+/// The path of a program in the same folder as the demo.
 fn sibling_program(name: &str) -> Result<PathBuf> {
     Ok(std::env::current_exe()?.with_file_name(name))
 }
@@ -140,9 +150,11 @@ fn sibling_program(name: &str) -> Result<PathBuf> {
 /// The parts of a cluster's status that the demo shows.
 #[derive(PartialEq, Eq)]
 struct ClusterState {
-    ready: bool,
+    is_ready: bool,
     leader: Option<String>,
-    line: String,
+    /// The phase of the cluster and the state of each member, in one line.
+    summary: String,
+    /// The reason and message of the condition `Stalled`, if it is true.
     stalled: Option<String>,
 }
 
@@ -154,12 +166,12 @@ impl Demo {
     fn load_images(&self) -> Result<()> {
         let step = Step::begin(
             "Images: cairn, cairn-operator and etcdctl, in every node",
-            1,
+            ExpectedMinutes(1),
         );
         let images: [Image; 3] = [
-            k8s::cairn(&sibling_program("cairn")?)?,
-            k8s::operator(&sibling_program("cairn-operator")?)?,
-            k8s::tools(&e2e::tool("etcdctl"))?,
+            k8s::cairn_image(&sibling_program("cairn")?)?,
+            k8s::operator_image(&sibling_program("cairn-operator")?)?,
+            k8s::tools_image(&e2e::tool("etcdctl"))?,
         ];
         for image in images {
             step.report(&self.kubernetes.load_image(&image)?);
@@ -169,18 +181,18 @@ impl Demo {
     }
 
     fn install_operator(&self) -> Result<()> {
-        let step = Step::begin("Operator: helm install", 2);
-        self.remove_half_installed()?;
+        let step = Step::begin("Operator: helm install", ExpectedMinutes(2));
+        self.remove_half_installed_release()?;
 
         let chart = e2e::root().join("charts/cairn-operator");
         let chart = chart
             .to_str()
             .context("the path of the charts is not UTF-8")?;
-        // A rebuilt image has the same tag, so an annotation restarts the pod.
-        let image_digest = digest(&sibling_program("cairn-operator")?)?;
+        // A rebuilt image has the same tag. The binary's digest in a pod annotation makes Kubernetes restart the pod.
+        let binary_digest = sha256_of_file(&sibling_program("cairn-operator")?)?;
         let settings = format!(
             "image.registry={REGISTRY},serverImage.registry={REGISTRY},\
-             podAnnotations.demo/binary=sha256-{image_digest}"
+             podAnnotations.demo/binary=sha256-{binary_digest}"
         );
 
         let arguments = [
@@ -199,7 +211,7 @@ impl Demo {
         ];
         let installed = self.kubernetes.helm(&arguments);
         installed.with_context(|| {
-            self.diagnose(
+            self.kubectl_for_error(
                 "the operator's log",
                 &[
                     "logs",
@@ -215,23 +227,24 @@ impl Demo {
         Ok(())
     }
 
-    /// A run that was interrupted while helm worked leaves a release that helm does not touch.
-    fn remove_half_installed(&self) -> Result<()> {
-        let namespaced = ["--namespace", OPERATOR_NAMESPACE];
-        let arguments = [&["status", RELEASE, "--output=json"], &namespaced[..]].concat();
+    /// An interrupted run can leave a pending helm release, which `helm upgrade` refuses. Uninstalls such a release.
+    fn remove_half_installed_release(&self) -> Result<()> {
+        let namespace_flags = ["--namespace", OPERATOR_NAMESPACE];
+        let arguments = [&["status", RELEASE, "--output=json"], &namespace_flags[..]].concat();
+        // `helm status` fails if there is no release.
         let Ok(status) = self.kubernetes.helm(&arguments) else {
             return Ok(());
         };
         let status: Value = serde_json::from_str(&status)?;
         if status["info"]["status"] != "deployed" {
-            let arguments = [&["uninstall", RELEASE, "--wait"], &namespaced[..]].concat();
+            let arguments = [&["uninstall", RELEASE, "--wait"], &namespace_flags[..]].concat();
             self.kubernetes.helm(&arguments)?;
         }
         Ok(())
     }
 
     fn create_cluster(&self) -> Result<()> {
-        let step = Step::begin("Cluster: kubectl apply, three members", 1);
+        let step = Step::begin("Cluster: kubectl apply, three members", ExpectedMinutes(1));
         let arguments = [
             "delete",
             "namespace",
@@ -239,8 +252,8 @@ impl Demo {
             "--ignore-not-found",
             "--timeout=180s",
         ];
-        let removed = self.kubernetes.kubectl_ok(&arguments)?;
-        if !removed.is_empty() {
+        let delete_output = self.kubernetes.kubectl_ok(&arguments)?;
+        if !delete_output.is_empty() {
             step.report("deleted the cluster of an earlier run");
         }
 
@@ -254,49 +267,51 @@ impl Demo {
                 .kubernetes
                 .kubectl_ok(&["get", "etcd", "-n", NAMESPACE])?,
         );
-        self.show_plugin(&step)?;
+        self.show_cluster_status(&step)?;
         step.end("Ready");
         Ok(())
     }
 
-    /// The folder with the kubectl that the user is given at the end.
-    fn wrappers(&self) -> PathBuf {
+    /// The folder with the scripts that run kubectl, helm and etcdctl against this Kubernetes, for the user's `PATH`.
+    fn wrappers_folder(&self) -> PathBuf {
         self.kubernetes.folder().with_file_name("bin")
     }
 
-    fn show_plugin(&self, step: &Step) -> Result<()> {
+    /// Shows the output of `kubectl cairn status`.
+    fn show_cluster_status(&self, step: &Step) -> Result<()> {
         let arguments = ["cairn", "status", CLUSTER, "-n", NAMESPACE];
-        let kubectl = self.wrappers().join("kubectl");
+        let kubectl = self.wrappers_folder().join("kubectl");
         let output = Command::new(kubectl)
             .args(arguments)
             .output()
             .context("could not run the demo's kubectl")?;
-        let typed = format!("kubectl {}", arguments.join(" "));
+        let command_line = format!("kubectl {}", arguments.join(" "));
         let errors = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{typed}: {errors}");
-        step.show_command(&typed, &String::from_utf8_lossy(&output.stdout));
+        ensure!(output.status.success(), "{command_line}: {errors}");
+        step.show_command(&command_line, &String::from_utf8_lossy(&output.stdout));
         Ok(())
     }
 
     /// Waits until the cluster is Ready, and shows each change of its status.
     fn wait_ready(&self, step: &Step) -> Result<()> {
         let began = Instant::now();
-        let mut shown = String::new();
+        let mut last_summary = String::new();
         loop {
             let state = self.read_state()?;
-            if state.line != shown {
-                step.report(&state.line);
-                shown.clone_from(&state.line);
+            if state.summary != last_summary {
+                step.report(&state.summary);
+                last_summary.clone_from(&state.summary);
             }
-            if state.ready {
+            if state.is_ready {
                 return Ok(());
             }
 
+            // Keep polling, unless the cluster is stalled or the time is up.
             let failure = match state.stalled {
                 Some(reason) => reason,
                 None if began.elapsed() > CLUSTER_READY_TIMEOUT => {
                     format!(
-                        "not Ready after {} s: {shown}",
+                        "not Ready after {} s: {last_summary}",
                         CLUSTER_READY_TIMEOUT.as_secs()
                     )
                 }
@@ -305,15 +320,17 @@ impl Demo {
                     continue;
                 }
             };
-            let described = self.diagnose(
+            let cluster_description = self.kubectl_for_error(
                 "kubectl says",
                 &["describe", "etcd", "-n", NAMESPACE, CLUSTER],
             );
-            let pods = self.diagnose("its pods", &["get", "pods", "-n", NAMESPACE, "-o", "wide"]);
-            bail!("{failure}\n{described}\n{pods}");
+            let pods =
+                self.kubectl_for_error("its pods", &["get", "pods", "-n", NAMESPACE, "-o", "wide"]);
+            bail!("{failure}\n{cluster_description}\n{pods}");
         }
     }
 
+    /// Reads the status of the `EtcdCluster`.
     fn read_state(&self) -> Result<ClusterState> {
         let object = self.kubernetes.get(&["etcd", CLUSTER, "-n", NAMESPACE])?;
         let status = &object["status"];
@@ -327,8 +344,9 @@ impl Demo {
                 let name = member["name"].as_str().unwrap_or_default();
                 let role = &member["role"];
                 let phase = &member["phase"];
-                let shown = if phase == "Ready" { role } else { phase };
-                format!("{name} {}", shown.as_str().unwrap_or_default())
+                // Show the role of a ready member, and the phase of any other.
+                let label = if phase == "Ready" { role } else { phase };
+                format!("{name} {}", label.as_str().unwrap_or_default())
             })
             .collect();
 
@@ -336,10 +354,10 @@ impl Demo {
         let stalled =
             condition(status, "Stalled").filter(|condition| condition["status"] == "True");
         Ok(ClusterState {
-            ready: is_current
+            is_ready: is_current
                 && condition(status, "Ready").is_some_and(|ready| ready["status"] == "True"),
             leader: text(&status["leader"]),
-            line: format!(
+            summary: format!(
                 "{:<11} {:<4} {}",
                 text(&status["phase"]).unwrap_or_else(|| "Pending".into()),
                 text(&status["ready"]).unwrap_or_default(),
@@ -350,18 +368,27 @@ impl Demo {
         })
     }
 
-    /// Runs a command in the pod that stands for a user of the cluster.
+    /// Runs a command in the pod `client`, which plays an application that uses the cluster.
     fn exec_in_client(&self, arguments: &[&str]) -> Result<String> {
-        let pod = ["exec", "-n", NAMESPACE, "client", "--"];
-        self.kubernetes.kubectl_ok(&[&pod[..], arguments].concat())
+        let exec_prefix = ["exec", "-n", NAMESPACE, "client", "--"];
+        self.kubernetes
+            .kubectl_ok(&[&exec_prefix[..], arguments].concat())
     }
 
     fn put_and_get(&self) -> Result<()> {
-        let step = Step::begin("etcdctl, in a pod, through the Service my-etcd-client", 1);
-        let client = writer::pod("client", "while [ ! -e /tmp/stop ]; do sleep 1; done", None);
+        let step = Step::begin(
+            "etcdctl, in a pod, through the Service my-etcd-client",
+            ExpectedMinutes(1),
+        );
+        let deadline_seconds = None;
+        let client = writer::pod(
+            "client",
+            "while [ ! -e /tmp/stop ]; do sleep 1; done",
+            deadline_seconds,
+        );
         self.kubernetes.apply(&client)?;
         self.kubernetes
-            .wait_pod(NAMESPACE, "client", POD_READY_TIMEOUT)?;
+            .wait_for_ready_pod(NAMESPACE, "client", POD_READY_TIMEOUT)?;
 
         for (arguments, expected) in [
             (["etcdctl", "put", "greeting", "hello"].as_slice(), "OK"),
@@ -378,45 +405,50 @@ impl Demo {
         Ok(())
     }
 
+    /// Shows a failover under writes, and returns a summary of it.
     fn delete_leader_under_writes(&self) -> Result<String> {
         let step = Step::begin(
             "Failover: the leader's pod is deleted while a client writes",
-            1,
+            ExpectedMinutes(1),
         );
-        let pod = writer::pod("writer", writer::SCRIPT, Some(writer::MAX_SECONDS));
-        self.kubernetes.apply(&pod)?;
-        let before = self.wait_writes(WRITES)?;
+        let writer_manifest = writer::pod("writer", writer::SCRIPT, Some(writer::MAX_SECONDS));
+        self.kubernetes.apply(&writer_manifest)?;
+        let initial_writes = self.wait_writes(WRITES_PER_PHASE)?;
         step.report(&format!(
             "{} writes acknowledged, each by its own etcdctl",
-            before.acknowledged.len()
+            initial_writes.acknowledged.len()
         ));
 
+        // Each member has its own StatefulSet, whose only pod has the ordinal 0.
         let leader = self
             .read_state()?
             .leader
             .context("the status names no leader")?;
         let pod = format!("{leader}-0");
-        let uid = self
+        let old_uid = self
             .pod_uid(&pod)?
             .with_context(|| format!("there is no pod {pod}"))?;
 
         self.kubernetes
             .kubectl_ok(&["delete", "pod", "-n", NAMESPACE, &pod, "--wait=false"])?;
         step.report(&format!("kubectl delete pod {pod}, the leader"));
-        let deleted = Instant::now();
+        let deleted_at = Instant::now();
         self.kubernetes
             .wait_for("the deleted pod to be recreated", POD_READY_TIMEOUT, || {
-                Ok(self.pod_uid(&pod)?.filter(|new| *new != uid).map(|_| ()))
+                let is_recreated = self.pod_uid(&pod)?.is_some_and(|uid| uid != old_uid);
+                Ok(is_recreated.then_some(()))
             })?;
         self.kubernetes
-            .wait_pod(NAMESPACE, &pod, POD_READY_TIMEOUT)?;
-        let seconds = deleted.elapsed().as_secs();
+            .wait_for_ready_pod(NAMESPACE, &pod, POD_READY_TIMEOUT)?;
+        let seconds = deleted_at.elapsed().as_secs();
         step.report(&format!("{pod} is back with its data after {seconds} s"));
 
+        // The recovered cluster must accept further writes.
         self.wait_ready(&step)?;
-        let after = self.writes()?.acknowledged.len();
-        self.wait_writes(after + WRITES)?;
+        let acknowledged_so_far = self.read_writer_log()?.acknowledged.len();
+        self.wait_writes(acknowledged_so_far + WRITES_PER_PHASE)?;
 
+        // Every acknowledged write must be in the cluster, and on all members.
         let writes = self.stop_writer()?;
         step.report(&writes.to_string());
         let lost = self.find_lost_writes(&writes.acknowledged)?;
@@ -439,6 +471,7 @@ impl Demo {
         ))
     }
 
+    /// The UID of a pod, or `None` if the pod does not exist.
     fn pod_uid(&self, pod: &str) -> Result<Option<String>> {
         let arguments = [
             "get",
@@ -455,25 +488,30 @@ impl Demo {
         Ok(Some(uid).filter(|uid| !uid.is_empty()))
     }
 
-    fn writes(&self) -> Result<Writes> {
+    /// The outcomes of the writer's writes so far.
+    fn read_writer_log(&self) -> Result<Writes> {
         let output = self
             .kubernetes
             .kubectl(&["logs", "-n", NAMESPACE, "writer"])?;
-        // Before it runs it has no log.
-        Ok(if output.ok {
+        // `kubectl logs` fails until the writer's container has started.
+        Ok(if output.success {
             Writes::read(&output.stdout)?
         } else {
             Writes::default()
         })
     }
 
+    /// Waits until at least `count` writes are acknowledged.
     fn wait_writes(&self, count: usize) -> Result<Writes> {
         let what = format!("{count} acknowledged writes");
         self.kubernetes.wait_for(&what, POD_READY_TIMEOUT, || {
-            Ok(Some(self.writes()?).filter(|writes| writes.acknowledged.len() >= count))
+            let writes = self.read_writer_log()?;
+            let has_enough = writes.acknowledged.len() >= count;
+            Ok(has_enough.then_some(writes))
         })
     }
 
+    /// Stops the writer by creating the file that its loop checks, and returns the outcomes of all its writes.
     fn stop_writer(&self) -> Result<Writes> {
         self.kubernetes.kubectl_ok(&[
             "exec",
@@ -485,7 +523,7 @@ impl Demo {
             "/tmp/stop",
         ])?;
 
-        let phase = [
+        let get_phase = [
             "get",
             "pod",
             "writer",
@@ -496,18 +534,19 @@ impl Demo {
         ];
         self.kubernetes
             .wait_for("the writer to end", POD_READY_TIMEOUT, || {
-                let phase = self.kubernetes.kubectl_ok(&phase)?;
+                let phase = self.kubernetes.kubectl_ok(&get_phase)?;
                 ensure!(phase != "Failed", "the writer failed");
                 Ok((phase == "Succeeded").then_some(()))
             })?;
-        self.writes()
+        self.read_writer_log()
     }
 
     /// The acknowledged writes that the cluster does not have, or has with another value.
     fn find_lost_writes(&self, acknowledged: &BTreeSet<u64>) -> Result<Vec<u64>> {
         let output = self.exec_in_client(&["etcdctl", "get", "--prefix", writer::PREFIX])?;
+        // etcdctl prints each key and its value on two lines. Both end in the number of the write.
         let lines: Vec<&str> = output.lines().collect();
-        let found: BTreeSet<u64> = lines
+        let stored: BTreeSet<u64> = lines
             .chunks(2)
             .filter_map(|pair| {
                 let [key, value] = pair else { return None };
@@ -515,10 +554,10 @@ impl Demo {
                 (*value == number.to_string()).then_some(number)
             })
             .collect();
-        Ok(acknowledged.difference(&found).copied().collect())
+        Ok(acknowledged.difference(&stored).copied().collect())
     }
 
-    /// Waits until every member has the same hash of all that it keeps.
+    /// Waits until all members report the same hash of their keys and values, and returns it.
     fn wait_for_equal_hashes(&self) -> Result<u64> {
         let arguments = [
             "etcdctl",
@@ -543,16 +582,14 @@ impl Demo {
                     "{} members answer",
                     hashes.len()
                 );
-                Ok(hashes
-                    .iter()
-                    .all(|hash| *hash == hashes[0])
-                    .then_some(hashes[0]))
+                let are_equal = hashes.iter().all(|hash| *hash == hashes[0]);
+                Ok(are_equal.then_some(hashes[0]))
             },
         )
     }
 
-    /// kubectl's output, as context for an error.
-    fn diagnose(&self, what: &str, arguments: &[&str]) -> String {
+    /// Runs kubectl, and formats its output under the heading `what`, as context for an error.
+    fn kubectl_for_error(&self, what: &str, arguments: &[&str]) -> String {
         match self.kubernetes.kubectl(arguments) {
             Ok(output) => format!("{what}:\n{}{}", output.stdout, output.stderr),
             Err(error) => format!("{what}: {error:#}"),
@@ -570,11 +607,12 @@ impl Demo {
   helm -n {OPERATOR_NAMESPACE} test {RELEASE}
   make demo-down                               # removes all of it
 ",
-            self.wrappers().display()
+            self.wrappers_folder().display()
         );
     }
 }
 
+/// Finds the condition of type `kind` in a status.
 fn condition<'a>(status: &'a Value, kind: &str) -> Option<&'a Value> {
     let conditions = status["conditions"].as_array()?;
     conditions
@@ -582,14 +620,14 @@ fn condition<'a>(status: &'a Value, kind: &str) -> Option<&'a Value> {
         .find(|condition| condition["type"] == kind)
 }
 
-fn digest(path: &PathBuf) -> Result<String> {
+fn sha256_of_file(path: &PathBuf) -> Result<String> {
     let mut hash = Sha256::new();
     let mut file = File::open(path).with_context(|| format!("no {}", path.display()))?;
     io::copy(&mut file, &mut hash)?;
     Ok(hex::encode(hash.finalize()))
 }
 
-/// The namespace admits restricted pods only; the disks go with the cluster.
+/// The demo's namespace, which admits only restricted pods, and its cluster, whose PVCs are deleted with it.
 const MANIFEST: &str = "
 apiVersion: v1
 kind: Namespace

@@ -1,26 +1,28 @@
-//! What the demo looks like: a numbered line for each step, below it what happens, each with the
-//! seconds since the step began.
+//! The demo's output: a numbered title for each step, and below it lines of progress with the seconds since the step
+//! began.
 
 use std::{
     sync::atomic::{AtomicU32, Ordering},
     time::Instant,
 };
 
-/// Minutes of all steps in a first run on two cores.
+/// The duration of all steps together in a first run on two cores, in minutes.
 const FIRST_RUN_MINUTES: u32 = 17;
 
+/// The expected duration of a step, in a first run on two cores.
+pub struct ExpectedMinutes(pub u32);
 /// A step in progress.
 pub struct Step {
     began: Instant,
 }
 
 impl Step {
-    /// Announces a step that takes so many minutes in a first run on two cores.
-    pub fn begin(title: &str, minutes: u32) -> Self {
+    /// Prints the title of a step, with its expected duration and that of all remaining steps.
+    pub fn begin(title: &str, ExpectedMinutes(minutes): ExpectedMinutes) -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(1);
         static MINUTES_DONE: AtomicU32 = AtomicU32::new(0);
-        let remaining =
-            FIRST_RUN_MINUTES.saturating_sub(MINUTES_DONE.fetch_add(minutes, Ordering::Relaxed));
+        let minutes_done = MINUTES_DONE.fetch_add(minutes, Ordering::Relaxed);
+        let remaining = FIRST_RUN_MINUTES.saturating_sub(minutes_done);
         println!(
             "{}. {title} (in a first run: about {minutes} of the remaining {remaining} min)",
             NUMBER.fetch_add(1, Ordering::Relaxed)
@@ -45,14 +47,14 @@ impl Step {
         self.quote(output);
     }
 
-    /// Shows a text as it is.
+    /// Prints a text of several lines, indented and without times.
     pub fn quote(&self, text: &str) {
         for line in text.trim_end().lines() {
             println!("           {line}");
         }
     }
 
-    /// Prints the result.
+    /// Ends the step, and prints its result.
     pub fn end(self, result: &str) {
         self.report(result);
         println!();

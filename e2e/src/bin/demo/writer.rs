@@ -1,17 +1,17 @@
-//! The pods that stand for users: one that waits for commands, and one that writes and prints for
-//! each write whether it was acknowledged.
+//! The demo's client pods. One waits for commands. The other, the writer, writes keys and prints for each write whether
+//! it was acknowledged.
 
 use std::{collections::BTreeSet, fmt};
 
 use anyhow::{Context, Result};
 
-/// What the keys of the writer begin with.
+/// The prefix of the writer's keys.
 pub const PREFIX: &str = "writes/";
-/// How long the writer may run, in seconds: also when the demo does not stop it.
+/// The writer's maximum run time in seconds, in case the demo does not stop it.
 pub const MAX_SECONDS: u32 = 900;
 
-/// Writes one key after the other, each by a program of its own, and prints for each what became
-/// of it and when, in seconds of the machine's uptime.
+/// The writer's shell script. It runs etcdctl once for each key, and prints a line for each: the outcome, the number of
+/// the write, and the machine's uptime in seconds.
 pub const SCRIPT: &str = "number=0
 while [ ! -e /tmp/stop ] && [ $number -lt 50000 ]; do
   number=$((number + 1))
@@ -21,26 +21,26 @@ while [ ! -e /tmp/stop ] && [ $number -lt 50000 ]; do
   echo $word $number $now
 done";
 
-/// What became of the writes.
+/// The outcomes of the writer's writes.
 #[derive(Debug, Default)]
 pub struct Writes {
-    /// The numbers of those that the cluster acknowledged.
+    /// The numbers of the writes that the cluster acknowledged.
     pub acknowledged: BTreeSet<u64>,
-    /// How many it did not.
+    /// How many writes failed.
     pub refused: usize,
-    /// The longest time between two acknowledged ones, in seconds.
+    /// The longest time between two acknowledged writes, in seconds.
     pub longest_pause: f64,
 }
 
 impl Writes {
-    /// Reads what the writer printed. Its last line may be incomplete.
+    /// Parses the writer's log. The last line may be incomplete, and is then ignored.
     pub fn read(log: &str) -> Result<Self> {
         let mut writes = Self::default();
-        let mut last: Option<f64> = None;
+        let mut last_acknowledged_at: Option<f64> = None;
         let complete_lines = log.rfind('\n').map_or("", |end| &log[..end]);
         for line in complete_lines.lines() {
             let words: Vec<&str> = line.split(' ').collect();
-            let [outcome, number, now] = words[..] else {
+            let [outcome, number, written_at] = words[..] else {
                 anyhow::bail!("the writer printed {line:?}");
             };
             if outcome != "acknowledged" {
@@ -50,10 +50,12 @@ impl Writes {
             writes
                 .acknowledged
                 .insert(number.parse().context("a write has no number")?);
-            let now: f64 = now.parse().context("a write has no time")?;
-            let pause = last.map_or(0.0, |last| now - last);
+            let written_at: f64 = written_at.parse().context("a write has no time")?;
+            let pause = last_acknowledged_at.map_or(0.0, |last_acknowledged_at| {
+                written_at - last_acknowledged_at
+            });
             writes.longest_pause = writes.longest_pause.max(pause);
-            last = Some(now);
+            last_acknowledged_at = Some(written_at);
         }
         Ok(writes)
     }
@@ -71,13 +73,14 @@ impl fmt::Display for Writes {
     }
 }
 
-/// A restricted pod with a shell and an etcdctl that knows where the cluster is. `limit` ends it
-/// after so many seconds.
-pub fn pod(name: &str, script: &str, limit: Option<u32>) -> String {
-    let limit = match limit {
+/// The manifest of a restricted pod that runs `script`, with an etcdctl that is configured for the demo's cluster.
+/// Kubernetes ends the pod after `deadline_seconds`, if given.
+pub fn pod(name: &str, script: &str, deadline_seconds: Option<u32>) -> String {
+    let lifetime_field = match deadline_seconds {
         Some(seconds) => format!("activeDeadlineSeconds: {seconds}"),
         None => "terminationGracePeriodSeconds: 1".to_owned(),
     };
+    // Indent the script's lines for the YAML block below.
     let script = script.replace('\n', "\n          ");
     format!(
         "apiVersion: v1
@@ -87,7 +90,7 @@ metadata:
   namespace: demo
 spec:
   restartPolicy: Never
-  {limit}
+  {lifetime_field}
   automountServiceAccountToken: false
   enableServiceLinks: false
   securityContext:
@@ -143,6 +146,7 @@ mod tests {
         let writes = Writes::read(log).unwrap();
         assert_eq!(writes.acknowledged, BTreeSet::from([1, 2, 4]));
         assert_eq!(writes.refused, 1);
+        // The longest pause is the one around the refused write: 13.05 - 10.05.
         assert!(
             (writes.longest_pause - 3.0).abs() < 1e-9,
             "{}",

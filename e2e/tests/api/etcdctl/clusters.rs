@@ -5,20 +5,27 @@ use std::{
     time::{Duration, Instant},
 };
 
-use e2e::{Etcdctl, Kind, Member, Server, etcdctl::Outcome, etcdctl::ok, tool};
+use e2e::{Etcdctl, Kind, Member, Server, etcdctl::Outcome, etcdctl::assert_success, tool};
 
-/// How long anything may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+/// The timeout of every wait, long enough for a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The column of `endpoint status` that says whether a member is the leader.
 const IS_LEADER_COLUMN: usize = 8;
 
-/// Three members, in the order of their IDs.
+/// How etcdctl addresses one member.
+#[derive(Clone)]
+struct Endpoint {
+    id: String,
+    url: String,
+}
+
+/// A cluster of three members, with an etcdctl for all of them.
 struct Cluster {
     _folder: tempfile::TempDir,
     _servers: Vec<Server>,
-    binary: PathBuf,
+    etcdctl_binary: PathBuf,
     etcdctl: Etcdctl,
-    /// ID, client URL, peer URL.
+    /// The ID, client URL and peer URL of each member, in the order of the IDs.
     members: Vec<[String; 3]>,
 }
 
@@ -26,33 +33,34 @@ impl Cluster {
     fn start(kind: Kind) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let members = ["a", "b", "c"].map(|name| Member::new(kind, name));
-        let servers = Server::found(folder.path(), &members);
+        let servers = Server::start_cluster(folder.path(), &members);
         let urls: Vec<&str> = servers.iter().map(Server::url).collect();
-        let binary = tool("etcdctl");
-        let etcdctl = Etcdctl::new(&binary, &urls.join(","));
+        let etcdctl_binary = tool("etcdctl");
+        let etcdctl = Etcdctl::new(&etcdctl_binary, &urls.join(","));
 
         // Wait until all members have published their client URLs.
         let began = Instant::now();
         let members = loop {
-            let list = ok(etcdctl.run(&["member", "list"]));
+            let list = assert_success(etcdctl.run(&["member", "list"]));
             let members: Vec<[String; 3]> = list
                 .lines()
                 .map(|line| line.split(", ").map(str::to_owned).collect())
-                .filter_map(|words: Vec<String>| {
-                    let [id, _, _, peer, client, _] = <[String; 6]>::try_from(words).ok()?;
+                .filter_map(|columns: Vec<String>| {
+                    // The columns are ID, status, name, peer URL, client URL and whether it is a learner.
+                    let [id, _, _, peer, client, _] = <[String; 6]>::try_from(columns).ok()?;
                     client.starts_with("http").then_some([id, client, peer])
                 })
                 .collect();
             if members.len() == 3 {
                 break members;
             }
-            assert!(began.elapsed() < LIMIT, "{list}");
+            assert!(began.elapsed() < TIMEOUT, "{list}");
         };
 
         Self {
             _folder: folder,
             _servers: servers,
-            binary,
+            etcdctl_binary,
             etcdctl,
             members,
         }
@@ -63,8 +71,9 @@ impl Cluster {
         self.mask(&self.etcdctl.run(arguments))
     }
 
+    /// Replaces this cluster's URLs and member IDs (hex and decimal) with placeholders, and sorts the lines.
     fn mask(&self, outcome: &Outcome) -> Outcome {
-        let mask = |text: &str| {
+        let replace_ids_and_urls = |text: &str| {
             let mut text = text.to_owned();
             for [id, client, peer] in &self.members {
                 text = text.replace(client, "CLIENT").replace(peer, "PEER");
@@ -75,12 +84,13 @@ impl Cluster {
             text
         };
 
-        let masked = Outcome {
+        let with_placeholders = Outcome {
             code: outcome.code,
-            output: mask(&outcome.output),
-            errors: mask(&outcome.errors),
+            output: replace_ids_and_urls(&outcome.output),
+            errors: replace_ids_and_urls(&outcome.errors),
         };
-        let masked = self.etcdctl.masked(&masked);
+        // Also mask sizes, times and raft's counters.
+        let masked = self.etcdctl.masked(&with_placeholders);
 
         let sorted = |text: &str| {
             let mut lines: Vec<&str> = text.lines().collect();
@@ -94,29 +104,33 @@ impl Cluster {
         }
     }
 
-    /// ID and client URL of the leader, and those of another.
-    fn leader(&self) -> ([String; 2], [String; 2]) {
+    /// Waits until the cluster has a leader. Returns the leader and one follower.
+    fn leader_and_follower(&self) -> (Endpoint, Endpoint) {
         let began = Instant::now();
         loop {
-            let status = ok(self.etcdctl.run(&["endpoint", "status"]));
+            let status = assert_success(self.etcdctl.run(&["endpoint", "status"]));
             let (leaders, followers): (Vec<&str>, Vec<&str>) = status
                 .lines()
                 .partition(|line| line.split(", ").nth(IS_LEADER_COLUMN) == Some("true"));
-            let id_and_url = |line: &str| {
-                let words: Vec<&str> = line.split(", ").collect();
-                [words[1].to_owned(), words[0].to_owned()]
+            let endpoint = |line: &str| {
+                // A status line begins with the URL and the ID.
+                let columns: Vec<&str> = line.split(", ").collect();
+                Endpoint {
+                    id: columns[1].to_owned(),
+                    url: columns[0].to_owned(),
+                }
             };
-            if let ([leader], [other, _]) = (&leaders[..], &followers[..]) {
-                return (id_and_url(leader), id_and_url(other));
+            if let ([leader], [follower, _]) = (&leaders[..], &followers[..]) {
+                return (endpoint(leader), endpoint(follower));
             }
-            assert!(began.elapsed() < LIMIT, "{status}");
+            assert!(began.elapsed() < TIMEOUT, "{status}");
             std::thread::sleep(Duration::from_millis(100));
         }
     }
 
-    /// Runs a command against a single member.
+    /// Runs a command against a single member. Returns its output with placeholders for IDs and URLs.
     fn run_masked_at(&self, url: &str, arguments: &[&str]) -> Outcome {
-        self.mask(&Etcdctl::new(&self.binary, url).run(arguments))
+        self.mask(&Etcdctl::new(&self.etcdctl_binary, url).run(arguments))
     }
 }
 
@@ -129,7 +143,7 @@ fn three_member_output_matches_etcd() {
         cairn
     };
 
-    // In this format each line describes one member. Other formats depend on the order of the IDs.
+    // Only the default format is compared: it has one line for each member, so sorting hides the order of the IDs.
     for arguments in [
         &["put", "k", "v"][..],
         &["member", "list"],
@@ -150,33 +164,37 @@ fn three_member_output_matches_etcd() {
     });
     assert_eq!(health.output.lines().count(), 3, "{health:?}");
 
-    let leaders = clusters.each_ref().map(Cluster::leader);
-    let leader_and_follower = |cluster: &Cluster| {
-        let is_first = std::ptr::eq(cluster, &clusters[0]);
-        leaders[usize::from(!is_first)].clone()
+    // Remember each cluster's leader and follower from before any leadership transfer.
+    let endpoints_by_cluster = clusters.each_ref().map(Cluster::leader_and_follower);
+    let initial_leader_and_follower = |cluster: &Cluster| {
+        let is_cairn = std::ptr::eq(cluster, &clusters[0]);
+        let index = if is_cairn { 0 } else { 1 };
+        endpoints_by_cluster[index].clone()
     };
 
-    let at_follower = compare("asked of a follower", &|cluster| {
-        let (_, [id, url]) = leader_and_follower(cluster);
-        cluster.run_masked_at(&url, &["move-leader", &id])
+    // Only the leader accepts `move-leader`.
+    let at_follower = compare("move-leader sent to a follower", &|cluster| {
+        let (_, follower) = initial_leader_and_follower(cluster);
+        cluster.run_masked_at(&follower.url, &["move-leader", &follower.id])
     });
     assert!(
         at_follower.errors.contains("no leader endpoint"),
         "{at_follower:?}"
     );
 
-    compare("to itself", &|cluster| {
-        let ([id, url], _) = leader_and_follower(cluster);
-        cluster.run_masked_at(&url, &["move-leader", &id])
+    compare("move-leader to the leader itself", &|cluster| {
+        let (leader, _) = initial_leader_and_follower(cluster);
+        cluster.run_masked_at(&leader.url, &["move-leader", &leader.id])
     });
 
-    let moved = compare("to another", &|cluster| {
-        let ([_, url], [id, _]) = leader_and_follower(cluster);
-        cluster.run_masked_at(&url, &["move-leader", &id])
+    let moved = compare("move-leader to a follower", &|cluster| {
+        let (leader, follower) = initial_leader_and_follower(cluster);
+        cluster.run_masked_at(&leader.url, &["move-leader", &follower.id])
     });
     assert_eq!(moved.code, 0, "{moved:?}");
     for cluster in &clusters {
-        let (_, [id, _]) = leader_and_follower(cluster);
-        assert_eq!(cluster.leader().0[0], id);
+        let (_, former_follower) = initial_leader_and_follower(cluster);
+        let (new_leader, _) = cluster.leader_and_follower();
+        assert_eq!(new_leader.id, former_follower.id);
     }
 }

@@ -1,4 +1,4 @@
-//! Every command in every format.
+//! Compares the output of every etcdctl command, in every output format, between Cairn and etcd.
 
 use std::time::Instant;
 
@@ -10,9 +10,12 @@ use proto::etcdserverpb::ResponseHeader;
 use super::ServerPair;
 
 const FORMATS: [&str; 4] = ["simple", "json", "fields", "table"];
-/// The TTL of leases in seconds, and how much of it may elapse during a test.
+/// The TTL of the test's leases, in seconds.
 const TTL: i64 = 6000;
+/// How many seconds of a lease's TTL may elapse during the test.
 const MAX_ELAPSED: i64 = 600;
+/// The first byte of a protobuf response: the tag of field 1, which is the response header.
+const HEADER_TAG: u8 = 0x0a;
 
 #[test]
 fn output_matches_etcd_in_every_format() {
@@ -25,8 +28,8 @@ fn output_matches_etcd_in_every_format() {
         compare_members(&mut pair, &format_flag);
         compare_maintenance(&mut pair, &format_flag);
     }
-    println!("{} commands said the same on both", pair.compared);
-    assert!(pair.compared > 250, "only {}", pair.compared);
+    println!("{} commands said the same on both", pair.compared_count);
+    assert!(pair.compared_count > 250, "only {}", pair.compared_count);
 }
 
 fn compare_keys(pair: &mut ServerPair, format_flag: &str) {
@@ -42,6 +45,8 @@ fn compare_keys(pair: &mut ServerPair, format_flag: &str) {
     pair.compare(&["get", "none", format_flag]);
     pair.compare(&["get", "k/1", "--rev=100000", format_flag]);
 
+    // Empty lines separate a script's condition, success branch and failure branch. The condition holds only in the
+    // first run, so both branches are printed.
     for script in [
         "value(\"k/1\") = \"b\"\n\nput k/1 d\nget k/ --prefix\ndel k/2 --prev-kv\n\n\n\n",
         "value(\"k/1\") = \"b\"\n\nput k/1 d\n\nget k/1\ndel none\n\n",
@@ -59,17 +64,18 @@ fn compare_keys(pair: &mut ServerPair, format_flag: &str) {
 /// Masks the remaining TTL of a lease, because the two servers are not queried at the same moment.
 fn mask_ttl(outcome: &Outcome) -> Outcome {
     let mut output = String::new();
-    let mut word = String::new();
+    let mut digits = String::new();
+    // Replace every number that could be a remaining TTL. The extra newline ends a number at the end of the output.
     for c in outcome.output.chars().chain(['\n']) {
         if c.is_ascii_digit() {
-            word.push(c);
+            digits.push(c);
             continue;
         }
-        match word.parse::<i64>() {
+        match digits.parse::<i64>() {
             Ok(ttl) if (TTL - MAX_ELAPSED..=TTL).contains(&ttl) => output.push_str("TTL"),
-            _ => output.push_str(&word),
+            _ => output.push_str(&digits),
         }
-        word.clear();
+        digits.clear();
         output.push(c);
     }
     Outcome {
@@ -79,12 +85,19 @@ fn mask_ttl(outcome: &Outcome) -> Outcome {
 }
 
 fn compare_leases(pair: &mut ServerPair, format_flag: &str) {
+    // The first lease only compares the output of `grant`. The second is used below.
     pair.compare(&["lease", "grant", &TTL.to_string(), format_flag]);
-    let ids = pair.nth_word(&["lease", "grant", &TTL.to_string()], 1);
-    let options = ids.clone().map(|id| format!("--lease={id}"));
-    // Only one key: etcd lists several in random order.
-    pair.compare_inserting(&["put", "leased", "v", format_flag], &options, 3);
+    let lease_ids = pair.run_for_lease_ids(&["lease", "grant", &TTL.to_string()]);
+    let lease_options = lease_ids.clone().map(|id| format!("--lease={id}"));
+    // Attach only one key, because etcd lists the keys of a lease in random order.
+    let lease_flag_position = 3;
+    pair.compare_with_argument_at(
+        &["put", "leased", "v", format_flag],
+        &lease_options,
+        lease_flag_position,
+    );
 
+    // These commands print the remaining TTL, which must be masked. "ID" stands for each server's lease ID.
     for arguments in [
         &["lease", "timetolive", "ID", format_flag][..],
         &["lease", "timetolive", "ID", "--keys", format_flag],
@@ -92,7 +105,7 @@ fn compare_leases(pair: &mut ServerPair, format_flag: &str) {
     ] {
         let [cairn, etcd] = [0, 1].map(|index| {
             let fill_in_id = |argument: &&str| match *argument {
-                "ID" => ids[index].clone(),
+                "ID" => lease_ids[index].clone(),
                 argument => argument.to_owned(),
             };
             let arguments: Vec<String> = arguments.iter().map(fill_in_id).collect();
@@ -100,20 +113,21 @@ fn compare_leases(pair: &mut ServerPair, format_flag: &str) {
             let etcdctl = &pair.etcdctl[index];
             mask_ttl(&etcdctl.masked(&etcdctl.run(&arguments)))
         });
-        pair.compared += 1;
+        pair.compared_count += 1;
         assert_eq!(cairn, etcd, "etcdctl {arguments:?}: cairn left, etcd right");
     }
 
     pair.compare(&["get", "leased", "--prefix", format_flag]);
-    pair.compare_inserting(&["lease", "revoke", format_flag], &ids, 2);
-    pair.compare_inserting(&["lease", "revoke", format_flag], &ids, 2);
-    pair.compare_inserting(&["lease", "timetolive", format_flag], &ids, 2);
-    pair.compare_inserting(&["lease", "keep-alive", "--once", format_flag], &ids, 2);
+    // Revoke the lease. The commands after that find it missing.
+    pair.compare_with_id(&["lease", "revoke", format_flag], &lease_ids);
+    pair.compare_with_id(&["lease", "revoke", format_flag], &lease_ids);
+    pair.compare_with_id(&["lease", "timetolive", format_flag], &lease_ids);
+    pair.compare_with_id(&["lease", "keep-alive", "--once", format_flag], &lease_ids);
 
-    // Revoke the remaining lease from above, so that each format starts from the same state.
-    let remaining_ids = pair.nth_word(&["lease", "list"], 3);
+    // Revoke the first lease too, so that each format starts from the same state. Its ID follows "found 1 leases".
+    let first_lease_ids = pair.run_for_nth_word(&["lease", "list"], 3);
     pair.compare(&["lease", "list", format_flag]);
-    pair.compare_inserting(&["lease", "revoke", format_flag], &remaining_ids, 2);
+    pair.compare_with_id(&["lease", "revoke", format_flag], &first_lease_ids);
     pair.compare(&["lease", "list", format_flag]);
 }
 
@@ -121,6 +135,7 @@ fn compare_users(pair: &mut ServerPair, format_flag: &str) {
     pair.compare(&["auth", "status", format_flag]);
     pair.compare(&["auth", "enable", format_flag]);
 
+    // Many commands run twice: the second run must fail alike on both servers.
     pair.compare(&["role", "add", "r", format_flag]);
     pair.compare(&["role", "add", "r", format_flag]);
     pair.compare(&[
@@ -177,6 +192,7 @@ fn compare_users(pair: &mut ServerPair, format_flag: &str) {
         "new\n",
     );
 
+    // Revoke and delete everything. Each repeated command must fail in the same way on both servers.
     pair.compare(&["user", "revoke-role", "u", "r", format_flag]);
     pair.compare(&["user", "revoke-role", "u", "r", format_flag]);
     pair.compare(&["user", "delete", "u", format_flag]);
@@ -193,27 +209,33 @@ fn compare_users(pair: &mut ServerPair, format_flag: &str) {
 fn compare_members(pair: &mut ServerPair, format_flag: &str) {
     pair.compare(&["member", "list", format_flag]);
     pair.compare(&["member", "list", "--consistency=s", format_flag]);
-    let url = "--peer-urls=http://127.0.0.1:9";
-    let learner = pair.compare_add_learner(&["member", "add", "n", "--learner", url, format_flag]);
+    let url_flag = "--peer-urls=http://127.0.0.1:9";
+    let learner_ids =
+        pair.compare_add_learner(&["member", "add", "n", "--learner", url_flag, format_flag]);
     pair.compare(&["member", "list", format_flag]);
-    pair.compare_inserting(&["member", "promote", format_flag], &learner, 2);
-    let new_url = "--peer-urls=http://127.0.0.1:11";
-    pair.compare_inserting(&["member", "update", new_url, format_flag], &learner, 2);
-    pair.compare_inserting(&["member", "remove", format_flag], &learner, 2);
-    pair.compare_inserting(&["member", "remove", format_flag], &learner, 2);
+    pair.compare_with_id(&["member", "promote", format_flag], &learner_ids);
+    let new_url_flag = "--peer-urls=http://127.0.0.1:11";
+    pair.compare_with_id(
+        &["member", "update", new_url_flag, format_flag],
+        &learner_ids,
+    );
+    pair.compare_with_id(&["member", "remove", format_flag], &learner_ids);
+    pair.compare_with_id(&["member", "remove", format_flag], &learner_ids);
 }
 
 fn compare_maintenance(pair: &mut ServerPair, format_flag: &str) {
+    // Skip the table format, because the table's width depends on the measured time.
     if !format_flag.ends_with("table") {
-        // The width of the table depends on the measured time.
         pair.compare(&["endpoint", "health", format_flag]);
     }
 
     pair.compare(&["alarm", "list", format_flag]);
     pair.compare(&["alarm", "disarm", format_flag]);
     pair.compare(&["defrag", format_flag]);
+    // No member has this ID.
     pair.compare(&["move-leader", "1234", format_flag]);
 
+    // On both servers, `snapshot save` must write a file and print the same text, and fail without a file name.
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("snapshot.db");
     let [cairn, etcd] = [0, 1].map(|index| {
@@ -223,7 +245,7 @@ fn compare_maintenance(pair: &mut ServerPair, format_flag: &str) {
         saved
     });
     assert_eq!(cairn, etcd, "snapshot save");
-    pair.compared += 1;
+    pair.compared_count += 1;
     pair.compare(&["snapshot", "save", format_flag]);
 }
 
@@ -238,41 +260,45 @@ fn status_table_matches_etcd() {
         pair.compare(&["endpoint", "hashkv", "-w", format]);
     }
 
-    let rows = |index: usize| -> Vec<Vec<String>> {
-        let etcdctl = &pair.etcdctl[index];
-        let printed = etcdctl.masked(&etcdctl.run(&["endpoint", "status", "-w", "table"]));
-        assert_eq!(printed.code, 0, "{printed:?}");
-        let rows = printed.output.lines().filter(|line| line.contains('│'));
+    let status_rows = |server_index: usize| -> Vec<Vec<String>> {
+        let etcdctl = &pair.etcdctl[server_index];
+        let outcome = etcdctl.masked(&etcdctl.run(&["endpoint", "status", "-w", "table"]));
+        assert_eq!(outcome.code, 0, "{outcome:?}");
+        let lines = outcome.output.lines().filter(|line| line.contains('│'));
         let row = |line: &str| -> Vec<String> {
             let cells = line
                 .trim_matches('│')
                 .split('│')
                 .enumerate()
-                .filter(|(index, _)| EQUAL_STATUS_COLUMNS.contains(index));
+                .filter(|(column, _)| EQUAL_STATUS_COLUMNS.contains(column));
             cells.map(|(_, cell)| cell.trim().to_owned()).collect()
         };
-        rows.map(row).collect()
+        lines.map(row).collect()
     };
 
-    // Each server records its storage version some time after its start.
+    // Each server records its storage version some time after its start, so retry until the tables are equal.
     let began = Instant::now();
-    let mut printed = [rows(0), rows(1)];
-    while printed[0] != printed[1] && began.elapsed() < LIMIT {
-        printed = [rows(0), rows(1)];
+    let [mut cairn_rows, mut etcd_rows] = [0, 1].map(status_rows);
+    while cairn_rows != etcd_rows && began.elapsed() < LIMIT {
+        [cairn_rows, etcd_rows] = [0, 1].map(status_rows);
     }
-    let rows = printed;
-    assert_eq!(rows[0], rows[1], "cairn left, etcd right");
-    assert!(rows[0].len() == 2 && rows[0][0].len() > 8, "{rows:?}");
+    assert_eq!(cairn_rows, etcd_rows, "cairn left, etcd right");
+    // The table has a heading and one row, and most of the compared columns must be present.
+    assert!(
+        cairn_rows.len() == 2 && cairn_rows[0].len() > 8,
+        "{cairn_rows:?}"
+    );
 }
 
-/// Splits a response into its header, without the term, and the rest.
+/// Splits a response into its header and the rest. The raft term is cleared, because it may differ between servers.
 fn split_header(mut response: Bytes) -> (ResponseHeader, Bytes) {
-    // Field 1, a message.
-    assert_eq!(response.first(), Some(&0x0a));
+    // The header is the tag, one byte of length (a varint below 128), and the encoded message.
+    assert_eq!(response.first(), Some(&HEADER_TAG));
     let length = usize::from(response[1]);
     assert!(length < 128, "a header is short");
-    let mut rest = response.split_off(2 + length);
-    let mut header = ResponseHeader::decode(response.split_off(2)).unwrap();
+    let tag_and_length_bytes = 2;
+    let mut rest = response.split_off(tag_and_length_bytes + length);
+    let mut header = ResponseHeader::decode(response.split_off(tag_and_length_bytes)).unwrap();
     header.raft_term = 0;
     // Some outputs end with a newline.
     if rest.ends_with(b"\n") {
@@ -316,16 +342,19 @@ fn protobuf_output_matches_etcd() {
         &["endpoint", "hashkv"],
     ] {
         let arguments = [arguments, &["--write-out=protobuf"]].concat();
-        let [cairn, etcd] = [0, 1].map(|index| pair.etcdctl[index].run_bytes(&arguments));
-        assert_eq!(cairn.0, etcd.0, "{arguments:?}");
-        if etcd.1.first() != Some(&0x0a) {
-            // Not every command supports this format.
-            assert_eq!(cairn.1, etcd.1, "{arguments:?}");
+        let [(cairn_code, cairn_output), (etcd_code, etcd_output)] =
+            [0, 1].map(|index| pair.etcdctl[index].run_bytes(&arguments));
+        assert_eq!(cairn_code, etcd_code, "{arguments:?}");
+        if etcd_output.first() != Some(&HEADER_TAG) {
+            // The output is not a protobuf response, because not every command supports this format.
+            assert_eq!(cairn_output, etcd_output, "{arguments:?}");
             continue;
         }
         protobuf_responses += 1;
-        let [cairn, etcd] = [cairn.1, etcd.1].map(|response| split_header(response.into()));
+        let [cairn, etcd] =
+            [cairn_output, etcd_output].map(|response| split_header(response.into()));
         assert_eq!(cairn, etcd, "{arguments:?}: cairn left, etcd right");
     }
+    // Most of the commands must have printed protobuf, or little was compared.
     assert!(protobuf_responses > 15, "only {protobuf_responses}");
 }

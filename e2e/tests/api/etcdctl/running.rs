@@ -6,16 +6,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use e2e::{Etcdctl, Process, etcdctl::ok, tool};
+use e2e::{Etcdctl, Process, etcdctl::assert_success, tool};
 
 use super::ServerPair;
 
-/// How long anything may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+/// The timeout of every wait, long enough for a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn long_running_commands_match_etcd() {
     let mut pair = ServerPair::start(&[]);
+    // `compare_first_lines` kills the command after the given number of output lines.
     pair.compare_first_lines(&["lock", "l/1"], 1);
     pair.compare(&["lock", "l/2", "echo", "held"]);
     pair.compare(&["lock", "l/3", "--ttl=5", "sh", "-c", "exit 3"]);
@@ -28,13 +29,15 @@ fn long_running_commands_match_etcd() {
     pair.compare(&["elect", "e"]);
     pair.compare(&["elect"]);
 
+    // Create three events, and watch them interactively and with a command that runs for each event.
     pair.compare(&["put", "w/1", "a"]);
     pair.compare(&["put", "w/1", "b"]);
     pair.compare(&["del", "w/1"]);
-    let all = "watch w/1 --rev=1\n";
-    pair.compare_first_lines_with_input(&["watch", "--interactive"], all, 8);
-    let before = "watch w/1 --rev=1 --prev-kv\n";
-    pair.compare_first_lines_with_input(&["watch", "-i"], before, 13);
+    let watch_history = "watch w/1 --rev=1\n";
+    // The numbers count output lines: each event prints its type, key and value, and a deletion has no value.
+    pair.compare_first_lines_with_input(&["watch", "--interactive"], watch_history, 8);
+    let watch_with_prev_kv = "watch w/1 --rev=1 --prev-kv\n";
+    pair.compare_first_lines_with_input(&["watch", "-i"], watch_with_prev_kv, 13);
     pair.compare_with_input(&["watch", "-i"], "nonsense\n");
     pair.compare_with_input(&["watch", "-i"], "");
     let script = "echo $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY $ETCD_WATCH_VALUE";
@@ -42,7 +45,8 @@ fn long_running_commands_match_etcd() {
     pair.compare(&["watch"]);
     pair.compare(&["watch", "w/1", "--rev=x"]);
 
-    let ids = pair.nth_word(&["lease", "grant", "600"], 1);
+    // `keep-alive` runs until it is killed. Compare its first renewal.
+    let ids = pair.run_for_lease_ids(&["lease", "grant", "600"]);
     let renewals = [0, 1].map(|index| {
         let etcdctl = &pair.etcdctl[index];
         let output = etcdctl.run_until(&["lease", "keep-alive", &ids[index]], 1);
@@ -52,30 +56,31 @@ fn long_running_commands_match_etcd() {
     assert_eq!(renewals[0], "lease ID keepalived with TTL(600)\n");
 }
 
-/// A running mirror, with its source and destination.
+/// The etcdctl binary and the source and destination URLs for `etcdctl make-mirror`.
 struct Mirror {
-    etcdctl: PathBuf,
-    from: String,
-    to: String,
+    etcdctl_binary: PathBuf,
+    source_url: String,
+    destination_url: String,
 }
 
 impl Mirror {
     fn start(&self, log: &Path, extra_flags: &[&str]) -> Process {
-        let to = self.to.trim_start_matches("http://");
-        let arguments = [&["make-mirror", to][..], extra_flags].concat();
-        let env = [("ETCDCTL_ENDPOINTS", self.from.as_str())];
-        Process::spawn(Command::new(&self.etcdctl), log, &arguments, &env)
+        let destination = self.destination_url.trim_start_matches("http://");
+        let arguments = [&["make-mirror", destination][..], extra_flags].concat();
+        let env = [("ETCDCTL_ENDPOINTS", self.source_url.as_str())];
+        Process::spawn(Command::new(&self.etcdctl_binary), log, &arguments, &env)
     }
 
+    /// Waits until `etcdctl get` of the prefix prints `expected` at the destination.
     fn wait_for(&self, prefix: &str, expected: &str) {
-        let to = Etcdctl::new(&self.etcdctl, &self.to);
+        let destination = Etcdctl::new(&self.etcdctl_binary, &self.destination_url);
         let began = Instant::now();
         loop {
-            let found = ok(to.run(&["get", prefix, "--prefix"]));
+            let found = assert_success(destination.run(&["get", prefix, "--prefix"]));
             if found == expected {
                 return;
             }
-            assert!(began.elapsed() < LIMIT, "{found:?}, not {expected:?}");
+            assert!(began.elapsed() < TIMEOUT, "{found:?}, not {expected:?}");
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -84,32 +89,38 @@ impl Mirror {
 #[test]
 fn make_mirror_works_in_both_directions() {
     let pair = ServerPair::start(&[]);
-    let etcdctl = tool("etcdctl");
+    let etcdctl_binary = tool("etcdctl");
     let folder = tempfile::tempdir().unwrap();
+    // Mirror from Cairn (0) to etcd (1), then from etcd to Cairn.
     for (from, to) in [(0, 1), (1, 0)] {
         let mirror = Mirror {
-            etcdctl: etcdctl.clone(),
-            from: pair.servers[from].url().to_owned(),
-            to: pair.servers[to].url().to_owned(),
+            etcdctl_binary: etcdctl_binary.clone(),
+            source_url: pair.servers[from].url().to_owned(),
+            destination_url: pair.servers[to].url().to_owned(),
         };
         let source = &pair.etcdctl[from];
         let prefix = format!("from-{from}/");
         let key = |name: &str| format!("{prefix}{name}");
-        ok(source.run(&["put", &key("before"), "1"]));
+        assert_success(source.run(&["put", &key("before"), "1"]));
 
-        let copy = format!("copy-{from}/");
+        // The mirror first copies the existing key, under another prefix.
+        let copy_prefix = format!("copy-{from}/");
         let prefixes = [
             format!("--prefix={prefix}"),
-            format!("--dest-prefix={copy}"),
+            format!("--dest-prefix={copy_prefix}"),
         ];
         let prefixes = prefixes.each_ref().map(String::as_str);
         let _running = mirror.start(&folder.path().join(format!("{from}")), &prefixes);
-        mirror.wait_for(&copy, &format!("{copy}before\n1\n"));
+        mirror.wait_for(&copy_prefix, &format!("{copy_prefix}before\n1\n"));
 
-        let script = format!("\nput {0}a 2\nput {0}b 3\n\n\n", prefix);
-        ok(source.run_with(&["txn"], &format!("\n{}", script.trim_start_matches('\n'))));
-        ok(source.run(&["del", &key("before")]));
-        mirror.wait_for(&copy, &format!("{copy}a\n2\n{copy}b\n3\n"));
+        // It then follows a transaction and a deletion. The script's empty lines mean no condition and no else branch.
+        let script = format!("\nput {prefix}a 2\nput {prefix}b 3\n\n\n");
+        assert_success(source.run_with_input(&["txn"], &script));
+        assert_success(source.run(&["del", &key("before")]));
+        mirror.wait_for(
+            &copy_prefix,
+            &format!("{copy_prefix}a\n2\n{copy_prefix}b\n3\n"),
+        );
     }
 }
 
@@ -117,10 +128,11 @@ fn make_mirror_works_in_both_directions() {
 fn full_store_output_matches_etcd() {
     let mut pair = ServerPair::start(&["--quota-backend-bytes=8388608"]);
     let value = "v".repeat(1 << 20);
+    // Put values of 1 MiB until the quota of 8 MiB refuses one.
     let refused = [0, 1].map(|index| {
         let etcdctl = &pair.etcdctl[index];
         for n in 0..64 {
-            let put = etcdctl.run_with(&["put", &format!("big/{n}")], &value);
+            let put = etcdctl.run_with_input(&["put", &format!("big/{n}")], &value);
             if put.code != 0 {
                 return etcdctl.masked(&put);
             }
@@ -129,7 +141,7 @@ fn full_store_output_matches_etcd() {
     });
     assert_eq!(refused[0], refused[1], "cairn left, etcd right");
 
-    // The other formats show how many writes succeeded on each server before the alarm.
+    // The other formats are left out: they show the revision, and the servers accept different numbers of puts.
     for format in ["simple", "table"] {
         pair.compare(&["alarm", "list", "-w", format]);
     }
@@ -140,9 +152,11 @@ fn full_store_output_matches_etcd() {
     pair.compare(&["endpoint", "health"]);
     pair.compare(&["endpoint", "health", "-w", "json"]);
 
+    // Recover: delete the keys, compact at the current revision, defragment, and disarm the alarm.
     for etcdctl in &pair.etcdctl {
-        ok(etcdctl.run(&["del", "big/", "--prefix"]));
-        let found = ok(etcdctl.run(&["get", "none", "-w", "fields"]));
+        assert_success(etcdctl.run(&["del", "big/", "--prefix"]));
+        // Read a missing key, only for the revision in the response header.
+        let found = assert_success(etcdctl.run(&["get", "none", "-w", "fields"]));
         let revision = found
             .lines()
             .find(|line| line.starts_with("\"Revision\""))
@@ -151,11 +165,12 @@ fn full_store_output_matches_etcd() {
             .next()
             .unwrap()
             .to_owned();
-        ok(etcdctl.run(&["compaction", &revision, "--physical"]));
+        assert_success(etcdctl.run(&["compaction", &revision, "--physical"]));
     }
 
     pair.compare(&["defrag"]);
     pair.compare(&["alarm", "disarm"]);
+    // A second disarm finds no alarm.
     pair.compare(&["alarm", "disarm"]);
     pair.compare(&["alarm", "list"]);
     pair.compare(&["put", "small", "v"]);

@@ -8,9 +8,10 @@ use super::{ServerPair, eventually, http::HttpRequest, port};
 #[test]
 fn probe_endpoints_match_etcd() {
     let pair = ServerPair::start(&[]);
+    // Compares the responses of both servers, and returns the HTTP status.
     let compare = |method: &str, path: &str| {
         let [etcd, cairn] = pair.ports().map(|port| {
-            let mut response = HttpRequest::new(method, path).send(port).comparable();
+            let mut response = HttpRequest::new(method, path).send(port).normalized();
             // etcd runs its checks in any order.
             let mut lines: Vec<&str> = response.body.split_inclusive('\n').collect();
             lines.sort_unstable();
@@ -21,8 +22,9 @@ fn probe_endpoints_match_etcd() {
         cairn.status
     };
 
-    let compare_probes = || {
-        let mut found = Vec::new();
+    // Compares all health probes, and returns their HTTP statuses.
+    let compared_probe_statuses = || {
+        let mut statuses = Vec::new();
         for path in [
             "/health",
             "/health?serializable=true",
@@ -43,16 +45,18 @@ fn probe_endpoints_match_etcd() {
             "/livez/non_learner",
             "/livez/",
         ] {
-            found.push(compare("GET", path));
+            statuses.push(compare("GET", path));
         }
-        found
+        statuses
     };
 
+    // On a healthy member every probe passes, and unknown checks are not found.
     assert!(
-        compare_probes()
+        compared_probe_statuses()
             .iter()
             .all(|status| [200, 404].contains(status))
     );
+    // Methods other than GET.
     for path in [
         "/health",
         "/livez",
@@ -66,6 +70,7 @@ fn probe_endpoints_match_etcd() {
         }
     }
 
+    // Other paths, most of which do not exist.
     for path in [
         "/",
         "/nothing",
@@ -77,30 +82,34 @@ fn probe_endpoints_match_etcd() {
         compare("GET", path);
     }
 
+    // Each alarm makes some probes fail with 503 until it is disarmed. An alarm may name any member ID.
     for alarm in ["NOSPACE", "CORRUPT"] {
         let raise = format!(r#"{{"action":"ACTIVATE","memberID":"5","alarm":"{alarm}"}}"#);
         let disarm = raise.replace("ACTIVATE", "DEACTIVATE");
-        pair.json("/v3/maintenance/alarm", &raise);
-        assert!(compare_probes().contains(&503), "{alarm}");
-        pair.json("/v3/maintenance/alarm", &disarm);
-        assert!(!compare_probes().contains(&503), "{alarm}");
+        pair.compare_post("/v3/maintenance/alarm", &raise);
+        assert!(compared_probe_statuses().contains(&503), "{alarm}");
+        pair.compare_post("/v3/maintenance/alarm", &disarm);
+        assert!(!compared_probe_statuses().contains(&503), "{alarm}");
     }
 }
 
 #[test]
 fn probes_without_leader_match_etcd() {
     let folder = tempfile::tempdir().unwrap();
-    let output = [Kind::Etcd, Kind::Cairn].map(|kind| {
+    let responses = [Kind::Etcd, Kind::Cairn].map(|kind| {
         let folder = folder.path().join(format!("{kind:?}"));
         std::fs::create_dir_all(&folder).unwrap();
+        // Kill one of two members, so that the other loses its quorum and its leader.
         let members = [Member::new(kind, "a"), Member::new(kind, "b")];
-        let mut servers = Server::found(&folder, &members);
+        let mut servers = Server::start_cluster(&folder, &members);
         servers[1].kill();
         let port = port(&servers[0]);
 
-        let get = |path: &str| HttpRequest::new("GET", path).send(port).comparable();
+        let get = |path: &str| HttpRequest::new("GET", path).send(port).normalized();
         eventually("the leader is gone", || get("/health").status == 503);
-        eventually("it says why", || get("/health").body.contains("NO LEADER"));
+        eventually("the health probe names the cause", || {
+            get("/health").body.contains("NO LEADER")
+        });
 
         let paths = [
             "/health",
@@ -112,52 +121,60 @@ fn probes_without_leader_match_etcd() {
         ];
         paths.map(|path| {
             let mut response = get(path);
+            // etcd runs its checks in any order.
             let mut lines: Vec<&str> = response.body.split_inclusive('\n').collect();
             lines.sort_unstable();
             response.body = lines.concat();
             (path, response)
         })
     });
-    assert_eq!(output[1], output[0]);
+    assert_eq!(responses[1], responses[0]);
 }
 
 #[test]
 fn debug_vars_match_etcd() {
     let pair = ServerPair::start(&[]);
-    let [etcd, cairn] = pair.ports().map(|port| {
+    let [(etcd_headers, etcd_vars), (cairn_headers, cairn_vars)] = pair.ports().map(|port| {
         let response = HttpRequest::new("GET", "/debug/vars")
             .send(port)
-            .comparable();
+            .normalized();
         assert_eq!(response.status, 200);
         let json: Value = serde_json::from_str(&response.body).unwrap();
         (response.headers, json)
     });
 
-    assert_eq!(cairn.0, etcd.0);
+    assert_eq!(cairn_headers, etcd_headers);
     let names =
         |json: &Value| -> Vec<String> { json.as_object().unwrap().keys().cloned().collect() };
-    assert_eq!(names(&cairn.1), names(&etcd.1));
-    assert!(cairn.1["memstats"]["Sys"].as_u64().unwrap() > 1 << 20);
+    assert_eq!(names(&cairn_vars), names(&etcd_vars));
+    // Memory statistics differ between the servers, but Cairn's must be plausible: more than 1 MiB.
+    assert!(cairn_vars["memstats"]["Sys"].as_u64().unwrap() > 1 << 20);
     for name in ["id", "lead", "raftState"] {
         let status_field = |json: &Value| json["raft.status"][name].clone();
-        assert_eq!(status_field(&cairn.1), status_field(&etcd.1), "{name}");
+        assert_eq!(
+            status_field(&cairn_vars),
+            status_field(&etcd_vars),
+            "{name}"
+        );
     }
 }
 
 #[test]
 fn cpu_profile_is_readable_by_pprof() {
     let pair = ServerPair::start(&["--enable-pprof"]);
-    let [_, port] = pair.ports();
+    let [_, cairn_port] = pair.ports();
+    // An unknown profile gets the same response as from etcd.
     pair.compare(HttpRequest::new("GET", "/debug/pprof/nothing"));
 
+    // Keep the server busy while it is profiled.
     let writer = std::thread::spawn(move || {
         for _ in 0..300 {
-            HttpRequest::post("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#).send(port);
+            HttpRequest::post("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#).send(cairn_port);
         }
     });
     let (headers, profile) = HttpRequest::new("GET", "/debug/pprof/profile?seconds=2")
-        .open(port)
-        .bytes();
+        .open(cairn_port)
+        .read_headers_and_body();
     writer.join().unwrap();
     assert_eq!(headers["content-type"], "application/octet-stream");
 
@@ -166,7 +183,7 @@ fn cpu_profile_is_readable_by_pprof() {
         text.contains("Type: cpu") && text.contains("Duration: 2s"),
         "{text}"
     );
-    // Which functions are sampled depends on the machine's load.
+    // Only the table's heading is checked, because the sampled functions depend on the machine's load.
     assert!(text.contains("flat%"), "{text}");
 }
 
@@ -187,26 +204,29 @@ fn top_functions(profile: &[u8]) -> String {
 #[test]
 fn heap_profiles_are_readable_by_pprof() {
     let pair = ServerPair::start(&["--enable-pprof"]);
-    let [_, port] = pair.ports();
-    // Enough for many samples: one is taken every half megabyte.
+    let [_, cairn_port] = pair.ports();
+    // Allocate enough memory for many samples. The profiler takes one for every half megabyte.
     let value = "YmFy".repeat(50_000);
     for _ in 0..50 {
         let body = format!(r#"{{"key":"Zm9v","value":"{value}"}}"#);
-        HttpRequest::post("/v3/kv/put", &body).send(port);
+        HttpRequest::post("/v3/kv/put", &body).send(cairn_port);
     }
 
-    for (path, kind) in [
+    for (path, type_line) in [
         ("/debug/pprof/heap", "Type: inuse_space"),
         ("/debug/pprof/allocs", "Type: alloc_space"),
     ] {
-        let (headers, profile) = HttpRequest::new("GET", path).open(port).bytes();
+        let (headers, profile) = HttpRequest::new("GET", path)
+            .open(cairn_port)
+            .read_headers_and_body();
         assert_eq!(headers["content-type"], "application/octet-stream");
         let text = top_functions(&profile);
-        assert!(text.contains(kind) && text.contains("flat%"), "{text}");
-        // The allocator's own functions would hide all others.
+        assert!(text.contains(type_line) && text.contains("flat%"), "{text}");
+        // The allocator's own frames must be removed from the stacks, or they would hide all other functions.
         assert!(!text.contains("prof_backtrace"), "{text}");
     }
 
-    let refused = HttpRequest::new("GET", "/debug/pprof/heap?debug=1").send(port);
+    // The text form of the heap profile is not supported.
+    let refused = HttpRequest::new("GET", "/debug/pprof/heap?debug=1").send(cairn_port);
     assert_eq!(refused.status, 400);
 }

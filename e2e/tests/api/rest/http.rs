@@ -7,10 +7,10 @@ use std::{
     time::Duration,
 };
 
-/// How long anything may take on a busy machine.
-pub const LIMIT: Duration = Duration::from_secs(60);
+/// The timeout of every wait, long enough for a busy machine.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One request.
+/// An HTTP/1.1 request, which can be sent to any local port.
 #[derive(Clone, Copy, Debug)]
 pub struct HttpRequest<'a> {
     pub method: &'a str,
@@ -43,6 +43,7 @@ impl<'a> HttpRequest<'a> {
         self
     }
 
+    /// The request line and the headers, without `Content-Length` or `Transfer-Encoding`.
     fn head(&self, port: u16) -> String {
         let Self { method, path, .. } = self;
         let mut head = format!("{method} {path} HTTP/1.1\r\n");
@@ -61,14 +62,14 @@ impl<'a> HttpRequest<'a> {
     }
 
     /// Sends the request and reads the head of the response.
-    pub fn open(&self, port: u16) -> Stream {
-        let mut open = PendingRequest::new(self, port, Some(self.body.len()));
-        open.send(self.body);
-        open.response()
+    pub fn open(&self, port: u16) -> StreamingResponse {
+        let mut pending = PendingRequest::new(self, port, Some(self.body.len()));
+        pending.send(self.body);
+        pending.response()
     }
 
     /// Starts a request with a chunked body.
-    pub fn begin(&self, port: u16) -> PendingRequest {
+    pub fn begin_chunked(&self, port: u16) -> PendingRequest {
         PendingRequest::new(self, port, None)
     }
 }
@@ -77,15 +78,17 @@ impl<'a> HttpRequest<'a> {
 pub struct PendingRequest {
     stream: TcpStream,
     chunked: bool,
-    is_head: bool,
+    is_head_method: bool,
 }
 
 impl PendingRequest {
+    /// Connects and sends the head of a request. Without a `length`, the body is chunked.
     fn new(request: &HttpRequest<'_>, port: u16, length: Option<usize>) -> Self {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        stream.set_read_timeout(Some(LIMIT)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.set_nodelay(true).unwrap();
         let length_line = match length {
+            // Like ordinary clients, announce an empty body only in a POST.
             Some(0) if request.method != "POST" => String::new(),
             Some(length) => format!("Content-Length: {length}\r\n"),
             None => "Transfer-Encoding: chunked\r\n".to_owned(),
@@ -96,7 +99,7 @@ impl PendingRequest {
         Self {
             stream,
             chunked: length.is_none(),
-            is_head: request.method == "HEAD",
+            is_head_method: request.method == "HEAD",
         }
     }
 
@@ -107,15 +110,16 @@ impl PendingRequest {
         } else {
             write!(self.stream, "{chunk}")
         };
-        // A server that refuses a request need not read all of it.
+        // Errors are ignored: a server that refuses a request may close the connection before it has read the body.
         let _ = sent;
     }
 
-    /// Reads the head of the response. More of the body may follow.
-    pub fn response(&self) -> Stream {
+    /// Reads the status and headers of the response. The request's body may still be continued afterwards.
+    pub fn response(&self) -> StreamingResponse {
         let mut reader = BufReader::new(self.stream.try_clone().unwrap());
         let mut line = String::new();
         reader.read_line(&mut line).unwrap();
+        // The status line is `HTTP/1.1 <status> <reason>`.
         let status = line
             .split(' ')
             .nth(1)
@@ -137,29 +141,32 @@ impl PendingRequest {
         let length = headers
             .get("content-length")
             .map(|length| length.parse().unwrap());
-        Stream {
+        StreamingResponse {
             status,
             chunked: headers.contains_key("transfer-encoding"),
-            length: if self.is_head { Some(0) } else { length },
+            // The response to a HEAD request announces a length, but has no body.
+            length: if self.is_head_method { Some(0) } else { length },
             headers,
             reader,
-            rest: Vec::new(),
+            partial_line: Vec::new(),
         }
     }
 }
 
 /// A response that is still being received.
-pub struct Stream {
+pub struct StreamingResponse {
     pub status: u16,
     pub headers: BTreeMap<String, String>,
     reader: BufReader<TcpStream>,
     chunked: bool,
+    /// The length of a body that is not chunked, until that body is read.
     length: Option<usize>,
-    rest: Vec<u8>,
+    /// Bytes that were received but not yet returned by `line`.
+    partial_line: Vec<u8>,
 }
 
-impl Stream {
-    /// The next chunk; empty at the end.
+impl StreamingResponse {
+    /// Reads the next chunk, or the whole body if it is not chunked. Returns no bytes at the end of the body.
     fn chunk(&mut self) -> Vec<u8> {
         if !self.chunked {
             let mut body = vec![0; self.length.take().unwrap_or_default()];
@@ -167,36 +174,37 @@ impl Stream {
             return body;
         }
 
+        // A chunk is a line with its length in hex, the data, and a line end.
         let mut line = String::new();
         self.reader.read_line(&mut line).unwrap();
         let length = usize::from_str_radix(line.trim_end(), 16)
-            .unwrap_or_else(|_| panic!("broken off: {line:?}"));
+            .unwrap_or_else(|_| panic!("not a chunk length: {line:?}"));
         let mut chunk = vec![0; length];
         self.reader.read_exact(&mut chunk).unwrap();
-        let mut end = String::new();
-        self.reader.read_line(&mut end).unwrap();
+        let mut line_end = String::new();
+        self.reader.read_line(&mut line_end).unwrap();
         chunk
     }
 
-    /// The next line; `None` at the end.
+    /// Reads the next line of the body. Returns `None` at the end of the body.
     pub fn line(&mut self) -> Option<String> {
         loop {
-            if let Some(end) = self.rest.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.rest.drain(..=end).collect();
+            if let Some(end) = self.partial_line.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = self.partial_line.drain(..=end).collect();
                 let line = String::from_utf8(line).unwrap();
                 return Some(line.trim_end().to_owned());
             }
             let chunk = self.chunk();
             if chunk.is_empty() {
-                assert!(self.rest.is_empty(), "ends within a line");
+                assert!(self.partial_line.is_empty(), "ends within a line");
                 return None;
             }
-            self.rest.extend(chunk);
+            self.partial_line.extend(chunk);
         }
     }
 
-    /// The head, and the whole body.
-    pub fn bytes(mut self) -> (BTreeMap<String, String>, Vec<u8>) {
+    /// Reads the whole body, and returns it with the headers.
+    pub fn read_headers_and_body(mut self) -> (BTreeMap<String, String>, Vec<u8>) {
         let mut body = Vec::new();
         loop {
             let chunk = self.chunk();
@@ -208,10 +216,10 @@ impl Stream {
         (self.headers, body)
     }
 
-    /// The whole response.
+    /// Reads the whole body as text.
     pub fn read_all(self) -> HttpResponse {
         let status = self.status;
-        let (headers, body) = self.bytes();
+        let (headers, body) = self.read_headers_and_body();
         HttpResponse {
             status,
             headers,
@@ -220,7 +228,7 @@ impl Stream {
     }
 }
 
-/// A response.
+/// A complete response. Header names are in lower case.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpResponse {
     pub status: u16,
@@ -229,36 +237,37 @@ pub struct HttpResponse {
 }
 
 impl HttpResponse {
-    /// The parts that must be equal: without the date and the body's framing.
-    pub fn comparable(mut self) -> Self {
+    /// Removes what may differ between the servers: the date, the body's framing, JSON spacing and the raft term.
+    pub fn normalized(mut self) -> Self {
         for name in ["date", "content-length", "transfer-encoding", "connection"] {
             self.headers.remove(name);
         }
-        self.body = comparable(&self.body);
+        self.body = normalized(&self.body);
         self
     }
 }
 
-/// Normalizes JSON. Depending on the build, Go's protojson may add spaces after commas, and varies the space after
-/// `proto:`.
-pub fn comparable(text: &str) -> String {
+/// Normalizes JSON, and masks the raft term. Depending on the build, Go's protojson adds spaces after commas, and puts
+/// non-breaking spaces into its error messages.
+pub fn normalized(text: &str) -> String {
     let mut out = String::new();
-    let mut quoted = false;
+    let mut in_string = false;
     let mut escaped = false;
     for character in text.chars() {
-        match (quoted, character) {
+        match (in_string, character) {
+            // Undo protojson's variations: spaces between JSON tokens, and non-breaking spaces.
             (false, ' ') if text.starts_with('{') => continue,
             (_, '\u{a0}') => out.push(' '),
             _ => out.push(character),
         }
-        quoted ^= character == '"' && !escaped;
+        in_string ^= character == '"' && !escaped;
         escaped = character == '\\' && !escaped;
     }
-    masked(&out)
+    mask_raft_term(&out)
 }
 
-/// Masks what differs between two clusters with the same history.
-fn masked(text: &str) -> String {
+/// Empties every `raft_term` field, because the term may differ between two clusters with the same history.
+fn mask_raft_term(text: &str) -> String {
     let mut out = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("\"raft_term\":\"") {

@@ -1,24 +1,25 @@
 //! Patroni's race for the leader key over REST: it reads the version, grants a lease, competes with a transaction,
 //! renews the lease, and watches the key.
 
-use e2e::{Authority, Issue, free_port, replace};
+use e2e::{Authority, CertificateSpec, free_port, replace};
 use serde_json::Value;
 
 use crate::api::rest::{
     ServerPair,
-    http::{HttpRequest, Stream, comparable},
-    secured::plain_port,
+    http::{HttpRequest, StreamingResponse, normalized},
+    secured::start_plaintext_proxy,
 };
 
-/// Both servers, seen by the user whose tokens these are.
-struct Racer {
+/// A client that sends each request to both servers, as one user.
+struct PatroniClient {
     pair: ServerPair,
     /// The values of the `Authorization` header; `None` for an anonymous client.
     tokens: Option<[String; 2]>,
 }
 
-impl Racer {
-    fn open(&self, request: HttpRequest<'_>) -> [Stream; 2] {
+impl PatroniClient {
+    /// Sends a request to etcd and Cairn, each with its own token, and returns the responses in that order.
+    fn open(&self, request: HttpRequest<'_>) -> [StreamingResponse; 2] {
         [0, 1].map(|index| {
             let token = self.tokens.as_ref().map(|tokens| tokens[index].as_str());
             let headers = token.map(|token| ("Authorization", token));
@@ -28,18 +29,19 @@ impl Racer {
         })
     }
 
-    /// Sends a request to both servers and returns the JSON response, which must be equal. Over TLS, etcd adds the
-    /// headers of its internal gRPC call.
+    /// Sends a request to both servers and returns the JSON response. Status and body must be equal. The headers are
+    /// not compared, because over TLS etcd adds those of its internal gRPC call.
     fn compare(&self, request: HttpRequest<'_>) -> Value {
         let [etcd, cairn] = self.open(request).map(|response| {
-            let response = response.read_all().comparable();
+            let response = response.read_all().normalized();
             (response.status, response.body)
         });
         assert_eq!(cairn, etcd, "{request:?}");
-        serde_json::from_str(&cairn.1).unwrap_or_else(|_| panic!("{request:?} {cairn:?}"))
+        let (_, body) = &cairn;
+        serde_json::from_str(body).unwrap_or_else(|_| panic!("{request:?} {cairn:?}"))
     }
 
-    fn post(&self, path: &str, body: &str) -> Value {
+    fn post_and_compare(&self, path: &str, body: &str) -> Value {
         self.compare(HttpRequest::post(path, body))
     }
 
@@ -54,14 +56,15 @@ impl Racer {
         }));
     }
 
-    fn race(&self) {
+    /// Plays both sides of a leader race, and checks each response.
+    fn compete_for_leader_key(&self) {
         let version = self.compare(HttpRequest::new("GET", "/version"));
         assert!(version["etcdcluster"].as_str().unwrap() > "3.4");
-        self.post("/v3/cluster/member/list", "{}");
-        self.post("/v3/lease/grant", r#"{"TTL":30,"ID":1001}"#);
-        self.post("/v3/lease/grant", r#"{"TTL":30,"ID":1002}"#);
+        self.post_and_compare("/v3/cluster/member/list", "{}");
+        self.post_and_compare("/v3/lease/grant", r#"{"TTL":30,"ID":1001}"#);
+        self.post_and_compare("/v3/lease/grant", r#"{"TTL":30,"ID":1002}"#);
 
-        // Two candidates try to create the key `leader`: `ann` wins and `bob` loses.
+        // Two candidates try to create the key `leader` (`bGVhZGVy`). ann (`YW5u`) wins and bob (`Ym9i`) loses.
         let acquire = |lease: u32, candidate: &str| {
             format!(
                 r#"{{"compare":[{{"target":"CREATE","create_revision":0,"key":"bGVhZGVy"}}],
@@ -69,43 +72,46 @@ impl Racer {
                 "failure":[{{"request_range":{{"key":"bGVhZGVy"}}}}]}}"#
             )
         };
-        let won = self.post("/v3/kv/txn", &acquire(1001, "YW5u"));
+        let won = self.post_and_compare("/v3/kv/txn", &acquire(1001, "YW5u"));
         assert_eq!(won["succeeded"], true);
-        let lost = self.post("/v3/kv/txn", &acquire(1002, "Ym9i"));
+        let lost = self.post_and_compare("/v3/kv/txn", &acquire(1002, "Ym9i"));
+        // The gateway omits fields that are false or zero.
         assert_eq!(lost["succeeded"], Value::Null);
         let holder = &lost["responses"][0]["response_range"]["kvs"][0];
         assert_eq!(holder["value"], "YW5u");
 
-        // The loser watches the key, and wins after the winner's lease ends.
+        // bob watches the prefix `leader`, which ends at `leades` (`bGVhZGVz`), and wins after ann's lease ends.
         let revision = holder["mod_revision"].as_str().unwrap();
         let watch = format!(
             r#"{{"create_request":{{"key":"bGVhZGVy","range_end":"bGVhZGVz","start_revision":"{revision}",
             "prev_kv":true,"progress_notify":true}}}}"#
         );
         let mut watches = self.open(HttpRequest::post("/v3/watch", &watch));
-        let mut next = || {
-            let lines = watches
+        let mut next_watch_line = || {
+            let [etcd, cairn] = watches
                 .each_mut()
-                .map(|watch| comparable(&watch.line().unwrap()));
-            assert_eq!(lines[1], lines[0]);
-            lines[1].clone()
+                .map(|watch| normalized(&watch.line().unwrap()));
+            assert_eq!(cairn, etcd);
+            cairn
         };
-        assert!(next().contains("created"));
-        assert!(next().contains("YW5u"));
+        assert!(next_watch_line().contains("created"));
+        assert!(next_watch_line().contains("YW5u"));
 
-        let renewed = self.post("/v3/lease/keepalive", r#"{"ID":1001}"#);
+        // ann renews her lease and then revokes it, which deletes the key.
+        let renewed = self.post_and_compare("/v3/lease/keepalive", r#"{"ID":1001}"#);
         assert_eq!(renewed["result"]["TTL"], "30");
-        self.post("/v3/lease/revoke", r#"{"ID":1001}"#);
-        let deletion = next();
+        self.post_and_compare("/v3/lease/revoke", r#"{"ID":1001}"#);
+        let deletion = next_watch_line();
         assert!(
             deletion.contains(r#""type":"DELETE""#) && deletion.contains("YW5u"),
             "{deletion}"
         );
 
-        let won = self.post("/v3/kv/txn", &acquire(1002, "Ym9i"));
+        // bob (`Ym9i`) takes the key with his lease 1002, and ann can no longer renew hers.
+        let won = self.post_and_compare("/v3/kv/txn", &acquire(1002, "Ym9i"));
         assert_eq!(won["succeeded"], true);
-        assert!(next().contains("Ym9i"));
-        let expired = self.post("/v3/lease/keepalive", r#"{"ID":1001}"#);
+        assert!(next_watch_line().contains("Ym9i"));
+        let expired = self.post_and_compare("/v3/lease/keepalive", r#"{"ID":1001}"#);
         assert_eq!(expired["result"]["TTL"], Value::Null);
     }
 }
@@ -114,7 +120,7 @@ impl Racer {
 fn patroni_leader_race_matches_etcd() {
     let pair = ServerPair::start(&[]);
     let tokens = None;
-    Racer { pair, tokens }.race();
+    PatroniClient { pair, tokens }.compete_for_leader_key();
 }
 
 #[test]
@@ -123,8 +129,9 @@ fn patroni_leader_race_with_tls_and_auth_matches_etcd() {
     let ca = Authority::new("ca");
     let bundle = folder.path().join("ca.crt");
     replace(&bundle, ca.pem().as_bytes());
-    let key_files = ca.issue(folder.path(), "member", &Issue::default());
+    let key_files = ca.issue(folder.path(), "member", &CertificateSpec::default());
 
+    // Both servers listen with TLS. The plain HTTP client reaches each through a port that adds TLS.
     let tls_ports = [free_port(), free_port()];
     let listen = tls_ports.map(|port| format!("--listen-client-urls=https://127.0.0.1:{port}"));
     let certificate = format!("--cert-file={}", key_files.certificate.display());
@@ -132,27 +139,28 @@ fn patroni_leader_race_with_tls_and_auth_matches_etcd() {
     let flags = listen
         .each_ref()
         .map(|listen| [listen.as_str(), &certificate, &key]);
-    let ports = tls_ports.map(|port| plain_port(&bundle, port));
+    let ports = tls_ports.map(|port| start_plaintext_proxy(&bundle, port));
     let pair = ServerPair::start_each(flags.each_ref().map(|flags| &flags[..]), Some(ports));
 
-    let mut racer = Racer { pair, tokens: None };
-    let leader = r#"{"permType":"READWRITE","key":"bGVhZGVy","range_end":"bGVhZGVz"}"#;
+    // Allow the user ann only the prefix `leader` (`bGVhZGVy` to `bGVhZGVz` in base64), and compete as that user.
+    let mut client = PatroniClient { pair, tokens: None };
+    let permission = r#"{"permType":"READWRITE","key":"bGVhZGVy","range_end":"bGVhZGVz"}"#;
     for (path, body) in [
         ("/v3/auth/user/add", r#"{"name":"root","password":"r"}"#),
         ("/v3/auth/user/add", r#"{"name":"ann","password":"a"}"#),
         ("/v3/auth/role/add", r#"{"name":"racer"}"#),
         (
             "/v3/auth/role/grant",
-            &format!(r#"{{"name":"racer","perm":{leader}}}"#),
+            &format!(r#"{{"name":"racer","perm":{permission}}}"#),
         ),
         ("/v3/auth/user/grant", r#"{"user":"root","role":"root"}"#),
         ("/v3/auth/user/grant", r#"{"user":"ann","role":"racer"}"#),
         ("/v3/auth/enable", "{}"),
     ] {
-        let response = racer.post(path, body);
+        let response = client.post_and_compare(path, body);
         assert!(response["header"].is_object(), "{path} {response}");
     }
 
-    racer.log_in(r#"{"name":"ann","password":"a"}"#);
-    racer.race();
+    client.log_in(r#"{"name":"ann","password":"a"}"#);
+    client.compete_for_leader_key();
 }

@@ -12,15 +12,15 @@ use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 use super::{HttpRequest, ServerPair};
 
-/// Requests in the gate.
+/// The default number of requests.
 const REQUESTS: u64 = 3000;
 /// The maximum number of differences that are printed.
 const MAX_SHOWN_DIFFERENCES: usize = 20;
 /// The maximum nesting depth of messages.
 const MAX_DEPTH: usize = 6;
 
-/// Paths that change the server's users or members, or whose responses always differ: times, random IDs, sizes. Streams
-/// report undecodable requests differently in Cairn.
+/// Paths that are not tested. They change authentication or membership, or their responses always differ (times, random
+/// IDs, sizes), or they are streams, for which Cairn reports undecodable requests differently.
 const SKIPPED_PATHS: &[&str] = &[
     "/v3/auth/disable",
     "/v3/auth/enable",
@@ -35,8 +35,9 @@ const SKIPPED_PATHS: &[&str] = &[
     "/v3/watch",
 ];
 
-/// Few enough that Go's sort is stable.
-const KEYS: &[&[u8]] = &[b"a", b"b", b"ab", b"b\xff\xfe", b"c", b"\0", b""];
+/// The values of `bytes` fields. Go's sort is stable for so few keys, so both servers order equal sort fields alike.
+const BYTE_STRINGS: &[&[u8]] = &[b"a", b"b", b"ab", b"b\xff\xfe", b"c", b"\0", b""];
+/// The values of string fields, as JSON.
 const TEXTS: &[&str] = &[
     r#""a""#,
     r#""""#,
@@ -45,6 +46,7 @@ const TEXTS: &[&str] = &[
     r#""\ud83d\ude00 \t""#,
     r#""http://127.0.0.1:3""#,
 ];
+/// The values of numeric fields, as JSON. Numbers may be quoted.
 const NUMBERS: &[&str] = &["0", "1", "\"2\"", "3", "\"5\"", "7", "2e1", "30.0", "-1"];
 /// Unusual values, some of which are valid for some field types.
 const UNUSUAL_VALUES: &[&str] = &[
@@ -82,26 +84,30 @@ const UNUSUAL_VALUES: &[&str] = &[
     "'a'",
     "",
 ];
+/// Characters that are inserted into a body to break its syntax.
 const NOISE: &[char] = &[
     '{', '}', '[', ']', ',', ':', '"', '\\', ' ', '\n', '0', '9', '-', '.', 'e', 'n', 't', 'é',
     '\u{0}', '/',
 ];
 
-struct BodyGenerator(StdRng);
+/// Generates random JSON for a protobuf message type. Most of it is valid.
+struct BodyGenerator {
+    rng: StdRng,
+}
 
 impl BodyGenerator {
     fn one_of<T: Copy>(&mut self, choices: &[T]) -> T {
-        *choices.choose(&mut self.0).unwrap()
+        *choices.choose(&mut self.rng).unwrap()
     }
 
     fn body(&mut self, descriptor: &MessageDescriptor) -> String {
-        let mut body = self.message(descriptor, 0);
+        let mut body = self.random_message(descriptor, 0);
 
         // Sometimes break the syntax.
-        if self.0.random_bool(0.15) {
+        if self.rng.random_bool(0.15) {
             let offsets: Vec<usize> = body.char_indices().map(|(offset, _)| offset).collect();
             let offset = self.one_of(&offsets);
-            match self.0.random_range(0..3) {
+            match self.rng.random_range(0..3) {
                 0 => body.truncate(offset),
                 1 => drop(body.remove(offset)),
                 _ => body.insert(offset, self.one_of(NOISE)),
@@ -110,33 +116,36 @@ impl BodyGenerator {
         body
     }
 
-    fn message(&mut self, descriptor: &MessageDescriptor, depth: usize) -> String {
+    fn random_message(&mut self, descriptor: &MessageDescriptor, depth: usize) -> String {
         let mut fields = Vec::new();
         for field in descriptor.fields().filter(|_| depth < MAX_DEPTH) {
-            let times = match self.0.random_range(0..100) {
+            // A field is absent or present about equally often. Rarely it is given twice, which is invalid.
+            let times = match self.rng.random_range(0..100) {
                 0..50 => 0,
                 50..98 => 1,
                 _ => 2,
             };
             for _ in 0..times {
-                fields.push(self.field(&field, depth));
+                fields.push(self.random_field(&field, depth));
             }
         }
-        if self.0.random_bool(0.03) {
+        if self.rng.random_bool(0.03) {
             fields.push(format!("\"unknown\":{}", self.one_of(UNUSUAL_VALUES)));
         }
         let separator = self.one_of(&[",", ",", " , ", ",\n\t"]);
         format!("{{{}}}", fields.join(separator))
     }
 
-    fn field(&mut self, field: &FieldDescriptor, depth: usize) -> String {
-        let name = match self.0.random_range(0..20) {
+    fn random_field(&mut self, field: &FieldDescriptor, depth: usize) -> String {
+        // The name is mostly the protobuf name, sometimes the camel-case JSON name, and rarely in (invalid) capitals.
+        let name = match self.rng.random_range(0..20) {
             0 => field.name().to_uppercase(),
             1..6 => field.json_name().to_owned(),
             _ => field.name().to_owned(),
         };
-        let value = if field.is_list() && self.0.random_bool(0.95) {
-            let length = self.0.random_range(0..3);
+        // Sometimes a list field gets a single value instead of a list, which is invalid.
+        let value = if field.is_list() && self.rng.random_bool(0.95) {
+            let length = self.rng.random_range(0..3);
             let values: Vec<String> = (0..length).map(|_| self.value(field, depth)).collect();
             format!("[{}]", values.join(","))
         } else {
@@ -146,13 +155,13 @@ impl BodyGenerator {
     }
 
     fn value(&mut self, field: &FieldDescriptor, depth: usize) -> String {
-        if self.0.random_bool(0.04) {
+        if self.rng.random_bool(0.04) {
             return self.one_of(UNUSUAL_VALUES).to_owned();
         }
         match field.kind() {
             Kind::Bytes => {
-                let key = self.one_of(KEYS);
-                if self.0.random_bool(0.9) {
+                let key = self.one_of(BYTE_STRINGS);
+                if self.rng.random_bool(0.9) {
                     format!("\"{}\"", STANDARD.encode(key))
                 } else {
                     format!("\"{}\"", URL_SAFE_NO_PAD.encode(key))
@@ -165,24 +174,25 @@ impl BodyGenerator {
                     .values()
                     .map(|value| value.name().to_owned())
                     .collect();
-                match self.0.random_range(0..10) {
+                // An enum is given as an unusual or invalid value, by number, or by name.
+                match self.rng.random_range(0..10) {
                     0 => self
                         .one_of(&["9", "-1", "\"1\"", "\"NONE\"", "1.0"])
                         .to_owned(),
-                    1..3 => self.0.random_range(0..names.len()).to_string(),
-                    _ => format!("\"{}\"", names.choose(&mut self.0).unwrap()),
+                    1..3 => self.rng.random_range(0..names.len()).to_string(),
+                    _ => format!("\"{}\"", names.choose(&mut self.rng).unwrap()),
                 }
             }
-            Kind::Message(descriptor) => self.message(&descriptor, depth + 1),
+            Kind::Message(descriptor) => self.random_message(&descriptor, depth + 1),
             _ => self.one_of(NUMBERS).to_owned(),
         }
     }
 }
 
-/// The paths, each with its request type.
+/// The gateway's paths that are not skipped, each with its request type.
 fn paths() -> Vec<(&'static str, MessageDescriptor)> {
     let pool = DescriptorPool::decode(proto::DESCRIPTORS).unwrap();
-    let input_of = |name: &str| {
+    let request_type_of = |name: &str| {
         let (service, method) = name.rsplit_once('.').unwrap();
         let service = pool.get_service_by_name(service).unwrap();
         let method = service
@@ -197,7 +207,7 @@ fn paths() -> Vec<(&'static str, MessageDescriptor)> {
                 .iter()
                 .any(|skipped| path.starts_with(skipped))
         })
-        .map(|(path, method)| (*path, input_of(method)))
+        .map(|(path, method)| (*path, request_type_of(method)))
         .collect()
 }
 
@@ -207,31 +217,34 @@ fn random_bodies_match_etcd() {
     let requests = setting("CAIRN_REQUESTS", REQUESTS);
     println!("CAIRN_SEED={seed} CAIRN_REQUESTS={requests}");
     let pair = ServerPair::start(&["--bcrypt-cost=4", "--unsafe-no-fsync"]);
+    // Grant leases with IDs from `NUMBERS`, so that some random requests name an existing lease.
     for id in [1, 2, 5, 7] {
         let body = format!(r#"{{"TTL":"1000000","ID":"{id}"}}"#);
         pair.compare(HttpRequest::post("/v3/lease/grant", &body));
     }
 
     let paths = paths();
-    // These paths have most of the fields that can go wrong.
-    let kv: Vec<_> = paths
+    // The KV paths have the most complex requests, so they get most of the traffic.
+    let kv_paths: Vec<_> = paths
         .iter()
         .filter(|(path, _)| path.starts_with("/v3/kv"))
         .collect();
 
-    let mut generator = BodyGenerator(StdRng::seed_from_u64(seed));
+    let mut generator = BodyGenerator {
+        rng: StdRng::seed_from_u64(seed),
+    };
     let mut differences = Vec::new();
     let mut accepted = 0;
     for _ in 0..requests {
-        let (path, input) = if generator.0.random_bool(0.7) {
-            *kv.choose(&mut generator.0).unwrap()
+        let (path, input) = if generator.rng.random_bool(0.7) {
+            *kv_paths.choose(&mut generator.rng).unwrap()
         } else {
-            paths.choose(&mut generator.0).unwrap()
+            paths.choose(&mut generator.rng).unwrap()
         };
 
         let body = generator.body(input);
         let request = HttpRequest::post(path, &body);
-        let [etcd, cairn] = pair.ports().map(|port| request.send(port).comparable());
+        let [etcd, cairn] = pair.ports().map(|port| request.send(port).normalized());
         accepted += u64::from(etcd.status == 200);
         if etcd != cairn {
             differences.push(format!(
@@ -244,7 +257,7 @@ fn random_bodies_match_etcd() {
     }
 
     assert!(differences.is_empty(), "{}", differences.join("\n"));
-    // Enough of the requests must be valid.
+    // At least a fifth of the requests must be valid, or the test would cover only parse errors.
     println!("{accepted} of {requests} were taken");
     assert!(accepted > requests / 5);
 }

@@ -3,16 +3,16 @@
 use std::{path::Path, sync::Arc};
 
 use bytes::Bytes;
-use e2e::{Authority, Issue, KeyFiles, Kind, Member, replace};
+use e2e::{Authority, CertificateSpec, KeyFiles, Kind, Member, replace};
 use http_body_util::{BodyExt, Full};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tls::{Options, Pair, Tls};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream, rustls::pki_types::ServerName};
 
-use super::http::{LIMIT, comparable};
+use super::http::{TIMEOUT, normalized};
 
-/// Connects, with or without a client certificate.
+/// Opens a TLS connection that offers the protocol `alpn`, with a client certificate if `key_files` is given.
 async fn connect(
     ca: &Path,
     key_files: Option<&KeyFiles>,
@@ -37,8 +37,8 @@ async fn connect(
     connector.connect(name, stream).await.unwrap()
 }
 
-/// A plaintext port that forwards HTTP/1.1 connections to a TLS port. It stays open until the tests end.
-pub fn plain_port(ca: &Path, port: u16) -> u16 {
+/// Starts forwarding HTTP/1.1 connections from a new plaintext port to a TLS port, and returns the new port.
+pub fn start_plaintext_proxy(ca: &Path, port: u16) -> u16 {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let plain = listener.local_addr().unwrap().port();
     listener.set_nonblocking(true).unwrap();
@@ -61,7 +61,7 @@ pub fn plain_port(ca: &Path, port: u16) -> u16 {
     plain
 }
 
-/// Posts and returns the code and the JSON, or the text.
+/// Posts a body with the protocol `alpn`. Returns the HTTP status and the normalized response body.
 async fn post(stream: TlsStream<TcpStream>, alpn: &str, path: &str, body: &str) -> (u16, String) {
     let request = hyper::Request::post(format!("https://127.0.0.1{path}"))
         .header("host", "127.0.0.1")
@@ -89,31 +89,33 @@ async fn post(stream: TlsStream<TcpStream>, alpn: &str, path: &str, body: &str) 
     let response = response.unwrap();
     let status = response.status().as_u16();
     let body = response.into_body().collect().await.unwrap().to_bytes();
-    (status, comparable(std::str::from_utf8(&body).unwrap()))
+    (status, normalized(std::str::from_utf8(&body).unwrap()))
 }
 
-/// etcd calls itself for REST requests, and may have a separate client certificate for that.
+/// etcd's gateway calls the member's own gRPC port. If the server certificate is not valid for client authentication,
+/// a separate client certificate can be configured for that. Cairn must accept the same configuration.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_only_certificate_works_with_client_cert_file() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Authority::new("ca");
     let bundle = folder.path().join("ca.crt");
     replace(&bundle, ca.pem().as_bytes());
-    let server_only = Issue {
+    let server_only_spec = CertificateSpec {
         for_clients: false,
-        ..Issue::default()
+        ..CertificateSpec::default()
     };
-    let server_only = ca.issue(folder.path(), "answers", &server_only);
-    let client_certificate = ca.issue(folder.path(), "calls", &Issue::default());
+    let server_certificate = ca.issue(folder.path(), "server", &server_only_spec);
+    let client_certificate = ca.issue(folder.path(), "client", &CertificateSpec::default());
 
     let flag = |name: &str, file: &Path| format!("--{name}={}", file.display());
     let flags = vec![
-        flag("cert-file", &server_only.certificate),
-        flag("key-file", &server_only.key),
+        flag("cert-file", &server_certificate.certificate),
+        flag("key-file", &server_certificate.key),
         flag("client-cert-file", &client_certificate.certificate),
         flag("client-key-file", &client_certificate.key),
         flag("trusted-ca-file", &bundle),
         "--client-cert-auth".to_owned(),
+        // Peers are both clients and servers, so they need the certificate that is valid for both.
         flag("peer-cert-file", &client_certificate.certificate),
         flag("peer-key-file", &client_certificate.key),
         flag("peer-trusted-ca-file", &bundle),
@@ -126,43 +128,45 @@ async fn server_only_certificate_works_with_client_cert_file() {
         let port = server.url().rsplit_once(':').unwrap().1.parse().unwrap();
         let stream = connect(&bundle, Some(&client_certificate), port, "h2").await;
         let put = r#"{"key":"Zm9v","value":"YmFy"}"#;
-        let (status, responses) = post(stream, "h2", "/v3/kv/put", put).await;
-        assert_eq!(status, 200, "{kind:?}: {responses}");
+        let (status, body) = post(stream, "h2", "/v3/kv/put", put).await;
+        assert_eq!(status, 200, "{kind:?}: {body}");
     }
 }
 
+/// With authentication enabled, the gateway refuses a client certificate that has a common name. Over gRPC that name
+/// selects the user, but the gateway does not pass it on.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificate_common_name_is_refused_by_gateway() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Authority::new("ca");
     let bundle = folder.path().join("ca.crt");
     replace(&bundle, ca.pem().as_bytes());
-    let key_files = ca.issue(folder.path(), "member", &Issue::default());
-    let root = Issue {
+    let member_files = ca.issue(folder.path(), "member", &CertificateSpec::default());
+    let root_spec = CertificateSpec {
         name: "root",
-        ..Issue::default()
+        ..CertificateSpec::default()
     };
-    let root = ca.issue(folder.path(), "root", &root);
-    let nameless = Issue {
+    let root_certificate = ca.issue(folder.path(), "root", &root_spec);
+    let nameless_spec = CertificateSpec {
         name: "",
-        ..Issue::default()
+        ..CertificateSpec::default()
     };
-    let nameless = ca.issue(folder.path(), "nameless", &nameless);
+    let nameless_certificate = ca.issue(folder.path(), "nameless", &nameless_spec);
 
     let flags = |prefix: &str| {
         let path = |path: &Path| path.display().to_string();
         [
-            format!("--{prefix}cert-file={}", path(&key_files.certificate)),
-            format!("--{prefix}key-file={}", path(&key_files.key)),
+            format!("--{prefix}cert-file={}", path(&member_files.certificate)),
+            format!("--{prefix}key-file={}", path(&member_files.key)),
             format!("--{prefix}trusted-ca-file={}", path(&bundle)),
             format!("--{prefix}client-cert-auth"),
         ]
     };
 
-    let mut responses = Vec::new();
+    let mut transcripts = Vec::new();
     for kind in [Kind::Etcd, Kind::Cairn] {
-        let all = [flags(""), flags("peer-")].concat();
-        let member = Member::new(kind, &format!("{kind:?}")).with_tls(all);
+        let tls_flags = [flags(""), flags("peer-")].concat();
+        let member = Member::new(kind, &format!("{kind:?}")).with_tls(tls_flags);
         let mut server = member.launch(folder.path(), &[&member], "new");
         server.wait_ready();
         let port = server.url().rsplit_once(':').unwrap().1.parse().unwrap();
@@ -173,17 +177,18 @@ async fn certificate_common_name_is_refused_by_gateway() {
                 let stream = connect(&bundle, Some(certificate), port, alpn).await;
                 post(stream, alpn, path, body).await
             };
-            let (status, text) = tokio::time::timeout(LIMIT, exchange).await.unwrap();
+            let (status, text) = tokio::time::timeout(TIMEOUT, exchange).await.unwrap();
             // The IDs of the servers differ, so only the status code and the error are compared.
             let text = if status == 200 { String::new() } else { text };
             transcript.push((path.to_owned(), alpn.to_owned(), status, text));
         };
 
+        // Before authentication is enabled, the common name does not matter.
         let put = r#"{"key":"Zm9v","value":"YmFy"}"#;
         for alpn in ["h2", "http/1.1"] {
-            record_post(&root, alpn, "/v3/kv/put", put).await;
-            record_post(&root, alpn, "/v3beta/kv/put", put).await;
-            record_post(&root, alpn, "/v3/kv/put", "{").await;
+            record_post(&root_certificate, alpn, "/v3/kv/put", put).await;
+            record_post(&root_certificate, alpn, "/v3beta/kv/put", put).await;
+            record_post(&root_certificate, alpn, "/v3/kv/put", "{").await;
         }
 
         for (path, body) in [
@@ -191,22 +196,25 @@ async fn certificate_common_name_is_refused_by_gateway() {
             ("/v3/auth/user/grant", r#"{"user":"root","role":"root"}"#),
             ("/v3/auth/enable", "{}"),
         ] {
-            record_post(&root, "h2", path, body).await;
+            record_post(&root_certificate, "h2", path, body).await;
         }
 
+        // With authentication enabled, try a certificate with a common name and one without.
         for alpn in ["h2", "http/1.1"] {
-            for certificate in [&root, &nameless] {
+            for certificate in [&root_certificate, &nameless_certificate] {
                 record_post(certificate, alpn, "/v3/kv/put", put).await;
                 record_post(certificate, alpn, "/v3beta/kv/put", put).await;
                 record_post(certificate, alpn, "/version", "").await;
             }
         }
-        responses.push(transcript);
+        transcripts.push(transcript);
     }
 
-    assert_eq!(responses[1], responses[0]);
-    let refused = responses[1]
+    let (etcd, cairn) = (&transcripts[0], &transcripts[1]);
+    assert_eq!(cairn, etcd);
+    // Four puts had a certificate with a common name and were refused: two paths, each over two protocols.
+    let refused = cairn
         .iter()
         .filter(|(_, _, status, text)| *status == 400 && text.starts_with("CommonName of client"));
-    assert_eq!(refused.count(), 4, "{:?}", responses[1]);
+    assert_eq!(refused.count(), 4, "{cairn:?}");
 }

@@ -7,59 +7,60 @@ use tokio_tungstenite::tungstenite::{Message, client::IntoClientRequest};
 
 use super::{
     ServerPair, eventually,
-    http::{HttpRequest, HttpResponse, LIMIT, comparable},
+    http::{HttpRequest, HttpResponse, TIMEOUT, normalized},
     port,
 };
 
 #[test]
 fn watch_stream_sends_each_event_as_line() {
     let pair = ServerPair::start(&["--watch-progress-notify-interval=1s"]);
-    pair.json("/v3/kv/put", r#"{"key":"Zm9v","value":"b2xk"}"#);
+    // Put `foo` = `old` (`Zm9v` = `b2xk` in base64), then watch its prefix from that revision, without deletions.
+    pair.compare_post("/v3/kv/put", r#"{"key":"Zm9v","value":"b2xk"}"#);
     let create = r#"{"create_request":{"key":"Zm9v","range_end":"Zm9w","start_revision":"2",
         "prev_kv":true,"filters":["NODELETE"]}}"#;
     let mut watches = pair
         .ports()
         .map(|port| HttpRequest::post("/v3/watch", create).open(port));
 
-    let mut next = |what: &str| {
+    let mut compare_next_line = |what: &str| {
         let [etcd, cairn] = &mut watches;
         let etcd = etcd.line().unwrap();
         let cairn = cairn.line().unwrap();
-        assert_eq!(comparable(&cairn), comparable(&etcd), "{what}");
+        assert_eq!(normalized(&cairn), normalized(&etcd), "{what}");
         cairn
     };
-    assert!(next("created").contains("\"created\":true"));
-    assert!(next("history").contains("b2xk"));
+    assert!(compare_next_line("created").contains("\"created\":true"));
+    assert!(compare_next_line("history").contains("b2xk"));
 
-    // Each event is flushed as a line at once, however long the stream stays open.
+    // Each event is flushed as a line at once, however long the stream stays open. The values are `1`, `2` and `<`.
     for value in ["MQ==", "Mg==", "PA=="] {
         let put = format!(r#"{{"key":"Zm9v","value":"{value}"}}"#);
-        pair.json("/v3/kv/put", &put);
-        assert!(next(value).contains(value));
+        pair.compare_post("/v3/kv/put", &put);
+        assert!(compare_next_line(value).contains(value));
     }
 
-    pair.json("/v3/kv/deleterange", r#"{"key":"Zm9v"}"#);
-    pair.json("/v3/kv/put", r#"{"key":"Zm9vMg==","value":"bGFzdA=="}"#);
-    assert!(next("after a delete").contains("bGFzdA=="));
+    // The deletion is filtered out, so the next event is the put that follows it.
+    pair.compare_post("/v3/kv/deleterange", r#"{"key":"Zm9v"}"#);
+    pair.compare_post("/v3/kv/put", r#"{"key":"Zm9vMg==","value":"bGFzdA=="}"#);
+    assert!(compare_next_line("after a delete").contains("bGFzdA=="));
 
+    // The status and headers of the streams must be equal too.
     let heads = watches.map(|watch| {
-        let HttpResponse {
-            status, headers, ..
-        } = HttpResponse {
+        let head = HttpResponse {
             status: watch.status,
             headers: watch.headers,
             body: String::new(),
-        }
-        .comparable();
-        (status, headers)
+        };
+        let head = head.normalized();
+        (head.status, head.headers)
     });
     assert_eq!(heads[1], heads[0]);
 
-    // Watches that are rejected.
-    pair.json("/v3/kv/compaction", r#"{"revision":"4"}"#);
-
-    // Each body with the number of lines to read.
-    for (body, lines) in [
+    // Compact, so that a watch from revision 2 is rejected below.
+    pair.compare_post("/v3/kv/compaction", r#"{"revision":"4"}"#);
+    // Watches that end early or get no events: (request body, number of response lines to compare).
+    for (body, line_count) in [
+        // Rejected: a negative revision, an empty range, a duplicate watch ID, and a compacted revision.
         (
             r#"{"create_request":{"key":"Zm9v","start_revision":"-1"}}"#,
             1,
@@ -70,6 +71,7 @@ fn watch_stream_sends_each_event_as_line() {
             2,
         ),
         (r#"{"create_request":{"start_revision":"2"}}"#, 2),
+        // A canceled watcher, a progress request, and a periodic progress notification.
         (
             r#"{"create_request":{}} {"cancel_request":{"watch_id":"0"}}"#,
             2,
@@ -83,10 +85,10 @@ fn watch_stream_sends_each_event_as_line() {
             2,
         ),
     ] {
-        let output = pair.ports().map(|port| {
+        let [etcd, cairn] = pair.ports().map(|port| {
             let mut stream = HttpRequest::post("/v3/watch", body).open(port);
-            let mut lines: Vec<_> = (0..lines)
-                .map(|_| comparable(&stream.line().unwrap()))
+            let mut lines: Vec<_> = (0..line_count)
+                .map(|_| normalized(&stream.line().unwrap()))
                 .collect();
             if body.contains("progress_request") {
                 // etcd sends the two responses from different queues, in random order.
@@ -94,11 +96,12 @@ fn watch_stream_sends_each_event_as_line() {
             }
             lines
         });
-        assert_eq!(output[1], output[0], "{body}");
+        assert_eq!(cairn, etcd, "{body}");
     }
 }
 
-/// Only Cairn: over HTTP/1.1, etcd responds to a chunked body only after it has ended.
+/// Cairn responds to each renewal while the request body is still open. This is not compared with etcd, which over
+/// HTTP/1.1 responds only after a chunked body has ended.
 #[test]
 fn keepalive_stream_is_full_duplex() {
     let folder = tempfile::tempdir().unwrap();
@@ -106,11 +109,13 @@ fn keepalive_stream_is_full_duplex() {
     let port = port(&server);
     HttpRequest::post("/v3/lease/grant", r#"{"TTL":600,"ID":5}"#).send(port);
 
-    let mut renewals = HttpRequest::post("/v3/lease/keepalive", "").begin(port);
+    // The first renewal is split across two chunks.
+    let mut renewals = HttpRequest::post("/v3/lease/keepalive", "").begin_chunked(port);
     renewals.send("{\"ID\":");
     renewals.send("5}");
     let mut responses = renewals.response();
     assert!(responses.line().unwrap().contains("\"TTL\":\"600\""));
+    // The renewal of an unknown lease is answered too.
     renewals.send("{\"ID\":6}");
     assert!(responses.line().unwrap().contains("\"ID\":\"6\""));
 
@@ -121,7 +126,7 @@ fn keepalive_stream_is_full_duplex() {
     assert_eq!(output, expected);
     assert_eq!(responses.line(), None);
 
-    // The same before the first response, where etcd never responds.
+    // An undecodable first request gets an HTTP error. etcd never responds in that case.
     let response = HttpRequest::post("/v3/watch", "{\"create_request\":{\"key\":1}}").send(port);
     assert_eq!(response.status, 400, "{response:?}");
     assert!(
@@ -156,7 +161,7 @@ type Socket =
 /// The next text message; `None` when the socket is closed.
 async fn next_text(socket: &mut Socket) -> Option<String> {
     loop {
-        let next = tokio::time::timeout(LIMIT, socket.next()).await.unwrap();
+        let next = tokio::time::timeout(TIMEOUT, socket.next()).await.unwrap();
         match next {
             Some(Ok(Message::Text(text))) => return Some(text.to_string()),
             Some(Ok(Message::Close(_)) | Err(_)) | None => return None,
@@ -165,6 +170,8 @@ async fn next_text(socket: &mut Socket) -> Option<String> {
     }
 }
 
+/// Opens a websocket. Browsers pass their token as a subprotocol, and the server must confirm `Bearer`. Any token will
+/// do, because authentication is disabled.
 async fn open_socket(port: u16, path: &str) -> Socket {
     let url = format!("ws://127.0.0.1:{port}{path}");
     let mut request = url.into_client_request().unwrap();
@@ -187,7 +194,7 @@ fn websocket_watch_matches_etcd() {
         }
 
         let script = [
-            // Each request or put with the number of responses to read.
+            // (step, number of responses to compare). "put <key>" writes a key. Other steps are sent on the sockets.
             (r#"{"create_request":{"key":"Zm9v"}}"#, 1),
             (r#"{"create_request":{"key":"YmFy","watch_id":"5"}}"#, 1),
             ("put Zm9v", 1),
@@ -196,12 +203,12 @@ fn websocket_watch_matches_etcd() {
             (r#"{"cancel_request":{"watch_id":"5"}}"#, 1),
             ("put Zm9v", 1),
         ];
-        for (step, responses) in script {
+        for (step, response_count) in script {
             match step.strip_prefix("put ") {
                 Some(key) => {
                     let body = format!(r#"{{"key":"{key}","value":"MQ=="}}"#);
                     let pair = &pair;
-                    tokio::task::block_in_place(|| pair.json("/v3/kv/put", &body));
+                    tokio::task::block_in_place(|| pair.compare_post("/v3/kv/put", &body));
                 }
                 None => {
                     for socket in &mut sockets {
@@ -210,12 +217,13 @@ fn websocket_watch_matches_etcd() {
                 }
             }
 
-            for _ in 0..responses {
+            for _ in 0..response_count {
                 let mut lines = Vec::new();
                 for socket in &mut sockets {
-                    lines.push(comparable(&next_text(socket).await.unwrap()));
+                    lines.push(normalized(&next_text(socket).await.unwrap()));
                 }
-                assert_eq!(lines[1], lines[0], "{step}");
+                let (etcd, cairn) = (&lines[0], &lines[1]);
+                assert_eq!(cairn, etcd, "{step}");
             }
         }
 
@@ -242,15 +250,16 @@ fn snapshot_streams_lines_of_blobs() {
         let mut stream = HttpRequest::post("/v3/maintenance/snapshot", "{}").open(port);
         assert_eq!(stream.status, 200);
         let mut bytes = 0;
-        let mut last = String::new();
+        let mut last_blob = String::new();
         while let Some(line) = stream.line() {
             let json: Value = serde_json::from_str(&line).unwrap();
             let blob = json["result"]["blob"].as_str().unwrap_or_default();
+            // Base64 encodes three bytes in four characters.
             bytes += blob.len() / 4 * 3;
-            last = blob.to_owned();
+            last_blob = blob.to_owned();
         }
-        // The last one is the hash of 32 bytes.
-        assert_eq!(last.len(), 44, "{port}");
+        // The last blob is the snapshot's SHA-256 hash: 32 bytes, which are 44 characters of base64.
+        assert_eq!(last_blob.len(), 44, "{port}");
         assert!(bytes > 16 << 10, "{port}: {bytes}");
     }
 }

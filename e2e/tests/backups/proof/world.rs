@@ -16,10 +16,10 @@ use tokio::{
 
 use super::super::*;
 
-/// The index of the archiver's clock in `World::clocks`.
+/// The index of the archiver's clock in `World::clocks`, after those of the three members.
 const ARCHIVER_CLOCK: usize = 3;
 
-/// A temporary fault. A machine is the archiver together with a member.
+/// A temporary fault. `Machine` means the archiver together with one member. Clock offsets are in seconds.
 #[derive(Clone, Copy, Debug)]
 pub enum Fault {
     PauseMember,
@@ -30,8 +30,8 @@ pub enum Fault {
     RestartArchiver,
     RestartMachine,
     RestartAll,
-    MemberClock(&'static str),
-    ArchiverClock(&'static str),
+    ShiftMemberClock(&'static str),
+    ShiftArchiverClock(&'static str),
     StallUploads,
 }
 
@@ -45,28 +45,28 @@ impl Fault {
         Self::RestartArchiver,
         Self::RestartMachine,
         Self::RestartAll,
-        Self::MemberClock("+20"),
-        Self::MemberClock("-20"),
-        Self::ArchiverClock("+20"),
-        Self::ArchiverClock("-20"),
+        Self::ShiftMemberClock("+20"),
+        Self::ShiftMemberClock("-20"),
+        Self::ShiftArchiverClock("+20"),
+        Self::ShiftArchiverClock("-20"),
         Self::StallUploads,
     ];
 }
 
-/// A fault of the bucket, with a part of the paths that it applies to.
+/// Damage to the bucket. The string selects the objects: their path must contain it.
 #[derive(Clone, Copy, Debug)]
 pub enum Damage {
-    Empty,
-    Lose(&'static str),
+    RemoveArchive,
+    RemoveObject(&'static str),
     FlipBit(&'static str),
     Truncate(&'static str),
 }
 
 impl Damage {
     pub const ALL: [Self; 7] = [
-        Self::Empty,
-        Self::Lose("/log/"),
-        Self::Lose("/database"),
+        Self::RemoveArchive,
+        Self::RemoveObject("/log/"),
+        Self::RemoveObject("/database"),
         Self::FlipBit("/log/"),
         Self::FlipBit("/database"),
         Self::Truncate("/manifest.json"),
@@ -78,22 +78,31 @@ impl Damage {
 #[derive(Clone, Debug)]
 pub struct Write {
     pub key: String,
-    pub sent: i64,
-    pub acknowledged: Option<i64>,
+    pub sent_at: i64,
+    pub acknowledged_at: Option<i64>,
     pub revision: Option<i64>,
 }
 
+/// What happens to the archiver while members are restarted.
+#[derive(Clone, Copy, PartialEq)]
+enum ArchiverAction {
+    KeepRunning,
+    Restart,
+}
 /// Which connections pass no bytes.
 #[derive(Clone, Default, PartialEq)]
 enum Partition {
     #[default]
     None,
-    /// The peer connections of the member with this number and ID.
+    /// The peer connections of the member with this index and member ID.
     Member(usize, u64),
-    Journal,
-    Bucket,
+    /// The archiver's connections to the members.
+    ArchiverToMembers,
+    /// The archiver's connections to the S3 server.
+    ArchiverToBucket,
 }
 
+/// A cluster with one writer for each member, its archiver, and an S3 server.
 pub struct World {
     archiver: Option<Archiver>,
     servers: Vec<Server>,
@@ -102,9 +111,10 @@ pub struct World {
     /// The clocks of the three members, then the archiver's.
     clocks: Vec<Clock>,
     partition: Arc<Mutex<Partition>>,
-    /// Where the archiver reaches the members and the bucket.
+    /// The URLs of the relays through which the archiver reaches the members.
     endpoints: Vec<String>,
-    bucket: String,
+    /// The URL of the relay through which the archiver reaches the S3 server.
+    bucket_relay_url: String,
     status_port: u16,
     writes: Arc<Mutex<Vec<Write>>>,
     folder: tempfile::TempDir,
@@ -120,12 +130,13 @@ fn free_url() -> String {
 }
 
 impl World {
-    pub fn start(has_short_log: bool) -> Self {
+    pub fn start(truncates_log_early: bool) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let runtime = Runtime::new().unwrap();
         let clock = |number| Clock::new(folder.path().join(format!("clock{number}")));
-        let clocks: Vec<Clock> = (0..4).map(clock).collect();
+        let clocks: Vec<Clock> = (0..=ARCHIVER_CLOCK).map(clock).collect();
         let partition = Arc::<Mutex<Partition>>::default();
+        // Starts a relay to `target` that stalls during the partition `blocked_by`, and returns the relay's URL.
         let relay_to = |target: &str, blocked_by: Partition| {
             let listen_url = free_url();
             let partition = Arc::clone(&partition);
@@ -135,35 +146,47 @@ impl World {
             listen_url
         };
 
+        // Each member has a relay at its advertised peer URL. A connection stalls if it goes to the isolated member,
+        // or comes from it. The HTTP header `X-Server-From` names the sender.
         let member = |number: usize| {
             let member = Member::new(Kind::Cairn, &format!("m{number}"));
-            let listen = free_url();
+            let listen_url = free_url();
             let partition = Arc::clone(&partition);
             relay(
                 &runtime,
                 member.peer_url(),
-                &listen,
-                move |head| matches!(*partition.lock(), Partition::Member(isolated, id) if isolated == number || head.contains(&format!("x-server-from: {id:x}"))),
+                &listen_url,
+                move |request_head| match *partition.lock() {
+                    Partition::Member(isolated_index, id) => {
+                        isolated_index == number
+                            || request_head.contains(&format!("x-server-from: {id:x}"))
+                    }
+                    _ => false,
+                },
             );
-            let mut flags = vec![format!("--listen-peer-urls={listen}")];
-            flags.extend(
-                short_log_flags(Kind::Cairn)
-                    .into_iter()
-                    .filter(|_| has_short_log),
-            );
+            let mut flags = vec![format!("--listen-peer-urls={listen_url}")];
+            if truncates_log_early {
+                flags.extend(short_log_flags(Kind::Cairn));
+            }
             let environment = clocks[number].environment();
             member.with_flags(flags).with_environment(environment)
         };
-        let servers = Server::found(folder.path(), &[0, 1, 2].map(member));
+        let servers = Server::start_cluster(folder.path(), &[0, 1, 2].map(member));
         let writes = Arc::default();
         for server in &servers {
-            runtime.spawn(write(server.url().to_owned(), Arc::clone(&writes)));
+            runtime.spawn(put_keys_forever(
+                server.url().to_owned(),
+                Arc::clone(&writes),
+            ));
         }
 
         let store = Store::s3(folder.path(), &[]);
-        let to_member = |server: &Server| relay_to(server.url(), Partition::Journal);
+        let to_member = |server: &Server| relay_to(server.url(), Partition::ArchiverToMembers);
         let endpoints = servers.iter().map(to_member).collect();
-        let bucket = relay_to(&store.variables["AWS_ENDPOINT_URL"], Partition::Bucket);
+        let bucket_relay_url = relay_to(
+            &store.variables["AWS_ENDPOINT_URL"],
+            Partition::ArchiverToBucket,
+        );
         let mut world = Self {
             archiver: None,
             servers,
@@ -172,7 +195,7 @@ impl World {
             clocks,
             partition,
             endpoints,
-            bucket,
+            bucket_relay_url,
             status_port: free_port(),
             writes,
             folder,
@@ -200,29 +223,29 @@ impl World {
             "--scrub-interval=2s",
         ]);
         command
-            .env("AWS_ENDPOINT_URL", &self.bucket)
+            .env("AWS_ENDPOINT_URL", &self.bucket_relay_url)
             .envs(self.clocks[ARCHIVER_CLOCK].environment())
             .stdout(log.try_clone().unwrap())
             .stderr(log);
         self.archiver = Some(Archiver(command.spawn().unwrap()));
     }
 
-    /// The member that the archiver follows.
-    pub fn followed(&self) -> Option<usize> {
+    /// The index of the member whose journal the archiver follows, according to the archiver's log.
+    pub fn followed_member(&self) -> Option<usize> {
         let log = fs::read_to_string(self.log_path()).unwrap();
         let mut lines = log.lines();
         let line = lines.rfind(|line| line.contains("following the journal"))?;
         self.endpoints.iter().position(|url| line.contains(url))
     }
 
-    /// Returns when the fault has ended.
+    /// Injects a fault that lasts for `duration`, and returns when it has ended.
     pub fn inject(&mut self, fault: Fault, member: usize, duration: Duration) {
-        let partition_for = |partition| {
+        let partition_temporarily = |partition| {
             *self.partition.lock() = partition;
             sleep(duration);
             *self.partition.lock() = Partition::None;
         };
-        let shift = |clock: &Clock, offset| {
+        let shift_clock = |clock: &Clock, offset| {
             clock.set(offset);
             sleep(duration);
             clock.set("+0");
@@ -239,21 +262,25 @@ impl World {
             Fault::PauseMachine => pause(&[pid, self.archiver.as_ref().unwrap().0.id()]),
             Fault::CutOffMember => {
                 let ids = self.runtime.block_on(client::ids(&self.servers));
-                partition_for(Partition::Member(member, ids[member]));
+                partition_temporarily(Partition::Member(member, ids[member]));
             }
-            Fault::CutOffArchiver => partition_for(Partition::Journal),
-            Fault::StallUploads => partition_for(Partition::Bucket),
-            Fault::MemberClock(offset) => shift(&self.clocks[member], offset),
-            Fault::ArchiverClock(offset) => shift(&self.clocks[ARCHIVER_CLOCK], offset),
-            Fault::RestartMember => self.restart(&[member], false, duration),
-            Fault::RestartArchiver => self.restart(&[], true, duration),
-            Fault::RestartMachine => self.restart(&[member], true, duration),
-            Fault::RestartAll => self.restart(&[0, 1, 2], true, duration),
+            Fault::CutOffArchiver => partition_temporarily(Partition::ArchiverToMembers),
+            Fault::StallUploads => partition_temporarily(Partition::ArchiverToBucket),
+            Fault::ShiftMemberClock(offset) => shift_clock(&self.clocks[member], offset),
+            Fault::ShiftArchiverClock(offset) => shift_clock(&self.clocks[ARCHIVER_CLOCK], offset),
+            Fault::RestartMember => self.restart(&[member], ArchiverAction::KeepRunning, duration),
+            Fault::RestartArchiver => self.restart(&[], ArchiverAction::Restart, duration),
+            Fault::RestartMachine => self.restart(&[member], ArchiverAction::Restart, duration),
+            Fault::RestartAll => self.restart(&[0, 1, 2], ArchiverAction::Restart, duration),
         }
     }
 
-    fn restart(&mut self, members: &[usize], with_archiver: bool, duration: Duration) {
-        self.archiver.take_if(|_| with_archiver);
+    /// Kills `members`, and starts them again after `duration`.
+    fn restart(&mut self, members: &[usize], archiver: ArchiverAction, duration: Duration) {
+        if archiver == ArchiverAction::Restart {
+            // Dropping the archiver kills it.
+            self.archiver = None;
+        }
         members
             .iter()
             .for_each(|member| self.servers[*member].kill());
@@ -262,32 +289,37 @@ impl World {
             .iter()
             .for_each(|member| self.servers[*member].relaunch());
         self.servers.iter_mut().for_each(Server::wait_ready);
-        if with_archiver {
+        if archiver == ArchiverAction::Restart {
             self.start_archiver();
         }
     }
 
-    /// `cairn backup now`.
+    /// Takes a base backup with `cairn backup now`.
     pub fn take_base(&self) {
         self.store.take_base(&self.servers[0]);
     }
 
-    /// The objects that a damage can apply to.
+    /// The objects that `damage` can apply to. For `Damage::RemoveArchive` that is the folder of the whole archive.
     pub fn objects(&self, damage: Damage) -> Vec<PathBuf> {
         let archive = self.folder.path().join("buckets/backups/clusters/a/v1");
-        let (Damage::Lose(part) | Damage::FlipBit(part) | Damage::Truncate(part)) = damage else {
+        let (Damage::RemoveObject(substring)
+        | Damage::FlipBit(substring)
+        | Damage::Truncate(substring)) = damage
+        else {
             return vec![archive];
         };
         let mut objects = files(&archive);
-        objects.retain(|path| path.to_str().unwrap().contains(part));
+        objects.retain(|path| path.to_str().unwrap().contains(substring));
         objects.sort();
         objects
     }
 
     pub fn damage(&self, damage: Damage, path: &Path) {
-        let changed = match damage {
-            Damage::Empty => fs::rename(path, self.folder.path().join(now_millis().to_string())),
-            Damage::Lose(_) => fs::remove_file(path),
+        let result = match damage {
+            Damage::RemoveArchive => {
+                fs::rename(path, self.folder.path().join(now_millis().to_string()))
+            }
+            Damage::RemoveObject(_) => fs::remove_file(path),
             Damage::Truncate(_) => fs::write(path, ""),
             Damage::FlipBit(_) => {
                 let mut bytes = fs::read(path).unwrap();
@@ -296,10 +328,10 @@ impl World {
                 fs::write(path, bytes)
             }
         };
-        changed.unwrap();
+        result.unwrap();
     }
 
-    /// `null` while the archiver does not respond.
+    /// The archiver's status without its list of bases, or `null` while the archiver does not respond.
     pub fn status(&self) -> Value {
         let page = page(self.status_port, "/status");
         let mut status = page.map(|(_, body)| json(&body)).unwrap_or_default();
@@ -307,12 +339,14 @@ impl World {
         status
     }
 
-    /// Waits until the status has a range up to `time`, and no problem but lasting damage.
+    /// Waits until the status reports `time` as recoverable, and has no problems except those that damage leaves
+    /// behind.
     pub fn wait_recoverable(&self, time: i64) {
         let began = Instant::now();
         loop {
             let status = self.status();
-            let is_lasting = |problem: &Value| {
+            // Damage makes an object unreadable. A backup that differs from the replayed log is a real bug.
+            let is_caused_by_damage = |problem: &Value| {
                 let message = problem["message"].as_str().unwrap();
                 problem["reason"] == "ArchiveDamaged"
                     || (problem["reason"] == "VerificationFailed" && !message.contains("differ"))
@@ -322,7 +356,7 @@ impl World {
                     .as_array()
                     .unwrap()
                     .iter()
-                    .all(is_lasting)
+                    .all(is_caused_by_damage)
             {
                 return;
             }
@@ -345,12 +379,12 @@ impl Drop for World {
     }
 }
 
-/// Puts new keys at one member.
-async fn write(url: String, writes: Arc<Mutex<Vec<Write>>>) {
+/// Puts a new key at one member every 100 ms, and records each attempt in `writes`.
+async fn put_keys_forever(url: String, writes: Arc<Mutex<Vec<Write>>>) {
     let mut kv = KvClient::new(channel(&url));
     for number in 0.. {
         let key = format!("{url}/{number}");
-        let sent = now_millis();
+        let sent_at = now_millis();
         let request = PutRequest {
             key: key.clone().into(),
             value: vec![b'v'; 500].into(),
@@ -362,15 +396,16 @@ async fn write(url: String, writes: Arc<Mutex<Vec<Write>>>) {
             .and_then(|result| result.ok()?.into_inner().header);
         writes.lock().push(Write {
             key,
-            sent,
-            acknowledged: header.as_ref().map(|_| now_millis()),
+            sent_at,
+            acknowledged_at: header.as_ref().map(|_| now_millis()),
             revision: header.map(|header| header.revision),
         });
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Forwards connections from the URL `listen_url` to `target`. A connection stalls while `is_cut` holds for its first bytes.
+/// Forwards connections from `listen_url` to `target`. `is_cut` receives the start of a connection's HTTP request in
+/// lower case, which identifies the sender. The connection stalls while `is_cut` returns true.
 fn relay(
     runtime: &Runtime,
     listen_url: &str,
@@ -388,21 +423,22 @@ fn relay(
             tokio::spawn(async move {
                 let mut server = tokio::net::TcpStream::connect(target).await?;
                 client.set_nodelay(true).and(server.set_nodelay(true))?;
-                let mut head = [0; 2048];
-                let length = client.peek(&mut head).await?;
-                let head = String::from_utf8_lossy(&head[..length]).to_lowercase();
-                let is_cut = || is_cut(&head);
-                let client = client.split();
-                let server = server.split();
+                let mut request_head = [0; 2048];
+                let length = client.peek(&mut request_head).await?;
+                let request_head = String::from_utf8_lossy(&request_head[..length]).to_lowercase();
+                let is_cut = || is_cut(&request_head);
+                let (from_client, to_client) = client.split();
+                let (from_server, to_server) = server.split();
                 tokio::select! {
-                    ended = forward(client.0, server.1, &is_cut) => ended,
-                    ended = forward(server.0, client.1, &is_cut) => ended,
+                    ended = forward(from_client, to_server, &is_cut) => ended,
+                    ended = forward(from_server, to_client, &is_cut) => ended,
                 }
             });
         }
     });
 }
 
+/// Copies bytes until the end of the stream, and holds them back while `is_cut` returns true.
 async fn forward(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,

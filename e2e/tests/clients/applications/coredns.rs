@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use e2e::{Process, etcdctl::ok, free_port, k8s, target_folder};
+use e2e::{Process, etcdctl::assert_success, free_port, k8s, target_folder};
 use hickory_resolver::proto::{
     op::{Message, Query},
     rr::{Name, RData, RecordType},
@@ -46,7 +46,8 @@ fn resolve(port: u16, name: &str) -> Vec<Ipv4Addr> {
 #[test]
 #[ignore = "builds CoreDNS: make full SHARD=applications"]
 fn coredns_resolves_after_leader_loss() {
-    let mut cluster = Cluster::start("dns", "secret", "/skydns/");
+    let (user, password, prefix) = ("dns", "secret", "/skydns/");
+    let mut cluster = Cluster::start(user, password, prefix);
     let port = free_port();
     let config = cluster.folder.path().join("Corefile");
     let endpoints: Vec<&str> = cluster.servers.iter().map(|server| server.url()).collect();
@@ -62,21 +63,23 @@ fn coredns_resolves_after_leader_loss() {
 }}
 ",
         endpoints.join(" "),
-        cluster.bundle.display()
+        cluster.ca_bundle.display()
     );
     fs::write(&config, text).unwrap();
 
+    // CoreDNS is one of the Go programs of the Kubernetes test environment.
     k8s::build(&["./dns"]).unwrap();
     let dns = Command::new(target_folder().join("tools/dns"));
     let log = cluster.folder.path().join("dns.log");
     let arguments = ["-conf", config.to_str().unwrap()];
     let _dns = Process::spawn(dns, &log, &arguments, &[]);
 
+    // Registers an instance of orders.shop.test through one member. The key is the reversed domain name.
     let register = |cluster: &Cluster, member: usize, instance: &str, address: &str| {
         let key = format!("/skydns/test/shop/orders/{instance}");
         let value = format!("{{\"host\":\"{address}\"}}");
         let command = ["put", &key, &value, "--user=dns:secret"];
-        ok(cluster.etcdctl(member).run(&command));
+        assert_success(cluster.etcdctl(member).run(&command));
     };
     let addresses = |last_octets: &[u8]| -> Vec<Ipv4Addr> {
         last_octets
@@ -84,6 +87,8 @@ fn coredns_resolves_after_leader_loss() {
             .map(|&octet| [10, 0, 0, octet].into())
             .collect()
     };
+
+    // CoreDNS must see one instance, and a second one that registers after the leader is killed.
     register(&cluster, 0, "x1", "10.0.0.1");
     wait_for("one instance", addresses(&[1]), || {
         resolve(port, "orders.shop.test.")

@@ -9,10 +9,10 @@ use std::{
 
 use e2e::{Process, free_port, process::page};
 
-use super::{Cluster, python, wait_for};
+use super::{Cluster, python_bin_folder, wait_for};
 
 /// Seconds after which Patroni considers a primary dead. This is Patroni's minimum.
-const TTL: u64 = 20;
+const TTL_SECONDS: u64 = 20;
 
 /// A machine with Patroni and the PostgreSQL that it runs.
 struct Node {
@@ -37,19 +37,19 @@ impl Node {
         let config = format!(
             "scope: shop
 name: {name}
-restapi: {{listen: '127.0.0.1:{status}', connect_address: '127.0.0.1:{status}'}}
+restapi: {{listen: '127.0.0.1:{rest_port}', connect_address: '127.0.0.1:{rest_port}'}}
 etcd3:
   hosts: {hosts}
   protocol: https
-  cacert: {bundle}
+  cacert: {ca_bundle}
   username: patroni
   password: secret
 bootstrap:
-  dcs: {{ttl: {TTL}, loop_wait: 1, retry_timeout: 5}}
+  dcs: {{ttl: {TTL_SECONDS}, loop_wait: 1, retry_timeout: 5}}
   initdb: [{{encoding: UTF8}}, {{auth: trust}}, {{locale: C}}]
 postgresql:
-  listen: '127.0.0.1:{postgres}'
-  connect_address: '127.0.0.1:{postgres}'
+  listen: '127.0.0.1:{postgres_port}'
+  connect_address: '127.0.0.1:{postgres_port}'
   data_dir: {data}
   bin_dir: {bin}
   pgpass: {data}.pgpass
@@ -59,24 +59,24 @@ postgresql:
   pg_hba: ['host all all 127.0.0.1/32 trust', 'host replication replicator 127.0.0.1/32 trust']
   parameters: {{unix_socket_directories: ''}}
 ",
-            status = node.rest_port,
-            postgres = node.postgres_port,
+            rest_port = node.rest_port,
+            postgres_port = node.postgres_port,
             hosts = cluster.hosts(),
-            bundle = cluster.bundle.display(),
+            ca_bundle = cluster.ca_bundle.display(),
             data = folder.join(format!("{name}.postgres")).display(),
-            bin = programs().display(),
+            bin = postgres_bin_folder().display(),
         );
         fs::write(&node.config, config).unwrap();
         node
     }
 
-    /// Starts the node. All of its processes exit with the first one, as on a machine that fails. PostgreSQL refuses to
-    /// run as root, so the processes see another user ID.
-    fn start(&self, python: &Path) -> Process {
+    /// Starts Patroni in its own PID namespace, so that killing it also kills PostgreSQL, as when a machine fails. A
+    /// user namespace maps the user ID, because PostgreSQL refuses to run as root.
+    fn start(&self, python_bin: &Path) -> Process {
         let mut unshare = Command::new("unshare");
         unshare.args(["--user", "--map-user=1000", "--map-group=1000"]);
         unshare.args(["--pid", "--fork", "--mount-proc", "--kill-child"]);
-        unshare.arg(python.join("patroni"));
+        unshare.arg(python_bin.join("patroni"));
         let environment = [("PATH", "/usr/bin:/bin"), ("LANG", "C.UTF-8")];
         Process::spawn(
             unshare,
@@ -97,8 +97,9 @@ postgresql:
         });
     }
 
+    /// Runs an SQL statement on this node's PostgreSQL, and returns its output.
     fn sql(&self, statement: &str) -> String {
-        let output = Command::new(programs().join("psql"))
+        let output = Command::new(postgres_bin_folder().join("psql"))
             .args(["--host=127.0.0.1", "--username=postgres", "-At"])
             .arg(format!("--port={}", self.postgres_port))
             .args(["-v", "ON_ERROR_STOP=1", "-c", statement, "postgres"])
@@ -111,7 +112,7 @@ postgresql:
 }
 
 /// Debian's program folder of the newest PostgreSQL.
-fn programs() -> PathBuf {
+fn postgres_bin_folder() -> PathBuf {
     let versions = fs::read_dir("/usr/lib/postgresql")
         .expect("PostgreSQL is missing: install the Debian package postgresql");
     versions
@@ -123,34 +124,36 @@ fn programs() -> PathBuf {
 #[test]
 #[ignore = "minutes, and needs PostgreSQL: make full SHARD=applications"]
 fn patroni_fails_over_only_when_primary_dies() {
-    let mut cluster = Cluster::start("patroni", "secret", "/service/");
-    let python = python();
+    let (user, password, prefix) = ("patroni", "secret", "/service/");
+    let mut cluster = Cluster::start(user, password, prefix);
+    let python_bin = python_bin_folder();
     let [a, b] = ["a", "b"].map(|name| Node::new(&cluster, name));
-    let mut first = a.start(&python);
+    let mut process_a = a.start(&python_bin);
     a.wait_for_role("primary");
-    let _second = b.start(&python);
+    let _process_b = b.start(&python_bin);
     b.wait_for_role("replica");
     a.sql("CREATE TABLE orders (id int PRIMARY KEY); INSERT INTO orders VALUES (1)");
 
-    // The store loses its leader, and lacks one member for longer than the primary's TTL.
+    // Kill Cairn's leader, and keep it down for longer than the primary's TTL. Patroni must not fail over.
     let leader = cluster.leader();
     cluster.servers[leader].kill();
     let began = Instant::now();
-    while began.elapsed() < Duration::from_secs(TTL + 5) {
+    while began.elapsed() < Duration::from_secs(TTL_SECONDS + 5) {
         assert!(
             a.has_role("primary"),
             "the primary gave up: {}",
-            first.log()
+            process_a.log()
         );
         std::thread::sleep(Duration::from_millis(200));
     }
     a.sql("INSERT INTO orders VALUES (2)");
     cluster.servers[leader].restart();
 
+    // Once the replica has both rows, kill the primary. The replica must take over.
     wait_for("orders on the replica", "2".to_owned(), || {
         b.sql("SELECT count(*) FROM orders")
     });
-    first.kill();
+    process_a.kill();
     b.wait_for_role("primary");
     // Patroni reports the role as soon as it holds the lock. PostgreSQL is promoted a moment later.
     wait_for("the end of recovery", "f".to_owned(), || {
@@ -158,7 +161,7 @@ fn patroni_fails_over_only_when_primary_dies() {
     });
     b.sql("INSERT INTO orders VALUES (3)");
     // The old primary returns as a replica.
-    let _first = a.start(&python);
+    let _restarted_a = a.start(&python_bin);
     a.wait_for_role("replica");
     wait_for("orders on the old primary", "3".to_owned(), || {
         a.sql("SELECT count(*) FROM orders")

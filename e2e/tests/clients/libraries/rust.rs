@@ -1,4 +1,4 @@
-//! The crate `etcd-client`, as programs use it.
+//! Uses the crate `etcd-client` as an application would, and records a transcript of the results.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -20,19 +20,19 @@ struct Transcript(String);
 
 impl Transcript {
     /// Records a value, which must equal `expected`.
-    fn assert_value(&mut self, label: &str, found: impl ToString, expected: &str) {
+    fn check_value(&mut self, label: &str, found: impl ToString, expected: &str) {
         let found = found.to_string();
         self.0 += &format!("{label}: {found}\n");
         assert_eq!(found, expected, "{label}; until now:\n{}", self.0);
     }
 
     /// Records the error of a call, which must equal `expected`.
-    fn assert_error<T>(&mut self, label: &str, response: Result<T, Error>, expected: &str) {
+    fn check_error<T>(&mut self, label: &str, response: Result<T, Error>, expected: &str) {
         match response {
             Ok(_) => panic!("{label}: not refused; until now:\n{}", self.0),
             Err(Error::GRpcStatus(status)) => {
                 let error_text = format!("{:?}: {}", status.code(), status.message());
-                self.assert_value(label, error_text, expected);
+                self.check_value(label, error_text, expected);
             }
             Err(error) => panic!("{label}: {error:?}"),
         }
@@ -52,34 +52,36 @@ async fn connect(url: &str, ca: &Path, name: &str, password: &str) -> Result<Cli
 pub async fn run(url: &str, ca: &Path) -> String {
     let mut transcript = Transcript::default();
     let wrong = connect(url, ca, "app", "wrong").await;
-    transcript.assert_error(
+    transcript.check_error(
         "wrong password",
         wrong,
         "InvalidArgument: etcdserver: authentication failed, invalid user ID or password",
     );
     let mut app = connect(url, ca, "app", APP_PASSWORD).await.unwrap();
     let mut root = connect(url, ca, "root", ROOT_PASSWORD).await.unwrap();
-    users(&mut transcript, &mut app, &mut root).await;
-    keys(&mut transcript, &mut app).await;
-    transactions(&mut transcript, &mut app).await;
-    watches(&mut transcript, &mut app, &mut root).await;
-    leases(&mut transcript, &mut app).await;
-    locks(&mut transcript, &mut app).await;
-    elections(&mut transcript, &mut app).await;
-    maintenance(&mut transcript, &mut app, &mut root).await;
+    check_permissions(&mut transcript, &mut app, &mut root).await;
+    check_keys(&mut transcript, &mut app).await;
+    check_transactions(&mut transcript, &mut app).await;
+    check_watches(&mut transcript, &mut app, &mut root).await;
+    check_leases(&mut transcript, &mut app).await;
+    check_locks(&mut transcript, &mut app).await;
+    check_elections(&mut transcript, &mut app).await;
+    check_maintenance(&mut transcript, &mut app, &mut root).await;
     transcript.0
 }
 
-async fn users(transcript: &mut Transcript, app: &mut Client, root: &mut Client) {
+/// The user `app` may only use keys below `app/`, and only root may list users.
+async fn check_permissions(transcript: &mut Transcript, app: &mut Client, root: &mut Client) {
     let denied = "PermissionDenied: etcdserver: permission denied";
-    transcript.assert_error("put", app.put("other", "1", None).await, denied);
-    let all = app.get("", Some(GetOptions::new().with_all_keys())).await;
-    transcript.assert_error("all", all, denied);
-    transcript.assert_error("list", app.user_list().await, denied);
+    transcript.check_error("put", app.put("other", "1", None).await, denied);
+    let all_keys_result = app.get("", Some(GetOptions::new().with_all_keys())).await;
+    transcript.check_error("all", all_keys_result, denied);
+    transcript.check_error("list", app.user_list().await, denied);
     let users = root.user_list().await.unwrap();
-    transcript.assert_value("users", users.users().join(" "), "app root");
+    transcript.check_value("users", users.users().join(" "), "app root");
 }
 
+/// Reads the keys below a prefix as `key=value;` pairs.
 async fn list_prefix(app: &mut Client, prefix: &str, options: GetOptions) -> String {
     let found = app.get(prefix, Some(options.with_prefix())).await.unwrap();
     let pair = |kv: &etcd_client::KeyValue| {
@@ -88,27 +90,28 @@ async fn list_prefix(app: &mut Client, prefix: &str, options: GetOptions) -> Str
     found.kvs().iter().map(pair).collect()
 }
 
-async fn keys(transcript: &mut Transcript, app: &mut Client) {
+async fn check_keys(transcript: &mut Transcript, app: &mut Client) {
     for n in 0..3 {
         let key = format!("app/k/{n}");
         app.put(key, (n * n).to_string(), None).await.unwrap();
     }
-    let previous = Some(PutOptions::new().with_prev_key());
-    let put = app.put("app/k/0", "zero", previous).await.unwrap();
+    let prev_key_option = Some(PutOptions::new().with_prev_key());
+    let put = app.put("app/k/0", "zero", prev_key_option).await.unwrap();
     let before = put.prev_key().unwrap().value_str().unwrap();
-    transcript.assert_value("before", before, "0");
+    transcript.check_value("before", before, "0");
     let descending = GetOptions::new().with_sort(SortTarget::Key, SortOrder::Descend);
-    transcript.assert_value(
+    transcript.check_value(
         "sorted",
         list_prefix(app, "app/k/", descending).await,
         "app/k/2=4;app/k/1=1;app/k/0=zero;",
     );
-    let all = DeleteOptions::new().with_prefix();
-    let deleted = app.delete("app/k/", Some(all)).await.unwrap();
-    transcript.assert_value("deleted", deleted.deleted(), "3");
+    let prefix_option = DeleteOptions::new().with_prefix();
+    let deleted = app.delete("app/k/", Some(prefix_option)).await.unwrap();
+    transcript.check_value("deleted", deleted.deleted(), "3");
 }
 
-async fn transactions(transcript: &mut Transcript, app: &mut Client) {
+async fn check_transactions(transcript: &mut Transcript, app: &mut Client) {
+    // Creates `app/t` if it does not exist, and reads it otherwise. So it succeeds only the first time.
     let create = || {
         Txn::new()
             .when([Compare::create_revision("app/t", CompareOp::Equal, 0)])
@@ -119,24 +122,26 @@ async fn transactions(transcript: &mut Transcript, app: &mut Client) {
             .or_else([TxnOp::get("app/t", None)])
     };
     let first = app.txn(create()).await.unwrap();
-    transcript.assert_value("first", first.succeeded(), "true");
+    transcript.check_value("first", first.succeeded(), "true");
     let second = app.txn(create()).await.unwrap();
-    transcript.assert_value("second", second.succeeded(), "false");
+    transcript.check_value("second", second.succeeded(), "false");
     let responses = second.op_responses();
     let Some(TxnOpResponse::Get(found)) = responses.first() else {
         panic!("{responses:?}");
     };
-    transcript.assert_value("else", found.kvs()[0].value_str().unwrap(), "1");
+    transcript.check_value("else", found.kvs()[0].value_str().unwrap(), "1");
+
+    // A transaction may not put the same key twice.
     let put = || TxnOp::put("app/t", "3", None);
-    transcript.assert_error(
+    transcript.check_error(
         "twice",
         app.txn(Txn::new().and_then([put(), put()])).await,
         "InvalidArgument: etcdserver: duplicate key given in txn request",
     );
 }
 
-async fn watches(transcript: &mut Transcript, app: &mut Client, root: &mut Client) {
-    let first = app
+async fn check_watches(transcript: &mut Transcript, app: &mut Client, root: &mut Client) {
+    let first_revision = app
         .put("app/w/a", "1", None)
         .await
         .unwrap()
@@ -146,10 +151,11 @@ async fn watches(transcript: &mut Transcript, app: &mut Client, root: &mut Clien
     app.put("app/w/a", "2", None).await.unwrap();
     app.delete("app/w/a", None).await.unwrap();
 
+    // Watch from the first of these three changes. After them, a new put must arrive as the fourth event.
     let options = WatchOptions::new()
         .with_prefix()
         .with_prev_key()
-        .with_start_revision(first);
+        .with_start_revision(first_revision);
     let mut stream = app.watch("app/w/", Some(options)).await.unwrap();
     let mut events = Vec::new();
     while events.len() < 4 {
@@ -166,16 +172,20 @@ async fn watches(transcript: &mut Transcript, app: &mut Client, root: &mut Clien
             }
         }
     }
-    transcript.assert_value(
+    transcript.check_value(
         "events",
         events.join(";"),
         "Put 1 was ;Put 2 was 1;Delete  was 2;Put now was ",
     );
 
-    root.compact(first + 1, None).await.unwrap();
-    let late = WatchOptions::new().with_start_revision(first);
-    let mut stream = app.watch("app/w/a", Some(late)).await.unwrap();
-    let compacted = loop {
+    // A watcher from a compacted revision is canceled, and learns the compact revision.
+    root.compact(first_revision + 1, None).await.unwrap();
+    let compacted_start_option = WatchOptions::new().with_start_revision(first_revision);
+    let mut stream = app
+        .watch("app/w/a", Some(compacted_start_option))
+        .await
+        .unwrap();
+    let compact_revision = loop {
         let response = timeout(TIMEOUT, stream.message())
             .await
             .unwrap()
@@ -185,80 +195,93 @@ async fn watches(transcript: &mut Transcript, app: &mut Client, root: &mut Clien
             break response.compact_revision();
         }
     };
-    transcript.assert_value("compacted", compacted - first, "1");
+    transcript.check_value("compacted", compact_revision - first_revision, "1");
 }
 
-async fn leases(transcript: &mut Transcript, app: &mut Client) {
+async fn check_leases(transcript: &mut Transcript, app: &mut Client) {
     let id = app.lease_grant(600, None).await.unwrap().id();
     let with_lease = |id| Some(PutOptions::new().with_lease(id));
     app.put("app/l/a", "v", with_lease(id)).await.unwrap();
-    let attached = Some(LeaseTimeToLiveOptions::new().with_keys());
-    let time_to_live = app.lease_time_to_live(id, attached).await.unwrap();
+    let keys_option = Some(LeaseTimeToLiveOptions::new().with_keys());
+    let time_to_live = app.lease_time_to_live(id, keys_option).await.unwrap();
     let keys = time_to_live
         .keys()
         .iter()
         .map(|key| String::from_utf8_lossy(key));
-    transcript.assert_value("keys", keys.collect::<String>(), "app/l/a");
+    transcript.check_value("keys", keys.collect::<String>(), "app/l/a");
 
     let (mut keeper, mut renewals) = app.lease_keep_alive(id).await.unwrap();
     keeper.keep_alive().await.unwrap();
     let response = timeout(TIMEOUT, renewals.message()).await.unwrap().unwrap();
-    transcript.assert_value("kept", response.unwrap().ttl(), "600");
+    transcript.check_value("TTL after renewal", response.unwrap().ttl(), "600");
 
+    // Revoking the lease deletes its key, and the lease can no longer be used.
     app.lease_revoke(id).await.unwrap();
-    transcript.assert_value(
-        "left",
+    transcript.check_value(
+        "keys after revocation",
         list_prefix(app, "app/l/", GetOptions::new()).await,
         "",
     );
-    transcript.assert_error(
-        "unknown",
+    transcript.check_error(
+        "put with revoked lease",
         app.put("app/l/a", "v", with_lease(id)).await,
         "NotFound: etcdserver: requested lease not found",
     );
 
-    let short = app.lease_grant(1, None).await.unwrap().id();
+    // When a lease of one second expires, a watcher sees the deletion of its key.
+    let short_lease = app.lease_grant(1, None).await.unwrap().id();
     let put = app
-        .put("app/l/short", "v", with_lease(short))
+        .put("app/l/short", "v", with_lease(short_lease))
         .await
         .unwrap();
     let next_revision = put.header().unwrap().revision() + 1;
     let options = WatchOptions::new().with_start_revision(next_revision);
     let mut stream = app.watch("app/l/short", Some(options)).await.unwrap();
-    let expired = loop {
+    let event_type = loop {
         let response = timeout(TIMEOUT, stream.message()).await.unwrap().unwrap();
         if let Some(event) = response.unwrap().events().first() {
             break event.event_type();
         }
     };
-    transcript.assert_value("expired", expired == EventType::Delete, "true");
+    transcript.check_value(
+        "expiry deletes the key",
+        event_type == EventType::Delete,
+        "true",
+    );
 }
 
-async fn locks(transcript: &mut Transcript, app: &mut Client) {
+async fn check_locks(transcript: &mut Transcript, app: &mut Client) {
     let lease = app.lease_grant(600, None).await.unwrap().id();
     let with_lease = |lease| Some(LockOptions::new().with_lease(lease));
-    let held = app
+    let held_key = app
         .lock("app/lock", with_lease(lease))
         .await
         .unwrap()
         .key()
         .to_vec();
-    transcript.assert_value("held", held.starts_with(b"app/lock/"), "true");
-    let other = app.lease_grant(600, None).await.unwrap().id();
+    transcript.check_value(
+        "key is below the lock's name",
+        held_key.starts_with(b"app/lock/"),
+        "true",
+    );
+
+    // A second client gets the lock after the unlock, with a key of its own. Revoking its lease frees the lock.
+    let other_lease = app.lease_grant(600, None).await.unwrap().id();
     let mut lock_client = app.lock_client();
-    let waiter = tokio::spawn(async move { lock_client.lock("app/lock", with_lease(other)).await });
-    app.unlock(held.clone()).await.unwrap();
+    let waiter =
+        tokio::spawn(async move { lock_client.lock("app/lock", with_lease(other_lease)).await });
+    app.unlock(held_key.clone()).await.unwrap();
     let next = timeout(TIMEOUT, waiter).await.unwrap().unwrap().unwrap();
-    transcript.assert_value("other", next.key() == held, "false");
-    app.lease_revoke(other).await.unwrap();
-    transcript.assert_value(
-        "free",
+    transcript.check_value("waiter has the same key", next.key() == held_key, "false");
+    app.lease_revoke(other_lease).await.unwrap();
+    transcript.check_value(
+        "lock keys after revocation",
         list_prefix(app, "app/lock/", GetOptions::new()).await,
         "",
     );
 }
 
-async fn elections(transcript: &mut Transcript, app: &mut Client) {
+async fn check_elections(transcript: &mut Transcript, app: &mut Client) {
     let lease = app.lease_grant(600, None).await.unwrap().id();
     let campaign = app.campaign("app/e", "first", lease).await.unwrap();
     let mut observations = app.observe("app/e").await.unwrap();
@@ -268,20 +291,21 @@ async fn elections(transcript: &mut Transcript, app: &mut Client) {
             .unwrap()
             .unwrap()
             .unwrap();
-        transcript.assert_value(
+        transcript.check_value(
             "observed",
             response.kv().unwrap().value_str().unwrap(),
             expected,
         );
     };
 
+    // The observer sees the campaign's value, and then the proclaimed one.
     assert_observed("first", transcript).await;
     let leader_key = campaign.leader().unwrap().clone();
     let options = ProclaimOptions::new().with_leader(leader_key.clone());
     app.proclaim("changed", Some(options)).await.unwrap();
     assert_observed("changed", transcript).await;
     let leader = app.leader("app/e").await.unwrap();
-    transcript.assert_value(
+    transcript.check_value(
         "leader",
         leader.kv().unwrap().value_str().unwrap(),
         "changed",
@@ -289,25 +313,25 @@ async fn elections(transcript: &mut Transcript, app: &mut Client) {
 
     let options = ResignOptions::new().with_leader(leader_key);
     app.resign(Some(options)).await.unwrap();
-    transcript.assert_error(
+    transcript.check_error(
         "no leader",
         app.leader("app/e").await,
         "Unknown: election: no leader",
     );
 }
 
-async fn maintenance(transcript: &mut Transcript, app: &mut Client, root: &mut Client) {
+async fn check_maintenance(transcript: &mut Transcript, app: &mut Client, root: &mut Client) {
     let members = app.member_list().await.unwrap();
     let status = root.status().await.unwrap();
-    transcript.assert_value("version", status.version(), "3.7.3");
+    transcript.check_value("version", status.version(), "3.7.3");
     let is_leader = status.leader() == members.members()[0].id();
-    transcript.assert_value("leads", is_leader, "true");
+    transcript.check_value("the only member is the leader", is_leader, "true");
     root.defragment().await.unwrap();
     let mut snapshot = root.snapshot().await.unwrap();
     let mut bytes = 0;
     while let Some(chunk) = snapshot.message().await.unwrap() {
         bytes += chunk.blob().len();
     }
-    // Whole pages, followed by the checksum.
-    transcript.assert_value("snapshot", bytes % 512, "32");
+    // A snapshot consists of whole pages, followed by a SHA-256 checksum of 32 bytes.
+    transcript.check_value("snapshot", bytes % 512, "32");
 }

@@ -1,4 +1,4 @@
-//! The official Python client runs the recipes, and the example of three agents.
+//! The official Python MCP client runs the example programs in `clients/mcp-python`.
 
 use std::{
     path::{Path, PathBuf},
@@ -7,16 +7,17 @@ use std::{
     time::Duration,
 };
 
-use e2e::{Kind, Process, programs};
+use e2e::{Kind, Process, programs_folder};
 use serde_json::json;
 
-use super::harness::{Fixture, column};
+use super::harness::{Fixture, field_of_each};
 use crate::clients::libraries::{fetch_pinned, install_python_packages, run};
 
 /// How long a program may take on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(240);
 
-const EXPECTED: &str = "\
+/// The output of `recipes.py`.
+const RECIPES_OUTPUT: &str = "\
 leader: a
 leader: then none b c
 lock: the paused holder is fenced
@@ -28,27 +29,29 @@ registry: a:80 b:80
 registry: gone: search/a:80
 ";
 
-pub fn sources(name: &str) -> PathBuf {
+pub fn client_sources_folder(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("clients")
         .join(name)
 }
 
-static ENVIRONMENT: LazyLock<PathBuf> = LazyLock::new(|| {
+/// The folder with the virtual environment of the official Python client.
+static VIRTUALENV_FOLDER: LazyLock<PathBuf> = LazyLock::new(|| {
     fetch_pinned(
-        &sources("mcp-python"),
+        &client_sources_folder("mcp-python"),
         &["requirements.txt"],
         install_python_packages,
     )
 });
 
+/// The command that runs a program of `clients/mcp-python`.
 pub fn python(program: &str) -> Command {
-    let mut command = Command::new(ENVIRONMENT.join("venv/bin/python"));
-    // -B keeps compiled files out of the tree, and without an environment no proxy is used.
+    let mut command = Command::new(VIRTUALENV_FOLDER.join("venv/bin/python"));
+    // -B keeps compiled files out of the source tree. Clearing the variables makes sure that no HTTP proxy is used.
     command
         .env_clear()
         .arg("-B")
-        .arg(sources("mcp-python").join(program));
+        .arg(client_sources_folder("mcp-python").join(program));
     command
 }
 
@@ -57,48 +60,56 @@ fn recipes_run_over_http_against_etcd() {
     let mut command = python("recipes.py");
     let fixture = Fixture::start(Kind::Etcd, &[]);
     command.arg(fixture.mcp.url());
-    assert_eq!(run(command, fixture.folder.path(), TIMEOUT), EXPECTED);
+    assert_eq!(run(command, fixture.folder.path(), TIMEOUT), RECIPES_OUTPUT);
 }
 
 #[test]
 fn recipes_run_over_stdio_against_cairn() {
     let mut command = python("recipes.py");
     let fixture = Fixture::start(Kind::Cairn, &[]);
-    command.arg(programs().join("cairn"));
+    command.arg(programs_folder().join("cairn"));
     command.args(["mcp", "--endpoints", fixture.server.url()]);
-    assert_eq!(run(command, fixture.folder.path(), TIMEOUT), EXPECTED);
+    assert_eq!(run(command, fixture.folder.path(), TIMEOUT), RECIPES_OUTPUT);
 }
 
 #[test]
 fn three_agents_survive_one_being_killed() {
-    LazyLock::force(&ENVIRONMENT);
+    // Install the Python packages before anything starts.
+    LazyLock::force(&VIRTUALENV_FOLDER);
     let fixture = Fixture::start(Kind::Cairn, &[]);
+    // Six tasks. An agent claims a task, works for `work_seconds`, and writes the square of the task's number.
     for n in 1..=6 {
-        fixture.mcp.create(&format!("tasks/{n}"), &n.to_string());
+        fixture
+            .mcp
+            .create_key(&format!("tasks/{n}"), &n.to_string());
     }
-    let start = |name: &str, seconds: &str| {
+    let start_agent = |name: &str, work_seconds: &str| {
         let log = fixture.folder.path().join(name);
         Process::spawn(
             python("agent.py"),
             &log,
-            &[name, seconds, &fixture.mcp.url()],
+            &[name, work_seconds, &fixture.mcp.url()],
             &[],
         )
     };
 
-    let mut slow = start("a", "1000");
+    // Agent a takes task 1 and never finishes it. It is killed once the others have completed task 2.
+    let mut slow = start_agent("a", "1000");
     slow.wait_for("working on 1");
-    let mut others = [start("b", "0.2"), start("c", "0.2")];
-    let second_result = json!({"key": "results/2", "after_revision": 0, "wait_seconds": 100});
-    fixture.mcp.ok("wait", second_result);
+    let mut others = [start_agent("b", "0.2"), start_agent("c", "0.2")];
+    let wait_for_task_2 = json!({"key": "results/2", "after_revision": 0, "wait_seconds": 100});
+    fixture.mcp.expect_success("wait", wait_for_task_2);
     slow.kill();
     for agent in &mut others {
-        assert!(agent.wait_end().success(), "{}", agent.log());
+        assert!(agent.wait_for_exit().success(), "{}", agent.log());
     }
 
-    let results = fixture.mcp.ok("list", json!({"prefix": "results/"}));
+    // Each of the six results is the square of its task's number. None comes from the killed agent a.
+    let results = fixture
+        .mcp
+        .expect_success("list", json!({"prefix": "results/"}));
     let results: Vec<String> =
-        serde_json::from_value(column(&results["entries"], "value")).unwrap();
+        serde_json::from_value(field_of_each(&results["entries"], "value")).unwrap();
     assert_eq!(results.len(), 6);
     for (n, result) in (1..).zip(results) {
         assert!(

@@ -2,22 +2,22 @@
 
 use std::{env, fs, iter::once, path::PathBuf, process::Command, sync::LazyLock};
 
-use e2e::{Kind, programs};
+use e2e::{Kind, programs_folder};
 use serde_json::{Value, json};
 
 use super::{
-    clients::{TIMEOUT, sources},
-    harness::{Fixture, column},
+    clients::{TIMEOUT, client_sources_folder},
+    harness::{Fixture, field_of_each},
 };
 use crate::clients::libraries::{FETCH_TIMEOUT, fetch_pinned, install_npm_packages, run};
 
 /// The suite needs this major version of Node, or a newer one. Debian's is older.
 const MIN_NODE: u32 = 22;
-/// The package of conda-forge that is installed then.
+/// The conda-forge package that is installed if the system's Node is too old.
 const NODE_PACKAGE: &str = "nodejs=22.22.3";
 
-/// Scenarios that do not apply, or single checks as `scenario:check`, with the reason.
-const EXCUSED: [(&str, &[&str]); 5] = [
+/// `(reason, scenarios)` for the scenarios that do not apply. An entry of the form `A:B` is only check B of scenario A.
+const EXPECTED_FAILURES: [(&str, &[&str]); 5] = [
     (
         "they call a tool of the suite's own fixture server",
         &[
@@ -81,7 +81,7 @@ const EXCUSED: [(&str, &[&str]); 5] = [
         &["http-custom-header-server-validation"],
     ),
     (
-        "they warn that the server has no sessions, which are optional",
+        "these scenarios warn that the server has no sessions, which are optional",
         &[
             "server-sse-multiple-streams:server-sse-multiple-streams-session",
             "server-sse-polling",
@@ -89,8 +89,8 @@ const EXCUSED: [(&str, &[&str]); 5] = [
     ),
 ];
 
-/// For each specification, the scenarios that apply and the number of their checks that pass.
-const PASSED: [(&str, &[(&str, usize)]); 2] = [
+/// For each MCP version, the scenarios that apply, as `(scenario, number of checks that pass)`.
+const EXPECTED_PASSES: [(&str, &[(&str, usize)]); 2] = [
     (
         "2026-07-28",
         &[
@@ -121,9 +121,9 @@ fn has_recent_node() -> bool {
 }
 
 /// The folder with the packages, and with a Node of its own if the system's is too old.
-static PACKAGES: LazyLock<PathBuf> = LazyLock::new(|| {
-    let pins = ["package.json", "package-lock.json"];
-    fetch_pinned(&sources("mcp-tools"), &pins, |folder| {
+static PACKAGES_FOLDER: LazyLock<PathBuf> = LazyLock::new(|| {
+    let lock_files = ["package.json", "package-lock.json"];
+    fetch_pinned(&client_sources_folder("mcp-tools"), &lock_files, |folder| {
         if !has_recent_node() {
             let found = Command::new("micromamba").arg("--version").output();
             assert!(
@@ -140,13 +140,13 @@ static PACKAGES: LazyLock<PathBuf> = LazyLock::new(|| {
     })
 });
 
-/// Runs a program of the packages. What it stores goes to the folder of the test.
+/// Runs a program of the installed npm packages, with the test's folder as its home and working directory.
 fn run_package(fixture: &Fixture, program: &str, arguments: &[&str]) -> String {
     let folder = fixture.folder.path();
-    let mut command = Command::new(PACKAGES.join("node_modules/.bin").join(program));
+    let mut command = Command::new(PACKAGES_FOLDER.join("node_modules/.bin").join(program));
     command.args(arguments).current_dir(folder).env_clear();
     let path = env::var_os("PATH").unwrap();
-    let path = once(PACKAGES.join("node/bin")).chain(env::split_paths(&path));
+    let path = once(PACKAGES_FOLDER.join("node/bin")).chain(env::split_paths(&path));
     command
         .env("HOME", folder)
         .env("PATH", env::join_paths(path).unwrap());
@@ -157,23 +157,26 @@ fn run_package(fixture: &Fixture, program: &str, arguments: &[&str]) -> String {
 #[ignore = "installs 150 MB of packages: make full SHARD=mcp"]
 fn conformance_suite_passes_except_excused_scenarios() {
     let fixture = Fixture::start(Kind::Cairn, &[]);
-    let excused: Vec<_> = EXCUSED.iter().flat_map(|(_, names)| *names).collect();
-    // JSON is YAML.
-    let baseline = json!({"server": excused}).to_string();
-    fs::write(fixture.folder.path().join("excused.yml"), baseline).unwrap();
-    let url = format!("--url={}", fixture.mcp.url());
-    for (version, passed) in PASSED {
+    let failing_scenarios: Vec<_> = EXPECTED_FAILURES
+        .iter()
+        .flat_map(|(_, names)| *names)
+        .collect();
+    // The suite expects a YAML file, and JSON is valid YAML.
+    let expected_failures = json!({"server": failing_scenarios}).to_string();
+    fs::write(fixture.folder.path().join("excused.yml"), expected_failures).unwrap();
+    let url_flag = format!("--url={}", fixture.mcp.url());
+    for (version, passing_scenarios) in EXPECTED_PASSES {
         let arguments = [
             "server",
-            &url,
+            &url_flag,
             "--suite=all",
             &format!("--spec-version={version}"),
             "--expected-failures=excused.yml",
         ];
         // The suite fails if an excused scenario passes, or another one fails.
         let output = run_package(&fixture, "conformance", &arguments);
-        for (scenario, checks) in passed {
-            let line = format!(" {scenario}: {checks} passed");
+        for (scenario, check_count) in passing_scenarios {
+            let line = format!(" {scenario}: {check_count} passed");
             assert!(output.contains(&line), "{version}:{line} in {output}");
         }
     }
@@ -183,15 +186,16 @@ fn conformance_suite_passes_except_excused_scenarios() {
 #[ignore = "installs 150 MB of packages: make full SHARD=mcp"]
 fn inspector_accepts_schemas_and_calls_tools() {
     let fixture = Fixture::start(Kind::Cairn, &["--allow-delete"]);
-    let cairn = programs().join("cairn");
+    let cairn = programs_folder().join("cairn");
     let stdio = json!({"command": cairn, "args": ["mcp", "--endpoints", fixture.server.url(), "--allow-delete"]});
     let servers = json!({"stdio": stdio, "http": {"type": "http", "url": fixture.mcp.url()}});
     let config = json!({"mcpServers": servers}).to_string();
     fs::write(fixture.folder.path().join("servers.json"), config).unwrap();
 
+    // Over both transports and with both generations of the protocol, list the tools and claim a name.
     for server in ["stdio", "http"] {
-        for era in ["legacy", "modern"] {
-            let inspect = |more: &[&str]| -> Value {
+        for protocol_era in ["legacy", "modern"] {
+            let inspect = |extra_arguments: &[&str]| -> Value {
                 let common = [
                     "--cli",
                     "--config",
@@ -199,11 +203,15 @@ fn inspector_accepts_schemas_and_calls_tools() {
                     "--server",
                     server,
                     "--protocol-era",
-                    era,
+                    protocol_era,
                     "--format",
                     "json",
                 ];
-                let output = run_package(&fixture, "mcp-inspector", &[&common, more].concat());
+                let output = run_package(
+                    &fixture,
+                    "mcp-inspector",
+                    &[&common, extra_arguments].concat(),
+                );
                 serde_json::from_str(&output).unwrap()
             };
 
@@ -212,21 +220,24 @@ fn inspector_accepts_schemas_and_calls_tools() {
                 "claim renew release hand_over read write list wait register find delete"
                     .split(' ')
                     .collect();
-            assert_eq!(column(&listed["result"]["tools"], "name"), names);
+            assert_eq!(field_of_each(&listed["result"]["tools"], "name"), names);
 
-            let name = format!("name={server}-{era}");
+            let name_argument = format!("name={server}-{protocol_era}");
             let claimed = inspect(&[
                 "--method",
                 "tools/call",
                 "--tool-name",
                 "claim",
                 "--tool-arg",
-                &name,
+                &name_argument,
                 "holder=a",
                 "ttl_seconds=600",
             ]);
+            // The handle that the inspector received must be valid.
             let handle = &claimed["result"]["structuredContent"]["handle"];
-            fixture.mcp.ok("renew", json!({"handle": handle}));
+            fixture
+                .mcp
+                .expect_success("renew", json!({"handle": handle}));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A store that is down, members that fail, and responses that are lost.
+//! How `cairn mcp` behaves when the store is down, a member fails, or a response is lost.
 
 use std::{
     io::{Read, Write},
@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::{
-    harness::{Fixture, Instance, finish_call, on_both_stores, until},
+    harness::{Fixture, McpInstance, finish_call, on_etcd_and_cairn, wait_until},
     store::StoreClient,
 };
 
@@ -23,8 +23,8 @@ use super::{
 fn unreachable_store_fails_calls_until_restart() {
     let mut fixture = Fixture::start(Kind::Cairn, &[]);
     fixture.server.kill();
-    let mcp = fixture.add_instance(&["--command-timeout=1s"]);
-    let error = mcp.fails("unavailable", "read", json!({"key": "k"}));
+    let mcp = fixture.add_mcp_instance(&["--command-timeout=1s"]);
+    let error = mcp.expect_error("unavailable", "read", json!({"key": "k"}));
     assert_eq!(error["retry_after_ms"], 1000);
     assert!(
         error["message"]
@@ -34,7 +34,7 @@ fn unreachable_store_fails_calls_until_restart() {
         "{error}"
     );
     fixture.server.restart();
-    until("the store answers", || {
+    wait_until("the store answers", || {
         mcp.try_call("read", json!({"key": "k"})).unwrap().is_ok()
     });
 }
@@ -44,38 +44,41 @@ fn wait_continues_on_another_member() {
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
         let members = ["a", "b", "c"].map(|name| Member::new(kind, name));
-        let mut servers = Server::found(folder.path(), &members);
+        let mut servers = Server::start_cluster(folder.path(), &members);
         let endpoints: Vec<&str> = servers.iter().map(Server::url).collect();
         // Long enough for a leader election on a busy machine.
-        let mcp = Instance::start(
+        let mcp = McpInstance::start(
             folder.path(),
             &endpoints.join(","),
             &["--command-timeout=50s"],
         );
 
-        let claim = mcp.ok(
+        let claim = mcp.expect_success(
             "claim",
             json!({"name": "n", "holder": "a", "ttl_seconds": 600}),
         );
+        // A claim's token is the revision that wrote it.
         let waiting = mcp.begin_call(
             "wait",
             json!({"after_revision": claim["token"], "wait_seconds": 100}),
         );
 
-        let watchers = |server: &Server| StoreClient::new(server.url()).count_watchers();
-        until("the call waits", || {
-            servers.iter().map(watchers).sum::<usize>() == 1
+        // Kill the member that serves the waiting call's watcher.
+        let count_watchers = |server: &Server| StoreClient::new(server.url()).count_watchers();
+        wait_until("the call waits", || {
+            servers.iter().map(count_watchers).sum::<usize>() == 1
         });
         servers
             .iter_mut()
-            .find(|server| watchers(server) == 1)
+            .find(|server| count_watchers(server) == 1)
             .unwrap()
             .kill();
 
-        mcp.ok("renew", json!({"handle": claim["handle"]}));
+        // The claim is still held, and the waiting call reports the next write.
+        mcp.expect_success("renew", json!({"handle": claim["handle"]}));
         let write =
             json!({"key": "k", "value": "v", "if_revision": 0, "idempotency_key": "only-once"});
-        let written = mcp.ok("write", write);
+        let written = mcp.expect_success("write", write);
         assert_eq!(
             finish_call(waiting).unwrap()["changes"][0]["revision"],
             written["revision"]
@@ -83,48 +86,50 @@ fn wait_continues_on_another_member() {
     }
 }
 
-/// Forwards connections to the store. After a request with [`LOSS_MARKER`] in it, it drops all responses of that
-/// connection.
+/// A TCP proxy in front of the store that can lose a response. When it is armed and sees [`LOSS_MARKER`] in a request,
+/// it forwards that request, but drops all further responses on that connection.
 struct Relay {
     url: String,
     is_armed: Arc<AtomicBool>,
     connections: Arc<Mutex<Vec<TcpStream>>>,
 }
 
+/// A text that a test puts into the request whose response the [`Relay`] must lose.
 const LOSS_MARKER: &str = "lose-the-response";
 
 impl Relay {
-    fn start(store: &str) -> Self {
+    fn start(store_address: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let relay = Self {
             url: format!("http://{}", listener.local_addr().unwrap()),
             is_armed: Arc::default(),
             connections: Arc::default(),
         };
-        let store = store.trim_start_matches("http://").to_owned();
+        let store_address = store_address.trim_start_matches("http://").to_owned();
         let is_armed = relay.is_armed.clone();
         let connections = relay.connections.clone();
 
         thread::spawn(move || {
             for client in listener.incoming().map_while(Result::ok) {
-                // The relay has been dropped.
+                // If this thread holds the last reference, the relay has been dropped.
                 if Arc::strong_count(&connections) == 1 {
                     return;
                 }
-                let server = TcpStream::connect(&store).unwrap();
+                let server = TcpStream::connect(&store_address).unwrap();
                 connections.lock().push(client.try_clone().unwrap());
 
                 let drops_responses = Arc::new(AtomicBool::new(false));
                 let is_armed = is_armed.clone();
-                let starts_dropping = drops_responses.clone();
+                let drops_responses_setter = drops_responses.clone();
+                // Forward all requests, but start dropping responses at the marked one.
                 forward(&client, &server, move |bytes| {
                     let is_marked = bytes
                         .windows(LOSS_MARKER.len())
                         .any(|part| part == LOSS_MARKER.as_bytes());
                     if is_marked && is_armed.swap(false, SeqCst) {
-                        starts_dropping.store(true, SeqCst);
+                        drops_responses_setter.store(true, SeqCst);
                     }
-                    true
+                    true // Every request is forwarded.
                 });
                 forward(&server, &client, move |_| !drops_responses.load(SeqCst));
             }
@@ -143,12 +148,13 @@ impl Relay {
 impl Drop for Relay {
     fn drop(&mut self) {
         self.close_connections();
+        // The accepting thread ends when it holds the last reference to the list. Drop ours, and wake that thread.
         self.connections = Arc::default();
-        // Wakes the thread that accepts.
         let _ = TcpStream::connect(self.url.trim_start_matches("http://"));
     }
 }
 
+/// Copies bytes from one socket to the other in a new thread, and drops those that `should_forward` rejects.
 fn forward(
     from: &TcpStream,
     to: &TcpStream,
@@ -170,26 +176,27 @@ fn forward(
 
 #[test]
 fn change_with_lost_response_applies_once() {
-    on_both_stores(&[], |fixture| {
+    on_etcd_and_cairn(&[], |fixture| {
         let relay = Relay::start(fixture.server.url());
-        let mcp = Instance::start(
+        let mcp = McpInstance::start(
             fixture.folder.path(),
             &relay.url,
             &["--command-timeout=50s"],
         );
-        // Returns the result, and the revision at which the first attempt was applied.
-        let call_losing_response = |tool: &str, key: &str, arguments: Value| {
+        // Calls a tool, loses the store's response, and breaks the connection. Asserts that the retry writes nothing
+        // more at `changed_prefix`. Returns the call's result, and the revision of the first attempt's write.
+        let call_losing_response = |tool: &str, changed_prefix: &str, arguments: Value| {
             let mod_revision = || {
                 fixture
                     .store
-                    .list(key)
+                    .list(changed_prefix)
                     .first()
                     .map(|found| found.mod_revision())
             };
             let before = mod_revision();
             relay.is_armed.store(true, SeqCst);
             let call = mcp.begin_call(tool, arguments);
-            until("the change is applied", || mod_revision() != before);
+            wait_until("the change is applied", || mod_revision() != before);
             let revision = mod_revision();
             relay.close_connections();
             let result = finish_call(call);
@@ -197,18 +204,20 @@ fn change_with_lost_response_applies_once() {
             (result, json!(revision))
         };
 
+        // Claims, hand-overs and registrations recognize their own first attempt, and return a valid handle.
         let claim = json!({"name": "n", "holder": LOSS_MARKER, "ttl_seconds": 600});
         let (claimed, revision) = call_losing_response("claim", "mcp/claims/n", claim);
         let claimed = claimed.unwrap();
         assert_eq!(claimed["token"], revision);
         let hand_over = json!({"handle": claimed["handle"], "to": LOSS_MARKER});
-        let (handed, revision) = call_losing_response("hand_over", "mcp/claims/n", hand_over);
-        assert_eq!(handed.as_ref().unwrap()["token"], revision);
-        mcp.ok("renew", json!({"handle": handed.unwrap()["handle"]}));
+        let (handed_over, revision) = call_losing_response("hand_over", "mcp/claims/n", hand_over);
+        assert_eq!(handed_over.as_ref().unwrap()["token"], revision);
+        mcp.expect_success("renew", json!({"handle": handed_over.unwrap()["handle"]}));
         let register = json!({"service": "s", "address": LOSS_MARKER});
         let (registered, _) = call_losing_response("register", "mcp/services/", register);
-        mcp.ok("renew", json!({"handle": registered.unwrap()["handle"]}));
+        mcp.expect_success("renew", json!({"handle": registered.unwrap()["handle"]}));
 
+        // A write whose response is lost succeeds if it has an idempotency key. Otherwise its outcome is unknown.
         let write = json!({"key": "a", "value": LOSS_MARKER, "if_revision": 0, "idempotency_key": "only-once"});
         let (written, revision) = call_losing_response("write", "mcp/keys/a", write);
         assert_eq!(written.unwrap()["revision"], revision);

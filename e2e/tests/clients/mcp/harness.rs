@@ -13,28 +13,28 @@ use tempfile::TempDir;
 
 use super::store::StoreClient;
 
-const VERSION: &str = "2026-07-28";
+const PROTOCOL_VERSION: &str = "2026-07-28";
 const PATH: &str = "/mcp";
 /// What an instance logs when it accepts connections.
 const READY: &str = "serving MCP over HTTP";
 
-/// A store of one member, with an instance in front of it.
+/// A one-member etcd or Cairn `server`, a direct client for it (`store`), and a `cairn mcp` instance in front of it.
 pub struct Fixture {
-    pub mcp: Instance,
+    pub mcp: McpInstance,
     pub store: StoreClient,
     pub server: Server,
     pub folder: TempDir,
 }
 
 impl Fixture {
-    pub fn start(kind: Kind, flags: &[&str]) -> Self {
+    pub fn start(kind: Kind, mcp_flags: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        Self::with_server(Server::start(kind, folder.path(), &[]), folder, flags)
+        Self::with_server(Server::start(kind, folder.path(), &[]), folder, mcp_flags)
     }
 
-    pub fn with_server(server: Server, folder: TempDir, flags: &[&str]) -> Self {
+    pub fn with_server(server: Server, folder: TempDir, mcp_flags: &[&str]) -> Self {
         Self {
-            mcp: Instance::start(folder.path(), server.url(), flags),
+            mcp: McpInstance::start(folder.path(), server.url(), mcp_flags),
             store: StoreClient::new(server.url()),
             server,
             folder,
@@ -42,13 +42,13 @@ impl Fixture {
     }
 
     /// Another instance on the same store.
-    pub fn add_instance(&self, flags: &[&str]) -> Instance {
-        Instance::start(self.folder.path(), self.server.url(), flags)
+    pub fn add_mcp_instance(&self, flags: &[&str]) -> McpInstance {
+        McpInstance::start(self.folder.path(), self.server.url(), flags)
     }
 }
 
-/// Runs a test against real etcd, which shows that it is correct, and against Cairn.
-pub fn on_both_stores(flags: &[&str], test: impl Fn(&Fixture)) {
+/// Runs a test against real etcd, which shows that the test itself is correct, and then against Cairn.
+pub fn on_etcd_and_cairn(flags: &[&str], test: impl Fn(&Fixture)) {
     for kind in [Kind::Etcd, Kind::Cairn] {
         println!("against {kind:?}");
         test(&Fixture::start(kind, flags));
@@ -56,7 +56,7 @@ pub fn on_both_stores(flags: &[&str], test: impl Fn(&Fixture)) {
 }
 
 /// A running `cairn mcp --listen-addr`.
-pub struct Instance {
+pub struct McpInstance {
     pub client: Client,
     pub process: Process,
     arguments: Vec<String>,
@@ -64,8 +64,8 @@ pub struct Instance {
     environment: Vec<(&'static str, String)>,
 }
 
-impl Instance {
-    /// `{port}` in a flag stands for the instance's port.
+impl McpInstance {
+    /// Starts `cairn mcp` on a free port, and waits until it serves. `{port}` in a flag stands for that port.
     pub fn start(folder: &Path, endpoints: &str, flags: &[&str]) -> Self {
         let port = free_port();
         let mut arguments = vec![
@@ -90,7 +90,7 @@ impl Instance {
         }
     }
 
-    /// Starts it again on the same port.
+    /// Kills the instance, and starts it again on the same port.
     pub fn restart(&mut self) {
         self.process.kill();
         let environment: Vec<_> = self
@@ -102,7 +102,7 @@ impl Instance {
         self.process.wait_for(READY);
     }
 
-    /// Starts it again with a clock of the test.
+    /// Restarts the instance with a clock that the test can shift.
     pub fn with_clock(mut self, clock: &e2e::Clock) -> Self {
         self.environment = clock.environment();
         self.restart();
@@ -110,7 +110,7 @@ impl Instance {
     }
 }
 
-impl std::ops::Deref for Instance {
+impl std::ops::Deref for McpInstance {
     type Target = Client;
 
     fn deref(&self) -> &Client {
@@ -129,50 +129,66 @@ impl Client {
         format!("http://127.0.0.1:{}/mcp", self.port)
     }
 
-    /// Sends a request and does not wait. `headers` are lines that add to the usual ones, or replace `Host`.
+    /// Sends a request without waiting for the response. `headers` are extra header lines, which may replace `Host`.
     pub fn send(&self, request: &Value, headers: &[&str]) -> io::Result<TcpStream> {
-        let mut lines = headers_of(request);
+        let mut header_lines = required_headers_for(request);
         if !headers.iter().any(|line| line.starts_with("Host:")) {
-            lines.push(format!("Host: 127.0.0.1:{}", self.port));
+            header_lines.push(format!("Host: 127.0.0.1:{}", self.port));
         }
-        lines.extend(headers.iter().map(|line| (*line).to_owned()));
-        self.send_to(PATH, &lines.join("\r\n"), request)
+        header_lines.extend(headers.iter().map(|line| (*line).to_owned()));
+        self.send_to(PATH, &header_lines.join("\r\n"), request)
     }
 
-    fn send_to(&self, path: &str, lines: &str, message: &Value) -> io::Result<TcpStream> {
+    fn send_to(&self, path: &str, header_lines: &str, message: &Value) -> io::Result<TcpStream> {
         let body = message.to_string();
         let mut stream = TcpStream::connect(("127.0.0.1", self.port))?;
         stream.set_read_timeout(Some(2 * LIMIT))?;
         let text = format!(
-            "POST {path} HTTP/1.1\r\n{lines}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
+            "POST {path} HTTP/1.1\r\n{header_lines}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
         );
-        // The server may answer before it has read a request that is too large.
+        // Errors are ignored: the server may respond and close before it has read a request that is too large.
         let _ = stream.write_all(text.as_bytes());
         Ok(stream)
     }
 
-    /// The status and body of the response.
+    /// Posts a request, and returns the HTTP status and body of the response.
     pub fn post(&self, request: &Value, headers: &[&str]) -> (u16, String) {
         receive(self.send(request, headers).unwrap()).unwrap()
     }
 
-    /// Cancels the calls of this harness, which all have one ID, as clients before 2026-07-28 do.
+    /// Posts a request, and returns only the HTTP status.
+    pub fn post_for_status(&self, request: &Value, headers: &[&str]) -> u16 {
+        let (status, _body) = self.post(request, headers);
+        status
+    }
+
+    /// Cancels the pending calls with a notification, as MCP versions before 2026-07-28 do. All calls have the ID 1.
     pub fn cancel(&self) {
         let params = json!({"requestId": 1});
         let message =
             json!({"jsonrpc": "2.0", "method": "notifications/cancelled", "params": params});
-        assert_eq!(self.post_plain(PATH, &[], &message).0, 202);
+        let (status, _body) = self.post_without_mcp_headers(PATH, &[], &message);
+        assert_eq!(status, 202);
     }
 
-    /// Posts a message with no other headers of MCP than these.
-    pub fn post_plain(&self, path: &str, headers: &[&str], message: &Value) -> (u16, String) {
-        let lines = [
+    /// Posts a message without the usual MCP headers, and with `headers` instead. Returns the status and body.
+    pub fn post_without_mcp_headers(
+        &self,
+        path: &str,
+        headers: &[&str],
+        message: &Value,
+    ) -> (u16, String) {
+        let header_lines = [
             &["Host: localhost", "Content-Type: application/json"],
             headers,
         ]
         .concat();
-        receive(self.send_to(path, &lines.join("\r\n"), message).unwrap()).unwrap()
+        receive(
+            self.send_to(path, &header_lines.join("\r\n"), message)
+                .unwrap(),
+        )
+        .unwrap()
     }
 
     /// Begins a call, whose result [`finish_call`] reads.
@@ -180,39 +196,40 @@ impl Client {
         self.send(&tool_call(tool, arguments), &[]).unwrap()
     }
 
-    /// The answer or the error of a tool. `None` if the connection fails.
+    /// Calls a tool, and returns its answer or its error. Returns `None` if the connection fails.
     pub fn try_call(&self, tool: &str, arguments: Value) -> Option<Result<Value, Value>> {
         let stream = self.send(&tool_call(tool, arguments), &[]).ok()?;
         let (_, body) = receive(stream).ok()?;
-        Some(outcome(&serde_json::from_str(&body).ok()?))
+        Some(tool_result(&serde_json::from_str(&body).ok()?))
     }
 
-    /// The answer of a call that must succeed.
+    /// Calls a tool, which must succeed, and returns its answer.
     #[track_caller]
-    pub fn ok(&self, tool: &str, arguments: Value) -> Value {
+    pub fn expect_success(&self, tool: &str, arguments: Value) -> Value {
         finish_call(self.begin_call(tool, arguments)).unwrap()
     }
 
-    /// The error of a call that must fail with this code.
+    /// Calls a tool, which must fail with the error `code` and advise a next step. Returns the error.
     #[track_caller]
-    pub fn fails(&self, code: &str, tool: &str, arguments: Value) -> Value {
+    pub fn expect_error(&self, code: &str, tool: &str, arguments: Value) -> Value {
         let error = finish_call(self.begin_call(tool, arguments)).unwrap_err();
         assert_eq!(error["error"], code, "{error}");
         assert!(error["next"].is_string(), "{error}");
         error
     }
 
-    /// Creates a key, and returns its revision.
+    /// Creates a key, and returns its revision. An `if_revision` of 0 requires that the key does not exist.
     #[track_caller]
-    pub fn create(&self, key: &str, value: &str) -> Value {
+    pub fn create_key(&self, key: &str, value: &str) -> Value {
         let arguments = json!({"key": key, "value": value, "if_revision": 0});
-        self.ok("write", arguments)["revision"].clone()
+        self.expect_success("write", arguments)["revision"].clone()
     }
 }
 
+/// A JSON-RPC request with the metadata that the specification requires.
 pub fn request(method: &str, mut params: Value) -> Value {
     params["_meta"] = json!({
-        "io.modelcontextprotocol/protocolVersion": VERSION,
+        "io.modelcontextprotocol/protocolVersion": PROTOCOL_VERSION,
         "io.modelcontextprotocol/clientInfo": {"name": "e2e", "version": "1"},
         "io.modelcontextprotocol/clientCapabilities": {},
     });
@@ -224,21 +241,22 @@ pub fn tool_call(tool: &str, arguments: Value) -> Value {
 }
 
 /// The headers that the specification requires for a request.
-pub fn headers_of(request: &Value) -> Vec<String> {
-    let mut lines = vec![
+pub fn required_headers_for(request: &Value) -> Vec<String> {
+    let mut header_lines = vec![
         "Content-Type: application/json".to_owned(),
         "Accept: application/json, text/event-stream".to_owned(),
-        format!("MCP-Protocol-Version: {VERSION}"),
+        format!("MCP-Protocol-Version: {PROTOCOL_VERSION}"),
         format!("Mcp-Method: {}", request["method"].as_str().unwrap()),
     ];
     let name = request["params"]["name"].as_str();
-    lines.extend(name.map(|name| format!("Mcp-Name: {name}")));
-    lines
+    header_lines.extend(name.map(|name| format!("Mcp-Name: {name}")));
+    header_lines
 }
 
+/// Reads a response until the connection closes, and returns its HTTP status and body.
 fn receive(mut stream: TcpStream) -> io::Result<(u16, String)> {
     let mut bytes = Vec::new();
-    // A reset after the response does not matter.
+    // A read error counts only if no response came: the server may reset the connection after responding.
     let read = stream.read_to_end(&mut bytes);
     let text = String::from_utf8_lossy(&bytes);
     let Some((head, body)) = text.split_once("\r\n\r\n") else {
@@ -253,12 +271,12 @@ fn receive(mut stream: TcpStream) -> io::Result<(u16, String)> {
 pub fn finish_call(stream: TcpStream) -> Result<Value, Value> {
     let (status, body) = receive(stream).unwrap();
     assert_eq!(status, 200, "{body}");
-    outcome(&serde_json::from_str(&body).unwrap())
+    tool_result(&serde_json::from_str(&body).unwrap())
 }
 
-/// The answer or the error in a JSON-RPC response.
+/// The tool's answer or error in a JSON-RPC response. An answer must be equal as text and as structured content.
 #[track_caller]
-pub fn outcome(response: &Value) -> Result<Value, Value> {
+pub fn tool_result(response: &Value) -> Result<Value, Value> {
     let result = &response["result"];
     let text = result["content"][0]["text"]
         .as_str()
@@ -271,8 +289,8 @@ pub fn outcome(response: &Value) -> Result<Value, Value> {
     Ok(value)
 }
 
-/// One field of each element of an array.
-pub fn column(array: &Value, field: &str) -> Value {
+/// Collects one field of each object in a JSON array into a new array.
+pub fn field_of_each(array: &Value, field: &str) -> Value {
     array
         .as_array()
         .unwrap()
@@ -283,7 +301,7 @@ pub fn column(array: &Value, field: &str) -> Value {
 
 /// Polls until a condition holds.
 #[track_caller]
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
+pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
         assert!(began.elapsed() < LIMIT, "timed out waiting until {what}");

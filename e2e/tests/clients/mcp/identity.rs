@@ -3,18 +3,26 @@
 use std::{path::Path, process::Command};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use e2e::{Authority, Etcdctl, Issue, Kind, Member, client::LIMIT, etcdctl::ok, replace, tool};
+use e2e::{
+    Authority, CertificateSpec, Etcdctl, Kind, Member, client::LIMIT, etcdctl::assert_success,
+    replace, tool,
+};
 use serde_json::{Value, json};
 
-use super::harness::{Fixture, Instance, headers_of, outcome, request, tool_call};
+use super::harness::{Fixture, McpInstance, request, required_headers_for, tool_call, tool_result};
 use crate::clients::libraries::{run, write_tls_files};
 
-pub fn basic(user: &str) -> String {
-    format!("Authorization: Basic {}", BASE64_STANDARD.encode(user))
+/// The header line for HTTP Basic authentication with `user:password`.
+pub fn basic_auth_header(credentials: &str) -> String {
+    format!(
+        "Authorization: Basic {}",
+        BASE64_STANDARD.encode(credentials)
+    )
 }
 
 /// Sends a request over HTTPS. Returns the status, which is 0 if the handshake fails, and the body.
-fn curl(folder: &Path, mcp: &Instance, request: &Value, flags: &[&str]) -> (u16, Value) {
+fn curl(folder: &Path, mcp: &McpInstance, request: &Value, flags: &[&str]) -> (u16, Value) {
+    // The shell hides curl's exit code, because some requests are meant to fail.
     let mut command = Command::new("sh");
     command.args([
         "-c",
@@ -28,7 +36,7 @@ fn curl(folder: &Path, mcp: &Instance, request: &Value, flags: &[&str]) -> (u16,
     command
         .args(["--write-out", "\n%{http_code}", "--cacert"])
         .arg(folder.join("ca.crt"));
-    for header in headers_of(request) {
+    for header in required_headers_for(request) {
         command.args(["--header", &header]);
     }
     command
@@ -44,18 +52,26 @@ fn curl(folder: &Path, mcp: &Instance, request: &Value, flags: &[&str]) -> (u16,
     )
 }
 
+/// Like `curl`, but returns only the HTTP status.
+fn curl_status(folder: &Path, mcp: &McpInstance, request: &Value, flags: &[&str]) -> u16 {
+    let (status, _body) = curl(folder, mcp, request, flags);
+    status
+}
+
 #[test]
 fn calls_use_permissions_of_etcd_user() {
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
-        let (bundle, flags) = write_tls_files(folder);
-        let member = Member::new(kind, "m").with_tls(flags.clone());
+        let (bundle, tls_flags) = write_tls_files(folder);
+        let member = Member::new(kind, "m").with_tls(tls_flags.clone());
         let mut server = member.launch(folder, &[&member], "new");
         server.wait_ready();
         let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url()).with_ca(&bundle);
-        let run_etcdctl = |line: &str| ok(etcdctl.run(&line.split(' ').collect::<Vec<_>>()));
+        let run_etcdctl =
+            |line: &str| assert_success(etcdctl.run(&line.split(' ').collect::<Vec<_>>()));
 
+        // Three users, each with a role of the same name for the prefix `mcp/`.
         for (user, permission) in [
             ("root", "readwrite"),
             ("writer", "readwrite"),
@@ -70,12 +86,12 @@ fn calls_use_permissions_of_etcd_user() {
         }
 
         let cacert = format!("--cacert={}", bundle.display());
-        let as_writer = Instance::start(folder, server.url(), &[&cacert, "--user=writer:pw"]);
-        as_writer.create("before", "authentication is enabled");
+        let as_writer = McpInstance::start(folder, server.url(), &[&cacert, "--user=writer:pw"]);
+        as_writer.create_key("before", "written while authentication was disabled");
         run_etcdctl("auth enable");
 
-        // The instance's own user, also after its token has become invalid.
-        let claim = as_writer.ok(
+        // An instance acts as its own user, and logs in again after a password change has invalidated its token.
+        let claim = as_writer.expect_success(
             "claim",
             json!({"name": "n", "holder": "a", "ttl_seconds": 600}),
         );
@@ -86,40 +102,46 @@ fn calls_use_permissions_of_etcd_user() {
             "writer",
             "--interactive=false",
         ];
-        ok(etcdctl.run_with(&change_password, "pw\n"));
-        as_writer.ok("renew", json!({"handle": claim["handle"]}));
-        let changes = as_writer.ok("wait", json!({"after_revision": 0}));
+        assert_success(etcdctl.run_with_input(&change_password, "pw\n"));
+        as_writer.expect_success("renew", json!({"handle": claim["handle"]}));
+        let changes = as_writer.expect_success("wait", json!({"after_revision": 0}));
         assert_eq!(changes["changes"][0]["key"], "before");
-        let anonymous = Instance::start(folder, server.url(), &[&cacert]);
-        anonymous.fails("unauthenticated", "read", json!({"key": "k"}));
+        let anonymous = McpInstance::start(folder, server.url(), &[&cacert]);
+        anonymous.expect_error("unauthenticated", "read", json!({"key": "k"}));
 
-        // The first two flags of the server are its certificate and key.
+        // This instance serves HTTPS with the member's certificate, and requires each caller to log in as an etcd user.
+        let (certificate_flag, key_flag) = (&tls_flags[0], &tls_flags[1]);
         let flags = [
             &cacert,
-            &flags[0],
-            &flags[1],
+            certificate_flag,
+            key_flag,
             "--require-user",
             "--user=root:pw",
         ];
-        let mcp = Instance::start(folder, server.url(), &flags);
+        let mcp = McpInstance::start(folder, server.url(), &flags);
         let list = request("tools/list", json!({}));
-        assert_eq!(curl(folder, &mcp, &list, &[]).0, 401);
-        // The refusal is sent long before the end of this request.
+        assert_eq!(curl_status(folder, &mcp, &list, &[]), 401);
+        // A caller that is still slowly sending its request must receive the early refusal too.
         let long = request("tools/list", json!({"cursor": "c".repeat(100_000)}));
-        assert_eq!(curl(folder, &mcp, &long, &["--limit-rate", "200k"]).0, 401);
         assert_eq!(
-            curl(folder, &mcp, &list, &["--user", "writer:wrong"]).0,
+            curl_status(folder, &mcp, &long, &["--limit-rate", "200k"]),
+            401
+        );
+        assert_eq!(
+            curl_status(folder, &mcp, &list, &["--user", "writer:wrong"]),
             401
         );
 
+        // Each call has the permissions of its caller: the reader can neither write nor release.
         let call = |user: &str, tool: &str, arguments: Value| {
-            outcome(&curl(folder, &mcp, &tool_call(tool, arguments), &["--user", user]).1)
+            let (_, body) = curl(folder, &mcp, &tool_call(tool, arguments), &["--user", user]);
+            tool_result(&body)
         };
         let write =
             json!({"key": "k", "value": "v", "if_revision": 0, "idempotency_key": "the-same-key"});
-        let code = |result: Result<Value, Value>| result.unwrap_err()["error"].clone();
+        let error_code = |result: Result<Value, Value>| result.unwrap_err()["error"].clone();
         assert_eq!(
-            code(call("reader:pw", "write", write.clone())),
+            error_code(call("reader:pw", "write", write.clone())),
             "permission_denied"
         );
         call("writer:pw", "write", write.clone()).unwrap();
@@ -129,15 +151,15 @@ fn calls_use_permissions_of_etcd_user() {
         );
         let release = json!({"handle": claim["handle"]});
         assert_eq!(
-            code(call("reader:pw", "release", release.clone())),
+            error_code(call("reader:pw", "release", release.clone())),
             "permission_denied"
         );
         assert_eq!(
             call("writer:pw", "release", release).unwrap()["released"],
             true
         );
-        // Another user does not get the first one's answer.
-        assert_eq!(code(call("root:pw", "write", write)), "conflict");
+        // Another user with the same idempotency key does not get the writer's stored answer.
+        assert_eq!(error_code(call("root:pw", "write", write)), "conflict");
         assert!(!mcp.process.log().contains(":pw"));
     }
 }
@@ -145,10 +167,12 @@ fn calls_use_permissions_of_etcd_user() {
 #[test]
 fn passwords_are_refused_without_store_authentication() {
     let fixture = Fixture::start(Kind::Cairn, &["--require-user"]);
-    let (status, body) = fixture
-        .mcp
-        .post(&request("tools/list", json!({})), &[&basic("any:thing")]);
+    let (status, body) = fixture.mcp.post(
+        &request("tools/list", json!({})),
+        &[&basic_auth_header("any:thing")],
+    );
     assert_eq!(status, 401);
+    // The reason is logged, but not revealed to the caller.
     let reason = "authentication is not enabled";
     assert!(!body.contains(reason) && fixture.mcp.process.log().contains(reason));
 }
@@ -158,7 +182,12 @@ fn foreign_origin_is_refused_before_login() {
     let fixture = Fixture::start(Kind::Cairn, &["--require-user"]);
     let list = request("tools/list", json!({}));
     for header in ["Host: other.test", "Origin: https://other.test"] {
-        assert_eq!(fixture.mcp.post(&list, &[header, &basic("a:guess")]).0, 403);
+        assert_eq!(
+            fixture
+                .mcp
+                .post_for_status(&list, &[header, &basic_auth_header("a:guess")]),
+            403
+        );
     }
     assert!(!fixture.mcp.process.log().contains("a login failed"));
 }
@@ -169,20 +198,22 @@ fn client_certificate_authenticates_caller() {
     let folder = fixture.folder.path();
     let ca = Authority::new("ca");
     replace(&folder.join("ca.crt"), ca.pem().as_bytes());
-    let server_files = ca.issue(folder, "server", &Issue::default());
-    let mcp = fixture.add_instance(&[
+    let server_files = ca.issue(folder, "server", &CertificateSpec::default());
+    let mcp = fixture.add_mcp_instance(&[
         &format!("--cert-file={}", server_files.certificate.display()),
         &format!("--key-file={}", server_files.key.display()),
         &format!("--trusted-ca-file={}", folder.join("ca.crt").display()),
     ]);
     let read = tool_call("read", json!({"key": "k"}));
-    assert_eq!(curl(folder, &mcp, &read, &[]).0, 0);
-    for (ca, status) in [(&Authority::new("other"), 0), (&ca, 200)] {
-        let files = ca.issue(folder, "client", &Issue::default());
+    // The handshake fails without a client certificate, and with one from another CA.
+    let handshake_failed = 0;
+    assert_eq!(curl_status(folder, &mcp, &read, &[]), handshake_failed);
+    for (ca, status) in [(&Authority::new("other"), handshake_failed), (&ca, 200)] {
+        let files = ca.issue(folder, "client", &CertificateSpec::default());
         let certificate = files.certificate.to_str().unwrap();
         let key = files.key.to_str().unwrap();
         assert_eq!(
-            curl(folder, &mcp, &read, &["--cert", certificate, "--key", key]).0,
+            curl_status(folder, &mcp, &read, &["--cert", certificate, "--key", key]),
             status
         );
     }
@@ -197,8 +228,10 @@ fn auth_jwt_token_flag_authenticates_server() {
         "user grant-role root root",
         "auth enable",
     ] {
-        ok(etcdctl.run(&line.split(' ').collect::<Vec<_>>()));
+        assert_success(etcdctl.run(&line.split(' ').collect::<Vec<_>>()));
     }
+
+    // Get a token from the store, and pass it to an instance instead of a password.
     let mut login = Command::new("curl");
     login.args([
         "--silent",
@@ -210,9 +243,11 @@ fn auth_jwt_token_flag_authenticates_server() {
     login.arg(format!("{}/v3/auth/authenticate", fixture.server.url()));
     let login: Value = serde_json::from_str(&run(login, fixture.folder.path(), LIMIT)).unwrap();
 
-    let token = format!("--auth-jwt-token={}", login["token"].as_str().unwrap());
-    fixture.add_instance(&[&token]).create("k", "v");
-    let refused = fixture.add_instance(&["--auth-jwt-token=wrong"]);
-    let error = refused.fails("unauthenticated", "read", json!({"key": "k"}));
+    let token_flag = format!("--auth-jwt-token={}", login["token"].as_str().unwrap());
+    fixture
+        .add_mcp_instance(&[&token_flag])
+        .create_key("k", "v");
+    let refused = fixture.add_mcp_instance(&["--auth-jwt-token=wrong"]);
+    let error = refused.expect_error("unauthenticated", "read", json!({"key": "k"}));
     assert!(error.to_string().contains("--auth-jwt-token"), "{error}");
 }

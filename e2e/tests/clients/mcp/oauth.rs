@@ -2,35 +2,45 @@
 
 use std::{io::Read, path::Path};
 
-use e2e::{Etcdctl, Kind, Process, Server, etcdctl::ok, process::page, replace, tool};
+use e2e::{Etcdctl, Kind, Process, Server, etcdctl::assert_success, process::page, replace, tool};
 use serde_json::{Value, json};
 
 use super::{
     clients::{TIMEOUT, python},
-    harness::{Instance, outcome, request, tool_call, until},
-    identity::basic,
+    harness::{McpInstance, request, tool_call, tool_result, wait_until},
+    identity::basic_auth_header,
 };
 use crate::{
     clients::libraries::run,
     security::oidc::issuer::{AUDIENCE, Issuer, refusals, unsigned},
 };
 
-const METADATA: &str = "/.well-known/oauth-protected-resource";
+/// The lifetime of valid tokens, in seconds.
+const TOKEN_LIFETIME: i64 = 3600;
+/// The path at which an OAuth resource server publishes its metadata.
+const METADATA_PATH: &str = "/.well-known/oauth-protected-resource";
 
-/// Starts an instance that takes the issuer's tokens for its own URL, from `corp:app` and `corp:admin`.
-fn start(folder: &Path, store: &Server, issuer: &Issuer, more: &[&str]) -> Instance {
+/// Starts an instance that accepts the issuer's tokens for its own URL, for the users `corp:app` and `corp:ad*`.
+fn start_instance(
+    folder: &Path,
+    store: &Server,
+    issuer: &Issuer,
+    extra_flags: &[&str],
+) -> McpInstance {
     let file = folder.join("oidc.yaml");
     replace(&file, b"issuers: []");
     let flags = [
         &*format!("--oidc-file={}", file.display()),
+        // The harness replaces `{port}`.
         "--resource-url=http://127.0.0.1:{port}/mcp",
         "--allowed-users=corp:app,corp:ad*",
     ];
-    let mcp = Instance::start(folder, store.url(), &[&flags, more].concat());
-    // The audience has the port, which is known only now.
+    let mcp = McpInstance::start(folder, store.url(), &[&flags, extra_flags].concat());
+    // The issuer is configured only after the start, because the audience contains the instance's port.
     issuer.write_file(&file, &mcp.url(), &[]);
-    until("the file is reloaded", || {
-        page(mcp.port, METADATA).unwrap().1.contains(&issuer.url())
+    wait_until("the file is reloaded", || {
+        let (_, metadata) = page(mcp.port, METADATA_PATH).unwrap();
+        metadata.contains(&issuer.url())
     });
     mcp
 }
@@ -39,21 +49,20 @@ fn bearer(token: &str) -> String {
     format!("Authorization: Bearer {token}")
 }
 
-/// The status and the challenges of the response to `tools/list`.
-fn challenges(mcp: &Instance, headers: &[&str]) -> (u16, Vec<String>) {
+/// Calls `tools/list`, and returns the HTTP status and the `WWW-Authenticate` headers of the response.
+fn get_challenges(mcp: &McpInstance, headers: &[&str]) -> (u16, Vec<String>) {
     let mut response = String::new();
     let mut stream = mcp
         .send(&request("tools/list", json!({})), headers)
         .unwrap();
-    // A reset after the response does not matter.
+    // The error is ignored, because the server may reset the connection after responding.
     let _ = stream.read_to_string(&mut response);
-    let found = response
+    // The response begins with `HTTP/1.1 ` and the three digits of its status.
+    let status = response[9..12].parse().unwrap();
+    let challenges = response
         .lines()
         .filter_map(|line| line.strip_prefix("www-authenticate: "));
-    (
-        response[9..12].parse().unwrap(),
-        found.map(str::to_owned).collect(),
-    )
+    (status, challenges.map(str::to_owned).collect())
 }
 
 #[test]
@@ -61,13 +70,13 @@ fn official_client_discovers_issuer_and_logs_in() {
     let issuer = Issuer::start(&["rsa"]);
     let folder = tempfile::tempdir().unwrap();
     let store = Server::start(Kind::Etcd, folder.path(), &[]);
-    let mcp = start(folder.path(), &store, &issuer, &[]);
+    let mcp = start_instance(folder.path(), &store, &issuer, &[]);
     let mut client = python("oauth.py");
     client.env("SSL_CERT_FILE", issuer.ca_file()).args([
         &mcp.url(),
         &issuer.url(),
-        "app",
-        "secret",
+        "app",    // The client ID.
+        "secret", // The client secret.
     ]);
     assert_eq!(run(client, folder.path(), TIMEOUT), "the leader is app\n");
 }
@@ -77,34 +86,49 @@ fn token_needs_right_audience_and_allowed_user() {
     let issuer = Issuer::start(&["ec"]);
     let folder = tempfile::tempdir().unwrap();
     let store = Server::start(Kind::Cairn, folder.path(), &[]);
-    let mcp = start(folder.path(), &store, &issuer, &[]);
+    let mcp = start_instance(folder.path(), &store, &issuer, &[]);
     let url = mcp.url();
-    for path in [METADATA, &format!("{METADATA}/mcp")] {
+    // The metadata names the resource and its issuer, with and without the resource's path.
+    for path in [METADATA_PATH, &format!("{METADATA_PATH}/mcp")] {
         let metadata: Value = serde_json::from_str(&page(mcp.port, path).unwrap().1).unwrap();
         assert_eq!(metadata["resource"], url);
         assert_eq!(metadata["authorization_servers"], json!([issuer.url()]));
     }
-    assert_eq!(page(mcp.port, &format!("{METADATA}/other")).unwrap().0, 404);
+    assert_eq!(
+        page(mcp.port, &format!("{METADATA_PATH}/other")).unwrap().0,
+        404
+    );
 
     let challenge = format!(
-        r#"Bearer resource_metadata="http://127.0.0.1:{}{METADATA}/mcp""#,
+        r#"Bearer resource_metadata="http://127.0.0.1:{}{METADATA_PATH}/mcp""#,
         mcp.port
     );
-    // Also on loopback, and a password is not even tried.
-    for headers in [&[][..], &[&*basic("root:pw")]] {
-        assert_eq!(challenges(&mcp, headers), (401, vec![challenge.clone()]));
+    // A token is required even on loopback. A password gets the same challenge, and is not even tried.
+    for headers in [&[][..], &[&*basic_auth_header("root:pw")]] {
+        assert_eq!(
+            get_challenges(&mcp, headers),
+            (401, vec![challenge.clone()])
+        );
     }
     assert!(!mcp.process.log().contains("a login failed"));
 
-    let good = issuer.token_for("app", &url, 3600);
+    // (invalid token, logged reason). The caller gets the same error for all of them.
+    let good = issuer.token_for("app", &url, TOKEN_LIFETIME);
     for (token, reason) in [
-        (issuer.token_for("app", AUDIENCE, 3600), "audience"),
+        (
+            // This audience is not the instance's URL.
+            issuer.token_for("app", AUDIENCE, TOKEN_LIFETIME),
+            "audience",
+        ),
         (issuer.token_for("app", &url, -60), "expired"),
         (unsigned(&good), "algorithm"),
         ("opaque".to_owned(), "malformed"),
     ] {
-        let refused = vec![format!(r#"{challenge}, error="invalid_token""#)];
-        assert_eq!(challenges(&mcp, &[&bearer(&token)]), (401, refused));
+        let expected_challenges = vec![format!(r#"{challenge}, error="invalid_token""#)];
+        assert_eq!(
+            get_challenges(&mcp, &[&bearer(&token)]),
+            (401, expected_challenges)
+        );
         let (_, body) = mcp.post(&request("tools/list", json!({})), &[&bearer(&token)]);
         assert!(body.contains(r#""message":"invalid auth token""#), "{body}");
         assert_eq!(
@@ -113,27 +137,26 @@ fn token_needs_right_audience_and_allowed_user() {
         );
     }
 
-    let guest = bearer(&issuer.token_for("guest", &url, 3600));
-    assert_eq!(challenges(&mcp, &[&guest]), (403, vec![]));
+    // A valid token is forbidden for a user that is not allowed, and under a foreign host name.
+    let guest = bearer(&issuer.token_for("guest", &url, TOKEN_LIFETIME));
+    assert_eq!(get_challenges(&mcp, &[&guest]), (403, vec![]));
     assert!(mcp.process.log().contains("corp:guest"));
-    assert_eq!(challenges(&mcp, &[&bearer(&good)]), (200, vec![]));
-    assert_eq!(
-        challenges(&mcp, &[&bearer(&good), "Host: other.test"]).0,
-        403
-    );
+    assert_eq!(get_challenges(&mcp, &[&bearer(&good)]), (200, vec![]));
+    let (status, _) = get_challenges(&mcp, &[&bearer(&good), "Host: other.test"]);
+    assert_eq!(status, 403);
 }
 
 #[test]
 fn token_calls_run_as_server_user() {
     let issuer = Issuer::start(&["ec"]);
     let folder = tempfile::tempdir().unwrap();
-    // A real etcd would refuse each call that had the token.
+    // The store is real etcd, which would refuse any call on which the caller's token was passed along.
     let store = Server::start(Kind::Etcd, folder.path(), &["--bcrypt-cost=4"]);
     let etcdctl = Etcdctl::new(&tool("etcdctl"), store.url());
     for line in ["user add root:pw", "user add ann:pw", "auth enable"] {
-        ok(etcdctl.run(&line.split(' ').collect::<Vec<_>>()));
+        assert_success(etcdctl.run(&line.split(' ').collect::<Vec<_>>()));
     }
-    let mcp = start(
+    let mcp = start_instance(
         folder.path(),
         &store,
         &issuer,
@@ -144,15 +167,19 @@ fn token_calls_run_as_server_user() {
         json!({"key": "k", "value": "v", "if_revision": 0, "idempotency_key": "the-same-key"});
     let call = |header: &str| {
         let (_, body) = mcp.post(&tool_call("write", write.clone()), &[header]);
-        outcome(&serde_json::from_str(&body).unwrap()).map_err(|error| error["error"].clone())
+        tool_result(&serde_json::from_str(&body).unwrap()).map_err(|error| error["error"].clone())
     };
-    let bearer_for = |client| bearer(&issuer.token_for(client, &mcp.url(), 3600));
+    let bearer_for = |user| bearer(&issuer.token_for(user, &mcp.url(), TOKEN_LIFETIME));
     let written = call(&bearer_for("app")).unwrap();
-    // An idempotency key belongs to the user, and outlasts its token.
+    // An idempotency key belongs to its user: a new token of that user gets the stored answer, another user does not.
     assert_eq!(call(&bearer_for("app")), Ok(written));
     assert_eq!(call(&bearer_for("admin")), Err(json!("conflict")));
-    assert_eq!(call(&basic("ann:pw")), Err(json!("permission_denied")));
-    let (status, offered) = challenges(&mcp, &[]);
+    // A caller with a password acts as that etcd user. A caller without credentials is offered both methods.
+    assert_eq!(
+        call(&basic_auth_header("ann:pw")),
+        Err(json!("permission_denied"))
+    );
+    let (status, offered) = get_challenges(&mcp, &[]);
     assert!(status == 401 && offered[0].starts_with("Bearer ") && offered[1].starts_with("Basic "));
 }
 
@@ -163,24 +190,31 @@ fn scopes_are_advertised_and_changes_name_user() {
     let audit = folder.path().join("audit.log");
     let flag = format!("--cairn-audit-log={}", audit.display());
     let mut store = Server::start(Kind::Cairn, folder.path(), &[&flag]);
-    let mcp = start(
+    let mcp = start_instance(
         folder.path(),
         &store,
         &issuer,
         &["--scopes=openid api://cairn/use,mcp"],
     );
-    let metadata: Value = serde_json::from_str(&page(mcp.port, METADATA).unwrap().1).unwrap();
+    let metadata: Value = serde_json::from_str(&page(mcp.port, METADATA_PATH).unwrap().1).unwrap();
     assert_eq!(
         metadata["scopes_supported"],
         json!(["openid", "api://cairn/use", "mcp"])
     );
-    assert!(challenges(&mcp, &[]).1[0].ends_with(r#", scope="openid api://cairn/use mcp""#));
+    let (_, offered) = get_challenges(&mcp, &[]);
+    assert!(offered[0].ends_with(r#", scope="openid api://cairn/use mcp""#));
 
+    // A write names the token's user in the store's audit log, and in the instance's own log.
     let write = tool_call("write", json!({"key": "k", "value": "v", "if_revision": 0}));
     mcp.post(
         &write,
-        &[&bearer(&issuer.token_for("app", &mcp.url(), 3600))],
+        &[&bearer(&issuer.token_for(
+            "app",
+            &mcp.url(),
+            TOKEN_LIFETIME,
+        ))],
     );
+    // Stopping the store flushes its audit log. The write is the store's first, so it has revision 2.
     store.stop();
     let record: Value = serde_json::from_str(&std::fs::read_to_string(audit).unwrap()).unwrap();
     assert_eq!(
@@ -204,6 +238,7 @@ fn incomplete_flags_are_refused() {
     let folder = tempfile::tempdir().unwrap();
     let file = "--oidc-file=missing.yaml";
     let url = "--resource-url=https://mcp.test/mcp";
+    // (flags, expected error text)
     for (flags, expected) in [
         (&[url][..], "also give --oidc-file"),
         (&["--oidc-file="], "also give --oidc-file"),
@@ -233,7 +268,7 @@ fn incomplete_flags_are_refused() {
     ] {
         let arguments = [&["mcp", "--listen-addr=127.0.0.1:0"], flags].concat();
         let mut process = Process::cairn(&folder.path().join("log"), &arguments, &[]);
-        assert_eq!(process.wait_end().code(), Some(1), "{flags:?}");
+        assert_eq!(process.wait_for_exit().code(), Some(1), "{flags:?}");
         assert!(process.log().contains(expected), "{}", process.log());
     }
 }

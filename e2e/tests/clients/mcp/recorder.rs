@@ -32,35 +32,36 @@ use tower::ServiceExt;
 const GRPC_HEADER_BYTES: usize = 5;
 const RECORDED_METHODS: [&str; 4] = ["Range", "Txn", "LeaseGrant", "LeaseRevoke"];
 /// The key that marks the end of a history.
-const END_KEY: &str = "end";
+const SENTINEL_KEY: &str = "end";
 
-/// The proxies. They stop when this is dropped.
+/// Runs the recording proxies. They stop when this is dropped.
 pub struct Recorder {
     runtime: Runtime,
-    log: Arc<Log>,
+    recording: Arc<Recording>,
 }
 
-struct Log {
+/// The calls that all proxies have recorded, with times counted from `began`.
+struct Recording {
     began: Instant,
     operations: Mutex<Vec<Operation>>,
 }
 
 impl Recorder {
     pub fn new() -> Self {
-        let log = Log {
+        let recording = Recording {
             began: Instant::now(),
             operations: Mutex::default(),
         };
         Self {
             runtime: Runtime::new().unwrap(),
-            log: Arc::new(log),
+            recording: Arc::new(recording),
         }
     }
 
-    /// Starts a proxy for the member at `url`, and returns its own URL.
+    /// Starts a proxy for the member at `url`, and returns the proxy's URL.
     pub fn add(&self, member: u64, url: &str) -> String {
         let port = free_port();
-        let log = Arc::clone(&self.log);
+        let recording = Arc::clone(&self.recording);
         let listener = self
             .runtime
             .block_on(TcpListener::bind(("127.0.0.1", port)));
@@ -70,9 +71,10 @@ impl Recorder {
             while let Ok((stream, _)) = listener.accept().await {
                 stream.set_nodelay(true).unwrap();
                 let channel = endpoint.connect_lazy();
-                let log = Arc::clone(&log);
+                let recording = Arc::clone(&recording);
                 let service = service_fn(move |request| {
-                    let forwarded = forward(Arc::clone(&log), member, channel.clone(), request);
+                    let forwarded =
+                        forward(Arc::clone(&recording), member, channel.clone(), request);
                     async { Ok::<_, Infallible>(forwarded.await.unwrap_or_else(Status::into_http)) }
                 });
                 let server = http2::Builder::new(TokioExecutor::new());
@@ -82,11 +84,12 @@ impl Recorder {
         format!("http://127.0.0.1:{port}")
     }
 
-    /// Checks the recorded calls against the history of the member at `url`. All other writes must come after this.
+    /// Checks the recorded calls against the events of the member at `url`. All earlier writes to the store must have
+    /// gone through the proxies.
     pub fn check(self, url: &str) -> Summary {
-        let log = self.runtime.block_on(events(url));
+        let log = self.runtime.block_on(read_all_events(url));
         let history = History {
-            operations: self.log.operations.lock().clone(),
+            operations: self.recording.operations.lock().clone(),
             log,
             ..History::default()
         };
@@ -94,16 +97,17 @@ impl Recorder {
     }
 }
 
-/// All events until now.
-async fn events(url: &str) -> Vec<checker::Event> {
+/// Reads all events so far. It writes `SENTINEL_KEY`, and watches from the first revision up to that write.
+async fn read_all_events(url: &str) -> Vec<checker::Event> {
     let channel = e2e::client::channel(url);
     let end = PutRequest {
-        key: END_KEY.into(),
+        key: SENTINEL_KEY.into(),
         ..PutRequest::default()
     };
     let mut kv = KvClient::new(channel.clone());
     eventually("a put", async || kv.put(end.clone()).await).await;
 
+    // A zero byte as both key and range end means all keys.
     let all = WatchCreateRequest {
         key: vec![0].into(),
         range_end: vec![0].into(),
@@ -120,21 +124,23 @@ async fn events(url: &str) -> Vec<checker::Event> {
     loop {
         for event in responses.message().await.unwrap().unwrap().events {
             match wire::from_event(event) {
-                event if event.kv.key == END_KEY => return events,
+                event if event.kv.key == SENTINEL_KEY => return events,
                 event => events.push(event),
             }
         }
     }
 }
 
-impl Log {
+impl Recording {
+    /// Nanoseconds since the recording began.
     fn now(&self) -> u64 {
         self.began.elapsed().as_nanos() as u64
     }
 }
 
+/// Forwards a gRPC call to a member. If its method is in `RECORDED_METHODS`, it also records the request and outcome.
 async fn forward(
-    log: Arc<Log>,
+    recording: Arc<Recording>,
     member: u64,
     channel: Channel,
     request: http::Request<Incoming>,
@@ -153,15 +159,16 @@ async fn forward(
     let (head, body) = request.into_parts();
     let body = body.collect().await.map_err(unavailable)?.to_bytes();
 
-    // It is recorded first, because this future ends when the caller gives up.
+    // Record the call before forwarding it, with an unknown outcome: this future is dropped if the caller gives up.
     let index = {
-        let mut operations = log.operations.lock();
+        let mut operations = recording.operations.lock();
         let index = operations.len();
         operations.push(Operation {
+            // Calls may overlap, so each counts as a client of its own.
             client: index as u64,
             member,
             request: to_request(&method, body.slice(GRPC_HEADER_BYTES..)),
-            start: log.now(),
+            start: recording.now(),
             end: None,
             outcome: Outcome::Unknown,
         });
@@ -176,16 +183,18 @@ async fn forward(
         .into_parts();
     let body = body.collect().await.map_err(unavailable)?;
     let trailers = body.trailers().cloned();
+    // The gRPC status is in the trailers, or in the headers if the response has no body.
     let status = Status::from_header_map(trailers.as_ref().unwrap_or(&head.headers));
     let status = status.ok_or_else(|| unavailable("no status"))?;
     let body = body.to_bytes();
 
     let outcome = match status.code() {
         Code::Ok => Outcome::Done(to_response(&method, body.slice(GRPC_HEADER_BYTES..))),
-        _ => load::refusal(&status),
+        _ => load::outcome_of_error(&status),
     };
-    let operation = &mut log.operations.lock()[index];
-    operation.end = (outcome != Outcome::Unknown).then(|| log.now());
+    let operation = &mut recording.operations.lock()[index];
+    // A call with an unknown outcome has no end, because it may still take effect later.
+    operation.end = (outcome != Outcome::Unknown).then(|| recording.now());
     operation.outcome = outcome;
 
     if status.code() != Code::Ok {
@@ -195,6 +204,7 @@ async fn forward(
     Ok(http::Response::from_parts(head, Body::new(body)))
 }
 
+/// Decodes a request of one of `RECORDED_METHODS` into the checker's form.
 fn to_request(method: &str, message: Bytes) -> Request {
     match method {
         "Range" => wire::from_range_request(&RangeRequest::decode(message).unwrap()),
@@ -213,7 +223,7 @@ fn to_request(method: &str, message: Bytes) -> Request {
 }
 
 fn to_response(method: &str, message: Bytes) -> Response {
-    // The header is the first field of each response.
+    // The header is field 1 of every response, so any response can be decoded as one that has only a header.
     let header = LeaseRevokeResponse::decode(message.clone()).unwrap().header;
     Response {
         revision: header.unwrap().revision,

@@ -1,4 +1,4 @@
-//! The stdio transport: both lifecycles, cancellation, and the ways in which the process ends.
+//! The stdio transport: protocol versions with and without a handshake, cancellation, and how the process ends.
 
 use std::{
     io::{BufRead, BufReader, Write},
@@ -6,15 +6,15 @@ use std::{
     sync::mpsc::{Receiver, channel},
 };
 
-use e2e::{Kind, client::LIMIT, process::signal, programs};
+use e2e::{Kind, client::LIMIT, process::signal, programs_folder};
 use serde_json::{Value, json};
 
-use super::harness::{Fixture, on_both_stores, outcome, tool_call, until};
+use super::harness::{Fixture, on_etcd_and_cairn, tool_call, tool_result, wait_until};
 
 /// `cairn mcp` as the child of a client.
 struct StdioSession {
     child: Child,
-    lines: Receiver<String>,
+    output_lines: Receiver<String>,
 }
 
 impl StdioSession {
@@ -23,7 +23,7 @@ impl StdioSession {
     }
 
     fn with_flags(fixture: &Fixture, flags: &[&str]) -> Self {
-        let mut child = Command::new(programs().join("cairn"))
+        let mut child = Command::new(programs_folder().join("cairn"))
             .args(["mcp", "--endpoints", fixture.server.url()])
             .args(flags)
             .env_clear()
@@ -33,24 +33,27 @@ impl StdioSession {
             .spawn()
             .unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
-        let (sender, lines) = channel();
+        let (sender, output_lines) = channel();
         std::thread::spawn(move || {
             output
                 .lines()
                 .map_while(Result::ok)
                 .try_for_each(|line| sender.send(line))
         });
-        Self { child, lines }
+        Self {
+            child,
+            output_lines,
+        }
     }
 
     fn send(&mut self, message: &Value) {
         writeln!(self.child.stdin.as_mut().unwrap(), "{message}").unwrap();
     }
 
-    /// Each line must be JSON-RPC: logs belong on standard error.
+    /// Reads the next line of standard output, which must be JSON-RPC: logs belong on standard error.
     fn receive(&self) -> Value {
         let message: Value =
-            serde_json::from_str(&self.lines.recv_timeout(LIMIT).unwrap()).unwrap();
+            serde_json::from_str(&self.output_lines.recv_timeout(LIMIT).unwrap()).unwrap();
         assert_eq!(message["jsonrpc"], "2.0", "{message}");
         message
     }
@@ -60,8 +63,12 @@ impl StdioSession {
         self.receive()
     }
 
+    fn close_input(&mut self) {
+        self.child.stdin = None;
+    }
+
     fn assert_clean_exit(&mut self) {
-        until("the process exits", || {
+        wait_until("the process exits", || {
             self.child.try_wait().unwrap().is_some()
         });
         assert_eq!(self.child.wait().unwrap().code(), Some(0));
@@ -77,28 +84,32 @@ impl Drop for StdioSession {
 
 #[test]
 fn every_protocol_version_claims_and_releases() {
-    on_both_stores(&[], |fixture| {
+    on_etcd_and_cairn(&[], |fixture| {
         let claim = json!({"name": "n", "holder": "a", "ttl_seconds": 600});
         for version in ["2024-11-05", "2025-03-26", "2025-06-18", "2025-11-25"] {
-            let mut old = StdioSession::start(fixture);
+            // A client of an older version performs the handshake, and claims the name without `_meta`.
+            let mut old_client = StdioSession::start(fixture);
             let client = json!({"name": "e2e", "version": "1"});
             let params =
                 json!({"protocolVersion": version, "capabilities": {}, "clientInfo": client});
-            let opened = old.call(
+            let opened = old_client.call(
                 &json!({"jsonrpc": "2.0", "id": 0, "method": "initialize", "params": params}),
             );
             assert_eq!(opened["result"]["protocolVersion"], version);
-            old.send(&json!({"jsonrpc": "2.0", "method": "notifications/initialized"}));
+            old_client.send(&json!({"jsonrpc": "2.0", "method": "notifications/initialized"}));
             let mut call = tool_call("claim", claim.clone());
             call["params"].as_object_mut().unwrap().remove("_meta");
-            let claimed = outcome(&old.call(&call)).unwrap();
+            let claimed = tool_result(&old_client.call(&call)).unwrap();
 
-            // The newest version has no handshake. A call is answered even if the input ends behind it.
-            let mut new = StdioSession::start(fixture);
-            new.send(&tool_call("release", json!({"handle": claimed["handle"]})));
-            new.child.stdin = None;
-            assert_eq!(outcome(&new.receive()).unwrap()["released"], true);
-            new.assert_clean_exit();
+            // The newest version has no handshake. Its call is answered even if the input ends right after it.
+            let mut new_client = StdioSession::start(fixture);
+            new_client.send(&tool_call("release", json!({"handle": claimed["handle"]})));
+            new_client.close_input();
+            assert_eq!(
+                tool_result(&new_client.receive()).unwrap()["released"],
+                true
+            );
+            new_client.assert_clean_exit();
         }
     });
 }
@@ -107,37 +118,43 @@ fn every_protocol_version_claims_and_releases() {
 fn waiting_claim_ends_on_cancel_signal_or_eof() {
     let fixture = Fixture::start(Kind::Cairn, &[]);
     let claim = json!({"name": "n", "holder": "a", "ttl_seconds": 600, "wait_seconds": 300});
-    fixture.mcp.ok("claim", claim.clone());
+    fixture.mcp.expect_success("claim", claim.clone());
     let begin_waiting_claim = || {
         let mut session = StdioSession::start(&fixture);
         session.send(&tool_call("claim", claim.clone()));
+        // A claim that waits has a watcher in the store.
         fixture.store.wait_for_watchers(1);
         session
     };
-    let mut cancelled = begin_waiting_claim();
-    cancelled.send(
+
+    // A cancelled call (with the default ID 1) stops watching and gets no response. The session stays usable.
+    let mut cancelled_session = begin_waiting_claim();
+    cancelled_session.send(
         &json!({"jsonrpc": "2.0", "method": "notifications/cancelled", "params": {"requestId": 1}}),
     );
     fixture.store.wait_for_watchers(0);
     let mut read = tool_call("read", json!({"key": "k"}));
     read["id"] = json!(2);
-    assert_eq!(cancelled.call(&read)["id"], 2);
+    assert_eq!(cancelled_session.call(&read)["id"], 2);
 
-    let mut interrupted = begin_waiting_claim();
-    signal(interrupted.child.id(), "INT");
-    interrupted.assert_clean_exit();
+    // SIGINT ends the process cleanly.
+    let mut interrupted_session = begin_waiting_claim();
+    signal(interrupted_session.child.id(), "INT");
+    interrupted_session.assert_clean_exit();
     fixture.store.wait_for_watchers(0);
 
-    let mut closed = begin_waiting_claim();
-    closed.child.stdin = None;
+    // At the end of the input, the waiting call fails and the process exits.
+    let mut closed_session = begin_waiting_claim();
+    closed_session.close_input();
     assert_eq!(
-        outcome(&closed.receive()).unwrap_err()["error"],
+        tool_result(&closed_session.receive()).unwrap_err()["error"],
         "unavailable"
     );
-    closed.assert_clean_exit();
+    closed_session.assert_clean_exit();
 
+    // The process also exits cleanly if the input ends before any request.
     let mut unused = StdioSession::start(&fixture);
-    unused.child.stdin = None;
+    unused.close_input();
     unused.assert_clean_exit();
 }
 
@@ -149,22 +166,26 @@ fn agents_with_same_idempotency_key_get_separate_claims() {
         tool_call("claim", arguments)
     };
     let in_new_process = |flags: &[&str], call: &Value| {
-        outcome(&StdioSession::with_flags(&fixture, flags).call(call))
+        tool_result(&StdioSession::with_flags(&fixture, flags).call(call))
     };
+
+    // A repeat in the same process gets the same claim. Another process counts as another agent, and is refused.
     let mut first = StdioSession::start(&fixture);
-    let claimed = outcome(&first.call(&claim("first-job"))).unwrap();
-    assert_eq!(outcome(&first.call(&claim("first-job"))), Ok(claimed));
-    let held = in_new_process(&[], &claim("first-job")).unwrap_err();
+    let claimed = tool_result(&first.call(&claim("first-job"))).unwrap();
+    assert_eq!(tool_result(&first.call(&claim("first-job"))), Ok(claimed));
+    let refusal = in_new_process(&[], &claim("first-job")).unwrap_err();
     assert!(
-        held["error"] == "held" && held["next"].to_string().contains("--caller-id"),
-        "{held}"
+        refusal["error"] == "held" && refusal["next"].to_string().contains("--caller-id"),
+        "{refusal}"
     );
 
-    // A host that starts a process for each call.
-    let claim_as = |id| in_new_process(&[id], &claim("second-job"));
+    // An application that starts a process for each call can give it a caller ID, so that repeats are recognized.
+    let claim_as = |caller_id_flag| in_new_process(&[caller_id_flag], &claim("second-job"));
     let claimed = claim_as("--caller-id=a").unwrap();
     assert_eq!(claim_as("--caller-id=a"), Ok(claimed));
     assert_eq!(claim_as("--caller-id=b").unwrap_err()["error"], "held");
+
+    // A repeated write is recognized across processes even without a caller ID.
     let write = json!({"key": "k", "value": "v", "if_revision": 0, "idempotency_key": "the-write"});
     let write = tool_call("write", write);
     let written = in_new_process(&[], &write).unwrap();
@@ -176,7 +197,9 @@ fn oversized_or_invalid_line_keeps_session_open() {
     let fixture = Fixture::start(Kind::Cairn, &[]);
     let mut session = StdioSession::start(&fixture);
     let mut read = tool_call("read", json!({"key": "k"}));
-    outcome(&session.call(&read)).unwrap();
+    tool_result(&session.call(&read)).unwrap();
+
+    // An oversized line and a line that is not JSON may get error responses. The next call, with ID 2, must succeed.
     session.send(&tool_call("read", json!({"key": "k".repeat(512 << 10)})));
     writeln!(session.child.stdin.as_mut().unwrap(), "{{ no JSON").unwrap();
     read["id"] = json!(2);
@@ -185,5 +208,5 @@ fn oversized_or_invalid_line_keeps_session_open() {
         assert!(response["error"].is_object(), "{response}");
         response = session.receive();
     }
-    outcome(&response).unwrap();
+    tool_result(&response).unwrap();
 }

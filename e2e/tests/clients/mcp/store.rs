@@ -7,8 +7,12 @@ use e2e::{
 use etcd_client::{Client, Event, GetOptions, KeyValue, PutOptions, Txn, TxnOp, WatchOptions};
 use tokio::{runtime::Runtime, time::timeout};
 
-use super::harness::until;
+use super::harness::wait_until;
 
+/// The lease ID of a key that has no lease.
+pub const NO_LEASE: i64 = 0;
+
+/// A blocking etcd client for one member.
 pub struct StoreClient {
     client: Client,
     runtime: Runtime,
@@ -41,7 +45,7 @@ impl StoreClient {
         self.runtime.block_on(eventually("a list", list)).take_kvs()
     }
 
-    /// Writes keys in one revision, which it returns.
+    /// Writes the same value to all `keys` in one transaction, and returns its revision.
     pub fn put(&self, keys: &[&str], value: &[u8], lease: i64) -> i64 {
         let put = |key: &&str| TxnOp::put(*key, value, Some(PutOptions::new().with_lease(lease)));
         let txn = Txn::new().and_then(keys.iter().map(put).collect::<Vec<_>>());
@@ -55,6 +59,7 @@ impl StoreClient {
         self.run(async |mut client| client.compact(revision, None).await);
     }
 
+    /// Grants a lease with a TTL in seconds, and returns its ID.
     pub fn grant(&self, ttl: i64) -> i64 {
         self.run(async |mut client| client.lease_grant(ttl, None).await)
             .id()
@@ -68,7 +73,7 @@ impl StoreClient {
             .collect()
     }
 
-    /// All events below a prefix, from the first revision until now.
+    /// All events below a prefix since the first revision. It writes a marker key, and watches up to that write.
     pub fn history(&self, prefix: &str) -> Vec<Event> {
         let end = format!("{prefix}end");
         let put = async || self.client.clone().put(&*end, "", None).await;
@@ -98,10 +103,10 @@ impl StoreClient {
             .unwrap()
     }
 
-    /// Waits until the member has this many watchers, which shows that calls have begun or ended their wait.
+    /// Waits until the member has this many watchers. Each blocked `wait` or `claim` call has one.
     #[track_caller]
     pub fn wait_for_watchers(&self, count: usize) {
-        until(&format!("there are {count} watchers"), || {
+        wait_until(&format!("there are {count} watchers"), || {
             self.count_watchers() == count
         });
     }

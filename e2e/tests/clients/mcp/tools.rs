@@ -1,149 +1,206 @@
-//! What each tool answers, and that a second instance answers the same.
+//! What each MCP tool answers. A second instance of `cairn mcp` must give the same answers.
 
 use e2e::Kind;
 use serde_json::{Value, json};
 
-use super::harness::{Fixture, column, on_both_stores, outcome, until};
+use super::{
+    harness::{Fixture, field_of_each, on_etcd_and_cairn, tool_result, wait_until},
+    store::NO_LEASE,
+};
 
-fn handle_of(answer: &Value) -> Value {
+/// The arguments for `renew` or `release` of the claim or registration in `answer`.
+fn handle_args(answer: &Value) -> Value {
     json!({"handle": answer["handle"]})
 }
 
 #[test]
 fn claim_has_one_holder_across_instances() {
-    on_both_stores(&[], |fixture| {
-        let one = &fixture.mcp;
-        let two = fixture.add_instance(&[]);
-        let claim = |holder| json!({"name": "jobs/1", "holder": holder, "ttl_seconds": 600});
-        let first = one.ok("claim", claim("a"));
-        let held = two.fails("held", "claim", claim("b"));
+    on_etcd_and_cairn(&[], |fixture| {
+        let instance_a = &fixture.mcp;
+        let instance_b = fixture.add_mcp_instance(&[]);
+        let claim_for = |holder| json!({"name": "jobs/1", "holder": holder, "ttl_seconds": 600});
+
+        // A claim through instance a blocks others on instance b. Its token is the revision that wrote it.
+        let first_claim = instance_a.expect_success("claim", claim_for("a"));
+        let held = instance_b.expect_error("held", "claim", claim_for("b"));
         assert_eq!(
             (&held["holder"], &held["revision"]),
-            (&json!("a"), &first["token"])
+            (&json!("a"), &first_claim["token"])
         );
         assert!(held["retry_after_ms"].as_u64().unwrap() > 1000, "{held}");
-        assert_eq!(two.ok("renew", handle_of(&first))["ttl_seconds"], 600);
-        let read = two.ok("read", json!({"space": "claims", "key": "jobs/1"}));
+        assert_eq!(
+            instance_b.expect_success("renew", handle_args(&first_claim))["ttl_seconds"],
+            600
+        );
+        let read = instance_b.expect_success("read", json!({"space": "claims", "key": "jobs/1"}));
         assert_eq!(
             (&read["value"], &read["revision"]),
-            (&json!("a"), &first["token"])
+            (&json!("a"), &first_claim["token"])
         );
 
-        let second = two.ok("hand_over", json!({"handle": first["handle"], "to": "b"}));
-        assert!(second["token"].as_i64() > first["token"].as_i64());
-        one.fails("lost", "renew", handle_of(&first));
-        one.fails(
+        // A hand-over raises the fencing token, and the old handle can no longer change anything.
+        let second_claim = instance_b.expect_success(
+            "hand_over",
+            json!({"handle": first_claim["handle"], "to": "b"}),
+        );
+        assert!(second_claim["token"].as_i64() > first_claim["token"].as_i64());
+        instance_a.expect_error("lost", "renew", handle_args(&first_claim));
+        instance_a.expect_error(
             "lost",
             "hand_over",
-            json!({"handle": first["handle"], "to": "c"}),
+            json!({"handle": first_claim["handle"], "to": "c"}),
         );
-        assert_eq!(one.ok("release", handle_of(&first))["released"], false);
-        assert_eq!(one.fails("held", "claim", claim("a"))["holder"], "b");
+        assert_eq!(
+            instance_a.expect_success("release", handle_args(&first_claim))["released"],
+            false
+        );
+        assert_eq!(
+            instance_a.expect_error("held", "claim", claim_for("a"))["holder"],
+            "b"
+        );
 
+        // A fenced write succeeds only with the current token, and only until the claim is released.
         let write = |key: &str, claim: &Value| {
             let fence = json!({"name": "jobs/1", "token": claim["token"]});
             json!({"key": key, "value": "v", "if_revision": 0, "fence": fence})
         };
-        one.fails("fenced", "write", write("k", &first));
-        one.ok("write", write("k", &second));
-        assert_eq!(one.ok("release", handle_of(&second))["released"], true);
-        one.fails("fenced", "write", write("l", &second));
+        instance_a.expect_error("fenced", "write", write("k", &first_claim));
+        instance_a.expect_success("write", write("k", &second_claim));
+        assert_eq!(
+            instance_a.expect_success("release", handle_args(&second_claim))["released"],
+            true
+        );
+        instance_a.expect_error("fenced", "write", write("l", &second_claim));
 
-        let third = two.ok("claim", claim("c"));
-        assert!(third["token"].as_i64() > second["token"].as_i64());
-        one.ok("release", handle_of(&third));
-        assert_eq!(fixture.store.leases(), [0; 0]);
+        // The name is free again. After the last release, no lease remains.
+        let third_claim = instance_b.expect_success("claim", claim_for("c"));
+        assert!(third_claim["token"].as_i64() > second_claim["token"].as_i64());
+        instance_a.expect_success("release", handle_args(&third_claim));
+        assert_eq!(fixture.store.leases(), Vec::<i64>::new());
     });
 }
 
 #[test]
 fn write_requires_current_revision() {
-    on_both_stores(&["--allow-delete"], |fixture| {
+    on_etcd_and_cairn(&["--allow-delete"], |fixture| {
         let mcp = &fixture.mcp;
-        let read = || mcp.ok("read", json!({"key": "k"}));
+        let read = || mcp.expect_success("read", json!({"key": "k"}));
         assert_eq!(
             (&read()["found"], &read()["revision"]),
             (&json!(false), &json!(0))
         );
-        let first = mcp.create("k", "größe\n");
+
+        // Create the key. Another write with `if_revision` 0, which requires a missing key, conflicts.
+        let first_revision = mcp.create_key("k", "größe\n");
         assert_eq!(read()["value"], "größe\n");
         let again = json!({"key": "k", "value": "x", "if_revision": 0});
-        assert_eq!(mcp.fails("conflict", "write", again)["revision"], first);
+        assert_eq!(
+            mcp.expect_error("conflict", "write", again)["revision"],
+            first_revision
+        );
 
-        let binary =
-            json!({"key": "k", "value": "/wAB", "encoding": "base64", "if_revision": first});
-        let second = mcp.ok("write", binary.clone())["revision"].clone();
-        mcp.fails("conflict", "write", binary);
+        // A write at the current revision succeeds once. The base64 text `/wAB` is the bytes 255, 0 and 1.
+        let binary = json!({"key": "k", "value": "/wAB", "encoding": "base64", "if_revision": first_revision});
+        let second_revision = mcp.expect_success("write", binary.clone())["revision"].clone();
+        mcp.expect_error("conflict", "write", binary);
         assert_eq!(fixture.store.list("mcp/keys/k")[0].value(), [255, 0, 1]);
         assert_eq!(
             (&read()["value"], &read()["encoding"]),
             (&json!("/wAB"), &json!("base64"))
         );
 
+        // A delete needs both the confirmation and the current revision.
         let delete = |revision: &Value, confirm: bool| json!({"key": "k", "if_revision": revision, "confirm": confirm});
-        mcp.fails("invalid_argument", "delete", delete(&second, false));
-        mcp.fails("conflict", "delete", delete(&first, true));
+        let (confirmed, unconfirmed) = (true, false);
+        mcp.expect_error(
+            "invalid_argument",
+            "delete",
+            delete(&second_revision, unconfirmed),
+        );
+        mcp.expect_error("conflict", "delete", delete(&first_revision, confirmed));
         assert_eq!(read()["found"], true);
-        mcp.ok("delete", delete(&second, true));
+        mcp.expect_success("delete", delete(&second_revision, confirmed));
         assert_eq!(read()["found"], false);
     });
 }
 
 #[test]
 fn list_pages_show_one_revision() {
-    on_both_stores(&[], |fixture| {
-        let one = &fixture.mcp;
-        let two = fixture.add_instance(&[]);
+    on_etcd_and_cairn(&[], |fixture| {
+        let instance_a = &fixture.mcp;
+        let instance_b = fixture.add_mcp_instance(&[]);
+        // 100 keys under `p/`, and two just outside that prefix. The first page has 70 of them.
         let keys: Vec<String> = (100..200).map(|n| format!("mcp/keys/p/{n}")).collect();
         let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
-        let revision = fixture.store.put(&keys, b"old", 0);
-        fixture.store.put(&["mcp/keys/q", "mcp/keys/p"], b"", 0);
-        let first = one.ok("list", json!({"prefix": "p/", "limit": 70}));
+        let revision = fixture.store.put(&keys, b"old", NO_LEASE);
+        fixture
+            .store
+            .put(&["mcp/keys/q", "mcp/keys/p"], b"", NO_LEASE);
+        let first_page = instance_a.expect_success("list", json!({"prefix": "p/", "limit": 70}));
         assert_eq!(
-            first["entries"][69],
+            first_page["entries"][69],
             json!({"key": "p/169", "value": "old", "revision": revision})
         );
-        let later = fixture
-            .store
-            .put(&["mcp/keys/p/199", "mcp/keys/p/200"], b"new", 0);
-        let next = json!({"prefix": "p/", "limit": 30, "cursor": first["next_cursor"]});
-        let second = two.ok("list", next.clone());
-        assert_eq!(column(&second["entries"], "value"), json!(vec!["old"; 30]));
-        assert_eq!(second["store_revision"], first["store_revision"]);
-        assert_eq!(second.get("next_cursor"), None);
-        fixture.store.compact(later);
-        two.fails("resync", "list", next);
+
+        // The second page does not show later writes, even through another instance.
+        let later_revision =
+            fixture
+                .store
+                .put(&["mcp/keys/p/199", "mcp/keys/p/200"], b"new", NO_LEASE);
+        let next_page_arguments =
+            json!({"prefix": "p/", "limit": 30, "cursor": first_page["next_cursor"]});
+        let second_page = instance_b.expect_success("list", next_page_arguments.clone());
+        assert_eq!(
+            field_of_each(&second_page["entries"], "value"),
+            json!(vec!["old"; 30])
+        );
+        assert_eq!(second_page["store_revision"], first_page["store_revision"]);
+        assert_eq!(second_page.get("next_cursor"), None);
+
+        // Once that revision is compacted, the cursor is no longer valid.
+        fixture.store.compact(later_revision);
+        instance_b.expect_error("resync", "list", next_page_arguments);
     });
 }
 
 #[test]
 fn response_size_is_limited() {
-    on_both_stores(&[], |fixture| {
+    on_etcd_and_cairn(&[], |fixture| {
+        // Only three values of 15 KiB fit into one page.
         for n in 0..5 {
-            fixture.mcp.create(&format!("a/{n}"), &"v".repeat(15 << 10));
+            fixture
+                .mcp
+                .create_key(&format!("a/{n}"), &"v".repeat(15 << 10));
         }
-        let first = fixture.mcp.ok("list", json!({"prefix": "a/"}));
+        let first = fixture.mcp.expect_success("list", json!({"prefix": "a/"}));
         assert_eq!(
-            column(&first["entries"], "key"),
+            field_of_each(&first["entries"], "key"),
             json!(["a/0", "a/1", "a/2"])
         );
-        let next = json!({"prefix": "a/", "cursor": first["next_cursor"]});
-        let second = fixture.mcp.ok("list", next);
-        assert_eq!(column(&second["entries"], "key"), json!(["a/3", "a/4"]));
+        let next_page_arguments = json!({"prefix": "a/", "cursor": first["next_cursor"]});
+        let second = fixture.mcp.expect_success("list", next_page_arguments);
+        assert_eq!(
+            field_of_each(&second["entries"], "key"),
+            json!(["a/3", "a/4"])
+        );
 
-        fixture.mcp.create("largest", &"v".repeat(64 << 10));
-        let alone = fixture.mcp.ok("list", json!({"prefix": "largest"}));
+        // A value of the maximum size is still returned, on a page of its own.
+        fixture.mcp.create_key("largest", &"v".repeat(64 << 10));
+        let alone = fixture
+            .mcp
+            .expect_success("list", json!({"prefix": "largest"}));
         assert!(alone["entries"][0]["value"].is_string());
 
-        // Together they exceed the limit for one response of the store.
+        // Larger values are omitted and only their size is listed, even if together (17 MiB here) they exceed the
+        // store's response limit.
         for n in 0..17 {
             fixture
                 .store
-                .put(&[&format!("mcp/keys/b/{n}")], &vec![0; 1 << 20], 0);
+                .put(&[&format!("mcp/keys/b/{n}")], &vec![0; 1 << 20], NO_LEASE);
         }
-        let large = fixture.mcp.ok("list", json!({"prefix": "b/"}));
+        let large = fixture.mcp.expect_success("list", json!({"prefix": "b/"}));
         assert_eq!(
-            column(&large["entries"], "omitted_bytes"),
+            field_of_each(&large["entries"], "omitted_bytes"),
             json!(vec![1 << 20; 17])
         );
     });
@@ -151,89 +208,106 @@ fn response_size_is_limited() {
 
 #[test]
 fn service_instances_are_found_until_released_or_expired() {
-    on_both_stores(&[], |fixture| {
+    on_etcd_and_cairn(&[], |fixture| {
         let mcp = &fixture.mcp;
         let register = |service: &str, address: &str, version: &str, ttl: u32| {
             let metadata = json!({"version": version});
             let arguments = json!({"service": service, "address": address, "metadata": metadata, "ttl_seconds": ttl});
-            mcp.ok("register", arguments)
+            mcp.expect_success("register", arguments)
         };
-        let find = |service| mcp.ok("find", json!({"service": service}))["instances"].clone();
-        let old = register("db", "http://a/", "1", 600);
-        let new = register("db", "http://a/", "2", 600);
+        let find =
+            |service| mcp.expect_success("find", json!({"service": service}))["instances"].clone();
+
+        // Registering an address again replaces the old registration and its lease.
+        let (long_ttl, short_ttl) = (600, 2);
+        let old = register("db", "http://a/", "1", long_ttl);
+        let new = register("db", "http://a/", "2", long_ttl);
         assert_eq!(fixture.store.leases().len(), 1);
-        register("db2", "b", "1", 2);
+        register("db2", "b", "1", short_ttl);
         assert_eq!(
             find("db"),
             json!([{"address": "http://a/", "metadata": {"version": "2"}}])
         );
-        mcp.fails("lost", "renew", handle_of(&old));
-        mcp.ok("renew", handle_of(&new));
-        mcp.fails(
+
+        // Only the new handle is valid, and a registration cannot be handed over.
+        mcp.expect_error("lost", "renew", handle_args(&old));
+        mcp.expect_success("renew", handle_args(&new));
+        mcp.expect_error(
             "invalid_argument",
             "hand_over",
             json!({"handle": new["handle"], "to": "b"}),
         );
-        mcp.ok("release", handle_of(&new));
+        mcp.expect_success("release", handle_args(&new));
         assert_eq!(find("db"), json!([]));
-        until("the registration expires", || find("db2") == json!([]));
+        wait_until("the registration expires", || find("db2") == json!([]));
     });
 }
 
 #[test]
 fn same_idempotency_key_repeats_response() {
-    on_both_stores(&["--allow-delete"], |fixture| {
-        let one = &fixture.mcp;
-        let two = fixture.add_instance(&["--allow-delete"]);
-        let twice = |tool: &str, mut arguments: Value| {
+    on_etcd_and_cairn(&["--allow-delete"], |fixture| {
+        let instance_a = &fixture.mcp;
+        let instance_b = fixture.add_mcp_instance(&["--allow-delete"]);
+        // Calls a tool through both instances with one idempotency key. The answers must be equal.
+        let call_twice = |tool: &str, mut arguments: Value| {
             arguments["idempotency_key"] = json!(format!("key-of-{tool}"));
-            let answer = one.ok(tool, arguments.clone());
-            assert_eq!(two.ok(tool, arguments), answer, "{tool}");
+            let answer = instance_a.expect_success(tool, arguments.clone());
+            assert_eq!(instance_b.expect_success(tool, arguments), answer, "{tool}");
             answer
         };
-        let claimed = twice("claim", json!({"name": "n", "holder": "a"}));
-        let handed = twice("hand_over", json!({"handle": claimed["handle"], "to": "b"}));
-        one.ok("renew", handle_of(&handed));
-        assert_eq!(twice("release", handle_of(&handed))["released"], true);
-        let written = twice("write", json!({"key": "k", "value": "1", "if_revision": 0}));
-        twice(
+        let claimed = call_twice("claim", json!({"name": "n", "holder": "a"}));
+        let handed_over = call_twice("hand_over", json!({"handle": claimed["handle"], "to": "b"}));
+        instance_a.expect_success("renew", handle_args(&handed_over));
+        assert_eq!(
+            call_twice("release", handle_args(&handed_over))["released"],
+            true
+        );
+        let written = call_twice("write", json!({"key": "k", "value": "1", "if_revision": 0}));
+        call_twice(
             "delete",
             json!({"key": "k", "if_revision": written["revision"], "confirm": true}),
         );
-        twice("register", json!({"service": "s", "address": "a"}));
+        call_twice("register", json!({"service": "s", "address": "a"}));
 
+        // An idempotency key cannot be reused with other arguments, or for another tool.
         let other =
             json!({"key": "k", "value": "2", "if_revision": 0, "idempotency_key": "key-of-write"});
-        one.fails("idempotency_key_reused", "write", other);
+        instance_a.expect_error("idempotency_key_reused", "write", other);
         let other = json!({"name": "m", "holder": "a", "idempotency_key": "key-of-write"});
-        one.fails("idempotency_key_reused", "claim", other);
-        let records = fixture.store.list("mcp/requests/");
-        assert_eq!(records.len(), 4);
-        assert!(records.iter().all(|record| record.lease() != 0));
-        // One for the registration and its record, and one for the other records.
+        instance_a.expect_error("idempotency_key_reused", "claim", other);
+
+        // Every stored answer has a lease, so that it expires.
+        let stored_answers = fixture.store.list("mcp/requests/");
+        assert_eq!(stored_answers.len(), 4);
+        assert!(stored_answers.iter().all(|record| record.lease() != 0));
+        // One lease holds the registration and its stored answer, and one holds the other stored answers.
         assert_eq!(fixture.store.leases().len(), 2);
     });
 }
 
 #[test]
 fn repeated_call_returns_no_stale_handle() {
-    on_both_stores(&[], |fixture| {
+    on_etcd_and_cairn(&[], |fixture| {
         let mcp = &fixture.mcp;
         let claim =
             json!({"name": "n", "holder": "a", "ttl_seconds": 600, "idempotency_key": "the-claim"});
-        let first = mcp.ok("claim", claim.clone());
+        let first = mcp.expect_success("claim", claim.clone());
         let hand_over =
             json!({"handle": first["handle"], "to": "b", "idempotency_key": "the-hand-over"});
-        let second = mcp.ok("hand_over", hand_over.clone());
-        assert_eq!(mcp.fails("held", "claim", claim.clone())["holder"], "b");
-        mcp.ok("release", handle_of(&second));
-        mcp.fails("lost", "hand_over", hand_over);
-        let third = mcp.ok("claim", claim.clone());
+        let second = mcp.expect_success("hand_over", hand_over.clone());
+        // A call with the same idempotency key does not get its old answer once that claim is handed over or released.
+        assert_eq!(
+            mcp.expect_error("held", "claim", claim.clone())["holder"],
+            "b"
+        );
+        mcp.expect_success("release", handle_args(&second));
+        mcp.expect_error("lost", "hand_over", hand_over);
+        let third = mcp.expect_success("claim", claim.clone());
         assert!(third["token"].as_i64() > second["token"].as_i64());
 
-        // Another client takes the name, and leaves the lease with the record.
-        fixture.store.put(&["mcp/claims/n"], b"c", 0);
-        mcp.fails("lost", "claim", claim);
+        // Another client overwrites the claim. The lease and the stored answer remain, but the repeat must still fail.
+        fixture.store.put(&["mcp/claims/n"], b"c", NO_LEASE);
+        mcp.expect_error("lost", "claim", claim);
     });
 }
 
@@ -248,26 +322,25 @@ fn lenient_paths_headers_and_arguments_are_accepted() {
     .into_iter()
     .enumerate()
     {
+        // The name is a number, the TTL is a string, the wait is null, and `toolCallId` is unknown.
         let arguments = json!({"name": n, "holder": "a", "ttl_seconds": "90", "wait_seconds": null, "toolCallId": "c"});
         let params = json!({"name": "claim", "arguments": arguments});
         let call = json!({"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": params});
-        let (_, body) = fixture.mcp.post_plain(path, accept, &call);
-        let claimed = outcome(&serde_json::from_str(&body).expect(&body)).unwrap();
+        let (_, body) = fixture.mcp.post_without_mcp_headers(path, accept, &call);
+        let claimed = tool_result(&serde_json::from_str(&body).expect(&body)).unwrap();
         assert_eq!(claimed["ttl_seconds"], 90);
         assert_eq!(claimed["ignored_arguments"], json!(["toolCallId"]));
-        assert_eq!(
-            fixture
-                .mcp
-                .post_plain(path, &["Accept: text/html"], &call)
-                .0,
-            406
-        );
+        // A client that cannot accept JSON is refused.
+        let (status, _) = fixture
+            .mcp
+            .post_without_mcp_headers(path, &["Accept: text/html"], &call);
+        assert_eq!(status, 406);
     }
 }
 
 #[test]
 fn concurrent_calls_with_one_key_get_one_claim() {
-    on_both_stores(&[], |fixture| {
+    on_etcd_and_cairn(&[], |fixture| {
         let arguments = json!({"name": "n", "holder": "a", "idempotency_key": "the-same-key"});
         let calls: Vec<_> = (0..8)
             .map(|_| fixture.mcp.begin_call("claim", arguments.clone()))
@@ -281,6 +354,6 @@ fn concurrent_calls_with_one_key_get_one_claim() {
         );
         fixture
             .mcp
-            .ok("renew", handle_of(answers[0].as_ref().unwrap()));
+            .expect_success("renew", handle_args(answers[0].as_ref().unwrap()));
     });
 }

@@ -1,10 +1,10 @@
 //! Controls the programs in `recipes/drivers`. A driver is one process that runs the recipes of one language.
 //!
-//! Each line on its standard input and output begins with the name of an actor, which is a thread or a task. The first
-//! line for an actor starts a recipe. At each callback the actor prints a line and waits for an order. So a test decides
-//! the order of all steps. When the recipe returns, the actor prints `ended` or `failed`.
+//! Each line on its standard input and output begins with the ID of an actor, which is a thread or a task. The first
+//! line for an actor starts a recipe. At each callback the actor prints a line and waits for a command. So a test
+//! decides the order of all steps. When the recipe returns, the actor prints `ended` or `failed`.
 //!
-//! | first line | prints | orders |
+//! | first line | prints | commands |
 //! |---|---|---|
 //! | `lock NAME TTL`, `campaign NAME CANDIDATE TTL` | `held TOKEN` | `write KEY VALUE` prints `written` or `refused`; `await` prints `lost`; `return` |
 //! | `leader NAME`, `config APP`, `discover SERVICE` | `sees [A,B]` | `next` |
@@ -26,12 +26,12 @@ use std::{
 use e2e::{process::signal, root, target_folder, tool};
 use parking_lot::Mutex;
 
-use crate::clients::libraries::{FETCH_TIMEOUT, JAVA, NODE, PYTHON, run};
+use crate::clients::libraries::{FETCH_TIMEOUT, JAVA_FOLDER, NODE_FOLDER, PYTHON_FOLDER, run};
 
-/// Names the server for the Rust driver.
+/// The environment variable that passes the server's URL to the Rust driver.
 pub const URL_VARIABLE: &str = "CAIRN_RECIPES_URL";
-/// Timeout for one step. It is below the resync interval of the recipes, which would hide a watch that does not work.
-pub const LIMIT: Duration = Duration::from_secs(55);
+/// Timeout for one step. It ends before the recipes' periodic resync, so that a resync cannot hide a broken watch.
+pub const STEP_TIMEOUT: Duration = Duration::from_secs(55);
 
 #[derive(Clone, Copy, Debug)]
 pub enum Language {
@@ -44,31 +44,31 @@ pub enum Language {
 
 /// The class path of the Java driver, which is compiled on first use.
 static CLASS_PATH: LazyLock<String> = LazyLock::new(|| {
-    let packages = JAVA.join("target/dependency/*");
+    let jar_glob = JAVA_FOLDER.join("target/dependency/*");
     let classes = target_folder().join("clients/recipes");
-    // It may not be there.
+    // The error is ignored, because the folder may not exist yet.
     let _ = fs::remove_dir_all(&classes);
     fs::create_dir_all(&classes).unwrap();
     let recipes = fs::read_dir(source("java")).unwrap();
     let mut compile = Command::new("javac");
     compile
         .args(["-J-XX:TieredStopAtLevel=1", "-proc:none", "-cp"])
-        .arg(&packages)
+        .arg(&jar_glob)
         .arg("-d")
         .arg(&classes)
         .args(recipes.map(|file| file.unwrap().path()))
         .arg(source("drivers/Driver.java"));
     run(compile, &classes, FETCH_TIMEOUT);
-    format!("{}:{}", classes.display(), packages.display())
+    format!("{}:{}", classes.display(), jar_glob.display())
 });
 
 fn source(path: &str) -> PathBuf {
     root().join("e2e/recipes").join(path)
 }
 
-/// The command that runs a file of `e2e/recipes` with the Python recipes.
+/// The command that runs a Python file of `e2e/recipes`, with the recipes on its import path.
 pub fn python(path: &str) -> Command {
-    let mut command = Command::new(PYTHON.join("venv/bin/python"));
+    let mut command = Command::new(PYTHON_FOLDER.join("venv/bin/python"));
     // Without -B, Python writes its caches into the tree.
     command.arg("-B").arg(source(path));
     command.env("PYTHONPATH", source("python"));
@@ -78,6 +78,7 @@ pub fn python(path: &str) -> Command {
 impl Language {
     pub const ALL: [Self; 5] = [Self::Go, Self::Python, Self::Node, Self::Java, Self::Rust];
 
+    /// The command that starts this language's driver for the server at `url`.
     fn command(self, url: &str) -> Command {
         let mut command;
         match self {
@@ -86,7 +87,7 @@ impl Language {
             Self::Node => {
                 command = Command::new("node");
                 command.arg(source("drivers/driver.js"));
-                command.env("NODE_PATH", NODE.join("node_modules"));
+                command.env("NODE_PATH", NODE_FOLDER.join("node_modules"));
             }
             Self::Java => {
                 command = Command::new("java");
@@ -100,6 +101,7 @@ impl Language {
                 command.args(["-cp", &CLASS_PATH, "Driver"]);
             }
             Self::Rust => {
+                // The Rust driver is an ignored test of this very test binary.
                 command = Command::new(std::env::current_exe().unwrap());
                 command.args([
                     "--exact",
@@ -120,8 +122,8 @@ impl Language {
 pub struct Driver {
     pub language: Language,
     child: Mutex<Child>,
-    /// Where the lines of each actor go. The index is the actor's name.
-    outboxes: Arc<Mutex<Vec<mpsc::Sender<String>>>>,
+    /// The channels that carry the driver's output to each [`Actor`], indexed by actor ID.
+    output_senders: Arc<Mutex<Vec<mpsc::Sender<String>>>>,
     log: PathBuf,
 }
 
@@ -131,46 +133,48 @@ impl Driver {
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.stderr(File::create(log).unwrap()).spawn().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
-        let outboxes = Arc::new(Mutex::new(Vec::<mpsc::Sender<String>>::new()));
-        let shared = outboxes.clone();
+        let output_senders = Arc::new(Mutex::new(Vec::<mpsc::Sender<String>>::new()));
+        let reader_senders = output_senders.clone();
+        // Forward each output line, `<actor> <text>`, to its actor.
         thread::spawn(move || {
             for line in output.lines().map_while(Result::ok) {
                 if let Some((actor, text)) = line.split_once(' ')
                     && let Ok(actor) = actor.parse::<usize>()
                 {
-                    // The test may be done with this actor.
-                    let _ = shared.lock()[actor].send(text.to_owned());
+                    // The error is ignored, because the test may have dropped this actor.
+                    let _ = reader_senders.lock()[actor].send(text.to_owned());
                 }
             }
-            // Actors of a driver that has exited fail at once.
-            shared.lock().fill_with(|| mpsc::channel().0);
+            // The driver has exited. Dropping the senders makes all waiting actors fail at once.
+            reader_senders.lock().fill_with(|| mpsc::channel().0);
         });
         Self {
             language,
             child: Mutex::new(child),
-            outboxes,
+            output_senders,
             log: log.to_owned(),
         }
     }
 
-    /// Starts an actor with its first line.
-    pub fn actor(&self, line: String) -> Actor<'_> {
-        let (sender, lines) = mpsc::channel();
-        let mut outboxes = self.outboxes.lock();
-        let name = outboxes.len();
-        outboxes.push(sender);
-        drop(outboxes);
+    /// Starts a recipe in a new actor. `line` names the recipe and its arguments, as in `lock NAME TTL`.
+    pub fn launch(&self, line: String) -> Actor<'_> {
+        let (sender, output_lines) = mpsc::channel();
+        let mut output_senders = self.output_senders.lock();
+        let id = output_senders.len();
+        output_senders.push(sender);
+        drop(output_senders);
         let label = format!("{:?} `{line}`", self.language);
         let actor = Actor {
             driver: self,
-            name,
+            id,
             label,
-            lines,
+            output_lines,
         };
         actor.send(&line);
         actor
     }
 
+    /// Sends a signal such as `STOP` to the driver's process.
     pub fn signal(&self, name: &str) {
         signal(self.child.lock().id(), name);
     }
@@ -179,7 +183,7 @@ impl Driver {
 impl Drop for Driver {
     fn drop(&mut self) {
         let child = self.child.get_mut();
-        // It may have exited already.
+        // Errors are ignored, because the process may have exited already.
         let _ = child.kill();
         let _ = child.wait();
         if thread::panicking() {
@@ -192,15 +196,16 @@ impl Drop for Driver {
 /// One recipe that runs in a driver.
 pub struct Actor<'a> {
     driver: &'a Driver,
-    name: usize,
+    /// The number that begins each of this actor's lines.
+    id: usize,
     label: String,
-    lines: mpsc::Receiver<String>,
+    output_lines: mpsc::Receiver<String>,
 }
 
 impl Actor<'_> {
-    pub fn send(&self, order: &str) {
+    pub fn send(&self, command: &str) {
         let mut child = self.driver.child.lock();
-        let line = format!("{} {order}\n", self.name);
+        let line = format!("{} {command}\n", self.id);
         child
             .stdin
             .as_mut()
@@ -209,59 +214,61 @@ impl Actor<'_> {
             .unwrap();
     }
 
-    /// Its next line, if it has printed one.
-    pub fn poll(&self) -> Option<String> {
-        self.lines.try_recv().ok()
+    /// The actor's next line, if it has already printed one.
+    pub fn try_next_line(&self) -> Option<String> {
+        self.output_lines.try_recv().ok()
     }
 
-    /// Waits for its next line.
+    /// Waits for the actor's next line.
     #[track_caller]
-    pub fn line(&self) -> String {
-        match self.lines.recv_timeout(LIMIT) {
+    pub fn next_line(&self) -> String {
+        match self.output_lines.recv_timeout(STEP_TIMEOUT) {
             Ok(line) => line,
             Err(error) => panic!("{}: {error}", self.label),
         }
     }
 
+    /// Waits for the actor's next line, which must equal `line`.
     #[track_caller]
     pub fn expect(&self, line: &str) {
-        assert_eq!(self.line(), line, "{}", self.label);
+        assert_eq!(self.next_line(), line, "{}", self.label);
     }
 
-    /// Sends an order and checks the response.
+    /// Sends a command and checks the response.
     #[track_caller]
-    pub fn send_expect(&self, order: &str, response: &str) {
-        self.send(order);
+    pub fn send_and_expect(&self, command: &str, response: &str) {
+        self.send(command);
         self.expect(response);
     }
 
-    /// Waits until it holds its lock or is the leader. Returns the fencing token.
+    /// Waits until the actor holds its lock or is the leader. Returns the fencing token.
     #[track_caller]
-    pub fn wait_held(&self) -> i64 {
-        token(&self.line()).expect(&self.label)
+    pub fn wait_for_token(&self) -> i64 {
+        token(&self.next_line()).expect(&self.label)
     }
 
-    /// Lets a running follower continue until it sees this state. It then waits for `next`.
+    /// For an actor that follows keys and prints `sees [...]`: lets it continue until it sees `state`. It then pauses
+    /// until it gets the command `next`.
     #[track_caller]
-    pub fn wait_for_state(&self, state: &str) {
+    pub fn wait_until_it_sees(&self, state: &str) {
         let began = Instant::now();
         let expected = format!("sees [{state}]");
         loop {
-            let line = self.line();
+            let line = self.next_line();
             if line == expected {
                 return;
             }
-            let may_change = line.starts_with("sees ") && began.elapsed() < LIMIT;
-            assert!(may_change, "{}: {line}, not {expected}", self.label);
+            let can_keep_waiting = line.starts_with("sees ") && began.elapsed() < STEP_TIMEOUT;
+            assert!(can_keep_waiting, "{}: {line}, not {expected}", self.label);
             self.send("next");
         }
     }
 
-    /// Like [`Actor::wait_for_state`], for a follower that waits for `next`.
+    /// Like [`Actor::wait_until_it_sees`], for an actor that is paused after its previous state.
     #[track_caller]
-    pub fn wait_for_next_state(&self, state: &str) {
+    pub fn resume_until_it_sees(&self, state: &str) {
         self.send("next");
-        self.wait_for_state(state);
+        self.wait_until_it_sees(state);
     }
 }
 

@@ -3,47 +3,47 @@
 use std::{collections::BTreeSet, fs};
 
 use e2e::{
-    pages::{manual, page},
+    pages::{manual_pages, page},
     root, setting,
 };
 
-const RECIPES: &str = "docs/applications/recipes.md";
+const RECIPES_PAGE: &str = "docs/applications/recipes.md";
 const FENCE: &str = "```";
 
 /// Replaces each code block with the file that the line above it names, as in `<!-- e2e/recipes/python/lock.py -->`.
-fn with_sources(text: &str) -> String {
+fn insert_current_code(text: &str) -> String {
     let mut filled = String::new();
-    let mut previous = "";
+    let mut previous_line = "";
     let mut lines = text.lines();
     while let Some(line) = lines.next() {
         filled += &format!("{line}\n");
         if line.starts_with(FENCE) {
-            let path = previous
+            let path = previous_line
                 .strip_prefix("<!-- ")
                 .and_then(|rest| rest.strip_suffix(" -->"))
-                .unwrap_or_else(|| panic!("the block after {previous:?} names no file"));
-            assert!(
-                lines.any(|line| line == FENCE),
-                "the block of {path} does not end"
-            );
+                .unwrap_or_else(|| panic!("the block after {previous_line:?} names no file"));
+            // Skip the block's old content.
+            let is_closed = lines.any(|line| line == FENCE);
+            assert!(is_closed, "the block of {path} does not end");
             filled += &format!("{}{FENCE}\n", page(path));
         }
-        previous = line;
+        previous_line = line;
     }
     filled
 }
 
 #[test]
 fn page_shows_the_tested_code() {
-    let expected = with_sources(&page(RECIPES));
+    let expected = insert_current_code(&page(RECIPES_PAGE));
     if setting("CAIRN_WRITE", 0) == 1 {
-        fs::write(root().join(RECIPES), &expected).unwrap();
+        fs::write(root().join(RECIPES_PAGE), &expected).unwrap();
     }
     assert!(
-        page(RECIPES) == expected,
-        "{RECIPES} differs from e2e/recipes: run this test with CAIRN_WRITE=1"
+        page(RECIPES_PAGE) == expected,
+        "{RECIPES_PAGE} differs from e2e/recipes: run this test with CAIRN_WRITE=1"
     );
 
+    // Every recipe file must appear on the page.
     for language in ["go", "python", "node", "java", "rust"] {
         for file in fs::read_dir(root().join("e2e/recipes").join(language)).unwrap() {
             let name = file.unwrap().file_name().into_string().unwrap();
@@ -51,7 +51,7 @@ fn page_shows_the_tested_code() {
             let is_exempt = ["mod.rs", "__pycache__"].contains(&name.as_str());
             assert!(
                 is_exempt || expected.contains(&path),
-                "{RECIPES} lacks {path}"
+                "{RECIPES_PAGE} lacks {path}"
             );
         }
     }
@@ -66,7 +66,9 @@ fn llms_txt_lists_each_page() {
         "the title and the summary come first"
     );
 
+    // Each entry must link to an existing page, and only once.
     let mut listed = BTreeSet::new();
+    // The first line is the rest of the first heading.
     let entries = lists.lines().skip(1);
     for line in entries.filter(|line| !line.is_empty() && !line.starts_with("## ")) {
         let (link, _) = line
@@ -81,7 +83,7 @@ fn llms_txt_lists_each_page() {
         assert!(listed.insert(link), "listed twice: {link}");
     }
 
-    for path in manual() {
+    for path in manual_pages() {
         assert!(
             listed.contains(path.as_str()),
             "add {path} to docs/llms.txt"

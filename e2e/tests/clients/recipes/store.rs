@@ -1,11 +1,11 @@
-//! The test's own view of the server, which uses no recipe.
+//! The test's own client, with which it reads and changes the store without going through a recipe.
 
 use std::time::{Duration, Instant};
 
 use etcd_client::{Client, GetOptions, KeyValue, PutOptions, SortOrder, SortTarget};
 use tokio::runtime::Runtime;
 
-use super::driver::LIMIT;
+use super::driver::STEP_TIMEOUT;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -17,18 +17,18 @@ pub fn wait_for<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
         if let Some(found) = check() {
             return found;
         }
-        assert!(began.elapsed() < LIMIT, "timed out: {what}");
+        assert!(began.elapsed() < STEP_TIMEOUT, "timed out: {what}");
         std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// A blocking client.
-pub struct Store {
+pub struct StoreClient {
     client: Client,
     runtime: Runtime,
 }
 
-impl Store {
+impl StoreClient {
     pub fn connect(url: &str) -> Self {
         let runtime = Runtime::new().unwrap();
         let client = runtime.block_on(Client::connect([url], None)).unwrap();
@@ -39,14 +39,14 @@ impl Store {
     #[track_caller]
     pub fn call<T>(
         &self,
-        call: impl AsyncFnOnce(&mut Client) -> Result<T, etcd_client::Error>,
+        operation: impl AsyncFnOnce(&mut Client) -> Result<T, etcd_client::Error>,
     ) -> T {
         let mut client = self.client.clone();
-        let call = async { tokio::time::timeout(LIMIT, call(&mut client)).await };
-        self.runtime.block_on(call).unwrap().unwrap()
+        let limited = async { tokio::time::timeout(STEP_TIMEOUT, operation(&mut client)).await };
+        self.runtime.block_on(limited).unwrap().unwrap()
     }
 
-    /// Returns the revision of the write.
+    /// Puts a key, and returns the revision of the write.
     pub fn put(&self, key: &str, value: &str) -> i64 {
         self.call(async |client| client.put(key, value, None).await)
             .header()
@@ -79,8 +79,9 @@ impl Store {
         })
     }
 
-    /// Compacts all earlier changes. Another thread may have compacted even more.
+    /// Compacts all earlier changes. It is no error if another thread has already compacted further.
     pub fn compact(&self) {
+        // This put only provides a revision to compact at.
         let revision = self.put("compaction", "");
         self.call(async |client| match client.compact(revision, None).await {
             Err(error) if !error.to_string().contains("has been compacted") => Err(error),
@@ -88,14 +89,14 @@ impl Store {
         });
     }
 
-    /// Waits until a new lease has expired, which measures time by the server's clock.
-    pub fn outlive_lease(&self, ttl: i64) {
+    /// Grants a lease and waits until it has expired. This waits for `ttl` seconds by the server's clock.
+    pub fn sleep_by_server_clock(&self, ttl: i64) {
         let lease = self
             .call(async |client| client.lease_grant(ttl, None).await)
             .id();
         let key = format!("timers/{lease}/");
         let options = PutOptions::new().with_lease(lease);
-        // The put fails if the lease has expired already.
+        // A failed put is ignored: it means that the lease has expired already.
         self.call(async |client| Ok(client.put(&*key, "", Some(options)).await.is_ok()));
         self.wait_for_keys(&key, 0);
     }

@@ -1,4 +1,4 @@
-//! Each recipe while its process and the server keep running.
+//! Scenarios for each recipe without faults: no process is paused or killed.
 
 use std::{collections::BTreeSet, thread};
 
@@ -6,19 +6,20 @@ use e2e::process::wait_for_page;
 use etcd_client::{LockOptions, Txn, TxnOp};
 
 use super::{
-    LONG_TTL, Pair,
+    LONG_TTL, LanguagePair,
     driver::Driver,
-    store::{Store, wait_for},
+    store::{StoreClient, wait_for},
 };
 
-/// A follower opens one watch stream for each change, so it must also close them. No other follower may run.
-pub fn watches_are_closed(pair: Pair<'_>, url: &str) {
+/// The config recipe opens one watch stream for each change, so it must also close them. This counts all streams of the
+/// server, so no other scenario may run at the same time.
+pub fn watches_are_closed(pair: LanguagePair<'_>, url: &str) {
     let name = pair.name("streams");
-    let follower = pair.driver.actor(format!("config {name}"));
-    follower.wait_for_state("");
+    let watcher = pair.driver.launch(format!("config {name}"));
+    watcher.wait_until_it_sees("");
     for n in 0..3 {
         pair.store.put(&format!("config/{name}/n"), &n.to_string());
-        follower.wait_for_next_state(&format!("n={n}"));
+        watcher.resume_until_it_sees(&format!("n={n}"));
     }
     let port = url.rsplit(':').next().unwrap().parse().unwrap();
     wait_for_page(
@@ -31,188 +32,211 @@ pub fn watches_are_closed(pair: Pair<'_>, url: &str) {
 
 /// Waiters get the lock in order. A waiter or holder whose lease is gone can write nothing.
 pub fn lock(
-    pair @ Pair {
+    pair @ LanguagePair {
         store,
         driver,
         rival,
-    }: Pair<'_>,
+    }: LanguagePair<'_>,
 ) {
     let name = pair.name("lock");
     let prefix = format!("locks/{name}/");
-    let order = format!("lock {name} {LONG_TTL}");
+    let lock_command = format!("lock {name} {LONG_TTL}");
     let revoke = |lease| store.call(async |client| client.lease_revoke(lease).await);
-    let first = rival.actor(order.clone());
-    first.wait_held();
-    let [evicted, second, third] = [2, 3, 4].map(|count| {
-        let waiter = driver.actor(order.clone());
-        store.wait_for_keys(&prefix, count);
+
+    // The rival holds the lock, and three waiters queue up. `keys` lists all four in that order.
+    let holder = rival.launch(lock_command.clone());
+    holder.wait_for_token();
+    let [revoked_waiter, second, third] = [2, 3, 4].map(|key_count| {
+        let waiter = driver.launch(lock_command.clone());
+        store.wait_for_keys(&prefix, key_count);
         waiter
     });
     let keys = store.list(&prefix);
+    // As in etcd's lock service, a key ends with its lease ID in hex.
     assert_eq!(
         keys[2].key_str().unwrap(),
         format!("{prefix}{:x}", keys[2].lease())
     );
 
+    // The first waiter loses its lease and fails. The next gets the lock only when the holder unlocks (`return`).
     revoke(keys[1].lease());
-    evicted.expect("failed");
-    first.send_expect(&format!("write {name} first"), "written");
-    assert_eq!((second.poll(), third.poll()), (None, None), "{name}");
-    first.send_expect("return", "ended");
-    assert_eq!(second.wait_held(), keys[2].create_revision(), "{name}");
-    second.send_expect(&format!("write {name} second"), "written");
+    revoked_waiter.expect("failed");
+    holder.send_and_expect(&format!("write {name} first"), "written");
+    assert_eq!(
+        (second.try_next_line(), third.try_next_line()),
+        (None, None),
+        "{name}"
+    );
+    holder.send_and_expect("return", "ended");
+    assert_eq!(second.wait_for_token(), keys[2].create_revision(), "{name}");
+    second.send_and_expect(&format!("write {name} second"), "written");
 
+    // The new holder loses its lease. The last waiter gets the lock, and the old holder's write is refused.
     revoke(keys[2].lease());
-    assert_eq!(third.wait_held(), keys[3].create_revision(), "{name}");
-    second.send_expect(&format!("write {name} stale"), "refused");
-    second.send_expect("return", "ended");
+    assert_eq!(third.wait_for_token(), keys[3].create_revision(), "{name}");
+    second.send_and_expect(&format!("write {name} stale"), "refused");
+    second.send_and_expect("return", "ended");
     assert_eq!(store.get(&name), Some(("second".to_owned(), 2)));
-    third.send_expect(&format!("write {name} third"), "written");
-    third.send_expect("return", "ended");
+    third.send_and_expect(&format!("write {name} third"), "written");
+    third.send_and_expect("return", "ended");
     store.wait_for_keys(&prefix, 0);
 }
 
-/// Candidates take turns, and both a follower and etcd's election service name the leader.
+/// Candidates take turns. Both the `leader` recipe and etcd's election service report the current leader.
 pub fn election(
-    pair @ Pair {
+    pair @ LanguagePair {
         store,
         driver,
         rival,
-    }: Pair<'_>,
+    }: LanguagePair<'_>,
 ) {
     let name = pair.name("election");
-    let follower = driver.actor(format!("leader {name}"));
-    follower.wait_for_state("");
-    let first = driver.actor(format!("campaign {name} a {LONG_TTL}"));
-    let first_term = first.wait_held();
-    let second = rival.actor(format!("campaign {name} b {LONG_TTL}"));
+    let watcher = driver.launch(format!("leader {name}"));
+    watcher.wait_until_it_sees("");
+    let first = driver.launch(format!("campaign {name} a {LONG_TTL}"));
+    let first_token = first.wait_for_token();
+    let second = rival.launch(format!("campaign {name} b {LONG_TTL}"));
     store.wait_for_keys(&format!("elections/{name}/"), 2);
-    follower.wait_for_next_state("a");
+    watcher.resume_until_it_sees("a");
     let leader = store.call(async |client| client.leader(format!("elections/{name}")).await);
     assert_eq!(leader.kv().unwrap().value(), b"a");
 
+    // A leader resigns on `return` and campaigns again, so leadership goes to b and back to a, with rising tokens.
     first.send("return");
-    let second_term = second.wait_held();
-    follower.wait_for_next_state("b");
+    let second_token = second.wait_for_token();
+    watcher.resume_until_it_sees("b");
     store.wait_for_keys(&format!("elections/{name}/"), 2);
     second.send("return");
     assert!(
-        first_term < second_term && second_term < first.wait_held(),
+        first_token < second_token && second_token < first.wait_for_token(),
         "{name}"
     );
-    follower.wait_for_next_state("a");
+    watcher.resume_until_it_sees("a");
 }
 
 /// Tasks run oldest first, an ID is accepted once, and a task that fails runs again.
-pub fn work_queue(pair @ Pair { store, driver, .. }: Pair<'_>) {
+pub fn work_queue(pair @ LanguagePair { store, driver, .. }: LanguagePair<'_>) {
     let name = pair.name("queue");
-    let enqueue = |task: &str| driver.actor(format!("enqueue {name} {task}"));
+    let enqueue = |task: &str| driver.launch(format!("enqueue {name} {task}"));
+    // A task is `<ID> <payload>`, and "known" means a duplicate ID. Task z is older than a, though its ID sorts later.
     enqueue("z one").expect("added");
     enqueue("z again").expect("known");
     enqueue("a two").expect("added");
-    let worker = driver.actor(format!("work {name} {LONG_TTL}"));
+    // The worker prints each task that it gets. The test replies with the task's result, or with `fail`.
+    let worker = driver.launch(format!("work {name} {LONG_TTL}"));
     worker.expect("got z one");
-    worker.send_expect("1", "got a two");
-    worker.send_expect("fail", "got a two");
+    worker.send_and_expect("1", "got a two");
+    worker.send_and_expect("fail", "got a two");
     worker.send("2");
     store.wait_for_keys(&format!("queues/{name}/"), 0);
+    // Each result has version 1, so it was written once.
     for (id, result) in [("z", "1"), ("a", "2")] {
         let found = store.get(&format!("results/{name}/{id}"));
         assert_eq!(found, Some((result.to_owned(), 1)), "{name}");
     }
+    // The ID of a completed task stays known.
     enqueue("z again").expect("known");
     enqueue("b three").expect("added");
     worker.expect("got b three");
 }
 
-/// An update retries after a conflict. A follower catches up when the revision of its last read is compacted.
+/// An update retries after a conflict. A watcher catches up when the revision of its last read is compacted.
 pub fn config(
-    pair @ Pair {
+    pair @ LanguagePair {
         store,
         driver,
         rival,
-    }: Pair<'_>,
+    }: LanguagePair<'_>,
 ) {
     let name = pair.name("config");
     let key = |setting: &str| format!("config/{name}/{setting}");
-    let follower = driver.actor(format!("config {name}"));
-    follower.wait_for_state("");
-    let [slow, fast] = [driver, rival].map(|language| language.actor(format!("update {name} a")));
+    let watcher = driver.launch(format!("config {name}"));
+    watcher.wait_until_it_sees("");
+
+    // Two updates read the same value. The slow one conflicts twice, and reads again each time.
+    let [slow, fast] = [driver, rival].map(|driver| driver.launch(format!("update {name} a")));
     slow.expect("read []");
     fast.expect("read []");
-    fast.send_expect("1", "ended");
-    slow.send_expect("overwritten", "read [1]");
+    fast.send_and_expect("1", "ended");
+    slow.send_and_expect("overwritten", "read [1]");
     store.put(&key("a"), "2");
-    slow.send_expect("overwritten", "read [2]");
-    slow.send_expect("3", "ended");
-    follower.wait_for_next_state("a=3");
+    slow.send_and_expect("overwritten", "read [2]");
+    slow.send_and_expect("3", "ended");
+    watcher.resume_until_it_sees("a=3");
 
-    // The follower has read, and has not yet begun to watch.
-    let rename = [
+    // The watcher has read but not yet begun to watch. Change the keys and compact, so that it must read again.
+    let rename_ops = [
         TxnOp::delete(key("a"), None),
         TxnOp::put(key("b"), "4", None),
     ];
-    store.call(async |client| client.txn(Txn::new().and_then(rename)).await);
+    store.call(async |client| client.txn(Txn::new().and_then(rename_ops)).await);
     store.compact();
-    follower.send_expect("next", "sees [b=4]");
-    follower.send("next");
+    watcher.send_and_expect("next", "sees [b=4]");
+    watcher.send("next");
     store.put(&key("c"), "5");
-    follower.wait_for_state("b=4,c=5");
+    watcher.wait_until_it_sees("b=4,c=5");
 }
 
 /// An address is listed once, and is removed when its instance stops, long before its lease would expire.
 pub fn registry(
-    pair @ Pair {
+    pair @ LanguagePair {
         store,
         driver,
         rival,
-    }: Pair<'_>,
+    }: LanguagePair<'_>,
 ) {
     let name = pair.name("registry");
-    let follower = driver.actor(format!("discover {name}"));
-    follower.wait_for_state("");
+    let watcher = driver.launch(format!("discover {name}"));
+    watcher.wait_until_it_sees("");
+    // Two instances register the same address, and a third registers another.
     let instances = [(driver, "b:1"), (driver, "b:1"), (rival, "a:1")]
-        .map(|(owner, address)| owner.actor(format!("register {name} {address} {LONG_TTL}")));
+        .map(|(owner, address)| owner.launch(format!("register {name} {address} {LONG_TTL}")));
     store.wait_for_keys(&format!("services/{name}/"), 3);
-    follower.wait_for_next_state("a:1,b:1");
+    watcher.resume_until_it_sees("a:1,b:1");
     for instance in &instances[..2] {
-        instance.send_expect("stop", "ended");
+        instance.send_and_expect("stop", "ended");
     }
-    follower.wait_for_next_state("a:1");
+    watcher.resume_until_it_sees("a:1");
 }
 
 /// All languages and etcd's lock service increment one counter, without a transaction. The lock alone protects it.
-pub fn all_share_a_lock(store: &Store, drivers: &[Driver]) {
+pub fn all_share_a_lock(store: &StoreClient, drivers: &[Driver]) {
     const ROUNDS: usize = 4;
-    let increment = |token: i64| {
-        let (last, count) = store.get("counter").unwrap_or(("0 0".to_owned(), 0));
-        let (last_token, sum) = last.split_once(' ').unwrap();
+    // Returns the counter's next value, `<fencing token> <count>`. Tokens must rise, and the count must equal the key's
+    // version.
+    let next_counter_value = |token: i64| {
+        let (last, version) = store.get("counter").unwrap_or(("0 0".to_owned(), 0));
+        let (last_token, count) = last.split_once(' ').unwrap();
         assert!(
             last_token.parse::<i64>().unwrap() < token,
             "{last}, then {token}"
         );
-        assert_eq!(sum, count.to_string(), "an increment is lost");
-        format!("{token} {}", count + 1)
+        assert_eq!(count, version.to_string(), "an increment is lost");
+        format!("{token} {}", version + 1)
     };
 
     thread::scope(|scope| {
         for driver in drivers {
             scope.spawn(move || {
                 for _ in 0..ROUNDS {
-                    let holder = driver.actor(format!("lock shared {LONG_TTL}"));
-                    store.put("counter", &increment(holder.wait_held()));
-                    holder.send_expect("return", "ended");
+                    let holder = driver.launch(format!("lock shared {LONG_TTL}"));
+                    store.put("counter", &next_counter_value(holder.wait_for_token()));
+                    holder.send_and_expect("return", "ended");
                 }
             });
         }
+        // This thread competes through etcd's lock service, where the token is the key's create revision.
         for _ in 0..ROUNDS {
             let lease = store
                 .call(async |client| client.lease_grant(LONG_TTL, None).await)
                 .id();
             let options = LockOptions::new().with_lease(lease);
             let lock = store.call(async |client| client.lock("locks/shared", Some(options)).await);
-            let key = store.call(async |client| client.get(lock.key(), None).await);
-            store.put("counter", &increment(key.kvs()[0].create_revision()));
+            let lock_key = store.call(async |client| client.get(lock.key(), None).await);
+            store.put(
+                "counter",
+                &next_counter_value(lock_key.kvs()[0].create_revision()),
+            );
             store.call(async |client| client.lease_revoke(lease).await);
         }
     });
@@ -225,28 +249,35 @@ pub fn all_share_a_lock(store: &Store, drivers: &[Driver]) {
 }
 
 /// Workers in all languages compete for the tasks. No lease is lost, so each task runs once.
-pub fn all_share_a_queue(store: &Store, drivers: &[Driver]) {
+pub fn all_share_a_queue(store: &StoreClient, drivers: &[Driver]) {
     const TASKS: usize = 20;
-    let start = |driver| Driver::actor(driver, format!("work shared {LONG_TTL}"));
+    let start = |driver| Driver::launch(driver, format!("work shared {LONG_TTL}"));
     let workers: Vec<_> = drivers.iter().map(start).collect();
     for (id, driver) in drivers.iter().cycle().take(TASKS).enumerate() {
         driver
-            .actor(format!("enqueue shared {id} x"))
+            .launch(format!("enqueue shared {id} x"))
             .expect("added");
     }
-    let mut started = BTreeSet::new();
-    // In the first round each worker keeps its task until all have one.
-    let mut lines: Vec<_> = workers.iter().map(|worker| Some(worker.line())).collect();
+    let mut started_tasks = BTreeSet::new();
+    // Wait until every worker has a task before any completes one, so that all languages take part.
+    let mut first_task_lines: Vec<_> = workers
+        .iter()
+        .map(|worker| Some(worker.next_line()))
+        .collect();
     wait_for("all tasks are completed", || {
-        for (worker, line) in workers.iter().zip(&mut lines) {
-            if let Some(line) = line.take().or_else(|| worker.poll()) {
-                assert!(started.insert(line.clone()), "twice: {line}");
+        for (worker, line) in workers.iter().zip(&mut first_task_lines) {
+            if let Some(line) = line.take().or_else(|| worker.try_next_line()) {
+                assert!(
+                    started_tasks.insert(line.clone()),
+                    "a task ran twice: {line}"
+                );
                 worker.send("done");
             }
         }
         store.list("queues/shared/").is_empty().then_some(())
     });
     let results = store.list("results/shared/");
-    assert_eq!((started.len(), results.len()), (TASKS, TASKS));
+    assert_eq!((started_tasks.len(), results.len()), (TASKS, TASKS));
+    // Each result was written once.
     assert!(results.iter().all(|result| result.version() == 1));
 }

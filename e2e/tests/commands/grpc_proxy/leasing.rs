@@ -19,13 +19,14 @@ use tonic::transport::Channel;
 
 use super::{ProxiedServer, Proxy, compare, compare_txn, metric, put};
 
-/// The prefix under which the owners of keys are recorded.
-const LEASING: &str = "--experimental-leasing-prefix=owners/";
+/// Makes a proxy take ownership of the keys that it reads, and record that under the prefix "owners/".
+const LEASING_PREFIX_FLAG: &str = "--experimental-leasing-prefix=owners/";
 
-/// Except for writes to unowned keys, which etcd's proxy executes twice.
+/// Cairn's and etcd's proxies give the same output. Revisions are not compared, because etcd's proxy executes a
+/// write to an unowned key twice.
 #[test]
 fn owned_keys_match_etcd_proxy() {
-    let pair = ProxiedServer::start_pair(&[LEASING]);
+    let cairn_and_etcd = ProxiedServer::start_pair(&[LEASING_PREFIX_FLAG]);
     for arguments in [
         &["put", "a", "1"][..],
         &["get", "a"],
@@ -48,31 +49,25 @@ fn owned_keys_match_etcd_proxy() {
         &["get", "b"],
         &["put", "c", "3", "--lease=1234"],
     ] {
-        compare(&pair, arguments);
+        compare(&cairn_and_etcd, arguments);
     }
 
-    compare_txn(&pair);
-    compare(&pair, &["get", "b"]);
+    compare_txn(&cairn_and_etcd);
+    compare(&cairn_and_etcd, &["get", "b"]);
 }
 
-/// Reads a key through each proxy until one responds without the member, and so owns the key. The first proxy that
-/// reads it after a write owns it until the next write.
-async fn wait_until_owned(proxied: &ProxiedServer, proxies: &[KvClient<Channel>], key: &str) {
-    let port = proxied
-        .server
-        .url()
-        .rsplit_once(':')
-        .unwrap()
-        .1
-        .parse()
-        .unwrap();
+/// Reads a key through each proxy until one answers from its cache, which shows that it owns the key. The first
+/// proxy that reads a key after a write owns it until the next write.
+async fn wait_until_owned(proxied: &ProxiedServer, proxy_clients: &[KvClient<Channel>], key: &str) {
+    let (_, port) = proxied.server.url().rsplit_once(':').unwrap();
+    let port = port.parse().unwrap();
     let read = RangeRequest {
         key: key.to_owned().into(),
         ..RangeRequest::default()
     };
     eventually("reads without the member", async || {
-        let mut seen = Vec::new();
-        for proxy in proxies {
+        let mut member_read_counts = Vec::new();
+        for proxy in proxy_clients {
             let member_reads = || metric(port, "/metrics", "etcd_mvcc_range_total");
             let before = member_reads();
             for _ in 0..20 {
@@ -82,21 +77,23 @@ async fn wait_until_owned(proxied: &ProxiedServer, proxies: &[KvClient<Channel>]
             if before == after {
                 return Ok(());
             }
-            seen.push((before, after));
+            member_read_counts.push((before, after));
         }
-        Err(seen)
+        Err(member_read_counts)
     })
     .await;
 }
 
-/// The owner of a key is not notified when the key's lease ends.
+/// A proxy that caches a key is not notified when the key's etcd lease ends, so it must not serve such a key from
+/// its cache.
 #[tokio::test]
 async fn owned_key_is_deleted_with_its_lease() {
-    let proxied = ProxiedServer::start(Kind::Cairn, &[LEASING]);
+    let proxied = ProxiedServer::start(Kind::Cairn, &[LEASING_PREFIX_FLAG]);
     let mut kv = KvClient::new(channel(&proxied.proxy.url));
     put(&mut kv, "k", "1").await;
     wait_until_owned(&proxied, slice::from_ref(&kv), "k").await;
 
+    // Attach the owned key to a lease.
     let mut leases = LeaseClient::new(channel(proxied.server.url()));
     let grant = LeaseGrantRequest { ttl: 60, id: 7 };
     leases.lease_grant(grant).await.unwrap();
@@ -113,12 +110,14 @@ async fn owned_key_is_deleted_with_its_lease() {
         count_only,
         ..RangeRequest::default()
     };
-    for expected in [1, 0] {
+    // The key exists in the first round. Then its lease is revoked directly at the member, and it must be gone.
+    for expected_count in [1, 0] {
+        // Each read is repeated, because the first one could fill the cache.
         for count_only in [false, true, false, true] {
             let found = kv.range(read(count_only)).await.unwrap().into_inner();
-            assert_eq!(found.count, expected);
+            assert_eq!(found.count, expected_count);
         }
-        if expected == 1 {
+        if expected_count == 1 {
             let revoke = LeaseRevokeRequest { id: 7 };
             leases.lease_revoke(revoke).await.unwrap();
         }
@@ -131,34 +130,35 @@ async fn owned_key_is_deleted_with_its_lease() {
 async fn one_proxy_owns_a_key_at_a_time() {
     const WRITES: usize = 60;
     for kinds in [[Kind::Cairn, Kind::Cairn], [Kind::Cairn, Kind::Etcd]] {
-        let proxied = ProxiedServer::start(kinds[0], &[LEASING]);
+        let proxied = ProxiedServer::start(kinds[0], &[LEASING_PREFIX_FLAG]);
         let other = Proxy::start(
             kinds[1],
             proxied.folder.path(),
             proxied.server.url(),
-            &[LEASING],
+            &[LEASING_PREFIX_FLAG],
         );
         let clients = [&proxied.proxy.url, &other.url].map(|url| KvClient::new(channel(url)));
         put(&mut clients[0].clone(), "k", "0").await;
 
-        let written = AtomicUsize::new(0);
+        let last_acknowledged = AtomicUsize::new(0);
         let reads = AtomicUsize::new(0);
-        let read_through = |index: usize| {
-            let mut kv = clients[index].clone();
+        let read_through_proxy = |proxy_index: usize| {
+            let mut kv = clients[proxy_index].clone();
             let request = RangeRequest {
                 key: "k".into(),
                 ..RangeRequest::default()
             };
             async move { kv.range(request).await.unwrap().into_inner().kvs.remove(0) }
         };
-        let reader = async |index: usize| {
-            while written.load(Relaxed) < WRITES {
-                let acknowledged = written.load(Relaxed);
-                let found = read_through(index).await;
-                let found: usize = str::from_utf8(&found.value).unwrap().parse().unwrap();
+        // The key's value is the number of the write, so a lower value than the last acknowledged one is a stale read.
+        let reader = async |proxy_index: usize| {
+            while last_acknowledged.load(Relaxed) < WRITES {
+                let acknowledged = last_acknowledged.load(Relaxed);
+                let key_value = read_through_proxy(proxy_index).await;
+                let found: usize = str::from_utf8(&key_value.value).unwrap().parse().unwrap();
                 assert!(
                     found >= acknowledged,
-                    "{kinds:?}: {found} after {acknowledged} by {index}"
+                    "{kinds:?}: {found} after {acknowledged} by {proxy_index}"
                 );
                 reads.fetch_add(1, Relaxed);
             }
@@ -176,13 +176,14 @@ async fn one_proxy_owns_a_key_at_a_time() {
         };
         let writer = async {
             for n in 1..=WRITES {
+                // The writer switches proxies after every three writes.
                 let mut kv = clients[n / 3 % 2].clone();
                 match n % 10 {
-                    // A transaction is a write like any other.
+                    // Every tenth write is a transaction, which must invalidate the owner's cache like a put.
                     0 => drop(kv.txn(txn(n.to_string())).await.unwrap()),
                     _ => drop(put(&mut kv, "k", &n.to_string()).await),
                 }
-                written.store(n, Relaxed);
+                last_acknowledged.store(n, Relaxed);
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
@@ -195,14 +196,18 @@ async fn one_proxy_owns_a_key_at_a_time() {
         println!("{kinds:?}: {} reads", reads.load(Relaxed));
         wait_until_owned(&proxied, &clients, "k").await;
 
-        // A range delete removes all keys, whichever proxy owns them. The range excludes the ownership keys, because
-        // etcd's proxy would count its own.
-        let all = DeleteRangeRequest {
+        // A range delete removes "k", whichever proxy owns it. The range ends before "owners/", because etcd's proxy
+        // would include its own ownership key in the number of deleted keys.
+        let delete_user_keys = DeleteRangeRequest {
             key: "a".into(),
             range_end: "o".into(),
             ..DeleteRangeRequest::default()
         };
-        let deleted = clients[1].clone().delete_range(all).await.unwrap();
+        let deleted = clients[1]
+            .clone()
+            .delete_range(delete_user_keys)
+            .await
+            .unwrap();
         assert_eq!(deleted.into_inner().deleted, 1);
         let read = RangeRequest {
             key: "k".into(),

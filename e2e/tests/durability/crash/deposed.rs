@@ -36,22 +36,32 @@ async fn granted_ttl(url: &str, id: i64) -> Result<i64, Status> {
 async fn deposed_leader_returns_no_stale_leases() {
     let folder = tempfile::tempdir().unwrap();
     let members = ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name).with_failpoints(""));
-    let mut servers = Server::found(folder.path(), &members);
+    let mut servers = Server::start_cluster(folder.path(), &members);
     let old_leader_id = leader(servers[0].url()).await;
-    let mut index = 0;
-    while status(servers[index].url()).await.header.unwrap().member_id != old_leader_id {
-        index += 1;
+    let mut leader_index = 0;
+    while status(servers[leader_index].url())
+        .await
+        .header
+        .unwrap()
+        .member_id
+        != old_leader_id
+    {
+        leader_index += 1;
     }
-    let mut old_leader = servers.remove(index);
+    let mut old_leader = servers.remove(leader_index);
     grant(&old_leader, OLD_LEASE).await;
 
+    // Pause the leader until the others have elected a new one. The failpoint keeps it unaware of that when it resumes.
     old_leader
         .failpoints()
         .enable("raftDropHeartbeat", "return");
     old_leader.signal("STOP");
+    // A leader ID of 0 means that there is no leader.
     while [0, old_leader_id].contains(&leader(servers[0].url()).await) {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+
+    // Make the old leader's leases stale in both directions: one is missing, and one no longer exists.
     grant(&servers[0], NEW_LEASE).await;
     let revoke = LeaseRevokeRequest { id: OLD_LEASE };
     let mut client = LeaseClient::new(channel(servers[0].url()));
@@ -59,7 +69,7 @@ async fn deposed_leader_returns_no_stale_leases() {
     old_leader.signal("CONT");
 
     let url = old_leader.url().to_owned();
-    // The member may return an error, but never a wrong result.
+    // The old leader may return errors, which are retried, but never a stale result.
     let results = tokio::join!(
         eventually("renew", async || renew(channel(&url), OLD_LEASE).await),
         eventually("renew", async || renew(channel(&url), NEW_LEASE).await),
@@ -70,5 +80,6 @@ async fn deposed_leader_returns_no_stale_leases() {
             old_leader.failpoints().disable("raftDropHeartbeat");
         }
     );
+    // The revoked lease has a TTL of 0 and the new one its full TTL, in the order of the calls above.
     assert_eq!(results, (0, TTL, 0, TTL, ()));
 }

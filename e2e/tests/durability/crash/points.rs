@@ -23,14 +23,16 @@ use proto::etcdserverpb::{
 use serde_json::json;
 use tonic::Code;
 
-const KEYS: usize = 20;
+/// The number of keys in the test data.
+const KEY_COUNT: usize = 20;
 const READY: &str = "ready to serve client requests";
+const NO_FAILPOINTS: &str = "";
 /// How long a member may take to reach its failpoint.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Failpoints on the path that bootstraps a cluster.
-const BOOTSTRAP: &[&str] = &[
+/// Failpoints on the path that bootstraps a cluster. `N*off->panic` skips the first N hits and crashes at the next.
+const BOOTSTRAP_FAILPOINTS: &[&str] = &[
     "walBeforeFill=panic",
     "walAfterFill=panic",
     "walBeforeHeadSync=panic",
@@ -54,8 +56,8 @@ const BOOTSTRAP: &[&str] = &[
     "beforeCommit=panic",
     "afterCommit=panic",
 ];
-/// Failpoints in the takeover of an etcd data directory.
-const TAKEOVER: &[&str] = &[
+/// Failpoints in the takeover of an etcd data directory. `N*off->panic` skips the first N hits.
+const TAKEOVER_FAILPOINTS: &[&str] = &[
     "engineBeforeRename=panic",
     "bootAfterClaim=panic",
     "engineBeforeRename=1*off->panic",
@@ -73,7 +75,7 @@ const TAKEOVER: &[&str] = &[
     "beforePublishing=panic",
 ];
 /// Failpoints in an export.
-const EXPORT: &[&str] = &[
+const EXPORT_FAILPOINTS: &[&str] = &[
     "exportAfterLog=panic",
     "exportAfterDatabase=panic",
     "exportAfterSnap=panic",
@@ -81,15 +83,15 @@ const EXPORT: &[&str] = &[
     "exportBeforeDirSync=panic",
 ];
 /// Failpoints in a restore with a separate log directory.
-const RESTORE: &[&str] = &[
+const RESTORE_FAILPOINTS: &[&str] = &[
     "restoreAfterDatabase=panic",
     "walBeforeCreateRename=panic",
     "restoreBeforeRename=panic",
     "restoreAfterLogRename=panic",
     "restoreBeforeDirSync=panic",
 ];
-/// Failpoints in the bootstrap guard.
-const GUARD: &[&str] = &[
+/// Failpoints in the bootstrap guard. `N*off->panic` skips the first N hits.
+const GUARD_FAILPOINTS: &[&str] = &[
     "guardBeforeRename=panic",
     "guardBeforeDirSync=panic",
     "guardBeforeRename=1*off->panic",
@@ -102,8 +104,8 @@ const GUARD: &[&str] = &[
     "guardBeforeRename=3*off->panic",
     "guardBeforeDirSync=3*off->panic",
 ];
-/// Failpoints on the path that forces a new cluster because the record says so.
-const FORCE_NEW_CLUSTER: &[&str] = &[
+/// Failpoints on the path that forces a new cluster, when the bootstrap record's action is `force-new`.
+const FORCE_NEW_CLUSTER_FAILPOINTS: &[&str] = &[
     "guardBeforeRename=panic",
     "guardBeforeDirSync=panic",
     "walBeforeSync=panic",
@@ -113,38 +115,44 @@ const FORCE_NEW_CLUSTER: &[&str] = &[
     "guardBeforeDirSync=1*off->panic",
 ];
 /// Failpoints in a compaction of more than one batch.
-const COMPACTION: &[&str] = &[
+const COMPACTION_FAILPOINTS: &[&str] = &[
     "compactBeforeHash=panic",
     "compactBeforeCommitBatch=panic",
     "compactAfterCommitBatch=panic",
     "compactAfterCommitBatch=1*off->panic",
 ];
-/// Failpoints at which `rounds` injects errors.
-const ERROR_INJECTION: &[&str] = &["raftDropHeartbeat", "snapDBDirSyncError"];
+/// Failpoints at which the module `rounds` injects errors instead of crashes.
+const ERROR_FAILPOINTS: &[&str] = &["raftDropHeartbeat", "snapDBDirSyncError"];
 
-fn failpoint_name(terms: &str) -> &str {
-    terms.split('=').next().unwrap()
+/// The name in a failpoint setting such as `beforeCommit=panic`.
+fn failpoint_name(failpoint: &str) -> &str {
+    failpoint.split('=').next().unwrap()
 }
 
 /// Starts a member that crashes at a failpoint. Its next start has no failpoints.
-fn crash_at(folder: &Path, name: &str, terms: &str) -> Server {
-    let member = Member::new(Kind::Cairn, name).with_failpoints(terms);
+fn crash_at(folder: &Path, name: &str, failpoint: &str) -> Server {
+    let member = Member::new(Kind::Cairn, name).with_failpoints(failpoint);
     let mut server = member.launch(folder, &[&member], "new");
     let began = Instant::now();
-    while server.ended().is_none() {
+    while server.exit_status().is_none() {
         assert!(
             began.elapsed() < TIMEOUT,
-            "{terms} does not end it:\n{}",
+            "{failpoint} does not end it:\n{}",
             server.log()
         );
         std::thread::sleep(POLL_INTERVAL);
     }
     let log = server.log();
-    assert_eq!(died_at(&log), Some(failpoint_name(terms)), "{terms}: {log}");
-    server.failpoints().at_start("");
+    assert_eq!(
+        died_at(&log),
+        Some(failpoint_name(failpoint)),
+        "{failpoint}: {log}"
+    );
+    server.failpoints().at_start(NO_FAILPOINTS);
     server
 }
 
+/// The hash of the member's keys, and the revision that it covers.
 async fn hash(server: &Server) -> (u32, i64) {
     let mut client = MaintenanceClient::new(channel(server.url()));
     let request = HashKvRequest { revision: 0 };
@@ -154,8 +162,9 @@ async fn hash(server: &Server) -> (u32, i64) {
     (hash.hash, hash.hash_revision)
 }
 
+/// Checks the keys that `create_etcd_data` wrote.
 async fn assert_keys_intact(server: &Server) {
-    for key in 0..KEYS {
+    for key in 0..KEY_COUNT {
         let found = get(server.url(), &format!("k{key}"), false).await;
         assert_eq!(found, Some(format!("v{key}")));
     }
@@ -164,41 +173,46 @@ async fn assert_keys_intact(server: &Server) {
 #[tokio::test]
 async fn bootstrap_recovers_from_crash_at_any_step() {
     let folder = tempfile::tempdir().unwrap();
-    for (number, terms) in BOOTSTRAP.iter().enumerate() {
+    for (number, failpoint) in BOOTSTRAP_FAILPOINTS.iter().enumerate() {
         let name = format!("m{number}");
-        let mut server = crash_at(folder.path(), &name, terms);
+        let mut server = crash_at(folder.path(), &name, failpoint);
         server.restart();
-        put(server.url(), "k", terms).await;
-        assert_eq!(get(server.url(), "k", false).await.as_deref(), Some(*terms));
+        put(server.url(), "k", failpoint).await;
+        assert_eq!(
+            get(server.url(), "k", false).await.as_deref(),
+            Some(*failpoint)
+        );
     }
 }
 
-/// An etcd data directory, created by an export, and its hash.
+/// Writes keys to a member in `folder/m`, and exports it as an etcd data directory. Returns that directory and the
+/// hash.
 async fn create_etcd_data(folder: &Path) -> (std::path::PathBuf, (u32, i64)) {
     let member = Member::new(Kind::Cairn, "m");
     let mut server = member.launch(folder, &[&member], "new");
     server.wait_ready();
-    for key in 0..KEYS {
+    for key in 0..KEY_COUNT {
         put(server.url(), &format!("k{key}"), &format!("v{key}")).await;
     }
     let hash = hash(&server).await;
-    // Flush the engine, so that the export has rows.
+    // A defragmentation flushes the engine, so that the export has rows.
     let mut client = MaintenanceClient::new(channel(server.url()));
     let defragment = async || client.defragment(DefragmentRequest {}).await;
     eventually("defragment", defragment).await;
     assert!(server.stop().success());
     let output = folder.join("of-etcd");
-    let exported = export(&folder.join("m"), &output, "");
+    let exported = export(&folder.join("m"), &output, NO_FAILPOINTS);
     assert!(exported.status.success(), "{exported:?}");
     (output, hash)
 }
 
-fn export(data: &Path, output: &Path, terms: &str) -> Output {
+/// Runs `cairn export` with a failpoint enabled.
+fn export(data: &Path, output: &Path, failpoint: &str) -> Output {
     Command::new(program())
         .arg("export")
         .arg(format!("--data-dir={}", data.display()))
         .arg(output)
-        .env("GOFAIL_FAILPOINTS", terms)
+        .env("GOFAIL_FAILPOINTS", failpoint)
         .output()
         .unwrap()
 }
@@ -206,45 +220,47 @@ fn export(data: &Path, output: &Path, terms: &str) -> Output {
 #[tokio::test]
 async fn takeover_recovers_from_crash_at_any_step() {
     let folder = tempfile::tempdir().unwrap();
-    let (directory, expected) = create_etcd_data(folder.path()).await;
-    for (number, terms) in TAKEOVER.iter().enumerate() {
+    let (etcd_data_dir, expected_hash) = create_etcd_data(folder.path()).await;
+    for (number, failpoint) in TAKEOVER_FAILPOINTS.iter().enumerate() {
         let name = format!("t{number}");
-        copy(&directory, &folder.path().join(&name));
-        let mut server = crash_at(folder.path(), &name, terms);
+        copy(&etcd_data_dir, &folder.path().join(&name));
+        let mut server = crash_at(folder.path(), &name, failpoint);
         server.restart();
         assert_keys_intact(&server).await;
-        assert_eq!(hash(&server).await, expected, "{terms}");
+        assert_eq!(hash(&server).await, expected_hash, "{failpoint}");
+        // A completed takeover has renamed etcd's database.
         let snap = folder.path().join(&name).join("member/snap");
-        assert!(!snap.join("db").exists(), "{terms}");
-        assert!(snap.join("db.superseded").exists(), "{terms}");
+        assert!(!snap.join("db").exists(), "{failpoint}");
+        assert!(snap.join("db.superseded").exists(), "{failpoint}");
     }
 }
 
 #[tokio::test]
 async fn export_is_atomic_under_crashes() {
     let folder = tempfile::tempdir().unwrap();
-    let (_, expected) = create_etcd_data(folder.path()).await;
+    let (_, expected_hash) = create_etcd_data(folder.path()).await;
     let data = folder.path().join("m");
-    for (number, terms) in EXPORT.iter().enumerate() {
+    for (number, failpoint) in EXPORT_FAILPOINTS.iter().enumerate() {
         let name = format!("e{number}");
         let output = folder.path().join(&name);
-        let crashed = export(&data, &output, terms);
+        let crashed = export(&data, &output, failpoint);
         assert!(!crashed.status.success());
         let log = String::from_utf8_lossy(&crashed.stderr).into_owned();
-        assert_eq!(died_at(&log), Some(failpoint_name(terms)), "{log}");
+        assert_eq!(died_at(&log), Some(failpoint_name(failpoint)), "{log}");
+        // The output is either complete or missing. If it is missing, a second export must succeed.
         if !output.exists() {
-            let retried = export(&data, &output, "");
-            assert!(retried.status.success(), "{terms}: {retried:?}");
+            let retried = export(&data, &output, NO_FAILPOINTS);
+            assert!(retried.status.success(), "{failpoint}: {retried:?}");
         }
         let member = Member::new(Kind::Cairn, &name);
         let mut server = member.launch(folder.path(), &[&member], "new");
         server.wait_ready();
         assert_keys_intact(&server).await;
-        assert_eq!(hash(&server).await, expected, "{terms}");
+        assert_eq!(hash(&server).await, expected_hash, "{failpoint}");
     }
 
     // The source directory is unchanged.
-    let member = Member::new(Kind::Cairn, "m").with_failpoints("");
+    let member = Member::new(Kind::Cairn, "m").with_failpoints(NO_FAILPOINTS);
     let mut server = member.launch(folder.path(), &[&member], "new");
     server.wait_ready();
     assert_keys_intact(&server).await;
@@ -254,54 +270,63 @@ async fn export_is_atomic_under_crashes() {
 async fn restore_is_atomic_under_crashes() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
-    let (_, expected) = create_etcd_data(folder).await;
-    let exported = folder.join("of-etcd/member/snap/db");
-    for (number, terms) in RESTORE.iter().enumerate() {
+    let (_, expected_hash) = create_etcd_data(folder).await;
+    let etcd_database = folder.join("of-etcd/member/snap/db");
+    for (number, failpoint) in RESTORE_FAILPOINTS.iter().enumerate() {
         let name = format!("r{number}");
         let member = Member::new(Kind::Cairn, &name);
-        let log = folder.join(format!("log-{name}"));
-        let restore = |terms: &str| {
+        let wal_dir = folder.join(format!("log-{name}"));
+        let restore = |failpoint: &str| {
             Command::new(program())
                 .args(["snapshot", "restore", "--skip-hash-check"])
-                .arg(&exported)
+                .arg(&etcd_database)
                 .arg(format!("--data-dir={}", folder.join(&name).display()))
-                .arg(format!("--wal-dir={}", log.display()))
+                .arg(format!("--wal-dir={}", wal_dir.display()))
                 .arg(format!("--name={name}"))
-                .arg(format!("--initial-cluster={}", member.pair()))
+                .arg(format!(
+                    "--initial-cluster={}",
+                    member.initial_cluster_entry()
+                ))
                 .arg(format!(
                     "--initial-advertise-peer-urls={}",
                     member.peer_url()
                 ))
-                .env("GOFAIL_FAILPOINTS", terms)
+                .env("GOFAIL_FAILPOINTS", failpoint)
                 .output()
                 .unwrap()
         };
 
-        let crashed = restore(terms);
+        let crashed = restore(failpoint);
         assert!(!crashed.status.success());
         let output = String::from_utf8_lossy(&crashed.stderr).into_owned();
-        assert_eq!(died_at(&output), Some(failpoint_name(terms)), "{output}");
+        assert_eq!(
+            died_at(&output),
+            Some(failpoint_name(failpoint)),
+            "{output}"
+        );
+        // The data directory is either complete or missing. If it is missing, a second restore must succeed.
         if !folder.join(&name).join("member").exists() {
-            let retried = restore("");
-            assert!(retried.status.success(), "{terms}: {retried:?}");
+            let retried = restore(NO_FAILPOINTS);
+            assert!(retried.status.success(), "{failpoint}: {retried:?}");
         }
 
-        let flags = vec![format!("--wal-dir={}", log.display())];
+        let flags = vec![format!("--wal-dir={}", wal_dir.display())];
         let member = member.clone().with_flags(flags);
         let mut server = member.launch(folder, &[&member], "new");
         server.wait_ready();
         assert_keys_intact(&server).await;
-        assert_eq!(hash(&server).await, expected, "{terms}");
+        assert_eq!(hash(&server).await, expected_hash, "{failpoint}");
     }
 }
 
-/// Runs a member under the bootstrap guard, as a pod would, with a record for this action. Also returns its client URL.
-fn start_guarded(folder: &Path, action: &str, terms: &str) -> (Process, String) {
+/// Starts a member under the bootstrap guard, as a pod would, with a bootstrap record for `action`. Returns the process
+/// and its client URL.
+fn start_with_bootstrap_record(folder: &Path, action: &str, failpoint: &str) -> (Process, String) {
     let path = |name: &str| folder.join(name).display().to_string();
-    let client = free_port();
-    let peer = free_port();
-    for part in ["marks", "disk"] {
-        fs::create_dir_all(folder.join(part)).unwrap();
+    let client_port = free_port();
+    let peer_port = free_port();
+    for subfolder in ["marks", "disk"] {
+        fs::create_dir_all(folder.join(subfolder)).unwrap();
     }
 
     let record = json!({
@@ -318,44 +343,49 @@ fn start_guarded(folder: &Path, action: &str, terms: &str) -> (Process, String) 
     let arguments = [
         "--name=m".to_owned(),
         format!("--data-dir={}", path("disk/data")),
-        format!("--listen-client-urls=http://127.0.0.1:{client}"),
-        format!("--advertise-client-urls=http://127.0.0.1:{client}"),
-        format!("--listen-peer-urls=http://127.0.0.1:{peer}"),
+        format!("--listen-client-urls=http://127.0.0.1:{client_port}"),
+        format!("--advertise-client-urls=http://127.0.0.1:{client_port}"),
+        format!("--listen-peer-urls=http://127.0.0.1:{peer_port}"),
         "--initial-advertise-peer-urls=http://127.0.0.1:1".to_owned(),
     ];
-    let record = path("record.json");
-    let marks = path("marks");
+    let record_path = path("record.json");
+    let marks_path = path("marks");
     let env = [
-        ("CAIRN_BOOTSTRAP_RECORD", record.as_str()),
-        ("CAIRN_BOOTSTRAP_MARKS", marks.as_str()),
+        ("CAIRN_BOOTSTRAP_RECORD", record_path.as_str()),
+        ("CAIRN_BOOTSTRAP_MARKS", marks_path.as_str()),
         ("CAIRN_POD_UID", "pod"),
         ("CAIRN_CLUSTER_UID", "cluster"),
-        ("GOFAIL_FAILPOINTS", terms),
+        ("GOFAIL_FAILPOINTS", failpoint),
     ];
     let log = folder.join("log");
     let process = Process::spawn(Command::new(program()), &log, &arguments, &env);
-    (process, format!("http://127.0.0.1:{client}"))
+    (process, format!("http://127.0.0.1:{client_port}"))
 }
 
 #[test]
 fn guarded_bootstrap_recovers_from_crash_at_any_step() {
-    for terms in GUARD {
+    for failpoint in GUARD_FAILPOINTS {
         let folder = tempfile::tempdir().unwrap();
-        let (mut process, _) = start_guarded(folder.path(), "new", terms);
-        process.wait_end();
+        let (mut process, _) = start_with_bootstrap_record(folder.path(), "new", failpoint);
+        process.wait_for_exit();
         let log = process.log();
-        assert_eq!(died_at(&log), Some(failpoint_name(terms)), "{terms}: {log}");
-        let (mut process, _) = start_guarded(folder.path(), "new", "");
+        assert_eq!(
+            died_at(&log),
+            Some(failpoint_name(failpoint)),
+            "{failpoint}: {log}"
+        );
+        // The next start completes the bootstrap, and marks the record as used.
+        let (mut process, _) = start_with_bootstrap_record(folder.path(), "new", NO_FAILPOINTS);
         process.wait_for(READY);
-        assert!(folder.path().join("marks/r-new").exists(), "{terms}");
+        assert!(folder.path().join("marks/r-new").exists(), "{failpoint}");
     }
 }
 
 #[tokio::test]
 async fn forced_new_cluster_recovers_from_crash() {
-    for terms in FORCE_NEW_CLUSTER {
+    for failpoint in FORCE_NEW_CLUSTER_FAILPOINTS {
         let folder = tempfile::tempdir().unwrap();
-        let (mut process, url) = start_guarded(folder.path(), "new", "");
+        let (mut process, url) = start_with_bootstrap_record(folder.path(), "new", NO_FAILPOINTS);
         process.wait_for(READY);
         put(&url, "k", "v").await;
         // Add a voter that never starts, so that the quorum is lost.
@@ -367,19 +397,26 @@ async fn forced_new_cluster_recovers_from_crash() {
         eventually("add", async || client.member_add(request.clone()).await).await;
         process.kill();
 
-        let (mut process, _) = start_guarded(folder.path(), "force-new", terms);
-        process.wait_end();
+        // The first forced start crashes. The second must keep the data, and accept writes as the only voter.
+        let (mut process, _) = start_with_bootstrap_record(folder.path(), "force-new", failpoint);
+        process.wait_for_exit();
         let log = process.log();
-        assert_eq!(died_at(&log), Some(failpoint_name(terms)), "{terms}: {log}");
-        let (mut process, url) = start_guarded(folder.path(), "force-new", "");
+        assert_eq!(
+            died_at(&log),
+            Some(failpoint_name(failpoint)),
+            "{failpoint}: {log}"
+        );
+        let (mut process, url) =
+            start_with_bootstrap_record(folder.path(), "force-new", NO_FAILPOINTS);
         process.wait_for(READY);
         let found = get(&url, "k", false).await;
-        assert_eq!(found.as_deref(), Some("v"), "{terms}");
+        assert_eq!(found.as_deref(), Some("v"), "{failpoint}");
         put(&url, "k", "later").await;
     }
 }
 
-/// Puts 100 keys at once, `times` times.
+/// Runs `times` transactions that each set the keys `k0` to `k99` to the number of the round. Returns the last
+/// revision.
 async fn put_many(url: &str, times: usize) -> i64 {
     let mut revision = 0;
     for round in 0..times {
@@ -403,83 +440,86 @@ async fn put_many(url: &str, times: usize) -> i64 {
 
 #[tokio::test]
 async fn compaction_continues_after_crash_between_batches() {
-    for terms in COMPACTION {
+    for failpoint in COMPACTION_FAILPOINTS {
         let folder = tempfile::tempdir().unwrap();
-        let member = Member::new(Kind::Cairn, "m").with_failpoints(terms);
+        let member = Member::new(Kind::Cairn, "m").with_failpoints(failpoint);
         let mut server = member.launch(folder.path(), &[&member], "new");
         server.wait_ready();
         let url = server.url().to_owned();
         let revision = put_many(&url, 50).await;
 
+        // The member crashes in the middle of this compaction, and restarts without failpoints.
         let compact = CompactionRequest {
             revision: revision - 1,
             physical: true,
         };
-        let crashed = KvClient::new(channel(&url)).compact(compact).await;
-        assert!(crashed.is_err(), "{terms}: {crashed:?}");
-        assert_eq!(died_at(&server.log()), Some(failpoint_name(terms)));
+        let result = KvClient::new(channel(&url)).compact(compact).await;
+        assert!(result.is_err(), "{failpoint}: {result:?}");
+        assert_eq!(died_at(&server.log()), Some(failpoint_name(failpoint)));
 
-        server.failpoints().at_start("");
+        server.failpoints().at_start(NO_FAILPOINTS);
         server.kill();
         server.restart();
-        let before = hash(&server).await;
+        let (_, revision_after_restart) = hash(&server).await;
 
-        // The unacknowledged compaction may or may not be applied. The next one has a later revision.
+        // The unacknowledged compaction may or may not have been applied, so the next one uses a later revision.
         let compact = CompactionRequest {
             revision,
             physical: true,
         };
         let mut kv = KvClient::new(channel(&url));
         eventually("compact", async || kv.compact(compact).await).await;
-        let old = RangeRequest {
+        let compacted_read = RangeRequest {
             key: "k1".into(),
             revision: revision - 1,
             ..RangeRequest::default()
         };
-        let refused = kv.range(old).await.unwrap_err();
+        let refused = kv.range(compacted_read).await.unwrap_err();
         assert_eq!(refused.code(), Code::OutOfRange);
+        // The keys keep the value of the last of the 50 rounds, and the compaction adds no revision.
         assert_eq!(get(&url, "k99", false).await.as_deref(), Some("49"));
-        assert_eq!(before.1, hash(&server).await.1, "{terms}");
+        let (_, final_revision) = hash(&server).await;
+        assert_eq!(revision_after_restart, final_revision, "{failpoint}");
     }
 }
 
-/// A failpoint that no test reaches proves nothing.
+/// Every failpoint of the server must be in one of the tests' lists, and every listed failpoint must exist.
 #[test]
 fn every_failpoint_has_test() {
     let folder = tempfile::tempdir().unwrap();
-    let member = Member::new(Kind::Cairn, "m").with_failpoints("");
+    let member = Member::new(Kind::Cairn, "m").with_failpoints(NO_FAILPOINTS);
     let mut server = member.launch(folder.path(), &[&member], "new");
     server.wait_ready();
     let existing: BTreeSet<String> = server.failpoints().names().into_iter().collect();
     let lists = [
-        BOOTSTRAP,
-        TAKEOVER,
+        BOOTSTRAP_FAILPOINTS,
+        TAKEOVER_FAILPOINTS,
         crate::cluster::takeover::FAILPOINTS,
-        EXPORT,
-        RESTORE,
-        GUARD,
-        COMPACTION,
-        ERROR_INJECTION,
+        EXPORT_FAILPOINTS,
+        RESTORE_FAILPOINTS,
+        GUARD_FAILPOINTS,
+        COMPACTION_FAILPOINTS,
+        ERROR_FAILPOINTS,
     ];
     let tested: BTreeSet<String> = lists
         .into_iter()
         .flatten()
-        .map(|terms| failpoint_name(terms))
-        .chain(crate::durability::crash::rounds::points())
+        .map(|failpoint| failpoint_name(failpoint))
+        .chain(crate::durability::crash::rounds::all_failpoints())
         .map(str::to_owned)
         .collect();
     assert_eq!(tested, existing);
 }
 
-/// The protocol is gofail's, and the production server does not support it.
+/// The HTTP endpoint for failpoints speaks the protocol of etcd's gofail. The production server has no such endpoint.
 #[test]
 fn failpoint_endpoint_follows_gofail() {
     let folder = tempfile::tempdir().unwrap();
     let member = Member::new(Kind::Cairn, "m").with_failpoints("afterCommit=print");
     let mut server = member.launch(folder.path(), &[&member], "new");
     server.wait_ready();
-    let points = server.failpoints();
-    let names = points.names();
+    let failpoints = server.failpoints();
+    let names = failpoints.names();
     assert!(names.is_sorted() && names.len() > 50, "{names:?}");
 
     // Method, failpoint, request body, and the expected status and response body.
@@ -527,31 +567,33 @@ fn failpoint_endpoint_follows_gofail() {
         ("GET", "walAfterSync", "", 200, "off\n"),
         ("POST", "walAfterCut", "", 405, "Method not allowed\n"),
     ] {
-        let response = points.request(method, name, body).unwrap();
+        let response = failpoints.request(method, name, body).unwrap();
         assert_eq!(response, (code, expected.to_owned()), "{method} {name}");
     }
 
-    // The response arrives although the failpoint kills the process at the next sync.
-    assert!(points.enable("walBeforeSync", "panic"));
+    // Enabling a crashing failpoint must still get a response.
+    assert!(failpoints.enable("walBeforeSync", "panic"));
     server.kill();
 
     // The production server has no failpoint endpoint.
     let log = folder.path().join("shipped.log");
-    let data = format!("--data-dir={}", folder.path().join("shipped").display());
-    let client = free_port();
-    let peer = free_port();
+    let data_dir_flag = format!("--data-dir={}", folder.path().join("shipped").display());
+    let client_port = free_port();
+    let peer_port = free_port();
     let arguments = [
-        data,
-        format!("--listen-client-urls=http://127.0.0.1:{client}"),
-        format!("--advertise-client-urls=http://127.0.0.1:{client}"),
-        format!("--listen-peer-urls=http://127.0.0.1:{peer}"),
-        format!("--initial-advertise-peer-urls=http://127.0.0.1:{peer}"),
-        format!("--initial-cluster=default=http://127.0.0.1:{peer}"),
+        data_dir_flag,
+        format!("--listen-client-urls=http://127.0.0.1:{client_port}"),
+        format!("--advertise-client-urls=http://127.0.0.1:{client_port}"),
+        format!("--listen-peer-urls=http://127.0.0.1:{peer_port}"),
+        format!("--initial-advertise-peer-urls=http://127.0.0.1:{peer_port}"),
+        format!("--initial-cluster=default=http://127.0.0.1:{peer_port}"),
     ];
-    let points = Failpoints::new("walBeforeSync=panic");
-    let [http, terms] = points.environment();
-    let env = [(http.0, http.1.as_str()), (terms.0, terms.1.as_str())];
+    let failpoints = Failpoints::new("walBeforeSync=panic");
+    let variables = failpoints.environment();
+    let env = variables
+        .each_ref()
+        .map(|(name, value)| (*name, value.as_str()));
     let mut process = Process::cairn(&log, &arguments, &env);
     process.wait_for(READY);
-    assert!(points.request("GET", "", "").is_none());
+    assert!(failpoints.request("GET", "", "").is_none());
 }

@@ -19,17 +19,17 @@ use proto::etcdserverpb::{
 };
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
-/// Rounds in the gate.
+/// The default number of rounds.
 const ROUNDS: u64 = 16;
 /// With at least this many rounds, every failpoint must be reached.
 const ROUNDS_TO_REACH_ALL: u64 = 300;
-/// Rounds for each cluster. Then its history is checked, and a new cluster is bootstrapped.
+/// After this many rounds a cluster's history is checked, and a new cluster is bootstrapped.
 const ROUNDS_PER_CLUSTER: u64 = 20;
 const MEMBERS: usize = 3;
-/// Load before a fault.
+/// How long the load runs before each fault.
 const LOAD_BEFORE_FAULT_MS: std::ops::Range<u64> = 150..600;
 /// How long a member is paused: longer than the election timeout.
-const PAUSE: Duration = Duration::from_millis(1300);
+const FAULT_DURATION: Duration = Duration::from_millis(1300);
 /// How long a member may take to reach a failpoint.
 const FAILPOINT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The size of a member's disk in bytes: many times what a cluster writes.
@@ -37,8 +37,8 @@ const DISK_BYTES: u64 = 1 << 30;
 /// How long anything may take on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Short segments, so that the log is cut and truncated and members catch up by snapshots. A short election timeout, so
-/// that an election does not take most of a round.
+/// Small WAL segments, so that old ones are soon deleted and members catch up by snapshots. A short election timeout,
+/// so that an election does not take most of a round.
 const FLAGS: [&str; 4] = [
     "--cairn-wal-segment-bytes=65536",
     "--snapshot-catchup-entries=10",
@@ -46,8 +46,8 @@ const FLAGS: [&str; 4] = [
     "--election-timeout=400",
 ];
 
-/// Failpoints that the apply, raft and log threads of any member reach under load.
-const UNDER_LOAD: &[&str] = &[
+/// Failpoints that any member reaches under load. "Snaphot" is etcd's spelling.
+const LOAD_FAILPOINTS: &[&str] = &[
     "raftBeforeSave",
     "raftAfterSave",
     "raftBeforeLeaderSend",
@@ -80,7 +80,7 @@ const UNDER_LOAD: &[&str] = &[
     "beforeSendWatchResponse",
 ];
 /// Failpoints that a member reaches when it installs a snapshot.
-const DURING_INSTALL: &[&str] = &[
+const INSTALL_FAILPOINTS: &[&str] = &[
     "raftBeforeSaveSnap",
     "raftAfterSaveSnap",
     "raftBeforeWALSaveSnaphot",
@@ -105,7 +105,7 @@ const SEND_FAILPOINT: &str = "snapBeforeSendPiece";
 /// The failpoint that injects a fatal error when a snapshot arrives.
 const SYNC_ERROR_FAILPOINT: &str = "snapDBDirSyncError";
 /// Failpoints that every start reaches.
-const DURING_START: &[&str] = &[
+const START_FAILPOINTS: &[&str] = &[
     "bootAfterClaim",
     "walBeforeFill",
     "walAfterFill",
@@ -115,12 +115,12 @@ const DURING_START: &[&str] = &[
     "beforePublishing",
 ];
 
-/// All of the failpoints above.
-pub fn points() -> impl Iterator<Item = &'static str> {
-    UNDER_LOAD
+/// The failpoints at which the rounds crash members.
+pub fn all_failpoints() -> impl Iterator<Item = &'static str> {
+    LOAD_FAILPOINTS
         .iter()
-        .chain(DURING_INSTALL)
-        .chain(DURING_START)
+        .chain(INSTALL_FAILPOINTS)
+        .chain(START_FAILPOINTS)
         .chain([&SEND_FAILPOINT])
         .copied()
 }
@@ -128,7 +128,7 @@ pub fn points() -> impl Iterator<Item = &'static str> {
 /// The fault of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
-    /// kill -9 of the leader, a follower, two, all.
+    /// SIGKILL for the leader. The next three variants kill a follower, the leader and a follower, or all members.
     KillLeader,
     KillFollower,
     KillTwo,
@@ -143,23 +143,23 @@ enum Fault {
     MoveLeader,
     /// The leader waits before each write of its log.
     SlowLeader,
-    /// A follower drops the messages of the other members.
-    DropMessages,
+    /// A follower drops the heartbeats that it receives.
+    DropHeartbeats,
     /// The leader or a follower crashes at a failpoint.
     CrashLeader,
     CrashFollower,
     /// A member crashes at a failpoint while it starts.
     CrashAtStart,
     /// The receiver or the sender of a snapshot crashes at a failpoint.
-    CrashAtInstall,
-    CrashAtSend,
+    CrashSnapshotReceiver,
+    CrashSnapshotSender,
     /// The directory of a received snapshot cannot be synced.
-    FailedInstall,
+    FailSnapshotSync,
     /// The first member's disk is full for a while.
     FullDisk,
 }
 
-/// The faults with their weights.
+/// Each fault with its relative probability.
 const FAULTS: &[(Fault, u32)] = &[
     (Fault::KillLeader, 6),
     (Fault::KillFollower, 4),
@@ -170,48 +170,57 @@ const FAULTS: &[(Fault, u32)] = &[
     (Fault::TerminateLeader, 3),
     (Fault::MoveLeader, 2),
     (Fault::SlowLeader, 3),
-    (Fault::DropMessages, 3),
+    (Fault::DropHeartbeats, 3),
     (Fault::CrashLeader, 18),
     (Fault::CrashFollower, 16),
     (Fault::CrashAtStart, 5),
-    (Fault::CrashAtInstall, 18),
-    (Fault::CrashAtSend, 3),
-    (Fault::FailedInstall, 2),
+    (Fault::CrashSnapshotReceiver, 18),
+    (Fault::CrashSnapshotSender, 3),
+    (Fault::FailSnapshotSync, 2),
     (Fault::FullDisk, 4),
 ];
 
+/// How often a failpoint crashed its member, and how often it was enabled. The order compares crashes first.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct FailpointCounts {
+    crash_count: u64,
+    enable_count: u64,
+}
 /// Counts of the injected faults and the reached failpoints.
 #[derive(Default)]
 struct Coverage {
     rounds: BTreeMap<Fault, u64>,
-    /// How often each failpoint was set, and how often it crashed its member.
-    points: BTreeMap<&'static str, (u64, u64)>,
+    failpoints: BTreeMap<&'static str, FailpointCounts>,
 }
 
 impl Coverage {
-    /// Picks one of the least reached failpoints, and among those the least tried.
-    fn pick_failpoint(&self, points: &[&'static str], rng: &mut StdRng) -> &'static str {
-        let rank = |point: &&'static str| {
-            let (tried, reached) = self.points.get(point).copied().unwrap_or_default();
-            (reached, tried)
-        };
-        let least = points.iter().map(rank).min();
-        let least: Vec<_> = points
-            .iter()
-            .filter(|point| Some(rank(point)) == least)
-            .collect();
-        least.choose(rng).unwrap()
+    fn counts(&self, failpoint: &str) -> FailpointCounts {
+        self.failpoints.get(failpoint).copied().unwrap_or_default()
     }
 
-    fn record(&mut self, point: &'static str, reached: bool) {
-        let (tried, hit) = self.points.entry(point).or_default();
-        *tried += 1;
-        *hit += u64::from(reached);
+    /// Picks one of the failpoints that were reached least often, and among those one that was enabled least often.
+    fn pick_failpoint(&self, failpoints: &[&'static str], rng: &mut StdRng) -> &'static str {
+        let lowest_counts = failpoints
+            .iter()
+            .map(|failpoint| self.counts(failpoint))
+            .min();
+        let least_covered: Vec<_> = failpoints
+            .iter()
+            .filter(|failpoint| Some(self.counts(failpoint)) == lowest_counts)
+            .collect();
+        least_covered.choose(rng).unwrap()
+    }
+
+    fn record(&mut self, failpoint: &'static str, was_reached: bool) {
+        let counts = self.failpoints.entry(failpoint).or_default();
+        counts.enable_count += 1;
+        counts.crash_count += u64::from(was_reached);
     }
 
     fn unreached(&self) -> Vec<&'static str> {
-        let reached = |point: &&str| self.points.get(point).is_some_and(|(_, hit)| *hit > 0);
-        let mut unreached: Vec<_> = points().filter(|point| !reached(point)).collect();
+        let mut unreached: Vec<_> = all_failpoints()
+            .filter(|failpoint| self.counts(failpoint).crash_count == 0)
+            .collect();
         unreached.sort_unstable();
         unreached.dedup();
         unreached
@@ -221,8 +230,15 @@ impl Coverage {
         for (fault, rounds) in &self.rounds {
             println!("{rounds:5} rounds  {fault:?}");
         }
-        for (point, (tried, reached)) in &self.points {
-            println!("{reached:5} of {tried:3}  {point}");
+        for (
+            failpoint,
+            FailpointCounts {
+                crash_count,
+                enable_count,
+            },
+        ) in &self.failpoints
+        {
+            println!("{crash_count:5} of {enable_count:3}  {failpoint}");
         }
         println!("not reached: {:?}", self.unreached());
     }
@@ -230,7 +246,7 @@ impl Coverage {
 
 struct Cluster {
     folder: tempfile::TempDir,
-    /// Where the first member keeps its data.
+    /// The first member's data volume, which `Fault::FullDisk` fills.
     disk: Volume,
     servers: Vec<Server>,
     /// The members' IDs.
@@ -248,7 +264,7 @@ impl Cluster {
         });
         let [first, second, third] = members;
         let members = [first.with_data_on(disk.path()), second, third];
-        let servers = Server::found(folder.path(), &members);
+        let servers = Server::start_cluster(folder.path(), &members);
         let ids = ids(&servers).await;
         Self {
             folder,
@@ -258,7 +274,8 @@ impl Cluster {
         }
     }
 
-    /// The members, with one identity across restarts: a restart must not take a member back to an older revision.
+    /// The members as targets of the load, named by their index. The name survives restarts, so the checker notices
+    /// if a restart returns a member to an older revision.
     fn targets(&self) -> Arc<Targets> {
         let targets = Arc::new(Targets::default());
         for (number, server) in self.servers.iter().enumerate() {
@@ -267,7 +284,7 @@ impl Cluster {
         targets
     }
 
-    /// The leader, according to the serving member `observer`.
+    /// The index of the leader, according to the member `observer`, which must be running.
     async fn leader(&self, observer: usize) -> usize {
         let url = self.servers[observer].url();
         let began = Instant::now();
@@ -281,13 +298,13 @@ impl Cluster {
         }
     }
 
-    /// Waits up to `limit` for this member to crash at a failpoint. Returns whether it did.
-    async fn wait_for_crash(&mut self, member: usize, point: &str, limit: Duration) -> bool {
+    /// Waits up to `timeout` for this member to crash at a failpoint. Returns whether it did.
+    async fn wait_for_crash(&mut self, member: usize, failpoint: &str, timeout: Duration) -> bool {
         let began = Instant::now();
-        while began.elapsed() < limit {
-            if self.servers[member].ended().is_some() {
+        while began.elapsed() < timeout {
+            if self.servers[member].exit_status().is_some() {
                 let log = self.servers[member].log();
-                assert_eq!(died_at(&log), Some(point), "another end:\n{log}");
+                assert_eq!(died_at(&log), Some(failpoint), "another end:\n{log}");
                 return true;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -295,19 +312,19 @@ impl Cluster {
         false
     }
 
-    /// Restarts the members that have exited, until all serve. On a busy machine a member reaches the `expected` failpoint
-    /// late, and takes a while to exit after it has logged its crash.
-    fn restart_exited(&mut self, expected: Option<&str>) {
+    /// Restarts the members that have exited, until all serve. A member may still crash at `expected_failpoint`
+    /// meanwhile: on a busy machine it reaches the failpoint late, and exits a while after logging the crash.
+    fn restart_exited(&mut self, expected_failpoint: Option<&str>) {
         let began = Instant::now();
         let mut restarted = [false; MEMBERS];
         let is_serving = |server: &mut Server| {
-            server.ended().is_none() && server.is_ready() && died_at(&server.log()).is_none()
+            server.exit_status().is_none() && server.is_ready() && died_at(&server.log()).is_none()
         };
-        // The members that this round has ended, in whichever way.
+        // The members that the round's fault has already stopped.
         let was_down: Vec<bool> = self
             .servers
             .iter_mut()
-            .map(|server| server.ended().is_some())
+            .map(|server| server.exit_status().is_some())
             .collect();
 
         while let Some(member) = self
@@ -321,12 +338,14 @@ impl Cluster {
                 self.servers[member].log()
             );
             for (member, server) in self.servers.iter_mut().enumerate() {
-                if server.ended().is_none() {
+                if server.exit_status().is_none() {
                     continue;
                 }
                 let log = server.log();
-                let is_expected =
-                    died_at(&log).map_or(was_down[member], |point| Some(point) == expected);
+                let is_expected = match died_at(&log) {
+                    Some(failpoint) => Some(failpoint) == expected_failpoint,
+                    None => was_down[member],
+                };
                 assert!(is_expected && !restarted[member], "{log}");
                 restarted[member] = true;
                 server.failpoints().at_start("");
@@ -336,6 +355,7 @@ impl Cluster {
         }
     }
 
+    /// Writes one more key, and checks that all members have the same hash at its revision.
     async fn assert_hashes_agree(&self) {
         let mut kv = KvClient::new(channel(self.servers[0].url()));
         let barrier = PutRequest {
@@ -355,10 +375,12 @@ impl Cluster {
                 .into_inner();
             hashes.push((hash.hash, hash.hash_revision, hash.compact_revision));
         }
-        let are_equal = hashes.iter().all(|hash| hash.0 == hashes[0].0);
+        let (first_hash, _, _) = hashes[0];
+        let are_equal = hashes.iter().all(|(hash, _, _)| *hash == first_hash);
         assert!(are_equal, "at {revision}: {hashes:x?}");
     }
 
+    /// Injects one fault under load, and returns when all members serve again.
     async fn run_round(&mut self, fault: Fault, rng: &mut StdRng, coverage: &mut Coverage) {
         tokio::time::sleep(Duration::from_millis(
             rng.random_range(LOAD_BEFORE_FAULT_MS),
@@ -366,9 +388,10 @@ impl Cluster {
         .await;
         let leader = self.leader(0).await;
         let follower = (leader + rng.random_range(1..MEMBERS)) % MEMBERS;
-        let third = MEMBERS - leader - follower;
+        // The three indexes add up to 0 + 1 + 2, which equals `MEMBERS`.
+        let other_follower = MEMBERS - leader - follower;
 
-        let mut point = None;
+        let mut enabled_failpoint = None;
         match fault {
             Fault::KillLeader => self.servers[leader].kill(),
             Fault::KillFollower => self.servers[follower].kill(),
@@ -384,82 +407,91 @@ impl Cluster {
                 assert!(status.success(), "{}", self.servers[leader].log());
             }
             Fault::MoveLeader => {
-                let to = MoveLeaderRequest {
+                let request = MoveLeaderRequest {
                     target_id: self.ids[follower],
                 };
                 let mut client = MaintenanceClient::new(channel(self.servers[leader].url()));
-                // The load goes on either way.
-                let _ = client.move_leader(to).await;
+                // A failed transfer is acceptable: the round only checks that the load stays consistent.
+                let _ = client.move_leader(request).await;
             }
             Fault::SlowLeader => {
                 let failpoints = self.servers[leader].failpoints();
                 failpoints.enable("raftBeforeSave", "sleep(700)");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(FAULT_DURATION).await;
                 self.servers[leader].failpoints().disable("raftBeforeSave");
             }
-            Fault::DropMessages => {
+            Fault::DropHeartbeats => {
                 let failpoints = self.servers[follower].failpoints();
                 failpoints.enable("raftDropHeartbeat", "return");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(FAULT_DURATION).await;
                 self.servers[follower]
                     .failpoints()
                     .disable("raftDropHeartbeat");
             }
-            Fault::CrashLeader => point = Some(self.crash_under_load(leader, rng, coverage).await),
+            Fault::CrashLeader => {
+                enabled_failpoint = Some(self.crash_under_load(leader, rng, coverage).await)
+            }
             Fault::CrashFollower => {
-                point = Some(self.crash_under_load(follower, rng, coverage).await)
+                enabled_failpoint = Some(self.crash_under_load(follower, rng, coverage).await)
             }
             Fault::CrashAtStart => {
-                let name = coverage.pick_failpoint(DURING_START, rng);
+                let name = coverage.pick_failpoint(START_FAILPOINTS, rng);
                 self.servers[follower].kill();
-                self.start_crashing(follower, name, rng.random_range(0..3), coverage)
+                let skipped_hits = rng.random_range(0..3);
+                self.start_with_crash_failpoint(follower, name, skipped_hits, coverage)
                     .await;
-                point = Some(name);
+                enabled_failpoint = Some(name);
             }
-            Fault::CrashAtInstall => {
-                let name = coverage.pick_failpoint(DURING_INSTALL, rng);
-                self.fall_behind(follower, third).await;
-                self.start_crashing(follower, name, 0, coverage).await;
-                point = Some(name);
+            Fault::CrashSnapshotReceiver => {
+                let name = coverage.pick_failpoint(INSTALL_FAILPOINTS, rng);
+                self.kill_until_snapshot_needed(follower, other_follower)
+                    .await;
+                let skipped_hits = 0;
+                self.start_with_crash_failpoint(follower, name, skipped_hits, coverage)
+                    .await;
+                enabled_failpoint = Some(name);
             }
-            Fault::CrashAtSend => {
-                self.crash_sender(follower, third, rng, coverage).await;
-                point = Some(SEND_FAILPOINT);
+            Fault::CrashSnapshotSender => {
+                self.crash_sender(follower, other_follower, rng, coverage)
+                    .await;
+                enabled_failpoint = Some(SEND_FAILPOINT);
             }
-            Fault::FailedInstall => self.fail_install(follower, third).await,
+            Fault::FailSnapshotSync => self.fail_install(follower, other_follower).await,
             Fault::FullDisk => {
                 self.disk.fill(0);
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(FAULT_DURATION).await;
                 self.disk.clear();
                 // A member whose engine failed to write exits at its next disk check.
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(FAULT_DURATION).await;
             }
         }
 
-        self.restart_exited(point);
+        self.restart_exited(enabled_failpoint);
         for server in &mut self.servers {
-            if let Some(point) = point {
-                server.failpoints().disable(point);
+            if let Some(enabled_failpoint) = enabled_failpoint {
+                server.failpoints().disable(enabled_failpoint);
             }
         }
         // The failpoint may have been reached just before it was cleared.
-        self.restart_exited(point);
+        self.restart_exited(enabled_failpoint);
     }
 
     /// Crashes the leader while it sends a snapshot to `follower`.
     async fn crash_sender(
         &mut self,
         follower: usize,
-        third: usize,
+        other_follower: usize,
         rng: &mut StdRng,
         coverage: &mut Coverage,
     ) {
-        self.fall_behind(follower, third).await;
-        let leader = self.leader(third).await;
-        let terms = format!("{}*off->panic", rng.random_range(0..2));
+        self.kill_until_snapshot_needed(follower, other_follower)
+            .await;
+        let leader = self.leader(other_follower).await;
+        // In gofail's syntax, `N*off->panic` skips N hits and crashes at the next.
+        let failpoint_setting = format!("{}*off->panic", rng.random_range(0..2));
         self.servers[leader]
             .failpoints()
-            .enable(SEND_FAILPOINT, &terms);
+            .enable(SEND_FAILPOINT, &failpoint_setting);
         self.servers[follower].relaunch();
         let has_crashed = self
             .wait_for_crash(leader, SEND_FAILPOINT, FAILPOINT_TIMEOUT)
@@ -467,15 +499,19 @@ impl Cluster {
         coverage.record(SEND_FAILPOINT, has_crashed);
     }
 
-    /// Lets the directory sync fail when `follower` receives a snapshot.
-    async fn fail_install(&mut self, follower: usize, third: usize) {
-        self.fall_behind(follower, third).await;
-        let terms = format!("{SYNC_ERROR_FAILPOINT}=return(\"no\")");
-        self.servers[follower].failpoints().at_start(&terms);
+    /// Makes the directory sync fail when `follower` receives a snapshot.
+    async fn fail_install(&mut self, follower: usize, other_follower: usize) {
+        self.kill_until_snapshot_needed(follower, other_follower)
+            .await;
+        let failpoint_setting = format!("{SYNC_ERROR_FAILPOINT}=return(\"no\")");
+        self.servers[follower]
+            .failpoints()
+            .at_start(&failpoint_setting);
         self.servers[follower].relaunch();
         let began = Instant::now();
-        // It may have caught up from the log instead.
-        while self.servers[follower].ended().is_none() && began.elapsed() < FAILPOINT_TIMEOUT {
+        // The follower exits at the failed sync, unless it catches up from the log and needs no snapshot.
+        while self.servers[follower].exit_status().is_none() && began.elapsed() < FAILPOINT_TIMEOUT
+        {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         self.servers[follower].failpoints().at_start("");
@@ -484,61 +520,62 @@ impl Cluster {
             .disable(SYNC_ERROR_FAILPOINT);
     }
 
-    /// Pauses a member until another one is the leader, or for a fixed time.
-    async fn pause(&mut self, member: usize, other: Option<usize>) {
+    /// Pauses a member for `FAULT_DURATION`, and then until `observer`, if given, reports another leader.
+    async fn pause(&mut self, member: usize, observer: Option<usize>) {
         self.servers[member].signal("STOP");
-        let began = Instant::now();
-        while began.elapsed() < PAUSE {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        if let Some(other) = other {
+        tokio::time::sleep(FAULT_DURATION).await;
+        if let Some(observer) = observer {
             let began = Instant::now();
-            while self.leader(other).await == member && began.elapsed() < TIMEOUT {
+            while self.leader(observer).await == member && began.elapsed() < TIMEOUT {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
         self.servers[member].signal("CONT");
     }
 
-    /// Sets a failpoint that crashes this member under load.
+    /// Enables a failpoint that the load reaches, and waits for the member to crash. Returns the failpoint's name.
     async fn crash_under_load(
         &mut self,
         member: usize,
         rng: &mut StdRng,
         coverage: &mut Coverage,
     ) -> &'static str {
-        let name = coverage.pick_failpoint(UNDER_LOAD, rng);
+        let name = coverage.pick_failpoint(LOAD_FAILPOINTS, rng);
         // Sometimes skip the first few hits.
-        let terms = format!("{}*off->panic", rng.random_range(0..4));
-        self.servers[member].failpoints().enable(name, &terms);
+        let failpoint_setting = format!("{}*off->panic", rng.random_range(0..4));
+        self.servers[member]
+            .failpoints()
+            .enable(name, &failpoint_setting);
         let has_crashed = self.wait_for_crash(member, name, FAILPOINT_TIMEOUT).await;
         coverage.record(name, has_crashed);
         name
     }
 
-    /// Keeps a member down until the others have truncated the entries that it needs.
-    async fn fall_behind(&mut self, member: usize, other: usize) {
+    /// Kills a member, and waits until `observer` has truncated its log three times. The member then needs a snapshot.
+    async fn kill_until_snapshot_needed(&mut self, member: usize, observer: usize) {
         self.servers[member].kill();
         let truncations = |server: &Server| server.log().matches("compacted Raft logs").count();
-        let before = truncations(&self.servers[other]);
+        let before = truncations(&self.servers[observer]);
         let began = Instant::now();
-        while truncations(&self.servers[other]) < before + 3
+        while truncations(&self.servers[observer]) < before + 3
             && began.elapsed() < 2 * FAILPOINT_TIMEOUT
         {
             tokio::time::sleep(10 * POLL_INTERVAL).await;
         }
     }
 
-    /// Starts a member with a failpoint that crashes it.
-    async fn start_crashing(
+    /// Starts a member that crashes at the failpoint `name`, after passing it `skipped_hits` times.
+    async fn start_with_crash_failpoint(
         &mut self,
         member: usize,
         name: &'static str,
-        skip: u64,
+        skipped_hits: u64,
         coverage: &mut Coverage,
     ) {
-        let terms = format!("{name}={skip}*off->panic");
-        self.servers[member].failpoints().at_start(&terms);
+        let failpoint_setting = format!("{name}={skipped_hits}*off->panic");
+        self.servers[member]
+            .failpoints()
+            .at_start(&failpoint_setting);
         self.servers[member].relaunch();
         let has_crashed = self.wait_for_crash(member, name, FAILPOINT_TIMEOUT).await;
         self.servers[member].failpoints().at_start("");
@@ -546,8 +583,8 @@ impl Cluster {
     }
 }
 
-/// Values so long that segments are cut all the time.
-fn options(seed: u64) -> Options {
+/// Options for the load. Its values are long enough to fill a WAL segment every few writes.
+fn workload_options(seed: u64) -> Options {
     Options {
         clients: 9,
         value_bytes: 3000,
@@ -557,10 +594,8 @@ fn options(seed: u64) -> Options {
 }
 
 fn draw_fault(rng: &mut StdRng) -> Fault {
-    FAULTS
-        .choose_weighted(rng, |(_, weight)| *weight)
-        .unwrap()
-        .0
+    let (fault, _) = FAULTS.choose_weighted(rng, |(_, weight)| *weight).unwrap();
+    *fault
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -571,32 +606,32 @@ async fn cluster_stays_consistent_through_fault_rounds() {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut coverage = Coverage::default();
 
-    let mut done = 0;
-    let mut acknowledged = 0;
+    let mut rounds_done = 0;
+    let mut acknowledged_writes = 0;
     let mut events = 0;
-    while done < rounds {
+    while rounds_done < rounds {
         let mut cluster = Cluster::bootstrap().await;
-        let load = Load::start(cluster.targets(), options(rng.random())).await;
-        for _ in 0..ROUNDS_PER_CLUSTER.min(rounds - done) {
+        let load = Load::start(cluster.targets(), workload_options(rng.random())).await;
+        for _ in 0..ROUNDS_PER_CLUSTER.min(rounds - rounds_done) {
             let fault = draw_fault(&mut rng);
             let began = Instant::now();
             cluster.run_round(fault, &mut rng, &mut coverage).await;
             *coverage.rounds.entry(fault).or_default() += 1;
-            done += 1;
-            println!("round {done}: {fault:?}, {:?}", began.elapsed());
+            rounds_done += 1;
+            println!("round {rounds_done}: {fault:?}, {:?}", began.elapsed());
         }
 
         let history = load.history().await;
         match checker::check(&history) {
             Ok(summary) => {
                 println!("{summary:?}");
-                acknowledged += summary.writes;
+                acknowledged_writes += summary.writes;
                 events += summary.events;
             }
             Err(violation) => {
                 let kept = cluster.folder.keep();
                 panic!(
-                    "after round {done}, data in {}: {violation}",
+                    "after round {rounds_done}, data in {}: {violation}",
                     kept.display()
                 );
             }
@@ -606,12 +641,12 @@ async fn cluster_stays_consistent_through_fault_rounds() {
 
     coverage.print();
     println!(
-        "{done} rounds, {acknowledged} acknowledged writes, {events} events; none lost, none \
+        "{rounds_done} rounds, {acknowledged_writes} acknowledged writes, {events} events; none lost, none \
          invented, no stale read"
     );
     let unreached = coverage.unreached();
     assert!(
-        done < ROUNDS_TO_REACH_ALL || unreached.is_empty(),
+        rounds_done < ROUNDS_TO_REACH_ALL || unreached.is_empty(),
         "never reached: {unreached:?}"
     );
 }

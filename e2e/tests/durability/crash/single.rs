@@ -15,22 +15,26 @@ use proto::etcdserverpb::{
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tonic::transport::{Channel, Endpoint};
 
-/// Kills in the gate.
+/// The number of times that the server is killed.
 const KILLS: u64 = 30;
-/// Writers, each with keys of its own.
+/// The number of writers, each with its own keys.
 const WRITERS: u64 = 8;
-/// Keys of one writer.
-const KEYS: u64 = 20;
+/// The number of keys of each writer.
+const KEYS_PER_WRITER: u64 = 20;
 
 /// What a writer knows about one key: the last acknowledged value, and later values with an unknown outcome.
 #[derive(Clone, Debug, Default)]
 struct KeyState {
-    acknowledged: u64,
+    /// The last value that the server acknowledged.
+    acknowledged_value: u64,
+    /// The revision of the acknowledged value.
     revision: i64,
-    sent: u64,
+    /// The last value that was sent. Values count up from 1.
+    last_sent_value: u64,
 }
 
-type Ledger = Arc<Mutex<HashMap<String, KeyState>>>;
+/// What the writers know about each key.
+type ExpectedKeys = Arc<Mutex<HashMap<String, KeyState>>>;
 
 async fn connect(url: &str) -> Channel {
     Endpoint::from_shared(url.to_owned())
@@ -40,18 +44,23 @@ async fn connect(url: &str) -> Channel {
         .unwrap()
 }
 
-/// Puts increasing numbers until the server is gone.
-async fn write(channel: Channel, writer: u64, seed: u64, ledger: Ledger) -> u64 {
-    let mut rng = StdRng::seed_from_u64(seed ^ writer << 32);
+/// Puts increasing numbers until the server is gone. Returns the number of acknowledged puts.
+async fn write_until_error(
+    channel: Channel,
+    writer: u64,
+    seed: u64,
+    expected_keys: ExpectedKeys,
+) -> u64 {
+    let mut rng = StdRng::seed_from_u64(seed ^ (writer << 32));
     let mut client = KvClient::new(channel);
-    let mut acknowledged = 0;
+    let mut acknowledged_count = 0;
     loop {
-        let key = format!("w{writer}/{}", rng.random_range(0..KEYS));
+        let key = format!("w{writer}/{}", rng.random_range(0..KEYS_PER_WRITER));
         let value = {
-            let mut ledger = ledger.lock().unwrap();
-            let state = ledger.entry(key.clone()).or_default();
-            state.sent += 1;
-            state.sent
+            let mut expected_keys = expected_keys.lock().unwrap();
+            let state = expected_keys.entry(key.clone()).or_default();
+            state.last_sent_value += 1;
+            state.last_sent_value
         };
         let put = client.put(PutRequest {
             key: key.clone().into(),
@@ -59,26 +68,27 @@ async fn write(channel: Channel, writer: u64, seed: u64, ledger: Ledger) -> u64 
             ..PutRequest::default()
         });
         let Ok(response) = put.await else {
-            return acknowledged;
+            return acknowledged_count;
         };
-        acknowledged += 1;
+        acknowledged_count += 1;
         let revision = response.into_inner().header.unwrap().revision;
-        let mut ledger = ledger.lock().unwrap();
-        let state = ledger.get_mut(&key).unwrap();
-        state.acknowledged = value;
+        let mut expected_keys = expected_keys.lock().unwrap();
+        let state = expected_keys.get_mut(&key).unwrap();
+        state.acknowledged_value = value;
         state.revision = revision;
     }
 }
 
-/// Every key has its last acknowledged value, or one that was sent after it.
-async fn check(channel: Channel, ledger: &Ledger) {
+/// Checks that every key has its last acknowledged value, or one that was sent after it.
+async fn assert_no_write_lost(channel: Channel, expected_keys: &ExpectedKeys) {
     let mut client = KvClient::new(channel);
-    let all = client.range(RangeRequest {
+    let range_call = client.range(RangeRequest {
         key: "w".into(),
         range_end: "x".into(),
         ..RangeRequest::default()
     });
-    let found: HashMap<String, (u64, i64)> = all
+    // Each key with its value and revision.
+    let found: HashMap<String, (u64, i64)> = range_call
         .await
         .unwrap()
         .into_inner()
@@ -91,22 +101,23 @@ async fn check(channel: Channel, ledger: &Ledger) {
         })
         .collect();
 
-    let mut ledger = ledger.lock().unwrap();
-    for (key, state) in ledger.iter_mut() {
+    let mut expected_keys = expected_keys.lock().unwrap();
+    for (key, state) in expected_keys.iter_mut() {
+        // A missing key counts as the value 0.
         let (value, revision) = found.get(key).copied().unwrap_or_default();
         assert!(
-            value >= state.acknowledged && value <= state.sent,
+            value >= state.acknowledged_value && value <= state.last_sent_value,
             "{key}: {value} is there, {state:?}"
         );
-        if value == state.acknowledged && value != 0 {
+        if value == state.acknowledged_value && value != 0 {
             assert_eq!(revision, state.revision, "{key}");
         }
         // The current value is committed, so it must survive from now on.
-        state.acknowledged = value;
+        state.acknowledged_value = value;
         state.revision = revision;
     }
     for key in found.keys() {
-        assert!(ledger.contains_key(key), "{key} was never written");
+        assert!(expected_keys.contains_key(key), "{key} was never written");
     }
 }
 
@@ -114,25 +125,34 @@ async fn check(channel: Channel, ledger: &Ledger) {
 async fn kills_lose_no_acknowledged_write() {
     let folder = tempfile::tempdir().unwrap();
     let mut server = Server::start(Kind::Cairn, folder.path(), &[]);
-    let ledger = Ledger::default();
+    let expected_keys = ExpectedKeys::default();
     let mut acknowledged = 0;
-    let mut leases = 0;
-    for kill in 0..KILLS {
+    let mut granted_leases = 0;
+    // Each round starts writers, grants a lease, kills the server at a random moment, and checks the restarted server.
+    for round in 0..KILLS {
         let channel = connect(server.url()).await;
         let writers: Vec<_> = (0..WRITERS)
-            .map(|writer| tokio::spawn(write(channel.clone(), writer, kill, Arc::clone(&ledger))))
+            .map(|writer| {
+                tokio::spawn(write_until_error(
+                    channel.clone(),
+                    writer,
+                    round,
+                    Arc::clone(&expected_keys),
+                ))
+            })
             .collect();
 
-        let mut rng = StdRng::seed_from_u64(kill);
-        let mut lease = LeaseClient::new(channel.clone());
+        let mut rng = StdRng::seed_from_u64(round);
+        let mut lease_client = LeaseClient::new(channel.clone());
         let grant = LeaseGrantRequest {
-            id: kill as i64 + 1,
+            id: round as i64 + 1,
             ttl: 10_000,
         };
-        lease.lease_grant(grant).await.unwrap();
-        leases += 1;
+        lease_client.lease_grant(grant).await.unwrap();
+        granted_leases += 1;
         tokio::time::sleep(Duration::from_millis(rng.random_range(50..400))).await;
-        if kill % 5 == 4 {
+        // Every fifth round starts a compaction just before the kill.
+        if round % 5 == 4 {
             let mut kv = KvClient::new(channel.clone());
             let range = RangeRequest {
                 key: "w".into(),
@@ -153,10 +173,13 @@ async fn kills_lose_no_acknowledged_write() {
 
         server.restart();
         let channel = connect(server.url()).await;
-        check(channel.clone(), &ledger).await;
-        let mut lease = LeaseClient::new(channel);
-        let found = lease.lease_leases(LeaseLeasesRequest {}).await.unwrap();
-        assert_eq!(found.into_inner().leases.len(), leases);
+        assert_no_write_lost(channel.clone(), &expected_keys).await;
+        let mut lease_client = LeaseClient::new(channel);
+        let found = lease_client
+            .lease_leases(LeaseLeasesRequest {})
+            .await
+            .unwrap();
+        assert_eq!(found.into_inner().leases.len(), granted_leases);
     }
 
     // Replaying only the log must give the same state as the engine that survived all kills.

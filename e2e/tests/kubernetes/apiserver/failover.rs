@@ -19,27 +19,28 @@ use crate::kubernetes::apiserver::{
     NAMESPACE, POLL_INTERVAL, config_map, create_all, start_apiserver,
 };
 
-/// Objects that are created meanwhile.
+/// The number of objects that the test creates.
 const OBJECTS: usize = 6000;
 /// The object counts at which the leader is killed and restarted.
 const KILL_AT: usize = OBJECTS / 4;
 const RESTART_AT: usize = OBJECTS / 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a minute and a half, with 20,000 objects: make full SHARD=kubernetes"]
+#[ignore = "a minute and a half, with 6,000 objects: make full SHARD=kubernetes"]
 async fn leader_kill_loses_no_object() {
     let folder = tempfile::tempdir().unwrap();
     let members = ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name));
-    let mut servers = Server::found(folder.path(), &members);
+    let mut servers = Server::start_cluster(folder.path(), &members);
     let urls = [0, 1, 2].map(|n: usize| servers[n].url().to_owned());
     let urls = urls.each_ref().map(String::as_str);
-    // Every read and every watch goes to the store.
+    // Disable the watch cache, so that every read and every watch goes to the store.
     let flags = ["--watch-cache-sizes=configmaps#0"];
     let (mut server, client) = start_apiserver(&folder.path().join("api"), &urls, &flags)
         .await
         .unwrap();
     let objects: Api<ConfigMap> = Api::namespaced(client, NAMESPACE);
 
+    // Start a watch, and create the objects in the background.
     let start_version = objects
         .list(&ListParams::default())
         .await
@@ -48,19 +49,20 @@ async fn leader_kill_loses_no_object() {
         .resource_version
         .unwrap();
     let watcher = tokio::spawn(watch(objects.clone(), start_version));
-    let names = (0..OBJECTS).map(|n| config_map(&format!("o-{n:05}"), "a", "v"));
+    let config_maps = (0..OBJECTS).map(|n| config_map(&format!("o-{n:05}"), "a", "v"));
     let creator = {
         let objects = objects.clone();
-        let all = names.collect();
+        let all = config_maps.collect();
         tokio::spawn(async move { create_all(&objects, all).await })
     };
 
+    // Kill the leader after a quarter of the objects, and restart it after half of them.
     wait_for_objects(&objects, KILL_AT).await.unwrap();
     let mut leader = None;
-    for (n, url) in urls.iter().enumerate() {
+    for (index, url) in urls.iter().enumerate() {
         let status = status(url).await;
         if status.leader == status.header.unwrap().member_id {
-            leader = Some(n);
+            leader = Some(index);
         }
     }
     let leader = leader.expect("there is a leader");
@@ -68,12 +70,14 @@ async fn leader_kill_loses_no_object() {
     wait_for_objects(&objects, RESTART_AT).await.unwrap();
     servers[leader].restart();
 
-    let failed = creator.await.unwrap().unwrap();
+    let failed_creates = creator.await.unwrap().unwrap();
+    // The object `end` makes the watcher return.
     create_all(&objects, vec![config_map("end", "a", "v")])
         .await
         .unwrap();
-    let (seen, watches) = watcher.await.unwrap().unwrap();
+    let (watched_versions, watch_count) = watcher.await.unwrap().unwrap();
 
+    // Every object exists, and the watcher saw it in the version that is listed.
     let listed: BTreeMap<_, _> = objects
         .list(&ListParams::default())
         .await
@@ -86,38 +90,40 @@ async fn leader_kill_loses_no_object() {
         assert!(listed.contains_key(&name), "{name} is lost");
     }
     for (name, version) in &listed {
-        // Other objects are those that every new server has.
+        // Skip the objects that kube-apiserver creates itself.
         let is_ours = name.starts_with("o-") || name == "end";
         assert!(
-            !is_ours || seen.get(name) == Some(version),
+            !is_ours || watched_versions.get(name) == Some(version),
             "{name} was not watched"
         );
     }
     wait_for_equal_hashes(&urls).await;
     assert!(server.is_running(), "{}", server.log());
-    println!("{failed} of {OBJECTS} creates were tried again, {watches} watches were opened");
+    println!(
+        "{failed_creates} of {OBJECTS} creates were tried again, {watch_count} watches were opened"
+    );
 }
 
-/// Waits until `count` objects exist. Retries failed reads.
+/// Waits until the object with the number `count` exists. Retries failed reads.
 async fn wait_for_objects(objects: &Api<ConfigMap>, count: usize) -> Result<()> {
     let name = format!("o-{count:05}");
     let began = Instant::now();
     while !matches!(objects.get_opt(&name).await, Ok(Some(_))) {
-        ensure!(began.elapsed() < LIMIT * 2, "{name} does not come");
+        ensure!(began.elapsed() < LIMIT * 2, "{name} did not appear in time");
         sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Watches until the object `end` appears, and resumes whenever the watch breaks. Returns the versions that it saw, and
-/// the number of watches. Each object must be new and must be seen only once.
+/// Watches until the object `end` appears, and resumes whenever the watch breaks. Returns the resource version of each
+/// object by name, and the number of watches that it opened. Each object must be added once and never change.
 async fn watch(
     objects: Api<ConfigMap>,
     start_version: String,
 ) -> Result<(BTreeMap<String, String>, usize)> {
-    let mut seen = BTreeMap::new();
+    let mut watched_versions = BTreeMap::new();
     let mut last_version = start_version;
-    for watches in 1.. {
+    for watch_count in 1.. {
         let Ok(events) = objects.watch(&WatchParams::default(), &last_version).await else {
             sleep(POLL_INTERVAL).await;
             continue;
@@ -130,8 +136,8 @@ async fn watch(
                     last_version = mark.metadata.resource_version;
                     continue;
                 }
-                // This is how a server without a leader ends its watches. A watch of a compacted revision could not be
-                // resumed.
+                // A store without a leader ends a watch with code 500, and the watch is resumed. Any other error, such
+                // as a compacted revision, fails the test.
                 WatchEvent::Error(status) if status.code == 500 => break,
                 WatchEvent::Error(status) => bail!("the watch at {last_version}: {status:?}"),
                 WatchEvent::Modified(item) | WatchEvent::Deleted(item) => {
@@ -147,13 +153,13 @@ async fn watch(
             last_version.clone_from(&version);
             let name = item.name_any();
             ensure!(
-                seen.insert(name.clone(), version).is_none(),
+                watched_versions.insert(name.clone(), version).is_none(),
                 "{name} was seen twice"
             );
             if name == "end" {
-                return Ok((seen, watches));
+                return Ok((watched_versions, watch_count));
             }
         }
     }
-    bail!("unreachable: the loop has no end")
+    bail!("unreachable: the loop never breaks")
 }

@@ -13,50 +13,56 @@ use e2e::{
 };
 use serde_json::{Value, json};
 
-use super::{CLUSTER, documents, fields, file, only, render, try_render, used};
+use super::{
+    CLUSTER_CHART, collect_given_fields, collect_schema_fields, documents, only_of_kind, read_yaml,
+    render, try_render,
+};
 
-/// Fields that Kubernetes documents, or that examples show elsewhere. Examples need not cover these.
-const FOREIGN: [&str; 4] = ["/*", "/resources/", "/restore/s3/", "/restore/to/"];
+/// Parts of field paths that examples need not cover: Kubernetes documents them, or examples show them elsewhere.
+const EXEMPT_FIELDS: [&str; 4] = ["/*", "/resources/", "/restore/s3/", "/restore/to/"];
 
-/// Commands that no test takes from its page, each with the reason.
-const EXCUSED: &[(&str, &str)] = &[
+/// Documented commands that no test runs from their page, as (command, the reason why that is acceptable).
+const EXCUSED_COMMANDS: &[(&str, &str)] = &[
     (
         "cargo install --locked --git URL cairn",
         "it compiles for half an hour",
     ),
     ("cairn completion bash", "it only prints a script"),
     ("sudo systemctl enable --now cairn", "tests have no systemd"),
-    ("cairn backup", NAMED),
-    ("cairn backup list", NAMED),
-    ("cairn backup run", NAMED),
-    ("cairn backup verify", NAMED),
+    ("cairn backup", ONLY_MENTIONED),
+    ("cairn backup list", ONLY_MENTIONED),
+    ("cairn backup run", ONLY_MENTIONED),
+    ("cairn backup verify", ONLY_MENTIONED),
     (
         "cairn backup verify --all --history ID",
-        "`backups` runs both flags",
+        "the `backups` tests use both flags",
     ),
-    ("cairn snapshot save db.snapshot", "`takeover` runs it"),
+    (
+        "cairn snapshot save db.snapshot",
+        "the `takeover` tests run it",
+    ),
     (
         "cairn snapshot restore db.snapshot --data-dir NEW-DIRECTORY",
-        "`takeover` runs it",
+        "the `takeover` tests run it",
     ),
-    ("cairn snapshot", NAMED),
-    ("helm test", NAMED),
-    ("helm uninstall", NAMED),
-    ("helm upgrade", NAMED),
-    ("kubectl delete --cascade=orphan", NAMED),
-    ("kubectl describe", NAMED),
-    ("kubectl describe pod", NAMED),
+    ("cairn snapshot", ONLY_MENTIONED),
+    ("helm test", ONLY_MENTIONED),
+    ("helm uninstall", ONLY_MENTIONED),
+    ("helm upgrade", ONLY_MENTIONED),
+    ("kubectl delete --cascade=orphan", ONLY_MENTIONED),
+    ("kubectl describe", ONLY_MENTIONED),
+    ("kubectl describe pod", ONLY_MENTIONED),
     (
         "kubectl -n orders create secret generic db-client-tls --from-file=ca.crt --from-file=tls.crt \
          --from-file=tls.key",
-        "only kubectl's own work, on files that a tested command writes",
+        "it involves only kubectl, and a tested command writes its input files",
     ),
-    ("etcdctl auth disable", SHUT_OUT),
-    ("etcdctl auth enable", SHUT_OUT),
-    ("etcdctl member add", NAMED),
-    ("etcdctl member remove", NAMED),
-    ("etcdctl member update", NAMED),
-    ("etcdctl snapshot save", NAMED),
+    ("etcdctl auth disable", COVERED_BY_MODEL),
+    ("etcdctl auth enable", COVERED_BY_MODEL),
+    ("etcdctl member add", ONLY_MENTIONED),
+    ("etcdctl member remove", ONLY_MENTIONED),
+    ("etcdctl member update", ONLY_MENTIONED),
+    ("etcdctl snapshot save", ONLY_MENTIONED),
     (
         "kubectl -n prod annotate etcd db --overwrite cairn.dev/recover-quorum=\
          '{\"from\":\"db-0\",\"discard\":[\"db-1\",\"db-2\"],\"acceptSplitRisk\":\"db\"}'",
@@ -64,12 +70,12 @@ const EXCUSED: &[(&str, &str)] = &[
     ),
 ];
 /// The reason for commands that are only mentioned in a sentence.
-const NAMED: &str = "only the name of a command, not a complete command line";
+const ONLY_MENTIONED: &str = "only the name of a command, not a complete command line";
 /// The reason for commands about authentication.
-const SHUT_OUT: &str =
+const COVERED_BY_MODEL: &str =
     "`certificates::tls` of the operator's model has members that refuse the operator";
 
-/// The EtcdCluster specs on a page. A block without another kind is a fragment of such a spec.
+/// The EtcdCluster specs on a page. A YAML block without a `kind` counts as a fragment of an EtcdCluster.
 fn specs(path: &str) -> Vec<Value> {
     blocks(&page(path), "yaml")
         .into_iter()
@@ -85,39 +91,39 @@ fn specs(path: &str) -> Vec<Value> {
 
 #[test]
 fn examples_are_valid_and_cover_every_field() {
-    let crd = file("crds/yaml/etcdclusters.yaml");
+    let crd = read_yaml("crds/yaml/etcdclusters.yaml");
     let schema = crd
         .pointer("/spec/versions/0/schema/openAPIV3Schema/properties/spec")
         .unwrap();
-    let mut known = BTreeSet::new();
-    fields(schema, "", &mut known);
-    known.retain(|field| !FOREIGN.iter().any(|part| field.contains(part)));
+    let mut fields_needing_example = BTreeSet::new();
+    collect_schema_fields(schema, "", &mut fields_needing_example);
+    fields_needing_example.retain(|field| !EXEMPT_FIELDS.iter().any(|part| field.contains(part)));
     // Pages name these alternative forms in a sentence, and show the preferred ones.
-    known.retain(|field| {
+    fields_needing_example.retain(|field| {
         !field.ends_with("/soakSeconds") && !field.starts_with("/tls/client/secretRef")
     });
 
-    let mut shown = BTreeSet::new();
+    let mut shown_fields = BTreeSet::new();
     let folder = tempfile::tempdir().unwrap();
     let values = folder.path().join("values.yaml");
     for path in PAGES {
         for spec in specs(path) {
             fs::write(&values, json!({ "spec": spec }).to_string()).unwrap();
             // The chart's schema is generated from the CRD, and rejects unknown fields.
-            let objects = try_render(CLUSTER, &["--values", values.to_str().unwrap()]);
+            let objects = try_render(CLUSTER_CHART, &["--values", values.to_str().unwrap()]);
             let objects = objects.unwrap_or_else(|error| panic!("{path}: {error}\n{spec:#}"));
-            assert!(only(&objects, "EtcdCluster")["spec"].is_object());
-            used(schema, &spec, "", &mut shown);
+            assert!(only_of_kind(&objects, "EtcdCluster")["spec"].is_object());
+            collect_given_fields(schema, &spec, "", &mut shown_fields);
         }
     }
 
-    let missing: Vec<_> = known.difference(&shown).collect();
+    let missing: Vec<_> = fields_needing_example.difference(&shown_fields).collect();
     assert!(missing.is_empty(), "no example shows {missing:?}");
 }
 
 #[test]
 fn helm_renders_documented_commands() {
-    let mut tried = 0;
+    let mut rendered_commands = 0;
     for path in PAGES {
         let page = page(path).replace("\\\n", " ");
         for line in page.lines() {
@@ -133,14 +139,15 @@ fn helm_renders_documented_commands() {
                 .copied()
                 .collect();
             assert!(!render(chart, &set_flags).is_empty(), "{path}: {line}");
-            tried += 1;
+            rendered_commands += 1;
         }
     }
-    assert!(tried >= 4, "{tried}");
+    // Fewer would mean that the search above has missed commands.
+    assert!(rendered_commands >= 4, "{rendered_commands}");
 }
 
-/// The page and the search words of each call such as `typed("page.md", "words")` in the source of a test. Calls of
-/// `yaml` look up no command.
+/// Finds each call in a test's source whose first two arguments are string literals: a Markdown page and a search text.
+/// Returns these pairs. Calls of `pages::yaml` are skipped, because they look up no command.
 fn command_lookups(source: &str) -> Vec<(&str, &str)> {
     source
         .match_indices('(')
@@ -149,19 +156,19 @@ fn command_lookups(source: &str) -> Vec<(&str, &str)> {
             let arguments = source[index + 1..].trim_start();
             let (page, rest) = arguments.strip_prefix('"')?.split_once('"')?;
             let rest = rest.strip_prefix(',')?.trim_start();
-            let (words, _) = rest.strip_prefix('"')?.split_once('"')?;
-            page.ends_with(".md").then_some((page, words))
+            let (search_text, _) = rest.strip_prefix('"')?.split_once('"')?;
+            page.ends_with(".md").then_some((page, search_text))
         })
         .collect()
 }
 
 /// The Rust files in a folder and its subfolders.
-fn sources(folder: &Path) -> Vec<PathBuf> {
+fn rust_files(folder: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            found.extend(sources(&path));
+            found.extend(rust_files(&path));
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             found.push(path);
         }
@@ -169,16 +176,16 @@ fn sources(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// A wrong command is only noticed when it runs.
+/// A mistake in a documented command is noticed only if a test runs it.
 #[test]
 fn each_documented_command_is_run_or_excused() {
     let mut tested = BTreeSet::new();
-    for file in sources(&root().join("e2e/tests")) {
+    for file in rust_files(&root().join("e2e/tests")) {
         let source = fs::read_to_string(file).unwrap();
         let calls = command_lookups(&source)
             .into_iter()
             .filter(|(page, _)| PAGES.contains(page));
-        tested.extend(calls.map(|(page, words)| command(page, words)));
+        tested.extend(calls.map(|(page, search_text)| command(page, search_text)));
     }
 
     let (make_commands, other_commands): (BTreeSet<String>, BTreeSet<String>) = PAGES
@@ -186,6 +193,7 @@ fn each_documented_command_is_run_or_excused() {
         .flat_map(|path| commands(&page(path)))
         .partition(|command| command.starts_with("make "));
 
+    // For a `make` command, it is enough that its target exists.
     let makefile = page("Makefile");
     for command in make_commands {
         let target = command.split(' ').nth(1).unwrap();
@@ -196,7 +204,10 @@ fn each_documented_command_is_run_or_excused() {
         .difference(&tested)
         .map(String::as_str)
         .collect();
-    let excused: BTreeSet<&str> = EXCUSED.iter().map(|(command, _)| *command).collect();
+    let excused: BTreeSet<&str> = EXCUSED_COMMANDS
+        .iter()
+        .map(|(command, _)| *command)
+        .collect();
     assert_eq!(
         untested, excused,
         "left: commands that no test takes from its page; right: those that need not be run"
@@ -235,10 +246,11 @@ kubectl: no command
     ];
     assert_eq!(commands(page), expected);
 
-    let source = r#"self.typed("a.md", "b"); fn typed(&self) {} self.try_typed(
+    // A call is found if it passes a Markdown page and a literal search text, even across lines. `yaml` is skipped.
+    let source = r#"self.run("a.md", "b"); fn run(&self) {} self.try_run(
         "c.md",
         "d e",
-    ); self.typed("f.md", g); pages::yaml("h.md", "i"); other("j", "k")"#;
+    ); self.run("f.md", g); pages::yaml("h.md", "i"); other("j", "k")"#;
     assert_eq!(command_lookups(source), [("a.md", "b"), ("c.md", "d e")]);
 }
 
@@ -246,7 +258,7 @@ kubectl: no command
 fn documented_annotations_exist() {
     let sources: String = ["operator", "crds/src"]
         .iter()
-        .flat_map(|folder| sources(&root().join(folder)))
+        .flat_map(|folder| rust_files(&root().join(folder)))
         .filter(|file| file.ends_with("names.rs") || file.ends_with("manifests.rs"))
         .map(|file| fs::read_to_string(file).unwrap())
         .collect();
@@ -254,8 +266,9 @@ fn documented_annotations_exist() {
     for path in PAGES {
         for rest in page(path).split("cairn.dev/").skip(1) {
             let end = rest.find(|c: char| !c.is_ascii_lowercase() && c != '-');
-            // A trailing dash removes an annotation.
+            // In `kubectl annotate`, a dash after the name removes the annotation.
             let name = rest[..end.unwrap_or(rest.len())].trim_end_matches('-');
+            // The API version `cairn.dev/v1alpha1` ends up here as "v", because the name ends at the first digit.
             let is_api_version = name == "v";
             let is_defined = sources.contains(&format!("\"cairn.dev/{name}\""));
             assert!(is_defined || is_api_version, "{path}: cairn.dev/{name}");

@@ -6,10 +6,12 @@ use std::{collections::BTreeSet, fs, path::PathBuf, process::Command};
 use e2e::{etcd_metrics, root, target_folder};
 use serde_json::{Value, json};
 
-use crate::kubernetes::charts::{OPERATOR, file, of_kind, only, render, text};
+use crate::kubernetes::charts::{
+    OPERATOR_CHART, of_kind, only_of_kind, read_yaml, render, text_at,
+};
 
 const ALERTS: &str = "charts/cairn-operator/files/alerts.yaml";
-const ENABLED: [&str; 2] = [
+const ENABLE_MONITORING: [&str; 2] = [
     "--set=metrics.alerts.enabled=true,metrics.dashboards.enabled=true",
     "--set=metrics.podMonitor.enabled=true",
 ];
@@ -38,7 +40,7 @@ fn run_rules_tool(arguments: &[&str]) -> Result<String, String> {
 }
 
 fn dashboards() -> Vec<PathBuf> {
-    fs::read_dir(root().join(OPERATOR).join("files/dashboards"))
+    fs::read_dir(root().join(OPERATOR_CHART).join("files/dashboards"))
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .collect()
@@ -56,6 +58,7 @@ fn known_series() -> BTreeSet<String> {
     for family in documented.chain(families) {
         names.extend(["", "_bucket", "_count", "_sum"].map(|part| format!("{family}{part}")));
     }
+    // Prometheus's own series `up`, and Cairn's series that etcd does not have.
     let other = [
         "up",
         "cairn_disk_free_bytes",
@@ -76,44 +79,47 @@ fn queries_parse_and_use_existing_series() {
         .lines()
         .map(str::to_owned)
         .collect();
+    // A small number would mean that the tool has missed most queries.
     assert!(queried.len() > 30, "{queried:?}");
     let known = known_series();
     let unknown: Vec<&String> = queried.difference(&known).collect();
     assert!(unknown.is_empty(), "no scrape has {unknown:?}");
     // An invalid query is detected.
     let folder = tempfile::tempdir().unwrap();
-    let wrong = folder.path().join("wrong.json");
-    fs::write(&wrong, r#"{"panels": [{"expr": "sum(rate(up))"}]}"#).unwrap();
-    let output = run_rules_tool(&["names", wrong.to_str().unwrap()]).unwrap_err();
+    let invalid_file = folder.path().join("wrong.json");
+    fs::write(&invalid_file, r#"{"panels": [{"expr": "sum(rate(up))"}]}"#).unwrap();
+    let output = run_rules_tool(&["names", invalid_file.to_str().unwrap()]).unwrap_err();
     assert!(output.contains("sum(rate(up))"), "{output}");
 }
 
-/// The alert's name, series with one value for each minute, the evaluation time, and a part of the alert's text. No
-/// alert fires a minute earlier, or at any time with the other values.
-type Case = (
-    &'static str,
-    &'static [(&'static str, &'static str)],
-    u32,
-    &'static str,
-);
+/// A situation in which exactly one alert fires.
+struct Case {
+    alert: &'static str,
+    /// Series with one value for each minute. `1x60` is 1 for 60 minutes; `0+6x60` starts at 0 and adds 6 each minute.
+    series: &'static [(&'static str, &'static str)],
+    /// The first minute at which the alert fires.
+    fires_at_minute: u32,
+    /// A part of the alert's text.
+    text: &'static str,
+}
 
 const CASES: &[Case] = &[
-    (
-        "CairnOperatorAbsent",
+    Case {
+        alert: "CairnOperatorAbsent",
         // The operator of another release does not count.
-        &[
-            (LEADER, "0x60"),
+        series: &[
+            (LEADER_SERIES, "0x60"),
             (
                 r#"cairn_operator_leader{namespace="shop",pod="test-cairn-operator-5d8f7c9b6-x2v4k"}"#,
                 "1x60",
             ),
         ],
-        10,
-        "No cairn-operator",
-    ),
-    (
-        "CairnOperatorFailing",
-        &[
+        fires_at_minute: 10,
+        text: "No cairn-operator",
+    },
+    Case {
+        alert: "CairnOperatorFailing",
+        series: &[
             (
                 r#"cairn_operator_reconciles_total{result="RequestRefused"}"#,
                 "0+6x60",
@@ -123,12 +129,12 @@ const CASES: &[Case] = &[
                 "0+4x60",
             ),
         ],
-        16,
-        "More than half",
-    ),
-    (
-        "EtcdClusterUnavailable",
-        &[
+        fires_at_minute: 16,
+        text: "More than half",
+    },
+    Case {
+        alert: "EtcdClusterUnavailable",
+        series: &[
             (
                 r#"cairn_operator_cluster_condition{condition="Available",namespace="a",name="b"}"#,
                 "0x60",
@@ -138,63 +144,63 @@ const CASES: &[Case] = &[
                 "3x60",
             ),
         ],
-        2,
-        "a/b has no quorum",
-    ),
-    (
-        "EtcdClusterStalled",
-        &[(
+        fires_at_minute: 2,
+        text: "a/b has no quorum",
+    },
+    Case {
+        alert: "EtcdClusterStalled",
+        series: &[(
             r#"cairn_operator_cluster_condition{condition="Stalled",namespace="a",name="b"}"#,
             "1x60",
         )],
-        5,
-        "a/b is stalled",
-    ),
-    (
-        "EtcdClusterNotReady",
-        &[(
+        fires_at_minute: 5,
+        text: "a/b is stalled",
+    },
+    Case {
+        alert: "EtcdClusterNotReady",
+        series: &[(
             r#"cairn_operator_cluster_condition{condition="Ready",namespace="a",name="b"}"#,
             "0x60",
         )],
-        30,
-        "a/b has not been Ready",
-    ),
-    (
-        "EtcdClusterOperationOverdue",
-        &[(
+        fires_at_minute: 30,
+        text: "a/b has not been Ready",
+    },
+    Case {
+        alert: "EtcdClusterOperationOverdue",
+        series: &[(
             r#"cairn_operator_cluster_operation_start_time_seconds{namespace="a",name="b"}"#,
             "60x60",
         )],
-        37,
-        "a/b takes more",
-    ),
-    (
-        "EtcdMemberDown",
-        &[(r#"up{job="etcd/a/b",pod="b-0-0",namespace="a"}"#, "0x60")],
-        5,
-        "b-0-0 in a",
-    ),
-    (
-        "EtcdNoLeader",
-        &[(
+        fires_at_minute: 37,
+        text: "a/b takes more",
+    },
+    Case {
+        alert: "EtcdMemberDown",
+        series: &[(r#"up{job="etcd/a/b",pod="b-0-0",namespace="a"}"#, "0x60")],
+        fires_at_minute: 5,
+        text: "b-0-0 in a",
+    },
+    Case {
+        alert: "EtcdNoLeader",
+        series: &[(
             r#"etcd_server_has_leader{job="etcd/a/b",pod="b-0-0",namespace="a"}"#,
             "0x60",
         )],
-        1,
-        "b-0-0 in a has no leader",
-    ),
-    (
-        "EtcdLeaderChangesOften",
-        &[(
+        fires_at_minute: 1,
+        text: "b-0-0 in a has no leader",
+    },
+    Case {
+        alert: "EtcdLeaderChangesOften",
+        series: &[(
             r#"etcd_server_leader_changes_seen_total{job="etcd/a/b",pod="b-0-0",namespace="a"}"#,
             "0+1x60",
         )],
-        9,
-        "etcd/a/b changed",
-    ),
-    (
-        "EtcdDiskSlow",
-        &[
+        fires_at_minute: 9,
+        text: "etcd/a/b changed",
+    },
+    Case {
+        alert: "EtcdDiskSlow",
+        series: &[
             (
                 r#"etcd_disk_wal_fsync_duration_seconds_bucket{le="0.064",job="etcd/a/b",pod="b-0-0",namespace="a"}"#,
                 "0+90x60",
@@ -208,12 +214,12 @@ const CASES: &[Case] = &[
                 "0+100x60",
             ),
         ],
-        11,
-        "disk of etcd member b-0-0",
-    ),
-    (
-        "EtcdNetworkSlow",
-        &[
+        fires_at_minute: 11,
+        text: "disk of etcd member b-0-0",
+    },
+    Case {
+        alert: "EtcdNetworkSlow",
+        series: &[
             (
                 r#"etcd_network_peer_round_trip_time_seconds_bucket{le="0.1",job="etcd/a/b",pod="b-0-0",namespace="a"}"#,
                 "0+90x60",
@@ -227,12 +233,12 @@ const CASES: &[Case] = &[
                 "0+100x60",
             ),
         ],
-        11,
-        "network between etcd member b-0-0",
-    ),
-    (
-        "EtcdQuotaNearlyUsed",
-        &[
+        fires_at_minute: 11,
+        text: "network between etcd member b-0-0",
+    },
+    Case {
+        alert: "EtcdQuotaNearlyUsed",
+        series: &[
             (
                 r#"etcd_mvcc_db_total_size_in_bytes{job="etcd/a/b",pod="b-0-0",namespace="a"}"#,
                 "900x60",
@@ -242,12 +248,12 @@ const CASES: &[Case] = &[
                 "1000x60",
             ),
         ],
-        10,
-        "takes 90% of its quota",
-    ),
-    (
-        "EtcdSnapshotDoesNotFit",
-        &[
+        fires_at_minute: 10,
+        text: "takes 90% of its quota",
+    },
+    Case {
+        alert: "EtcdSnapshotDoesNotFit",
+        series: &[
             (
                 r#"cairn_disk_free_bytes{job="etcd/a/b",pod="b-0-0",namespace="a"}"#,
                 "1000x60",
@@ -257,21 +263,21 @@ const CASES: &[Case] = &[
                 "1100x60",
             ),
         ],
-        15,
-        "has too little free space for a snapshot",
-    ),
-    (
-        "EtcdAlarmRaised",
-        &[(
+        fires_at_minute: 15,
+        text: "has too little free space for a snapshot",
+    },
+    Case {
+        alert: "EtcdAlarmRaised",
+        series: &[(
             r#"etcd_debugging_server_alarms{alarm_type="NOSPACE",job="etcd/a/b",pod="b-0-0",namespace="a"}"#,
             "1x60",
         )],
-        1,
-        "The alarm NOSPACE of etcd/a/b",
-    ),
-    (
-        "EtcdSpaceUnused",
-        &[
+        fires_at_minute: 1,
+        text: "The alarm NOSPACE of etcd/a/b",
+    },
+    Case {
+        alert: "EtcdSpaceUnused",
+        series: &[
             (
                 r#"etcd_mvcc_db_total_size_in_bytes{job="etcd/a/b",pod="b-0-0",namespace="a"}"#,
                 "3000000000x90",
@@ -281,21 +287,21 @@ const CASES: &[Case] = &[
                 "1000000000x90",
             ),
         ],
-        60,
-        "More than half of the database",
-    ),
-    (
-        "EtcdProposalsFail",
-        &[(
+        fires_at_minute: 60,
+        text: "More than half of the database",
+    },
+    Case {
+        alert: "EtcdProposalsFail",
+        series: &[(
             r#"etcd_server_proposals_failed_total{job="etcd/a/b",pod="b-0-0",namespace="a"}"#,
             "0+1x60",
         )],
-        21,
-        "Writes to etcd/a/b fail",
-    ),
-    (
-        "EtcdFilesRunOut",
-        &[
+        fires_at_minute: 21,
+        text: "Writes to etcd/a/b fail",
+    },
+    Case {
+        alert: "EtcdFilesRunOut",
+        series: &[
             (
                 r#"process_open_fds{job="etcd/a/b",pod="b-0-0",namespace="a"}"#,
                 "90x60",
@@ -305,48 +311,48 @@ const CASES: &[Case] = &[
                 "100x60",
             ),
         ],
-        10,
-        "uses 90% of its limit of open files",
-    ),
-    (
-        "EtcdCertificateExpires",
-        &[(
+        fires_at_minute: 10,
+        text: "uses 90% of its limit of open files",
+    },
+    Case {
+        alert: "EtcdCertificateExpires",
+        series: &[(
             r#"cairn_tls_certificate_not_after_seconds{job="etcd/a/b",pod="b-0-0",namespace="a"}"#,
             "90000x90",
         )],
-        60,
-        "b-0-0 in a expires in",
-    ),
-    (
-        "EtcdBackupUnhealthy",
-        &[(
+        fires_at_minute: 60,
+        text: "b-0-0 in a expires in",
+    },
+    Case {
+        alert: "EtcdBackupUnhealthy",
+        series: &[(
             r#"cairn_operator_cluster_condition{condition="BackupHealthy",namespace="a",name="b"}"#,
             "0x60",
         )],
-        30,
-        "a/b have been unhealthy",
-    ),
-    (
-        "EtcdBackupLagging",
-        &[(
+        fires_at_minute: 30,
+        text: "a/b have been unhealthy",
+    },
+    Case {
+        alert: "EtcdBackupLagging",
+        series: &[(
             r#"cairn_backup_lag_seconds{job="cairn-backup/a/b"}"#,
             "120x60",
         )],
-        5,
-        "is 2m 0s behind",
-    ),
-    (
-        "EtcdBackupMissing",
-        &[(
+        fires_at_minute: 5,
+        text: "is 2m 0s behind",
+    },
+    Case {
+        alert: "EtcdBackupMissing",
+        series: &[(
             r#"cairn_backup_problem{job="cairn-backup/a/b",reason="BaseFailed"}"#,
             "1x60",
         )],
-        45,
-        "is overdue",
-    ),
-    (
-        "EtcdBackupBaseTooOld",
-        &[
+        fires_at_minute: 45,
+        text: "is overdue",
+    },
+    Case {
+        alert: "EtcdBackupBaseTooOld",
+        series: &[
             (
                 r#"cairn_operator_cluster_next_base_time_seconds{namespace="a",name="b"}"#,
                 "30x140",
@@ -357,46 +363,46 @@ const CASES: &[Case] = &[
                 "0x140",
             ),
         ],
-        131,
-        "a/b was due 2h",
-    ),
-    (
-        "EtcdBackupLost",
-        &[(
+        fires_at_minute: 131,
+        text: "a/b was due 2h",
+    },
+    Case {
+        alert: "EtcdBackupLost",
+        series: &[(
             r#"cairn_backup_problem{job="cairn-backup/a/b",reason="ArchiveLost"}"#,
             "1x60",
         )],
-        1,
-        "lost or damaged",
-    ),
-    (
-        "EtcdBackupHasGaps",
-        &[(r#"cairn_backup_gaps{job="cairn-backup/a/b"}"#, "2x60")],
-        5,
-        "has gaps",
-    ),
-    (
-        "EtcdBackupVerificationFailed",
-        &[(
+        fires_at_minute: 1,
+        text: "lost or damaged",
+    },
+    Case {
+        alert: "EtcdBackupHasGaps",
+        series: &[(r#"cairn_backup_gaps{job="cairn-backup/a/b"}"#, "2x60")],
+        fires_at_minute: 5,
+        text: "has gaps",
+    },
+    Case {
+        alert: "EtcdBackupVerificationFailed",
+        series: &[(
             r#"cairn_backup_problem{job="cairn-backup/a/b",reason="VerificationFailed"}"#,
             "1x60",
         )],
-        15,
-        "A test restore",
-    ),
-    (
-        "EtcdBackupVolumeNearlyFull",
-        &[(
+        fires_at_minute: 15,
+        text: "A test restore",
+    },
+    Case {
+        alert: "EtcdBackupVolumeNearlyFull",
+        series: &[(
             r#"cairn_backup_problem{job="cairn-backup/a/b",reason="ArchiveNearlyFull"}"#,
             "1x60",
         )],
-        10,
-        "nearly full",
-    ),
+        fires_at_minute: 10,
+        text: "nearly full",
+    },
 ];
 
 /// Normal situations that look like trouble: no alert fires. The series have one value for each minute.
-const QUIET: &[(&str, &[(&str, &str)])] = &[(
+const QUIET_SITUATIONS: &[(&str, &[(&str, &str)])] = &[(
     "a cluster hibernates",
     &[
         (
@@ -415,20 +421,20 @@ const QUIET: &[(&str, &[(&str, &str)])] = &[(
 )];
 
 /// The leader series of the operator in the release that [`rendered_rules`] renders.
-const LEADER: &str =
+const LEADER_SERIES: &str =
     r#"cairn_operator_leader{namespace="etcd-system",pod="test-cairn-operator-5d8f7c9b6-x2v4k"}"#;
-/// Without this series, each case would also fire the alert for an absent operator.
-const OPERATOR_IS_LEADER: (&str, &str) = (LEADER, "1x140");
+/// An operator that is the leader for 140 minutes. Without it, each case would also fire CairnOperatorAbsent.
+const OPERATOR_IS_LEADER: (&str, &str) = (LEADER_SERIES, "1x140");
 
 /// The alerts as the chart passes them to Prometheus.
 fn rendered_rules() -> Value {
-    let objects = render(OPERATOR, &ENABLED);
-    only(&objects, "PrometheusRule")["spec"].clone()
+    let objects = render(OPERATOR_CHART, &ENABLE_MONITORING);
+    only_of_kind(&objects, "PrometheusRule")["spec"].clone()
 }
 
 #[test]
 fn each_alert_fires_in_time_and_alone() {
-    let with_operator = |series: &[(&str, &str)]| {
+    let with_operator_series = |series: &[(&str, &str)]| {
         let mut series: serde_json::Map<String, Value> = series
             .iter()
             .map(|(name, values)| ((*name).to_owned(), json!(values)))
@@ -438,13 +444,23 @@ fn each_alert_fires_in_time_and_alone() {
         series
     };
 
-    let quiet = QUIET.iter().map(|(name, series)| {
-        json!({ "name": name, "series": with_operator(series), "minute": 59, "fires": {} })
+    let quiet = QUIET_SITUATIONS.iter().map(|(name, series)| {
+        json!({ "name": name, "series": with_operator_series(series), "minute": 59, "fires": {} })
     });
     let mut situations: Vec<Value> = quiet.collect();
-    for (alert, series, minute, text) in CASES {
-        let series = with_operator(series);
-        for (minute, fires) in [(minute - 1, json!({})), (*minute, json!({ *alert: text }))] {
+    // Each alert is silent a minute before its time, and then fires alone.
+    for Case {
+        alert,
+        series,
+        fires_at_minute,
+        text,
+    } in CASES
+    {
+        let series = with_operator_series(series);
+        for (minute, fires) in [
+            (fires_at_minute - 1, json!({})),
+            (*fires_at_minute, json!({ *alert: text })),
+        ] {
             let name = format!("{alert} after {minute} minutes");
             situations.push(json!({
                 "name": name, "series": series, "minute": minute, "fires": fires,
@@ -463,8 +479,8 @@ fn each_alert_fires_in_time_and_alone() {
 /// The conditions that the first row of the dashboard uses.
 const CONDITIONS: [&str; 4] = ["Available", "Ready", "Stalled", "AllMembersReady"];
 
-/// Values of these conditions, and the resulting counts: clusters that have no quorum, that are stalled, and that lack
-/// a member.
+/// Each row has a situation, the values of `CONDITIONS` in it (1 is true), and the counts that the panels must show:
+/// clusters that have no quorum, that are stalled, and that lack a member.
 const PANEL_COUNTS: [(&str, [u8; 4], [u8; 3]); 4] = [
     ("all is well", [1, 1, 0, 1], [0, 0, 0]),
     ("the quorum is lost", [0, 0, 1, 0], [1, 1, 1]),
@@ -474,32 +490,34 @@ const PANEL_COUNTS: [(&str, [u8; 4], [u8; 3]); 4] = [
 
 #[test]
 fn dashboard_counts_clusters_by_condition() {
-    let board = root().join(OPERATOR).join("files/dashboards/clusters.json");
-    let board: Value = serde_json::from_str(&fs::read_to_string(board).unwrap()).unwrap();
-    let panels = board["panels"].as_array().unwrap();
+    let dashboard = root()
+        .join(OPERATOR_CHART)
+        .join("files/dashboards/clusters.json");
+    let dashboard: Value = serde_json::from_str(&fs::read_to_string(dashboard).unwrap()).unwrap();
+    let panels = dashboard["panels"].as_array().unwrap();
     let titles = ["Without a quorum", "Stalled", "With a missing member"];
-    // A rule that always fires reports the value of a panel.
+    // Wrap each panel's query in an alert that always fires, and whose summary shows the query's value.
     let panel_rules = titles.map(|title| {
         let panel = panels.iter().find(|panel| panel["title"] == title);
-        let query = text(panel.unwrap(), "/targets/0/expr");
+        let query = text_at(panel.unwrap(), "/targets/0/expr");
         let summary = json!({ "summary": "shows {{ $value }}" });
         json!({ "alert": title, "expr": format!("({query}) >= 0"), "annotations": summary })
     });
 
     let situations = PANEL_COUNTS.map(|(name, values, counts)| {
-        let condition_series = CONDITIONS.iter().zip(values).map(|(condition, values)| {
+        let condition_series = CONDITIONS.iter().zip(values).map(|(condition, value)| {
             let labels = format!(r#"condition="{condition}",namespace="a",name="b""#);
             let series = format!("cairn_operator_cluster_condition{{{labels}}}");
-            (series, json!(format!("{values}x9")))
+            (series, json!(format!("{value}x9")))
         });
         let mut series = serde_json::Map::from_iter(condition_series);
         let members = r#"cairn_operator_cluster_members{namespace="a",name="b"}"#;
         series.insert(members.to_owned(), json!("3x9"));
-        let shown = titles
+        let expected_summaries = titles
             .iter()
             .zip(counts)
             .map(|(title, count)| ((*title).to_owned(), json!(format!("shows {count}"))));
-        let fires = serde_json::Map::from_iter(shown);
+        let fires = serde_json::Map::from_iter(expected_summaries);
         json!({ "name": name, "series": series, "minute": 5, "fires": fires })
     });
 
@@ -513,7 +531,7 @@ fn dashboard_counts_clusters_by_condition() {
 }
 
 fn alerts() -> Vec<Value> {
-    let groups = file(ALERTS)["groups"].as_array().cloned().unwrap();
+    let groups = read_yaml(ALERTS)["groups"].as_array().cloned().unwrap();
     groups
         .iter()
         .flat_map(|group| group["rules"].as_array().cloned().unwrap())
@@ -523,63 +541,70 @@ fn alerts() -> Vec<Value> {
 #[test]
 fn each_alert_has_case_runbook_and_annotations() {
     let page = fs::read_to_string(root().join("docs/troubleshooting/alerts.md")).unwrap();
-    let mut headings: BTreeSet<&str> = page
+    let mut unmatched_headings: BTreeSet<&str> = page
         .lines()
         .filter_map(|line| line.strip_prefix("## "))
         .collect();
     for alert in alerts() {
-        let name = text(&alert, "/alert");
+        let name = text_at(&alert, "/alert");
         assert!(
-            headings.remove(name),
+            unmatched_headings.remove(name),
             "docs/troubleshooting/alerts.md says nothing of {name}"
         );
         assert!(
-            CASES.iter().any(|(case, ..)| *case == name),
-            "{name} is never tried"
+            CASES.iter().any(|case| case.alert == name),
+            "{name} is never tested"
         );
-        let severity = text(&alert, "/labels/severity");
+        let severity = text_at(&alert, "/labels/severity");
         assert!(
             ["critical", "warning", "info"].contains(&severity),
             "{name}"
         );
         for annotation in ["summary", "description"] {
-            let sentence = text(&alert, &format!("/annotations/{annotation}"));
+            let sentence = text_at(&alert, &format!("/annotations/{annotation}"));
             assert!(sentence.ends_with('.'), "{name}: {sentence}");
         }
     }
-    assert!(headings.is_empty(), "no alert is called {headings:?}");
+    assert!(
+        unmatched_headings.is_empty(),
+        "no alert is called {unmatched_headings:?}"
+    );
 }
 
 #[test]
 fn chart_renders_alerts_dashboards_and_monitors() {
-    let objects = render(OPERATOR, &ENABLED);
+    let objects = render(OPERATOR_CHART, &ENABLE_MONITORING);
     // helm leaves alert templates unchanged. It only adds the release's labels to the alert for an absent operator.
-    let absent = "/groups/0/rules/0/expr";
+    let absent_alert_query = "/groups/0/rules/0/expr";
     let rendered = rendered_rules();
-    let mut source = file(ALERTS);
-    assert!(text(&rendered, absent).contains(r#"{namespace="etcd-system","#));
-    source["groups"][0]["rules"][0]["expr"] = json!(text(&rendered, absent));
+    let mut source = read_yaml(ALERTS);
+    assert!(text_at(&rendered, absent_alert_query).contains(r#"{namespace="etcd-system","#));
+    source["groups"][0]["rules"][0]["expr"] = json!(text_at(&rendered, absent_alert_query));
     assert_eq!(rendered, source);
-    let page = "--set=metrics.alerts.runbookURL=https://docs.example/alerts.md";
-    let linked = render(OPERATOR, &[ENABLED[0], page]);
-    let first = &only(&linked, "PrometheusRule")["spec"]["groups"][0]["rules"][0];
+
+    // With a runbook URL, each alert links to its own section.
+    let runbook_flag = "--set=metrics.alerts.runbookURL=https://docs.example/alerts.md";
+    let linked = render(OPERATOR_CHART, &[ENABLE_MONITORING[0], runbook_flag]);
+    let first = &only_of_kind(&linked, "PrometheusRule")["spec"]["groups"][0]["rules"][0];
     assert_eq!(
-        text(first, "/annotations/runbook_url"),
+        text_at(first, "/annotations/runbook_url"),
         "https://docs.example/alerts.md#cairnoperatorabsent"
     );
 
-    let map = only(&objects, "ConfigMap");
-    assert_eq!(map["metadata"]["labels"]["grafana_dashboard"], "1");
-    let data = map["data"].as_object().unwrap();
+    // Grafana gets all dashboards, each with a unique UID, from one ConfigMap.
+    let config_map = only_of_kind(&objects, "ConfigMap");
+    assert_eq!(config_map["metadata"]["labels"]["grafana_dashboard"], "1");
+    let data = config_map["data"].as_object().unwrap();
     assert_eq!(data.len(), dashboards().len());
     let mut ids = BTreeSet::new();
     for (name, content) in data {
-        let board: Value = serde_json::from_str(content.as_str().unwrap()).unwrap();
-        ids.insert(text(&board, "/uid").to_owned());
-        assert!(!text(&board, "/title").is_empty() && name.ends_with(".json"));
+        let dashboard: Value = serde_json::from_str(content.as_str().unwrap()).unwrap();
+        ids.insert(text_at(&dashboard, "/uid").to_owned());
+        assert!(!text_at(&dashboard, "/title").is_empty() && name.ends_with(".json"));
     }
     assert_eq!(ids.len(), data.len());
 
+    // The three PodMonitors are those of the operator, the members and the archivers, in this order.
     let monitors = of_kind(&objects, "PodMonitor");
     let endpoint = |monitor: &Value| monitor["spec"]["podMetricsEndpoints"][0].clone();
     assert_eq!(monitors.len(), 3);

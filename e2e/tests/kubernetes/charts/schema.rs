@@ -12,7 +12,7 @@ use kube::{
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::{OPERATOR, file, only, render};
+use super::{OPERATOR_CHART, only_of_kind, read_yaml, render};
 
 const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1";
@@ -26,14 +26,14 @@ async fn call_api(
     path: &str,
     body: &Value,
 ) -> Result<Value, String> {
-    let kind = match method {
+    let content_type = match method {
         Method::PATCH => "application/merge-patch+json",
         _ => "application/json",
     };
     let request = Request::builder()
         .method(method)
         .uri(path)
-        .header("content-type", kind);
+        .header("content-type", content_type);
     let body = match body {
         Value::Null => Vec::new(),
         body => body.to_string().into_bytes(),
@@ -45,14 +45,18 @@ async fn call_api(
         .map_err(|error| error.to_string())
 }
 
-/// Retries until there is a result: a schema takes effect a moment after it is written.
-async fn eventually(what: &str, mut poll: impl AsyncFnMut() -> Option<Value>) -> Value {
+/// Polls until there is a result, and panics with `failure_message` on timeout. A schema takes effect a moment after it
+/// is written.
+async fn poll_or_fail_with(
+    failure_message: &str,
+    mut poll: impl AsyncFnMut() -> Option<Value>,
+) -> Value {
     let began = Instant::now();
     loop {
         if let Some(found) = poll().await {
             return found;
         }
-        assert!(began.elapsed() < LIMIT, "{what}");
+        assert!(began.elapsed() < LIMIT, "{failure_message}");
         sleep(Duration::from_millis(200)).await;
     }
 }
@@ -88,35 +92,44 @@ async fn api_server_rejects_common_spec_mistakes() {
 
     let namespace =
         json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": "prod" } });
-    eventually("no namespace can be made", async || {
+    poll_or_fail_with("the namespace cannot be created", async || {
         call_api(client, Method::POST, NAMESPACES, &namespace)
             .await
             .ok()
     })
     .await;
 
-    let new = file("crds/yaml/etcdclusters.yaml");
-    let mut old = new.clone();
-    remove_validation_rules(&mut old["spec"]["versions"]);
-    call_api(client, Method::POST, CRDS, &old).await.unwrap();
-    let small = cluster("old", &json!({ "storage": { "size": 2 } }));
-    eventually("the older CRD takes no size without a unit", async || {
-        call_api(client, Method::POST, CLUSTERS, &small).await.ok()
-    })
+    // Under an older CRD without validation rules, store a cluster whose size lacks a unit.
+    let current_crd = read_yaml("crds/yaml/etcdclusters.yaml");
+    let mut older_crd = current_crd.clone();
+    remove_validation_rules(&mut older_crd["spec"]["versions"]);
+    call_api(client, Method::POST, CRDS, &older_crd)
+        .await
+        .unwrap();
+    let unitless_cluster = cluster("old", &json!({ "storage": { "size": 2 } }));
+    poll_or_fail_with(
+        "the older CRD still rejects a size without a unit",
+        async || {
+            call_api(client, Method::POST, CLUSTERS, &unitless_cluster)
+                .await
+                .ok()
+        },
+    )
     .await;
 
+    // Upgrade the CRD, and wait until its rules reject the same spec.
     let path = format!("{CRDS}/etcdclusters.cairn.dev");
-    let patch = json!({ "spec": new["spec"] });
+    let patch = json!({ "spec": current_crd["spec"] });
     call_api(client, Method::PATCH, &path, &patch)
         .await
         .unwrap();
     let dry_run = format!("{CLUSTERS}?dryRun=All");
-    eventually("a size without a unit is taken", async || {
+    poll_or_fail_with("a size without a unit is still accepted", async || {
         call_api(
             client,
             Method::POST,
             &dry_run,
-            &cluster("new", &small["spec"]),
+            &cluster("new", &unitless_cluster["spec"]),
         )
         .await
         .err()
@@ -127,18 +140,18 @@ async fn api_server_rejects_common_spec_mistakes() {
 
     // A stored object stays usable until the invalid field itself is changed.
     let cluster_path = format!("{CLUSTERS}/old");
-    let other = json!({ "spec": { "replicas": 5 } });
-    let changed = call_api(client, Method::PATCH, &cluster_path, &other)
+    let unrelated_patch = json!({ "spec": { "replicas": 5 } });
+    let changed = call_api(client, Method::PATCH, &cluster_path, &unrelated_patch)
         .await
         .unwrap();
     assert_eq!(changed["spec"]["storage"]["size"], 2);
-    let worse = json!({ "spec": { "storage": { "size": 3 } } });
-    let refusal = call_api(client, Method::PATCH, &cluster_path, &worse)
+    let invalid_patch = json!({ "spec": { "storage": { "size": 3 } } });
+    let refusal = call_api(client, Method::PATCH, &cluster_path, &invalid_patch)
         .await
         .unwrap_err();
     assert!(refusal.contains("Write 8Gi, not 8"), "{refusal}");
-    let right = json!({ "spec": { "storage": { "size": "2Gi" } } });
-    call_api(client, Method::PATCH, &cluster_path, &right)
+    let valid_patch = json!({ "spec": { "storage": { "size": "2Gi" } } });
+    call_api(client, Method::PATCH, &cluster_path, &valid_patch)
         .await
         .unwrap();
 
@@ -189,10 +202,11 @@ async fn check_spec_validation(client: &Client, dry_run: &str) {
         let refusal = call_api(client, Method::POST, dry_run, &cluster("new", &spec)).await;
         let refusal = refusal.map_or_else(
             |refusal| refusal,
-            |accepted| format!("taken as {}", accepted["spec"]),
+            |accepted| format!("accepted as {}", accepted["spec"]),
         );
         assert!(refusal.contains(expected), "{spec}: {refusal}");
     }
+    // These specs resemble the mistakes above, but are valid.
     for spec in [
         json!({ "storage": { "size": 8_589_934_592_u64 } }),
         json!({ "storage": { "size": "8589934592" } }),
@@ -209,14 +223,15 @@ async fn check_spec_validation(client: &Client, dry_run: &str) {
         accepted.unwrap_or_else(|refusal| panic!("{spec}: {refusal}"));
     }
     // Null means the default, not 0 bytes.
-    let none = json!({ "storage": { "size": null } });
-    let accepted = call_api(client, Method::POST, dry_run, &cluster("new", &none)).await;
+    let null_size = json!({ "storage": { "size": null } });
+    let accepted = call_api(client, Method::POST, dry_run, &cluster("new", &null_size)).await;
     assert_eq!(accepted.unwrap()["spec"]["storage"]["size"], "8Gi");
 }
 
-/// The namespace controller's user differs between Kubernetes distributions. Here it is the administrator.
+/// A protected cluster can be deleted once its namespace is terminating. That must hold for any user, because the
+/// namespace controller's user differs between Kubernetes distributions. Here the administrator deletes it.
 async fn delete_namespace_with_protected_cluster(client: &Client) {
-    let objects = render(OPERATOR, &[]);
+    let objects = render(OPERATOR_CHART, &[]);
     for (kind, plural) in [
         ("ValidatingAdmissionPolicy", "validatingadmissionpolicies"),
         (
@@ -225,17 +240,18 @@ async fn delete_namespace_with_protected_cluster(client: &Client) {
         ),
     ] {
         let path = format!("{POLICIES}/{plural}");
-        let created = call_api(client, Method::POST, &path, only(&objects, kind)).await;
+        let created = call_api(client, Method::POST, &path, only_of_kind(&objects, kind)).await;
         created.unwrap();
     }
 
-    let kept = cluster("kept", &json!({ "deletionProtection": true }));
-    call_api(client, Method::POST, CLUSTERS, &kept)
+    // Wait until the policy refuses to delete a protected cluster.
+    let protected_cluster = cluster("kept", &json!({ "deletionProtection": true }));
+    call_api(client, Method::POST, CLUSTERS, &protected_cluster)
         .await
         .unwrap();
     let cluster_path = format!("{CLUSTERS}/kept");
     let dry_run = format!("{cluster_path}?dryRun=All");
-    eventually("a protected cluster can be deleted", async || {
+    poll_or_fail_with("a protected cluster can be deleted", async || {
         let refusal = call_api(client, Method::DELETE, &dry_run, &Value::Null)
             .await
             .err()?;
@@ -247,11 +263,12 @@ async fn delete_namespace_with_protected_cluster(client: &Client) {
     })
     .await;
 
+    // Once the namespace is terminating, the same deletion succeeds.
     let namespace = format!("{NAMESPACES}/prod");
     call_api(client, Method::DELETE, &namespace, &Value::Null)
         .await
         .unwrap();
-    eventually("it keeps its namespace from ending", async || {
+    poll_or_fail_with("the protection blocks namespace deletion", async || {
         call_api(client, Method::DELETE, &cluster_path, &Value::Null)
             .await
             .ok()

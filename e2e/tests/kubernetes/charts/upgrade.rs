@@ -9,16 +9,19 @@ use e2e::{
 };
 use serde_json::Value;
 
-use crate::kubernetes::charts::{CLUSTER, NAMESPACE, OPERATOR, documents, of_kind, render, text};
+use crate::kubernetes::charts::{
+    CLUSTER_CHART, NAMESPACE, OPERATOR_CHART, documents, of_kind, render, text_at,
+};
 
+/// Rendered objects by (kind, name).
 type Objects = BTreeMap<(String, String), Value>;
 
-fn by_name(objects: Vec<Value>) -> Objects {
+fn by_kind_and_name(objects: Vec<Value>) -> Objects {
     objects
         .into_iter()
         .map(|object| {
-            let kind = text(&object, "/kind");
-            let name = text(&object, "/metadata/name");
+            let kind = text_at(&object, "/kind");
+            let name = text_at(&object, "/metadata/name");
             ((kind.to_owned(), name.to_owned()), object)
         })
         .collect()
@@ -28,7 +31,7 @@ fn by_name(objects: Vec<Value>) -> Objects {
 fn render_release(release: Release) -> Option<[Vec<Value>; 2]> {
     let folder = tempfile::tempdir().unwrap();
     release.extract(folder.path()).then(|| {
-        [OPERATOR, CLUSTER].map(|chart| {
+        [OPERATOR_CHART, CLUSTER_CHART].map(|chart| {
             let chart = folder.path().join(chart);
             let output = Helm::new().run([
                 "template",
@@ -43,7 +46,7 @@ fn render_release(release: Release) -> Option<[Vec<Value>; 2]> {
     })
 }
 
-/// Collects the parts of a schema that `new` removes or changes.
+/// Collects the fields of the schema `old` that `new` removes, or whose type or default it changes.
 fn find_breaking_changes(old: &Value, new: &Value, path: &str, changes: &mut Vec<String>) {
     for (name, old) in old["properties"].as_object().into_iter().flatten() {
         let path = format!("{path}.{name}");
@@ -71,17 +74,21 @@ fn find_breaking_changes(old: &Value, new: &Value, path: &str, changes: &mut Vec
 
 #[test]
 fn chart_upgrade_changes_no_immutable_field() {
-    for release in previous::tried() {
+    for release in previous::releases_to_test() {
         match render_release(release) {
             Some([operator, cluster]) => assert_upgrade_is_safe(operator, &cluster),
-            None => println!("{} is not in this clone: not tried", release.commit()),
+            None => println!(
+                "{} is not in this clone, so its upgrade is not tested",
+                release.commit()
+            ),
         }
     }
 }
 
+/// Compares the objects of a release's operator chart and cluster chart with those of the current charts.
 fn assert_upgrade_is_safe(operator: Vec<Value>, cluster: &[Value]) {
-    let old = by_name(operator);
-    let new = by_name(render(OPERATOR, &[]));
+    let old = by_kind_and_name(operator);
+    let new = by_kind_and_name(render(OPERATOR_CHART, &[]));
     for ((kind, name), old) in &old {
         // helm recreates hooks each time.
         if old["metadata"]["annotations"]["helm.sh/hook"].is_string() {
@@ -100,6 +107,7 @@ fn assert_upgrade_is_safe(operator: Vec<Value>, cluster: &[Value]) {
         }
     }
 
+    // No CRD loses a field of its spec, or changes the type or the default of one.
     let mut changes = Vec::new();
     for (key, crd) in old
         .iter()
@@ -116,12 +124,13 @@ fn assert_upgrade_is_safe(operator: Vec<Value>, cluster: &[Value]) {
     assert!(changes.is_empty(), "{changes:#?}");
 
     // The cluster chart renders the same spec as before.
-    let new = render(CLUSTER, &[]);
-    let specs = [cluster, &new].map(|objects| of_kind(objects, "EtcdCluster")[0]["spec"].clone());
-    assert_eq!(specs[0], specs[1]);
+    let new = render(CLUSTER_CHART, &[]);
+    let [old_spec, new_spec] =
+        [cluster, &new].map(|objects| of_kind(objects, "EtcdCluster")[0]["spec"].clone());
+    assert_eq!(old_spec, new_spec);
 }
 
-/// The schema comparison can fail.
+/// Checks that `find_breaking_changes` finds a changed default (`a`) and a removed field (`c`).
 #[test]
 fn removed_schema_field_is_detected() {
     let old = serde_json::json!({"properties": {

@@ -2,12 +2,12 @@
 
 use std::{fs, thread::sleep, time::Duration};
 
-use e2e::{Process, k8s::CONTROL, pages, tool};
+use e2e::{Process, k8s::CONTROL_PLANE_IP, pages, tool};
 use serde_json::{Value, json};
 
 use crate::{
     backups::{now, s3_arguments},
-    kubernetes::operator::{LIMIT, NS, Story, cluster, text},
+    kubernetes::operator::{Fixture, NS, TIMEOUT, cluster_yaml, text},
 };
 
 const PAGE: &str = "docs/kubernetes/backups.md";
@@ -15,21 +15,23 @@ const PAGE: &str = "docs/kubernetes/backups.md";
 #[test]
 #[ignore = "fifteen minutes: make full SHARD=operator-backups"]
 fn deleted_keys_and_cluster_are_restored() {
-    let story = Story::begin();
-    story.install(&[], "");
-    // The restore in place then fills two volumes. The new cluster at the end has one for each member.
+    let fixture = Fixture::start();
+    fixture.install_operator();
+    // With a separate WAL volume, the restore in place has two volumes to fill. The cluster that is recreated later has
+    // one volume for each member.
     let spec = "{replicas: 3, storage: {wal: {}}}";
-    story.try_apply(&cluster("db", spec)).unwrap();
-    story.wait_ready("db", 3);
+    fixture.try_apply(&cluster_yaml("db", spec)).unwrap();
+    fixture.wait_ready_members("db", 3);
 
-    story.assert_request_ends(
+    // A backup of a cluster without `spec.backup` fails, and so does a restore of an unknown cluster.
+    fixture.create_resource_expecting(
         "EtcdBackup",
         "early",
         "{cluster: db}",
         "Failed",
         "no spec.backup",
     );
-    story.assert_request_ends(
+    fixture.create_resource_expecting(
         "EtcdRestore",
         "typo",
         "{cluster: bd, to: {}}",
@@ -37,46 +39,54 @@ fn deleted_keys_and_cluster_are_restored() {
         "no EtcdCluster bd",
     );
 
-    story.back_up_to_volume();
-    story.restore_deleted_keys_under_load();
+    fixture.back_up_to_volume();
+    fixture.restore_deleted_keys_under_load();
 
-    let address = format!("{CONTROL}:7070");
-    let folder = story.desk.path();
+    let s3_address = format!("{CONTROL_PLANE_IP}:7070");
+    let folder = fixture.work_dir.path();
     let _s3 = Process::spawn(
-        story.k8s.command(tool("versitygw")),
+        fixture.k8s.command(tool("versitygw")),
         &folder.join("s3.log"),
-        &s3_arguments(folder, &address),
+        &s3_arguments(folder, &s3_address),
         // The S3 server links temporary files through /proc/self, which it lacks in the mount namespace of the
         // Kubernetes.
         &[("VGW_DISABLE_OTMP", "true")],
     );
 
-    story.back_up_to_bucket(&address);
-    story.recreate_cluster_from_bucket(&address);
-    story.restore_with_former_key_and_revoked_user();
-    story.reapply_original_manifests();
-    // The finalizer for the last base does not block the deletion of a namespace.
-    story
+    fixture.back_up_to_bucket(&s3_address);
+    fixture.recreate_cluster_from_bucket(&s3_address);
+    fixture.restore_with_former_key_and_revoked_user();
+    fixture.reapply_original_manifests();
+    // The finalizer that waits for a last base backup does not block the deletion of a namespace.
+    fixture
         .k8s
         .kubectl_ok(&["delete", "namespace", NS, "--timeout=3m"])
         .unwrap();
 }
 
-impl Story {
-    /// Creates an EtcdBackup or EtcdRestore, and waits until it finishes.
-    fn assert_request_ends(&self, kind: &str, name: &str, spec: &str, phase: &str, message: &str) {
-        self.try_apply(&cluster(name, spec).replace("EtcdCluster", kind))
+impl Fixture {
+    /// Creates an EtcdBackup or EtcdRestore, and asserts that it ends in `phase` with a message containing `message`.
+    fn create_resource_expecting(
+        &self,
+        kind: &str,
+        name: &str,
+        spec: &str,
+        phase: &str,
+        message: &str,
+    ) {
+        self.try_apply(&cluster_yaml(name, spec).replace("EtcdCluster", kind))
             .unwrap();
-        let status = self.wait_request(kind, name);
+        let status = self.wait_backup_or_restore(kind, name);
         assert!(
             status["phase"] == phase && text(&status["message"]).contains(message),
             "{status}"
         );
     }
 
-    fn wait_request(&self, kind: &str, name: &str) -> Value {
+    /// Waits until an EtcdBackup or EtcdRestore has completed or failed, and returns its status.
+    fn wait_backup_or_restore(&self, kind: &str, name: &str) -> Value {
         let mut status = Value::Null;
-        let ended = self.k8s.wait_for(name, LIMIT, || {
+        let ended = self.k8s.wait_for(name, TIMEOUT, || {
             status = self.k8s.get(&[kind, name, "--namespace", NS])?["status"].clone();
             Ok((status["phase"] == "Completed" || status["phase"] == "Failed").then_some(()))
         });
@@ -90,70 +100,76 @@ impl Story {
         status
     }
 
+    /// Enables backups to a volume, which restarts no member.
     fn back_up_to_volume(&self) {
-        let members = self.pods("db");
+        let pods_before = self.pods("db");
         self.etcdctl("db", &["put", "orders/1", "in the base"]);
         self.patch("db", &pages::yaml(PAGE, "size: 10Gi"));
         self.wait_condition("db", "BackupHealthy", "True");
-        self.typed("docs/kubernetes/backups.md", "condition=BackupHealthy", &[]);
-        self.wait_status("db", "a test restore", LIMIT, |status| {
+        self.run_doc_command("docs/kubernetes/backups.md", "condition=BackupHealthy", &[]);
+        self.wait_status("db", "a test restore", TIMEOUT, |status| {
             status["backup"]["lastVerified"].is_string()
         });
-        let status = self.typed("docs/kubernetes/backups.md", ".status.backup", &[]);
+        let status = self.run_doc_command("docs/kubernetes/backups.md", ".status.backup", &[]);
         assert!(status.contains("recoverableFrom"), "{status}");
 
         self.try_apply(&pages::yaml(PAGE, "kind: EtcdBackup"))
             .unwrap();
-        self.wait_request("EtcdBackup", "before-migration");
-        let listed = self.typed("docs/kubernetes/backups.md", "get etcdbackups", &[]);
+        self.wait_backup_or_restore("EtcdBackup", "before-migration");
+        let listed = self.run_doc_command("docs/kubernetes/backups.md", "get etcdbackups", &[]);
+        // The two are the first base backup and the requested one.
         assert_eq!(listed.matches("Completed").count(), 2, "{listed}");
 
-        let wrong = "{cluster: db, to: {time: 2001-01-01T00:00:00Z}, skipSafetyBackup: true}";
-        self.assert_request_ends(
+        // A restore to a time before the first backup fails.
+        let too_early_spec =
+            "{cluster: db, to: {time: 2001-01-01T00:00:00Z}, skipSafetyBackup: true}";
+        self.create_resource_expecting(
             "EtcdRestore",
             "wrong",
-            wrong,
+            too_early_spec,
             "Failed",
             "the first moment that can be restored",
         );
-        self.assert_not_restarted(&members);
+        self.assert_not_restarted(&pods_before);
     }
 
+    /// Undoes an accidental deletion by a restore to the time just before it.
     fn restore_deleted_keys_under_load(&self) {
         self.etcdctl("db", &["put", "orders/17", "paid"]);
         let orders = || self.etcdctl("db", &["get", "--prefix", "orders/"]);
         let before = orders();
-        let id = self.status("db")["clusterID"].clone();
+        let old_cluster_id = self.status("db")["clusterID"].clone();
         let writer = self.start_writer("db");
         sleep(Duration::from_secs(2));
-        let moment = now();
+        let before_deletion = now();
         sleep(Duration::from_secs(1));
 
-        self.typed("docs/kubernetes/backups.md", "etcdctl del", &[]);
+        self.run_doc_command("docs/kubernetes/backups.md", "etcdctl del", &[]);
         assert_eq!(orders(), "");
         self.k8s
-            .wait_for("the deletion in the archive", LIMIT, || {
-                let log = self.typed("docs/kubernetes/backups.md", "backup log", &[]);
+            .wait_for("the deletion in the archive", TIMEOUT, || {
+                let log = self.run_doc_command("docs/kubernetes/backups.md", "backup log", &[]);
                 Ok(log.contains("delete").then_some(()))
             })
             .unwrap();
 
-        let request =
-            pages::yaml(PAGE, "kind: EtcdRestore").replace("2026-12-24T18:00:00Z", &moment);
-        fs::write(self.desk.path().join("undo.yaml"), request).unwrap();
-        self.typed("docs/kubernetes/backups.md", "apply -f undo.yaml", &[]);
-        let status = self.wait_request("EtcdRestore", "undo");
-        assert_eq!(status["phase"], "Completed", "{status}");
-        self.typed("docs/kubernetes/backups.md", "wait etcdrestore/undo", &[]);
+        let request = pages::yaml(PAGE, "kind: EtcdRestore")
+            .replace("2026-12-24T18:00:00Z", &before_deletion);
+        fs::write(self.work_dir.path().join("undo.yaml"), request).unwrap();
+        self.run_doc_command("docs/kubernetes/backups.md", "apply -f undo.yaml", &[]);
+        let restore_status = self.wait_backup_or_restore("EtcdRestore", "undo");
+        assert_eq!(restore_status["phase"], "Completed", "{restore_status}");
+        self.run_doc_command("docs/kubernetes/backups.md", "wait etcdrestore/undo", &[]);
 
-        // Writes after the restored point are undone. The writer continues, and must lose no write from here on.
+        // The restore undid the writes after the restored time, so empty the writer's list of acknowledged keys. The
+        // writer continues, and must lose no write from here on.
         self.shell("cd /tmp; : > answered; until [ -s answered ]; do sleep 1; done");
         assert_eq!(orders(), before);
-        self.wait_ready("db", 3);
-        writer.end();
-        assert_ne!(self.status("db")["clusterID"], id);
-        self.wait_status("db", "a new history", LIMIT, |now| {
-            now["backup"]["history"] != status["previousHistory"]
+        self.wait_ready_members("db", 3);
+        writer.stop_and_verify();
+        assert_ne!(self.status("db")["clusterID"], old_cluster_id);
+        self.wait_status("db", "a new history", TIMEOUT, |status| {
+            status["backup"]["history"] != restore_status["previousHistory"]
         });
         self.wait_condition("db", "BackupHealthy", "True");
 
@@ -167,25 +183,26 @@ impl Story {
         println!("{}", self.k8s.kubectl_ok(&events).unwrap());
     }
 
+    /// Moves the backups to an S3 bucket. A wrong secret key is reported in a condition, until it is corrected.
     fn back_up_to_bucket(&self, address: &str) {
-        self.typed(
+        self.run_doc_command(
             "docs/kubernetes/backups.md",
             "generic s3",
             &[("=ID", "=key"), ("=SECRET", "=wrong")],
         );
-        self.typed("docs/kubernetes/backups.md", "generic backup-key", &[]);
-        let more = "    volume: null\n    beforeDeletion: true\n";
+        self.run_doc_command("docs/kubernetes/backups.md", "generic backup-key", &[]);
+        let extra_fields = "    volume: null\n    beforeDeletion: true\n";
         self.patch(
             "db",
-            &(with_endpoint(&pages::yaml(PAGE, "# the Secrets above"), address) + more),
+            &(with_endpoint(&pages::yaml(PAGE, "# the Secrets above"), address) + extra_fields),
         );
-        self.wait_status("db", "the wrong credentials", LIMIT, |status| {
+        self.wait_status("db", "the wrong credentials", TIMEOUT, |status| {
             status["conditions"]
                 .to_string()
                 .contains("SignatureDoesNotMatch")
         });
 
-        let correct = r#"{"stringData":{"AWS_SECRET_ACCESS_KEY":"secret\n"}}"#;
+        let correct_key_patch = r#"{"stringData":{"AWS_SECRET_ACCESS_KEY":"secret\n"}}"#;
         self.k8s
             .kubectl_ok(&[
                 "patch",
@@ -194,17 +211,19 @@ impl Story {
                 "--namespace",
                 NS,
                 "--patch",
-                correct,
+                correct_key_patch,
             ])
             .unwrap();
         self.wait_condition("db", "BackupHealthy", "True");
     }
 
+    /// Deletes the cluster and its members' PVCs. A new cluster restores all keys from the bucket.
     fn recreate_cluster_from_bucket(&self, address: &str) {
         self.etcdctl("db", &["put", "orders/18", "last"]);
-        self.typed("docs/start/kubernetes.md", "delete etcd db", &[]);
+        self.run_doc_command("docs/start/kubernetes.md", "delete etcd db", &[]);
         self.wait_no_pods("db");
-        self.typed("docs/troubleshooting/lost-quorum.md", "delete pvc", &[]);
+        self.run_doc_command("docs/troubleshooting/lost-quorum.md", "delete pvc", &[]);
+        // The PVC with the earlier backups still exists.
         self.k8s
             .get(&["pvc", "db-backup", "--namespace", NS])
             .unwrap();
@@ -214,7 +233,7 @@ impl Story {
         ))
         .unwrap();
         self.patch("db", r#"{"spec":{"backup":{"beforeDeletion":true}}}"#);
-        self.wait_ready("db", 3);
+        self.wait_ready_members("db", 3);
         let values = self.etcdctl("db", &["get", "--prefix", "orders/", "--print-value-only"]);
         assert_eq!(values, "in the base\npaid\nlast\n");
         self.wait_condition("db", "BackupHealthy", "True");
@@ -226,46 +245,51 @@ impl Story {
     }
 
     fn declare_user(&self, name: &str) {
-        let user = cluster(name, "{cluster: db, certificate: {}}");
+        let user = cluster_yaml(name, "{cluster: db, certificate: {}}");
         self.try_apply(&user.replace("EtcdCluster", "EtcdUser"))
             .unwrap();
         self.wait_user(name, "AuthenticationOff");
     }
 
+    /// A backup can be restored after the encryption key has changed. A user that was deleted since stays deleted.
     fn restore_with_former_key_and_revoked_user(&self) {
         self.declare_user("stays");
         self.declare_user("leaves");
-        self.assert_request_ends("EtcdBackup", "old-key", "{cluster: db}", "Completed", "");
+        self.create_resource_expecting("EtcdBackup", "old-key", "{cluster: db}", "Completed", "");
         self.k8s
             .kubectl_ok(&["delete", "etcduser", "leaves", "--namespace", NS])
             .unwrap();
 
-        let history = self.status("db")["backup"]["history"].clone();
-        self.typed("docs/kubernetes/backups.md", "generic new-key", &[]);
+        // A new encryption key starts a new backup history.
+        let old_history = self.status("db")["backup"]["history"].clone();
+        self.run_doc_command("docs/kubernetes/backups.md", "generic new-key", &[]);
         self.patch("db", &pages::yaml(PAGE, "# the key before"));
-        self.wait_status("db", "a history with the new key", LIMIT, |status| {
-            status["backup"]["history"] != history && status["backup"]["lastVerified"].is_string()
+        self.wait_status("db", "a history with the new key", TIMEOUT, |status| {
+            status["backup"]["history"] != old_history
+                && status["backup"]["lastVerified"].is_string()
         });
 
         let spec = "{cluster: db, backup: old-key}";
-        self.assert_request_ends("EtcdRestore", "old-key", spec, "Completed", "");
-        self.wait_ready("db", 3);
+        self.create_resource_expecting("EtcdRestore", "old-key", spec, "Completed", "");
+        self.wait_ready_members("db", 3);
         assert_eq!(self.etcdctl("db", &["user", "list"]), "stays\n");
         self.wait_condition("db", "BackupHealthy", "True");
     }
 
-    /// As a GitOps tool does after the loss of a namespace.
+    /// Applies the cluster's manifest again, as a GitOps tool does after the loss of a namespace. The cluster stalls on
+    /// the existing backup, until the spec says to restore it.
     fn reapply_original_manifests(&self) {
-        let backup = self.object("db")["spec"]["backup"].clone();
-        self.typed("docs/start/kubernetes.md", "delete etcd db", &[]);
+        let backup = self.cluster_object("db")["spec"]["backup"].clone();
+        self.run_doc_command("docs/start/kubernetes.md", "delete etcd db", &[]);
         self.wait_no_pods("db");
-        self.typed("docs/troubleshooting/lost-quorum.md", "delete pvc", &[]);
+        self.run_doc_command("docs/troubleshooting/lost-quorum.md", "delete pvc", &[]);
         self.k8s
             .kubectl_ok(&["delete", "etcduser", "stays", "--namespace", NS])
             .unwrap();
 
         let spec = json!({ "replicas": 3, "backup": backup });
-        self.try_apply(&cluster("db", &spec.to_string())).unwrap();
+        self.try_apply(&cluster_yaml("db", &spec.to_string()))
+            .unwrap();
         let message = self.wait_condition("db", "Stalled", "True");
         assert!(
             message.contains("has the backup of an earlier cluster"),
@@ -275,14 +299,14 @@ impl Story {
             "db",
             r#"{"spec":{"bootstrap":{"onExistingBackup":"Restore"}}}"#,
         );
-        self.wait_ready("db", 3);
+        self.wait_ready_members("db", 3);
         let value = self.etcdctl("db", &["get", "orders/18", "--print-value-only"]);
         assert_eq!(value, "last\n");
         self.declare_user("stays");
     }
 }
 
-/// The test's S3 server in place of Amazon's.
+/// Makes the page's YAML use the test's S3 server in place of Amazon's.
 fn with_endpoint(yaml: &str, address: &str) -> String {
     assert!(yaml.contains("region: eu-central-1"));
     yaml.replace(

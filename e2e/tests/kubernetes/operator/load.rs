@@ -11,14 +11,14 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::Value;
 use tempfile::{NamedTempFile, TempDir};
 
-use crate::kubernetes::operator::{LIMIT, NS, Story, text};
+use crate::kubernetes::operator::{Fixture, NS, TIMEOUT, text};
 
 /// The key prefix of a [`Writer`].
-pub const WRITTEN: &str = "written/";
+pub const WRITER_PREFIX: &str = "written/";
 
-/// A running load. Nothing else may write to its cluster meanwhile.
+/// A running `load` program, whose clients record their requests. Nothing else may write to its cluster meanwhile.
 pub struct Load<'a> {
-    story: &'a Story,
+    fixture: &'a Fixture,
     program: Child,
     output_file: NamedTempFile,
     certificates: TempDir,
@@ -27,22 +27,22 @@ pub struct Load<'a> {
 /// Writes the files of a Secret, each one atomically, because a client may be reading it.
 pub fn write_secret_files(secret: &Value, folder: &Path) {
     for (file, data) in secret["data"].as_object().unwrap() {
-        let draft = folder.join("draft");
-        fs::write(&draft, BASE64_STANDARD.decode(text(data)).unwrap()).unwrap();
-        fs::rename(draft, folder.join(file)).unwrap();
+        let temporary_file = folder.join("draft");
+        fs::write(&temporary_file, BASE64_STANDARD.decode(text(data)).unwrap()).unwrap();
+        fs::rename(temporary_file, folder.join(file)).unwrap();
     }
 }
 
-/// A writer in the tools pod, for periods without a quorum, which exceed the read timeout of a [`Load`]. Each write
-/// uses a new key, so a write with an unknown outcome cannot affect another.
+/// A loop of `etcdctl put` in the tools pod. It is for periods without a quorum, which exceed the read timeout of a
+/// [`Load`]. Each write uses a new key, so a write with an unknown outcome cannot affect another.
 pub struct Writer<'a> {
-    story: &'a Story,
+    fixture: &'a Fixture,
     cluster: String,
 }
 
-impl Story {
+impl Fixture {
     /// Starts clients that read, write, watch and hold leases, with the cluster's current client credentials.
-    pub fn load(&self, cluster: &str) -> Load<'_> {
+    pub fn start_load(&self, cluster: &str) -> Load<'_> {
         let certificates = tempfile::tempdir().unwrap();
         let service = format!("{cluster}-client.{NS}.svc:2379");
         let mut program = self.k8s.command(env!("CARGO_BIN_EXE_load"));
@@ -58,7 +58,7 @@ impl Story {
             .stdin(Stdio::piped())
             .stdout(output_file.reopen().unwrap());
         Load {
-            story: self,
+            fixture: self,
             program: program.spawn().unwrap(),
             output_file,
             certificates,
@@ -67,16 +67,17 @@ impl Story {
 
     /// Starts a writer that runs until it is stopped, and waits for its first write.
     pub fn start_writer(&self, cluster: &str) -> Writer<'_> {
-        let flags = self.copy_client_files(cluster).join(" ");
-        let put = format!("etcdctl {flags} --command-timeout=3s put {WRITTEN}$n yes");
-        let each = format!("n=$((n + 1)); {put} && echo {WRITTEN}$n >> answered");
+        let flags = self.prepare_etcdctl_flags(cluster).join(" ");
+        let put = format!("etcdctl {flags} --command-timeout=3s put {WRITER_PREFIX}$n yes");
+        let write_next_key = format!("n=$((n + 1)); {put} && echo {WRITER_PREFIX}$n >> answered");
+        // The loop appends each acknowledged key to the file `answered`, and runs until the file `end` exists.
         self.shell(&format!(
             "cd /tmp; rm -f answered end ended; n=0; \
-             (until [ -e end ]; do {each}; done; touch ended) > /dev/null 2>&1 < /dev/null & \
+             (until [ -e end ]; do {write_next_key}; done; touch ended) > /dev/null 2>&1 < /dev/null & \
              until [ -s /tmp/answered ]; do sleep 1; done"
         ));
         Writer {
-            story: self,
+            fixture: self,
             cluster: cluster.to_owned(),
         }
     }
@@ -84,11 +85,11 @@ impl Story {
 
 impl Writer<'_> {
     /// Stops the writer, and checks that every acknowledged write exists.
-    pub fn end(self) {
+    pub fn stop_and_verify(self) {
         let stop_script = "cd /tmp; touch end; until [ -e ended ]; do sleep 1; done; cat answered";
-        let acknowledged = self.story.shell(stop_script);
-        let keys = ["get", "--prefix", WRITTEN, "--keys-only"];
-        let output = self.story.etcdctl(&self.cluster, &keys);
+        let acknowledged = self.fixture.shell(stop_script);
+        let get_keys = ["get", "--prefix", WRITER_PREFIX, "--keys-only"];
+        let output = self.fixture.etcdctl(&self.cluster, &get_keys);
         let stored: BTreeSet<&str> = output.lines().collect();
         let lost: Vec<&str> = acknowledged
             .lines()
@@ -100,6 +101,7 @@ impl Writer<'_> {
 }
 
 impl Load<'_> {
+    /// The number of requests so far, which the program prints as its last complete line.
     fn request_count(&self) -> usize {
         let output = fs::read_to_string(self.output_file.path()).unwrap();
         let complete_lines = output
@@ -112,22 +114,26 @@ impl Load<'_> {
     }
 
     /// Updates the load's files from the cluster's current client Secret, as a kubelet does after a while.
-    pub fn renew(&self, cluster: &str) {
-        let secret = self.story.client_secret(cluster).unwrap();
+    pub fn update_certificates(&self, cluster: &str) {
+        let secret = self.fixture.client_secret(cluster).unwrap();
         write_secret_files(&secret, self.certificates.path());
     }
 
     /// Waits for `requests` more requests.
-    pub fn wait(&self, requests: usize) {
+    pub fn wait_for_requests(&self, requests: usize) {
         let before = self.request_count();
-        let more = || Ok((self.request_count() >= before + requests).then_some(()));
-        self.story.k8s.wait_for("the load", LIMIT, more).unwrap();
+        let has_progressed = || Ok((self.request_count() >= before + requests).then_some(()));
+        self.fixture
+            .k8s
+            .wait_for("the load", TIMEOUT, has_progressed)
+            .unwrap();
     }
 
     /// Stops the load and checks that its history is valid for etcd: no acknowledged write is lost, and every read got
     /// a response. Client wait times are printed, not checked.
-    pub fn end(mut self, scenario: &str) {
-        self.wait(50);
+    pub fn stop_and_verify(mut self, scenario: &str) {
+        self.wait_for_requests(50);
+        // Closing its input makes the program stop, and print its verdict as the last line.
         drop(self.program.stdin.take());
         let status = self.program.wait().unwrap();
         let output = fs::read_to_string(self.output_file.path()).unwrap();

@@ -1,24 +1,25 @@
 //! Node crashes, and network partitions during which the node's members keep running.
 
-use crate::kubernetes::operator::{LIMIT, NS, Story, cluster, text, uid};
+use crate::kubernetes::operator::{Fixture, NS, TIMEOUT, cluster_yaml, text, uid};
 
 #[test]
 #[ignore = "about ten minutes: make full SHARD=operator-nodes"]
 fn cluster_survives_node_crashes_and_partitions() {
-    let story = Story::begin();
+    let fixture = Fixture::start();
     // The operator and the tools stay on a node that never fails.
-    let on_first_node = r#"--set=nodeSelector.kubernetes\.io/hostname=node-1"#;
-    story.install(&[on_first_node], "nodeName: node-1");
+    let operator_on_node_1 = r#"--set=nodeSelector.kubernetes\.io/hostname=node-1"#;
+    let tools_on_node_1 = "nodeName: node-1";
+    fixture.install_operator_with(&[operator_on_node_1], tools_on_node_1);
     let spec = "{replicas: 3, storage: {size: 1Gi, retain: {onReplace: 0s}}}";
-    story.try_apply(&cluster("db", spec)).unwrap();
-    story.wait_ready("db", 3);
-    story.crash_node_briefly();
-    story.rotate_cas_with_member_down();
-    story.replace_leaked_ca();
-    story.partition_node();
+    fixture.try_apply(&cluster_yaml("db", spec)).unwrap();
+    fixture.wait_ready_members("db", 3);
+    fixture.crash_node_briefly();
+    fixture.rotate_cas_with_member_down();
+    fixture.replace_leaked_ca();
+    fixture.partition_node();
 }
 
-impl Story {
+impl Fixture {
     /// The member that runs on a node.
     fn member_on(&self, node: &str) -> String {
         let pods = self.pods("db");
@@ -27,24 +28,24 @@ impl Story {
         pod.strip_suffix("-0").unwrap().to_owned()
     }
 
-    fn wait_members(&self, ready: i64) {
+    fn wait_status_ready_replicas(&self, ready: i64) {
         let what = format!("{ready} members to be ready");
-        self.wait_status("db", &what, LIMIT, |status| {
+        self.wait_status("db", &what, TIMEOUT, |status| {
             status["readyReplicas"] == ready
         });
     }
 
-    /// The node returns before its member is replaced.
+    /// Node 2 crashes, and returns before its member is replaced. The other two members keep serving.
     fn crash_node_briefly(&self) {
         let ids = self.member_ids("db");
-        let load = self.load("db");
-        load.wait(50);
+        let load = self.start_load("db");
+        load.wait_for_requests(50);
         self.k8s.crash_node(2).unwrap();
-        self.wait_members(2);
-        load.wait(50);
-        self.k8s.return_node(2).unwrap();
-        self.wait_ready("db", 3);
-        load.end("a node crashes and comes back");
+        self.wait_status_ready_replicas(2);
+        load.wait_for_requests(50);
+        self.k8s.restart_node(2).unwrap();
+        self.wait_ready_members("db", 3);
+        load.stop_and_verify("a node crashes and comes back");
         assert_eq!(self.member_ids("db"), ids, "the members changed");
     }
 
@@ -52,82 +53,87 @@ impl Story {
     /// no certificate of that CA is used until it returns.
     fn rotate_cas_with_member_down(&self) {
         self.k8s.crash_node(2).unwrap();
-        self.wait_members(2);
-        let load = self.load("db");
-        self.typed("docs/kubernetes/tls.md", "cairn.dev/rotate-ca", &[]);
+        self.wait_status_ready_replicas(2);
+        let load = self.start_load("db");
+        self.run_doc_command("docs/kubernetes/tls.md", "cairn.dev/rotate-ca", &[]);
         let stage = |side: &str| text(&self.status("db")["tls"][side]["rotation"]);
         self.k8s
-            .wait_for("the new CAs", LIMIT, || {
+            .wait_for("the new CAs", TIMEOUT, || {
                 Ok((stage("peerCA") == "Announcing").then_some(()))
             })
             .unwrap();
-        load.wait(500);
+        // While the member is down, neither rotation gets beyond announcing its new CA.
+        load.wait_for_requests(500);
         assert_eq!(stage("peerCA"), "Announcing");
         assert_eq!(stage("clientCA"), "Announcing");
 
-        load.renew("db");
-        self.typed("docs/kubernetes/tls.md", "cairn.dev/clients-trust", &[]);
-        self.k8s.return_node(2).unwrap();
+        // The clients get the new CA bundle, and the member returns. Then both rotations advance.
+        load.update_certificates("db");
+        self.run_doc_command("docs/kubernetes/tls.md", "cairn.dev/clients-trust", &[]);
+        self.k8s.restart_node(2).unwrap();
         let what = "the new CAs to sign all that is shown";
-        self.wait_status("db", what, 4 * LIMIT, |status| {
+        self.wait_status("db", what, 4 * TIMEOUT, |status| {
             let stage = |side: &str| text(&status["tls"][side]["rotation"]);
             stage("peerCA").is_empty() && stage("clientCA") == "Retiring"
         });
-        self.wait_ready("db", 3);
-        load.end("CAs are replaced, with a member down at first");
+        self.wait_ready_members("db", 3);
+        load.stop_and_verify("CAs are replaced, with a member down at first");
     }
 
-    /// A few minutes later, all certificates of the leaked CA are rejected, including client certificates.
+    /// A user reports the CA as leaked. A few minutes later all its certificates are rejected, also those of clients.
     fn replace_leaked_ca(&self) {
-        let old = self
-            .copy_client_files("db")
+        // Keep a copy of the client files, which the leaked CA has signed.
+        let old_flags = self
+            .prepare_etcdctl_flags("db")
             .join(" ")
             .replace("/tmp/db/", "/tmp/old/");
         self.shell("cp -r /tmp/db /tmp/old");
         let leaked = self.status("db")["tls"]["clientCA"]["name"].clone();
-        self.typed("docs/kubernetes/tls.md", "cairn.dev/leaked-ca", &[]);
+        self.run_doc_command("docs/kubernetes/tls.md", "cairn.dev/leaked-ca", &[]);
         let what = "the leaked CA to be trusted no longer";
-        self.wait_status("db", what, 4 * LIMIT, |status| {
+        self.wait_status("db", what, 4 * TIMEOUT, |status| {
             let ca = &status["tls"]["clientCA"];
             ca["name"] != leaked && ca["rotation"].is_null()
         });
-        self.wait_ready("db", 3);
+        self.wait_ready_members("db", 3);
         self.etcdctl("db", &["put", "leaked", "no more"]);
-        let try_old = format!("etcdctl {old} --command-timeout=5s get leaked || echo refused");
-        assert!(self.shell(&try_old).contains("refused"));
+        let get_with_old_files =
+            format!("etcdctl {old_flags} --command-timeout=5s get leaked || echo refused");
+        assert!(self.shell(&get_with_old_files).contains("refused"));
     }
 
     /// The partitioned member keeps running, and is replaced on another node. When its node returns, it learns that it
     /// was removed.
     fn partition_node(&self) {
         self.patch("db", r#"{"spec":{"repair":{"unreachableTimeout":"20s"}}}"#);
-        let old = self.member_on("node-3");
-        let load = self.load("db");
-        load.wait(50);
-        self.k8s.cut_node(3).unwrap();
-        let pod = format!("{old}-0");
+        let old_member = self.member_on("node-3");
+        let load = self.start_load("db");
+        load.wait_for_requests(50);
+        self.k8s.partition_node(3).unwrap();
+        let pod = format!("{old_member}-0");
         let what = "another member to take its place";
-        self.wait_status("db", what, 3 * LIMIT, |status| {
-            // Its pod cannot terminate while its node is unreachable.
+        self.wait_status("db", what, 3 * TIMEOUT, |status| {
+            // Check the status, not the pods: the old member's pod cannot terminate while its node is unreachable.
             let members = status["members"].as_array().into_iter().flatten();
             let mut voters = members.filter(|member| member["role"] != "None");
-            status["readyReplicas"] == 3 && !voters.any(|member| member["name"] == old.as_str())
+            status["readyReplicas"] == 3
+                && !voters.any(|member| member["name"] == old_member.as_str())
         });
 
-        load.wait(50);
-        self.k8s.join_node(3).unwrap();
+        load.wait_for_requests(50);
+        self.k8s.heal_partition(3).unwrap();
         self.k8s
-            .wait_for("the old member's pod to end", LIMIT, || {
+            .wait_for("the old member's pod to end", TIMEOUT, || {
                 let found = self.k8s.kubectl(&["get", "pod", &pod, "--namespace", NS])?;
                 Ok(found.stderr.contains("NotFound").then_some(()))
             })
             .unwrap();
-        self.wait_ready("db", 3);
-        load.end("a node is cut off, and its member replaced");
+        self.wait_ready_members("db", 3);
+        load.stop_and_verify("a node is cut off, and its member replaced");
 
-        let cluster_uid = uid(&self.object("db"));
+        let cluster_uid = uid(&self.cluster_object("db"));
         self.k8s
-            .wait_for("the old disk to go", LIMIT, || {
+            .wait_for("the old disk to go", TIMEOUT, || {
                 Ok((self.count_pvcs(&cluster_uid) == 3).then_some(()))
             })
             .unwrap();

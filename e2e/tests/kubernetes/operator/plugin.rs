@@ -2,46 +2,48 @@
 
 use std::os::unix::fs::symlink;
 
-use e2e::{k8s::Output, programs};
+use e2e::{k8s::Output, programs_folder};
 use serde_json::{Value, json};
 
 use crate::{
     backups::now,
-    kubernetes::operator::{LIMIT, NS, Story, cluster, text, uid},
+    kubernetes::operator::{Fixture, NS, TIMEOUT, cluster_yaml, text, uid},
 };
 
 /// A credential in the cluster's spec, which no report may contain.
 const PASSWORD: &str = "correct-horse-battery";
-/// In place of the page's `--wait`.
+/// Replacements for the wait flag of the page's commands. Both add a timeout, and the second also confirms.
 const WAIT: (&str, &str) = ("--wait", "--wait --timeout=8m");
 const CONFIRM_AND_WAIT: (&str, &str) = ("--wait", "--yes --wait --timeout=8m");
 
 #[test]
 #[ignore = "about eight minutes: make full SHARD=operator-plugin"]
 fn plugin_operates_cluster() {
-    let story = Story::begin();
-    story.install(&[], "");
+    let fixture = Fixture::start();
+    fixture.install_operator();
     let spec = json!({
         "replicas": 3,
         "pod": { "annotations": { "example.com/password": PASSWORD } },
         "backup": { "volume": { "size": "10Gi" } },
     });
-    story.try_apply(&cluster("db", &spec.to_string())).unwrap();
-    story.install_plugin();
-    story.wait_ready("db", 3);
-    story.run_etcdctl_by_plugin();
-    story.wait_condition("db", "BackupHealthy", "True");
-    story.inspect_by_plugin();
-    story.refuse_invalid_commands();
-    story.assert_dry_runs_change_nothing();
-    story.report_by_plugin();
-    story.defragment_and_move_leader_by_plugin();
-    story.fence_by_plugin();
-    story.restart_and_replace_by_plugin();
-    story.restore_by_plugin();
-    story.hibernate_by_plugin();
-    story.recover_by_plugin();
-    story.rotate_by_plugin();
+    fixture
+        .try_apply(&cluster_yaml("db", &spec.to_string()))
+        .unwrap();
+    fixture.install_plugin();
+    fixture.wait_ready_members("db", 3);
+    fixture.run_etcdctl_by_plugin();
+    fixture.wait_condition("db", "BackupHealthy", "True");
+    fixture.inspect_by_plugin();
+    fixture.check_invalid_commands_fail();
+    fixture.assert_dry_runs_change_nothing();
+    fixture.report_by_plugin();
+    fixture.defragment_and_move_leader_by_plugin();
+    fixture.fence_by_plugin();
+    fixture.restart_and_replace_by_plugin();
+    fixture.restore_by_plugin();
+    fixture.hibernate_by_plugin();
+    fixture.recover_by_plugin();
+    fixture.rotate_by_plugin();
 }
 
 fn assert_contains(output: &str, parts: &[&str]) {
@@ -50,23 +52,25 @@ fn assert_contains(output: &str, parts: &[&str]) {
     }
 }
 
-impl Story {
-    /// Runs a script in the folder of the typed commands.
+impl Fixture {
+    /// Runs a script in the working directory of the documented commands. The script may fail.
     fn run_script(&self, script: &str) -> Output {
-        let desk = self.desk.path().display();
-        self.k8s.script(&format!("cd {desk}\n{script}")).unwrap()
+        let work_dir = self.work_dir.path().display();
+        self.k8s
+            .script(&format!("cd {work_dir}\n{script}"))
+            .unwrap()
     }
 
     /// Runs a command of the plugin that the page does not have. It must succeed.
-    fn plugin(&self, arguments: &str) -> String {
+    fn run_plugin(&self, arguments: &str) -> String {
         let output = self.run_script(&format!("kubectl cairn -n {NS} {arguments}"));
-        assert!(output.ok, "{arguments}: {output:?}");
+        assert!(output.success, "{arguments}: {output:?}");
         output.stdout
     }
 
     /// What the plugin can change: the cluster's spec and annotations, and the requests that are not scheduled.
-    fn changeable_state(&self) -> Value {
-        let cluster = self.object("db");
+    fn state_that_plugin_can_change(&self) -> Value {
+        let cluster = self.cluster_object("db");
         let kinds = "etcdbackups,etcdrestores";
         let objects = self.k8s.get(&[kinds, "--namespace", NS]).unwrap();
         let names: Vec<&Value> = objects["items"]
@@ -81,38 +85,39 @@ impl Story {
 
     /// The leader as the members report it. The status of the cluster follows later.
     fn live_leader(&self) -> String {
-        let status = self.plugin("status db");
+        let status = self.run_plugin("status db");
         assert!(!status.contains("No live status"), "{status}");
         let (_, rest) = status.split_once("Members: leader ").unwrap();
         rest.split(',').next().unwrap().to_owned()
     }
 
-    fn greeting(&self) -> String {
+    fn read_greeting_key(&self) -> String {
         self.etcdctl("db", &["get", "greeting", "--print-value-only"])
     }
 
     fn install_plugin(&self) {
         for name in ["kubectl-cairn", "kubectl_complete-cairn"] {
             let link = self.k8s.folder().join("bin").join(name);
-            symlink(programs().join("cairn-operator"), link).unwrap();
+            symlink(programs_folder().join("cairn-operator"), link).unwrap();
         }
-        let help = self.typed("docs/kubernetes/kubectl.md", "--help", &[]);
+        let help = self.run_doc_command("docs/kubernetes/kubectl.md", "--help", &[]);
         assert_contains(&help, &["Usage: kubectl cairn", "move-leader"]);
     }
 
     fn run_etcdctl_by_plugin(&self) {
         assert_eq!(
-            self.typed("docs/kubernetes/kubectl.md", "put greeting", &[]),
+            self.run_doc_command("docs/kubernetes/kubectl.md", "put greeting", &[]),
             "OK\n"
         );
-        assert_eq!(self.greeting(), "hello\n");
-        let table = self.typed("docs/kubernetes/kubectl.md", "--in-pod", &[]);
+        assert_eq!(self.read_greeting_key(), "hello\n");
+        let table = self.run_doc_command("docs/kubernetes/kubectl.md", "--in-pod", &[]);
         assert_contains(&table, &["db-0-0", "db-1-0", "db-2-0"]);
         let failed =
             self.run_script("kubectl cairn etcdctl db -n prod -- get --rev 99999 greeting");
-        assert!(!failed.ok, "{failed:?}");
+        assert!(!failed.success, "{failed:?}");
         assert_contains(&failed.stderr, &["future revision"]);
-        // kubectl replaces itself with the plugin, so the signal reaches the plugin.
+        // Interrupt a watch. The plugin keeps the client key in a private folder (mode 700), and must remove it and
+        // exit with 130 (SIGINT). kubectl replaces itself with the plugin, so the signal reaches the plugin.
         let interrupted = self.run_script(
             r#"mkdir keys
             TMPDIR=$PWD/keys kubectl cairn etcdctl db -n prod watch greeting > /dev/null 2>&1 &
@@ -128,34 +133,36 @@ impl Story {
 
     fn inspect_by_plugin(&self) {
         self.wait_condition("db", "TLSReady", "True");
-        let status = self.typed("docs/kubernetes/kubectl.md", "status db", &[]);
-        let parts = [
+        let status = self.run_doc_command("docs/kubernetes/kubectl.md", "status db", &[]);
+        let expected_parts = [
             "prod/db: Running, 3/3 ready",
             ", revision ",
             "Client CA: ",
             "Backups: PVC db-backup",
         ];
-        assert_contains(&status, &parts);
+        assert_contains(&status, &expected_parts);
         assert_eq!(self.live_leader(), text(&self.status("db")["leader"]));
-        let all = self.typed("docs/kubernetes/kubectl.md", "explain db -n", &[]);
-        assert_contains(&all, &["needs attention"]);
-        let ready = self.typed("docs/kubernetes/kubectl.md", "explain db Ready", &[]);
+        let overview = self.run_doc_command("docs/kubernetes/kubectl.md", "explain db -n", &[]);
+        assert_contains(&overview, &["needs attention"]);
+        let ready = self.run_doc_command("docs/kubernetes/kubectl.md", "explain db Ready", &[]);
         assert_contains(&ready, &["Ready=True"]);
-        let reason = self.typed("docs/kubernetes/kubectl.md", "explain QuorumLost", &[]);
+        let reason = self.run_doc_command("docs/kubernetes/kubectl.md", "explain QuorumLost", &[]);
         assert_contains(&reason, &["What to do: "]);
 
-        for (words, candidate) in [
+        // Shell completion: (the arguments so far, a candidate that must be offered)
+        for (arguments, candidate) in [
             ("hib", "hibernate\t"),
             ("status -n prod ''", "db\n"),
             ("fence -n prod db db-", "db-2\n"),
         ] {
-            let completed = self.run_script(&format!("kubectl __complete cairn {words}"));
+            let completed = self.run_script(&format!("kubectl __complete cairn {arguments}"));
             assert_contains(&completed.stdout, &[candidate]);
         }
     }
 
-    fn refuse_invalid_commands(&self) {
-        let before = self.changeable_state();
+    fn check_invalid_commands_fail(&self) {
+        let before = self.state_that_plugin_can_change();
+        // (arguments of the plugin, a part of the expected error)
         for (arguments, message) in [
             ("status bd -n prod", "EtcdClusters there: db"),
             ("restart db -n default", "add -n prod"),
@@ -170,15 +177,16 @@ impl Story {
             ("rotate db --leaked client -n prod", "Add --yes"),
         ] {
             let output = self.run_script(&format!("kubectl cairn {arguments}"));
-            assert!(!output.ok, "{arguments}: {output:?}");
+            assert!(!output.success, "{arguments}: {output:?}");
             assert_contains(&output.stderr, &[message]);
         }
-        assert_eq!(self.changeable_state(), before);
+        assert_eq!(self.state_that_plugin_can_change(), before);
     }
 
     fn assert_dry_runs_change_nothing(&self) {
-        let before = self.changeable_state();
+        let before = self.state_that_plugin_can_change();
         let leader = self.live_leader();
+        // (arguments of the plugin, a part of the expected output)
         for (arguments, output) in [
             ("restart db --wait --dry-run", "cairn.dev/restart"),
             ("replace db db-1 --dry-run", "cairn.dev/replace"),
@@ -191,25 +199,24 @@ impl Story {
             ("backup db --dry-run", "kind: EtcdBackup"),
             ("etcdctl db --dry-run del greeting", "(dry run)"),
         ] {
-            assert_contains(&self.plugin(arguments), &[output]);
+            assert_contains(&self.run_plugin(arguments), &[output]);
         }
-        let moment = now();
-        let replacements = [("2026-12-24T18:00:00Z", moment.as_str())];
-        let manifest = self.typed(
+        let restore_time = now();
+        let replacements = [("2026-12-24T18:00:00Z", restore_time.as_str())];
+        let manifest = self.run_doc_command(
             "docs/kubernetes/kubectl.md",
             "restore db --time",
             &replacements,
         );
         assert_contains(&manifest, &["kind: EtcdRestore"]);
-        assert_eq!(
-            (self.changeable_state(), self.live_leader()),
-            (before, leader)
-        );
-        assert_eq!(self.greeting(), "hello\n");
+        assert_eq!(self.state_that_plugin_can_change(), before);
+        assert_eq!(self.live_leader(), leader);
+        assert_eq!(self.read_greeting_key(), "hello\n");
     }
 
+    /// The report is an archive of status, events and logs, in which credentials are redacted.
     fn report_by_plugin(&self) {
-        self.typed("docs/kubernetes/kubectl.md", "report db", &[]);
+        self.run_doc_command("docs/kubernetes/kubectl.md", "report db", &[]);
         let files = self.run_script("tar -tzf report.tar.gz").stdout;
         let expected = [
             "/status.txt",
@@ -230,12 +237,12 @@ impl Story {
     }
 
     fn defragment_and_move_leader_by_plugin(&self) {
-        self.typed("docs/kubernetes/kubectl.md", "defrag db", &[WAIT]);
+        self.run_doc_command("docs/kubernetes/kubectl.md", "defrag db", &[WAIT]);
         let defrag = &self.status("db")["defrag"];
         assert_eq!(defrag["history"][0]["cause"], "Annotation", "{defrag}");
         let leader = self.live_leader();
         let follower = if leader == "db-1" { "db-2" } else { "db-1" };
-        self.typed(
+        self.run_doc_command(
             "docs/kubernetes/kubectl.md",
             "move-leader",
             &[("db-1", follower)],
@@ -244,52 +251,53 @@ impl Story {
     }
 
     fn fence_by_plugin(&self) {
-        self.typed("docs/kubernetes/kubectl.md", "cairn fence", &[WAIT]);
+        self.run_doc_command("docs/kubernetes/kubectl.md", "cairn fence", &[WAIT]);
         assert!(!self.pods("db").contains_key("db-1-0"));
-        assert_contains(&self.plugin("status db"), &["Stopped", "Fenced"]);
-        self.typed("docs/kubernetes/kubectl.md", "unfence", &[WAIT]);
+        assert_contains(&self.run_plugin("status db"), &["Stopped", "Fenced"]);
+        self.run_doc_command("docs/kubernetes/kubectl.md", "unfence", &[WAIT]);
         assert!(self.pods("db").contains_key("db-1-0"));
-        assert!(self.object("db")["metadata"]["annotations"]["cairn.dev/fence"].is_null());
-        self.wait_ready("db", 3);
+        assert!(self.cluster_object("db")["metadata"]["annotations"]["cairn.dev/fence"].is_null());
+        self.wait_ready_members("db", 3);
     }
 
     fn restart_and_replace_by_plugin(&self) {
         let before = self.pods("db");
-        self.typed("docs/kubernetes/kubectl.md", "restart db", &[WAIT]);
+        self.run_doc_command("docs/kubernetes/kubectl.md", "restart db", &[WAIT]);
         let after = self.pods("db");
         for (name, pod) in &before {
             assert_ne!(uid(&after[name]), uid(pod), "{name} was not restarted");
         }
-        self.typed("docs/kubernetes/kubectl.md", "replace db", &[WAIT]);
+        // The page replaces db-1. Its replacement gets the next unused name, db-3.
+        self.run_doc_command("docs/kubernetes/kubectl.md", "replace db", &[WAIT]);
         let pods: Vec<String> = self.pods("db").into_keys().collect();
         assert_eq!(pods, ["db-0-0", "db-2-0", "db-3-0"]);
     }
 
     fn restore_by_plugin(&self) {
-        self.typed("docs/kubernetes/kubectl.md", "backup db", &[WAIT]);
+        self.run_doc_command("docs/kubernetes/kubectl.md", "backup db", &[WAIT]);
         self.etcdctl("db", &["put", "greeting", "a mistake"]);
-        let restored = self.try_typed(
+        let restored = self.try_doc_command(
             "docs/kubernetes/kubectl.md",
             "restore db --backup",
             &[CONFIRM_AND_WAIT],
         );
-        assert!(restored.ok, "{restored:?}\n{}", self.operator_log());
+        assert!(restored.success, "{restored:?}\n{}", self.operator_log());
         assert_contains(&restored.stderr, &["ARE UNDONE", "go back from revision"]);
-        assert_eq!(self.greeting(), "hello\n");
-        self.wait_status("db", "three new members", LIMIT, |status| {
+        assert_eq!(self.read_greeting_key(), "hello\n");
+        self.wait_status("db", "three new members", TIMEOUT, |status| {
             status["readyReplicas"] == 3 && status["members"][0]["name"] != "db-0"
         });
-        self.wait_ready("db", 3);
+        self.wait_ready_members("db", 3);
     }
 
     fn hibernate_by_plugin(&self) {
-        self.typed("docs/kubernetes/kubectl.md", "hibernate", &[WAIT]);
+        self.run_doc_command("docs/kubernetes/kubectl.md", "hibernate", &[WAIT]);
         assert!(self.pods("db").is_empty());
-        self.typed("docs/kubernetes/kubectl.md", "resume", &[WAIT]);
+        self.run_doc_command("docs/kubernetes/kubectl.md", "resume", &[WAIT]);
         assert_eq!(self.status("db")["readyReplicas"], 3);
     }
 
-    /// Two of three members lose their PVCs.
+    /// Two of three members lose their PVCs, and the plugin recovers the cluster from the first member.
     fn recover_by_plugin(&self) {
         let pods: Vec<String> = self.pods("db").into_keys().collect();
         let members: Vec<&str> = pods
@@ -312,44 +320,50 @@ impl Story {
             self.k8s.kubectl_ok(&delete).unwrap();
         }
 
-        self.wait_status("db", "the lost quorum", LIMIT, |status| {
+        self.wait_status("db", "the lost quorum", TIMEOUT, |status| {
             status["phase"] == "QuorumLost"
         });
-        let explained = self.plugin("explain db");
+        let explained = self.run_plugin("explain db");
         assert_contains(&explained, &["Stalled=True (QuorumLost", "What to do: "]);
-        let before = self.changeable_state();
+
+        // Neither a dry run nor an unconfirmed recovery changes anything.
+        let before = self.state_that_plugin_can_change();
         assert_contains(
-            &self.plugin("recover db --dry-run"),
+            &self.run_plugin("recover db --dry-run"),
             &["cairn.dev/recover-quorum"],
         );
-        let unconfirmed = self.try_typed("docs/kubernetes/kubectl.md", "recover db", &[]);
+        let unconfirmed = self.try_doc_command("docs/kubernetes/kubectl.md", "recover db", &[]);
         assert_contains(&unconfirmed.stderr, &["ARE LOST", "Add --yes"]);
-        assert_eq!(self.changeable_state(), before);
+        assert_eq!(self.state_that_plugin_can_change(), before);
 
-        let recovered = self.typed(
+        let recovered = self.run_doc_command(
             "docs/kubernetes/kubectl.md",
             "recover db",
             &[CONFIRM_AND_WAIT],
         );
         assert_contains(&recovered, &[&format!("recovery from {} ", members[0])]);
-        assert_eq!(self.greeting(), "hello\n");
-        self.wait_ready("db", 3);
+        assert_eq!(self.read_greeting_key(), "hello\n");
+        self.wait_ready_members("db", 3);
     }
 
-    /// The rotation itself takes more than five minutes. `story` follows it to its end.
+    /// Checks only that the plugin starts and steers a CA rotation. A whole rotation takes more than five minutes, and
+    /// the test in `story` covers it.
     fn rotate_by_plugin(&self) {
-        self.typed("docs/kubernetes/kubectl.md", "rotate db -n", &[]);
-        self.wait_status("db", "a new client CA", LIMIT, |status| {
+        self.run_doc_command("docs/kubernetes/kubectl.md", "rotate db -n", &[]);
+        self.wait_status("db", "a new client CA", TIMEOUT, |status| {
             status["tls"]["clientCA"]["next"].is_string()
         });
-        assert_contains(&self.plugin("status db"), &["Rotation: step Announcing"]);
-        self.typed("docs/kubernetes/kubectl.md", "--skip-wait", &[]);
+        assert_contains(
+            &self.run_plugin("status db"),
+            &["Rotation: step Announcing"],
+        );
+        self.run_doc_command("docs/kubernetes/kubectl.md", "--skip-wait", &[]);
         let replacements = [("--leaked peer", "--leaked peer --yes")];
-        self.typed("docs/kubernetes/kubectl.md", "--leaked", &replacements);
-        let cluster = self.object("db");
+        self.run_doc_command("docs/kubernetes/kubectl.md", "--leaked", &replacements);
+        let cluster = self.cluster_object("db");
         let annotations = &cluster["metadata"]["annotations"];
-        let next = &cluster["status"]["tls"]["clientCA"]["next"];
-        assert_eq!(&annotations["cairn.dev/clients-trust"], next);
+        let next_ca = &cluster["status"]["tls"]["clientCA"]["next"];
+        assert_eq!(&annotations["cairn.dev/clients-trust"], next_ca);
         let leaked_ca = text(&annotations["cairn.dev/leaked-ca"]);
         assert!(leaked_ca.starts_with("peer CA "), "{annotations}");
     }

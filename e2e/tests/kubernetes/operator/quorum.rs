@@ -5,118 +5,129 @@ use std::fs;
 use e2e::{pages, tool};
 use serde_json::Value;
 
-use crate::kubernetes::operator::{LIMIT, NS, Story, TOOLS, cluster, text};
+use crate::kubernetes::operator::{Fixture, NS, TIMEOUT, TOOLS_POD, cluster_yaml, text};
 
 #[test]
 #[ignore = "about ten minutes: make full SHARD=operator-quorum"]
 fn cluster_survives_volume_moves_and_quorum_loss() {
-    let story = Story::begin();
+    let fixture = Fixture::start();
     // Everything that must survive the other nodes runs on the first node.
-    let on_first_node = r#"--set=nodeSelector.kubernetes\.io/hostname=node-1"#;
-    story.install(&[on_first_node], "nodeName: node-1");
+    let operator_on_node_1 = r#"--set=nodeSelector.kubernetes\.io/hostname=node-1"#;
+    let tools_on_node_1 = "nodeName: node-1";
+    fixture.install_operator_with(&[operator_on_node_1], tools_on_node_1);
     let spec = "{replicas: 3, storage: {size: 1Gi, storageClassName: local}}";
-    story.try_apply(&cluster("disks", spec)).unwrap();
-    story.wait_ready("disks", 3);
-    story.move_to_larger_disks();
+    fixture.try_apply(&cluster_yaml("disks", spec)).unwrap();
+    fixture.wait_ready_members("disks", 3);
+    fixture.move_to_larger_disks();
     // Use a new cluster: the members of the first one may be on any node by now.
-    story.try_apply(&cluster("db", spec)).unwrap();
-    story.wait_ready("db", 3);
-    story.lose_and_recover_quorum();
-    story.restore_from_snapshot();
+    fixture.try_apply(&cluster_yaml("db", spec)).unwrap();
+    fixture.wait_ready_members("db", 3);
+    fixture.lose_and_recover_quorum();
+    fixture.restore_from_snapshot();
 }
 
-impl Story {
+impl Fixture {
     /// Local volumes cannot be expanded, so each member is replaced by one on a larger volume, while clients write. The
     /// current volumes hold 10Gi, whatever was requested.
     fn move_to_larger_disks(&self) {
         let before = self.pods("disks");
-        let load = self.load("disks");
-        load.wait(20);
+        let load = self.start_load("disks");
+        load.wait_for_requests(20);
         self.patch("disks", r#"{"spec":{"storage":{"size":"20Gi"}}}"#);
         self.k8s
-            .wait_for("other members", LIMIT * 3, || {
+            .wait_for("other members", TIMEOUT * 3, || {
                 let pods = self.pods("disks");
-                let moved = pods.len() == 3 && pods.keys().all(|name| !before.contains_key(name));
-                Ok(moved.then_some(()))
+                let all_replaced =
+                    pods.len() == 3 && pods.keys().all(|name| !before.contains_key(name));
+                Ok(all_replaced.then_some(()))
             })
             .unwrap();
-        self.wait_ready("disks", 3);
-        load.end("members move to larger disks");
+        self.wait_ready_members("disks", 3);
+        load.stop_and_verify("members move to larger disks");
         self.k8s
             .kubectl_ok(&["delete", "etcd", "disks", "--namespace", NS])
             .unwrap();
     }
 
-    /// Two of three nodes lose power permanently. No member is removed until that is certain.
+    /// Two of three nodes lose power. The operator removes their members only after a user confirms that the nodes
+    /// are out of service.
     fn lose_and_recover_quorum(&self) {
         self.etcdctl("db", &["put", "known", "yes"]);
         let mut survivor = String::new();
-        let mut others = Vec::new();
+        let mut lost_members = Vec::new();
         for (pod_name, pod) in self.pods("db") {
             let member = pod_name.strip_suffix("-0").unwrap().to_owned();
             match text(&pod["spec"]["nodeName"]).as_str() {
                 "node-1" => survivor = member,
-                _ => others.push(member),
+                _ => lost_members.push(member),
             }
         }
-        assert_eq!(others.len(), 2, "the members do not stand on three nodes");
+        assert_eq!(
+            lost_members.len(),
+            2,
+            "the members are not spread over three nodes"
+        );
 
+        // Crash the nodes of both other members. The status reports the lost quorum.
         for node in [2, 3] {
             self.k8s.crash_node(node).unwrap();
         }
         let is_lost = |status: &Value| status["phase"] == "QuorumLost";
-        self.wait_status("db", "the quorum loss to be reported", LIMIT, is_lost);
-        let shown = self.typed("docs/start/kubernetes.md", "get etcd db", &[]);
-        assert!(shown.contains("QuorumLost"), "{shown}");
-        let message = self.typed("docs/troubleshooting/lost-quorum.md", "Stalled", &[]);
+        self.wait_status("db", "the quorum loss to be reported", TIMEOUT, is_lost);
+        let table = self.run_doc_command("docs/start/kubernetes.md", "get etcd db", &[]);
+        assert!(table.contains("QuorumLost"), "{table}");
+        let message = self.run_doc_command("docs/troubleshooting/lost-quorum.md", "Stalled", &[]);
         assert!(message.contains(" entry "), "{message}");
 
+        // Request a recovery from the survivor. The operator refuses it while the other members may still run.
         let replacements: [(&str, &str); 3] = [
             ("db-0", &survivor),
-            ("db-1", &others[0]),
-            ("db-2", &others[1]),
+            ("db-1", &lost_members[0]),
+            ("db-2", &lost_members[1]),
         ];
-        self.typed(
+        self.run_doc_command(
             "docs/troubleshooting/lost-quorum.md",
             "annotate etcd db cairn.dev/recover-quorum",
             &replacements,
         );
         self.k8s
-            .wait_for("the refusal", LIMIT, || {
+            .wait_for("the refusal", TIMEOUT, || {
                 let message = self.wait_condition("db", "Stalled", "True");
                 Ok(message.contains("may still run").then_some(()))
             })
             .unwrap();
 
+        // Mark both nodes as out of service. The survivor then serves alone.
         for node in ["node-2", "node-3"] {
             let replacements = [("worker-2", node)];
-            self.typed(
+            self.run_doc_command(
                 "docs/troubleshooting/lost-quorum.md",
                 "out-of-service=",
                 &replacements,
             );
         }
         self.k8s
-            .wait_for("the survivor", LIMIT * 2, || {
+            .wait_for("the survivor", TIMEOUT * 2, || {
                 let ready = self.status("db")["readyReplicas"].as_i64();
                 Ok((ready > Some(0)).then_some(()))
             })
             .unwrap();
         self.etcdctl("db", &["put", "alone", "yes"]);
 
+        // The nodes return. New members join the survivor, and the PVCs of the lost members are retired.
         for (number, node) in [(2, "node-2"), (3, "node-3")] {
-            self.k8s.return_node(number).unwrap();
+            self.k8s.restart_node(number).unwrap();
             let replacements = [("worker-2", node)];
-            self.typed(
+            self.run_doc_command(
                 "docs/troubleshooting/lost-quorum.md",
                 "out-of-service-",
                 &replacements,
             );
         }
-        self.wait_ready("db", 3);
+        self.wait_ready_members("db", 3);
         let pods = self.pods("db");
         assert!(pods.contains_key(&format!("{survivor}-0")));
-        for member in &others {
+        for member in &lost_members {
             assert!(
                 !pods.contains_key(&format!("{member}-0")),
                 "{member} is back"
@@ -130,57 +141,66 @@ impl Story {
         }
     }
 
-    /// Only a snapshot of the cluster is left. Watchers of old revisions get a compaction error.
+    /// Restores a deleted cluster by hand from a snapshot, with the steps of the troubleshooting page.
     fn restore_from_snapshot(&self) {
-        self.typed("docs/start/kubernetes.md", "etcdctl snapshot save", &[]);
+        self.run_doc_command("docs/start/kubernetes.md", "etcdctl snapshot save", &[]);
         self.etcdctl("db", &["put", "late", "yes"]);
-        self.typed("docs/start/kubernetes.md", "delete etcd db", &[]);
+        self.run_doc_command("docs/start/kubernetes.md", "delete etcd db", &[]);
         self.wait_no_pods("db");
-        self.typed("docs/troubleshooting/lost-quorum.md", "delete pvc", &[]);
+        self.run_doc_command("docs/troubleshooting/lost-quorum.md", "delete pvc", &[]);
 
+        // Create an empty cluster of one member.
         let spec = "{replicas: 1, storage: {size: 1Gi, storageClassName: local}}";
-        self.try_apply(&cluster("db", spec)).unwrap();
-        self.wait_ready("db", 1);
-        let id = text(&self.status("db")["clusterID"]);
+        self.try_apply(&cluster_yaml("db", spec)).unwrap();
+        self.wait_ready_members("db", 1);
+        let cluster_id = text(&self.status("db")["clusterID"]);
 
-        self.typed("docs/troubleshooting/lost-quorum.md", ":true}}", &[]);
-        self.typed(
+        // Stop its member, and restore the snapshot into a local folder.
+        self.run_doc_command("docs/troubleshooting/lost-quorum.md", ":true}}", &[]);
+        self.run_doc_command(
             "docs/troubleshooting/lost-quorum.md",
             "wait pod/db-0-0",
             &[],
         );
         let etcdutl = tool("etcdutl").display().to_string();
         let replacements: [(&str, &str); 1] = [("etcdutl", &etcdutl)];
-        self.typed(
+        self.run_doc_command(
             "docs/troubleshooting/lost-quorum.md",
             "snapshot restore",
             &replacements,
         );
+
+        // Replace the member's data through a helper pod. The image of the tools pod stands in for busybox.
         let pod = pages::yaml("docs/troubleshooting/lost-quorum.md", "kind: Pod");
-        let tools = self.k8s.get(&["pod", TOOLS, "--namespace", NS]).unwrap();
+        let tools = self
+            .k8s
+            .get(&["pod", TOOLS_POD, "--namespace", NS])
+            .unwrap();
         let image = text(&tools["spec"]["containers"][0]["image"]);
         let pod = pod.replace("busybox", &image);
-        fs::write(self.desk.path().join("restore.yaml"), pod).unwrap();
-        self.typed("docs/troubleshooting/lost-quorum.md", "kubectl apply", &[]);
-        self.typed(
+        fs::write(self.work_dir.path().join("restore.yaml"), pod).unwrap();
+        self.run_doc_command("docs/troubleshooting/lost-quorum.md", "kubectl apply", &[]);
+        self.run_doc_command(
             "docs/troubleshooting/lost-quorum.md",
             "wait pod/restore",
             &[],
         );
-        self.typed("docs/troubleshooting/lost-quorum.md", "rm -rf", &[]);
-        self.typed("docs/troubleshooting/lost-quorum.md", "kubectl cp", &[]);
-        self.typed(
+        self.run_doc_command("docs/troubleshooting/lost-quorum.md", "rm -rf", &[]);
+        self.run_doc_command("docs/troubleshooting/lost-quorum.md", "kubectl cp", &[]);
+        self.run_doc_command(
             "docs/troubleshooting/lost-quorum.md",
             "delete pod restore",
             &[],
         );
-        self.typed("docs/troubleshooting/lost-quorum.md", "replicas", &[]);
+        self.run_doc_command("docs/troubleshooting/lost-quorum.md", "replicas", &[]);
 
-        self.wait_ready("db", 3);
-        assert_eq!(text(&self.status("db")["clusterID"]), id);
+        // The cluster has the keys from before the snapshot, and not the later one.
+        self.wait_ready_members("db", 3);
+        assert_eq!(text(&self.status("db")["clusterID"]), cluster_id);
         assert!(self.etcdctl("db", &["get", "alone"]).contains("yes"));
         assert_eq!(self.etcdctl("db", &["get", "late"]), "");
-        let flags = self.copy_client_files("db").join(" ");
+        // A watcher of an old revision gets a compaction error.
+        let flags = self.prepare_etcdctl_flags("db").join(" ");
         let message = self.shell(&format!("etcdctl {flags} watch --rev 2 late 2>&1; true"));
         assert!(message.contains("has been compacted"), "{message}");
     }

@@ -2,56 +2,56 @@
 
 use std::{fs, path::Path};
 
-use e2e::{Authority, Issue};
+use e2e::{Authority, CertificateSpec};
 use serde_json::{Value, json};
 
-use crate::kubernetes::operator::{LIMIT, NS, Story, cluster, uid};
+use crate::kubernetes::operator::{Fixture, NS, TIMEOUT, cluster_yaml, uid};
 
 #[test]
 #[ignore = "about ten minutes: make full SHARD=operator-settings"]
 fn user_mistakes_are_reported_and_recoverable() {
-    let story = Story::begin();
-    story.install(&[], "");
+    let fixture = Fixture::start();
+    fixture.install_operator();
     let spec = "{replicas: 3, tls: {enabled: false}, storage: {size: 1Gi}, \
                 repair: {diskGrace: 5s}, etcd: {quotaBackendBytes: 16Mi}}";
-    story.try_apply(&cluster("db", spec)).unwrap();
-    story.wait_ready("db", 3);
-    story.halt_failing_update();
-    story.fill_database();
-    story.raise_false_corruption_alarm();
-    story.damage_disk();
-    story.move_wal_to_own_volume();
-    story.change_to_tls();
-    story.set_kubernetes_fields();
-    story.bring_own_certificates();
+    fixture.try_apply(&cluster_yaml("db", spec)).unwrap();
+    fixture.wait_ready_members("db", 3);
+    fixture.check_failing_update_halts();
+    fixture.fill_database();
+    fixture.raise_false_corruption_alarm();
+    fixture.damage_disk();
+    fixture.move_wal_to_own_volume();
+    fixture.change_to_tls();
+    fixture.set_kubernetes_fields();
+    fixture.bring_own_certificates();
 }
 
-impl Story {
-    /// The first updated member does not start, and the others are not updated. An image with a known digest is pulled
-    /// by that digest.
-    fn halt_failing_update(&self) {
+impl Fixture {
+    /// A rolling update to an image that does not exist stops at the first member, and the other two keep their pods.
+    /// The condition names the image by its digest.
+    fn check_failing_update_halts(&self) {
         let before = self.pods("db");
-        let load = self.load("db");
+        let load = self.start_load("db");
         let digest = format!("sha256:{}", "0".repeat(64));
         let image = format!(r#"{{"repository":"cairn.test/none","digest":"{digest}"}}"#);
         self.patch("db", &format!(r#"{{"spec":{{"image":{image}}}}}"#));
         let message = self.wait_condition("db", "Stalled", "True");
         let image = format!("cairn.test/none@{digest}");
         assert!(message.contains(&image), "{message}");
-        load.wait(100);
+        load.wait_for_requests(100);
         self.patch("db", r#"{"spec":{"image":null}}"#);
-        self.wait_ready("db", 3);
-        let now = self.pods("db");
+        self.wait_ready_members("db", 3);
+        let after = self.pods("db");
         let unchanged = before
             .iter()
-            .filter(|(name, pod)| now.get(*name).map(uid) == Some(uid(pod)));
+            .filter(|(name, pod)| after.get(*name).map(uid) == Some(uid(pod)));
         assert_eq!(unchanged.count(), 2, "the others were not left alone");
-        load.end("a change is halted and undone");
+        load.stop_and_verify("a change is halted and undone");
     }
 
     /// Overwrites one key until its history fills the database. The space is reclaimed automatically.
     fn fill_database(&self) {
-        let flags = self.copy_client_files("db").join(" ");
+        let flags = self.prepare_etcdctl_flags("db").join(" ");
         let output = self.shell(&format!(
             "for i in $(seq 60); do head -c 1000000 /dev/urandom | base64 -w 0 | head -c 1000000 | \
              etcdctl {flags} put big 2>&1 | grep -m 1 exceeded && exit; done; true"
@@ -60,52 +60,54 @@ impl Story {
         self.wait_condition("db", "AlarmsClear", "True");
         self.etcdctl("db", &["del", "big"]);
         self.etcdctl("db", &["put", "room", "yes"]);
-        self.wait_ready("db", 3);
+        self.wait_ready_members("db", 3);
     }
 
-    /// The alarm means that a member's keys differ from the others'. Here all are equal, so the alarm is disarmed.
+    /// Raises the alarm CORRUPT, which means that a member's keys differ from the others'. Here all members have the
+    /// same keys, so the operator disarms it, and writes succeed again.
     fn raise_false_corruption_alarm(&self) {
-        let member = self.member_ids("db").into_iter().next().unwrap();
-        let member = u64::from_str_radix(&member, 16).unwrap();
-        let body = format!(r#"{{"action":"ACTIVATE","memberID":"{member}","alarm":"CORRUPT"}}"#);
+        let hex_id = self.member_ids("db").into_iter().next().unwrap();
+        let member_id = u64::from_str_radix(&hex_id, 16).unwrap();
+        let body = format!(r#"{{"action":"ACTIVATE","memberID":"{member_id}","alarm":"CORRUPT"}}"#);
         let url = format!("http://db-client.{NS}.svc:2379/v3/maintenance/alarm");
         self.shell(&format!("wget -q -O - --post-data '{body}' {url}"));
         self.etcdctl("db", &["put", "sound", "yes"]);
-        self.wait_ready("db", 3);
+        self.wait_ready_members("db", 3);
         assert_eq!(self.etcdctl("db", &["alarm", "list"]), "");
     }
 
-    /// The server reports the damage when it starts. In manual repair mode, the condition names the annotation that
-    /// replaces the member.
+    /// Overwrites a member's RocksDB manifest. The server reports the damage when it starts. In manual repair mode, the
+    /// condition names the annotation that replaces the member.
     fn damage_disk(&self) {
         self.patch("db", r#"{"spec":{"repair":{"mode":"Manual"}}}"#);
         let damaged_member = self.any_follower("db");
         let path = self.volume_path(&damaged_member);
-        let load = self.load("db");
+        let load = self.start_load("db");
         let corrupt_script =
             format!("for f in $(find {path} -name 'MANIFEST-*'); do echo spoilt > $f; done");
         let output = self.k8s.exec(&["sh", "-c", &corrupt_script]).unwrap();
-        assert!(output.ok, "{}", output.stderr);
-        self.restart(&damaged_member);
+        assert!(output.success, "{}", output.stderr);
+        self.restart_member(&damaged_member);
         let message = self.wait_condition("db", "Stalled", "True");
         let annotation = format!("cairn.dev/replace={damaged_member}");
         assert!(message.contains(&annotation), "{message}");
-        self.typed(
+        self.run_doc_command(
             "docs/kubernetes/configuration.md",
             "cairn.dev/replace",
             &[("db-1", &damaged_member)],
         );
         self.wait_replaced("db", &damaged_member);
-        load.end("a member's data are damaged");
+        load.stop_and_verify("a member's data are damaged");
     }
 
-    /// Each member gets a second PVC. Then one of these is emptied, and Kubernetes deletes it with its data PVC.
+    /// All members are replaced by members with a second PVC for the WAL. Then one member loses its WAL, and its WAL
+    /// PVC is deleted together with its data PVC.
     fn move_wal_to_own_volume(&self) {
-        let refused = self.try_apply(&cluster("small", "{storage: {wal: {size: 100Mi}}}"));
+        let refused = self.try_apply(&cluster_yaml("small", "{storage: {wal: {size: 100Mi}}}"));
         assert!(refused.unwrap_err().contains("at least 1Gi"));
 
         let before: Vec<String> = self.pods("db").into_keys().collect();
-        let load = self.load("db");
+        let load = self.start_load("db");
         let spec = json!({ "spec": {
             // Otherwise the load fills the small database, and writes pause.
             "etcd": { "quotaBackendBytes": "128Mi" },
@@ -115,61 +117,58 @@ impl Story {
         self.patch("db", &spec.to_string());
         let replaced = || {
             let pods = self.pods("db");
-            Ok(before
-                .iter()
-                .all(|pod| !pods.contains_key(pod))
-                .then_some(()))
+            let all_replaced = before.iter().all(|pod| !pods.contains_key(pod));
+            Ok(all_replaced.then_some(()))
         };
         self.k8s
-            .wait_for("new members", 3 * LIMIT, replaced)
+            .wait_for("new members", 3 * TIMEOUT, replaced)
             .unwrap();
-        self.wait_ready("db", 3);
+        self.wait_ready_members("db", 3);
 
+        // Check that a follower's WAL is only on its WAL volume, and remove it there.
         let member = self.any_follower("db");
         let wal_pvc = format!("{member}-wal");
         let data = self.volume_path(&member);
         let wal = self.volume_path(&wal_pvc);
-        let empty =
+        let remove_wal_script =
             format!("ls {wal}/wal/*.wal && test ! -e {data}/data/member/wal && rm -r {wal}/wal");
-        let output = self.k8s.exec(&["sh", "-c", &empty]).unwrap();
-        assert!(output.ok, "{}", output.stderr);
-        self.restart(&member);
+        let output = self.k8s.exec(&["sh", "-c", &remove_wal_script]).unwrap();
+        assert!(output.success, "{}", output.stderr);
+        self.restart_member(&member);
         let deleted = || {
-            Ok(self
-                .k8s
-                .get(&["pvc", &wal_pvc, "-n", NS])
-                .is_err()
-                .then_some(()))
+            let is_deleted = self.k8s.get(&["pvc", &wal_pvc, "-n", NS]).is_err();
+            Ok(is_deleted.then_some(()))
         };
-        self.k8s.wait_for("its deletion", LIMIT, deleted).unwrap();
-        self.wait_ready("db", 3);
-        load.end("the WAL moves to volumes of its own, and one is lost");
+        self.k8s.wait_for("its deletion", TIMEOUT, deleted).unwrap();
+        self.wait_ready_members("db", 3);
+        load.stop_and_verify("the WAL moves to volumes of its own, and one is lost");
     }
 
+    /// Members serve both plaintext and TLS until a user confirms that all clients use TLS.
     fn change_to_tls(&self) {
-        let load = self.load("db");
+        let load = self.start_load("db");
         self.patch("db", r#"{"spec":{"tls":{"enabled":true}}}"#);
-        self.wait_tls("db", true, "ChangingOver");
-        load.end("a cluster changes to TLS");
-        let load = self.load("db");
-        self.typed("docs/kubernetes/tls.md", "cairn.dev/clients-moved", &[]);
-        self.wait_tls("db", true, "");
-        self.wait_ready("db", 3);
-        load.end("clients that speak TLS only");
+        self.wait_tls("db", /* enabled */ true, "ChangingOver");
+        load.stop_and_verify("a cluster changes to TLS");
+        let load = self.start_load("db");
+        self.run_doc_command("docs/kubernetes/tls.md", "cairn.dev/clients-moved", &[]);
+        self.wait_tls("db", /* enabled */ true, /* change complete */ "");
+        self.wait_ready_members("db", 3);
+        load.stop_and_verify("clients that speak TLS only");
     }
 
-    /// Fields that the operator passes on to Kubernetes, which has rules of its own for them.
+    /// Sets fields that the operator passes on to Kubernetes, which validates them by its own rules.
     fn set_kubernetes_fields(&self) {
-        let labelled = |selector: &str| {
+        let objects_matching = |selector: &str| {
             let kinds = "statefulset,service,configmap,secret,pdb,networkpolicy,pod";
             let selector = format!("cairn.dev/cluster=db,{selector}");
             let arguments = ["get", kinds, "-n", NS, "-l", &selector, "-o", "name"];
             self.k8s.kubectl_ok(&arguments).unwrap()
         };
-        let wait_for_none = |selector: &str| {
-            let none = || Ok(labelled(selector).is_empty().then_some(()));
-            self.k8s.wait_for(selector, LIMIT, none).unwrap();
-            self.wait_ready("db", 3);
+        let wait_until_none_match = |selector: &str| {
+            let none_match = || Ok(objects_matching(selector).is_empty().then_some(()));
+            self.k8s.wait_for(selector, TIMEOUT, none_match).unwrap();
+            self.wait_ready_members("db", 3);
         };
 
         let service = || self.k8s.get(&["service", "db-client", "-n", NS]).unwrap();
@@ -195,29 +194,31 @@ impl Story {
             } },
         } });
 
+        // Every object gets the common label, and loses it again when the fields are unset.
         self.patch("db", &spec.to_string());
-        wait_for_none("team!=shop");
+        wait_until_none_match("team!=shop");
         assert_eq!(service()["spec"]["loadBalancerClass"], "example.com/none");
         assert_eq!(service()["spec"]["externalTrafficPolicy"], "Local");
         self.patch("db", r#"{"spec":{"commonLabels":null,"services":null}}"#);
-        wait_for_none("team");
+        wait_until_none_match("team");
         assert_eq!(service()["spec"]["type"], "ClusterIP");
     }
 
-    /// The certificates are validated before any member gets them.
+    /// The operator validates a user's own certificates before any member gets them.
     fn bring_own_certificates(&self) {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
         let authority = Authority::new("external");
         fs::write(folder.join("ca.crt"), authority.pem()).unwrap();
         let issue = |file: &str, name: &'static str, hosts: Vec<&'static str>| {
-            let issue = Issue {
+            let spec = CertificateSpec {
                 name,
                 hosts,
-                ..Issue::default()
+                ..CertificateSpec::default()
             };
-            authority.issue(folder, file, &issue);
+            authority.issue(folder, file, &spec);
         };
+        // The arguments are the file name, the common name and the host names.
         issue("root", "root", vec!["root"]);
         issue("wrong", "own", vec!["own.example.com"]);
         issue(
@@ -238,19 +239,21 @@ impl Story {
             &[("tls.crt", "wrong.crt"), ("tls.key", "wrong.key")],
         );
 
+        // The server certificate lacks the name of the client Service, so no member is started.
         let spec = "{replicas: 1, storage: {size: 1Gi}, tls: {client: {secretRef: \
                     {server: own-server, trustedCA: own-ca, operatorClient: own-root}}}}";
-        self.try_apply(&cluster("own", spec)).unwrap();
+        self.try_apply(&cluster_yaml("own", spec)).unwrap();
         let message = self.wait_condition("own", "TLSReady", "False");
         assert!(message.contains("own-client.prod.svc"), "{message}");
         assert!(self.pods("own").is_empty());
 
+        // With a certificate for the right names, the cluster starts and serves clients.
         self.apply_secret(
             "own-server",
             folder,
             &[("tls.crt", "right.crt"), ("tls.key", "right.key")],
         );
-        self.wait_ready("own", 1);
+        self.wait_ready_members("own", 1);
 
         let mut etcdctl = self.k8s.program("etcdctl");
         etcdctl.arg("--endpoints=https://own-client.prod.svc:2379");
@@ -265,7 +268,7 @@ impl Story {
         assert!(output.status.success(), "{output:?}");
     }
 
-    /// Creates or updates a Secret from files.
+    /// Creates or updates a Secret. Each item of `files` is a key of the Secret and the file in `folder` with its value.
     fn apply_secret(&self, name: &str, folder: &Path, files: &[(&str, &str)]) {
         let files = files.iter().map(|(key, file)| {
             let content = fs::read_to_string(folder.join(file)).unwrap();

@@ -5,50 +5,61 @@ use std::{fs, os::unix::fs::symlink};
 use e2e::{k8s::Output, pages, root};
 use tempfile::TempDir;
 
-use crate::kubernetes::operator::{NS, Story, load::write_secret_files};
+use crate::kubernetes::operator::{Fixture, NS, load::write_secret_files};
 
-/// The working directory for the commands, with the parts of a clone that they need.
-pub fn desk() -> TempDir {
-    let desk = tempfile::tempdir().unwrap();
-    symlink(root().join("charts"), desk.path().join("charts")).unwrap();
-    desk
+/// Creates the working directory for the commands. It links to `charts/`, as they expect to run in the repository.
+pub fn create_work_dir() -> TempDir {
+    let work_dir = tempfile::tempdir().unwrap();
+    symlink(root().join("charts"), work_dir.path().join("charts")).unwrap();
+    work_dir
 }
 
-impl Story {
-    /// Runs the command of a page that contains `words`, which must succeed. Returns its output. `replacements`
-    /// lists the placeholders that users replace, each with its value.
-    pub fn typed(&self, page: &str, words: &str, replacements: &[(&str, &str)]) -> String {
-        let output = self.try_typed(page, words, replacements);
+impl Fixture {
+    /// Finds the command containing `search_text` in a documentation page, runs it, and returns its output.
+    /// The command must succeed. `replacements` lists the placeholders that users replace, each with its value.
+    pub fn run_doc_command(
+        &self,
+        page: &str,
+        search_text: &str,
+        replacements: &[(&str, &str)],
+    ) -> String {
+        let output = self.try_doc_command(page, search_text, replacements);
         assert!(
-            output.ok,
-            "{page}: {words}: {}{}",
+            output.success,
+            "{page}: {search_text}: {}{}",
             output.stdout, output.stderr
         );
         output.stdout
     }
 
-    /// The same for a command that may fail.
-    pub fn try_typed(&self, page: &str, words: &str, replacements: &[(&str, &str)]) -> Output {
-        let command = fill_placeholders(&pages::command(page, words), replacements);
+    /// Like `run_doc_command`, for a command that may fail.
+    pub fn try_doc_command(
+        &self,
+        page: &str,
+        search_text: &str,
+        replacements: &[(&str, &str)],
+    ) -> Output {
+        let command = fill_placeholders(&pages::command(page, search_text), replacements);
         let exports = if command.starts_with("etcdctl") && !command.contains("--endpoints") {
-            self.environment()
+            self.etcdctl_exports()
         } else {
             String::new()
         };
-        let desk = self.desk.path().display();
+        let work_dir = self.work_dir.path().display();
         // Stop the command's background process when the command ends.
-        let script =
-            format!("cd {desk}; {exports}\n{command}\nended=$?; kill $! 2> /dev/null; exit $ended");
+        let script = format!(
+            "cd {work_dir}; {exports}\n{command}\nended=$?; kill $! 2> /dev/null; exit $ended"
+        );
         self.k8s.script(&script).unwrap()
     }
 
-    /// The environment by which etcdctl finds the cluster `db`, as the documentation sets it for applications.
-    fn environment(&self) -> String {
+    /// The `export` line by which etcdctl finds the cluster `db`, as the documentation sets it for applications.
+    fn etcdctl_exports(&self) -> String {
         let service = format!("db-client.{NS}.svc:2379");
         let Some(secret) = self.client_secret("db") else {
             return format!("export ETCDCTL_ENDPOINTS=http://{service}");
         };
-        let files = self.desk.path().join("etcd");
+        let files = self.work_dir.path().join("etcd");
         fs::create_dir_all(&files).unwrap();
         write_secret_files(&secret, &files);
         format!(
@@ -58,7 +69,7 @@ impl Story {
     }
 }
 
-/// Replaces all placeholders in one pass, because a replacement may itself be a placeholder.
+/// Replaces all placeholders in one pass, so that an inserted value is never mistaken for another placeholder.
 fn fill_placeholders(command: &str, replacements: &[(&str, &str)]) -> String {
     for (placeholder, _) in replacements {
         assert!(
@@ -73,6 +84,7 @@ fn fill_placeholders(command: &str, replacements: &[(&str, &str)]) -> String {
         let matching = replacements
             .iter()
             .find(|(placeholder, _)| rest.starts_with(placeholder));
+        // Emit the value of a placeholder that starts here, or else copy one character.
         let (text, remainder) = match matching {
             Some((placeholder, value)) => (*value, &rest[placeholder.len()..]),
             None => rest.split_at(rest.ceil_char_boundary(1)),

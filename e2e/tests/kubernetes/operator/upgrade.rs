@@ -5,133 +5,162 @@ use std::{fs, path::Path};
 use e2e::{
     k8s,
     previous::{self, Release},
-    programs,
+    programs_folder,
 };
 
 use serde_json::{Value, json};
 
 use crate::kubernetes::operator::{
-    LIMIT, NS, OPERATOR_NS, OPERATOR_PODS, Story, cluster, text, uid,
+    Fixture, NS, OPERATOR_NAMESPACE_FLAG, OPERATOR_SELECTOR_FLAG, TIMEOUT, cluster_yaml, text, uid,
 };
 
 #[test]
 #[ignore = "about five minutes for each release: make full SHARD=operator-upgrade"]
 fn released_operator_and_cluster_are_upgraded() {
-    for release in previous::tried() {
+    for release in previous::releases_to_test() {
         match ["cairn", "cairn-operator"].map(|name| release.program(name)) {
-            [Some(server), Some(operator)] => take_over(release, [&server, &operator]),
-            _ => println!("{} is not in this clone: not tried", release.commit()),
+            [Some(server), Some(operator)] => {
+                install_release_and_upgrade(release, [&server, &operator])
+            }
+            _ => println!(
+                "{} is not in this clone, so its upgrade is not tested",
+                release.commit()
+            ),
         }
     }
 }
 
-fn take_over(release: Release, programs: [&Path; 2]) {
-    let story = Story::begin();
+/// `programs` are the server and the operator of `release`.
+fn install_release_and_upgrade(release: Release, programs: [&Path; 2]) {
+    let fixture = Fixture::start();
     let folder = tempfile::tempdir().unwrap();
     assert!(release.extract(folder.path()));
     let chart = folder.path().join("charts/cairn-operator");
     let metadata = fs::read_to_string(chart.join("Chart.yaml")).unwrap();
     let metadata: Value = serde_saphyr::from_str(&metadata).unwrap();
     let version = text(&metadata["appVersion"]);
-    story.install_from(&chart.display().to_string(), &version, programs, &[], "");
+    let (extra_helm_flags, extra_pod_spec) = (&[], "");
+    fixture.install_from(
+        &chart.display().to_string(),
+        &version,
+        programs,
+        extra_helm_flags,
+        extra_pod_spec,
+    );
 
     // The default would be the operator's own version, which `previous` changes.
     let spec = format!("{{replicas: 3, version: {version}, storage: {{size: 1Gi}}}}");
-    story.try_apply(&cluster("db", &spec)).unwrap();
-    story.wait_ready("db", 3);
+    fixture.try_apply(&cluster_yaml("db", &spec)).unwrap();
+    fixture.wait_ready_members("db", 3);
 
-    story.upgrade_the_chart(release, &version);
-    story.watch_one_namespace();
+    fixture.upgrade_the_chart(release, &version);
+    fixture.watch_one_namespace();
 }
 
-impl Story {
-    /// No member is restarted. The features of the new operator arrive with the new server, on request.
-    fn upgrade_the_chart(&self, from: Release, old_version: &str) {
+impl Fixture {
+    /// Upgrading the chart restarts no member. The members get the new server only when a user requests it.
+    fn upgrade_the_chart(&self, release: Release, old_version: &str) {
         let pods = self.pods("db");
         let has_tls = self.status("db")["tls"]["enabled"] == true;
-        let load = self.load("db");
-        let bin = programs();
-        let operator = k8s::operator(&bin.join("cairn-operator")).unwrap();
+        let load = self.start_load("db");
+        let bin = programs_folder();
+        let operator = k8s::operator_image(&bin.join("cairn-operator")).unwrap();
         self.k8s.load_image(&operator).unwrap();
 
-        // A release can have the version of this tree, and then both images have the same name.
+        // A release can have the version of this tree, and then both images have the same name. The annotation makes
+        // the Deployment replace its pods even then.
         let flags = "--wait --timeout=4m --set=podAnnotations.image=new";
-        self.typed(
+        self.run_doc_command(
             "docs/kubernetes/upgrade.md",
             "helm upgrade",
             &[("--wait", flags)],
         );
         self.wait_condition("db", "MembersUpdated", "True");
-        self.wait_ready("db", 3);
-        load.wait(100);
+        self.wait_ready_members("db", 3);
+        load.wait_for_requests(100);
         self.assert_not_restarted(&pods);
         assert_eq!(self.status("db")["tls"]["enabled"], has_tls);
         assert_eq!(self.status("db")["version"], old_version);
 
-        let server = k8s::cairn(&bin.join("cairn")).unwrap();
+        // Update the members. If the version is the same, a restart is enough to pick up the new image.
+        let server = k8s::cairn_image(&bin.join("cairn")).unwrap();
         self.k8s.load_image(&server).unwrap();
         let version = env!("CARGO_PKG_VERSION");
         if version == old_version {
-            self.typed("docs/kubernetes/configuration.md", "cairn.dev/restart", &[]);
+            self.run_doc_command("docs/kubernetes/configuration.md", "cairn.dev/restart", &[]);
         } else {
             self.patch("db", &json!({"spec": {"version": version}}).to_string());
         }
         self.k8s
-            .wait_for("all members to be restarted", 2 * LIMIT, || {
-                let now = self.pods("db");
-                let new = |(name, pod): (&String, &Value)| uid(pod) != uid(&pods[name]);
-                Ok((now.len() == 3 && now.iter().all(new)).then_some(()))
+            .wait_for("all members to be restarted", 2 * TIMEOUT, || {
+                let current_pods = self.pods("db");
+                let is_recreated = |(name, pod): (&String, &Value)| uid(pod) != uid(&pods[name]);
+                Ok(
+                    (current_pods.len() == 3 && current_pods.iter().all(is_recreated))
+                        .then_some(()),
+                )
             })
             .unwrap();
         self.wait_condition("db", "MembersUpdated", "True");
-        self.wait_ready("db", 3);
+        self.wait_ready_members("db", 3);
         for pod in self.pods("db").values() {
             assert_eq!(pod["spec"]["containers"][0]["image"], server.reference());
         }
 
-        if from == previous::oldest() {
-            self.give_an_older_cluster_requests();
+        if release == previous::oldest() {
+            self.set_resource_requests_of_older_cluster();
         }
-        load.end("operator and members are upgraded");
+        load.stop_and_verify("operator and members are upgraded");
     }
 
     /// An older cluster gets no resource requests until a user sets them.
-    fn give_an_older_cluster_requests(&self) {
+    fn set_resource_requests_of_older_cluster(&self) {
         let memory = |pod: &Value| {
             let resources = &pod["spec"]["containers"][0]["resources"];
             text(&resources["requests"]["memory"])
         };
         assert!(self.pods("db").values().all(|pod| memory(pod).is_empty()));
-        self.typed("docs/kubernetes/configuration.md", "patch etcd db", &[]);
+        self.run_doc_command("docs/kubernetes/configuration.md", "patch etcd db", &[]);
         self.k8s
-            .wait_for("all members to have requests", 2 * LIMIT, || {
+            .wait_for("all members to have requests", 2 * TIMEOUT, || {
                 let pods = self.pods("db");
-                let all = pods.len() == 3 && pods.values().all(|pod| memory(pod) == "256Mi");
-                Ok(all.then_some(()))
+                let all_have_requests =
+                    pods.len() == 3 && pods.values().all(|pod| memory(pod) == "256Mi");
+                Ok(all_have_requests.then_some(()))
             })
             .unwrap();
-        self.wait_ready("db", 3);
+        self.wait_ready_members("db", 3);
     }
 
     /// An operator that is limited to one namespace makes no forbidden request.
     fn watch_one_namespace(&self) {
         self.k8s
-            .helm(&["uninstall", "cairn-operator", OPERATOR_NS, "--wait"])
+            .helm(&[
+                "uninstall",
+                "cairn-operator",
+                OPERATOR_NAMESPACE_FLAG,
+                "--wait",
+            ])
             .unwrap();
-        let watched =
+        let helm_flags =
             format!("--wait --timeout=4m '--set=crds.enabled=false,watchNamespaces={{{NS}}}'");
-        let own: [(&str, &str); 2] = [("REGISTRY", "cairn.test"), ("--wait", &watched)];
-        self.typed(
+        let replacements: [(&str, &str); 2] = [("REGISTRY", "cairn.test"), ("--wait", &helm_flags)];
+        self.run_doc_command(
             "docs/start/kubernetes.md",
             "helm install cairn-operator",
-            &own,
+            &replacements,
         );
-        let one = [("replicas=5", "replicas=1")];
-        self.typed("docs/kubernetes/configuration.md", "scale etcd/db", &one);
-        self.wait_ready("db", 1);
+        let to_one = [("replicas=5", "replicas=1")];
+        self.run_doc_command("docs/kubernetes/configuration.md", "scale etcd/db", &to_one);
+        self.wait_ready_members("db", 1);
         let log = self
             .k8s
-            .kubectl_ok(&["logs", OPERATOR_NS, OPERATOR_PODS, "--tail=-1"])
+            .kubectl_ok(&[
+                "logs",
+                OPERATOR_NAMESPACE_FLAG,
+                OPERATOR_SELECTOR_FLAG,
+                "--tail=-1",
+            ])
             .unwrap();
         assert!(log.contains("db"), "{log}");
         assert!(!log.to_lowercase().contains("forbidden"), "{log}");

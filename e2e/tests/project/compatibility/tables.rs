@@ -1,21 +1,22 @@
 //! Which test covers which feature, by the name of the test file and of the test.
 
-/// A test: its file or folder in a group of `e2e/tests`, and its function.
+/// A test, as (module, function). The module `tls` stands for `security/tls.rs` and all files in `security/tls/`.
 pub(crate) type Test = (&'static str, &'static str);
 
+// Tests that cover several rows of the tables below.
 const DIFFERENTIAL: Test = ("differential", "random_requests_match_etcd");
 const AUTH: Test = ("auth", "users_and_roles_behave_as_in_etcd");
 const MEMBERS: Test = ("membership", "member_is_added_and_leader_removed");
 const LOCKS: Test = ("locks", "locks_are_acquired_and_released_in_turn");
-const LEADERS: Test = ("locks", "leaders_are_elected_in_turn");
-const REST: Test = ("rest", "json_requests_match_etcd");
-const REST_STREAMS: Test = ("rest", "watch_stream_sends_each_event_as_line");
-const REST_LOCKS: Test = ("rest", "locks_and_elections_match_etcd");
-const REST_FIELDS: Test = ("rest", "varying_responses_have_same_fields");
-const ENDPOINTS: Test = ("rest", "probe_endpoints_match_etcd");
+const ELECTION_TEST: Test = ("locks", "leaders_are_elected_in_turn");
+const REST_TEST: Test = ("rest", "json_requests_match_etcd");
+const REST_STREAMS_TEST: Test = ("rest", "watch_stream_sends_each_event_as_line");
+const REST_LOCKS_TEST: Test = ("rest", "locks_and_elections_match_etcd");
+const REST_FIELDS_TEST: Test = ("rest", "varying_responses_have_same_fields");
+const PROBES_TEST: Test = ("rest", "probe_endpoints_match_etcd");
 const SUITE: Test = ("etcd_suite", "etcd_client_suite_passes");
 
-/// A method or a whole service, and the test that covers it. A method's own row comes first.
+/// A method or a whole service, and the test that covers it. The first match wins, so methods precede their service.
 pub(crate) const RPCS: &[(&str, Test)] = &[
     (
         "etcdserverpb.KV.RangeStream",
@@ -38,6 +39,7 @@ pub(crate) const RPCS: &[(&str, Test)] = &[
         "etcdserverpb.Maintenance.Hash",
         ("hash", "state_hash_matches_etcd"),
     ),
+    // (gRPC method or service, (file of the covering test, its function))
     ("etcdserverpb.Maintenance.HashKV", DIFFERENTIAL),
     (
         "etcdserverpb.Maintenance.Snapshot",
@@ -61,13 +63,13 @@ pub(crate) const RPCS: &[(&str, Test)] = &[
         "v3electionpb.Election.Observe",
         ("locks", "observers_see_every_leader_and_value"),
     ),
-    ("v3electionpb.Election", LEADERS),
+    ("v3electionpb.Election", ELECTION_TEST),
 ];
 
 /// A REST path or a path prefix, and the test that covers it. Longer prefixes come first.
-pub(crate) const PATHS: &[(&str, Test)] = &[
-    ("/v3/watch", REST_STREAMS),
-    ("/v3/lease/keepalive", REST_STREAMS),
+pub(crate) const REST_PATH_TESTS: &[(&str, Test)] = &[
+    ("/v3/watch", REST_STREAMS_TEST),
+    ("/v3/lease/keepalive", REST_STREAMS_TEST),
     (
         "/v3/maintenance/snapshot",
         ("rest", "snapshot_streams_lines_of_blobs"),
@@ -76,20 +78,20 @@ pub(crate) const PATHS: &[(&str, Test)] = &[
         "/v3/auth/authenticate",
         ("rest", "authorization_header_authenticates_user"),
     ),
-    ("/v3/lock/", REST_LOCKS),
-    ("/v3/election/", REST_LOCKS),
-    ("/v3/maintenance/status", REST_FIELDS),
-    ("/v3/maintenance/hashkv", REST),
-    ("/v3/maintenance/hash", REST_FIELDS),
-    ("/v3/", REST),
+    ("/v3/lock/", REST_LOCKS_TEST),
+    ("/v3/election/", REST_LOCKS_TEST),
+    ("/v3/maintenance/status", REST_FIELDS_TEST),
+    ("/v3/maintenance/hashkv", REST_TEST),
+    ("/v3/maintenance/hash", REST_FIELDS_TEST),
+    ("/v3/", REST_TEST),
 ];
 
-/// Other HTTP endpoints.
+/// The HTTP endpoints outside of the REST gateway, each with the test that covers it.
 pub(crate) const ENDPOINT_TESTS: &[(&str, Test)] = &[
-    ("/health", ENDPOINTS),
-    ("/livez", ENDPOINTS),
-    ("/readyz", ENDPOINTS),
-    ("/version", ENDPOINTS),
+    ("/health", PROBES_TEST),
+    ("/livez", PROBES_TEST),
+    ("/readyz", PROBES_TEST),
+    ("/version", PROBES_TEST),
     ("/metrics", ("metrics", "families_and_counts_match_etcd")),
     (
         "/debug/clients",
@@ -110,7 +112,7 @@ pub(crate) const ENDPOINT_TESTS: &[(&str, Test)] = &[
     ),
 ];
 
-/// Sub-commands of etcd, etcdctl and etcdutl.
+/// Cairn's equivalents of the sub-commands of etcd, etcdctl and etcdutl, each with the test that covers it.
 pub(crate) const COMMANDS: &[(&str, Test)] = &[
     (
         "gateway start",
@@ -129,6 +131,7 @@ pub(crate) const COMMANDS: &[(&str, Test)] = &[
         "del",
         ("key_commands", "put_and_del_output_matches_etcdctl"),
     ),
+    // (sub-command, (file of the covering test, its function))
     ("watch", ("key_commands", "watch_output_matches_etcdctl")),
     (
         "snapshot save",
@@ -147,7 +150,7 @@ pub(crate) const COMMANDS: &[(&str, Test)] = &[
     ),
 ];
 
-/// Third-party clients and tools.
+/// Third-party clients and tools, each with the test that runs it against Cairn.
 pub(crate) const CLIENTS: &[(&str, Test)] = &[
     (
         "Go: etcd's clientv3 with its concurrency, leasing, mirror, namespace and ordering packages",
@@ -180,5 +183,5 @@ pub(crate) const CLIENTS: &[(&str, Test)] = &[
     ),
 ];
 
-/// The test of all metrics.
-pub(crate) const METRICS: Test = ("metrics", "families_and_counts_match_etcd");
+/// The test that compares all metrics with those of etcd.
+pub(crate) const METRICS_TEST: Test = ("metrics", "families_and_counts_match_etcd");

@@ -1,4 +1,4 @@
-//! A raw HTTP/2 client for misbehaving peers: it sends any frame in any order, and reads only on demand.
+//! A raw HTTP/2 client that can misbehave: it sends any frame in any order, and reads only on demand.
 
 use std::{io::Write, time::Duration};
 
@@ -12,6 +12,7 @@ use tokio::{
 };
 use tokio_util::either::Either;
 
+// Frame types (RFC 9113, section 6).
 pub const DATA: u8 = 0;
 pub const HEADERS: u8 = 1;
 pub const RST_STREAM: u8 = 3;
@@ -21,20 +22,22 @@ pub const GOAWAY: u8 = 7;
 pub const WINDOW_UPDATE: u8 = 8;
 pub const CONTINUATION: u8 = 9;
 
+// Frame flags. Their meaning depends on the frame type.
+pub const NO_FLAGS: u8 = 0;
 pub const ACK: u8 = 1;
 pub const END_STREAM: u8 = 1;
 pub const END_HEADERS: u8 = 4;
 
-/// Settings by their numbers.
+// The identifiers of settings.
 pub const MAX_CONCURRENT_STREAMS: u16 = 3;
-const INITIAL_WINDOW_SIZE: u16 = 4;
+const INITIAL_WINDOW_SIZE_ID: u16 = 4;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// The largest window.
+/// The largest flow-control window that HTTP/2 allows.
 const MAX_WINDOW: u32 = u32::MAX >> 1;
 /// The initial window of every connection.
 const DEFAULT_WINDOW: u32 = 65_535;
-/// Bytes read at once.
+/// The size of the read buffer.
 const READ_BYTES: usize = 64 << 10;
 /// How long anything may take on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,6 +54,7 @@ pub struct Frame {
 impl Frame {
     /// The value of a setting, if this frame has it.
     pub fn setting(&self, id: u16) -> Option<u32> {
+        // Each setting has 2 bytes of identifier and 4 bytes of value.
         let mut settings = self.payload.chunks(6).filter(|_| self.kind == SETTINGS);
         let found = settings.find(|setting| setting[..2] == id.to_be_bytes())?;
         Some(u32::from_be_bytes(found[2..].try_into().unwrap()))
@@ -58,13 +62,13 @@ impl Frame {
 }
 
 /// A connection on which frames are sent as they are given.
-pub struct Raw {
+pub struct RawConnection {
     stream: BufReader<Either<TcpStream, UnixStream>>,
 }
 
-impl Raw {
+impl RawConnection {
     /// Connects and sends nothing.
-    pub async fn silent(url: &str) -> Self {
+    pub async fn connect_without_preface(url: &str) -> Self {
         let stream = match url.split_once("://").unwrap() {
             ("unix", path) => Either::Right(UnixStream::connect(path).await.unwrap()),
             (_, address) => {
@@ -78,22 +82,22 @@ impl Raw {
     }
 
     /// Connects as an HTTP/2 client with a stream window of `window` bytes.
-    pub async fn connect(url: &str, window: u32) -> Self {
-        let mut raw = Self::silent(url).await;
+    pub async fn connect_with_window(url: &str, window: u32) -> Self {
+        let mut connection = Self::connect_without_preface(url).await;
         let mut settings = BytesMut::new();
-        settings.put_u16(INITIAL_WINDOW_SIZE);
+        settings.put_u16(INITIAL_WINDOW_SIZE_ID);
         settings.put_u32(window);
         let mut opening = PREFACE.to_vec();
-        opening.extend(frame(SETTINGS, 0, 0, &settings));
-        let more = (MAX_WINDOW - DEFAULT_WINDOW).to_be_bytes();
-        opening.extend(frame(WINDOW_UPDATE, 0, 0, &more));
-        raw.send(&opening).await.unwrap();
-        raw
+        opening.extend(frame(SETTINGS, NO_FLAGS, 0, &settings));
+        let window_increment = (MAX_WINDOW - DEFAULT_WINDOW).to_be_bytes();
+        opening.extend(frame(WINDOW_UPDATE, NO_FLAGS, 0, &window_increment));
+        connection.send(&opening).await.unwrap();
+        connection
     }
 
-    /// The same with a window that fits whole responses.
-    pub async fn open(url: &str) -> Self {
-        Self::connect(url, MAX_WINDOW).await
+    /// Connects as an HTTP/2 client with the largest stream window, so that flow control never delays a response.
+    pub async fn connect(url: &str) -> Self {
+        Self::connect_with_window(url, MAX_WINDOW).await
     }
 
     /// Sends bytes. An error means that the server has closed the connection or does not read.
@@ -106,8 +110,8 @@ impl Raw {
 
     /// Calls a method with one message.
     pub async fn call(&mut self, stream: u32, path: &str, message: &impl Message) {
-        let mut frames = call(stream, path);
-        frames.extend(frame(DATA, END_STREAM, stream, &framed(message)));
+        let mut frames = call_headers(stream, path);
+        frames.extend(frame(DATA, END_STREAM, stream, &grpc_message(message)));
         self.send(&frames).await.unwrap();
     }
 
@@ -118,8 +122,16 @@ impl Raw {
         read.expect("a frame or a close in time").ok()?;
 
         // The head of a frame: 3 bytes of length, the type, the flags, and 4 bytes of stream ID.
-        let [a, b, c, kind, flags, stream @ ..] = head;
-        let mut payload = vec![0; u32::from_be_bytes([0, a, b, c]) as usize];
+        let [
+            length_high,
+            length_mid,
+            length_low,
+            kind,
+            flags,
+            stream @ ..,
+        ] = head;
+        let length = u32::from_be_bytes([0, length_high, length_mid, length_low]);
+        let mut payload = vec![0; length as usize];
         self.stream.read_exact(&mut payload).await.ok()?;
         Some(Frame {
             kind,
@@ -130,7 +142,7 @@ impl Raw {
     }
 
     /// The next frame of a kind; `None` when the server has closed the connection.
-    pub async fn next_of(&mut self, kind: u8) -> Option<Frame> {
+    pub async fn next_frame_of_kind(&mut self, kind: u8) -> Option<Frame> {
         loop {
             let frame = self.next().await?;
             if frame.kind == kind {
@@ -155,12 +167,12 @@ impl Raw {
     }
 
     /// Reads until the server closes the connection.
-    pub async fn until_left(&mut self) {
+    pub async fn read_until_closed(&mut self) {
         while self.next().await.is_some() {}
     }
 }
 
-/// A frame's bytes.
+/// Encodes a frame: 3 bytes of length, the type, the flags, the stream ID and the payload.
 pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let mut frame = (payload.len() as u32).to_be_bytes()[1..].to_vec();
     frame.extend([kind, flags]);
@@ -169,18 +181,23 @@ pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// The headers of a gRPC call.
-pub fn call(stream: u32, path: &str) -> Vec<u8> {
-    call_with(stream, path, &[])
+/// The HEADERS frame that starts a gRPC call.
+pub fn call_headers(stream: u32, path: &str) -> Vec<u8> {
+    call_headers_with(stream, path, &[])
 }
 
-/// The same with more headers.
-pub fn call_with(stream: u32, path: &str, more: &[(&str, &str)]) -> Vec<u8> {
-    call_to("localhost", stream, path, more)
+/// The HEADERS frame that starts a gRPC call, with extra headers.
+pub fn call_headers_with(stream: u32, path: &str, extra_headers: &[(&str, &str)]) -> Vec<u8> {
+    call_headers_to("localhost", stream, path, extra_headers)
 }
 
-/// The same with another authority.
-pub fn call_to(authority: &str, stream: u32, path: &str, more: &[(&str, &str)]) -> Vec<u8> {
+/// The HEADERS frame that starts a gRPC call to `authority`, with extra headers.
+pub fn call_headers_to(
+    authority: &str,
+    stream: u32,
+    path: &str,
+    extra_headers: &[(&str, &str)],
+) -> Vec<u8> {
     let headers = [
         (":method", "POST"),
         (":scheme", "http"),
@@ -191,7 +208,7 @@ pub fn call_to(authority: &str, stream: u32, path: &str, more: &[(&str, &str)]) 
     ];
     let block: Vec<u8> = headers
         .iter()
-        .chain(more)
+        .chain(extra_headers)
         .flat_map(|(name, value)| header(name, value))
         .collect();
     frame(HEADERS, END_HEADERS, stream, &block)
@@ -199,6 +216,7 @@ pub fn call_to(authority: &str, stream: u32, path: &str, more: &[(&str, &str)]) 
 
 /// A header as an HPACK literal, without tables and Huffman coding. Its value must be shorter than 127 bytes.
 pub fn header(name: &str, value: &str) -> Vec<u8> {
+    // The first byte, 0, means "literal with a new name, not indexed".
     let mut header = vec![0, name.len() as u8];
     header.extend(name.bytes());
     header.push(value.len() as u8);
@@ -206,21 +224,21 @@ pub fn header(name: &str, value: &str) -> Vec<u8> {
     header
 }
 
-/// A message as gRPC frames it when it is compressed.
-pub fn packed(message: &impl Message) -> Vec<u8> {
+/// A compressed gRPC message: the flag 1, 4 bytes of length, and the message in gzip.
+pub fn gzip_grpc_message(message: &impl Message) -> Vec<u8> {
     let mut gzip = GzEncoder::new(Vec::new(), Compression::best());
     gzip.write_all(&message.encode_to_vec()).unwrap();
-    let packed = gzip.finish().unwrap();
-    let mut framed = vec![1];
-    framed.extend((packed.len() as u32).to_be_bytes());
-    framed.extend(packed);
-    framed
+    let compressed = gzip.finish().unwrap();
+    let mut encoded = vec![1];
+    encoded.extend((compressed.len() as u32).to_be_bytes());
+    encoded.extend(compressed);
+    encoded
 }
 
-/// A message as gRPC frames it.
-pub fn framed(message: &impl Message) -> Vec<u8> {
-    let mut framed = vec![0];
-    framed.extend((message.encoded_len() as u32).to_be_bytes());
-    framed.extend(message.encode_to_vec());
-    framed
+/// An uncompressed gRPC message: the flag 0, 4 bytes of length, and the message.
+pub fn grpc_message(message: &impl Message) -> Vec<u8> {
+    let mut encoded = vec![0];
+    encoded.extend((message.encoded_len() as u32).to_be_bytes());
+    encoded.extend(message.encode_to_vec());
+    encoded
 }

@@ -11,23 +11,27 @@ use tokio::{
 };
 
 use crate::security::hostile::frames::{
-    ACK, DATA, Frame, GOAWAY, MAX_CONCURRENT_STREAMS, PING, RST_STREAM, Raw, SETTINGS, call, frame,
-    framed,
+    ACK, DATA, Frame, GOAWAY, MAX_CONCURRENT_STREAMS, NO_FLAGS, PING, RST_STREAM, RawConnection,
+    SETTINGS, call_headers, frame, grpc_message,
 };
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 /// One more early ping than Go's server tolerates.
 const TOO_MANY_PINGS: usize = 4;
 
-/// Sends pings, each after the previous acknowledgement. Returns the server's last frame if it disconnects.
-async fn ping(raw: &mut Raw, times: usize, pause: Duration) -> Option<Frame> {
+/// Sends pings, each after the previous acknowledgement. Returns the server's GOAWAY frame if it disconnects.
+async fn send_pings(
+    connection: &mut RawConnection,
+    times: usize,
+    pause: Duration,
+) -> Option<Frame> {
     for _ in 0..times {
         // A send error shows up in the following read.
-        let _ = raw.send(&frame(PING, 0, 0, &[7; 8])).await;
+        let _ = connection.send(&frame(PING, NO_FLAGS, 0, &[7; 8])).await;
         loop {
-            match raw.next().await {
+            match connection.next().await {
                 Some(frame) if frame.kind == GOAWAY => {
-                    raw.until_left().await;
+                    connection.read_until_closed().await;
                     return Some(frame);
                 }
                 Some(frame) if frame.kind == PING && frame.flags == ACK => break,
@@ -41,7 +45,7 @@ async fn ping(raw: &mut Raw, times: usize, pause: Duration) -> Option<Frame> {
 }
 
 /// Opens a watch that stays open, and waits for its response.
-async fn watch(raw: &mut Raw) {
+async fn open_watch(connection: &mut RawConnection) {
     let create = WatchCreateRequest {
         key: "k".into(),
         ..WatchCreateRequest::default()
@@ -49,10 +53,10 @@ async fn watch(raw: &mut Raw) {
     let request = WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(create)),
     };
-    let mut frames = call(1, WATCH);
-    frames.extend(frame(DATA, 0, 1, &framed(&request)));
-    raw.send(&frames).await.unwrap();
-    raw.next_of(DATA).await.unwrap();
+    let mut frames = call_headers(1, WATCH);
+    frames.extend(frame(DATA, NO_FLAGS, 1, &grpc_message(&request)));
+    connection.send(&frames).await.unwrap();
+    connection.next_frame_of_kind(DATA).await.unwrap();
 }
 
 #[tokio::test]
@@ -62,20 +66,23 @@ async fn too_many_pings_close_connection_like_etcd() {
         let folder = tempfile::tempdir().unwrap();
         let lenient = Server::start(kind, folder.path(), &["--grpc-keepalive-min-time=1ms"]);
         let mut goaways = Vec::new();
+        let pause = Duration::from_millis(10);
         // Without an active call, frequent pings are not allowed, whatever the flag says.
-        let mut raw = Raw::open(lenient.url()).await;
-        goaways.push(ping(&mut raw, TOO_MANY_PINGS + 1, Duration::from_millis(10)).await);
-        let mut raw = Raw::open(lenient.url()).await;
-        watch(&mut raw).await;
-        goaways.push(ping(&mut raw, 3 * TOO_MANY_PINGS, Duration::from_millis(10)).await);
+        let mut connection = RawConnection::connect(lenient.url()).await;
+        goaways.push(send_pings(&mut connection, TOO_MANY_PINGS + 1, pause).await);
+        let mut connection = RawConnection::connect(lenient.url()).await;
+        // With an open watch, this server allows a ping every millisecond.
+        open_watch(&mut connection).await;
+        goaways.push(send_pings(&mut connection, 3 * TOO_MANY_PINGS, pause).await);
         drop(lenient);
 
+        // By default, frequent pings are not allowed even with an open watch.
         let folder = tempfile::tempdir().unwrap();
         let strict = Server::start(kind, folder.path(), &[]);
-        let mut raw = Raw::open(strict.url()).await;
-        watch(&mut raw).await;
-        goaways.push(ping(&mut raw, TOO_MANY_PINGS, Duration::ZERO).await);
-        goaways.push(ping(&mut raw, 1, Duration::ZERO).await);
+        let mut connection = RawConnection::connect(strict.url()).await;
+        open_watch(&mut connection).await;
+        goaways.push(send_pings(&mut connection, TOO_MANY_PINGS, Duration::ZERO).await);
+        goaways.push(send_pings(&mut connection, 1, Duration::ZERO).await);
         outcomes.push(goaways);
     }
     let [etcd, cairn] = &outcomes[..] else {
@@ -96,35 +103,39 @@ async fn keepalive_and_stream_limit_match_etcd() {
             "--max-concurrent-streams=2",
         ];
         let server = Server::start(kind, folder.path(), &flags);
-        let mut silent = Raw::open(server.url()).await;
-        let streams = silent
-            .next_of(SETTINGS)
+        let mut silent = RawConnection::connect(server.url()).await;
+        let max_streams = silent
+            .next_frame_of_kind(SETTINGS)
             .await
             .unwrap()
             .setting(MAX_CONCURRENT_STREAMS);
-        let was_pinged = silent.next_of(PING).await.is_some();
-        // This client answers no ping.
-        silent.until_left().await;
-        let mut greedy = Raw::open(server.url()).await;
+        let was_pinged = silent.next_frame_of_kind(PING).await.is_some();
+        // This client answers no ping, so the server closes the connection.
+        silent.read_until_closed().await;
+        // Three streams exceed the limit of two, so the server resets one.
+        let mut over_limit = RawConnection::connect(server.url()).await;
         for stream in [1, 3, 5] {
-            greedy.send(&call(stream, WATCH)).await.unwrap();
+            over_limit.send(&call_headers(stream, WATCH)).await.unwrap();
         }
-        let refused = greedy.next_of(RST_STREAM).await.unwrap();
-        outcomes.push((streams, was_pinged, refused.stream, refused.payload));
+        let refused = over_limit.next_frame_of_kind(RST_STREAM).await.unwrap();
+        outcomes.push((max_streams, was_pinged, refused.stream, refused.payload));
     }
-    println!("{:?}", outcomes[1]);
-    assert_eq!(outcomes[1], outcomes[0]);
-    assert_eq!(outcomes[1].0, Some(2));
+    let (on_etcd, on_cairn) = (&outcomes[0], &outcomes[1]);
+    println!("{on_cairn:?}");
+    assert_eq!(on_cairn, on_etcd);
+    let (max_streams, ..) = on_cairn;
+    assert_eq!(*max_streams, Some(2));
 }
 
 #[tokio::test]
 async fn idle_http_connection_stays_open_like_etcd() {
-    let kept = [Kind::Etcd, Kind::Cairn].map(async |kind| {
+    let checks = [Kind::Etcd, Kind::Cairn].map(async |kind| {
         let folder = tempfile::tempdir().unwrap();
         let server = Server::start(kind, folder.path(), &[]);
         let mut stream = TcpStream::connect(server.url().strip_prefix("http://").unwrap())
             .await
             .unwrap();
+        // Send two requests on one connection, with 25 idle seconds between them.
         for pause in [0, 25] {
             tokio::time::sleep(Duration::from_secs(pause)).await;
             let request = b"GET /version HTTP/1.1\r\nhost: x\r\n\r\n";
@@ -138,5 +149,5 @@ async fn idle_http_connection_stays_open_like_etcd() {
             );
         }
     });
-    join_all(kept).await;
+    join_all(checks).await;
 }

@@ -4,7 +4,7 @@ use std::{fs, process::Command};
 
 use e2e::{
     client::{LIMIT, channel, eventually},
-    etcdctl::ok,
+    etcdctl::assert_success,
     tool,
 };
 use futures::future::join_all;
@@ -14,33 +14,52 @@ use proto::etcdserverpb::{
 use serde_json::{Value, json};
 
 use super::{
-    Fixture, INVALID_TOKEN_ERROR, ROOT, etcdctl,
+    Fixture, INVALID_TOKEN_ERROR, ROOT_USER_FLAG, etcdctl, etcdctl_with_token,
     issuer::{AUDIENCE, Issuer, refusals, unsigned},
-    request, with_token,
+    request,
 };
 use crate::clients::libraries::run;
 
 #[test]
 fn token_grants_permissions_of_its_user() {
-    let fixture = Fixture::start("rsa", &[], &[]);
+    let fixture = Fixture::with_signing_key("rsa");
     let server = &fixture.server;
     let token = fixture.issuer.token("app");
-    ok(fixture.put(&token));
-    assert_eq!(ok(with_token(server, &token, "get app/k")), "app/k\nv\n");
+    assert_success(fixture.put_with_token(&token));
+    assert_eq!(
+        assert_success(etcdctl_with_token(server, &token, "get app/k")),
+        "app/k\nv\n"
+    );
     for line in ["put other v", "get other", "user list"] {
-        let errors = with_token(server, &token, line).errors;
+        let errors = etcdctl_with_token(server, &token, line).errors;
         assert_eq!(errors, "Error: etcdserver: permission denied\n");
     }
+    // The server has verified the token only once for all these calls.
     assert_eq!(fixture.metric("cairn_oidc_tokens_verified_total"), 1.0);
-    let admin = fixture.issuer.token("admin");
-    ok(with_token(server, &admin, "user revoke-role corp:app app"));
-    assert!(fixture.put(&token).errors.contains("permission denied"));
-    ok(with_token(server, &admin, "user delete corp:app"));
+
+    // A revoked role and a deleted user take effect at once, although the token is still valid.
+    let admin_token = fixture.issuer.token("admin");
+    assert_success(etcdctl_with_token(
+        server,
+        &admin_token,
+        "user revoke-role corp:app app",
+    ));
+    assert!(
+        fixture
+            .put_with_token(&token)
+            .errors
+            .contains("permission denied")
+    );
+    assert_success(etcdctl_with_token(
+        server,
+        &admin_token,
+        "user delete corp:app",
+    ));
     fixture.assert_refused(&token, "user");
-    // Passwords and simple tokens work beside it.
-    ok(etcdctl(server, &format!("{ROOT} auth disable")));
-    ok(fixture.put(&unsigned(&token)));
-    ok(etcdctl(
+    // Root still logs in with its password. With authentication disabled, even an unsigned token is no obstacle.
+    assert_success(etcdctl(server, &format!("{ROOT_USER_FLAG} auth disable")));
+    assert_success(fixture.put_with_token(&unsigned(&token)));
+    assert_success(etcdctl(
         server,
         &format!("--user=corp:app --password={token} get k"),
     ));
@@ -48,19 +67,18 @@ fn token_grants_permissions_of_its_user() {
 
 #[test]
 fn refusal_reason_appears_only_in_log() {
-    let fixture = Fixture::start("ec", &[], &[]);
+    let fixture = Fixture::with_signing_key("ec");
     let issuer = &fixture.issuer;
-    let good = fixture.issuer.token("app");
-    let admin = issuer.token("admin");
-    let altered = format!(
-        "{}.{}",
-        admin.rsplit_once('.').unwrap().0,
-        good.rsplit_once('.').unwrap().1
-    );
+    let valid_token = fixture.issuer.token("app");
+    let admin_token = issuer.token("admin");
+    let (admin_header_and_claims, _) = admin_token.rsplit_once('.').unwrap();
+    let (_, app_signature) = valid_token.rsplit_once('.').unwrap();
+    let altered = format!("{admin_header_and_claims}.{app_signature}");
+    // (token, the reason in the log and in the metric)
     for (token, reason) in [
         (issuer.token_for("app", AUDIENCE, -60), "expired"),
         (issuer.token_for("app", "urn:other", 3600), "audience"),
-        (unsigned(&good), "algorithm"),
+        (unsigned(&valid_token), "algorithm"),
         (altered, "signature"),
         (Issuer::start(&["ec"]).token("app"), "unknown_issuer"),
         (issuer.token("guest"), "user"),
@@ -68,18 +86,15 @@ fn refusal_reason_appears_only_in_log() {
         (issuer.token("root"), "user"),
     ] {
         fixture.assert_refused(&token, reason);
-        assert!(
-            fixture.metric(&format!(
-                "cairn_oidc_tokens_refused_total{{reason=\"{reason}\"}}"
-            )) >= 1.0
-        );
+        let series = format!("cairn_oidc_tokens_refused_total{{reason=\"{reason}\"}}");
+        assert!(fixture.metric(&series) >= 1.0);
     }
-    ok(fixture.put(&good));
+    assert_success(fixture.put_with_token(&valid_token));
 }
 
 #[tokio::test]
 async fn token_refusal_log_is_limited_per_reason() {
-    let fixture = Fixture::start("ec", &[], &[]);
+    let fixture = Fixture::with_signing_key("ec");
     let mut kv = KvClient::new(channel(fixture.server.url()));
     let put = PutRequest {
         key: "k".into(),
@@ -89,14 +104,15 @@ async fn token_refusal_log_is_limited_per_reason() {
         let refused = kv.put(request(&format!("a.b.{n}"), put.clone())).await;
         assert_eq!(refused.unwrap_err().code(), tonic::Code::Unauthenticated);
     }
-    // Ten in a minute. A busy machine may reach the second minute.
+    // The server logs ten refusals a minute for each reason. A busy machine may reach the second minute.
     assert!((10..=20).contains(&refusals(&fixture.server.log()).len()));
+    // A refusal for another reason is still logged.
     fixture.assert_refused(&fixture.issuer.token_for("app", AUDIENCE, -60), "expired");
 }
 
 #[test]
 fn clientv3_logs_in_by_token_password_or_file() {
-    let fixture = Fixture::start("rsa", &[], &[]);
+    let fixture = Fixture::with_signing_key("rsa");
     let mut program = Command::new(tool("clients/go-oidc"));
     program
         .args([
@@ -106,6 +122,7 @@ fn clientv3_logs_in_by_token_password_or_file() {
         ])
         .arg(fixture.issuer.token_for("app", AUDIENCE, -60))
         .arg(fixture.folder.path().join("token"));
+    // The program logs in in three ways: first with the valid token, and then with the expired one.
     let expected = "token: written\npassword: written\nfile: written\n\
         token: etcdserver: invalid auth token\n\
         password: etcdserver: authentication failed, invalid user ID or password\n\
@@ -115,7 +132,7 @@ fn clientv3_logs_in_by_token_password_or_file() {
 
 #[test]
 fn rest_accepts_token_as_bearer_or_password() {
-    let fixture = Fixture::start("ec", &[], &[]);
+    let fixture = Fixture::with_signing_key("ec");
     let post = |path: &str, token: Option<&str>, body: Value| -> Value {
         let mut curl = Command::new("curl");
         curl.args(["--silent", "--noproxy", "*", "--data", &body.to_string()]);
@@ -124,7 +141,7 @@ fn rest_accepts_token_as_bearer_or_password() {
         serde_json::from_str(&run(curl, fixture.folder.path(), LIMIT)).unwrap()
     };
     let token = fixture.issuer.token("app");
-    // The key is app/k.
+    // In base64, the key is `app/k` and the value is `v`.
     let put = json!({"key": "YXBwL2s=", "value": "dg=="});
     assert_eq!(
         post("kv/put", Some(&token), put.clone())["header"]["revision"],
@@ -136,6 +153,7 @@ fn rest_accepts_token_as_bearer_or_password() {
         json!({"code": 16, "message": "etcdserver: invalid auth token"})
     );
 
+    // A login with the token as the password returns the same token, works only for its user, and proposes nothing.
     let committed = || fixture.metric("etcd_server_proposals_committed_total");
     let before = committed();
     let log_in = |name: &str| {
@@ -146,13 +164,11 @@ fn rest_accepts_token_as_bearer_or_password() {
         )
     };
     let response = log_in("corp:app");
-    assert_eq!(
-        (&response["token"], &response["header"]["revision"]),
-        (&json!(token), &json!("2"))
-    );
-    for other in ["root", "corp:admin", "corp:locked", "app"] {
+    assert_eq!(response["token"], json!(token));
+    assert_eq!(response["header"]["revision"], json!("2"));
+    for other_user in ["root", "corp:admin", "corp:locked", "app"] {
         let expected = "etcdserver: authentication failed, invalid user ID or password";
-        assert_eq!(log_in(other)["message"], expected);
+        assert_eq!(log_in(other_user)["message"], expected);
     }
     assert_eq!(committed(), before);
 }
@@ -166,56 +182,61 @@ fn etcd_jwts_work_beside_oidc() {
         "--auth-token=jwt,sign-method=HS256,priv-key={}",
         secret.display()
     );
-    let fixture = Fixture::start("ec", &[], &[&jwt]);
+    let fixture = Fixture::start_with("ec", &[], &[&jwt]);
     let token = fixture.issuer.token("app");
-    ok(fixture.put(&token));
-    // It outlasts a change of roles, unlike those JWTs.
-    ok(etcdctl(&fixture.server, &format!("{ROOT} role add more")));
-    ok(with_token(&fixture.server, &token, "get app/k"));
+    assert_success(fixture.put_with_token(&token));
+    // An OIDC token stays valid after a change of roles, unlike etcd's own JWTs.
+    assert_success(etcdctl(
+        &fixture.server,
+        &format!("{ROOT_USER_FLAG} role add more"),
+    ));
+    assert_success(etcdctl_with_token(&fixture.server, &token, "get app/k"));
     assert!(refusals(&fixture.server.log()).is_empty());
     fixture.assert_refused(&unsigned(&token), "algorithm");
-    assert_eq!(fixture.put("a.b.c").errors, INVALID_TOKEN_ERROR);
+    assert_eq!(fixture.put_with_token("a.b.c").errors, INVALID_TOKEN_ERROR);
 }
 
 #[tokio::test]
 async fn role_change_fails_no_concurrent_write() {
-    let fixture = Fixture::start("ec", &[], &[]);
-    let admin = fixture.issuer.token("admin");
-    let app = fixture.issuer.token("app");
+    let fixture = Fixture::with_signing_key("ec");
+    let admin_token = fixture.issuer.token("admin");
+    let app_token = fixture.issuer.token("app");
     let channel = channel(fixture.server.url());
     let writers = 8;
-    let writes = 5;
+    let writes_per_writer = 5;
 
-    let write = async |_| {
+    let run_writer = async |_| {
         let mut kv = KvClient::new(channel.clone());
         let put = PutRequest {
             key: "app/k".into(),
             ..PutRequest::default()
         };
-        let mut last = 0;
-        for _ in 0..writes {
-            let response = kv.put(request(&app, put.clone())).await.unwrap();
-            last = response.into_inner().header.unwrap().revision;
+        let mut last_revision = 0;
+        for _ in 0..writes_per_writer {
+            let response = kv.put(request(&app_token, put.clone())).await.unwrap();
+            last_revision = response.into_inner().header.unwrap().revision;
         }
-        last
+        last_revision
     };
 
     let committed = || fixture.metric("etcd_server_proposals_committed_total") as i64;
     let mut auth = AuthClient::new(channel.clone());
     let mut revision = 1;
+    // Add a role during concurrent writes. Repeat until the change has overtaken a write, which is then proposed again.
     eventually("a change overtakes a write", async || {
         let before = committed();
         let role = AuthRoleAddRequest {
             name: format!("role-{revision}"),
         };
-        let written = join_all((0..writers).map(&write));
-        let (added, written) = tokio::join!(auth.role_add(request(&admin, role)), written);
+        let written = join_all((0..writers).map(&run_writer));
+        let (added, written) = tokio::join!(auth.role_add(request(&admin_token, role)), written);
         added.unwrap();
-        // Each write is applied once, also one that took two entries.
-        revision += writers * writes;
+        // Each write is applied once, also one that was proposed twice.
+        revision += writers * writes_per_writer;
         assert_eq!(written.into_iter().max(), Some(revision));
-        let repeated = committed() - before - writers * writes - 1;
-        (repeated > 0).then_some(()).ok_or(repeated)
+        // Count the entries beyond one for each write and one for the role.
+        let repeated = committed() - before - writers * writes_per_writer - 1;
+        if repeated > 0 { Ok(()) } else { Err(repeated) }
     })
     .await;
 }

@@ -5,16 +5,17 @@ use std::{fs, path::Path};
 use e2e::{
     Kind, Member, Server,
     client::{eventually, ids, leader, transfer_leadership},
-    etcdctl::ok,
+    etcdctl::assert_success,
     process::contents,
 };
 
 use super::{
-    INVALID_TOKEN_ERROR, ROOT, enable_auth, etcdctl,
+    INVALID_TOKEN_ERROR, ROOT_USER_FLAG, enable_auth, etcdctl, etcdctl_with_token,
     issuer::{AUDIENCE, Issuer},
-    oidc_flag, with_token,
+    oidc_flag,
 };
 
+/// Whether a file in `folder` has `text` in its first MiB.
 fn has_text(folder: &Path, text: &str) -> bool {
     let files = contents(folder).into_keys().filter(|path| path.is_file());
     // A log segment is preallocated, and its entries are at the beginning.
@@ -24,7 +25,8 @@ fn has_text(folder: &Path, text: &str) -> bool {
     })
 }
 
-/// Through a Cairn follower: writes, reads, and the requests that it forwards to the leader.
+/// Uses a token through a Cairn follower, under a leader of this kind: for writes, reads, and the requests that the
+/// follower forwards to the leader.
 async fn use_token_through_follower(leader_kind: Kind) {
     let issuer = Issuer::start(&["ec"]);
     let folder = tempfile::tempdir().unwrap();
@@ -40,41 +42,43 @@ async fn use_token_through_follower(leader_kind: Kind) {
     let cairn = |name| Member::new(Kind::Cairn, name).with_flags(vec![oidc_flag(&file)]);
     let members = [cairn("a"), cairn("b"), Member::new(Kind::Etcd, "c")]
         .map(|member| member.with_flags(common.to_vec()));
-    let servers = Server::found(folder.path(), &members);
+    let servers = Server::start_cluster(folder.path(), &members);
 
     let ids = ids(&servers).await;
     let follower = &servers[0];
     let etcd = &servers[2];
-    let first = leader(follower.url()).await;
-    let first = ids.iter().position(|id| *id == first).unwrap();
-    let next = servers
+    // Transfer leadership to the last member of the desired kind, which is never `follower`.
+    let old_leader_id = leader(follower.url()).await;
+    let old_leader = ids.iter().position(|id| *id == old_leader_id).unwrap();
+    let new_leader = servers
         .iter()
         .rposition(|server| server.kind() == leader_kind)
         .unwrap();
-    transfer_leadership(servers[first].url(), ids[next]).await;
+    transfer_leadership(servers[old_leader].url(), ids[new_leader]).await;
     eventually("the follower knows the leader", async || {
-        (leader(follower.url()).await == ids[next])
+        (leader(follower.url()).await == ids[new_leader])
             .then_some(())
             .ok_or(())
     })
     .await;
     enable_auth(follower);
 
+    // The follower forwards the renewal and the time-to-live query to the leader.
     let token = issuer.token("app");
-    let granted = ok(with_token(follower, &token, "lease grant 600"));
+    let granted = assert_success(etcdctl_with_token(follower, &token, "lease grant 600"));
     let lease = granted.split(' ').nth(1).unwrap();
-    ok(with_token(
+    assert_success(etcdctl_with_token(
         follower,
         &token,
         &format!("put app/k v --lease={lease}"),
     ));
-    let renewed = ok(with_token(
+    let renewed = assert_success(etcdctl_with_token(
         follower,
         &token,
         &format!("lease keep-alive --once {lease}"),
     ));
     assert!(renewed.contains("TTL(600)"), "{renewed}");
-    let time_to_live = ok(with_token(
+    let time_to_live = assert_success(etcdctl_with_token(
         follower,
         &token,
         &format!("lease timetolive --keys {lease}"),
@@ -82,34 +86,40 @@ async fn use_token_through_follower(leader_kind: Kind) {
     assert!(time_to_live.contains("app/k"), "{time_to_live}");
 
     assert!(
-        with_token(follower, &token, "put other v")
+        etcdctl_with_token(follower, &token, "put other v")
             .errors
             .contains("permission denied")
     );
     assert_eq!(
-        ok(with_token(&servers[1], &token, "get app/k")),
+        assert_success(etcdctl_with_token(&servers[1], &token, "get app/k")),
         "app/k\nv\n"
     );
-    // etcd has decided both writes the same way, from the user's name alone. It takes no token itself.
+    // etcd has applied the first put and refused the second, from the user's name alone. It accepts no OIDC token.
     assert_eq!(
-        ok(etcdctl(etcd, &format!("{ROOT} get --from-key a"))),
+        assert_success(etcdctl(etcd, &format!("{ROOT_USER_FLAG} get --from-key a"))),
         "app/k\nv\n"
     );
     assert_eq!(
-        with_token(etcd, &token, "get app/k").errors,
+        etcdctl_with_token(etcd, &token, "get app/k").errors,
         INVALID_TOKEN_ERROR
     );
-    ok(etcdctl(
+    assert_success(etcdctl(
         follower,
         &format!("--user=corp:app --password={token} put app/last written-last"),
     ));
-    assert!(ok(etcdctl(etcd, &format!("{ROOT} get app/last"))).contains("written-last"));
-    let log = folder.path().join("c/member/wal");
-    assert!(has_text(&log, "written-last") && !has_text(&log, token.rsplit('.').next().unwrap()));
+    assert!(
+        assert_success(etcdctl(etcd, &format!("{ROOT_USER_FLAG} get app/last")))
+            .contains("written-last")
+    );
+    // The write reaches etcd's WAL, and the token does not.
+    let etcd_wal = folder.path().join("c/member/wal");
+    let signature = token.rsplit('.').next().unwrap();
+    assert!(has_text(&etcd_wal, "written-last") && !has_text(&etcd_wal, signature));
 
-    // The leader checks the token of a promotion itself, before it looks at the member.
+    // The leader checks the token of a promotion itself, before it looks at the member. So an etcd leader refuses the
+    // token, and a Cairn leader finds that the member is not a learner.
     let promote = format!("member promote {:x}", ids[0]);
-    let errors = with_token(follower, &issuer.token("admin"), &promote).errors;
+    let errors = etcdctl_with_token(follower, &issuer.token("admin"), &promote).errors;
     let learner_error = "Error: etcdserver: can only promote a learner member\n";
     if leader_kind == Kind::Cairn {
         assert_eq!(errors, learner_error);
@@ -121,7 +131,7 @@ async fn use_token_through_follower(leader_kind: Kind) {
                 .contains("transfer leadership to a Cairn member")
         );
         assert_eq!(
-            etcdctl(etcd, &format!("{ROOT} {promote}")).errors,
+            etcdctl(etcd, &format!("{ROOT_USER_FLAG} {promote}")).errors,
             learner_error
         );
     }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
-use e2e::{Authority, Issue, Process, client::LIMIT, free_port, replace};
+use e2e::{Authority, CertificateSpec, Process, client::LIMIT, free_port, replace};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -17,6 +17,7 @@ use crate::clients::libraries::{fetch_pinned, install_npm_packages, run};
 /// The audience of tokens for the store.
 pub const AUDIENCE: &str = "urn:cairn";
 
+/// The issuer's script, installed with its npm packages at the first use.
 static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/oidc-issuer");
     let pins = ["package.json", "package-lock.json", "main.js"];
@@ -30,7 +31,8 @@ pub struct Issuer {
 }
 
 impl Issuer {
-    /// The first key signs. One whose name begins with "ec" is P-256, and the others are RSA.
+    /// Starts an issuer with the named keys, and signs with the first. A key whose name begins with "ec" is P-256, and
+    /// the others are RSA.
     pub fn start(keys: &[&str]) -> Self {
         let mut issuer = Self {
             process: None,
@@ -39,12 +41,12 @@ impl Issuer {
         };
         let ca = Authority::new("ca");
         replace(&issuer.ca_file(), ca.pem().as_bytes());
-        ca.issue(issuer.folder.path(), "issuer", &Issue::default());
+        ca.issue(issuer.folder.path(), "issuer", &CertificateSpec::default());
         issuer.restart(keys);
         issuer
     }
 
-    /// Starts it again at the same URL, with these keys.
+    /// Starts the issuer again at the same URL, with these keys.
     pub fn restart(&mut self, keys: &[&str]) {
         self.stop();
         let port = self.port.to_string();
@@ -71,23 +73,24 @@ impl Issuer {
         self.folder.path().join("ca.crt")
     }
 
-    /// Writes a file with this issuer under the name `corp`. `more` are lines of YAML for its entry.
-    pub fn write_file(&self, path: &Path, audience: &str, more: &[&str]) {
+    /// Writes a member's OIDC file, with this issuer under the name `corp`. `extra_lines` are YAML for its entry.
+    pub fn write_file(&self, path: &Path, audience: &str, extra_lines: &[&str]) {
         let url = self.url();
         let ca = self.ca_file();
         let mut text = format!(
             "issuers:\n- name: corp\n  url: {url}\n  audiences: ['{audience}']\n  caFile: {}\n",
             ca.display()
         );
-        text.extend(more.iter().map(|line| format!("  {line}\n")));
+        text.extend(extra_lines.iter().map(|line| format!("  {line}\n")));
         replace(path, text.as_bytes());
     }
 
-    /// A token of a client for the store.
+    /// A token for `client` with the store's audience, valid for an hour.
     pub fn token(&self, client: &str) -> String {
         self.token_for(client, AUDIENCE, 3600)
     }
 
+    /// A token that expires in `seconds`. With a negative number it has already expired.
     pub fn token_for(&self, client: &str, audience: &str, seconds: i64) -> String {
         let mut curl = Command::new("curl");
         curl.args(["--silent", "--show-error", "--noproxy", "*", "--cacert"])
@@ -108,13 +111,13 @@ impl Issuer {
     }
 }
 
-/// The claims of a token without a signature, under the algorithm `none`.
+/// A token with the same claims, but with the algorithm `none` and no signature.
 pub fn unsigned(token: &str) -> String {
     let header = BASE64_URL_SAFE_NO_PAD.encode(json!({"alg": "none"}).to_string());
     format!("{header}.{}.", token.split('.').nth(1).unwrap())
 }
 
-/// The refusals of tokens in a log.
+/// The lines of a server's log that report a refused token, as JSON.
 pub fn refusals(log: &str) -> Vec<Value> {
     log.lines()
         .filter(|line| line.contains("refused an OIDC token"))

@@ -1,11 +1,11 @@
-//! Streams that outlive their token behave as those of a real etcd that outlive one of its JWTs.
+//! Watch and keepalive streams that outlive their OIDC token behave as on a real etcd when one of its JWTs expires.
 
 use std::fs;
 
 use e2e::{
     Kind, Server,
     client::{channel, eventually},
-    etcdctl::ok,
+    etcdctl::assert_success,
 };
 use proto::etcdserverpb::{
     AuthenticateRequest, LeaseGrantRequest, LeaseKeepAliveRequest, WatchCreateRequest,
@@ -15,26 +15,26 @@ use proto::etcdserverpb::{
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use super::{Fixture, ROOT, enable_auth, etcdctl, issuer::AUDIENCE, request};
+use super::{Fixture, ROOT_USER_FLAG, enable_auth, etcdctl, issuer::AUDIENCE, request};
 
 /// The lifetime of the tokens, in seconds.
 const LIFETIME: i64 = 5;
 /// How long after its expiry Cairn accepts an OIDC token, in seconds.
 const CLOCK_SKEW: i64 = 30;
 
-/// The keepalive's error, the watch's next value and a new watcher's cancel reason after the token has expired.
-/// `None` if it expired before the streams were open.
+/// Opens a watch and a keepalive stream, and waits until the token expires. Returns the keepalive's error, the watch's
+/// next value, and the cancel reason of a new watcher. Returns `None` if the token expired before both were open.
 async fn observe_streams_after_expiry(server: &Server, token: &str) -> Option<[String; 3]> {
-    let (watches, outbound) = mpsc::unbounded_channel();
-    let create = || {
+    let (watch_requests, outbound) = mpsc::unbounded_channel();
+    let create_watcher = || {
         let create = WatchCreateRequest {
             key: "app/k".into(),
             ..WatchCreateRequest::default()
         };
         let request_union = Some(RequestUnion::CreateRequest(create));
-        watches.send(WatchRequest { request_union }).unwrap();
+        watch_requests.send(WatchRequest { request_union }).unwrap();
     };
-    create();
+    create_watcher();
     let mut client = WatchClient::new(channel(server.url()));
     let mut events = client
         .watch(request(token, UnboundedReceiverStream::new(outbound)))
@@ -62,17 +62,21 @@ async fn observe_streams_after_expiry(server: &Server, token: &str) -> Option<[S
         .ok()?
         .into_inner();
     renewed.message().await.ok()?;
-    let ended = eventually("the token expires", async || {
+    // Renew until the stream fails. The results are swapped, so that `eventually` retries on success.
+    let keepalive_error = eventually("the token expires", async || {
         renewals.send(renewal).unwrap();
         renewed.message().await.map_or_else(Ok, Err)
     })
     .await;
 
-    ok(etcdctl(server, &format!("{ROOT} put app/k later")));
+    assert_success(etcdctl(
+        server,
+        &format!("{ROOT_USER_FLAG} put app/k later"),
+    ));
     let event = events.message().await.unwrap().unwrap().events.remove(0);
-    create();
+    create_watcher();
     Some([
-        ended.message().to_owned(),
+        keepalive_error.message().to_owned(),
         String::from_utf8_lossy(&event.kv.unwrap().value).into_owned(),
         events.message().await.unwrap().unwrap().cancel_reason,
     ])
@@ -80,7 +84,7 @@ async fn observe_streams_after_expiry(server: &Server, token: &str) -> Option<[S
 
 #[tokio::test]
 async fn expiry_ends_keepalive_but_not_watch() {
-    let fixture = Fixture::start("ec", &[], &[]);
+    let fixture = Fixture::with_signing_key("ec");
     let folder = tempfile::tempdir().unwrap();
     let secret = folder.path().join("secret");
     fs::write(&secret, "a secret of all members").unwrap();
@@ -104,6 +108,7 @@ async fn expiry_ends_keepalive_but_not_watch() {
             .ok_or(())
     });
     let on_cairn = eventually("the streams are open in time", async || {
+        // Cairn tolerates clock skew, so a token that has already expired is accepted for `LIFETIME` more seconds.
         let token = fixture
             .issuer
             .token_for("app", AUDIENCE, LIFETIME - CLOCK_SKEW);

@@ -5,7 +5,7 @@ use std::{fs, path::Path, process::Command, thread};
 use e2e::{
     Collector, Kind, Process, Server, Volume,
     client::{self, eventually},
-    etcdctl::ok,
+    etcdctl::assert_success,
     free_port,
     process::wait_for_page,
 };
@@ -17,17 +17,21 @@ use proto::{
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::{ANN, CHEAP_HASHES, ROOT, add_users, etcdctl, port, post, run};
+use super::{AS_ANN, AS_ROOT, LOW_BCRYPT_COST_FLAG, add_users, etcdctl, port, post, run};
 
-fn start(folder: &Path, file: &Path, more: &[&str]) -> Server {
+fn start_audited_server(folder: &Path, file: &Path, extra_flags: &[&str]) -> Server {
     let log = format!("--cairn-audit-log={}", file.display());
-    Server::start(Kind::Cairn, folder, &[&[&log, CHEAP_HASHES], more].concat())
+    Server::start(
+        Kind::Cairn,
+        folder,
+        &[&[&log, LOW_BCRYPT_COST_FLAG], extra_flags].concat(),
+    )
 }
 
 /// The records in a file, without the fields that differ from run to run.
 fn records(file: &Path) -> Vec<Value> {
     let text = fs::read_to_string(file).unwrap();
-    let read = |line| {
+    let parse_record = |line| {
         let mut record: Value = serde_json::from_str(line).unwrap();
         let fields = record.as_object_mut().unwrap();
         let mut take = |name| {
@@ -40,10 +44,10 @@ fn records(file: &Path) -> Vec<Value> {
         assert!(take("microseconds").is_u64() && take("member").is_string());
         record
     };
-    text.lines().map(read).collect()
+    text.lines().map(parse_record).collect()
 }
 
-/// Asserts that a record has all these fields.
+/// Asserts that one of the records has all fields of `expected`.
 #[track_caller]
 fn assert_recorded(records: &[Value], expected: &Value) {
     let fields = expected.as_object().unwrap();
@@ -59,20 +63,23 @@ fn assert_recorded(records: &[Value], expected: &Value) {
 fn changes_logins_and_denials_are_recorded_without_secrets() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("logs/audit.log");
-    let mut server = start(folder.path(), &file, &[]);
+    let mut server = start_audited_server(folder.path(), &file, &[]);
     let etcdctl = etcdctl(&server);
     add_users(&etcdctl);
-    ok(run(&etcdctl, &format!("{ANN} put ann/k secret-value")));
-    ok(run(&etcdctl, &format!("{ANN} get ann/k")));
+    // Calls that succeed. The transaction's compare fails, so its delete runs.
+    assert_success(run(&etcdctl, &format!("{AS_ANN} put ann/k secret-value")));
+    assert_success(run(&etcdctl, &format!("{AS_ANN} get ann/k")));
     let txn = "value(\"ann/k\") = \"other\"\n\nput ann/then 1\n\ndel ann/k\n\n";
-    ok(etcdctl.run_with(&[ANN, "txn"], txn));
-    run(&etcdctl, &format!("{ANN} get bob/ --prefix"));
-    run(&etcdctl, &format!("{ANN} watch bob/k"));
+    assert_success(etcdctl.run_with_input(&[AS_ANN, "txn"], txn));
+    // Calls that are denied, and a failed login.
+    run(&etcdctl, &format!("{AS_ANN} get bob/ --prefix"));
+    run(&etcdctl, &format!("{AS_ANN} watch bob/k"));
     run(&etcdctl, "--user=ann:wrong-password get ann/k");
-    ok(run(
+    assert_success(run(
         &etcdctl,
-        &format!("{ROOT} snapshot save {}/copy", folder.path().display()),
+        &format!("{AS_ROOT} snapshot save {}/copy", folder.path().display()),
     ));
+    // An anonymous REST call. Its key is the byte 0xff, which is not UTF-8.
     post(&server, "/v3/kv/put", r#"{"key": "/w=="}"#);
     // A shutdown writes the last records.
     server.stop();
@@ -113,23 +120,25 @@ fn changes_logins_and_denials_are_recorded_without_secrets() {
 async fn optional_reads_values_and_interrupted_calls_are_recorded() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("audit.log");
-    let mut server = start(
+    let mut server = start_audited_server(
         folder.path(),
         &file,
         &["--cairn-audit-reads", "--cairn-audit-values"],
     );
     let etcdctl = etcdctl(&server);
-    ok(run(&etcdctl, "put k shown"));
-    ok(run(&etcdctl, "get k"));
+    assert_success(run(&etcdctl, "put k shown"));
+    assert_success(run(&etcdctl, "get k"));
+    // Stop the watch after its first event, which etcdctl prints as three lines.
     etcdctl.run_until(&["watch", "k", "--rev=1"], 3);
+    // Take a lock, and cancel a second call for it as soon as that call waits.
     let mut locks = LockClient::new(client::channel(server.url()));
     let lock = LockRequest {
         name: "l".into(),
         lease: 0,
     };
-    let held = locks.lock(lock.clone()).await.unwrap().into_inner().key;
+    let lock_key = locks.lock(lock.clone()).await.unwrap().into_inner().key;
     let has_waiter = async || {
-        let keys = ok(run(&etcdctl, "get l/ --prefix --keys-only"));
+        let keys = assert_success(run(&etcdctl, "get l/ --prefix --keys-only"));
         (keys.matches("l/").count() == 2).then_some(()).ok_or(keys)
     };
     tokio::select! {
@@ -139,12 +148,12 @@ async fn optional_reads_values_and_interrupted_calls_are_recorded() {
     server.stop();
 
     let records = records(&file);
-    let held = str::from_utf8(&held).unwrap();
+    let lock_key = str::from_utf8(&lock_key).unwrap();
     for expected in [
         json!({"operations": [{"type": "put", "key": "k", "valueBytes": 5, "value": "shown"}]}),
         json!({"method": "Range", "code": "OK", "operations": [{"type": "get", "key": "k"}]}),
         json!({"method": "Watch", "code": "OK", "operations": [{"type": "watch", "key": "k"}]}),
-        json!({"method": "Lock", "operations": [{"type": "put", "key": held, "valueBytes": 0, "value": ""}]}),
+        json!({"method": "Lock", "operations": [{"type": "put", "key": lock_key, "valueBytes": 0, "value": ""}]}),
         json!({"method": "Lock", "code": "Canceled"}),
     ] {
         assert_recorded(&records, &expected);
@@ -157,20 +166,24 @@ async fn late_collector_receives_all_records() {
     let collector_port = free_port();
     let flag = format!("--cairn-audit-otlp-endpoint=http://127.0.0.1:{collector_port}");
     let server = Server::start(Kind::Cairn, folder.path(), &[&flag]);
+    // Five puts get the revisions 2 to 6, while no collector listens.
     for _ in 0..5 {
         client::put(server.url(), "k", "v").await;
     }
-    let failed = "could not write audit records";
-    eventually(failed, async || {
-        server.log().contains(failed).then_some(()).ok_or(())
+    let failure_message = "could not write audit records";
+    eventually(failure_message, async || {
+        server
+            .log()
+            .contains(failure_message)
+            .then_some(())
+            .ok_or(())
     })
     .await;
 
-    let (collector, serving) = Collector::serve(collector_port).await.unwrap();
+    let (collector, collector_task) = Collector::serve(collector_port).await.unwrap();
     let has_all_records = async || {
-        Some(collector.logs())
-            .filter(|logs| logs.len() >= 5)
-            .ok_or(())
+        let logs = collector.logs();
+        if logs.len() >= 5 { Ok(logs) } else { Err(()) }
     };
     let revisions = eventually("the records", has_all_records)
         .await
@@ -180,18 +193,14 @@ async fn late_collector_receives_all_records() {
             let Some(Any::KvlistValue(fields)) = record.body.unwrap().value else {
                 panic!("the body is no map");
             };
-            fields
+            let revision = fields
                 .values
                 .into_iter()
-                .find(|field| field.key == "revision")
-                .unwrap()
-                .value
-                .unwrap()
-                .value
-                .unwrap()
+                .find(|field| field.key == "revision");
+            revision.unwrap().value.unwrap().value.unwrap()
         });
     assert!(revisions.eq((2..=6).map(Any::IntValue)));
-    serving.abort();
+    collector_task.abort();
 }
 
 #[tokio::test]
@@ -199,7 +208,7 @@ async fn required_audit_on_full_disk_refuses_writes() {
     let folder = tempfile::tempdir().unwrap();
     let volume = Volume::new(64 << 20);
     let file = volume.path().join("audit.log");
-    let mut server = start(
+    let mut server = start_audited_server(
         folder.path(),
         &file,
         &["--cairn-audit-required", "--cairn-audit-values"],
@@ -211,6 +220,7 @@ async fn required_audit_on_full_disk_refuses_writes() {
         value: vec![b'v'; 1 << 20].into(),
         ..PutRequest::default()
     };
+    // Each record holds a value of 1 MiB, so the audit queue is full within 30 puts. Then only reads are served.
     let refused = loop {
         match kv.put(put.clone()).await {
             Ok(response) => assert!(response.get_ref().header.unwrap().revision < 30),
@@ -223,8 +233,9 @@ async fn required_audit_on_full_disk_refuses_writes() {
     );
     assert!(client::get(server.url(), "k", false).await.is_some());
 
+    // With free space, writes succeed again, and the file has a record for every revision.
     volume.clear();
-    let last = eventually("a write", async || kv.put(put.clone()).await).await;
+    let last_put = eventually("a write", async || kv.put(put.clone()).await).await;
     wait_for_page(
         port(&server),
         "/metrics",
@@ -235,7 +246,7 @@ async fn required_audit_on_full_disk_refuses_writes() {
     let revisions = records(&file)
         .into_iter()
         .map(|record| record["revision"].as_i64().unwrap());
-    assert!(revisions.eq(2..=last.get_ref().header.unwrap().revision));
+    assert!(revisions.eq(2..=last_put.get_ref().header.unwrap().revision));
 }
 
 #[tokio::test]
@@ -246,18 +257,19 @@ async fn file_is_rotated_between_lines() {
         r#"--cairn-audit-log-rotation={"maxsize": 1}"#,
         "--cairn-audit-values",
     ];
-    let mut server = start(folder.path(), &logs.join("audit.log"), &flags);
+    let mut server = start_audited_server(folder.path(), &logs.join("audit.log"), &flags);
+    // 30 records of 100 kB need at least three files of 1 MB. Each file must consist of whole records.
     for _ in 0..30 {
         client::put(server.url(), "k", &"v".repeat(100_000)).await;
     }
     server.stop();
-    let files: Vec<_> = fs::read_dir(logs)
+    let records_per_file: Vec<_> = fs::read_dir(logs)
         .unwrap()
         .map(|file| records(&file.unwrap().path()).len())
         .collect();
     assert!(
-        files.len() >= 3 && files.iter().sum::<usize>() == 30,
-        "{files:?}"
+        records_per_file.len() >= 3 && records_per_file.iter().sum::<usize>() == 30,
+        "{records_per_file:?}"
     );
 }
 
@@ -265,8 +277,8 @@ async fn file_is_rotated_between_lines() {
 async fn moved_or_removed_file_is_recreated() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("audit.log");
-    let server = start(folder.path(), &file, &["--cairn-audit-required"]);
-    let record = async |key: &str| {
+    let server = start_audited_server(folder.path(), &file, &["--cairn-audit-required"]);
+    let put_and_expect_only_record = async |key: &str| {
         client::put(server.url(), key, "v").await;
         let text = async || {
             fs::read_to_string(&file)
@@ -281,18 +293,18 @@ async fn moved_or_removed_file_is_recreated() {
             "{records:?}"
         );
     };
-    record("first").await;
+    put_and_expect_only_record("first").await;
     fs::rename(&file, folder.path().join("audit.log.1")).unwrap();
-    record("after a move").await;
+    put_and_expect_only_record("after a move").await;
     fs::remove_file(&file).unwrap();
-    record("after a removal").await;
+    put_and_expect_only_record("after a removal").await;
 }
 
 #[test]
 fn lease_revocation_record_lists_first_keys() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("audit.log");
-    let mut server = start(folder.path(), &file, &[]);
+    let mut server = start_audited_server(folder.path(), &file, &[]);
     let call = |path, body: Value| post(&server, path, &body.to_string());
 
     // Keys in base64: one short key, more keys than a record lists, one key that is too long for it, and none.
@@ -318,6 +330,7 @@ fn lease_revocation_record_lists_first_keys() {
     records.retain(|record| record["method"] == "LeaseRevoke");
     for expected in [
         json!({"lease": "1", "deleted": 1, "operations": [{"type": "delete", "key": "a"}], "moreOperations": null}),
+        // A record lists at most 100 keys, and counts the rest.
         json!({"lease": "2", "deleted": 120, "moreOperations": 20}),
         json!({"lease": "3", "deleted": 1, "operations": null, "moreOperations": 1}),
         json!({"lease": "4", "deleted": 0, "operations": null}),
@@ -343,12 +356,15 @@ async fn named_pipe_is_not_rotated() {
         r#"--cairn-audit-log-rotation={"maxsize": 1}"#,
         "--cairn-audit-values",
     ];
-    let mut server = start(folder.path(), &pipe, &flags);
+    let mut server = start_audited_server(folder.path(), &pipe, &flags);
+    // Three records of 700 kB exceed the size of 1 MB at which a file would be rotated.
     for _ in 0..3 {
         client::put(server.url(), "k", &"v".repeat(700_000)).await;
     }
     server.stop();
-    assert_eq!((reader.join().unwrap(), pipe.is_file()), (3, false));
+    let record_count = reader.join().unwrap();
+    assert_eq!(record_count, 3);
+    assert!(!pipe.is_file());
 }
 
 #[test]
@@ -363,6 +379,7 @@ fn invalid_audit_flags_are_refused() {
     ]
     .map(|(flag, url)| format!("--{flag}-urls={url}"));
     let into_folder = format!("--cairn-audit-log={}", folder.path().display());
+    // (flag, a part of the expected error)
     for (flag, expected) in [
         ("--cairn-audit-required", "needs an output"),
         (
@@ -379,7 +396,7 @@ fn invalid_audit_flags_are_refused() {
     ] {
         let flags = [&data, &listen[0], &listen[1], &listen[2], flag];
         let mut process = Process::cairn(&folder.path().join("log"), &flags, &[]);
-        assert_eq!(process.wait_end().code(), Some(1), "{flag}");
+        assert_eq!(process.wait_for_exit().code(), Some(1), "{flag}");
         assert!(
             process.log().contains(expected),
             "{flag}: {}",

@@ -6,9 +6,9 @@ use std::{
 };
 
 use e2e::{
-    Authority, Issue, Kind, Member, Server,
+    Authority, CertificateSpec, Kind, Member, Server,
     client::{self, eventually},
-    etcdctl::ok,
+    etcdctl::assert_success,
     process::{run_subcommand, wait_for_page},
     program, replace,
 };
@@ -29,10 +29,10 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status, Streaming, transport::Channel};
 use tonic_types::StatusExt;
 
-use super::{ANN, BOB, CHEAP_HASHES, ROOT, add_users, etcdctl, port, post, run};
+use super::{AS_ANN, AS_BOB, AS_ROOT, LOW_BCRYPT_COST_FLAG, add_users, etcdctl, port, post, run};
 
-const TOO_MANY: &str = "etcdserver: too many requests";
-const LOADED: &str = "loaded the limits";
+const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
+const LIMITS_LOADED_MESSAGE: &str = "loaded the limits";
 const OTHER_ADDRESS: &str = "127.0.0.2";
 
 /// A member with a file of limits.
@@ -42,7 +42,7 @@ struct LimitedServer {
     _folder: TempDir,
 }
 
-fn flag(file: &Path) -> String {
+fn limits_flag(file: &Path) -> String {
     format!("--cairn-limits-file={}", file.display())
 }
 
@@ -51,7 +51,11 @@ impl LimitedServer {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("limits.yaml");
         replace(&file, limits.as_bytes());
-        let server = Server::start(Kind::Cairn, folder.path(), &[&flag(&file), CHEAP_HASHES]);
+        let server = Server::start(
+            Kind::Cairn,
+            folder.path(),
+            &[&limits_flag(&file), LOW_BCRYPT_COST_FLAG],
+        );
         Self {
             server,
             file,
@@ -61,21 +65,22 @@ impl LimitedServer {
 
     /// Replaces the limits, and waits until they apply.
     async fn replace_limits(&self, limits: &str) {
-        let loads = || self.server.log().matches(LOADED).count();
+        let load_count = || self.server.log().matches(LIMITS_LOADED_MESSAGE).count();
         eventually("the first load", async || {
-            (loads() > 0).then_some(()).ok_or(())
+            (load_count() > 0).then_some(()).ok_or(())
         })
         .await;
-        let before = loads();
+        let before = load_count();
         replace(&self.file, limits.as_bytes());
         eventually("the reload", async || {
-            (loads() > before).then_some(()).ok_or(())
+            (load_count() > before).then_some(()).ok_or(())
         })
         .await;
     }
 }
 
-async fn put(url: &str, key: &str, bytes: usize) -> Result<(), Status> {
+/// Puts a value of `bytes` bytes.
+async fn put_sized(url: &str, key: &str, bytes: usize) -> Result<(), Status> {
     let request = PutRequest {
         key: key.to_owned().into(),
         value: vec![b'v'; bytes].into(),
@@ -87,13 +92,14 @@ async fn put(url: &str, key: &str, bytes: usize) -> Result<(), Status> {
         .map(drop)
 }
 
-/// A client with an address, and so an account, of its own.
+/// A client that connects from another address, and so has its own account.
 fn other_client(url: &str) -> KvClient<Channel> {
     let address = OTHER_ADDRESS.parse().unwrap();
     let endpoint = client::endpoint(url).local_address(Some(address));
     KvClient::new(endpoint.connect_lazy())
 }
 
+/// The member's usage account with this name: an address, a user or a prefix.
 async fn account(url: &str, name: &str) -> Account {
     let usage = UsageClient::new(client::channel(url))
         .list(UsageRequest {})
@@ -119,6 +125,7 @@ async fn wait_for_account(url: &str, name: &str, condition: impl Fn(&Account) ->
     .await;
 }
 
+/// Runs `cairn usage`, and returns its exit code, standard output and standard error.
 fn cairn_usage(arguments: &[&str]) -> (Option<i32>, String, String) {
     run_subcommand(&program(Kind::Cairn), &[&["usage"], arguments].concat())
 }
@@ -128,24 +135,28 @@ async fn refusal_has_etcd_message_and_retry_delay() {
     let limited =
         LimitedServer::start("clients: [{name: '*', requestsPerSecond: 0.01}]\nmaxWaitSeconds: 0");
     let url = limited.server.url();
-    put(url, "k", 1).await.unwrap();
+    // The limit allows one request in 100 seconds, so the second put is refused with a delay of at most that.
+    put_sized(url, "k", 1).await.unwrap();
 
-    let refused = put(url, "k", 2).await.unwrap_err();
+    let refused = put_sized(url, "k", 2).await.unwrap_err();
     assert_eq!(
         (refused.code(), refused.message()),
-        (Code::ResourceExhausted, TOO_MANY)
+        (Code::ResourceExhausted, TOO_MANY_REQUESTS)
     );
-    let wait = refused
+    let retry_delay = refused
         .get_details_retry_info()
         .unwrap()
         .retry_delay
         .unwrap();
     assert!(
-        !wait.is_zero() && wait <= Duration::from_secs(100),
-        "{wait:?}"
+        !retry_delay.is_zero() && retry_delay <= Duration::from_secs(100),
+        "{retry_delay:?}"
     );
     let pushback = refused.metadata().get("grpc-retry-pushback-ms").unwrap();
-    assert_eq!(pushback, &wait.as_micros().div_ceil(1000).to_string());
+    assert_eq!(
+        pushback,
+        &retry_delay.as_micros().div_ceil(1000).to_string()
+    );
 
     // The REST gateway, the router and the hot path all charge the same account.
     let (head, body) = post(&limited.server, "/v3/kv/put", r#"{"key": "aw=="}"#);
@@ -166,9 +177,13 @@ async fn refusal_has_etcd_message_and_retry_delay() {
     let etcdctl = etcdctl(&limited.server);
     for line in ["get k", "lease grant 5", "member list", "watch k"] {
         let outcome = run(&etcdctl, line);
-        assert!(outcome.errors.contains(TOO_MANY), "{line}: {outcome:?}");
+        assert!(
+            outcome.errors.contains(TOO_MANY_REQUESTS),
+            "{line}: {outcome:?}"
+        );
     }
 
+    // Another address has its own account, and the health endpoint is not limited.
     let get = RangeRequest {
         key: "k".into(),
         ..RangeRequest::default()
@@ -188,23 +203,24 @@ async fn calls_above_rate_are_delayed_not_refused() {
         "clients: [{name: '*', requestsPerSecond: 10, burst: 1}]\nmaxWaitSeconds: 60",
     );
     let url = limited.server.url();
-    for outcome in join_all((0..20).map(|_| put(url, "k", 1))).await {
+    for outcome in join_all((0..20).map(|_| put_sized(url, "k", 1))).await {
         outcome.unwrap();
     }
-    let used = account(url, "127.0.0.1").await;
-    assert!(used.delayed > 0 && used.refused == 0, "{used:?}");
+    let usage = account(url, "127.0.0.1").await;
+    assert!(usage.delayed > 0 && usage.refused == 0, "{usage:?}");
 }
 
 #[tokio::test]
 async fn limits_file_reloads_and_keeps_last_valid() {
     let mut limited = LimitedServer::start("");
     let url = limited.server.url().to_owned();
-    put(&url, "a/1", 100).await.unwrap();
+    put_sized(&url, "a/1", 100).await.unwrap();
     limited
         .replace_limits("prefixes: [{prefix: a/, storedBytes: 100}]")
         .await;
-    put(&url, "a/2", 1).await.unwrap_err();
+    put_sized(&url, "a/2", 1).await.unwrap_err();
 
+    // A running member reports a misspelled field, and keeps its last valid limits.
     replace(&limited.file, b"prefixes: [{prefix: a/, storedbytes: 1MB}]");
     wait_for_page(
         port(&limited.server),
@@ -212,27 +228,31 @@ async fn limits_file_reloads_and_keeps_last_valid() {
         200,
         "cairn_limits_file_unusable 1",
     );
-    put(&url, "a/2", 1).await.unwrap_err();
+    put_sized(&url, "a/2", 1).await.unwrap_err();
+    // A member that starts with that file exits, and names the correct spelling.
     limited.server.stop();
     limited.server.relaunch();
-    let ended = eventually("the exit", async || limited.server.ended().ok_or(())).await;
+    let exit_status = eventually("the exit", async || limited.server.exit_status().ok_or(())).await;
     let log = limited.server.log();
     assert!(
-        !ended.success() && log.contains("--cairn-limits-file=") && log.contains("storedBytes"),
+        !exit_status.success()
+            && log.contains("--cairn-limits-file=")
+            && log.contains("storedBytes"),
         "{log}"
     );
 
+    // After a restart the stored bytes still count, until the limit is raised.
     replace(&limited.file, b"prefixes: [{prefix: a/, storedBytes: 100}]");
     limited.server.restart();
-    put(&url, "a/2", 1).await.unwrap_err();
+    put_sized(&url, "a/2", 1).await.unwrap_err();
     limited
         .replace_limits("prefixes: [{prefix: a/, storedBytes: 1MB}]")
         .await;
-    put(&url, "a/2", 1).await.unwrap();
+    put_sized(&url, "a/2", 1).await.unwrap();
 }
 
-/// Waits until the count of `a/` is the size of its KeyValues.
-async fn wait_for_exact_count(url: &str) -> u64 {
+/// Waits until the stored bytes in the account of `a/` equal the encoded size of its KeyValues. Returns that size.
+async fn wait_for_exact_stored_bytes(url: &str) -> u64 {
     let all = RangeRequest {
         key: "a/".into(),
         range_end: "a0".into(),
@@ -257,46 +277,51 @@ async fn stored_bytes_count_writes_through_all_members() {
         b"prefixes: [{prefix: a/, storedBytes: 20kB}]\nmaxWaitSeconds: 60",
     );
     let members = [
-        Member::new(Kind::Cairn, "cairn").with_flags(vec![flag(&file)]),
+        Member::new(Kind::Cairn, "cairn").with_flags(vec![limits_flag(&file)]),
         Member::new(Kind::Etcd, "etcd"),
     ];
-    let servers = Server::found(folder.path(), &members);
+    let servers = Server::start_cluster(folder.path(), &members);
     let [cairn, etcd] = [0, 1].map(|index| servers[index].url());
+    // Cairn also counts what is written through the etcd member.
     client::put(etcd, "a/large", &"v".repeat(5000)).await;
-    wait_for_exact_count(cairn).await;
+    wait_for_exact_stored_bytes(cairn).await;
 
+    // Concurrent puts of 100 kB in total never exceed the limit of 20 kB.
     let keys: Vec<String> = (0..100).map(|n| format!("a/{n:03}")).collect();
-    let outcomes = join_all(keys.iter().map(|key| put(cairn, key, 1000))).await;
+    let outcomes = join_all(keys.iter().map(|key| put_sized(cairn, key, 1000))).await;
     let refused = outcomes.into_iter().find_map(Result::err).unwrap();
     assert!(
         refused.message().contains("the keys under \"a/\" take"),
         "{refused}"
     );
-    assert!(wait_for_exact_count(cairn).await <= 20_000);
+    assert!(wait_for_exact_stored_bytes(cairn).await <= 20_000);
 
-    // Beyond the limit, values can be replaced and keys deleted, but nothing can grow.
+    // etcd enforces no limit, so a write through it exceeds the limit. Then values can be replaced and keys deleted,
+    // but nothing under the prefix can grow.
     client::put(etcd, "a/more", &"v".repeat(20_000)).await;
-    wait_for_exact_count(cairn).await;
-    put(cairn, "a/large", 5000).await.unwrap();
-    put(cairn, "a/large", 5001).await.unwrap_err();
-    put(cairn, "b/other", 50_000).await.unwrap();
+    wait_for_exact_stored_bytes(cairn).await;
+    put_sized(cairn, "a/large", 5000).await.unwrap();
+    put_sized(cairn, "a/large", 5001).await.unwrap_err();
+    put_sized(cairn, "b/other", 50_000).await.unwrap();
     let etcdctl = etcdctl(&servers[0]);
-    let txn = etcdctl.run_with(&["txn"], "\nput a/new value\n\n\n");
+    let txn = etcdctl.run_with_input(&["txn"], "\nput a/new value\n\n\n");
     assert!(txn.errors.contains("storedBytes"), "{txn:?}");
-    ok(run(&etcdctl, "del a/ --prefix"));
-    assert_eq!(wait_for_exact_count(cairn).await, 0);
-    let granted = ok(run(&etcdctl, "lease grant 600"));
+    assert_success(run(&etcdctl, "del a/ --prefix"));
+    assert_eq!(wait_for_exact_stored_bytes(cairn).await, 0);
+
+    // Keys that are deleted with their lease stop counting too.
+    let granted = assert_success(run(&etcdctl, "lease grant 600"));
     let lease = granted.split(' ').nth(1).unwrap();
-    ok(run(
+    assert_success(run(
         &etcdctl,
         &format!("put a/leased value --lease={lease}"),
     ));
-    assert!(wait_for_exact_count(cairn).await > 0);
-    ok(run(
+    assert!(wait_for_exact_stored_bytes(cairn).await > 0);
+    assert_success(run(
         &super::etcdctl(&servers[1]),
         &format!("lease revoke {lease}"),
     ));
-    assert_eq!(wait_for_exact_count(cairn).await, 0);
+    assert_eq!(wait_for_exact_stored_bytes(cairn).await, 0);
 }
 
 /// A watch stream.
@@ -326,6 +351,7 @@ impl WatchStream {
         self.next().await
     }
 
+    /// Creates a watcher, and returns the response. The `start_revision` 0 means the current revision.
     async fn create(&mut self, key: &'static str, start_revision: i64) -> WatchResponse {
         let request = WatchCreateRequest {
             key: key.into(),
@@ -344,6 +370,7 @@ async fn watch_limit_counts_only_live_watchers() {
     let url = limited.server.url();
     let mut first = WatchStream::open(url).await;
     let mut second = WatchStream::open(url).await;
+    // The prefix allows one watcher and the client two, counted across streams.
     let watch_id = first.create("a/1", 0).await.watch_id;
     let reason = second.create("a/2", 0).await.cancel_reason;
     assert!(
@@ -357,16 +384,18 @@ async fn watch_limit_counts_only_live_watchers() {
         "{reason}"
     );
 
+    // A canceled watcher frees its place, and so does a watcher that ends because its revision is compacted.
     first
         .send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }))
         .await;
     for _ in 0..3 {
-        put(url, "k", 1).await.unwrap();
+        put_sized(url, "k", 1).await.unwrap();
     }
-    ok(run(&etcdctl(&limited.server), "compact 3"));
+    assert_success(run(&etcdctl(&limited.server), "compact 3"));
     assert!(!first.create("a/1", 1).await.canceled);
     assert_eq!(first.next().await.compact_revision, 3);
     assert!(!first.create("a/1", 0).await.canceled);
+    // Closing the streams frees all places.
     drop((first, second));
     wait_for_account(url, "127.0.0.1", |account| account.watches == 0).await;
     assert_eq!(account(url, "a/").await.watches, 0);
@@ -376,8 +405,9 @@ async fn watch_limit_counts_only_live_watchers() {
 async fn byte_rate_slows_watcher_without_losing_events() {
     let limited = LimitedServer::start("");
     let url = limited.server.url();
+    // Write 3 MB of history, in the revisions 2 to 31. Then watch it with a limit of 1 MB a second.
     for _ in 0..30 {
-        put(url, "k", 100_000).await.unwrap();
+        put_sized(url, "k", 100_000).await.unwrap();
     }
     limited
         .replace_limits("clients: [{name: '*', bytesPerSecond: 1MB}]\nmaxWaitSeconds: 60")
@@ -405,6 +435,7 @@ async fn lease_limit_counts_live_leases_and_spares_renewals() {
             .lease_grant(LeaseGrantRequest { id, ttl })
             .await
     };
+    // The arguments are the lease ID and the TTL. A second lease is refused until the first one is revoked.
     grant(1, 600).await.unwrap();
     let refused = grant(2, 600).await.unwrap_err();
     assert!(refused.message().contains("limit of 1 leases"), "{refused}");
@@ -413,37 +444,44 @@ async fn lease_limit_counts_live_leases_and_spares_renewals() {
         .lease_revoke(LeaseRevokeRequest { id: 1 })
         .await
         .unwrap();
+    // A grant that fails for its TTL does not count, and neither does a lease that has expired.
     grant(2, i64::MAX).await.unwrap_err();
     grant(2, 1).await.unwrap();
     eventually("the expiry", async || grant(3, 600).await).await;
 
+    // A client that has used up its request rate can still renew lease 3.
     limited
         .replace_limits("clients: [{name: '*', requestsPerSecond: 0.01}]\nmaxWaitSeconds: 0")
         .await;
-    put(url, "k", 1).await.unwrap();
-    put(url, "k", 1).await.unwrap_err();
+    put_sized(url, "k", 1).await.unwrap();
+    put_sized(url, "k", 1).await.unwrap_err();
     assert_eq!(client::renew(client::channel(url), 3).await.unwrap(), 600);
 }
 
 #[tokio::test]
 async fn lease_limit_includes_locks_and_elections() {
     let limited = LimitedServer::start("clients: [{name: 127.0.0.0/8, leases: 2}]");
-    let call = |path, body: Value| post(&limited.server, path, &body.to_string()).1;
+    let call = |path, body: Value| {
+        let (_, response) = post(&limited.server, path, &body.to_string());
+        response
+    };
+    // A call without a lease grants one. This campaign for the name `a` (in base64) takes the first of the two.
     let mut leader = call("/v3/election/campaign", json!({"name": "YQ=="}))["leader"].take();
     leader["lease"] = json!(0);
-    // This call fails after its grant.
-    let other = json!({"leader": {"key": "Yg==", "rev": 1}});
-    let failed = call("/v3/election/proclaim", other.clone());
+    // This proclaim takes the second lease, although it then fails.
+    let not_leader = json!({"leader": {"key": "Yg==", "rev": 1}});
+    let failed = call("/v3/election/proclaim", not_leader.clone());
     assert_eq!(failed["message"], "election: not leader");
 
     for (path, body) in [
         ("/v3/lock/lock", json!({"name": "Yg=="})),
         ("/v3/election/campaign", json!({"name": "Yg=="})),
-        ("/v3/election/proclaim", other),
+        ("/v3/election/proclaim", not_leader),
     ] {
         let refused = call(path, body).to_string();
         assert!(refused.contains("limit of 2 leases"), "{path}: {refused}");
     }
+    // Resigning still works at the limit, and grants no lease.
     call("/v3/election/resign", json!({"leader": leader}));
     let found = call("/v3/election/leader", json!({"name": "YQ=="}));
     assert_eq!(found["message"], "election: no leader");
@@ -455,19 +493,25 @@ async fn lease_limit_includes_locks_and_elections() {
 async fn rate_limit_spares_listing_keys_of_small_lease() {
     let limited = LimitedServer::start("");
     let call = |path, body: Value| post(&limited.server, path, &body.to_string());
-    for (id, keys) in [(1, 16), (2, 17)] {
+    // Lease 1 has 16 keys, the most that can be listed without charge. Lease 2 has one more.
+    for (id, key_count) in [(1, 16), (2, 17)] {
         call("/v3/lease/grant", json!({"ID": id, "TTL": 600}));
-        let put = |n| json!({"request_put": {"key": format!("a{id}{n:02}"), "lease": id}});
-        let puts: Vec<Value> = (0..keys).map(put).collect();
+        let put_op = |n| json!({"request_put": {"key": format!("a{id}{n:02}"), "lease": id}});
+        let puts: Vec<Value> = (0..key_count).map(put_op).collect();
         call("/v3/kv/txn", json!({"success": puts}));
     }
     limited
         .replace_limits("clients: [{name: '*', requestsPerSecond: 0.001}]\nmaxWaitSeconds: 0")
         .await;
-    put(limited.server.url(), "k", 1).await.unwrap();
-    for (id, keys, status) in [(1, true, " 200 "), (2, false, " 200 "), (2, true, " 429 ")] {
-        let (head, _) = call("/v3/lease/timetolive", json!({"ID": id, "keys": keys}));
-        assert!(head.contains(status), "{id} {keys}: {head}");
+    // Use up the request rate.
+    put_sized(limited.server.url(), "k", 1).await.unwrap();
+    // (lease ID, whether its keys are listed, expected HTTP status)
+    for (id, lists_keys, status) in [(1, true, " 200 "), (2, false, " 200 "), (2, true, " 429 ")] {
+        let (head, _) = call(
+            "/v3/lease/timetolive",
+            json!({"ID": id, "keys": lists_keys}),
+        );
+        assert!(head.contains(status), "{id} {lists_keys}: {head}");
     }
 }
 
@@ -475,17 +519,17 @@ async fn rate_limit_spares_listing_keys_of_small_lease() {
 async fn wildcard_prefix_fails_start_unless_literal() {
     let mut limited =
         LimitedServer::start("prefixes: [{prefix: 'a/*', storedBytes: 1, literal: true}]");
-    put(limited.server.url(), "a/*", 1).await.unwrap_err();
+    put_sized(limited.server.url(), "a/*", 1).await.unwrap_err();
     limited.server.stop();
     replace(
         &limited.file,
         b"prefixes: [{prefix: 'a/*', storedBytes: 1}]",
     );
     limited.server.relaunch();
-    let ended = eventually("the exit", async || limited.server.ended().ok_or(())).await;
+    let exit_status = eventually("the exit", async || limited.server.exit_status().ok_or(())).await;
     let log = limited.server.log();
     assert!(
-        !ended.success() && log.contains("add literal: true"),
+        !exit_status.success() && log.contains("add literal: true"),
         "{log}"
     );
 }
@@ -498,33 +542,36 @@ fn users_have_separate_accounts_and_prefixes() {
     );
     let etcdctl = etcdctl(&limited.server);
     add_users(&etcdctl);
-    let denied = run(&etcdctl, &format!("{BOB} put ann/once/k v"));
+    // The prefix `ann/once/` allows one request. bob's denied put does not use it up, but ann's put does.
+    let denied = run(&etcdctl, &format!("{AS_BOB} put ann/once/k v"));
     assert!(denied.errors.contains("permission denied"), "{denied:?}");
-    ok(run(&etcdctl, &format!("{ANN} put ann/once/k v")));
+    assert_success(run(&etcdctl, &format!("{AS_ANN} put ann/once/k v")));
     assert!(
-        run(&etcdctl, &format!("{ANN} get ann/ --prefix"))
+        run(&etcdctl, &format!("{AS_ANN} get ann/ --prefix"))
             .errors
-            .contains(TOO_MANY)
+            .contains(TOO_MANY_REQUESTS)
     );
+    // ann and bob each have their own 100 stored bytes. root is not limited.
     let large = "v".repeat(40);
-    let refused = run(&etcdctl, &format!("{ANN} put ann/k {large}"));
+    let refused = run(&etcdctl, &format!("{AS_ANN} put ann/k {large}"));
     assert!(
         refused.errors.contains("user \"ann\" would exceed"),
         "{refused:?}"
     );
-    ok(run(&etcdctl, &format!("{BOB} put bob/k {large}")));
-    ok(run(
+    assert_success(run(&etcdctl, &format!("{AS_BOB} put bob/k {large}")));
+    assert_success(run(
         &etcdctl,
-        &format!("{ROOT} put root/k {large}{large}{large}"),
+        &format!("{AS_ROOT} put root/k {large}{large}{large}"),
     ));
 
+    // Only root may read the usage of all accounts.
     let endpoints = format!("--endpoints={}", limited.server.url());
-    let (code, _, errors) = cairn_usage(&[&endpoints, ANN]);
+    let (code, _, errors) = cairn_usage(&[&endpoints, AS_ANN]);
     assert!(
         code == Some(1) && errors.contains("permission denied"),
         "{errors}"
     );
-    let (code, table, errors) = cairn_usage(&[&endpoints, ROOT]);
+    let (code, table, errors) = cairn_usage(&[&endpoints, AS_ROOT]);
     assert_eq!(code, Some(0), "{errors}");
     let row = table.lines().find(|row| row.contains(" bob ")).unwrap();
     assert!(
@@ -549,16 +596,16 @@ fn certificate_identifies_client_without_authentication() {
         authority.issue(
             folder.path(),
             name,
-            &Issue {
+            &CertificateSpec {
                 name,
-                ..Issue::default()
+                ..CertificateSpec::default()
             },
         );
     }
 
     let mut flags = vec![
         "--client-cert-auth".to_owned(),
-        flag(path_of("limits").as_ref()),
+        limits_flag(path_of("limits").as_ref()),
     ];
     for prefix in ["--", "--peer-"] {
         let files = [
@@ -568,7 +615,7 @@ fn certificate_identifies_client_without_authentication() {
         ];
         flags.extend(files.map(|(flag, file)| format!("{prefix}{flag}-file={}", path_of(file))));
     }
-    let servers = Server::found(
+    let servers = Server::start_cluster(
         folder.path(),
         &[Member::new(Kind::Cairn, "m").with_tls(flags)],
     );
@@ -586,7 +633,8 @@ fn certificate_identifies_client_without_authentication() {
             &format!("{} lease grant 600", tls_flags(name)),
         )
     };
-    ok(grant("member"));
+    // The limit of 0 leases applies only to the certificate whose common name matches `batch-*`.
+    assert_success(grant("member"));
     assert!(
         grant("batch-1")
             .errors
@@ -607,13 +655,8 @@ fn certificate_identifies_client_without_authentication() {
             .find(|account| account["name"] == name)
             .unwrap()
     };
-    assert_eq!(
-        (
-            &account_of("member")["leases"],
-            &account_of("batch-1")["refused"]
-        ),
-        (&json!(1), &json!(1))
-    );
+    assert_eq!(account_of("member")["leases"], json!(1));
+    assert_eq!(account_of("batch-1")["refused"], json!(1));
 }
 
 #[test]
@@ -633,17 +676,19 @@ fn usage_explains_member_without_limits() {
 async fn fair_share_delays_only_flooding_client() {
     let limited = LimitedServer::start("fairShare: {}\nmaxWaitSeconds: 60");
     let url = limited.server.url();
-    let kv = other_client(url);
+    let flooding_kv = other_client(url);
     let request = PutRequest {
         key: "flood".into(),
         ..PutRequest::default()
     };
+    // Flood from one address while the other writes a little, until the server has delayed a call of the flood.
     eventually("a call that waits", async || {
-        put(url, "quiet", 1).await.unwrap();
-        let flood = (0..500).map(|_| async { kv.clone().put(request.clone()).await.unwrap() });
+        put_sized(url, "quiet", 1).await.unwrap();
+        let flood =
+            (0..500).map(|_| async { flooding_kv.clone().put(request.clone()).await.unwrap() });
         let quiet = async {
             for _ in 0..20 {
-                put(url, "quiet", 1).await.unwrap();
+                put_sized(url, "quiet", 1).await.unwrap();
             }
         };
         tokio::join!(join_all(flood), quiet);

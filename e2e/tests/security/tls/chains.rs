@@ -19,7 +19,7 @@ use rcgen::{
 };
 use serde_json::json;
 
-/// Names in certificates, and hosts that are dialed.
+/// The names that a leaf certificate may have.
 const NAMES: &[&str] = &[
     "localhost",
     "a.internal",
@@ -35,6 +35,7 @@ const NAMES: &[&str] = &[
     "::1",
     "::ffff:10.1.2.3",
 ];
+/// The hosts for which a server's chain is verified.
 const HOSTS: &[&str] = &[
     "localhost",
     "a.internal",
@@ -44,8 +45,9 @@ const HOSTS: &[&str] = &[
     "10.1.2.3",
     "::1",
 ];
-/// Common names: few, so that CAs share some.
+/// The common names of CAs. There are few, so that different CAs often have the same name.
 const AUTHORITIES: &[&str] = &["one", "two"];
+/// The DNS subtrees that name constraints permit or exclude.
 const SUBTREES: &[&str] = &[
     "localhost",
     "internal",
@@ -75,7 +77,8 @@ impl Generator {
         all.choose(&mut self.rng).unwrap().clone()
     }
 
-    /// What CAs and leaves have in common.
+    /// Random parameters for a CA or a leaf. Each flaw (expired, not yet valid, an unknown extension) occurs once in
+    /// `flaw_odds` times.
     fn params(&mut self, flaw_odds: u32) -> CertificateParams {
         let mut params = CertificateParams::default();
         params.not_before = date_time_ymd(2020, 1, 1);
@@ -87,6 +90,7 @@ impl Generator {
             params.not_before = date_time_ymd(2099, 1, 1);
         }
         if self.one_in(flaw_odds) {
+            // An extension with a private OID, whose content is a DER NULL.
             let mut extension =
                 CustomExtension::from_oid_content(&[1, 3, 6, 1, 4, 1, 99], vec![5, 0]);
             extension.set_criticality(self.one_in(2));
@@ -100,25 +104,26 @@ impl Generator {
                 ExtendedKeyUsagePurpose::Any,
             ];
             let count = self.rng.random_range(1..=3);
-            let some = usages.choose_multiple(&mut self.rng, count);
-            params.extended_key_usages = some.cloned().collect();
+            let chosen_usages = usages.choose_multiple(&mut self.rng, count);
+            params.extended_key_usages = chosen_usages.cloned().collect();
         }
         params.use_authority_key_identifier_extension = self.one_in(2);
         params
     }
 
     fn subtrees(&mut self) -> Vec<GeneralSubtree> {
-        let mut some = Vec::new();
+        let mut subtrees = Vec::new();
         for _ in 0..self.rng.random_range(0..3) {
-            some.push(if self.one_in(4) {
+            subtrees.push(if self.one_in(4) {
                 GeneralSubtree::IpAddress(CidrSubnet::V4([10, 0, 0, 0], [255, 0, 0, 0]))
             } else {
                 GeneralSubtree::DnsName(self.pick(SUBTREES).to_owned())
             });
         }
-        some
+        subtrees
     }
 
+    /// A random CA, signed by `parent` or else by itself. Some are not valid as a CA.
     fn authority(&mut self, parent: Option<&Authority>) -> Authority {
         let mut params = self.params(30);
         let name = self.pick(AUTHORITIES);
@@ -142,9 +147,9 @@ impl Generator {
                 permitted_subtrees: self.subtrees(),
                 excluded_subtrees: self.subtrees(),
             };
-            let has_some = !constraints.permitted_subtrees.is_empty()
+            let has_subtrees = !constraints.permitted_subtrees.is_empty()
                 || !constraints.excluded_subtrees.is_empty();
-            params.name_constraints = has_some.then_some(constraints);
+            params.name_constraints = has_subtrees.then_some(constraints);
         }
 
         let key = KeyPair::generate().unwrap();
@@ -163,7 +168,7 @@ impl Generator {
         Authority { issuer, der }
     }
 
-    /// A leaf, and whether it was corrupted.
+    /// A random leaf certificate in DER, and whether a random bit of it was flipped.
     fn leaf(&mut self, parent: &Authority) -> (Vec<u8>, bool) {
         let mut params = self.params(30);
         let count = self.rng.random_range(0..4);
@@ -171,7 +176,7 @@ impl Generator {
             .choose_multiple(&mut self.rng, count)
             .map(|&name| name.to_owned())
             .collect();
-        // Often include the host that is dialed below.
+        // Often include the host that `case` chooses most often.
         if self.one_in(2) {
             names.push(HOSTS[0].to_owned());
         }
@@ -183,6 +188,7 @@ impl Generator {
             params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         }
         if self.one_in(4) {
+            // 30 bytes, where RFC 5280 allows only 20.
             params.serial_number = Some(SerialNumber::from(vec![0x7f; 30]));
         }
 
@@ -192,13 +198,15 @@ impl Generator {
             return (version_1(leaf.der(), signer), false);
         }
         if self.one_in(8) {
-            // Encodings that no current tool writes: other forms of numbers and times, and a wrong algorithm.
+            // Encodings that no current tool writes: other forms of numbers and times, and a wrong algorithm. The parts
+            // of the certificate are 1: serial number, 2: signature algorithm, 4: validity. The DER tags are
+            // 2: INTEGER, 0x17: UTCTime, 0x30: SEQUENCE.
             let mut parts = parts(leaf.der());
             let algorithm = parts[2].clone();
             let time = |text: &str| forge::value(0x17, text.as_bytes());
             let from = time("2001010000Z");
             let until = time("491231235959+0100");
-            let (index, new) = self.pick(&[
+            let (index, replacement) = self.pick(&[
                 // The serial number: zero, negative, and with a leading zero.
                 (1, forge::value(2, &[0])),
                 (1, forge::value(2, &[0x80])),
@@ -208,10 +216,11 @@ impl Generator {
                 // A validity without seconds, and with a time zone.
                 (4, forge::value(0x30, &[from, until].concat())),
             ]);
-            parts[index] = new;
+            parts[index] = replacement;
             return (forge::sign(&parts, &algorithm, signer), false);
         }
         if self.one_in(4) {
+            // Flip one random bit, and sign the result again.
             let mut parts = parts(leaf.der());
             let algorithm = parts[2].clone();
             let part = self.rng.random_range(0..parts.len());
@@ -225,14 +234,16 @@ impl Generator {
     /// A verification request in the format of `certtool`.
     fn case(&mut self) -> Case {
         let root = self.authority(None);
-        let other = self.authority(None);
+        let unrelated_ca = self.authority(None);
         let mut intermediates = Vec::new();
         for _ in 0..self.pick(&[0, 0, 0, 1, 1, 2]) {
             intermediates.push(self.authority(Some(intermediates.last().unwrap_or(&root))));
         }
         let (leaf, is_corrupted) = self.leaf(intermediates.last().unwrap_or(&root));
 
-        let mut trusted = vec![other.der];
+        // The trust bundle has an unrelated CA, and usually the root. Sometimes it has the leaf, the first
+        // intermediate, or nothing of the chain.
+        let mut trusted = vec![unrelated_ca.der];
         match self.rng.random_range(0..20) {
             0 => {}
             1 => trusted.push(leaf.clone()),
@@ -240,6 +251,7 @@ impl Generator {
             _ => trusted.push(root.der),
         }
 
+        // The peer sends the leaf, and then the intermediates in random order. Sometimes one is missing.
         let mut sent = vec![leaf];
         for intermediate in intermediates {
             if !self.one_in(20) {
@@ -248,10 +260,10 @@ impl Generator {
             }
         }
 
-        let text = |all: Vec<Vec<u8>>| all.iter().map(|der| pem(der)).collect();
+        let to_pem = |all: Vec<Vec<u8>>| all.iter().map(|der| pem(der)).collect();
         Case {
-            trusted: text(trusted),
-            sent: text(sent),
+            trusted: to_pem(trusted),
+            sent: to_pem(sent),
             host: match self.rng.random_range(0..3) {
                 0 => String::new(),
                 1 => HOSTS[0].to_owned(),
@@ -262,10 +274,13 @@ impl Generator {
     }
 }
 
+/// A certificate chain to verify.
 struct Case {
+    /// The trust bundle, in PEM.
     trusted: String,
+    /// The chain that the peer presents, in PEM.
     sent: String,
-    /// Empty for a client.
+    /// The host that a server's chain must be valid for. Empty for a client's chain.
     host: String,
     is_corrupted: bool,
 }
@@ -305,6 +320,7 @@ fn chain_verification_matches_go() {
         input.push_str(&format!("{line}\n"));
     }
 
+    // `certtool` verifies with Go's library. It prints one line for each case: the error, or an empty line.
     let mut child = Command::new(tool("certtool"))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -320,18 +336,18 @@ fn chain_verification_matches_go() {
     assert_eq!(verdicts.len(), cases.len());
 
     let mut accepted = 0;
-    for (case, by_go) in cases.iter().zip(verdicts) {
+    for (case, go_error) in cases.iter().zip(verdicts) {
         let by_cairn = case.verify(&key);
-        accepted += usize::from(by_go.is_empty());
-        // For such unusual encodings Go may accept more than Cairn, but never less.
+        accepted += usize::from(go_error.is_empty());
+        // With a flipped bit, Cairn may reject a chain that Go accepts, but must not accept one that Go rejects.
         let agrees_with_go = if case.is_corrupted {
-            by_cairn.is_err() || by_go.is_empty()
+            by_cairn.is_err() || go_error.is_empty()
         } else {
-            by_cairn.is_ok() == by_go.is_empty()
+            by_cairn.is_ok() == go_error.is_empty()
         };
         assert!(
             agrees_with_go,
-            "for {:?} Go says {by_go:?}, Cairn {by_cairn:?}; trusted:\n{}sent:\n{}",
+            "for {:?} Go says {go_error:?}, Cairn {by_cairn:?}; trusted:\n{}sent:\n{}",
             case.host, case.trusted, case.sent
         );
     }

@@ -1,7 +1,7 @@
 //! Non-standard certificates and CAs that exist in practice, revoked members, and the log lines for rejected
 //! connections, compared with real etcd.
 
-use e2e::{Process, Variant};
+use e2e::{CertificateVariant, Process};
 use serde_json::Value;
 
 use super::*;
@@ -10,62 +10,63 @@ use super::*;
 #[test]
 fn nonstandard_certificates_authenticate_users() {
     let pki = Pki::new();
-    let root = |file: &str, variant: Variant| Client {
+    let root_client = |file: &str, variant: CertificateVariant| Client {
         ca: pki.bundle.clone(),
         identity: Some(pki.issue(
             file,
-            &Issue {
+            &CertificateSpec {
                 name: "root",
                 variant,
-                ..Issue::default()
+                ..CertificateSpec::default()
             },
         )),
     };
-    let usual = root("usual", Variant::Normal);
-    let odd = [
-        ("version-1", Variant::Version1),
-        ("marked-as-ca", Variant::Ca),
-        ("long-serial", Variant::LongSerial),
+    let standard_client = root_client("usual", CertificateVariant::Normal);
+    let nonstandard_clients = [
+        ("version-1", CertificateVariant::Version1),
+        ("marked-as-ca", CertificateVariant::Ca),
+        ("long-serial", CertificateVariant::LongSerial),
     ]
-    .map(|(file, variant)| (file, root(file, variant)));
+    .map(|(file, variant)| (file, root_client(file, variant)));
     for kind in [Kind::Etcd, Kind::Cairn] {
         let name = format!("{kind:?}");
         let flags = pki.mutual_tls_flags(&pki.certificate(&name));
-        let server = start(&Member::new(kind, &name).with_tls(flags), pki.path());
+        let server = start_single_member(&Member::new(kind, &name).with_tls(flags), pki.path());
         for arguments in [
             &["user", "add", "root", "--no-password"][..],
             &["user", "grant-role", "root", "root"],
             &["auth", "enable"],
         ] {
-            etcdctl_ok(&usual, server.url(), arguments);
+            etcdctl_ok(&standard_client, server.url(), arguments);
         }
-        for (file, client) in &odd {
+        // Only root may list the users, so a success shows that the certificate was accepted as root's.
+        for (file, client) in &nonstandard_clients {
             let users = etcdctl_ok(client, server.url(), &["user", "list"]);
             assert_eq!(users.trim(), "root", "{file} at {kind:?}");
         }
     }
 }
 
-/// A CA bundle grows with each rotation, and expired CAs are often left in it.
+/// A CA bundle grows with each rotation, and expired CAs are often left in it. Their certificates must be rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_cas_are_not_trusted() {
     let pki = Pki::new();
-    let old = Authority::until("old", 2021);
+    let expired_ca = Authority::expiring_in_year("old", 2021);
     replace(
         &pki.bundle,
-        format!("{}{}", old.pem(), pki.ca.pem()).as_bytes(),
+        format!("{}{}", expired_ca.pem(), pki.ca.pem()).as_bytes(),
     );
     let client = pki.client();
-    let by_old = Client {
-        identity: Some(old.issue(pki.path(), "by-old", &Issue::default())),
+    let client_of_expired_ca = Client {
+        identity: Some(expired_ca.issue(pki.path(), "by-old", &CertificateSpec::default())),
         ..client.clone()
     };
     for kind in [Kind::Etcd, Kind::Cairn] {
         let name = format!("{kind:?}");
         let flags = pki.mutual_tls_flags(&pki.certificate(&name));
-        let server = start(&Member::new(kind, &name).with_tls(flags), pki.path());
+        let server = start_single_member(&Member::new(kind, &name).with_tls(flags), pki.path());
         etcdctl_ok(&client, server.url(), &["put", "k", "v"]);
-        let refused = get(&by_old, port(server.url()), "/version").await;
+        let refused = http_get(&client_of_expired_ca, port(server.url()), "/version").await;
         assert!(!refused.is_ok_and(|response| response.contains("etcdserver")));
     }
 }
@@ -73,29 +74,29 @@ async fn expired_cas_are_not_trusted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_with_nonstandard_certificates_form_cluster() {
     let pki = Pki::new();
-    let issue = |file: &str, variant: Variant| {
-        let issue = Issue {
+    let issue = |file: &str, variant: CertificateVariant| {
+        let spec = CertificateSpec {
             variant,
-            ..Issue::default()
+            ..CertificateSpec::default()
         };
-        pki.issue(file, &issue)
+        pki.issue(file, &spec)
     };
-    // Server certificates need host names, which version 1 lacks. So version 1 is used for the client side.
-    let calls = issue("calls", Variant::Version1);
+    // Server certificates need host names, which X.509 version 1 lacks. So version 1 is used only for dialing peers.
+    let dialing = issue("calls", CertificateVariant::Version1);
     let members = [
-        ("a", Kind::Etcd, Variant::LongSerial),
-        ("b", Kind::Cairn, Variant::Ca),
-        ("c", Kind::Cairn, Variant::LongSerial),
+        ("a", Kind::Etcd, CertificateVariant::LongSerial),
+        ("b", Kind::Cairn, CertificateVariant::Ca),
+        ("c", Kind::Cairn, CertificateVariant::LongSerial),
     ]
     .map(|(name, kind, variant)| {
         let mut flags = pki.mutual_tls_flags(&issue(name, variant));
-        flags.push(flag("peer-client-cert-file", &calls.certificate));
-        flags.push(flag("peer-client-key-file", &calls.key));
+        flags.push(file_flag("peer-client-cert-file", &dialing.certificate));
+        flags.push(file_flag("peer-client-key-file", &dialing.key));
         Member::new(kind, name).with_tls(flags)
     });
-    let servers = Server::found(pki.path(), &members);
+    let servers = Server::start_cluster(pki.path(), &members);
     let urls: Vec<&str> = servers.iter().map(Server::url).collect();
-    agree(&pki.client(), &urls).await;
+    assert_members_agree(&pki.client(), &urls).await;
     for server in &servers {
         let log = server.log();
         assert!(!log.contains("rejected connection on peer"), "{log}");
@@ -111,23 +112,24 @@ async fn revoked_member_is_not_dialed() {
     let crl = pki.path().join("crl");
     replace(&crl, &pki.ca.revoke(&[]));
     let members = [("a", 11), ("b", 12), ("c", 13)].map(|(name, serial)| {
-        let issue = Issue {
+        let spec = CertificateSpec {
             serial,
-            ..Issue::default()
+            ..CertificateSpec::default()
         };
-        let mut flags = pki.mutual_tls_flags(&pki.issue(name, &issue));
-        // The member with the stolen key has no revocation list.
+        let mut flags = pki.mutual_tls_flags(&pki.issue(name, &spec));
+        // Member c plays the one with the stolen key, and has no revocation list.
         if name != "c" {
-            flags.push(flag("peer-crl-file", &crl));
+            flags.push(file_flag("peer-crl-file", &crl));
         }
         Member::new(Kind::Cairn, name).with_tls(flags)
     });
-    let mut servers = Server::found(pki.path(), &members);
+    let mut servers = Server::start_cluster(pki.path(), &members);
     let urls: Vec<String> = servers
         .iter()
         .map(|server| server.url().to_owned())
         .collect();
 
+    // Revoke the certificate of c, which has the serial number 13 (0d in the log).
     replace(&crl, &pki.ca.revoke(&[13]));
     for server in &servers[..2] {
         wait_for_log(server, "reloaded TLS files").await;
@@ -137,8 +139,9 @@ async fn revoked_member_is_not_dialed() {
     servers[2].relaunch();
     let rejected = "rejected connection on peer endpoint";
     let revoked = "transport: certificate serial 0d revoked";
+    // Members a and b reject c when it dials them, and when they dial it.
     for server in &servers[..2] {
-        eventually("both ways", async || {
+        retry_until_ok("both ways", async || {
             let log = server.log();
             let lines = || log.lines().filter(|line| line.contains(revoked));
             let is_inbound_rejected = lines().any(|line| line.contains(rejected));
@@ -152,7 +155,7 @@ async fn revoked_member_is_not_dialed() {
         .await;
     }
     for url in &urls[..2] {
-        eventually("put", async || put(&client, url, "without c").await).await;
+        retry_until_ok("put", async || put(&client, url, "without c").await).await;
     }
     assert!(!servers[2].is_ready(), "{}", servers[2].log());
 }
@@ -161,20 +164,24 @@ async fn revoked_member_is_not_dialed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn proxy_does_not_dial_revoked_member() {
     let pki = Pki::new();
-    let issue = Issue {
+    let spec = CertificateSpec {
         serial: 21,
-        ..Issue::default()
+        ..CertificateSpec::default()
     };
-    let revoked = pki.issue("revoked", &issue);
-    let pair = |identity: &KeyFiles, prefix: &str| {
+    let revoked = pki.issue("revoked", &spec);
+    let key_pair_flags = |identity: &KeyFiles, prefix: &str| {
         [
-            flag(&format!("{prefix}cert-file"), &identity.certificate),
-            flag(&format!("{prefix}key-file"), &identity.key),
+            file_flag(&format!("{prefix}cert-file"), &identity.certificate),
+            file_flag(&format!("{prefix}key-file"), &identity.key),
         ]
     };
-    let flags = [pair(&revoked, ""), pair(&revoked, "peer-")].concat();
+    let flags = [
+        key_pair_flags(&revoked, ""),
+        key_pair_flags(&revoked, "peer-"),
+    ]
+    .concat();
     let member = Member::new(Kind::Cairn, "m").with_tls(flags);
-    let server = start(&member, pki.path());
+    let server = start_single_member(&member, pki.path());
 
     let crl = pki.path().join("crl");
     replace(&crl, &pki.ca.revoke(&[21]));
@@ -184,10 +191,10 @@ async fn proxy_does_not_dial_revoked_member() {
         "start".to_owned(),
         format!("--listen-addr=127.0.0.1:{port}"),
         format!("--endpoints={}", server.url()),
-        flag("cacert", &pki.bundle),
-        flag("client-crl-file", &crl),
+        file_flag("cacert", &pki.bundle),
+        file_flag("client-crl-file", &crl),
     ];
-    arguments.extend(pair(&pki.certificate("proxy"), ""));
+    arguments.extend(key_pair_flags(&pki.certificate("proxy"), ""));
     let mut proxy = Process::cairn(&pki.path().join("proxy.log"), &arguments, &[]);
     proxy.wait_for("started gRPC proxy");
 
@@ -196,14 +203,16 @@ async fn proxy_does_not_dial_revoked_member() {
         identity: None,
     };
     let url = format!("https://127.0.0.1:{port}");
+    // The message has the serial number 21 in hexadecimal.
     let refused = put(&client, &url, "k").await.unwrap_err();
     assert!(refused.message().contains("serial 15 revoked"), "{refused}");
+    // Once the list no longer has that serial number, the proxy dials the member.
     replace(&crl, &pki.ca.revoke(&[]));
-    eventually("put", async || put(&client, &url, "k").await).await;
+    retry_until_ok("put", async || put(&client, &url, "k").await).await;
 }
 
 /// The fields of the last line about a rejected connection, without those that differ from run to run.
-fn rejection(server: &Server) -> Option<Value> {
+fn last_rejection(server: &Server) -> Option<Value> {
     let log = server.log();
     let mut lines = log.lines().rev();
     let line = lines.find(|line| line.contains("rejected connection on peer endpoint"))?;
@@ -211,7 +220,7 @@ fn rejection(server: &Server) -> Option<Value> {
     let remote = fields["remote-addr"].as_str().unwrap();
     assert!(remote.starts_with("127.0.0.1:"), "{remote}");
     let error = fields["error"].as_str().unwrap().to_owned();
-    // Remove the name server's error and the time.
+    // Remove the name server's error and the current time from the message.
     let error = error.split("] (").next().unwrap();
     let error = match error.split_once("current time ") {
         Some((before, after)) => format!("{before}{}", &after[after.find(" is ").unwrap()..]),
@@ -224,27 +233,31 @@ fn rejection(server: &Server) -> Option<Value> {
     Some(fields)
 }
 
-/// Certificates that a peer listener must reject, each with a label. The CRL must have serial 200.
+/// Certificates that a peer listener must reject, each with a label. The listener's CRL must revoke serial number 200.
 fn rejected_certificates(pki: &Pki) -> [(&'static str, Option<KeyFiles>); 8] {
-    let identity = |file: &str, issue: Issue| Some(pki.issue(file, &issue));
-    let other = Authority::new("ca");
+    let identity = |file: &str, spec: CertificateSpec| Some(pki.issue(file, &spec));
+    let same_name_ca = Authority::new("ca");
     [
         ("none", None),
         (
             "foreign",
-            Some(other.issue(pki.path(), "foreign", &Issue::default())),
+            Some(same_name_ca.issue(pki.path(), "foreign", &CertificateSpec::default())),
         ),
         (
             "unknown",
-            Some(Authority::new("unknown").issue(pki.path(), "unknown", &Issue::default())),
+            Some(Authority::new("unknown").issue(
+                pki.path(),
+                "unknown",
+                &CertificateSpec::default(),
+            )),
         ),
         (
             "expired",
             identity(
                 "expired",
-                Issue {
-                    until: 2021,
-                    ..Issue::default()
+                CertificateSpec {
+                    expiry_year: 2021,
+                    ..CertificateSpec::default()
                 },
             ),
         ),
@@ -252,9 +265,9 @@ fn rejected_certificates(pki: &Pki) -> [(&'static str, Option<KeyFiles>); 8] {
             "for servers",
             identity(
                 "for-servers",
-                Issue {
+                CertificateSpec {
                     for_clients: false,
-                    ..Issue::default()
+                    ..CertificateSpec::default()
                 },
             ),
         ),
@@ -262,9 +275,9 @@ fn rejected_certificates(pki: &Pki) -> [(&'static str, Option<KeyFiles>); 8] {
             "revoked",
             identity(
                 "revoked",
-                Issue {
+                CertificateSpec {
                     serial: 200,
-                    ..Issue::default()
+                    ..CertificateSpec::default()
                 },
             ),
         ),
@@ -272,9 +285,9 @@ fn rejected_certificates(pki: &Pki) -> [(&'static str, Option<KeyFiles>); 8] {
             "another address",
             identity(
                 "address",
-                Issue {
+                CertificateSpec {
                     hosts: vec!["10.1.2.3"],
-                    ..Issue::default()
+                    ..CertificateSpec::default()
                 },
             ),
         ),
@@ -282,78 +295,82 @@ fn rejected_certificates(pki: &Pki) -> [(&'static str, Option<KeyFiles>); 8] {
             "another host",
             identity(
                 "host",
-                Issue {
+                CertificateSpec {
                     hosts: vec!["a.invalid", "*.b.invalid"],
-                    ..Issue::default()
+                    ..CertificateSpec::default()
                 },
             ),
         ),
     ]
 }
 
-/// Scripts and users search for etcd's messages.
+/// Cairn logs a rejected peer with the same fields and messages as etcd, because scripts and users search for them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejected_members_are_logged_as_by_etcd() {
     let pki = Pki::new();
-    let list = pki.path().join("crl");
-    replace(&list, &pki.ca.revoke(&[200]));
+    let crl = pki.path().join("crl");
+    replace(&crl, &pki.ca.revoke(&[200]));
     let cases = rejected_certificates(&pki);
 
     let mut logged = Vec::new();
     for kind in [Kind::Etcd, Kind::Cairn] {
         let name = format!("{kind:?}");
         let mut flags = pki.mutual_tls_flags(&pki.certificate(&name));
-        flags.push(flag("peer-crl-file", &list));
+        flags.push(file_flag("peer-crl-file", &crl));
         let member = Member::new(kind, &name).with_tls(flags);
-        let server = start(&member, pki.path());
+        let server = start_single_member(&member, pki.path());
         let port = port(member.peer_url());
 
         let mut rejections = Vec::new();
-        let mut record_rejection = async |what: &'static str| {
-            let before = rejections
+        // Waits until the server logs a rejection that differs from the previous one, and records it.
+        let mut record_rejection = async |label: &'static str| {
+            let previous_fields = rejections
                 .last()
                 .map(|(_, fields): &(&str, Value)| fields.clone());
-            let fields = eventually(what, async || match rejection(&server) {
-                Some(fields) if Some(&fields) != before.as_ref() => Ok(fields),
+            let fields = retry_until_ok(label, async || match last_rejection(&server) {
+                Some(fields) if Some(&fields) != previous_fields.as_ref() => Ok(fields),
                 _ => Err("nothing new is logged"),
             });
-            rejections.push((what, fields.await));
+            rejections.push((label, fields.await));
         };
 
         let mut plain = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
         let request = b"GET /version HTTP/1.1\r\nHost: h\r\n\r\n";
         plain.write_all(request).await.unwrap();
         record_rejection("plain HTTP").await;
-        for (what, identity) in &cases {
+        for (label, identity) in &cases {
             let client = Client {
                 ca: pki.bundle.clone(),
                 identity: identity.clone(),
             };
-            let _ = get(&client, port, "/version").await;
-            record_rejection(what).await;
+            let _ = http_get(&client, port, "/version").await;
+            record_rejection(label).await;
         }
         // Here the client rejects the server.
         let ca = pki.path().join("other.crt");
         replace(&ca, Authority::new("other").pem().as_bytes());
         let client = Client { ca, identity: None };
-        let _ = get(&client, port, "/version").await;
+        let _ = http_get(&client, port, "/version").await;
         record_rejection("refused by the client").await;
         logged.push(rejections);
     }
 
-    for (etcd, cairn) in logged[0].iter().zip(&logged[1]) {
-        let mut cairn = cairn.clone();
+    let (by_etcd, by_cairn) = (&logged[0], &logged[1]);
+    for ((etcd_label, etcd_fields), (cairn_label, cairn_fields)) in by_etcd.iter().zip(by_cairn) {
+        let mut cairn_fields = cairn_fields.clone();
         // Cairn logs the certificate's names whenever there is one. etcd does so only if it rejects the certificate
         // after the handshake.
         for field in ["ip-addresses", "dns-names"] {
-            if etcd.1.get(field).is_none() {
-                cairn.1.as_object_mut().unwrap().remove(field);
+            if etcd_fields.get(field).is_none() {
+                cairn_fields.as_object_mut().unwrap().remove(field);
             }
         }
-        assert_eq!(cairn, *etcd);
+        assert_eq!(cairn_label, etcd_label);
+        assert_eq!(&cairn_fields, etcd_fields, "{etcd_label}");
     }
+    let (_, plain_http_fields) = &by_cairn[0];
     assert_eq!(
-        logged[1][0].1["error"],
+        plain_http_fields["error"],
         "tls: first record does not look like a TLS handshake"
     );
 }
@@ -363,6 +380,7 @@ async fn rejected_members_are_logged_as_by_etcd() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peer_certificate_may_match_any_reverse_dns_name() {
     let pki = Pki::new();
+    // (file name, host names in the peer's certificate, whether the peer is accepted)
     let cases = [
         ("fits", vec!["*.members.test"], true),
         ("too", vec!["third.test"], true),
@@ -370,13 +388,13 @@ async fn peer_certificate_may_match_any_reverse_dns_name() {
     ];
     let expected = cases.each_ref().map(|(_, _, expected)| *expected);
     let cases = cases.map(|(file, hosts, _)| {
-        let issue = Issue {
+        let spec = CertificateSpec {
             hosts,
-            ..Issue::default()
+            ..CertificateSpec::default()
         };
         Client {
             ca: pki.bundle.clone(),
-            identity: Some(pki.issue(file, &issue)),
+            identity: Some(pki.issue(file, &spec)),
         }
     });
 
@@ -388,20 +406,20 @@ async fn peer_certificate_may_match_any_reverse_dns_name() {
     let names = "127.0.0.1 localhost first.test\n127.0.0.1 a.members.test third.test\n";
     fs::write(&hosts, names).unwrap();
     for kind in [Kind::Etcd, Kind::Cairn] {
-        let peer = free_port();
-        let client = free_port();
+        let peer_port = free_port();
+        let client_port = free_port();
         let data = tempfile::tempdir().unwrap();
         let mut flags = pki.mutual_tls_flags(&pki.certificate("server"));
         flags.extend([
-            flag("data-dir", data.path()),
-            format!("--listen-peer-urls=https://127.0.0.1:{peer}"),
-            format!("--initial-advertise-peer-urls=https://127.0.0.1:{peer}"),
-            format!("--initial-cluster=default=https://127.0.0.1:{peer}"),
-            format!("--listen-client-urls=https://127.0.0.1:{client}"),
-            format!("--advertise-client-urls=https://127.0.0.1:{client}"),
+            file_flag("data-dir", data.path()),
+            format!("--listen-peer-urls=https://127.0.0.1:{peer_port}"),
+            format!("--initial-advertise-peer-urls=https://127.0.0.1:{peer_port}"),
+            format!("--initial-cluster=default=https://127.0.0.1:{peer_port}"),
+            format!("--listen-client-urls=https://127.0.0.1:{client_port}"),
+            format!("--advertise-client-urls=https://127.0.0.1:{client_port}"),
         ]);
 
-        // Needs root, for a mount that only the server sees.
+        // Give the server its own /etc/hosts, by a mount that only it sees. This needs root.
         let mut server = Command::new("/usr/bin/unshare")
             .args(["-m", "/bin/sh", "-c"])
             .arg("mount --bind \"$0\" /etc/hosts && exec \"$@\"")
@@ -415,10 +433,13 @@ async fn peer_certificate_may_match_any_reverse_dns_name() {
             .spawn()
             .unwrap();
 
-        eventually("ready", async || get(&probe, peer, "/version").await).await;
+        retry_until_ok("ready", async || {
+            http_get(&probe, peer_port, "/version").await
+        })
+        .await;
         let mut accepted = [false; 3];
         for (client, is_accepted) in cases.iter().zip(&mut accepted) {
-            let response = get(client, peer, "/version").await;
+            let response = http_get(client, peer_port, "/version").await;
             *is_accepted = response.is_ok_and(|response| response.contains("etcdserver"));
         }
         server.kill().unwrap();

@@ -1,7 +1,8 @@
 //! The planner for users and roles: pure functions from the observed state to the next action for one object.
 //!
-//! etcd stores nothing beside a name, so `status.name` records which object manages it. An object gets its finalizer
-//! first, then that record, and only then is etcd changed. No object changes a name without the record.
+//! etcd cannot record which EtcdUser or EtcdRole manages a user or role, so the object stores the name of its user or
+//! role in `status.name`. The object gets its finalizer first, then `status.name`, and only then is etcd changed. No
+//! object changes a user or role whose name it has not recorded there.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,9 +36,9 @@ pub struct ObservedAccess {
     pub now: Timestamp,
     /// The cluster; `None` if it does not exist or is being deleted.
     pub cluster: Option<Cluster>,
-    /// The EtcdRoles that name it.
+    /// The EtcdRoles that refer to the cluster.
     pub roles: Vec<EtcdRole>,
-    /// The EtcdUsers that name it.
+    /// The EtcdUsers that refer to the cluster.
     pub users: Vec<EtcdUser>,
     /// The password of each EtcdUser that has one, by the object's name, or why it is unusable.
     pub passwords: BTreeMap<String, Result<ObservedPassword, ConditionReason>>,
@@ -45,27 +46,27 @@ pub struct ObservedAccess {
     pub secrets: BTreeMap<String, ObservedSecret>,
 }
 
-/// What users and roles depend on in their cluster.
+/// The parts of an EtcdCluster that its users and roles depend on.
 #[derive(Clone, Debug)]
 pub struct Cluster {
-    /// Its names.
+    /// The names of the cluster's objects.
     pub names: Names,
     /// Its spec.
     pub spec: EtcdClusterSpec,
     /// The common name of the operator's client certificate.
     pub operator: String,
-    /// What the certificates of users are made of; `None` if the cluster has no CA of its own.
+    /// The CA that signs the certificates of users; `None` if the cluster has no CA of its own.
     pub signer: Option<Signer>,
-    /// `status.access`.
+    /// The cluster ID that users and roles were last applied to, and the names that were deleted (`status.access`).
     pub access: Option<AccessStatus>,
-    /// When it was created from a backup.
+    /// The time at which the cluster was created from a backup, if it was.
     pub created_from_backup_at: Option<Timestamp>,
     /// Its users and roles in etcd, or why they cannot be changed now.
     pub store: Result<Store, ConditionReason>,
 }
 
-/// The CA that signed the cluster's client Secret, and the CA bundle there. Users follow that Secret through the steps
-/// of a CA rotation.
+/// The CA that signed the cluster's client Secret, and the CA bundle in that Secret. During a CA rotation, the Secrets
+/// of users change whenever the client Secret does.
 #[derive(Clone, Debug)]
 pub struct Signer {
     /// The CA.
@@ -79,9 +80,9 @@ pub struct Signer {
 pub struct ObservedPassword {
     /// The password.
     pub password: Password,
-    /// Identifies this version of the Secret's entry, and reveals nothing about it.
+    /// Identifies this version of the Secret's entry, without revealing the password.
     pub version: String,
-    /// How it compares with the one in etcd; `None` while authentication is disabled, because etcd cannot compare then.
+    /// How it compares with the password in etcd; `None` while authentication is disabled, when etcd cannot compare.
     pub check: Option<PasswordCheck>,
 }
 
@@ -110,28 +111,28 @@ pub trait Managed:
     + Sync
     + 'static
 {
-    /// What etcd calls it.
+    /// The word for it in messages: "user" or "role".
     const NOUN: &'static str;
     /// The name of its cluster.
     fn cluster(&self) -> &str;
     /// The name in etcd that its spec asks for, or why there is none.
     fn desired_name(&self, cluster: &Cluster) -> Result<String, ConditionReason>;
-    /// `spec.adopt`.
+    /// Whether the object may take over a user or role that already exists in etcd (`spec.adopt`).
     fn adopts(&self) -> bool;
-    /// `spec.deletionPolicy`.
+    /// Whether the user or role is deleted from etcd with the object (`spec.deletionPolicy`).
     fn deletion_policy(&self) -> DeletionPolicy;
-    /// Its status.
+    /// The status fields that both kinds have.
     fn common(&self) -> Option<&ManagedStatus>;
-    /// Its status, to change it.
-    fn common_mut(&mut self) -> &mut ManagedStatus;
-    /// Removes from its status what is about the name that it managed.
-    fn forget(&mut self);
-    /// Whether etcd has one with this name.
+    /// Mutable access to those status fields. Creates the status if there is none.
+    fn shared_status_mut(&mut self) -> &mut ManagedStatus;
+    /// Clears the recorded name, and all that the status records about that user or role.
+    fn clear_recorded_name(&mut self);
+    /// Whether etcd has a user or role of this kind with this name.
     fn exists(store: &Store, name: &str) -> bool;
-    /// The change that deletes one.
+    /// The change that deletes the user or role with this name from etcd.
     fn deletion(name: &str) -> Change;
 
-    /// The name in etcd that it manages.
+    /// The name of the user or role that this object manages, from `status.name`.
     fn recorded_name(&self) -> Option<&str> {
         self.common()?.name.as_deref()
     }
@@ -143,7 +144,7 @@ pub trait Managed:
 }
 
 /// The methods of [`Managed`] for the fields that both kinds have.
-macro_rules! common_accessors {
+macro_rules! shared_field_accessors {
     () => {
         fn cluster(&self) -> &str {
             &self.spec.cluster
@@ -161,7 +162,7 @@ macro_rules! common_accessors {
             self.status.as_ref().map(|status| &status.common)
         }
 
-        fn common_mut(&mut self) -> &mut ManagedStatus {
+        fn shared_status_mut(&mut self) -> &mut ManagedStatus {
             &mut self.status.get_or_insert_default().common
         }
     };
@@ -170,7 +171,7 @@ macro_rules! common_accessors {
 impl Managed for EtcdRole {
     const NOUN: &'static str = "role";
 
-    common_accessors!();
+    shared_field_accessors!();
 
     fn desired_name(&self, _: &Cluster) -> Result<String, ConditionReason> {
         let name = self.role_name();
@@ -181,8 +182,8 @@ impl Managed for EtcdRole {
         Ok(name)
     }
 
-    fn forget(&mut self) {
-        self.common_mut().name = None;
+    fn clear_recorded_name(&mut self) {
+        self.shared_status_mut().name = None;
     }
 
     fn exists(store: &Store, name: &str) -> bool {
@@ -197,14 +198,19 @@ impl Managed for EtcdRole {
 impl Managed for EtcdUser {
     const NOUN: &'static str = "user";
 
-    common_accessors!();
+    shared_field_accessors!();
 
     fn desired_name(&self, cluster: &Cluster) -> Result<String, ConditionReason> {
-        let name_for_claim = |issuer: &str, claim: &str, remedy: String| {
+        // A user that logs in with a token is named by the prefix of the issuer and the token's user claim.
+        // `missing_issuer_text` follows "the EtcdCluster <name>" in the error if the cluster lacks that issuer.
+        let name_for_claim = |issuer: &str, claim: &str, missing_issuer_text: String| {
             let auth = cluster.spec.auth.as_ref();
             let prefix = auth.and_then(|auth| auth.user_prefix(issuer));
             prefix.map(|prefix| prefix + claim).ok_or_else(|| {
-                let message = format!("the EtcdCluster {} {remedy}", self.spec.cluster);
+                let message = format!(
+                    "the EtcdCluster {} {missing_issuer_text}",
+                    self.spec.cluster
+                );
                 ConditionReason::new("IssuerMissing", message)
             })
         };
@@ -216,14 +222,15 @@ impl Managed for EtcdUser {
                     .as_ref()
                     .unwrap_or(&cluster.names.namespace);
                 let claim = format!("system:serviceaccount:{namespace}:{}", account.name);
-                let remedy =
+                let missing_issuer_text =
                     "accepts no tokens of ServiceAccounts. Set spec.auth.serviceAccounts: {} there";
-                name_for_claim(KUBERNETES_ISSUER, &claim, remedy.to_owned())?
+                name_for_claim(KUBERNETES_ISSUER, &claim, missing_issuer_text.to_owned())?
             }
             (None, Some(token)) => {
                 let issuer = &token.issuer;
-                let remedy = format!("has no issuer {issuer}. Add it to spec.auth.issuers there");
-                name_for_claim(issuer, &token.claim, remedy)?
+                let missing_issuer_text =
+                    format!("has no issuer {issuer}. Add it to spec.auth.issuers there");
+                name_for_claim(issuer, &token.claim, missing_issuer_text)?
             }
             (None, None) => self
                 .spec
@@ -241,7 +248,7 @@ impl Managed for EtcdUser {
         Ok(name)
     }
 
-    fn forget(&mut self) {
+    fn clear_recorded_name(&mut self) {
         let status = self.status.get_or_insert_default();
         status.common.name = None;
         status.login = None;
@@ -286,7 +293,7 @@ pub struct Decision<K> {
 /// What is done for one object in one pass.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action<K> {
-    /// Nothing.
+    /// No action is needed.
     Rest,
     /// Add the finalizer.
     AddFinalizer,
@@ -310,23 +317,27 @@ pub enum Action<K> {
     DeleteSecret(String, ObjectVersion),
 }
 
-/// Sets a condition, and keeps the time of its last transition. The message is shortened to what Kubernetes accepts.
+/// Sets a condition. Its transition time changes only if its status does. The message is shortened to what Kubernetes
+/// accepts.
 pub fn set_condition(
     conditions: &mut Vec<Condition>,
-    name: &str,
+    condition_type: &str,
     (is_true, cause): (bool, ConditionReason),
     generation: Option<i64>,
     now: Timestamp,
 ) {
     let mut new = Condition {
-        type_: name.to_owned(),
+        type_: condition_type.to_owned(),
         status: if is_true { "True" } else { "False" }.to_owned(),
         reason: cause.reason.to_owned(),
         message: truncate_message(cause.message),
         observed_generation: generation,
         last_transition_time: Time(now),
     };
-    match conditions.iter_mut().find(|old| old.type_ == name) {
+    match conditions
+        .iter_mut()
+        .find(|old| old.type_ == condition_type)
+    {
         Some(old) => {
             if old.status == new.status {
                 new.last_transition_time = old.last_transition_time.clone();
@@ -337,16 +348,17 @@ pub fn set_condition(
     }
 }
 
-/// The object with this state of its condition `Ready`.
+/// Returns the object with its condition `Ready` set to `state`: whether it is ready, and why.
 pub fn with_ready<K: Managed>(mut object: K, state: (bool, ConditionReason), now: Timestamp) -> K {
     let generation = object.meta().generation;
-    let status = object.common_mut();
+    let status = object.shared_status_mut();
     status.observed_generation = generation;
     set_condition(&mut status.conditions, READY, state, generation, now);
     object
 }
 
 impl<K: Managed> Decision<K> {
+    /// A decision that only sets the condition `Ready`.
     fn report(object: K, state: (bool, ConditionReason), now: Timestamp) -> Self {
         Self {
             object: with_ready(object, state, now),
@@ -354,11 +366,13 @@ impl<K: Managed> Decision<K> {
         }
     }
 
+    /// A decision that only sets `Ready` to false, for this reason.
     fn refuse(object: K, reason: ConditionReason, now: Timestamp) -> Self {
         Self::report(object, (false, reason), now)
     }
 
-    /// An action. A condition of the current generation stays, so that a failure is shown while it is retried.
+    /// A decision to run an action. A condition of the current generation is kept, so that a failure stays visible
+    /// while the action is retried.
     fn act(object: K, action: Action<K>, now: Timestamp) -> Self {
         let reported_generation = object
             .common()
@@ -372,16 +386,23 @@ impl<K: Managed> Decision<K> {
         Self { object, action }
     }
 
-    /// Changes in etcd, which `record` then notes in the status.
-    fn change(object: K, changes: Vec<Change>, record: impl Fn(&mut K), now: Timestamp) -> Self {
+    /// A decision to make changes in etcd. `update_status` produces the status that is written if they all succeed.
+    fn change(
+        object: K,
+        changes: Vec<Change>,
+        update_status: impl Fn(&mut K),
+        now: Timestamp,
+    ) -> Self {
+        // `Rest` is a placeholder, because the real action needs the object that `act` returns.
         let mut decision = Self::act(object, Action::Rest, now);
         let mut then = Box::new(decision.object.clone());
-        record(&mut then);
+        update_status(&mut then);
         decision.action = Action::Change { changes, then };
         decision
     }
 
-    /// A change of the finalizers. It names the observed version, so the status stays as it is.
+    /// A decision to add or remove the finalizer. That write requires the observed resourceVersion, so the status must
+    /// not be written before it.
     fn finalize(object: &K, action: Action<K>) -> Self {
         Self {
             object: object.clone(),
@@ -390,8 +411,13 @@ impl<K: Managed> Decision<K> {
     }
 }
 
-/// The object that manages a name, or will: the one that has recorded it, otherwise the oldest that asks for it.
-fn holder<'a, K: Managed>(all: &'a [K], cluster: &Cluster, name: &str) -> Option<&'a K> {
+/// The object that manages a name in etcd, or will: the object that has recorded the name in its status, otherwise the
+/// oldest object whose spec has it.
+fn name_owner<'a, K: Managed>(
+    same_kind_objects: &'a [K],
+    cluster: &Cluster,
+    name: &str,
+) -> Option<&'a K> {
     let has_record = |object: &K| object.recorded_name() == Some(name);
     let wants_name = |object: &K| {
         !object.is_deleting()
@@ -399,23 +425,31 @@ fn holder<'a, K: Managed>(all: &'a [K], cluster: &Cluster, name: &str) -> Option
                 .desired_name(cluster)
                 .is_ok_and(|desired| desired == name)
     };
-    let candidates = all
+    let candidates = same_kind_objects
         .iter()
         .filter(|other| has_record(other) || wants_name(other));
     candidates.min_by_key(|other| {
         let created = other.creation_timestamp().map(|time| time.0);
+        // `false` sorts first, so an object with the record wins. The object's name breaks ties.
         (!has_record(other), created, other.name_any())
     })
 }
 
-fn is_holder_of<K: Managed>(object: &K, all: &[K], cluster: &Cluster, name: &str) -> bool {
-    holder(all, cluster, name).is_some_and(|holder| holder.name_any() == object.name_any())
+fn is_name_owner<K: Managed>(
+    object: &K,
+    same_kind_objects: &[K],
+    cluster: &Cluster,
+    name: &str,
+) -> bool {
+    name_owner(same_kind_objects, cluster, name)
+        .is_some_and(|name_owner| name_owner.name_any() == object.name_any())
 }
 
-/// Gives up the recorded name, and deletes its user or role unless the spec retains it. `None` if nothing is to delete.
-fn release<K: Managed>(
+/// Plans to delete the user or role in an object's `status.name`, and to clear that field. `None` if there is nothing
+/// to delete: the spec retains it, the operator needs it, another object manages it, or etcd does not have it.
+fn plan_deletion<K: Managed>(
     object: &K,
-    all: &[K],
+    same_kind_objects: &[K],
     cluster: &Cluster,
     now: Timestamp,
 ) -> Option<Decision<K>> {
@@ -423,14 +457,14 @@ fn release<K: Managed>(
     let deletion = K::deletion(name);
     let is_retained =
         object.deletion_policy() == DeletionPolicy::Retain || cluster.is_needed(&deletion);
-    if is_retained || !is_holder_of(object, all, cluster, name) {
+    if is_retained || !is_name_owner(object, same_kind_objects, cluster, name) {
         return None;
     }
     match &cluster.store {
         Ok(store) if K::exists(store, name) => Some(Decision::change(
             object.clone(),
             vec![deletion],
-            K::forget,
+            K::clear_recorded_name,
             now,
         )),
         Ok(_) => None,
@@ -447,30 +481,32 @@ fn release<K: Managed>(
     }
 }
 
-/// Handles deletion, renaming, conflicts and adoption. Returns the cluster and the name once the object manages the
-/// name that its spec asks for.
-fn acquire<'a, K: Managed>(
+/// Makes an object the manager of the name in its spec, and handles its deletion, renaming, conflicts and adoption.
+/// Returns the cluster and the name when that is complete. `Err` is an early exit with the decision for this pass.
+fn claim_name<'a, K: Managed>(
     object: &K,
-    all: &[K],
+    same_kind_objects: &[K],
     observed: &'a ObservedAccess,
 ) -> Result<(&'a Cluster, String), Box<Decision<K>>> {
     let now = observed.now;
     let refuse = |cause| Box::new(Decision::refuse(object.clone(), cause, now));
-    let is_finalized = object
+    let has_finalizer = object
         .finalizers()
         .iter()
         .any(|finalizer| finalizer == ACCESS_FINALIZER);
 
     if object.is_deleting() {
-        let cluster = observed.cluster.as_ref().filter(|_| is_finalized);
-        let released = cluster.and_then(|cluster| release(object, all, cluster, now));
-        let action = if is_finalized {
+        // Delete the user or role in etcd first. The finalizer is removed once nothing is left to delete.
+        let cluster = observed.cluster.as_ref().filter(|_| has_finalizer);
+        let deletion_decision =
+            cluster.and_then(|cluster| plan_deletion(object, same_kind_objects, cluster, now));
+        let action = if has_finalizer {
             Action::RemoveFinalizer
         } else {
             Action::Rest
         };
         return Err(Box::new(
-            released.unwrap_or_else(|| Decision::finalize(object, action)),
+            deletion_decision.unwrap_or_else(|| Decision::finalize(object, action)),
         ));
     }
 
@@ -483,17 +519,22 @@ fn acquire<'a, K: Managed>(
     };
     let name = object.desired_name(cluster).map_err(refuse)?;
 
-    let is_holder = is_holder_of(object, all, cluster, &name);
+    let owns_name = is_name_owner(object, same_kind_objects, cluster, &name);
+    // The object was renamed, or another object manages the name. Delete the old user or role if that is due, and clear
+    // `status.name`. `Err` only ends this pass with that decision.
     if let Some(recorded) = object.recorded_name()
-        && (recorded != name || !is_holder)
+        && (recorded != name || !owns_name)
     {
-        let released = release(object, all, cluster, now);
-        let forget = || Decision::change(object.clone(), Vec::new(), K::forget, now);
-        return Err(Box::new(released.unwrap_or_else(forget)));
+        let deletion_decision = plan_deletion(object, same_kind_objects, cluster, now);
+        let clear_recorded_name =
+            || Decision::change(object.clone(), Vec::new(), K::clear_recorded_name, now);
+        return Err(Box::new(
+            deletion_decision.unwrap_or_else(clear_recorded_name),
+        ));
     }
 
-    if !is_holder {
-        let other = holder(all, cluster, &name).map(ResourceExt::name_any);
+    if !owns_name {
+        let other = name_owner(same_kind_objects, cluster, &name).map(ResourceExt::name_any);
         let message = format!(
             "the {kind} {} is for the same {noun}, {name}. Delete one of the two, or give one another name in etcd",
             other.unwrap_or_default(),
@@ -503,6 +544,7 @@ fn acquire<'a, K: Managed>(
         return Err(refuse(ConditionReason::new("NameTaken", message)));
     }
 
+    // A user or role that already exists in etcd is taken over only if the object adopts it.
     let is_recorded = object.recorded_name().is_some();
     if !is_recorded {
         let store = cluster
@@ -520,19 +562,21 @@ fn acquire<'a, K: Managed>(
         }
     }
 
-    if !is_finalized {
+    // Add the finalizer, then record the name; both must be stored before etcd is changed. `Err` ends this pass.
+    if !has_finalizer {
         return Err(Box::new(Decision::finalize(object, Action::AddFinalizer)));
     }
     if !is_recorded {
-        let record = |object: &mut K| object.common_mut().name = Some(name.clone());
-        let decision = Decision::change(object.clone(), Vec::new(), record, now);
+        let record_name = |object: &mut K| object.shared_status_mut().name = Some(name.clone());
+        let no_etcd_changes = Vec::new();
+        let decision = Decision::change(object.clone(), no_etcd_changes, record_name, now);
         return Err(Box::new(decision));
     }
     Ok((cluster, name))
 }
 
 /// The state of `Ready` for a user or role that matches its spec.
-fn applied<K: Managed>(name: &str, store: &Store) -> (bool, ConditionReason) {
+fn applied_condition<K: Managed>(name: &str, store: &Store) -> (bool, ConditionReason) {
     let message = format!("the {} {name} matches the spec", K::NOUN);
     let reason = if store.version.enabled {
         ConditionReason::new("Applied", message)
@@ -546,7 +590,7 @@ fn applied<K: Managed>(name: &str, store: &Store) -> (bool, ConditionReason) {
     (true, reason)
 }
 
-/// The keys of a permission as etcdctl names them.
+/// The key range of a permission, encoded as etcdctl does: a zero byte stands for an open start or end.
 fn keys_of(permission: &Permission) -> Keys {
     let bytes = |text: &String| text.clone().into_bytes();
     let (key, end) = match (&permission.key, &permission.prefix, &permission.range) {
@@ -569,6 +613,7 @@ fn permission_changes(role: &str, permissions: &[Permission], granted: &Grants) 
         let access = desired
             .entry(keys_of(permission))
             .or_insert(permission.access);
+        // If the spec lists the same range with different kinds of access, they add up to reading and writing.
         if *access != permission.access {
             *access = Access::ReadWrite;
         }
@@ -576,37 +621,42 @@ fn permission_changes(role: &str, permissions: &[Permission], granted: &Grants) 
 
     let mut changes = Vec::new();
     for (keys, access) in &desired {
-        let same: Vec<Option<Access>> = granted
+        let granted_access: Vec<Option<Access>> = granted
             .iter()
             .filter(|(other, _)| other == keys)
             .map(|(_, access)| *access)
             .collect();
-        if same == [Some(*access)] {
+        if granted_access == [Some(*access)] {
             continue;
         }
-        // etcd replaces a permission only if it is the first one with its key. Otherwise it adds a second one.
-        let mut all = granted.iter().map(|(keys, _)| keys).chain(desired.keys());
-        let has_sibling = all.any(|other| other.key == keys.key && other != keys);
-        if same.len() > 1 || (has_sibling && !same.is_empty()) {
-            changes.push(Change::Forbid(role.to_owned(), keys.clone()));
+        // etcd replaces a permission only if no other range with the same start key precedes it. Otherwise it adds a
+        // duplicate. So the old permission is revoked first if there is such a range, or already a duplicate.
+        let mut all_ranges = granted.iter().map(|(keys, _)| keys).chain(desired.keys());
+        let shares_start_key = all_ranges.any(|other| other.key == keys.key && other != keys);
+        if granted_access.len() > 1 || (shares_start_key && !granted_access.is_empty()) {
+            changes.push(Change::RevokePermission(role.to_owned(), keys.clone()));
         }
-        changes.push(Change::Permit(role.to_owned(), keys.clone(), *access));
+        changes.push(Change::GrantPermission(
+            role.to_owned(),
+            keys.clone(),
+            *access,
+        ));
     }
 
-    let extra: BTreeSet<&Keys> = granted
+    let undesired_ranges: BTreeSet<&Keys> = granted
         .iter()
         .map(|(keys, _)| keys)
         .filter(|keys| !desired.contains_key(keys))
         .collect();
-    let forbid = |keys: &Keys| Change::Forbid(role.to_owned(), keys.clone());
-    changes.extend(extra.into_iter().map(forbid));
+    let revoke = |keys: &Keys| Change::RevokePermission(role.to_owned(), keys.clone());
+    changes.extend(undesired_ranges.into_iter().map(revoke));
     changes
 }
 
-/// Plans for one of `seen.roles`.
+/// Plans the next action for one of `observed.roles`.
 pub fn plan_role(observed: &ObservedAccess, role: &EtcdRole) -> Decision<EtcdRole> {
-    let (cluster, name) = match acquire(role, &observed.roles, observed) {
-        Ok(acquired) => acquired,
+    let (cluster, name) = match claim_name(role, &observed.roles, observed) {
+        Ok(claimed) => claimed,
         Err(decision) => return *decision,
     };
     let store = match &cluster.store {
@@ -622,11 +672,12 @@ pub fn plan_role(observed: &ObservedAccess, role: &EtcdRole) -> Decision<EtcdRol
     if changes.is_empty() {
         Decision::report(
             role.clone(),
-            applied::<EtcdRole>(&name, store),
+            applied_condition::<EtcdRole>(&name, store),
             observed.now,
         )
     } else {
-        Decision::change(role.clone(), changes, |_| {}, observed.now)
+        let keep_status = |_: &mut EtcdRole| {};
+        Decision::change(role.clone(), changes, keep_status, observed.now)
     }
 }
 
@@ -639,20 +690,25 @@ fn plan_certificate(
     user: &mut EtcdUser,
 ) -> Result<Option<Action<EtcdUser>>, ConditionReason> {
     let uid = user.uid().unwrap_or_default();
-    let desired = user
+    let desired_secret_name = user
         .spec
         .certificate
         .as_ref()
         .and_then(|certificate| certificate.secret_name.clone());
     let status = user.status.get_or_insert_default();
-    let is_own = |secret: &&ObservedSecret| secret.owners.contains(&uid);
+    let is_owned_by_user = |secret: &&ObservedSecret| secret.owners.contains(&uid);
 
-    if let Some(old) = status.certificate_secret.clone()
-        && Some(&old) != desired.as_ref()
+    // The spec names another Secret than before, or none: delete the old one first.
+    if let Some(old_secret_name) = status.certificate_secret.clone()
+        && Some(&old_secret_name) != desired_secret_name.as_ref()
     {
-        if let Some(secret) = observed.secrets.get(&old).filter(is_own) {
+        if let Some(secret) = observed
+            .secrets
+            .get(&old_secret_name)
+            .filter(is_owned_by_user)
+        {
             return Ok(Some(Action::DeleteSecret(
-                old,
+                old_secret_name,
                 secret.preconditions.clone(),
             )));
         }
@@ -660,13 +716,13 @@ fn plan_certificate(
         status.not_after = None;
     }
 
-    let Some(secret_name) = desired else {
+    let Some(secret_name) = desired_secret_name else {
         return Ok(None);
     };
     let secret = observed.secrets.get(&secret_name);
     let names = &cluster.names;
     let is_reserved = names.is_reserved(&secret_name) || secret_name == names.archiver_secret();
-    if is_reserved || secret.is_some_and(|secret| !is_own(&secret)) {
+    if is_reserved || secret.is_some_and(|secret| !is_owned_by_user(&secret)) {
         let message = format!(
             "the Secret {secret_name} belongs to something else. It was not changed. Set another \
              spec.certificate.secretName"
@@ -685,11 +741,12 @@ fn plan_certificate(
     status.not_after = certificate.map(|certificate| Time(certificate.until));
     let ca = &signer.issuer.certificate;
     let is_current = certificate.is_some_and(|certificate| {
-        // A certificate never outlives its CA, so a new one would be no better than one that ends with it.
-        let is_due = observed.now >= certificate.renewal_time() && certificate.until < ca.until;
+        // A certificate never outlives its CA. If it already expires with the CA, renewing it would gain nothing.
+        let needs_renewal =
+            observed.now >= certificate.renewal_time() && certificate.until < ca.until;
         certificate.name == name
             && certificate.issuer == ca.name
-            && !is_due
+            && !needs_renewal
             && !certificate.is_not_yet_valid(observed.now)
     });
     if is_current && secret.is_some_and(|secret| secret.trusted == signer.trusted) {
@@ -710,7 +767,7 @@ fn password_of<'a>(
     if user.spec.login() != Login::Password {
         return Ok(None);
     }
-    if !cluster.names.secure {
+    if !cluster.names.uses_tls {
         let message = "the operator sends no password without TLS. Set spec.tls.enabled to true in the EtcdCluster";
         return Err(ConditionReason::new("TLSRequired", message));
     }
@@ -727,37 +784,46 @@ fn password_of<'a>(
 fn login_changes(
     name: &str,
     user: &EtcdUser,
-    exists: bool,
+    exists_in_etcd: bool,
     password: Option<&ObservedPassword>,
 ) -> Vec<Change> {
     let status = user.status.clone().unwrap_or_default();
     let name = || name.to_owned();
-    let add = || Change::AddUser(name(), password.map(|password| password.password.clone()));
-    let recreate = || vec![Change::DeleteUser(name()), add()];
+    let add_user = || Change::AddUser(name(), password.map(|password| password.password.clone()));
+    let recreate = || vec![Change::DeleteUser(name()), add_user()];
     let had_no_password = status.login.is_some_and(|login| login != Login::Password);
-    let Some(current) = password else {
-        // Members accept no token for a user that has a password, even one that is not known.
-        let is_new_token = user.spec.login() == Login::Token && status.login != Some(Login::Token);
-        return match (exists, had_no_password) {
-            (false, _) => vec![add()],
-            _ if is_new_token => recreate(),
+    let Some(desired_password) = password else {
+        // The user must have no password. etcd can only overwrite a password, and members refuse tokens for a user
+        // with any password. So a user that switches to tokens is recreated.
+        let switches_to_tokens =
+            user.spec.login() == Login::Token && status.login != Some(Login::Token);
+        return match (exists_in_etcd, had_no_password) {
+            (false, _) => vec![add_user()],
+            _ if switches_to_tokens => recreate(),
             (true, false) => vec![Change::DiscardPassword(name())],
             (true, true) => Vec::new(),
         };
     };
-    let set = || vec![Change::SetPassword(name(), current.password.clone())];
-    match current.check {
-        _ if !exists => vec![add()],
+    let set_password = || {
+        vec![Change::SetPassword(
+            name(),
+            desired_password.password.clone(),
+        )]
+    };
+    match desired_password.check {
+        _ if !exists_in_etcd => vec![add_user()],
         Some(PasswordCheck::Matches) => Vec::new(),
-        Some(PasswordCheck::Differs) => set(),
+        Some(PasswordCheck::Differs) => set_password(),
+        // etcd cannot set a password for a user that was created without one.
         Some(PasswordCheck::Impossible) => recreate(),
+        // While authentication is disabled etcd cannot check passwords, so the status decides.
         None if had_no_password => recreate(),
-        None if status.password_version.as_ref() == Some(&current.version) => Vec::new(),
-        None => set(),
+        None if status.password_version.as_ref() == Some(&desired_password.version) => Vec::new(),
+        None => set_password(),
     }
 }
 
-/// The changes that give a user exactly those of its roles that exist.
+/// The grants and revocations that give a user exactly the `desired` roles.
 fn role_changes(name: &str, desired: &BTreeSet<&String>, granted: &[String]) -> Vec<Change> {
     let missing = desired.iter().filter(|role| !granted.contains(role));
     let grants = missing.map(|role| Change::GrantRole(name.to_owned(), (*role).clone()));
@@ -766,19 +832,20 @@ fn role_changes(name: &str, desired: &BTreeSet<&String>, granted: &[String]) -> 
     grants.chain(revocations).collect()
 }
 
-/// Plans for one of `seen.users`. A problem with its password, its certificate or one role delays nothing else: above
-/// all, roles are still revoked.
+/// Plans the next action for one of `observed.users`. A problem with its password, its certificate or one role does
+/// not block the other changes. In particular, roles are still revoked.
 pub fn plan_user(observed: &ObservedAccess, user: &EtcdUser) -> Decision<EtcdUser> {
     let now = observed.now;
-    let (cluster, name) = match acquire(user, &observed.users, observed) {
-        Ok(acquired) => acquired,
+    let (cluster, name) = match claim_name(user, &observed.users, observed) {
+        Ok(claimed) => claimed,
         Err(decision) => return *decision,
     };
 
     let mut user = user.clone();
-    let certificate = plan_certificate(observed, cluster, &name, &mut user);
-    let store = match (&cluster.store, &certificate) {
+    let certificate_plan = plan_certificate(observed, cluster, &name, &mut user);
+    let store = match (&cluster.store, &certificate_plan) {
         (Ok(store), _) => store,
+        // etcd is unavailable, but the certificate does not depend on it.
         (Err(_), Ok(Some(action))) => return Decision::act(user, action.clone(), now),
         (Err(reason), _) => return Decision::refuse(user, reason.clone(), now),
     };
@@ -790,28 +857,33 @@ pub fn plan_user(observed: &ObservedAccess, user: &EtcdUser) -> Decision<EtcdUse
         .as_ref()
         .is_some_and(|id| *id != cluster_id)
     {
-        // In restored data the user may log in otherwise, for example with a password that was discarded since.
+        // The cluster was restored, so the recorded login is unreliable: a discarded password may be back.
         status.login = None;
         status.password_version = None;
     }
 
     let password = password_of(observed, cluster, &user);
-    let granted = store.user(&name);
+    let granted_roles = store.user(&name);
     let mut changes = match &password {
-        Ok(password) => login_changes(&name, &user, granted.is_some(), *password),
-        Err(reason) if granted.is_none() => return Decision::refuse(user, reason.clone(), now),
+        Ok(password) => login_changes(&name, &user, granted_roles.is_some(), *password),
+        Err(reason) if granted_roles.is_none() => {
+            return Decision::refuse(user, reason.clone(), now);
+        }
         Err(_) => Vec::new(),
     };
 
-    let is_new = matches!(changes.last(), Some(Change::AddUser(..)));
-    let granted = granted.filter(|_| !is_new).unwrap_or_default();
+    // A user that is created or recreated starts without roles.
+    let will_be_created = matches!(changes.last(), Some(Change::AddUser(..)));
+    let granted_roles = granted_roles
+        .filter(|_| !will_be_created)
+        .unwrap_or_default();
     let roles = user.spec.roles.clone();
-    let (known, missing): (BTreeSet<&String>, BTreeSet<&String>) = roles
+    let (existing_roles, missing_roles): (BTreeSet<&String>, BTreeSet<&String>) = roles
         .iter()
         .partition(|role| *role == ROOT || store.role(role).is_some());
-    changes.extend(role_changes(&name, &known, granted));
+    changes.extend(role_changes(&name, &existing_roles, granted_roles));
 
-    let record = |user: &mut EtcdUser| {
+    let record_login = |user: &mut EtcdUser| {
         if let Ok(password) = &password {
             let login = user.spec.login();
             let status = user.status.get_or_insert_default();
@@ -821,32 +893,33 @@ pub fn plan_user(observed: &ObservedAccess, user: &EtcdUser) -> Decision<EtcdUse
         }
     };
     if !changes.is_empty() {
-        return Decision::change(user, changes, record, now);
+        return Decision::change(user, changes, record_login, now);
     }
 
-    record(&mut user);
-    let problem = match certificate {
+    // etcd matches the spec. Write the certificate if that is needed, or else report the first problem.
+    record_login(&mut user);
+    let problem = match certificate_plan {
         Ok(Some(action)) => return Decision::act(user, action, now),
         Ok(None) => password.err(),
         Err(reason) => Some(reason),
     };
-    let missing: Vec<&str> = missing.into_iter().map(String::as_str).collect();
+    let missing_roles: Vec<&str> = missing_roles.into_iter().map(String::as_str).collect();
     let problem = problem.or_else(|| {
         let message = format!(
             "etcd has no role {}. Create an EtcdRole for it, or remove it from spec.roles. The other roles are granted",
-            missing.join(", ")
+            missing_roles.join(", ")
         );
-        (!missing.is_empty()).then(|| ConditionReason::new("RoleMissing", message))
+        (!missing_roles.is_empty()).then(|| ConditionReason::new("RoleMissing", message))
     });
 
     match problem {
         Some(reason) => Decision::refuse(user, reason, now),
-        None => Decision::report(user, applied::<EtcdUser>(&name, store), now),
+        None => Decision::report(user, applied_condition::<EtcdUser>(&name, store), now),
     }
 }
 
-/// For this time after a cluster was created from a backup, new objects take over its users and roles. A name that is
-/// declared later may be a mistake, as in any cluster.
+/// For how long after a cluster was created from a backup new objects take over its users and roles. An object that is
+/// created later needs `spec.adopt`, because its name may match by mistake.
 const ADOPTION_TIME: SignedDuration = SignedDuration::from_hours(1);
 
 /// Whether an object was recreated together with its cluster, whose data came from a backup.

@@ -29,27 +29,27 @@ use super::{
     store::{Change, Store},
 };
 
-/// Minimum of a limit in bytes.
+/// The smallest accepted value of a limit in bytes.
 const MIN_LIMIT_BYTES: u64 = 1024;
 
 /// The entries of a ConfigMap.
 pub type Files = BTreeMap<String, String>;
 
-/// Describes the first rule in a file of limits that would never match. The server's parser of these files needs an
-/// async runtime to build, so the caller provides it.
+/// Describes the first rule in a file of limits that would never match. The caller provides this function, because the
+/// server's parser depends on an async runtime, which this crate must not depend on.
 pub type FindUnmatchable = fn(&str) -> Option<String>;
 
 /// The observed state of the members' settings.
 #[derive(Clone, Debug, Default)]
 pub struct ObservedSettings {
-    /// The ConfigMap.
+    /// The ConfigMap from which members read their token issuers and client limits.
     pub map: Option<ObservedConfigMap>,
     /// The issuer of ServiceAccount tokens, if the spec needs it, or why the API server did not return it.
     pub kubernetes: Option<Result<KubernetesIssuer, String>>,
     /// The members' pods.
     pub pods: Vec<ObservedPod>,
     /// Whether all StatefulSets have the pod template of the current spec.
-    pub are_sets_updated: bool,
+    pub are_stateful_sets_updated: bool,
 }
 
 /// A ConfigMap with the name that the cluster needs.
@@ -91,14 +91,14 @@ pub struct ObservedPod {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Write the ConfigMap.
-    WriteMap {
+    WriteConfigMap {
         /// Its entries.
         files: Files,
         /// The existing ConfigMap.
         replaces: Option<ObjectVersion>,
     },
     /// Delete the ConfigMap.
-    DeleteMap(ObjectVersion),
+    DeleteConfigMap(ObjectVersion),
     /// Annotate a pod, so that its kubelet refreshes the mounted files at once.
     Announce {
         /// The name of the pod.
@@ -110,28 +110,30 @@ pub enum Step {
     },
 }
 
-/// The plan for the settings.
+/// The plan for `spec.auth` and `spec.clientLimits`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettingsPlan {
     /// The next write to Kubernetes.
     pub step: Option<Step>,
     /// The changes in etcd.
     pub changes: Vec<Change>,
-    /// The state of the condition `AccessReady`; `None` if the cluster needs none.
+    /// The condition `AccessReady` as (is true, reason); `None` if the cluster needs none.
     pub condition: Option<(bool, ConditionReason)>,
 }
 
-fn keys_file(issuer: &str) -> String {
+/// The name of the ConfigMap entry with an issuer's key set.
+fn jwks_file_name(issuer: &str) -> String {
     format!("{issuer}.jwks")
 }
 
 /// Parses a key set, and orders its keys: API servers that have the same keys may list them differently.
 pub fn normalize_keys(text: &str) -> Result<String, String> {
-    let set: Value = serde_json::from_str(text).map_err(|error| error.to_string())?;
-    let mut keys = set["keys"].as_array().cloned().unwrap_or_default();
+    let key_set: Value = serde_json::from_str(text).map_err(|error| error.to_string())?;
+    let mut keys = key_set["keys"].as_array().cloned().unwrap_or_default();
     if keys.is_empty() || !keys.iter().all(|key| key["kty"].is_string()) {
         return Err(r#"expected {"keys": [...]} with at least one key"#.to_owned());
     }
+    // In a JSON Web Key, `d` is the private part of an RSA or EC key, and `k` is a symmetric key.
     if keys
         .iter()
         .any(|key| !key["d"].is_null() || !key["k"].is_null())
@@ -142,18 +144,19 @@ pub fn normalize_keys(text: &str) -> Result<String, String> {
     Ok(json!({ "keys": keys }).to_string())
 }
 
-/// The issuer of ServiceAccount tokens that members have now.
+/// Reads the issuer of ServiceAccount tokens from the entries of the existing ConfigMap.
 fn previous_issuer(files: &Files) -> Option<KubernetesIssuer> {
-    let listed: Value = serde_json::from_str(files.get(ISSUERS_FILE)?).ok()?;
-    let mut issuers = listed["issuers"].as_array()?.iter();
-    let kubernetes = issuers.find(|issuer| issuer["name"] == KUBERNETES_ISSUER)?;
+    let issuers_file: Value = serde_json::from_str(files.get(ISSUERS_FILE)?).ok()?;
+    let mut issuers = issuers_file["issuers"].as_array()?.iter();
+    let kubernetes_issuer = issuers.find(|issuer| issuer["name"] == KUBERNETES_ISSUER)?;
     Some(KubernetesIssuer {
-        url: kubernetes["url"].as_str()?.to_owned(),
-        keys: files.get(&keys_file(KUBERNETES_ISSUER))?.clone(),
+        url: kubernetes_issuer["url"].as_str()?.to_owned(),
+        keys: files.get(&jwks_file_name(KUBERNETES_ISSUER))?.clone(),
     })
 }
 
-/// An issuer as the server reads it, with the files that it names.
+/// Renders an issuer's entry in the file of issuers, and the key and CA files that the entry refers to. Fails if the
+/// issuer is invalid or conflicts with an `earlier` one.
 fn render_issuer(issuer: &Issuer, earlier: &[Issuer]) -> Result<(Value, Files), String> {
     let prefix = issuer.prefix();
     for other in earlier {
@@ -172,58 +175,59 @@ fn render_issuer(issuer: &Issuer, earlier: &[Issuer]) -> Result<(Value, Files), 
     }
 
     let mut files = Files::new();
-    let mut mount = |file: String, text: String| {
+    // Adds a file to the ConfigMap, and returns its path in the pod.
+    let mut add_file = |file: String, text: String| {
         let path = format!("{ACCESS_FOLDER}/{file}");
         files.insert(file, text);
         path
     };
-    let keys = issuer
+    let jwks_path = issuer
         .jwks
         .as_deref()
         .map(normalize_keys)
         .transpose()
         .map_err(|error| format!("jwks is not a public key set: {error}"))?
-        .map(|keys| mount(keys_file(&issuer.name), keys));
-    let trusted = issuer
+        .map(|keys| add_file(jwks_file_name(&issuer.name), keys));
+    let ca_certificates = issuer
         .certificate_authority
         .as_deref()
         .map(Certificate::read);
-    if trusted.as_ref().is_some_and(Vec::is_empty) {
+    if ca_certificates.as_ref().is_some_and(Vec::is_empty) {
         return Err("certificateAuthority has no certificate in PEM form".to_owned());
     }
-    let trusted = trusted
-        .map(|trusted| trusted.iter().map(Certificate::pem).collect())
-        .map(|trusted| mount(format!("{}.crt", issuer.name), trusted));
+    let ca_path = ca_certificates
+        .map(|certificates| certificates.iter().map(Certificate::pem).collect())
+        .map(|pem| add_file(format!("{}.crt", issuer.name), pem));
 
-    let mut entry = json!({
+    let mut issuer_json = json!({
         "name": issuer.name,
         "url": issuer.url,
         "audiences": issuer.audiences,
         "discoveryURL": issuer.discovery_url,
         "jwksURL": issuer.jwks_url,
-        "jwksFile": keys,
-        "caFile": trusted,
+        "jwksFile": jwks_path,
+        "caFile": ca_path,
         "userClaim": issuer.user_claim,
         "userPrefix": prefix,
         "requiredClaims": Some(&issuer.required_claims).filter(|claims| !claims.is_empty()),
     });
-    if let Some(fields) = entry.as_object_mut() {
+    if let Some(fields) = issuer_json.as_object_mut() {
         fields.retain(|_, value| !value.is_null());
     }
-    Ok((entry, files))
+    Ok((issuer_json, files))
 }
 
-/// The files of the issuers, and what is wrong with one. An issuer that is invalid is left out: its tokens
-/// are refused, and members still start.
+/// Renders the files of all issuers. Also returns a problem, if any, as the state of `AccessReady`: (is ready, reason).
+/// An invalid issuer is left out, so that its tokens are refused but members still start.
 fn render_issuers(
     cluster: &Cluster,
     observed: &ObservedSettings,
 ) -> (Files, Option<(bool, ConditionReason)>) {
     let auth = cluster.spec.auth.clone().unwrap_or_default();
     let mut problem = None;
-    let kubernetes = auth.service_accounts.as_ref().and_then(|accounts| {
-        let found = match observed.kubernetes.clone()? {
-            Ok(found) => Some(found),
+    let service_account_issuer = auth.service_accounts.as_ref().and_then(|accounts| {
+        let api_server_issuer = match observed.kubernetes.clone()? {
+            Ok(api_server_issuer) => Some(api_server_issuer),
             Err(error) => {
                 let previous = observed.map.as_ref().and_then(|map| previous_issuer(&map.files));
                 let (reason, effect) = match previous {
@@ -234,7 +238,9 @@ fn render_issuers(
                     "the keys of ServiceAccounts cannot be read from the API server: {error}. {effect}. The operator \
                      needs the ClusterRole system:service-account-issuer-discovery"
                 );
-                problem = Some((previous.is_some(), ConditionReason::new(reason, message)));
+                // Logins keep working with the previous keys, so access stays ready if there are any.
+                let is_ready = previous.is_some();
+                problem = Some((is_ready, ConditionReason::new(reason, message)));
                 previous
             }
         }?;
@@ -244,9 +250,9 @@ fn render_issuers(
         };
         Some(Issuer {
             name: KUBERNETES_ISSUER.to_owned(),
-            url: found.url,
+            url: api_server_issuer.url,
             audiences,
-            jwks: Some(found.keys),
+            jwks: Some(api_server_issuer.keys),
             ..Issuer::default()
         })
     });
@@ -254,10 +260,10 @@ fn render_issuers(
     let mut files = Files::new();
     let mut entries = Vec::new();
     let mut accepted = Vec::new();
-    for issuer in kubernetes.into_iter().chain(auth.issuers) {
+    for issuer in service_account_issuer.into_iter().chain(auth.issuers) {
         match render_issuer(&issuer, &accepted) {
-            Ok((entry, issuer_files)) => {
-                entries.push(entry);
+            Ok((issuer_json, issuer_files)) => {
+                entries.push(issuer_json);
                 files.extend(issuer_files);
                 accepted.push(issuer);
             }
@@ -269,19 +275,19 @@ fn render_issuers(
         }
     }
 
-    let listed = json!({ "issuers": entries });
-    files.insert(ISSUERS_FILE.to_owned(), format!("{listed:#}\n"));
+    let issuers_file = json!({ "issuers": entries });
+    files.insert(ISSUERS_FILE.to_owned(), format!("{issuers_file:#}\n"));
     (files, problem)
 }
 
-/// Replaces the quantities of a rule with numbers of bytes.
-fn write_bytes(limits: &Limits, rule: &mut Value) -> Result<(), String> {
+/// Replaces the quantities in the JSON of a rule, such as `10Mi`, with numbers of bytes.
+fn convert_sizes_to_bytes(limits: &Limits, rule: &mut Value) -> Result<(), String> {
     for (field, size) in [
         ("bytesPerSecond", &limits.bytes_per_second),
         ("storedBytes", &limits.stored_bytes),
     ] {
         let Some(size) = size else { continue };
-        // A limit of a few bytes is a forgotten unit, or 10m for 10Mi.
+        // A limit of a few bytes is a mistake: the unit is missing, or is `m` (milli) instead of `Mi`.
         let bytes = quantity::bytes(size)
             .filter(|bytes| *bytes >= MIN_LIMIT_BYTES)
             .ok_or_else(|| format!("{field} is at least 1Ki. Write a size such as 10Mi"))?;
@@ -290,22 +296,23 @@ fn write_bytes(limits: &Limits, rule: &mut Value) -> Result<(), String> {
     Ok(())
 }
 
-/// The limits as the server reads them. This checks what the server would refuse and the schema cannot say.
+/// Renders the limits as the server reads them. Fails on errors that the server refuses but the CRD cannot detect.
 fn render_limits(limits: &ClientLimits) -> Result<Value, String> {
     let mut file = json!(limits);
     for (index, rule) in limits.clients.iter().enumerate() {
-        let matches = |earlier: &str| match earlier.strip_suffix('*') {
-            Some(start) => rule.name != ROOT && rule.name.starts_with(start),
-            None => earlier == rule.name,
+        // The first matching rule wins. A name that ends with `*` matches by prefix, but never the user root.
+        let shadows_rule = |earlier_name: &str| match earlier_name.strip_suffix('*') {
+            Some(prefix) => rule.name != ROOT && rule.name.starts_with(prefix),
+            None => earlier_name == rule.name,
         };
-        let mut earlier = limits.clients[..index].iter();
-        if let Some(first) = earlier.position(|earlier| matches(&earlier.name)) {
+        let mut earlier_rules = limits.clients[..index].iter();
+        if let Some(first) = earlier_rules.position(|earlier| shadows_rule(&earlier.name)) {
             return Err(format!(
                 "clients[{index}] never applies, because clients[{first}] matches first. Move it up"
             ));
         }
-        let written = write_bytes(&rule.limits, &mut file["clients"][index]);
-        written.map_err(|error| format!("clients[{index}].{error}"))?;
+        let converted = convert_sizes_to_bytes(&rule.limits, &mut file["clients"][index]);
+        converted.map_err(|error| format!("clients[{index}].{error}"))?;
     }
     for (index, rule) in limits.prefixes.iter().enumerate() {
         let mut earlier = limits.prefixes[..index].iter();
@@ -314,14 +321,15 @@ fn render_limits(limits: &ClientLimits) -> Result<Value, String> {
                 "prefixes[{index}] has the prefix of prefixes[{first}]. Join the two"
             ));
         }
-        let written = write_bytes(&rule.limits, &mut file["prefixes"][index]);
-        written.map_err(|error| format!("prefixes[{index}].{error}"))?;
+        let converted = convert_sizes_to_bytes(&rule.limits, &mut file["prefixes"][index]);
+        converted.map_err(|error| format!("prefixes[{index}].{error}"))?;
     }
     Ok(file)
 }
 
-/// Such a rule may be from before an upgrade, or be meant as it stands. So the limits apply, and the cluster stays ready.
-fn report_unmatchable(
+/// `AccessReady` as (is true, reason) if a limit rule can never match. Such a rule may predate an upgrade or be
+/// intentional, so the limits still apply and the condition stays true.
+fn unmatchable_rule_condition(
     file: &str,
     find_unmatchable: FindUnmatchable,
 ) -> Option<(bool, ConditionReason)> {
@@ -330,8 +338,8 @@ fn report_unmatchable(
     Some((true, ConditionReason::new("LimitNeverMatches", message)))
 }
 
-/// The entries of the ConfigMap, and what is wrong with the spec. Both files are always there, because a member may
-/// still have the flags of an earlier spec.
+/// Renders the entries of the ConfigMap, and returns any problem of the spec as (is `AccessReady` true, reason). Both
+/// the issuers and the limits are always included, because a member may still run with the flags of an earlier spec.
 fn render(
     cluster: &Cluster,
     observed: &ObservedSettings,
@@ -342,7 +350,7 @@ fn render(
     let text = match render_limits(&limits) {
         Ok(limits) => {
             let text = format!("{limits:#}\n");
-            problem = problem.or_else(|| report_unmatchable(&text, find_unmatchable));
+            problem = problem.or_else(|| unmatchable_rule_condition(&text, find_unmatchable));
             text
         }
         Err(error) => {
@@ -363,24 +371,25 @@ fn render(
 fn next_step(cluster: &Cluster, observed: &ObservedSettings, files: Files) -> Option<Step> {
     let is_mounted = observed.pods.iter().any(|pod| pod.mounts);
     let is_needed = cluster.spec.needs_access_files() || is_mounted;
-    let map = match &observed.map {
-        Some(map) if !map.is_own => return None,
-        Some(map) => map,
+    let config_map = match &observed.map {
+        Some(config_map) if !config_map.is_own => return None,
+        Some(config_map) => config_map,
         None => {
-            return is_needed.then_some(Step::WriteMap {
+            return is_needed.then_some(Step::WriteConfigMap {
                 files,
                 replaces: None,
             });
         }
     };
-    if !is_needed && observed.are_sets_updated {
-        return Some(Step::DeleteMap(map.preconditions.clone()));
+    if !is_needed && observed.are_stateful_sets_updated {
+        return Some(Step::DeleteConfigMap(config_map.preconditions.clone()));
     }
-    if map.files != files {
-        let replaces = Some(map.preconditions.clone());
-        return Some(Step::WriteMap { files, replaces });
+    if config_map.files != files {
+        let replaces = Some(config_map.preconditions.clone());
+        return Some(Step::WriteConfigMap { files, replaces });
     }
 
+    // The ConfigMap is up to date. Annotate each pod that mounts it, so that its kubelet refreshes the files at once.
     let hash = hash(&json!(files));
     let mut pods = observed.pods.iter();
     let pod = pods.find(|pod| pod.mounts && pod.announced.as_ref() != Some(&hash))?;
@@ -392,28 +401,30 @@ fn next_step(cluster: &Cluster, observed: &ObservedSettings, files: Files) -> Op
 }
 
 /// The changes that enable or disable authentication, or why that is not safe.
-fn switch_authentication(
+fn authentication_changes(
     cluster: &Cluster,
     auth: &Auth,
     store: &Store,
 ) -> Result<Vec<Change>, ConditionReason> {
-    match (auth.enabled, store.version.enabled) {
-        (false, true) => return Ok(vec![Change::Disable]),
-        (true, false) => {}
-        _ => return Ok(Vec::new()),
+    if auth.enabled == store.version.enabled {
+        return Ok(Vec::new());
+    }
+    if !auth.enabled {
+        return Ok(vec![Change::Disable]);
     }
 
-    // Only its certificate identifies the operator. While members accept both, it may still go back to plaintext.
-    if !cluster.names.secure || cluster.names.accepts_tls_and_plaintext {
+    // The operator authenticates only by its certificate. While members accept both TLS and plaintext, the cluster may
+    // still return to plaintext, which would lock the operator out.
+    if !cluster.names.uses_tls || cluster.names.accepts_tls_and_plaintext {
         let message = "authentication needs TLS, and is not enabled yet. Set spec.tls.enabled to true, and complete \
                        the change that the condition TLSReady describes";
         return Err(ConditionReason::new("TLSRequired", message));
     }
-    let is_root = |user: &str| {
+    let has_root_role = |user: &str| {
         let roles = store.user(user);
         roles.is_some_and(|roles| roles.iter().any(|role| role == ROOT))
     };
-    if cluster.operator != ROOT && !is_root(&cluster.operator) {
+    if cluster.operator != ROOT && !has_root_role(&cluster.operator) {
         let message = format!(
             "authentication is not enabled, because it would lock the operator out: its client certificate has the \
              common name {:?}. Give the certificate in spec.tls.client.operatorClientSecretRef the common name root",
@@ -423,10 +434,11 @@ fn switch_authentication(
     }
 
     let root = || ROOT.to_owned();
+    // (is needed, change): etcd enables authentication only if the user root exists and has the role root.
     let needed = [
         (store.user(ROOT).is_none(), Change::AddUser(root(), None)),
         (store.role(ROOT).is_none(), Change::AddRole(root())),
-        (!is_root(ROOT), Change::GrantRole(root(), root())),
+        (!has_root_role(ROOT), Change::GrantRole(root(), root())),
         (true, Change::Enable),
     ];
     Ok(needed
@@ -444,17 +456,20 @@ pub fn plan_settings(
     let (files, problem) = render(cluster, observed, find_unmatchable);
     let step = next_step(cluster, observed, files);
     let auth = cluster.spec.auth.as_ref();
-    let switched = auth.map_or(Ok(Vec::new()), |auth| {
+    let auth_changes = auth.map_or(Ok(Vec::new()), |auth| {
         let store = cluster.store.as_ref().map_err(Clone::clone)?;
-        switch_authentication(cluster, auth, store)
+        authentication_changes(cluster, auth, store)
     });
 
     let applying = |message: &str| Some((false, ConditionReason::new("Applying", message)));
     let flags = access_file_flags(&cluster.spec);
-    let reads_files = |pod: &ObservedPod| flags.iter().all(|flag| pod.flags.contains(flag));
-    let map = observed.map.as_ref();
-    let condition = match (auth, &switched) {
-        _ if cluster.spec.needs_access_files() && map.is_some_and(|map| !map.is_own) => {
+    let has_file_flags = |pod: &ObservedPod| flags.iter().all(|flag| pod.flags.contains(flag));
+    let config_map = observed.map.as_ref();
+    // The state of `AccessReady`, as (is ready, reason). The first arm that applies wins.
+    let condition = match (auth, &auth_changes) {
+        _ if cluster.spec.needs_access_files()
+            && config_map.is_some_and(|config_map| !config_map.is_own) =>
+        {
             let message = format!(
                 "the ConfigMap {} does not belong to this cluster, and members read their settings from it. Delete or \
                  rename it",
@@ -462,15 +477,16 @@ pub fn plan_settings(
             );
             Some((false, ConditionReason::new("ConfigMapTaken", message)))
         }
-        // The condition lets a restarted operator find the ConfigMap that it has yet to delete.
-        (None, _) if flags.is_empty() => (step.is_some() || map.is_some_and(|map| map.is_own))
-            .then(|| {
+        // Keep `AccessReady` until the ConfigMap is deleted: it shows a restarted operator that a cleanup is pending.
+        (None, _) if flags.is_empty() => {
+            (step.is_some() || config_map.is_some_and(|config_map| config_map.is_own)).then(|| {
                 let message = "spec.auth is not set, so authentication stays as it is";
                 (true, ConditionReason::new("NotManaged", message))
-            }),
+            })
+        }
         (_, Err(reason)) => Some((false, reason.clone())),
         (_, Ok(changes)) if !changes.is_empty() => applying("enabling or disabling authentication"),
-        _ if !observed.pods.iter().all(reads_files) => applying(
+        _ if !observed.pods.iter().all(has_file_flags) => applying(
             "members read issuers and limits once they are restarted: see the condition MembersUpdated",
         ),
         _ if problem.is_some() => problem,
@@ -490,7 +506,7 @@ pub fn plan_settings(
 
     SettingsPlan {
         step,
-        changes: switched.unwrap_or_default(),
+        changes: auth_changes.unwrap_or_default(),
         condition,
     }
 }

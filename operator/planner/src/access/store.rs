@@ -17,12 +17,12 @@ impl fmt::Debug for Password {
     }
 }
 
-/// Keys as etcd names them: a key, and an end that is empty for this key alone, or `\0` for no end.
+/// A key range in etcd's encoding: an empty `end` means the single key, and `\0` means all keys from `key` on.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Keys {
     /// The first key.
     pub key: Vec<u8>,
-    /// The first key after them.
+    /// The exclusive end of the range.
     pub end: Vec<u8>,
 }
 
@@ -38,7 +38,7 @@ impl fmt::Display for Keys {
     }
 }
 
-/// The permissions of a role. The access is `None` for a type of a newer server.
+/// The permissions of a role. The access is `None` if the server reports a permission type that is unknown here.
 pub type Grants = Vec<(Keys, Option<Access>)>;
 
 /// Identifies the state of a cluster's users and roles.
@@ -53,7 +53,7 @@ pub struct Version {
 }
 
 impl Version {
-    /// The cluster ID as a status has it.
+    /// The cluster ID in hexadecimal, as the status of an EtcdCluster or EtcdUser stores it.
     pub fn hex_cluster_id(self) -> String {
         format!("{:x}", self.cluster_id)
     }
@@ -62,22 +62,22 @@ impl Version {
 /// The names of all users and roles in etcd.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AllNames {
-    /// Those of the users.
+    /// The names of the users.
     pub users: BTreeSet<String>,
-    /// Those of the roles.
+    /// The names of the roles.
     pub roles: BTreeSet<String>,
 }
 
-/// The users and roles that were asked for. `None` means that etcd has none with that name.
+/// The users and roles that were read from etcd. An entry of `None` means that etcd has none with that name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Store {
-    /// The state that they are of.
+    /// The cluster ID and auth revision at which they were read.
     pub version: Version,
     /// The roles of each user.
     pub users: BTreeMap<String, Option<Vec<String>>>,
     /// The permissions of each role.
     pub roles: BTreeMap<String, Option<Grants>>,
-    /// All names, once they were read.
+    /// The names of all users and roles; `None` until they were listed.
     pub names: Option<AllNames>,
 }
 
@@ -119,21 +119,21 @@ pub enum Change {
     SetPassword(String, Password),
     /// Replace a user's password, if it has one, with a random one that is not kept. etcd cannot remove a password.
     DiscardPassword(String),
-    /// Grant the role, the second name, to the user.
+    /// Grant a role to a user: `(user, role)`.
     GrantRole(String, String),
-    /// Revoke the role, the second name, from the user.
+    /// Revoke a role from a user: `(user, role)`.
     RevokeRole(String, String),
     /// Create a role.
     AddRole(String),
     /// Delete a role. etcd revokes it from all users.
     DeleteRole(String),
     /// Grant a permission to a role.
-    Permit(String, Keys, Access),
+    GrantPermission(String, Keys, Access),
     /// Revoke all permissions of a role for exactly these keys.
-    Forbid(String, Keys),
+    RevokePermission(String, Keys),
 }
 
-/// Completes "could not …".
+/// Describes the change as a verb phrase, for an error message that begins with "could not".
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -149,10 +149,10 @@ impl fmt::Display for Change {
             }
             Self::AddRole(role) => write!(f, "create the role {role}"),
             Self::DeleteRole(role) => write!(f, "delete the role {role}"),
-            Self::Permit(role, keys, access) => {
+            Self::GrantPermission(role, keys, access) => {
                 write!(f, "grant {access:?} on {keys} to the role {role}")
             }
-            Self::Forbid(role, keys) => write!(f, "revoke {keys} from the role {role}"),
+            Self::RevokePermission(role, keys) => write!(f, "revoke {keys} from the role {role}"),
         }
     }
 }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::Desired;
 
-/// The name of a pod's volume with the ConfigMap of issuers and limits.
+/// The name of a pod's volume with the ConfigMap of OIDC issuers and client limits.
 pub const ACCESS_VOLUME: &str = "access";
 /// Its mount path. No subPath is used: the kubelet never refreshes a file that is mounted alone.
 pub(crate) const ACCESS_FOLDER: &str = "/access";
@@ -14,15 +14,16 @@ pub(crate) const ACCESS_FOLDER: &str = "/access";
 pub(crate) const ISSUERS_FILE: &str = "issuers.json";
 /// The file of limits in the ConfigMap.
 pub(crate) const LIMITS_FILE: &str = "limits.json";
-/// The beginnings of the server's flags, each with the field that sets them.
+/// (prefix of a server flag, the field of the spec that sets flags with this prefix).
 pub(crate) const ACCESS_FLAGS: [(&str, &str); 3] = [
     ("cairn-oidc", "spec.auth"),
     ("cairn-limits", "spec.clientLimits"),
     ("cairn-audit", "spec.audit"),
 ];
 
-/// The flags that name files of the ConfigMap. They say nothing of the content, so that its change restarts no member.
+/// The flags that name files of the ConfigMap. They do not depend on the content, so changing it restarts no member.
 pub(crate) fn access_file_flags(spec: &EtcdClusterSpec) -> Vec<String> {
+    // (is needed, flag, file name)
     let files = [
         (spec.has_issuers(), "oidc", ISSUERS_FILE),
         (spec.client_limits.is_some(), "limits", LIMITS_FILE),
@@ -33,7 +34,8 @@ pub(crate) fn access_file_flags(spec: &EtcdClusterSpec) -> Vec<String> {
 }
 
 impl Desired<'_> {
-    /// The volume. It is not optional: a pod waits for it, where its server would exit without the files.
+    /// The volume with the ConfigMap of OIDC issuers and client limits, if the spec has any. The pod must wait for the
+    /// ConfigMap, because the server would exit without the files.
     pub(super) fn access_volume(&self) -> Option<Value> {
         let map = json!({ "name": self.names.access_config_map() });
         let volume = json!({ "name": ACCESS_VOLUME, "configMap": map });
@@ -46,22 +48,22 @@ impl Desired<'_> {
         self.spec.needs_access_files().then_some(mount)
     }
 
-    /// The server's flags.
+    /// The server's flags for issuers, limits and the audit stream.
     pub(super) fn access_flags(&self) -> Vec<String> {
         let mut flags = access_file_flags(self.spec);
         if let Some(audit) = &self.spec.audit {
-            let on = |is_on: bool| is_on.then_some("true");
+            let true_or_unset = |is_on: bool| is_on.then_some("true");
             let values = [
                 ("log", audit.stdout.then_some("stdout")),
                 ("otlp-endpoint", audit.otlp_endpoint.as_deref()),
-                ("reads", on(audit.reads)),
-                ("values", on(audit.values)),
-                ("required", on(audit.required)),
+                ("reads", true_or_unset(audit.reads)),
+                ("values", true_or_unset(audit.values)),
+                ("required", true_or_unset(audit.required)),
             ];
-            let flag = |(flag, value): (&str, Option<&str>)| {
-                Some(format!("--cairn-audit-{flag}={}", value?))
+            let format_flag = |(suffix, value): (&str, Option<&str>)| {
+                Some(format!("--cairn-audit-{suffix}={}", value?))
             };
-            flags.extend(values.into_iter().filter_map(flag));
+            flags.extend(values.into_iter().filter_map(format_flag));
         }
         flags
     }
@@ -69,46 +71,52 @@ impl Desired<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::tests::with, *};
+    use super::{super::tests::with_spec, *};
 
     #[test]
     fn only_the_first_and_the_last_issuer_restart_members() {
-        let template = |auth: Value| {
+        let template_id_for = |auth: Value| {
             let auth = serde_json::from_value(auth).unwrap();
-            with(|spec| spec.auth = auth, |desired| desired.template_id())
+            with_spec(|spec| spec.auth = auth, |desired| desired.template_id())
         };
-        let plain = template(Value::Null);
-        assert_eq!(template(json!({ "enabled": true })), plain);
-        let one = template(json!({ "serviceAccounts": {} }));
-        assert_ne!(one.spec_hash, plain.spec_hash);
+        let without_auth = template_id_for(Value::Null);
+        assert_eq!(template_id_for(json!({ "enabled": true })), without_auth);
+        // ServiceAccounts count as an issuer. The first issuer adds a flag and a volume to the pod.
+        let with_one_issuer = template_id_for(json!({ "serviceAccounts": {} }));
+        assert_ne!(with_one_issuer.spec_hash, without_auth.spec_hash);
         let issuer = json!({ "name": "a", "url": "https://a.example", "audiences": ["b"] });
-        assert_eq!(template(json!({ "issuers": [issuer] })), one);
+        // Which issuer it is makes no difference to the pod.
+        assert_eq!(
+            template_id_for(json!({ "issuers": [issuer] })),
+            with_one_issuer
+        );
     }
 
     #[test]
     fn limits_and_audit_set_their_flags() {
-        let flags = |spec: Value| {
+        let build_flags_and_volume = |spec: Value| {
             let spec = serde_json::from_value(spec).unwrap();
-            with(
-                |own| *own = spec,
+            with_spec(
+                |default| *default = spec,
                 |desired| (desired.access_flags(), desired.access_volume().is_some()),
             )
         };
-        let limits = flags(json!({ "clientLimits": { "maxWaitSeconds": 1 } }));
-        assert_eq!(
-            limits,
-            (
-                vec!["--cairn-limits-file=/access/limits.json".to_owned()],
-                true
-            )
-        );
-        let audit = flags(json!({ "audit": {} }));
-        assert_eq!(audit, (vec!["--cairn-audit-log=stdout".to_owned()], false));
+        let (flags, has_volume) =
+            build_flags_and_volume(json!({ "clientLimits": { "maxWaitSeconds": 1 } }));
+        assert_eq!(flags, ["--cairn-limits-file=/access/limits.json"]);
+        assert!(has_volume);
+
+        // The audit stream is configured by flags alone.
+        let (flags, has_volume) = build_flags_and_volume(json!({ "audit": {} }));
+        assert_eq!(flags, ["--cairn-audit-log=stdout"]);
+        assert!(!has_volume);
+
         let audit = json!({ "stdout": false, "otlpEndpoint": "http://a:4317", "required": true });
         let expected = [
             "--cairn-audit-otlp-endpoint=http://a:4317",
             "--cairn-audit-required=true",
         ];
-        assert_eq!(flags(json!({ "audit": audit })).0, expected);
+        let (flags, _) = build_flags_and_volume(json!({ "audit": audit }));
+        assert_eq!(flags, expected);
     }
 }

@@ -15,15 +15,17 @@ use serde_json::{Value, json};
 use crate::{
     archive::{Location, Store},
     names::{
-        ARCHIVE, ARCHIVER_COMPONENT, BACKUP_OF, BASE, CLUSTER_UID, COMPONENT, METRICS_PORT,
-        SERVING, Side, TASK_COMPONENT, TEMPLATE_HASH,
+        ARCHIVE_LABEL, ARCHIVER_COMPONENT, BACKUP_OF_LABEL, BASE_BACKUP_ANNOTATION, CLUSTER_UID,
+        COMPONENT, METRICS_PORT, SERVING_LABEL, Side, TASK_COMPONENT, TEMPLATE_HASH,
     },
 };
 
 use super::{
-    Desired, SpecError, VOLUME, annotate_desired_hash, claim_spec, hash, parse_object, value,
+    DATA_MOUNT_PATH, Desired, SpecError, annotate_desired_hash, hash, parse_object, pvc_spec,
+    to_json,
 };
 
+/// How long backups are kept by default: 14 days.
 const DEFAULT_KEEP: &str = "336h";
 /// The entries of a credentials Secret, each with whether it is optional.
 const CREDENTIALS: [(&str, bool); 3] = [
@@ -31,12 +33,12 @@ const CREDENTIALS: [(&str, bool); 3] = [
     ("AWS_SECRET_ACCESS_KEY", false),
     ("AWS_SESSION_TOKEN", true),
 ];
-/// The pod's user reads Secrets through its group.
+/// File mode of mounted Secrets. They are readable by the group, because root owns them and the pod is not root.
 const SECRET_MODE: i32 = 0o440;
 
 /// A pod under construction.
 #[derive(Default)]
-struct PodParts {
+struct PodBuilder {
     args: Vec<String>,
     env: Vec<Value>,
     mounts: Vec<Value>,
@@ -46,40 +48,42 @@ struct PodParts {
     spec: Value,
 }
 
-impl PodParts {
+impl PodBuilder {
     /// A pod that runs `command` on an archive.
     fn new(command: &str, location: &Location, cluster_domain: &str) -> Self {
-        let mut parts = Self {
+        let mut builder = Self {
             args: vec!["backup".to_owned(), command.to_owned()],
             ..Self::default()
         };
         match &location.store {
-            Store::Volume(claim) => parts.use_volume(claim, &location.path),
+            Store::Volume(pvc_name) => builder.use_volume(pvc_name, &location.path),
             Store::Bucket(bucket) => {
-                parts.add_flag("archive", location);
-                parts.use_bucket(bucket, cluster_domain);
+                builder.add_flag("archive", location);
+                builder.use_bucket(bucket, cluster_domain);
             }
         }
 
         if let Some(secret) = &location.key_secret {
-            let file = parts.mount_secret("encryption", secret, "key");
-            parts.add_flag("encryption-key-file", file);
+            let file = builder.mount_secret("encryption", secret, "key");
+            builder.add_flag("encryption-key-file", file);
         }
         for (index, secret) in location.former_key_secrets.iter().enumerate() {
-            let file = parts.mount_secret(&format!("former-key-{index}"), secret, "key");
-            parts.add_flag("former-encryption-key-file", file);
+            let file = builder.mount_secret(&format!("former-key-{index}"), secret, "key");
+            builder.add_flag("former-encryption-key-file", file);
         }
-        parts
+        builder
     }
 
     /// Mounts the PVC of the archive.
-    fn use_volume(&mut self, claim: &str, path: &str) {
+    fn use_volume(&mut self, pvc_name: &str, path: &str) {
         self.add_flag("archive", format!("/archive/{path}"));
-        let source = json!({ "persistentVolumeClaim": { "claimName": claim } });
+        let source = json!({ "persistentVolumeClaim": { "claimName": pvc_name } });
         self.add_mount("archive", "/archive", source);
 
-        // Most volumes attach to one node at a time. The scheduler lets the first of these pods choose it.
-        self.labels.insert(ARCHIVE.to_owned(), hash(&json!(claim)));
+        // Most volumes attach to one node at a time, so all pods that use this PVC must run on the same node. The
+        // scheduler places the first of them freely.
+        self.labels
+            .insert(ARCHIVE_LABEL.to_owned(), hash(&json!(pvc_name)));
         let term = json!({
             "topologyKey": "kubernetes.io/hostname",
             "labelSelector": { "matchLabels": self.labels },
@@ -97,8 +101,9 @@ impl PodParts {
         let proxy = bucket.proxy.as_ref();
         let proxy_url = proxy.map(|proxy| proxy.url.as_str());
         let no_proxy = proxy.map(|proxy| {
-            let services = [".svc".to_owned(), format!(".svc.{cluster_domain}")];
-            [&services[..], &proxy.no_proxy].concat().join(",")
+            // Services inside the Kubernetes cluster, such as the members, are reached without the proxy.
+            let cluster_suffixes = [".svc".to_owned(), format!(".svc.{cluster_domain}")];
+            [&cluster_suffixes[..], &proxy.no_proxy].concat().join(",")
         });
         let addressing_style = bucket.virtual_hosted.then_some("virtual");
         for (name, setting) in [
@@ -146,24 +151,24 @@ impl PodParts {
 }
 
 impl Desired<'_> {
-    /// The archiver's Deployment. `secrets` is a hash of the Secrets that it reads only at startup, so a change
-    /// restarts it.
+    /// The archiver's Deployment. The archiver reads its Secrets only at startup, so `secrets_hash` is part of the pod
+    /// template: a changed Secret restarts the pod.
     pub fn archiver_deployment(
         &self,
         backup: &Backup,
-        secrets: &str,
+        secrets_hash: &str,
         stopped: bool,
     ) -> Result<Deployment, SpecError> {
-        let mut parts = self.client_parts("run", backup);
-        parts.add_flag(
+        let mut builder = self.archive_writer_pod("run", backup);
+        builder.add_flag(
             "listen-metrics-url",
             format!("http://0.0.0.0:{METRICS_PORT}"),
         );
         if let Some(interval) = &backup.base_interval {
-            parts.add_flag("base-interval", interval);
+            builder.add_flag("base-interval", interval);
         }
         let keep = &backup.keep;
-        parts.add_flag("keep", keep.within.as_deref().unwrap_or(DEFAULT_KEEP));
+        builder.add_flag("keep", keep.within.as_deref().unwrap_or(DEFAULT_KEEP));
         for (flag, count) in [
             ("last", keep.last),
             ("hourly", keep.hourly),
@@ -171,28 +176,29 @@ impl Desired<'_> {
             ("weekly", keep.weekly),
             ("monthly", keep.monthly),
         ] {
-            parts
+            builder
                 .args
                 .extend(count.map(|count| format!("--keep-{flag}={count}")));
         }
 
-        let mut template = self.pod_template(parts, ARCHIVER_COMPONENT);
+        let mut template = self.pod_template(builder, ARCHIVER_COMPONENT);
         let container = &mut template["spec"]["containers"][0];
         let livez = json!({ "path": "/livez", "port": "metrics" });
         container["ports"] = json!([{ "name": "metrics", "containerPort": METRICS_PORT }]);
         container["readinessProbe"] =
             json!({ "httpGet": livez, "periodSeconds": 5, "timeoutSeconds": 5 });
+        // With the default period of 10 seconds, 18 failures are three minutes.
         container["livenessProbe"] =
             json!({ "httpGet": livez, "timeoutSeconds": 5, "failureThreshold": 18 });
         template["metadata"]["annotations"][TEMPLATE_HASH] =
-            json!(hash(&json!([template, secrets])));
+            json!(hash(&json!([template, secrets_hash])));
 
         let mut deployment = json!({
             "metadata": self.metadata(self.names.archiver(), &self.names.labels()),
             "spec": {
                 "replicas": i32::from(!stopped),
                 "revisionHistoryLimit": 1,
-                // `Recreate` would wait forever for a pod on a failed node. Two archivers at once are harmless.
+                // `Recreate` would wait forever for a pod on a failed node. If that pod still runs, it does no harm.
                 "strategy": { "type": "RollingUpdate", "rollingUpdate": { "maxSurge": 0, "maxUnavailable": 1 } },
                 "selector": { "matchLabels": { CLUSTER_UID: self.names.uid, COMPONENT: ARCHIVER_COMPONENT } },
                 "template": template,
@@ -207,71 +213,78 @@ impl Desired<'_> {
         &self,
         volume: &ArchiveVolume,
     ) -> Result<PersistentVolumeClaim, SpecError> {
-        let claim = json!({
-            "metadata": { "name": self.names.archiver(), "labels": { BACKUP_OF: self.names.cluster } },
-            "spec": claim_spec(&value(&volume.size), volume.storage_class_name.as_deref()),
+        let pvc = json!({
+            "metadata": { "name": self.names.archiver(), "labels": { BACKUP_OF_LABEL: self.names.cluster } },
+            "spec": pvc_spec(&to_json(&volume.size), volume.storage_class_name.as_deref()),
         });
-        parse_object("the PVC of the archive", claim)
+        parse_object("the PVC of the archive", pvc)
     }
 
-    /// A pod that takes one base.
+    /// A pod that takes one base backup, with `cairn backup now`.
     pub fn backup_pod(&self, name: &str, backup: &Backup) -> Result<Pod, SpecError> {
-        self.task_pod(name, self.client_parts("now", backup))
+        self.task_pod(name, self.archive_writer_pod("now", backup))
     }
 
-    /// A pod that lists the archive, which the server of every release can do. Its result is its exit code, and after a
-    /// failure the end of its log.
+    /// A pod that checks the archive with `backup list`, a command that every server release has. Its result is its
+    /// exit code and, after a failure, the end of its log.
     pub fn archive_check_pod(&self, name: &str, backup: &Backup) -> Result<Pod, SpecError> {
         let location = Location::of_backup(self.names, backup);
-        let parts = PodParts::new("list", &location, &self.settings.cluster_domain);
-        self.bare_pod(name, parts)
+        let builder = PodBuilder::new("list", &location, &self.settings.cluster_domain);
+        self.bare_pod(name, builder)
     }
 
-    /// A pod that restores a moment to the PVC of a member, as the only member of a new cluster.
+    /// A pod that restores a point in time to the PVC of a member, as the only member of a new cluster.
     pub fn restore_pod(
         &self,
         number: i64,
-        from: &Location,
-        to: &Moment,
+        archive: &Location,
+        restore_point: &Moment,
         keep_users: bool,
     ) -> Result<Pod, SpecError> {
         let names = self.names;
         let member = self.names.member(number);
-        let mut parts = PodParts::new("restore", from, &self.settings.cluster_domain);
-        parts.add_mount(
+        let mut builder = PodBuilder::new("restore", archive, &self.settings.cluster_domain);
+        builder.add_mount(
             "data",
-            VOLUME,
+            DATA_MOUNT_PATH,
             json!({ "persistentVolumeClaim": { "claimName": member } }),
         );
-        parts.add_flag("data-dir", format!("{VOLUME}/data"));
-        parts.add_flag("name", &member);
+        builder.add_flag("data-dir", format!("{DATA_MOUNT_PATH}/data"));
+        builder.add_flag("name", &member);
         // Member numbers are never reused, so this yields a new cluster ID.
-        parts.add_flag(
+        builder.add_flag(
             "initial-cluster",
             format!("{member}={}", names.peer_url(number)),
         );
-        parts.add_flag("initial-cluster-token", names.token());
-        parts.add_flag("cluster-uid", &names.identity);
-        parts.add_flag("keep-users", keep_users);
+        builder.add_flag("initial-cluster-token", names.token());
+        builder.add_flag("cluster-uid", &names.identity);
+        builder.add_flag("keep-users", keep_users);
 
-        let moment = [
-            to.time.as_ref().map(|time| format!("--to={time}")),
-            to.revision
+        let target_flags = [
+            restore_point
+                .time
+                .as_ref()
+                .map(|time| format!("--to={time}")),
+            restore_point
+                .revision
                 .map(|revision| format!("--to=revision={revision}")),
-            to.index.map(|index| format!("--to=index={index}")),
-            to.history
+            restore_point
+                .index
+                .map(|index| format!("--to=index={index}")),
+            restore_point
+                .history
                 .as_ref()
                 .map(|history| format!("--history={history}")),
         ];
-        parts.args.extend(moment.into_iter().flatten());
-        self.task_pod(&names.restore_pod(number), parts)
+        builder.args.extend(target_flags.into_iter().flatten());
+        self.task_pod(&names.restore_pod(number), builder)
     }
 
-    /// An EtcdBackup that represents a scheduled base, or requests one if `base` is `None`.
+    /// An EtcdBackup that represents a scheduled base backup, or requests a new one if `base` is `None`.
     pub fn backup_request(&self, name: &str, base: Option<&str>) -> Result<EtcdBackup, SpecError> {
         let mut metadata = self.metadata(name.to_owned(), &self.names.labels());
         if let Some(base) = base {
-            metadata["annotations"] = json!({ BASE: base });
+            metadata["annotations"] = json!({ BASE_BACKUP_ANNOTATION: base });
         }
         parse_object(
             "the EtcdBackup",
@@ -280,82 +293,88 @@ impl Desired<'_> {
     }
 
     /// A pod that reads from the members and writes to the archive.
-    fn client_parts(&self, command: &str, backup: &Backup) -> PodParts {
+    fn archive_writer_pod(&self, command: &str, backup: &Backup) -> PodBuilder {
         let names = self.names;
         let location = Location::of_backup(names, backup);
-        let mut parts = PodParts::new(command, &location, &self.settings.cluster_domain);
-        // Older servers do not know this flag, so it is given only when it is set.
+        let mut builder = PodBuilder::new(command, &location, &self.settings.cluster_domain);
+        // Older images do not know this flag, so it is given only when it is set.
         if backup.allow_unencrypted {
-            parts.add_flag("allow-unencrypted", true);
+            builder.add_flag("allow-unencrypted", true);
         }
-        parts.add_flag("endpoints", names.endpoint(&names.service_host()));
-        parts.add_flag("cluster", true);
+        builder.add_flag("endpoints", names.endpoint(&names.service_host()));
+        builder.add_flag("cluster", true);
 
         if names.tls_mode().has_certificates() {
             let sources = json!([
                 { "secret": { "name": names.archiver_secret() } },
                 { "configMap": { "name": names.ca_config_map() } },
             ]);
-            parts.add_mount(
+            builder.add_mount(
                 "client-tls",
                 "/tls",
                 json!({ "projected": { "defaultMode": SECRET_MODE, "sources": sources } }),
             );
-            parts.add_flag("cacert", format!("/tls/{}", Side::Client.bundle_file()));
-            parts.add_flag("cert", "/tls/tls.crt");
-            parts.add_flag("key", "/tls/tls.key");
+            builder.add_flag("cacert", format!("/tls/{}", Side::Client.bundle_file()));
+            builder.add_flag("cert", "/tls/tls.crt");
+            builder.add_flag("key", "/tls/tls.key");
         }
 
+        // Temporary files go to an ephemeral PVC if `spec.backup.scratch` is set, otherwise to an emptyDir.
         let scratch = backup.scratch.as_ref().map(|scratch| {
-            let spec = claim_spec(&value(&scratch.size), scratch.storage_class_name.as_deref());
+            let spec = pvc_spec(
+                &to_json(&scratch.size),
+                scratch.storage_class_name.as_deref(),
+            );
             json!({ "ephemeral": { "volumeClaimTemplate": { "spec": spec } } })
         });
-        parts.add_mount(
+        builder.add_mount(
             "scratch",
             "/scratch",
             scratch.unwrap_or(json!({ "emptyDir": {} })),
         );
-        parts.add_flag("scratch-dir", "/scratch");
-        parts
+        builder.add_flag("scratch-dir", "/scratch");
+        builder
     }
 
     /// A pod whose result is in its container's termination message.
-    fn task_pod(&self, name: &str, mut parts: PodParts) -> Result<Pod, SpecError> {
-        parts.add_flag("result-file", "/dev/termination-log");
-        self.bare_pod(name, parts)
+    fn task_pod(&self, name: &str, mut builder: PodBuilder) -> Result<Pod, SpecError> {
+        builder.add_flag("result-file", "/dev/termination-log");
+        self.bare_pod(name, builder)
     }
 
     /// A bare pod instead of a Job: the planner decides about retries, and a sidecar would keep a Job from completing.
-    fn bare_pod(&self, name: &str, mut parts: PodParts) -> Result<Pod, SpecError> {
-        parts.spec["restartPolicy"] = json!("Never");
-        let mut pod = self.pod_template(parts, TASK_COMPONENT);
+    fn bare_pod(&self, name: &str, mut builder: PodBuilder) -> Result<Pod, SpecError> {
+        builder.spec["restartPolicy"] = json!("Never");
+        let mut pod = self.pod_template(builder, TASK_COMPONENT);
         pod["metadata"]["name"] = json!(name);
         pod["metadata"]["ownerReferences"] = json!([self.owner()]);
         parse_object("the pod", pod)
     }
 
-    fn pod_template(&self, mut parts: PodParts, component: &str) -> Value {
+    /// Builds the metadata and spec of a pod, with the settings that all pods of the cluster share.
+    fn pod_template(&self, mut builder: PodBuilder, component: &str) -> Value {
         let mut labels = self.configured_pod_labels();
-        labels.remove(SERVING);
-        labels.extend(self.names.labels().into_iter().chain(parts.labels));
+        // Only the operator sets the label that the client Service selects.
+        labels.remove(SERVING_LABEL);
+        labels.extend(self.names.labels().into_iter().chain(builder.labels));
         labels.insert(COMPONENT.to_owned(), component.to_owned());
         let resources = self
             .spec
             .backup
             .as_ref()
             .and_then(|backup| backup.resources.as_ref());
-        let default = json!({ "requests": { "cpu": "50m", "memory": "128Mi" } });
+        let default_resources = json!({ "requests": { "cpu": "50m", "memory": "128Mi" } });
         let container = self.container_with(json!({
-            "args": parts.args,
-            "env": parts.env,
-            "volumeMounts": parts.mounts,
-            "resources": resources.map_or(default, value),
+            "args": builder.args,
+            "env": builder.env,
+            "volumeMounts": builder.mounts,
+            "resources": resources.map_or(default_resources, to_json),
         }));
-        parts.spec["containers"] = json!([container]);
-        parts.spec["volumes"] = json!(parts.volumes);
+        builder.spec["containers"] = json!([container]);
+        builder.spec["volumes"] = json!(builder.volumes);
         json!({
             "metadata": { "labels": labels, "annotations": self.configured_pod_annotations() },
-            "spec": self.pod_with(parts.spec),
+            "spec": self.pod_with(builder.spec),
         })
     }
 }

@@ -10,18 +10,18 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::{
-    names::{DESIRED_HASH, SINCE, Side},
+    names::{CHANGED_AT_ANNOTATION, DESIRED_HASH_ANNOTATION, Side},
     pki::CaBundles,
 };
 
 use super::{Desired, SpecError, parse_object};
 
 /// The name of a pod's certificate volume.
-pub(crate) const VOLUME: &str = "certificates";
+pub(crate) const CERTIFICATES_VOLUME: &str = "certificates";
 /// Its mount path. No subPath is used: the kubelet never refreshes a file that is mounted alone.
-const FOLDER: &str = "/certificates";
-/// The server's user reads the files through its group.
-const MODE: i32 = 0o440;
+const CERTIFICATES_FOLDER: &str = "/certificates";
+/// File mode of the certificates. They are readable by the group, because root owns them and the server is not root.
+const CERTIFICATE_FILE_MODE: i32 = 0o440;
 
 /// File contents by file name.
 pub type Files = BTreeMap<String, String>;
@@ -46,6 +46,7 @@ pub fn digest(data: &BTreeMap<String, ByteString>) -> String {
     let mut hash = Sha256::new();
     for (name, bytes) in data.iter().filter(|(name, _)| is_managed(name)) {
         for part in [name.as_bytes(), &bytes.0] {
+            // The length keeps the boundary between a name and its content unambiguous.
             hash.update((part.len() as u64).to_be_bytes());
             hash.update(part);
         }
@@ -72,18 +73,18 @@ impl Desired<'_> {
 
     /// The Secret with a member's certificates.
     pub fn certificates(&self, number: i64, files: &Files) -> Result<Secret, SpecError> {
-        let annotations = BTreeMap::from([(DESIRED_HASH, digest(&secret_data(files)))]);
+        let annotations = BTreeMap::from([(DESIRED_HASH_ANNOTATION, digest(&secret_data(files)))]);
         let name = self.names.certificates(number);
         self.secret(name, "Opaque", &annotations, files)
     }
 
     /// The ConfigMap with the CA bundles.
-    pub fn ca_config_map(&self, trust: &CaBundles) -> Result<ConfigMap, SpecError> {
+    pub fn ca_config_map(&self, bundles: &CaBundles) -> Result<ConfigMap, SpecError> {
         let mut metadata = self.metadata(self.names.ca_config_map(), &self.names.labels());
-        metadata["annotations"] = bundle_annotations(trust);
+        metadata["annotations"] = bundle_annotations(bundles);
         parse_object(
             "the CA bundle",
-            json!({ "metadata": metadata, "data": bundle_files(trust) }),
+            json!({ "metadata": metadata, "data": bundle_files(bundles) }),
         )
     }
 
@@ -96,25 +97,25 @@ impl Desired<'_> {
             .map(|file| json!({ "key": file, "path": file }))
             .collect();
         let secret = json!({ "name": self.names.certificates(number), "items": items });
-        let trust = json!({ "name": self.names.ca_config_map() });
+        let bundles = json!({ "name": self.names.ca_config_map() });
         json!({
-            "name": VOLUME,
+            "name": CERTIFICATES_VOLUME,
             "projected": {
-                "defaultMode": MODE,
-                "sources": [{ "secret": secret }, { "configMap": trust }],
+                "defaultMode": CERTIFICATE_FILE_MODE,
+                "sources": [{ "secret": secret }, { "configMap": bundles }],
             },
         })
     }
 
     /// The mount of that volume in the server's container.
     pub(crate) fn certificates_mount(&self) -> Value {
-        json!({ "name": VOLUME, "mountPath": FOLDER, "readOnly": true })
+        json!({ "name": CERTIFICATES_VOLUME, "mountPath": CERTIFICATES_FOLDER, "readOnly": true })
     }
 
-    /// The server's flags for mutual TLS. A peer's address is not checked against its certificate. That would need
-    /// forward and reverse DNS, which lag behind pods, and only members have certificates of the peer CA.
+    /// The server's flags for mutual TLS. A peer's address is not checked against its certificate, because that needs
+    /// forward and reverse DNS, which lag behind pods. This is safe, because only members have peer certificates.
     pub(crate) fn certificates_flags(&self) -> Vec<String> {
-        let file = |flag: &str, name: &str| format!("--{flag}={FOLDER}/{name}");
+        let file = |flag: &str, name: &str| format!("--{flag}={CERTIFICATES_FOLDER}/{name}");
         vec![
             file("cert-file", "server.crt"),
             file("key-file", "server.key"),
@@ -130,17 +131,19 @@ impl Desired<'_> {
 }
 
 /// The annotations of the ConfigMap with the CA bundles.
-pub fn bundle_annotations(trust: &CaBundles) -> Value {
-    let since = trust.since.map(|since| (SINCE, since.to_string()));
+pub fn bundle_annotations(bundles: &CaBundles) -> Value {
+    let since = bundles
+        .since
+        .map(|since| (CHANGED_AT_ANNOTATION, since.to_string()));
     json!(since.into_iter().collect::<BTreeMap<&str, String>>())
 }
 
 /// The data of the ConfigMap with the CA bundles.
-pub fn bundle_files(trust: &CaBundles) -> Files {
+pub fn bundle_files(bundles: &CaBundles) -> Files {
     let files = Side::ALL.map(|side| {
         (
             side.bundle_file().to_owned(),
-            trust.for_side(side).to_owned(),
+            bundles.for_side(side).to_owned(),
         )
     });
     files.into()

@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-use super::{Desired, SpecError, annotate_desired_hash, parse_object, value};
+use super::{Desired, SpecError, annotate_desired_hash, parse_object, to_json};
 
 /// DNS ports. OpenShift's DNS servers listen on the second one.
 const DNS_PORTS: [i32; 2] = [53, 5353];
@@ -28,6 +28,7 @@ fn tcp_ports(ports: &[i32]) -> Value {
         .collect()
 }
 
+/// The egress rule that allows DNS queries to any address.
 fn dns_rule() -> Value {
     let dns = DNS_PORTS.iter().flat_map(|port| {
         ["UDP", "TCP"].map(|protocol| json!({ "protocol": protocol, "port": port }))
@@ -36,6 +37,7 @@ fn dns_rule() -> Value {
 }
 
 impl Desired<'_> {
+    /// Selects the operator's pods.
     fn operator_peer(&self) -> Value {
         // The operator's chart sets these labels on its pods regardless of its values.
         json!({
@@ -64,8 +66,7 @@ impl Desired<'_> {
     pub fn backup_policy(&self) -> Result<NetworkPolicy, SpecError> {
         let spec = self.spec;
         let backup_bucket = spec.backup.as_ref().and_then(|backup| backup.s3.as_ref());
-        let source_bucket =
-            bootstrap_source(spec).and_then(|source_bucket| source_bucket.s3.as_ref());
+        let source_bucket = bootstrap_source(spec).and_then(|source| source.s3.as_ref());
 
         let members = json!({ "podSelector": { "matchLabels": self.names.pod_selector() } });
         let mut egress = vec![
@@ -85,14 +86,15 @@ impl Desired<'_> {
             egress.push(json!({ "ports": tcp_ports(&ports) }));
         }
         if !spec.network_policy.egress_to.is_empty() {
-            egress.push(json!({ "to": value(&spec.network_policy.egress_to) }));
+            egress.push(json!({ "to": to_json(&spec.network_policy.egress_to) }));
         }
 
+        // Without `metricsFrom`, pods of all namespaces may scrape metrics.
         let scrapers: Vec<Value> = match &spec.network_policy.metrics_from[..] {
             [] => vec![json!({ "namespaceSelector": {} })],
             peers => peers
                 .iter()
-                .map(value)
+                .map(to_json)
                 .chain([self.operator_peer()])
                 .collect(),
         };
@@ -110,8 +112,8 @@ impl Desired<'_> {
         parse_object("the NetworkPolicy of backups", policy)
     }
 
-    /// The ports of the issuers whose keys members fetch, and of the collector of their audit stream. A discovery
-    /// document may name a key set on another host, which has the default port as a rule.
+    /// The ports that members connect to outside the cluster: those of the OIDC issuers whose keys they fetch, and that
+    /// of the audit collector.
     fn external_ports(&self) -> Vec<i32> {
         let issuers = self.spec.auth.iter().flat_map(|auth| &auth.issuers);
         let ports = issuers
@@ -127,6 +129,7 @@ impl Desired<'_> {
                 let port = url
                     .and_then(|url| url.port_u16())
                     .map_or(HTTPS_PORT, i32::from);
+                // A discovery document may name a key set on another host, which usually has the default HTTPS port.
                 [Some(port), issuer.jwks_url.is_none().then_some(HTTPS_PORT)]
             });
         let collector = self.spec.audit.as_ref().and_then(|audit| {
@@ -142,30 +145,31 @@ impl Desired<'_> {
         let selector = json!({ "matchLabels": self.names.pod_selector() });
         let members = json!({ "podSelector": selector });
         let operator = self.operator_peer();
-        let from = |peers: &[NetworkPolicyPeer]| -> Vec<Value> {
+        let with_members_and_operator = |peers: &[NetworkPolicyPeer]| -> Vec<Value> {
             peers
                 .iter()
-                .map(value)
+                .map(to_json)
                 .chain([members.clone(), operator.clone()])
                 .collect()
         };
 
-        let mut clients = json!({ "ports": tcp_ports(&[CLIENT_PORT]) });
+        // Without `clientFrom`, the rule has no `from` and so admits every source.
+        let mut client_rule = json!({ "ports": tcp_ports(&[CLIENT_PORT]) });
         if !settings.client_from.is_empty() {
-            let backups = self
+            let backup_pods = self
                 .spec
                 .backup
                 .as_ref()
                 .map(|_| json!({ "podSelector": self.backup_selector() }));
-            clients["from"] = from(&settings.client_from)
+            client_rule["from"] = with_members_and_operator(&settings.client_from)
                 .into_iter()
-                .chain(backups)
+                .chain(backup_pods)
                 .collect();
         }
         let scrapers = if settings.metrics_from.is_empty() {
             vec![json!({ "namespaceSelector": {} })]
         } else {
-            from(&settings.metrics_from)
+            with_members_and_operator(&settings.metrics_from)
         };
 
         let mut egress = vec![
@@ -173,12 +177,12 @@ impl Desired<'_> {
             dns_rule(),
         ];
         // A policy cannot name a host, so it allows these ports at any address.
-        let outside = self.external_ports();
-        if !outside.is_empty() {
-            egress.push(json!({ "ports": tcp_ports(&outside) }));
+        let external_ports = self.external_ports();
+        if !external_ports.is_empty() {
+            egress.push(json!({ "ports": tcp_ports(&external_ports) }));
         }
         if !settings.egress_to.is_empty() {
-            egress.push(json!({ "to": value(&settings.egress_to) }));
+            egress.push(json!({ "to": to_json(&settings.egress_to) }));
         }
 
         let mut policy = json!({
@@ -187,8 +191,8 @@ impl Desired<'_> {
                 "podSelector": selector,
                 "policyTypes": ["Ingress", "Egress"],
                 "ingress": [
-                    { "from": from(&[]), "ports": tcp_ports(&[PEER_PORT]) },
-                    clients,
+                    { "from": with_members_and_operator(&[]), "ports": tcp_ports(&[PEER_PORT]) },
+                    client_rule,
                     { "from": scrapers, "ports": tcp_ports(&[METRICS_PORT]) },
                 ],
                 "egress": egress,
@@ -208,7 +212,10 @@ mod tests {
         apis::meta::v1::LabelSelector, util::intstr::IntOrString,
     };
 
-    use super::super::{has_desired_fields, tests::with};
+    use super::super::{
+        has_desired_fields,
+        tests::{with_default_spec, with_spec},
+    };
     use super::*;
 
     /// A pod's namespace and labels.
@@ -222,13 +229,14 @@ mod tests {
             .all(|(key, value)| labels.get(key) == Some(value))
     }
 
-    fn is_peer(peer: &NetworkPolicyPeer, (namespace, labels): &Pod) -> bool {
-        let name = (
+    /// Whether a peer of a policy in the namespace `prod` selects this pod.
+    fn peer_selects_pod(peer: &NetworkPolicyPeer, (namespace, labels): &Pod) -> bool {
+        let namespace_label = (
             "kubernetes.io/metadata.name".to_owned(),
             (*namespace).to_owned(),
         );
         let matches_namespace = match &peer.namespace_selector {
-            Some(selector) => selects(selector, &BTreeMap::from([name])),
+            Some(selector) => selects(selector, &BTreeMap::from([namespace_label])),
             None => *namespace == "prod",
         };
         let pod = peer.pod_selector.as_ref();
@@ -238,17 +246,16 @@ mod tests {
     }
 
     /// Whether a pod, or a client outside of Kubernetes (`None`), reaches a port of a member.
-    fn is_allowed_in(spec: fn(&mut EtcdClusterSpec), source: Option<&Pod>, port: i32) -> bool {
-        let policy = with(spec, |desired| desired.network_policy().unwrap());
+    fn is_ingress_allowed(spec: fn(&mut EtcdClusterSpec), source: Option<&Pod>, port: i32) -> bool {
+        let policy = with_spec(spec, |desired| desired.network_policy().unwrap());
         let rules = policy.spec.unwrap().ingress.unwrap();
         rules.iter().any(|rule| {
-            let ports = rule.ports.iter().flatten();
-            let open = ports
-                .into_iter()
-                .any(|open| open.port == Some(IntOrString::Int(port)));
+            let mut ports = rule.ports.iter().flatten();
+            let has_port = ports.any(|allowed| allowed.port == Some(IntOrString::Int(port)));
             let from = rule.from.as_deref().unwrap_or_default();
-            let is_allowed_peer = |peer| source.is_some_and(|source| is_peer(peer, source));
-            open && (from.is_empty() || from.iter().any(is_allowed_peer))
+            let is_allowed_peer =
+                |peer| source.is_some_and(|source| peer_selects_pod(peer, source));
+            has_port && (from.is_empty() || from.iter().any(is_allowed_peer))
         })
     }
 
@@ -262,7 +269,7 @@ mod tests {
         };
         let member: Pod = (
             "prod",
-            with(|_| {}, |desired| desired.names.member_labels(1)),
+            with_default_spec(|desired| desired.names.member_labels(1)),
         );
         let operator: Pod = (
             "cairn-system",
@@ -275,9 +282,9 @@ mod tests {
         let shop: Pod = ("shop", labels(&[("app", "shop")]));
         let prometheus: Pod = ("monitoring", labels(&[("app", "prometheus")]));
 
-        let open: fn(&mut EtcdClusterSpec) = |_| {};
-        let closed: fn(&mut EtcdClusterSpec) = |spec| {
-            let only = |label: &str| NetworkPolicyPeer {
+        let default_spec: fn(&mut EtcdClusterSpec) = |_| {};
+        let restricted: fn(&mut EtcdClusterSpec) = |spec| {
+            let pods_of_app = |label: &str| NetworkPolicyPeer {
                 namespace_selector: Some(LabelSelector::default()),
                 pod_selector: Some(LabelSelector {
                     match_labels: Some(BTreeMap::from([("app".to_owned(), label.to_owned())])),
@@ -285,26 +292,27 @@ mod tests {
                 }),
                 ip_block: None,
             };
-            spec.network_policy.client_from = vec![only("shop")];
-            spec.network_policy.metrics_from = vec![only("prometheus")];
+            spec.network_policy.client_from = vec![pods_of_app("shop")];
+            spec.network_policy.metrics_from = vec![pods_of_app("prometheus")];
         };
 
         let client = CLIENT_PORT;
         let peer = PEER_PORT;
         let metrics = METRICS_PORT;
+        // (spec, source pod or `None` for a client outside Kubernetes, the ports that the source reaches)
         for (spec, source, ports) in [
-            (open, Some(&member), vec![client, peer, metrics]),
-            (open, Some(&operator), vec![client, peer, metrics]),
-            (open, Some(&shop), vec![client, metrics]),
-            (open, None, vec![client]),
-            (closed, Some(&member), vec![client, peer, metrics]),
-            (closed, Some(&operator), vec![client, peer, metrics]),
-            (closed, Some(&shop), vec![client]),
-            (closed, Some(&prometheus), vec![metrics]),
-            (closed, None, vec![]),
+            (default_spec, Some(&member), vec![client, peer, metrics]),
+            (default_spec, Some(&operator), vec![client, peer, metrics]),
+            (default_spec, Some(&shop), vec![client, metrics]),
+            (default_spec, None, vec![client]),
+            (restricted, Some(&member), vec![client, peer, metrics]),
+            (restricted, Some(&operator), vec![client, peer, metrics]),
+            (restricted, Some(&shop), vec![client]),
+            (restricted, Some(&prometheus), vec![metrics]),
+            (restricted, None, vec![]),
         ] {
             for port in [client, peer, metrics] {
-                let reaches = is_allowed_in(spec, source, port);
+                let reaches = is_ingress_allowed(spec, source, port);
                 assert_eq!(reaches, ports.contains(&port), "{source:?} and port {port}");
             }
         }
@@ -312,26 +320,29 @@ mod tests {
 
     #[test]
     fn egress_allows_peers_and_dns() {
-        let policy = with(|_| {}, |desired| desired.network_policy().unwrap());
+        let policy = with_default_spec(|desired| desired.network_policy().unwrap());
         let spec = policy.spec.unwrap();
         assert_eq!(spec.policy_types.unwrap(), ["Ingress", "Egress"]);
         let egress = spec.egress.unwrap();
+        // The first rule is for other members, the second for DNS.
         assert_eq!(egress.len(), 2);
-        let member = with(|_| {}, |desired| desired.names.member_labels(1));
+        let member = with_default_spec(|desired| desired.names.member_labels(1));
         let to = egress[0].to.as_ref().unwrap();
-        assert!(is_peer(&to[0], &("prod", member.clone())));
+        assert!(peer_selects_pod(&to[0], &("prod", member.clone())));
         assert!(selects(&spec.pod_selector.unwrap(), &member));
         // DNS is allowed to any address.
         assert!(egress[1].to.is_none());
-        let collector: fn(&mut EtcdClusterSpec) =
+        // `egressTo` adds a third rule.
+        let set_egress_to: fn(&mut EtcdClusterSpec) =
             |spec| spec.network_policy.egress_to = vec![NetworkPolicyPeer::default()];
-        let more = with(collector, |desired| desired.network_policy().unwrap());
-        assert_eq!(more.spec.unwrap().egress.unwrap().len(), 3);
+        let extended_policy = with_spec(set_egress_to, |desired| desired.network_policy().unwrap());
+        assert_eq!(extended_policy.spec.unwrap().egress.unwrap().len(), 3);
     }
 
     #[test]
     fn members_reach_only_the_issuers_whose_keys_they_fetch() {
         let url = "https://id.example:8443/realm";
+        // (fields of the issuer, allowed ports). Discovery adds 443, because it may name a key set on another host.
         for (mut issuer, ports) in [
             (json!({}), vec![443, 8443]),
             (
@@ -349,14 +360,15 @@ mod tests {
             issuer["audiences"] = json!(["a"]);
             let auth = json!({ "serviceAccounts": {}, "issuers": [issuer] });
             let auth = serde_json::from_value(auth).unwrap();
-            let policy = with(|spec| spec.auth = auth, |desired| desired.network_policy());
-            let egress = value(&policy.unwrap())["spec"]["egress"].clone();
+            let policy = with_spec(|spec| spec.auth = auth, |desired| desired.network_policy());
+            let egress = to_json(&policy.unwrap())["spec"]["egress"].clone();
             let expected = (!ports.is_empty()).then(|| json!({ "ports": tcp_ports(&ports) }));
+            // The rule for external ports follows those for members and DNS.
             assert_eq!(egress.get(2), expected.as_ref());
         }
         let audit = serde_json::from_value(json!({ "otlpEndpoint": "http://a:4317" })).unwrap();
         assert_eq!(
-            with(
+            with_spec(
                 |spec| spec.audit = audit,
                 |desired| desired.external_ports()
             ),
@@ -377,9 +389,10 @@ mod tests {
                 .map(|peer| serde_json::from_value(peer).unwrap())
                 .into();
         };
-        let desired = with(configure, |desired| desired.network_policy().unwrap());
+        let desired = with_spec(configure, |desired| desired.network_policy().unwrap());
 
-        let mut stored = value(&desired);
+        // Remove the empty lists, as the API server does when it stores the policy. Ingress rule 1 is for clients.
+        let mut stored = to_json(&desired);
         let from = &mut stored["spec"]["ingress"][1]["from"];
         for (peer, field) in [
             ("/0/podSelector/matchExpressions/0", "values"),
@@ -390,17 +403,23 @@ mod tests {
             assert!(fields.unwrap().remove(field).is_some());
         }
 
-        let read =
+        let parse_policy =
             |policy: &Value| -> NetworkPolicy { parse_object("it", policy.clone()).unwrap() };
-        assert!(has_desired_fields(&read(&stored), &desired));
+        assert!(has_desired_fields(&parse_policy(&stored), &desired));
         // A port or a rule that others added counts as drift.
         let mut with_extra_port = stored.clone();
         let ports = with_extra_port["spec"]["ingress"][1]["ports"].as_array_mut();
         ports.unwrap().push(json!({ "port": 22 }));
-        assert!(!has_desired_fields(&read(&with_extra_port), &desired));
+        assert!(!has_desired_fields(
+            &parse_policy(&with_extra_port),
+            &desired
+        ));
         let mut with_extra_rule = stored;
         let rules = with_extra_rule["spec"]["ingress"].as_array_mut();
         rules.unwrap().push(json!({}));
-        assert!(!has_desired_fields(&read(&with_extra_rule), &desired));
+        assert!(!has_desired_fields(
+            &parse_policy(&with_extra_rule),
+            &desired
+        ));
     }
 }

@@ -28,13 +28,15 @@ impl Desired<'_> {
             ..PodAffinityTerm::default()
         };
         let mut affinity = pod.affinity.clone().unwrap_or_default();
-        let anti = affinity.pod_anti_affinity.get_or_insert_default();
+        let anti_affinity = affinity.pod_anti_affinity.get_or_insert_default();
         if pod.anti_affinity == AntiAffinity::Required {
-            anti.required_during_scheduling_ignored_during_execution
+            anti_affinity
+                .required_during_scheduling_ignored_during_execution
                 .get_or_insert_default()
                 .push(term);
         } else {
-            anti.preferred_during_scheduling_ignored_during_execution
+            anti_affinity
+                .preferred_during_scheduling_ignored_during_execution
                 .get_or_insert_default()
                 .push(WeightedPodAffinityTerm {
                     weight: 100,
@@ -55,7 +57,7 @@ impl Desired<'_> {
         let configured = self.spec.pod.topology_spread_constraints.clone();
         let mut constraints = configured.unwrap_or_else(|| vec![zones]);
         for constraint in &mut constraints {
-            // To Kubernetes a constraint without a selector counts no pod, and so spreads nothing.
+            // A constraint without a selector matches no pod, and so would have no effect.
             if constraint.label_selector.is_none() {
                 constraint.label_selector = self.member_selector();
             }

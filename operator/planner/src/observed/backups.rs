@@ -21,7 +21,7 @@ pub struct Backups {
     pub archiver: Option<(ObjectVersion, bool)>,
     /// The archiver's pod with the current template.
     pub archiver_pod: Option<ObservedPod>,
-    /// The report of that pod.
+    /// The report that the archiver's pod serves about its backups.
     pub report: Option<Report>,
     /// A hash of the Secrets that `spec.backup` names.
     pub secrets: String,
@@ -51,14 +51,14 @@ pub struct Backups {
 
 impl Backups {
     /// Whether this member is the target of a restore that has not ended.
-    pub fn is_staged(&self, number: i64) -> bool {
+    pub fn is_being_restored(&self, number: i64) -> bool {
         self.staged
             .as_ref()
             .is_some_and(|staged| staged.member == number)
     }
 
     /// The ID of the restored cluster, during the cut-over.
-    pub fn next_cluster_id(&self) -> Option<&String> {
+    pub fn restored_cluster_id(&self) -> Option<&String> {
         let progress = &self.staged.as_ref()?.progress;
         let restored = progress.restored.as_ref()?;
         (progress.phase == RestorePhase::CuttingOver).then_some(&restored.cluster_id)
@@ -75,40 +75,43 @@ pub struct Task {
 }
 
 impl Task {
-    /// Its result; `None` while it runs or may still start.
+    /// The task's result, parsed from the JSON in its termination message; `None` while it runs or may still start.
     pub(crate) fn result<T: DeserializeOwned>(&self, now: Timestamp) -> Option<Result<T, String>> {
         Some(self.outcome(now)?.and_then(|json| {
             serde_json::from_str(&json).map_err(|_| "its pod ended without a result".to_owned())
         }))
     }
 
-    /// Its termination message, or its error; `None` while it runs or may still start.
+    /// The task's termination message, or its error; `None` while it runs or may still start. A pod that has not
+    /// started within [`START_TIMEOUT`] counts as failed.
     pub(crate) fn outcome(&self, now: Timestamp) -> Option<Result<String, String>> {
         self.ended.clone().or_else(|| {
-            let is_late = now.duration_since(self.pod.created?).unsigned_abs() > START_TIMEOUT;
+            let has_timed_out =
+                now.duration_since(self.pod.created?).unsigned_abs() > START_TIMEOUT;
             let problem = self
                 .pod
                 .problem
                 .as_deref()
                 .unwrap_or("check that its Secrets and PVCs exist");
-            (is_late && !self.pod.running).then(|| Err(format!("its pod did not start: {problem}")))
+            (has_timed_out && !self.pod.running)
+                .then(|| Err(format!("its pod did not start: {problem}")))
         })
     }
 }
 
-/// The first member of a restored cluster, until the restore has ended.
+/// The first member of a restored cluster. It is called staged until the restore has ended.
 #[derive(Clone, Debug)]
 pub struct StagedMember {
     /// Its number.
     pub member: i64,
     /// Its PVC.
     pub volume: Volume,
-    /// The annotation of that PVC.
+    /// The progress of the restore, from the annotation of that PVC.
     pub progress: Progress,
 }
 
-/// The progress of a restore. It is stored on the new member's PVC, so one write advances it, and it survives the loss
-/// of any status and the deletion of the EtcdRestore.
+/// The progress of a restore. It is stored on the new member's PVC, where a single write changes it atomically, and
+/// where it survives the loss of any status and the deletion of the EtcdRestore.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Progress {
@@ -118,12 +121,12 @@ pub struct Progress {
     pub is_bootstrap: bool,
     /// The phase.
     pub phase: RestorePhase,
-    /// When it entered that phase. Stopping and starting count as one phase.
+    /// When the phase began. Starting keeps the time of Stopping, because both count towards `maxDowntime`.
     pub since: Timestamp,
     /// The peer URL in the restored data.
     #[serde(rename = "peerURL")]
     pub peer_url: String,
-    /// The history that has the safety base, if one was taken.
+    /// The history in the archive that has the safety backup of the old data, if one was taken before the restore.
     pub saved_in: Option<String>,
     /// What was restored.
     pub restored: Option<Restored>,

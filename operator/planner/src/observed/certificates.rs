@@ -14,12 +14,12 @@ use kube::ResourceExt;
 use crate::{
     desired::{
         TemplateId,
-        certificates::{VOLUME, digest},
+        certificates::{CERTIFICATES_VOLUME, digest},
     },
     metadata::{ObjectVersion, annotation},
     names::{
-        CERTIFICATES, CERTIFICATES_LOADED, CLIENTS_TRUST, DESIRED_HASH, LEAKED_CA, Names,
-        ROTATE_CA, SINCE, Side, TlsMode,
+        CERTIFICATES_ANNOTATION, CERTIFICATES_LOADED, CHANGED_AT_ANNOTATION, CLIENTS_TRUST,
+        DESIRED_HASH_ANNOTATION, LEAKED_CA, Names, ROTATE_CA, Side, TlsMode,
     },
     pki::{
         Authority, CaBundles, Certificate, ClientSecret, Issuer, Key, MemberCertificates,
@@ -54,37 +54,42 @@ impl Observed {
     /// 3. The cluster's CAs, which are created before any pod.
     /// 4. The spec, if the cluster is new.
     pub fn infer_tls_mode(&mut self, pod_modes: &[TlsMode], has_secrets: bool, is_new: bool) {
-        (self.names.secure, self.names.accepts_tls_and_plaintext) = match &self.status.tls {
+        (self.names.uses_tls, self.names.accepts_tls_and_plaintext) = match &self.status.tls {
             Some(stored) => (stored.enabled, accepts_both(stored)),
-            // If some pods accept only one kind of connection, all pods are called that way.
+            // The cluster uses TLS only if some pod requires it. A pod that also accepts plaintext does not decide.
             None if !pod_modes.is_empty() => (
                 pod_modes.contains(&TlsMode::Tls),
                 pod_modes.contains(&TlsMode::Both),
             ),
             None => {
-                let is_desired = is_new && self.spec.tls.enabled.unwrap_or(TLS_BY_DEFAULT);
-                (has_secrets || is_desired, false)
+                let new_cluster_wants_tls =
+                    is_new && self.spec.tls.enabled.unwrap_or(TLS_BY_DEFAULT);
+                (has_secrets || new_cluster_wants_tls, false)
             }
         };
     }
 }
 
+/// Whether the status shows a phase of a switch to or from TLS in which members accept both TLS and plaintext.
 fn accepts_both(stored: &TlsStatus) -> bool {
     let change = stored.change;
     matches!(change, Some(TlsChange::Preparing | TlsChange::ChangingOver))
 }
 
-/// The TLS mode of a pod. Older operators did not record it, and had no mode `Both`.
+/// The TLS mode of a pod. Older operators did not record it, and had no mode `Both`: their pods use TLS if they mount
+/// certificates.
 pub fn pod_tls_mode(metadata: Option<&ObjectMeta>, pod: Option<&PodSpec>) -> TlsMode {
     let template = TemplateId::read(metadata.and_then(|metadata| metadata.annotations.as_ref()));
     let mut volumes = pod
         .and_then(|pod| pod.volumes.as_deref())
         .unwrap_or_default()
         .iter();
-    let mounts = volumes.any(|volume| volume.name == VOLUME);
-    template
-        .tls_mode
-        .unwrap_or(if mounts { TlsMode::Tls } else { TlsMode::Plain })
+    let mounts_certificates = volumes.any(|volume| volume.name == CERTIFICATES_VOLUME);
+    template.tls_mode.unwrap_or(if mounts_certificates {
+        TlsMode::Tls
+    } else {
+        TlsMode::Plain
+    })
 }
 
 impl Pki {
@@ -92,34 +97,34 @@ impl Pki {
     pub fn record_secret(&mut self, names: &Names, secret: &Secret) {
         let name = secret.name_any();
         let data = secret.data.clone().unwrap_or_default();
-        let target = ObjectVersion::of(&secret.metadata);
+        let version = ObjectVersion::of(&secret.metadata);
         if name == names.authority(Side::Client) {
-            self.client = Some(authority(target, &secret.metadata, &data));
+            self.client = Some(parse_authority(version, &secret.metadata, &data));
         } else if name == names.authority(Side::Peer) {
-            self.peer = Some(authority(target, &secret.metadata, &data));
+            self.peer = Some(parse_authority(version, &secret.metadata, &data));
         } else if name == names.client_secret() {
             let certificate = Certificate::read(&text(&data, "tls.crt"))
                 .into_iter()
                 .next();
             self.client_secret = Some(ClientSecret {
-                preconditions: target,
+                preconditions: version,
                 certificate: certificate
                     .filter(|certificate| certificate.has_key(&text(&data, "tls.key"))),
                 trusted: text(&data, "ca.crt"),
                 since: parse_since(&secret.metadata),
             });
         } else if name == names.archiver_secret() {
-            self.archiver = Some((target, parse_pair(&data)));
+            self.archiver = Some((version, parse_pair(&data)));
         } else if name == names.operator_secret() {
             let pair = Some(parse_pair(&data));
             self.operator_client = Some(OperatorSecret {
-                preconditions: target,
+                preconditions: version,
                 pair,
             });
-        } else if let Some(number) = names.number_of_certificates(&name) {
+        } else if let Some(number) = names.member_number_from_secret(&name) {
             self.members.insert(
                 number,
-                parse_member_certificates(target, &secret.metadata, &data),
+                parse_member_certificates(version, &secret.metadata, &data),
             );
         }
     }
@@ -146,7 +151,7 @@ impl Pki {
     /// Records the certificate annotations of a member's pod.
     pub fn record_pod(&mut self, number: i64, pod: &ObjectMeta) {
         let pod = Pod {
-            announced: annotation(pod, CERTIFICATES),
+            announced: annotation(pod, CERTIFICATES_ANNOTATION),
             confirmed: annotation(pod, CERTIFICATES_LOADED),
             presented: None,
         };
@@ -164,9 +169,9 @@ impl Pki {
 
     /// Records the certificate annotations of the EtcdCluster.
     pub fn record_annotations(&mut self, cluster: &ObjectMeta) {
-        let names = |key: &str| -> BTreeSet<String> {
-            let annotated = annotation(cluster, key).unwrap_or_default();
-            annotated
+        let parse_ca_names = |key: &str| -> BTreeSet<String> {
+            let comma_separated = annotation(cluster, key).unwrap_or_default();
+            comma_separated
                 .split(',')
                 .map(str::trim)
                 .filter(|name| !name.is_empty())
@@ -174,31 +179,32 @@ impl Pki {
                 .collect()
         };
         self.rotation_request = annotation(cluster, ROTATE_CA);
-        self.clients_trust = names(CLIENTS_TRUST);
-        self.leaked = names(LEAKED_CA);
+        self.clients_trust = parse_ca_names(CLIENTS_TRUST);
+        self.leaked = parse_ca_names(LEAKED_CA);
     }
 }
 
 fn parse_since(metadata: &ObjectMeta) -> Option<Timestamp> {
-    annotation(metadata, SINCE)?.parse().ok()
+    annotation(metadata, CHANGED_AT_ANNOTATION)?.parse().ok()
 }
 
-fn authority(target: ObjectVersion, metadata: &ObjectMeta, data: &Data) -> Authority {
-    let issuer = |name: &str| {
+/// Parses the Secret of a CA. `tls.*` is the signing CA, `next.*` its successor, and `old.crt` has the previous CAs.
+fn parse_authority(version: ObjectVersion, metadata: &ObjectMeta, data: &Data) -> Authority {
+    let read_issuer = |name: &str| {
         let [certificate, key] =
             ["crt", "key"].map(|extension| text(data, &format!("{name}.{extension}")));
         Issuer::read(&certificate, &key)
     };
-    let current = issuer("tls");
+    let current = read_issuer("tls");
     let mut old = Certificate::read(&text(data, "old.crt"));
     if current.is_none() {
-        // The key is lost, so this CA cannot sign. Its certificates are still in use.
+        // The key is lost, so this CA cannot sign. It must stay trusted, because its certificates are still in use.
         old.extend(Certificate::read(&text(data, "tls.crt")));
     }
     Authority {
-        preconditions: target,
+        preconditions: version,
         current,
-        next: issuer("next"),
+        next: read_issuer("next"),
         old,
         since: parse_since(metadata),
         handled_request: annotation(metadata, ROTATE_CA),
@@ -206,14 +212,15 @@ fn authority(target: ObjectVersion, metadata: &ObjectMeta, data: &Data) -> Autho
 }
 
 fn parse_member_certificates(
-    target: ObjectVersion,
+    version: ObjectVersion,
     metadata: &ObjectMeta,
     data: &Data,
 ) -> MemberCertificates {
-    let is_unmodified = annotation(metadata, DESIRED_HASH) == Some(digest(data));
+    // The certificates of a Secret that was edited by hand count as missing, so that they are issued again.
+    let is_unmodified = annotation(metadata, DESIRED_HASH_ANNOTATION) == Some(digest(data));
     let leaf = |side: Side| {
-        let found = Certificate::read(&text(data, &format!("{}.crt", side.leaf())));
-        found.into_iter().next().filter(|_| is_unmodified)
+        let chain = Certificate::read(&text(data, &format!("{}.crt", side.leaf())));
+        chain.into_iter().next().filter(|_| is_unmodified)
     };
     let pair = |side: Side| Pair {
         certificates: text(data, &format!("{}.crt", side.leaf())),
@@ -221,7 +228,7 @@ fn parse_member_certificates(
     };
     let issuers = Side::ALL.map(|side| (side, Certificate::read(&text(data, side.bundle_file()))));
     MemberCertificates {
-        preconditions: target,
+        preconditions: version,
         client: leaf(Side::Client),
         peer: leaf(Side::Peer),
         pairs: Side::ALL.map(|side| (side, pair(side))).into(),

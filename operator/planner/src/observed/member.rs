@@ -31,7 +31,7 @@ const PENDING: &str = "Pending";
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ObservedMember {
     /// Its StatefulSet.
-    pub set: Option<ObservedStatefulSet>,
+    pub stateful_set: Option<ObservedStatefulSet>,
     /// Its PVC.
     pub volume: Option<Volume>,
     /// Its bootstrap record.
@@ -52,12 +52,9 @@ impl ObservedMember {
 
     /// The template of its missing pod, if its StatefulSet should have a pod and has none.
     pub fn missing_pod_template(&self) -> Option<&TemplateId> {
-        let set = self
-            .set
-            .as_ref()
-            .filter(|_| self.pod.is_none())
-            .filter(|set| !set.stopped && !set.deleting);
-        set.map(|set| &set.template)
+        let set = self.stateful_set.as_ref()?;
+        let is_pod_missing = self.pod.is_none() && !set.stopped && !set.deleting;
+        is_pod_missing.then_some(&set.template)
     }
 }
 
@@ -74,8 +71,8 @@ pub struct ObservedStatefulSet {
     pub serving: bool,
     /// Whether it is scaled to zero.
     pub stopped: bool,
-    /// Whether its controller has observed that, and will create no more pods.
-    pub idle: bool,
+    /// Whether it is scaled to zero and its controller has caught up: it has no pod and will create none.
+    pub fully_stopped: bool,
     /// Whether it is being deleted.
     pub deleting: bool,
 }
@@ -93,17 +90,17 @@ pub struct Volume {
     pub owned: bool,
     /// The requested size, in bytes.
     pub requested_bytes: u64,
-    /// The size in the spec when it was created or last expanded, in bytes.
+    /// The size in the EtcdCluster's spec when the PVC was created or last expanded, in bytes.
     pub size: Option<u64>,
     /// The capacity in its status, in bytes.
     pub capacity: Option<u64>,
     /// When the operator last expanded it.
     pub expanded_at: Option<Timestamp>,
-    /// The condition that shows what its expansion waits for.
+    /// The type and message of the PVC's condition that shows what its expansion waits for.
     pub resizing: Option<String>,
     /// Its StorageClass.
     pub class: Option<String>,
-    /// The StorageClass in the spec when it was created.
+    /// The StorageClass in the EtcdCluster's spec when the PVC was created.
     pub spec_class: Option<String>,
     /// Whether it is not bound yet.
     pub pending: bool,
@@ -111,7 +108,7 @@ pub struct Volume {
     pub deleting: bool,
     /// Whether its volume is permanently lost.
     pub lost: bool,
-    /// The type of the operation that removed its member, if it is retired.
+    /// The type of the operation that removed its member. Such a PVC is called retired.
     pub retired_by: Option<String>,
     /// When it was retired.
     pub retired_at: Option<Timestamp>,
@@ -180,26 +177,29 @@ pub fn parse_stateful_set(set: &StatefulSet) -> ObservedStatefulSet {
         .as_ref()
         .is_some_and(|spec| spec.replicas == Some(0));
     let status = set.status.as_ref();
-    let is_observed =
+    let is_status_current =
         status.and_then(|status| status.observed_generation) >= set.metadata.generation;
     let mut template =
         TemplateId::read(pod_metadata.and_then(|metadata| metadata.annotations.as_ref()));
     if template.is_from_first_operator() {
+        // The first operator version stored the hash on the StatefulSet, not in its pod template.
         template.spec_hash = annotation(&set.metadata, names::SPEC_HASH).unwrap_or_default();
     }
     ObservedStatefulSet {
         preconditions: ObjectVersion::of(&set.metadata),
         template,
-        quota: quota(set),
+        quota: parse_quota(set),
         serving: is_serving(pod_metadata),
         stopped,
-        idle: stopped && is_observed && status.is_some_and(|status| status.replicas == 0),
+        fully_stopped: stopped
+            && is_status_current
+            && status.is_some_and(|status| status.replicas == 0),
         deleting: set.metadata.deletion_timestamp.is_some(),
     }
 }
 
 /// The database quota in the server's flags in the pod template.
-fn quota(set: &StatefulSet) -> Option<u64> {
+fn parse_quota(set: &StatefulSet) -> Option<u64> {
     let pod = set.spec.as_ref()?.template.spec.as_ref()?;
     let mut containers = pod.containers.iter();
     let server = containers.find(|container| container.name == SERVER)?;
@@ -209,16 +209,12 @@ fn quota(set: &StatefulSet) -> Option<u64> {
 }
 
 /// Parses a PVC. It counts as owned if `owner_uid` is among its owners.
-pub fn parse_pvc(volume: &PersistentVolumeClaim, owner_uid: &str) -> Volume {
-    let owners = volume
-        .metadata
-        .owner_references
-        .as_deref()
-        .unwrap_or_default();
-    let spec = volume.spec.as_ref();
+pub fn parse_pvc(pvc: &PersistentVolumeClaim, owner_uid: &str) -> Volume {
+    let owners = pvc.metadata.owner_references.as_deref().unwrap_or_default();
+    let spec = pvc.spec.as_ref();
     let requests = spec.and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
     let requested = requests.and_then(|requests| requests.get("storage"));
-    let status = volume.status.as_ref();
+    let status = pvc.status.as_ref();
     let phase = status.and_then(|status| status.phase.as_deref());
     let capacity = status.and_then(|status| status.capacity.as_ref()?.get("storage"));
     let mut conditions = status
@@ -229,54 +225,58 @@ pub fn parse_pvc(volume: &PersistentVolumeClaim, owner_uid: &str) -> Volume {
     let resizing = conditions.rfind(|condition| condition.status == "True");
 
     Volume {
-        preconditions: ObjectVersion::of(&volume.metadata),
-        cluster_id: annotation(&volume.metadata, names::CLUSTER_ID),
-        tls_mode: TlsMode::read(volume.annotations()),
+        preconditions: ObjectVersion::of(&pvc.metadata),
+        cluster_id: annotation(&pvc.metadata, names::CLUSTER_ID),
+        tls_mode: TlsMode::read(pvc.annotations()),
         owned: owners.iter().any(|owner| owner.uid == owner_uid),
         requested_bytes: requested.and_then(quantity::bytes).unwrap_or_default(),
-        size: annotation(&volume.metadata, names::SIZE)
+        size: annotation(&pvc.metadata, names::SIZE_ANNOTATION)
             .and_then(|size| quantity::bytes(&Quantity(size))),
         capacity: capacity.and_then(quantity::bytes),
-        expanded_at: annotation(&volume.metadata, names::EXPANDED_AT)
+        expanded_at: annotation(&pvc.metadata, names::EXPANDED_AT)
             .and_then(|time| time.parse().ok()),
         resizing: resizing.map(|condition| {
             let message = normalize_message(condition.message.as_deref().unwrap_or_default());
             format!("{}: {message}", condition.type_)
         }),
         class: spec.and_then(|spec| spec.storage_class_name.clone()),
-        spec_class: annotation(&volume.metadata, names::CLASS),
+        spec_class: annotation(&pvc.metadata, names::CLASS_ANNOTATION),
         pending: phase == Some(PENDING),
-        deleting: volume.metadata.deletion_timestamp.is_some(),
+        deleting: pvc.metadata.deletion_timestamp.is_some(),
         lost: phase == Some(LOST),
-        retired_by: annotation(&volume.metadata, names::RETIRED_BY),
-        retired_at: annotation(&volume.metadata, names::RETIRED).and_then(|time| time.parse().ok()),
-        defragmented: annotation(&volume.metadata, names::DEFRAGMENTED)
+        retired_by: annotation(&pvc.metadata, names::RETIRED_BY),
+        retired_at: annotation(&pvc.metadata, names::RETIRED).and_then(|time| time.parse().ok()),
+        defragmented: annotation(&pvc.metadata, names::DEFRAGMENTED)
             .and_then(|time| time.parse().ok()),
+        // `find_wal_pvc` determines this from all PVCs.
         wal: None,
     }
 }
 
-/// The state of the WAL PVC of a data PVC, among the PVCs with the cluster's label.
+/// Finds the WAL PVC of a data PVC among the PVCs with the cluster's label; `None` if the WAL is on the data PVC.
 pub fn find_wal_pvc(
-    data: &PersistentVolumeClaim,
-    all: &[PersistentVolumeClaim],
+    data_pvc: &PersistentVolumeClaim,
+    all_pvcs: &[PersistentVolumeClaim],
     names: &Names,
 ) -> Option<Wal> {
-    annotation(&data.metadata, names::WAL_VOLUME)?;
-    let name = names.wal_volume(names.member_number(&data.name_any())?);
-    let Some(claim) = all.iter().find(|claim| claim.name_any() == name) else {
+    annotation(&data_pvc.metadata, names::WAL_VOLUME)?;
+    let name = names.wal_volume(names.member_number(&data_pvc.name_any())?);
+    let Some(pvc) = all_pvcs.iter().find(|pvc| pvc.name_any() == name) else {
         return Some(Wal::Missing);
     };
-    let mut wal = parse_pvc(claim, &data.uid().unwrap_or_default());
-    let is_labelled = is_labelled(&claim.metadata, names);
-    if !wal.owned && !claim.owner_references().is_empty() {
+    let mut wal = parse_pvc(pvc, &data_pvc.uid().unwrap_or_default());
+    let is_labelled = is_labelled(&pvc.metadata, names);
+    // Another owner means an earlier data PVC with the same name.
+    if !wal.owned && !pvc.owner_references().is_empty() {
         return Some(Wal::Stale);
     }
-    // A backup tool restores both PVCs without owners. But a new member must never get an earlier cluster's WAL.
-    let has_started = annotation(&data.metadata, names::CLUSTER_ID).is_some();
+    // A backup tool restores both PVCs without owners, so a WAL PVC without an owner is accepted. The exception is a
+    // member that has never started: it must not get the WAL of an earlier cluster.
+    let has_started = annotation(&data_pvc.metadata, names::CLUSTER_ID).is_some();
     if !wal.owned && !is_labelled && !has_started {
         return Some(Wal::Missing);
     }
+    // A PVC without the cluster's labels still has to be adopted, so it does not count as owned.
     wal.owned &= is_labelled;
     Some(Wal::Present(Box::new(wal)))
 }

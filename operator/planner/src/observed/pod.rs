@@ -26,21 +26,21 @@ const SIGNALS: [(i32, &str); 5] = [
 pub const OUT_OF_MEMORY: &str = "OOMKilled";
 /// Exit code of a server that cannot parse its flags, as in etcd.
 const USAGE_EXIT_CODE: u8 = 2;
-/// What a server logs before it exits because of an invalid flag value, as in etcd. Many other failures have the same
-/// exit code.
-const FLAGS_REFUSED: &str = "failed to verify flags";
-/// Reason in [`ObservedPod::refused`]: the server rejects its flags.
+/// What a server logs before it exits because of an invalid flag value, as in etcd. The log must be checked, because
+/// many other failures also exit with 1.
+const INVALID_FLAG_LOG_PREFIX: &str = "failed to verify flags";
+/// Reason in [`ObservedPod::start_refusal`]: the server rejects its flags.
 pub const INVALID_FLAGS: &str = "InvalidFlags";
-/// Reason in [`ObservedPod::refused`]: the volume is empty but should have data.
+/// Reason in [`ObservedPod::start_refusal`]: the volume is empty but should have data.
 pub const DATA_LOST: &str = "DataLost";
-/// Reason in [`ObservedPod::refused`]: the data on the volume are corrupt.
+/// Reason in [`ObservedPod::start_refusal`]: the data on the volume are corrupt.
 pub const DATA_DAMAGED: &str = "DataDamaged";
-/// Reason in [`ObservedPod::refused`]: the volume belongs to another member.
+/// Reason in [`ObservedPod::start_refusal`]: the volume belongs to another member.
 pub const FOREIGN_DATA: &str = "ForeignData";
-/// Reason in [`ObservedPod::refused`]: the volume returns I/O errors.
+/// Reason in [`ObservedPod::start_refusal`]: the volume returns I/O errors.
 pub const DISK_FAILED: &str = "DiskFailed";
-/// Number of restarts after which a member with damaged data counts as damaged even while it is ready.
-const DAMAGED_RESTARTS: i32 = 3;
+/// After this many restarts, a server's report of damaged data is believed even while its pod is ready.
+const MIN_RESTARTS_FOR_DAMAGE: i32 = 3;
 /// Condition of a pod whose volumes are mounted and whose network is set up.
 const SANDBOX_READY: &str = "PodReadyToStartContainers";
 /// Maximum number of lines that are reported from the end of a container's log.
@@ -64,7 +64,7 @@ pub struct ObservedPod {
     /// Whether it is ready.
     pub ready: bool,
     /// When its readiness last changed.
-    pub since: Option<Timestamp>,
+    pub readiness_changed_at: Option<Timestamp>,
     /// Whether its node is unreachable, and last reported the server's container as ready.
     pub was_ready_before_node_loss: bool,
     /// Identifies its template.
@@ -80,7 +80,7 @@ pub struct ObservedPod {
     /// Whether it has the label that the client Service selects.
     pub serving: bool,
     /// Why its server last refused to start.
-    pub refused: Option<Termination>,
+    pub start_refusal: Option<Termination>,
     /// Why it does not run, according to Kubernetes.
     pub problem: Option<String>,
     /// How its server last terminated, while the restarted server is not ready yet.
@@ -90,7 +90,8 @@ pub struct ObservedPod {
 }
 
 impl ObservedPod {
-    /// The first operator version stored the hash only on the StatefulSet, and never changed the template.
+    /// Takes the spec hash from the StatefulSet if the first operator version created both. That version stored the
+    /// hash only on the StatefulSet, and never changed the template.
     pub fn inherit_spec_hash(&mut self, set_template: &TemplateId) {
         if self.template.is_from_first_operator() && set_template.is_from_first_operator() {
             self.template.spec_hash.clone_from(&set_template.spec_hash);
@@ -102,10 +103,11 @@ impl ObservedPod {
 pub fn parse_pod(pod: &Pod) -> ObservedPod {
     let status = pod.status.clone().unwrap_or_default();
     let conditions = status.conditions.as_deref().unwrap_or_default();
-    let condition = |name| conditions.iter().find(|found| found.type_ == name);
-    let readiness = condition("Ready");
-    let container = server(status.container_statuses.as_deref().unwrap_or_default());
+    let find_condition = |name| conditions.iter().find(|condition| condition.type_ == name);
+    let readiness = find_condition("Ready");
+    let container = find_server_status(status.container_statuses.as_deref().unwrap_or_default());
     let state = container.and_then(|container| container.state.as_ref());
+    // The current termination, or the previous one if the container has restarted or is waiting to restart.
     let termination = state
         .and_then(|state| state.terminated.clone())
         .or_else(|| {
@@ -114,23 +116,25 @@ pub fn parse_pod(pod: &Pod) -> ObservedPod {
         });
     let restarts = container.map_or(0, |container| container.restart_count);
     let running = state.is_some_and(|state| state.running.is_some());
-    let refused = termination.as_ref().and_then(parse_refusal);
+    let refusal = termination.as_ref().and_then(parse_refusal);
 
     let ready = readiness.is_some_and(|condition| condition.status == "True");
     // An unscheduled pod has no condition `Ready`.
-    let since = readiness
-        .or_else(|| condition("PodScheduled"))
+    let readiness_changed_at = readiness
+        .or_else(|| find_condition("PodScheduled"))
         .and_then(|condition| condition.last_transition_time.as_ref());
-    let started = state.and_then(|state| Some(state.running.as_ref()?.started_at.as_ref()?.0));
-    // A termination before the pod was last ready is irrelevant.
-    let has_restarted = running && !ready && started >= since.map(|time| time.0);
+    let started_at = state.and_then(|state| Some(state.running.as_ref()?.started_at.as_ref()?.0));
+    // Report the termination only if the server started after the pod became not ready. Otherwise the pod has been
+    // ready at some time after the termination, which is then irrelevant.
+    let has_restarted = running && !ready && started_at >= readiness_changed_at.map(|time| time.0);
     let last_termination = termination
         .as_ref()
         .filter(|_| has_restarted)
         .map(describe_termination);
     let sandbox_failure =
-        condition(SANDBOX_READY).filter(|found| found.status == "False" && !running);
-    let sandbox_failed_at = sandbox_failure.and_then(|found| found.last_transition_time.as_ref());
+        find_condition(SANDBOX_READY).filter(|condition| condition.status == "False" && !running);
+    let sandbox_failed_at =
+        sandbox_failure.and_then(|condition| condition.last_transition_time.as_ref());
 
     ObservedPod {
         preconditions: ObjectVersion::of(&pod.metadata),
@@ -139,7 +143,7 @@ pub fn parse_pod(pod: &Pod) -> ObservedPod {
         created: pod.metadata.creation_timestamp.as_ref().map(|time| time.0),
         running,
         ready,
-        since: since.map(|time| time.0),
+        readiness_changed_at: readiness_changed_at.map(|time| time.0),
         // For an unreachable node, Kubernetes resets the pod's readiness but keeps the container status.
         was_ready_before_node_loss: !ready && container.is_some_and(|container| container.ready),
         template: TemplateId::read(pod.metadata.annotations.as_ref()),
@@ -149,11 +153,12 @@ pub fn parse_pod(pod: &Pod) -> ObservedPod {
         deletion_deadline: pod.metadata.deletion_timestamp.as_ref().map(|end| end.0),
         record: annotation(&pod.metadata, names::RECORD),
         serving: is_serving(Some(&pod.metadata)),
-        // The cause of a refusal may have been fixed, so it is dropped once the pod is ready. Damage remains, and
-        // terminates the server whenever it is read.
-        refused: refused.filter(|refused| {
-            let damaged = refused.reason == DATA_DAMAGED && restarts >= DAMAGED_RESTARTS;
-            !ready || damaged
+        // A ready pod shows that the cause of the refusal was fixed. Damaged data is the exception: the server can
+        // become ready, but exits again whenever it reads the damaged part.
+        start_refusal: refusal.filter(|refusal| {
+            let is_repeatedly_damaged =
+                refusal.reason == DATA_DAMAGED && restarts >= MIN_RESTARTS_FOR_DAMAGE;
+            !ready || is_repeatedly_damaged
         }),
         problem: describe_problem(pod),
         last_termination,
@@ -164,9 +169,10 @@ pub fn parse_pod(pod: &Pod) -> ObservedPod {
 /// The result or the error of a task's pod; `None` until it has terminated.
 pub fn parse_task_result(pod: &Pod) -> Option<Result<String, String>> {
     let status = pod.status.as_ref()?;
-    let container = server(status.container_statuses.as_deref().unwrap_or_default());
+    let container = find_server_status(status.container_statuses.as_deref().unwrap_or_default());
     let termination = container.and_then(|container| container.state.as_ref()?.terminated.as_ref());
     match termination.map(|termination| (termination.exit_code, termination.message.as_deref())) {
+        // `cairn backup` exits with 0 and its result, or with 1 and its error. Anything else is a problem of the pod.
         Some((0, result)) => Some(Ok(result.unwrap_or_default().to_owned())),
         Some((1, Some(error))) => Some(Err(describe_backup_problem(&normalize_message(error)))),
         None if status.phase.as_deref() != Some("Failed") => None,
@@ -176,9 +182,10 @@ pub fn parse_task_result(pod: &Pod) -> Option<Result<String, String>> {
     }
 }
 
-/// Adapts a pod's problem to a backup or restore pod, whose resources and flags come from other fields of the spec.
+/// Rewords a problem for a backup or restore pod, whose resources and flags come from `spec.backup`.
 pub(crate) fn describe_backup_problem(problem: &str) -> String {
-    // After an unknown flag the server prints its help, and only the end of the log is known.
+    // After an unknown flag the server prints its help. Kubernetes keeps only the end of the log, so the error itself
+    // may be cut off, and the last flags of the help are matched instead.
     let ends_with_help = ["--user string", "--write-out string"]
         .iter()
         .any(|line| problem.contains(line));
@@ -197,8 +204,8 @@ fn parse_refusal(termination: &ContainerStateTerminated) -> Option<Termination> 
     let flag_error = match exit_code {
         USAGE_EXIT_CODE => Some(log_tail(output)),
         _ => {
-            let last = output.lines().next_back().map(format_log_line);
-            last.filter(|last| last.starts_with(FLAGS_REFUSED))
+            let last_line = output.lines().next_back().map(format_log_line);
+            last_line.filter(|last_line| last_line.starts_with(INVALID_FLAG_LOG_PREFIX))
         }
     };
     if let Some(text) = flag_error {
@@ -213,6 +220,7 @@ fn parse_refusal(termination: &ContainerStateTerminated) -> Option<Termination> 
             exit_code,
         });
     }
+    // For other refusals the server writes a JSON termination message, which must agree with the exit code.
     let termination: Option<Termination> = serde_json::from_str(output).ok();
     let termination = termination.filter(|termination| termination.exit_code == exit_code)?;
     let message = normalize_message(&termination.message);
@@ -222,8 +230,8 @@ fn parse_refusal(termination: &ContainerStateTerminated) -> Option<Termination> 
     })
 }
 
-/// The status of the server's container.
-fn server(containers: &[ContainerStatus]) -> Option<&ContainerStatus> {
+/// The status of the server's container, or of the first container if none has that name.
+fn find_server_status(containers: &[ContainerStatus]) -> Option<&ContainerStatus> {
     let server_status = containers.iter().find(|container| container.name == SERVER);
     server_status.or(containers.first())
 }
@@ -241,26 +249,26 @@ fn describe_problem(pod: &Pod) -> Option<String> {
         ));
     }
 
-    // For example after a node-pressure eviction, which leaves no container statuses.
+    // A pod can fail as a whole, without container statuses, for example after a node-pressure eviction.
     if let (Some("Failed"), Some(reason)) = (status.phase.as_deref(), &status.reason) {
         return Some(append_message(reason, status.message.as_deref()));
     }
 
     let containers = status.container_statuses.as_deref().unwrap_or_default();
-    let server = server(containers);
-    if let Some(stopped) = server.and_then(describe_stopped) {
+    let server = find_server_status(containers);
+    if let Some(stopped) = server.and_then(describe_not_running) {
         return Some(stopped);
     }
     let init_containers = status.init_container_statuses.iter().flatten();
     let others = containers.iter().filter(|other| Some(*other) != server);
     let mut others = init_containers
         .chain(others)
-        .filter(|other| !is_done(other));
+        .filter(|other| !has_completed(other));
     others.find_map(|other| {
         Some(format!(
             "container {}: {}",
             other.name,
-            describe_stopped(other)?
+            describe_not_running(other)?
         ))
     })
 }
@@ -274,14 +282,14 @@ fn append_message(description: &str, message: Option<&str>) -> String {
 }
 
 /// Whether a container has completed successfully.
-fn is_done(container: &ContainerStatus) -> bool {
+fn has_completed(container: &ContainerStatus) -> bool {
     let state = container.state.as_ref();
     let termination = state.and_then(|state| state.terminated.as_ref());
     termination.is_some_and(|termination| termination.exit_code == 0)
 }
 
 /// Why a container does not run; `None` if it runs or is starting.
-fn describe_stopped(container: &ContainerStatus) -> Option<String> {
+fn describe_not_running(container: &ContainerStatus) -> Option<String> {
     let state = container.state.as_ref()?;
     let Some(waiting) = &state.waiting else {
         return Some(format!(
@@ -316,7 +324,7 @@ fn describe_termination(termination: &ContainerStateTerminated) -> String {
     }
     let mut signals = SIGNALS.iter();
     let signal = signals
-        .find(|(signal_code, _)| *signal_code == code)
+        .find(|(exit_code, _)| *exit_code == code)
         .map_or_else(String::new, |(_, name)| format!(" ({name})"));
     let output = log_tail(termination.message.as_deref().unwrap_or_default());
     let separator = if output.is_empty() { "" } else { ": " };
@@ -332,11 +340,12 @@ fn log_tail(log: &str) -> String {
         .filter(|line| !line.is_empty())
         .map(|line| normalize_message(&format_log_line(line)))
         .collect();
-    let last = &lines[lines.len().saturating_sub(MAX_LOG_LINES)..];
-    let text: String = last.join("; ").chars().take(MAX_LOG_CHARS).collect();
+    let last_lines = &lines[lines.len().saturating_sub(MAX_LOG_LINES)..];
+    let text: String = last_lines.join("; ").chars().take(MAX_LOG_CHARS).collect();
     normalize_message(&text)
 }
 
+/// Reduces a JSON log line to its message and error. Other lines are returned unchanged.
 fn format_log_line(line: &str) -> String {
     let Ok(Value::Object(fields)) = serde_json::from_str(line) else {
         return line.to_owned();
@@ -355,7 +364,8 @@ mod tests {
         *,
     };
 
-    fn crashed(exit_code: u8, output: &str) -> ObservedPod {
+    /// A pod in CrashLoopBackOff whose server last exited with this code and termination message.
+    fn crashed_pod(exit_code: u8, output: &str) -> ObservedPod {
         let pod = json!({
             "metadata": { "name": "db-0-0" },
             "status": { "containerStatuses": [{
@@ -369,47 +379,51 @@ mod tests {
 
     #[test]
     fn old_pods_inherit_stateful_set_hash() {
-        let set = |template| {
+        let set_with_pod_annotations = |pod_annotations| {
             let set = json!({
                 "metadata": { "annotations": { names::SPEC_HASH: "old" } },
                 "spec": {
                     "selector": {}, "serviceName": "db",
-                    "template": { "metadata": { "annotations": template } },
+                    "template": { "metadata": { "annotations": pod_annotations } },
                 },
             });
             parse_stateful_set(&serde_json::from_value(set).unwrap())
         };
-        let hash_of_pod = |set: &ObservedStatefulSet| {
-            let mut pod = crashed(0, "");
+        let inherited_hash = |set: &ObservedStatefulSet| {
+            let mut pod = crashed_pod(0, "");
             pod.inherit_spec_hash(&set.template);
             pod.template.spec_hash
         };
-        let first = set(json!({}));
-        assert_eq!(first.template.spec_hash, "old");
-        assert_eq!(hash_of_pod(&first), "old");
-        // The template has changed since the pod was created.
-        let changed = set(json!({ names::SPEC_HASH: "new", names::TEMPLATE_HASH: "all" }));
-        assert_eq!(changed.template.spec_hash, "new");
-        assert_eq!(hash_of_pod(&changed), "");
+        // The first operator version annotated only the StatefulSet itself.
+        let original_set = set_with_pod_annotations(json!({}));
+        assert_eq!(original_set.template.spec_hash, "old");
+        assert_eq!(inherited_hash(&original_set), "old");
+        // The template has changed since the pod was created, so the pod inherits nothing.
+        let changed_set = set_with_pod_annotations(
+            json!({ names::SPEC_HASH: "new", names::TEMPLATE_HASH: "all" }),
+        );
+        assert_eq!(changed_set.template.spec_hash, "new");
+        assert_eq!(inherited_hash(&changed_set), "");
     }
 
     #[test]
     fn last_log_lines_are_reported_without_timestamps() {
         let log = "{\"ts\":\"12:00\",\"msg\":\"opening\"}\n\n\
                    {\"ts\":\"12:01\",\"msg\":\"no disk\",\"error\":\"I/O error\"}\n";
-        let pod = crashed(1, log);
+        let pod = crashed_pod(1, log);
         assert_eq!(
             pod.problem.unwrap(),
             "CrashLoopBackOff: its container keeps exiting, last with exit code 1: opening; \
              no disk: I/O error"
         );
-        assert_eq!(pod.refused, None);
+        assert_eq!(pod.start_refusal, None);
+        // A long log is shortened, also if it has multi-byte characters.
         assert!(log_tail(&"ä\n".repeat(9000)).chars().count() <= MAX_LOG_CHARS);
         assert!(log_tail("no disk.\nit ends.\n") == "no disk; it ends");
     }
 
     /// A pod with a running sidecar that is listed before the server.
-    fn with_sidecar(server: &Value) -> ObservedPod {
+    fn pod_with_sidecar(server_state: &Value) -> ObservedPod {
         let status = |name: &str, state: &Value| {
             let ready = state["running"].is_object();
             let mut status = json!({ "name": name, "image": "", "imageID": "", "ready": ready, "restartCount": 1 });
@@ -419,15 +433,15 @@ mod tests {
         let sidecar = status("agent", &json!({ "running": {} }));
         let pod = json!({
             "metadata": { "name": "db-0-0" },
-            "status": { "containerStatuses": [sidecar, status(SERVER, server)] },
+            "status": { "containerStatuses": [sidecar, status(SERVER, server_state)] },
         });
         parse_pod(&serde_json::from_value(pod).unwrap())
     }
 
     #[test]
     fn server_termination_is_reported_despite_sidecar() {
-        let data_lost = json!({ "reason": "DataLost", "message": "no data.", "exitCode": 64 });
-        for (ended, expected) in [
+        // (termination of the server's container, expected problem)
+        for (termination, expected) in [
             (
                 json!({ "exitCode": 137, "reason": OUT_OF_MEMORY }),
                 "ended with exit code 137: out of memory (OOMKilled); raise the memory limit in spec.pod.resources",
@@ -445,26 +459,28 @@ mod tests {
                 "ended with exit code 1: no disk",
             ),
         ] {
-            let pod = with_sidecar(&json!({ "terminated": ended }));
+            let pod = pod_with_sidecar(&json!({ "terminated": termination }));
             assert_eq!(pod.problem.as_deref(), Some(expected));
             assert!(!pod.running && pod.last_termination.is_none());
         }
 
-        let refused = json!({ "exitCode": 64, "message": data_lost.to_string() });
-        let refused = with_sidecar(&json!({ "terminated": refused }))
-            .refused
+        // The server's own termination message is also found although the sidecar is listed first.
+        let data_lost = json!({ "reason": "DataLost", "message": "no data.", "exitCode": 64 });
+        let termination = json!({ "exitCode": 64, "message": data_lost.to_string() });
+        let refused = pod_with_sidecar(&json!({ "terminated": termination }))
+            .start_refusal
             .unwrap();
         assert_eq!(
             (refused.reason.as_str(), refused.message.as_str()),
             (DATA_LOST, "no data")
         );
-        assert!(with_sidecar(&json!({ "running": {} })).running);
+        assert!(pod_with_sidecar(&json!({ "running": {} })).running);
     }
 
     #[test]
     fn last_termination_is_reported_until_ready() {
         let last_termination = |ready: &str, since: &str| {
-            let ended = json!({ "exitCode": 137, "reason": OUT_OF_MEMORY });
+            let termination = json!({ "exitCode": 137, "reason": OUT_OF_MEMORY });
             let pod = json!({
                 "metadata": { "name": "db-0-0" },
                 "status": {
@@ -472,46 +488,48 @@ mod tests {
                     "containerStatuses": [{
                         "name": SERVER, "image": "", "imageID": "", "ready": false, "restartCount": 1,
                         "state": { "running": { "startedAt": "2026-01-01T12:00:05Z" } },
-                        "lastState": { "terminated": ended },
+                        "lastState": { "terminated": termination },
                     }],
                 },
             });
             parse_pod(&serde_json::from_value(pod).unwrap()).last_termination
         };
+        // The server restarted at 12:00:05. The arguments are the status of `Ready` and the time of its transition.
         let message = last_termination("False", "2026-01-01T12:00:00Z").unwrap();
         assert!(message.contains("out of memory"), "{message}");
         assert_eq!(last_termination("True", "2026-01-01T12:00:09Z"), None);
-        // The pod has been ready since that termination.
+        // The pod became unready two days after the restart, so that termination is not the cause.
         assert_eq!(last_termination("False", "2026-01-03T00:00:00Z"), None);
     }
 
     #[test]
     fn sidecar_and_scheduling_problems_are_reported() {
-        let problem = |status: Value| {
+        let problem_of = |status: Value| {
             let pod = json!({ "metadata": { "name": "db-0-0" }, "status": status });
             parse_pod(&serde_json::from_value(pod).unwrap()).problem
         };
-        let status = |name: &str, state: Value| {
+        let container = |name: &str, state: Value| {
             json!({
                 "name": name, "image": "", "imageID": "", "ready": false, "restartCount": 0, "state": state,
             })
         };
-        let runs = || status(SERVER, json!({ "running": {} }));
-        let pull =
+        let running_server = || container(SERVER, json!({ "running": {} }));
+        let pull_failed =
             json!({ "waiting": { "reason": "ImagePullBackOff", "message": "no such image." } });
-        let waits = json!({ "waiting": { "reason": "PodInitializing" } });
-        let fails = json!({ "terminated": { "exitCode": 1 } });
-        let done = json!({ "terminated": { "exitCode": 0 } });
+        let initializing = json!({ "waiting": { "reason": "PodInitializing" } });
+        let failed = json!({ "terminated": { "exitCode": 1 } });
+        let completed = json!({ "terminated": { "exitCode": 0 } });
 
+        // (status of the pod, expected problem)
         for (status, expected) in [
             (
-                json!({ "containerStatuses": [status("agent", pull), runs()] }),
+                json!({ "containerStatuses": [container("agent", pull_failed), running_server()] }),
                 Some("container agent: ImagePullBackOff: no such image"),
             ),
             (
                 json!({
-                    "initContainerStatuses": [status("first", done), status("second", fails)],
-                    "containerStatuses": [status(SERVER, waits)],
+                    "initContainerStatuses": [container("first", completed), container("second", failed)],
+                    "containerStatuses": [container(SERVER, initializing)],
                 }),
                 Some("container second: ended with exit code 1"),
             ),
@@ -519,13 +537,13 @@ mod tests {
                 json!({ "phase": "Failed", "reason": "Evicted", "message": "The node was low on memory. " }),
                 Some("Evicted: The node was low on memory"),
             ),
-            (json!({ "containerStatuses": [runs()] }), None),
+            (json!({ "containerStatuses": [running_server()] }), None),
             (
                 json!({ "conditions": [{ "type": "PodScheduled", "status": "False" }] }),
                 Some("not scheduled"),
             ),
         ] {
-            assert_eq!(problem(status).as_deref(), expected);
+            assert_eq!(problem_of(status).as_deref(), expected);
         }
     }
 
@@ -533,6 +551,7 @@ mod tests {
     fn invalid_flags_are_parsed_as_refusal() {
         let invalid_value_log =
             "{\"msg\":\"Running: \"}\n{\"msg\":\"failed to verify flags\",\"error\":\"x is 0\"}\n";
+        // (exit code, end of the log, expected message). An unknown flag exits with 2, an invalid value with 1.
         for (exit_code, output, message) in [
             (2, "flag not defined: -x\n", "flag not defined: -x"),
             (1, invalid_value_log, "failed to verify flags: x is 0"),
@@ -543,14 +562,22 @@ mod tests {
                 message: message.into(),
                 exit_code,
             };
-            assert_eq!(crashed(exit_code, output).refused, Some(expected));
+            assert_eq!(crashed_pod(exit_code, output).start_refusal, Some(expected));
         }
+        // Other refusals come as JSON, each with its own exit code.
         let data_lost =
             json!({ "reason": "DataLost", "message": "gone", "exitCode": 64 }).to_string();
-        assert_eq!(crashed(64, &data_lost).refused.unwrap().reason, "DataLost");
+        assert_eq!(
+            crashed_pod(64, &data_lost).start_refusal.unwrap().reason,
+            "DataLost"
+        );
         let damaged = json!({ "reason": "DataDamaged", "message": "bad", "exitCode": 68 });
-        assert!(crashed(68, &damaged.to_string()).refused.is_some());
+        assert!(
+            crashed_pod(68, &damaged.to_string())
+                .start_refusal
+                .is_some()
+        );
         // A termination message that does not match the exit code is ignored.
-        assert_eq!(crashed(65, &data_lost).refused, None);
+        assert_eq!(crashed_pod(65, &data_lost).start_refusal, None);
     }
 }

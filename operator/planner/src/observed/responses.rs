@@ -1,18 +1,18 @@
-//! What follows from the members' responses to the status request.
+//! Queries about the members' responses to the status request: alarms, log positions, and which members to call.
 
 use std::time::Duration;
 
 use crds::status::{LogEntry, Operation};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::etcd::{ALARM, Alarm, AlarmKind, Entry, StatusReport};
+use crate::etcd::{ALARM_ERROR_MARKER, Alarm, AlarmKind, Entry, StatusReport};
 
 use super::Observed;
 
 /// Timeout of a request to a ready member.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout of a request to a member that is not ready. Most such members accept connections but do not respond yet, and
-/// the reconciliation of their cluster waits meanwhile.
+/// Timeout of a request to a member that is not ready. It is short, because most such members accept connections but
+/// do not respond yet, and would delay the reconciliation of their cluster.
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Observed {
@@ -24,19 +24,22 @@ impl Observed {
             .filter(|alarm| alarm.kind == AlarmKind::Corrupt)
     }
 
-    /// Whether a CORRUPT alarm is active and no member is being replaced for it.
+    /// Whether the members' hashes are needed to find the corrupt member: a CORRUPT alarm is active, and no member is
+    /// being replaced for it yet.
     pub fn needs_hashes(&self) -> bool {
-        let lost = self
+        let replaced_member = self
             .status
             .operation
             .as_ref()
             .and_then(Operation::lost_member);
-        let mut listed = self
+        let mut numbers_in_member_list = self
             .member_list
             .iter()
             .flatten()
-            .filter_map(|member| self.names.number_of_url(member.peer_urls.first()?));
-        let is_being_replaced = lost.is_some_and(|lost| listed.any(|number| number == lost));
+            .filter_map(|member| self.names.member_number_from_url(member.peer_urls.first()?));
+        let is_being_replaced = replaced_member.is_some_and(|replaced_member| {
+            numbers_in_member_list.any(|number| number == replaced_member)
+        });
         self.corrupt_alarms().next().is_some() && !is_being_replaced
     }
 
@@ -49,29 +52,29 @@ impl Observed {
         is_same_cluster && !response.learner
     }
 
-    /// The members that can be called, each with its address and timeout.
+    /// The members whose pod is running, as (member number, pod IP, request timeout).
     pub fn callable_members(&self) -> impl Iterator<Item = (i64, &str, Duration)> {
         self.members.iter().filter_map(|(number, member)| {
             let pod = member.pod.as_ref()?;
-            let limit = if pod.ready {
+            let timeout = if pod.ready {
                 CALL_TIMEOUT
             } else {
                 NOT_READY_TIMEOUT
             };
             let address = pod.ip.as_deref()?;
-            (pod.running && !pod.deleting).then_some((*number, address, limit))
+            (pod.running && !pod.deleting).then_some((*number, address, timeout))
         })
     }
 
     /// The newest log entry that any member has.
     pub fn newest_entry(&self) -> Option<LogEntry> {
         let numbers = self.members.keys();
-        let known = numbers.filter_map(|number| self.entry(*number));
-        known.max_by_key(|entry| (entry.term, entry.index))
+        let last_entries = numbers.filter_map(|number| self.entry(*number));
+        last_entries.max_by_key(|entry| (entry.term, entry.index))
     }
 
-    /// The last log entry that a member reports, committed or not: a forced new cluster continues from it. For a member
-    /// that does not report it, the commit index is a lower bound.
+    /// The last log entry that a member reports, committed or not. A quorum recovery from this member would continue
+    /// from that entry. If the member does not report it, its commit index is returned as a lower bound.
     pub fn entry(&self, number: i64) -> Option<LogEntry> {
         let response = self
             .members
@@ -85,7 +88,7 @@ impl Observed {
             index: response.raft_index,
         };
         let last = response.last_entry.unwrap_or(committed);
-        let to_i64 = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
+        let to_i64 = |unsigned: u64| i64::try_from(unsigned).unwrap_or(i64::MAX);
         Some(LogEntry {
             member: self.names.member(number),
             term: to_i64(last.term),
@@ -96,26 +99,28 @@ impl Observed {
 
     /// Whether any member reports an active alarm.
     pub fn has_alarm(&self) -> bool {
-        let mut answers = self
+        let mut responses = self
             .members
             .values()
             .filter_map(|member| member.response.as_ref()?.as_ref().ok());
-        answers.any(|response| response.errors.iter().any(|error| error.contains(ALARM)))
+        responses.any(|response| {
+            response
+                .errors
+                .iter()
+                .any(|error| error.contains(ALARM_ERROR_MARKER))
+        })
     }
 
-    /// Addresses of the voters that responded as members of this cluster. `without` excludes the member that a request
-    /// is about, which may be gone before it responds.
-    pub fn voter_addresses(&self, without: Option<i64>) -> Vec<String> {
+    /// Addresses of the voters that responded as members of this cluster. `excluded_member` excludes the member that a
+    /// request is about, which may be gone before it responds.
+    pub fn voter_addresses(&self, excluded_member: Option<i64>) -> Vec<String> {
         let others = self
             .members
             .iter()
-            .filter(|(number, _)| Some(**number) != without);
-        let responding = others.filter(|(_, member)| {
-            member.response.as_ref().is_some_and(|response| {
-                response
-                    .as_ref()
-                    .is_ok_and(|response| self.can_query(response))
-            })
+            .filter(|(number, _)| Some(**number) != excluded_member);
+        let responding = others.filter(|(_, member)| match &member.response {
+            Some(Ok(response)) => self.can_query(response),
+            _ => false,
         });
         let pods = responding.filter_map(|(_, member)| member.pod.as_ref());
         pods.filter_map(|pod| pod.ip.clone()).collect()

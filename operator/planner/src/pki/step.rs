@@ -9,34 +9,34 @@ use super::{CaBundles, Certificate};
 /// A step that changes certificates. Each has one effect.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
-    /// Create a CA. The first one signs at once; a later one signs when all members trust it.
+    /// Create a CA where none can sign. The first one signs at once; a replacement signs when all members trust it.
     CreateCa {
-        /// The CA's side.
+        /// Whether it is the client CA or the peer CA.
         side: Side,
         /// The Secret of the previous CA, if it still exists.
         replaces: Option<ObjectVersion>,
         /// The CAs that stay trusted meanwhile.
         trusted_cas: Vec<Certificate>,
-        /// Whether it is the first CA, so that no other one can have been trusted.
+        /// Whether it is the cluster's first CA on this side. Otherwise it replaces a CA whose key is lost.
         first: bool,
     },
-    /// Create the next CA.
+    /// Begin a rotation: create the CA that will succeed the signing one.
     CreateNextCa {
-        /// The CA's side.
+        /// Whether it is the client CA or the peer CA.
         side: Side,
         /// The CA's Secret.
         authority: ObjectVersion,
     },
     /// Make the next CA the signing CA.
     SwitchToNextCa {
-        /// The CA's side.
+        /// Whether it is the client CA or the peer CA.
         side: Side,
         /// The CA's Secret.
         authority: ObjectVersion,
     },
     /// Stop trusting the previous CAs.
     RemoveOldCas {
-        /// The CA's side.
+        /// Whether it is the client CA or the peer CA.
         side: Side,
         /// The CA's Secret.
         authority: ObjectVersion,
@@ -60,7 +60,7 @@ pub enum Step {
         /// The existing Secret.
         replaces: Option<ObjectVersion>,
         /// Whether the next CA signs the client certificate. All members trust it already.
-        by_next: bool,
+        signed_by_next_ca: bool,
     },
     /// Save a copy of the operator's external client certificate.
     SaveOperatorCertificate {
@@ -75,7 +75,7 @@ pub enum Step {
         member: i64,
         /// UID of the pod.
         pod: String,
-        /// The certificates that it should use.
+        /// The hashes of the certificates that the pod should use.
         presented: String,
     },
     /// Record on a pod which certificates it was seen to use, so that it is not queried again.
@@ -84,7 +84,7 @@ pub enum Step {
         member: i64,
         /// UID of the pod.
         pod: String,
-        /// The certificates that it uses.
+        /// The hashes of the certificates that the pod uses.
         presented: String,
     },
     /// Delete a Secret that is no longer needed: its member is gone, external certificates replace it, or TLS was
@@ -100,8 +100,8 @@ pub enum Step {
 }
 
 impl Step {
-    /// The key for the backoff after a failure: the step's name, plus the member for a renewal, so that other members
-    /// are still renewed.
+    /// The key under which failures of this step back off: its name, plus the member for a renewal. So one member's
+    /// failure does not delay the renewal of the others.
     pub fn key(&self) -> Cow<'static, str> {
         match self {
             Self::IssueMemberCertificates { member, .. } => {
@@ -111,7 +111,7 @@ impl Step {
         }
     }
 
-    /// The step's name, for logs, metrics and the operation's record.
+    /// The step's name, for logs, metrics and `status.operation`. Users see these names, so they outlive renamed variants.
     pub fn name(&self) -> &'static str {
         match self {
             Self::CreateCa { .. } => "FoundAuthority",
@@ -132,7 +132,7 @@ impl Step {
 
     /// The event after this step, if there is one: its type, its reason and its note.
     pub fn event(&self) -> Option<(EventType, &'static str, String)> {
-        let ca = |side: &Side| format!("the {} CA", side.name());
+        let describe_ca = |side: &Side| format!("the {} CA", side.name());
         match self {
             Self::CreateCa {
                 side, first: false, ..
@@ -140,18 +140,18 @@ impl Step {
                 let note = format!(
                     "{} has no key and is replaced by a new CA: the key was lost, or the cluster used external \
                      certificates",
-                    ca(side)
+                    describe_ca(side)
                 );
                 Some((EventType::Warning, "CAKeyLost", note))
             }
             Self::CreateNextCa { side, .. } => {
-                let note = format!("{} is being replaced", ca(side));
+                let note = format!("{} is being replaced", describe_ca(side));
                 Some((EventType::Normal, "CARotationStarted", note))
             }
             Self::SwitchToNextCa { side, .. } => {
                 let note = format!(
                     "{} was switched: all members trust the new CA, which signs from now on",
-                    ca(side)
+                    describe_ca(side)
                 );
                 Some((EventType::Normal, "CASwitched", note))
             }

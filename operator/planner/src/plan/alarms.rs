@@ -1,10 +1,10 @@
 //! Clearing alarms. An active alarm blocks all writes, so it comes before membership changes and updates.
 //!
-//! - NOSPACE: the operator compacts the history and defragments each member, the leader last and after a leadership
-//!   transfer. It disarms the alarm when all databases are clearly below the quota. A database that is full of live
-//!   keys stays full: only its user can decide which to delete.
-//! - CORRUPT: a member whose data differs from the majority's is replaced (see `repair.rs`), and then the alarm is
-//!   disarmed. This comes first, because no server compacts until then.
+//! - CORRUPT is cleared first, because no server compacts while it is active. A member whose data differs from the
+//!   majority's is replaced (see `repair.rs`), and then the alarm is disarmed.
+//! - NOSPACE: the operator compacts the history and defragments each member. The leader comes last, after it has handed
+//!   over leadership. The alarm is disarmed when all databases are clearly below the quota. A database that is full of
+//!   live keys stays full: only its user can decide which to delete.
 
 use std::{cmp::Reverse, time::Duration};
 
@@ -28,14 +28,16 @@ const DEFAULT_QUOTA: u64 = 2 << 30;
 /// How long after an attempt to reclaim space the next one begins.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(600);
 /// How long a compaction may take. Until it ends, the size in use of a database is unknown.
-const COMPACTION_TIME: Duration = Duration::from_secs(60);
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// For how long the operator keeps disarming the alarm. A member whose disk is nearly full raises it again.
 const DISARM_PERIOD: Duration = Duration::from_secs(60);
 
 /// The next step to clear the active alarms.
 pub(super) fn clear_alarms(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
     let observed = facts.observed;
-    observed.member_list.as_ref()?;
+    if !observed.has_quorum() {
+        return None;
+    }
     if facts.has_corrupt_alarm() {
         return clear_corrupt_alarm(facts);
     }
@@ -51,7 +53,7 @@ fn clear_corrupt_alarm(facts: &Facts<'_>) -> Option<Verdict> {
         return None;
     }
     let alarm = facts.observed.corrupt_alarms().next()?;
-    // If only one voter is left, the alarm did not name it, or it would count as corrupt above.
+    // Disarming is safe if a majority agrees. It is also safe with a single voter, which was not found corrupt above.
     if facts.majority_hash().is_some() || facts.voters.len() == 1 {
         let message = "the remaining members have the same data: disarming the alarm";
         let step = Step::Disarm(alarm);
@@ -87,37 +89,41 @@ fn clear_no_space_alarm(
     }
 
     let members: Vec<(i64, &StatusReport)> = responding_voters(facts);
-    let limit = |response: &StatusReport, percent: u64| {
+    let percent_of_quota = |response: &StatusReport, percent: u64| {
         let quota = Some(response.db_quota).filter(|quota| *quota > 0);
         quota.unwrap_or(DEFAULT_QUOTA) / 100 * percent
     };
-    let is_large =
-        |response: &StatusReport| response.db_size >= limit(response, DISARM_BELOW_PERCENT);
-    let large = members.iter().find(|(_, response)| is_large(response));
+    let is_near_quota = |response: &StatusReport| {
+        response.db_size >= percent_of_quota(response, DISARM_BELOW_PERCENT)
+    };
+    let member_near_quota = members.iter().find(|(_, response)| is_near_quota(response));
 
-    // The alarm is disarmed only while no database is large. One that is large now has filled again.
-    let is_fresh = |reclaimed: &Reclaimed| {
-        let has_refilled = reclaimed.disarmed_at.is_some() && large.is_some();
-        observed.now < saturating_add(reclaimed.since.0, RECLAIM_INTERVAL) && !has_refilled
+    // `status.attempt` records the current attempt to reclaim space. A new attempt begins after `RECLAIM_INTERVAL`,
+    // or when a database has filled up again after the alarm was disarmed.
+    let is_current_attempt = |attempt: &Reclaimed| {
+        let has_refilled = attempt.disarmed_at.is_some() && member_near_quota.is_some();
+        observed.now < saturating_add(attempt.since.0, RECLAIM_INTERVAL) && !has_refilled
     };
     let revision = members
         .iter()
         .map(|(_, response)| response.revision)
         .max()?;
-    let reclaimed = status.reclaimed.take().filter(is_fresh);
-    let reclaimed = status.reclaimed.insert(reclaimed.unwrap_or(Reclaimed {
+    let attempt = status.reclaimed.take().filter(is_current_attempt);
+    let attempt = status.reclaimed.insert(attempt.unwrap_or(Reclaimed {
         revision,
         since: Time(observed.now),
         disarmed_at: None,
     }));
 
-    // `seen.compacted` refers to the revision that was in the status when it was observed.
-    let is_same_revision = |before: &&Reclaimed| before.revision == reclaimed.revision;
-    let known = observed.status.reclaimed.as_ref().filter(is_same_revision);
-    match known.and(observed.compacted) {
+    // `observed.compacted` says whether the history is compacted up to the revision in the observed status. It does not
+    // apply to an attempt that has just begun with another revision.
+    let has_same_revision = |before: &&Reclaimed| before.revision == attempt.revision;
+    let observed_attempt = observed.status.reclaimed.as_ref().filter(has_same_revision);
+    let is_compacted = observed_attempt.and(observed.compacted);
+    match is_compacted {
         Some(true) => {}
         Some(false) => {
-            let step = Step::Compact(reclaimed.revision);
+            let step = Step::Compact(attempt.revision);
             return working(step, "compacting history, since there is no space");
         }
         None => {
@@ -130,21 +136,23 @@ fn clear_no_space_alarm(
 
     let can_reclaim = |response: &StatusReport| {
         let free = response.db_size.saturating_sub(response.db_in_use);
-        free > limit(response, MIN_RECLAIM_PERCENT)
+        free > percent_of_quota(response, MIN_RECLAIM_PERCENT)
     };
     if let Some((member, _)) = members
         .iter()
-        .find(|(_, response)| is_large(response) && can_reclaim(response))
+        .find(|(_, response)| is_near_quota(response) && can_reclaim(response))
     {
         return working(
             reclaim_space(facts, *member)?,
             &format!("defragmenting {}", observed.names.member(*member)),
         );
     }
-    if large.is_some() && observed.now < saturating_add(reclaimed.since.0, COMPACTION_TIME) {
+    if member_near_quota.is_some()
+        && observed.now < saturating_add(attempt.since.0, COMPACTION_TIMEOUT)
+    {
         return working(Step::Wait, "waiting for the compaction to finish");
     }
-    if large.is_some() {
+    if member_near_quota.is_some() {
         return stalled(
             "writes are refused: the databases have reached the quota even after a compaction. Delete keys that you do \
              not need (deletions are accepted), or increase spec.etcd.quotaBackendBytes. The operator does the rest \
@@ -152,8 +160,9 @@ fn clear_no_space_alarm(
         );
     }
 
-    let since = reclaimed.disarmed_at.get_or_insert(Time(observed.now));
-    if observed.now < saturating_add(since.0, DISARM_PERIOD) {
+    // If the alarm keeps returning although the databases are small, the cause must be a full disk.
+    let first_disarmed_at = attempt.disarmed_at.get_or_insert(Time(observed.now));
+    if observed.now < saturating_add(first_disarmed_at.0, DISARM_PERIOD) {
         working(
             Step::Disarm(alarm),
             "there is space again: disarming the alarm",
@@ -178,19 +187,19 @@ pub(super) fn quota_too_small(facts: &Facts<'_>) -> Option<ConditionReason> {
         .and_then(quantity::bytes)
         .unwrap_or(DEFAULT_QUOTA);
 
-    // If the quota is not being reduced, the NOSPACE alarm reports a full database.
+    // Only a reduced quota is refused here. A database that has outgrown an unchanged quota raises the NOSPACE alarm.
     let mut sets = observed
         .members
         .values()
-        .filter_map(|member| member.set.as_ref());
+        .filter_map(|member| member.stateful_set.as_ref());
     if !sets.any(|set| set.quota.unwrap_or(DEFAULT_QUOTA) > quota) {
         return None;
     }
     let members = observed.members.keys();
     let sizes = members.filter_map(|number| Some(facts.status_of(*number)?.db_size));
     // A member that ran out of memory reports no size, but must not restart with that quota either.
-    let stored = || quantity::bytes(&Quantity(observed.status.db_size.clone()?));
-    let largest = sizes.max().or_else(stored)?;
+    let size_in_status = || quantity::bytes(&Quantity(observed.status.db_size.clone()?));
+    let largest = sizes.max().or_else(size_in_status)?;
     (largest >= quota).then(|| {
         let message = format!(
             "spec.etcd.quotaBackendBytes is {}, but the members' databases have {}: writes would be refused, so the \
@@ -202,9 +211,8 @@ pub(super) fn quota_too_small(facts: &Facts<'_>) -> Option<ConditionReason> {
     })
 }
 
-/// Defragments a member, after a leadership transfer if it is the leader. The others need not have a quorum without it,
-/// because it still responds and the alarm blocks writes anyway. With one of three members down, that check would never
-/// pass.
+/// Defragments a member, after a leadership transfer if it is the leader. This does not require that the others have a
+/// quorum without it: writes are blocked anyway, and with one of three members down the alarm could never be cleared.
 fn reclaim_space(facts: &Facts<'_>, number: i64) -> Option<Step> {
     let member = facts.observed.members.get(&number)?;
     if facts.voters.len() > 1 && facts.is_leader(number) {

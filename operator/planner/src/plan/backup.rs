@@ -1,4 +1,5 @@
-//! Backups: the archiver with its objects, EtcdBackups, and the bases before an upgrade and before deletion.
+//! Backups: the archiver with its objects, EtcdBackups, and the bases before an upgrade and before deletion. A *base*
+//! is a full snapshot in the archive, from which the archived log is replayed.
 
 use std::time::Duration;
 
@@ -11,27 +12,27 @@ use kube::ResourceExt;
 use serde_json::json;
 
 use crate::{
-    backup::{NO_BACKUP, Request, Step as BackupStep, represented_base},
+    backup::{NO_BACKUP_MESSAGE, Request, Step as BackupStep, scheduled_base_name},
     desired::hash,
     message::ConditionReason,
     metadata::ObjectVersion,
-    names::FINAL_BACKUP,
+    names::FINAL_BACKUP_FINALIZER,
     time::saturating_add,
 };
 
 use super::{
-    Facts, Step, Verdict, backup_status::stored_time, deferred, grow::running_pod, origin, restore,
-    version::is_upgrade,
+    Facts, Step, Verdict, backup_status::time_from_millis, deferred, grow::running_pod, origin,
+    restore, version::is_upgrade,
 };
 
-/// How long the deletion of a cluster waits for its last base.
-const FINAL_TIMEOUT: Duration = Duration::from_secs(900);
-/// Maximum number of scheduled bases that are shown as EtcdBackups.
-const MAX_REPRESENTED_BASES: usize = 100;
+/// How long the deletion of a cluster waits for its last base backup.
+const FINAL_BACKUP_TIMEOUT: Duration = Duration::from_secs(900);
+/// Maximum number of scheduled base backups that are shown as EtcdBackups.
+const MAX_SCHEDULED_BACKUP_OBJECTS: usize = 100;
 /// How far the clocks of the operator and the archiver may differ.
 const CLOCK_SKEW: Duration = Duration::from_secs(60);
 
-/// Takes the next step that has not just failed.
+/// Takes the most urgent backup step that is not deferred after a failure.
 pub(super) fn maintain_backups(facts: &Facts<'_>) -> Option<Verdict> {
     deferred::first_not_deferred(facts, due_steps(facts).map(Step::from))
         .map(Verdict::without_reason)
@@ -40,17 +41,18 @@ pub(super) fn maintain_backups(facts: &Facts<'_>) -> Option<Verdict> {
 /// All steps that are due, the most urgent first.
 pub(super) fn due_steps(facts: &Facts<'_>) -> impl Iterator<Item = BackupStep> {
     let rules: &[fn(&Facts<'_>) -> Option<BackupStep>] = match facts.observed.backups.unreadable {
+        // The backup objects could not be read, so only the finalizer of the EtcdCluster can be maintained.
         Some(_) => &[set_finalizer],
         None => &[
             set_finalizer,
-            maintain_policy,
+            maintain_network_policy,
             maintain_volume,
             maintain_archiver,
-            request_upgrade_base,
-            run_request,
+            request_pre_upgrade_backup,
+            run_etcd_backup,
             delete_unused_task,
-            show_scheduled_base,
-            update_finished,
+            sync_scheduled_backups,
+            update_finished_backup,
         ],
     };
     rules.iter().filter_map(|rule| rule(facts))
@@ -71,35 +73,40 @@ fn has_finalizer(facts: &Facts<'_>) -> bool {
         .backups
         .finalizers
         .iter()
-        .any(|name| name == FINAL_BACKUP)
+        .any(|name| name == FINAL_BACKUP_FINALIZER)
 }
 
+/// Adds or removes the finalizer that delays the cluster's deletion until its last base backup is taken.
 fn set_finalizer(facts: &Facts<'_>) -> Option<BackupStep> {
     let is_needed = needs_final_base(facts);
     (is_needed != has_finalizer(facts)).then_some(BackupStep::SetFinalizer(is_needed))
 }
 
-/// Takes a last base of a deleted cluster. It gives up as soon as that cannot succeed: in a terminating namespace the
-/// members stop, and new pods are refused.
+/// Takes a last base backup of a cluster that is being deleted. The finalizer is removed as soon as the backup has
+/// ended or cannot succeed: in a terminating namespace the members stop, and new pods are refused.
 pub(super) fn back_up_before_deletion(facts: &Facts<'_>) -> Option<Verdict> {
     let observed = facts.observed;
-    let deleted = observed.backups.deleted.filter(|_| has_finalizer(facts))?;
-    let pod = observed.names.backup_pod("final");
-    let task = observed.backups.tasks.get(&pod);
-    let start = BackupStep::StartBackup(pod);
-    let is_over = !needs_final_base(facts)
-        || saturating_add(deleted, FINAL_TIMEOUT) < observed.now
-        || observed
-            .members
-            .values()
-            .all(|member| running_pod(member).is_none())
-        || observed
-            .deferred
-            .get(start.name())
-            .is_some_and(|failed| failed.refused.is_some())
-        || task.is_some_and(|task| task.result::<BaseInfo>(observed.now).is_some());
+    let deleted_at = observed.backups.deleted.filter(|_| has_finalizer(facts))?;
+    let pod_name = observed.names.backup_pod("final");
+    let task = observed.backups.tasks.get(&pod_name);
+    let start = BackupStep::StartBackup(pod_name);
+    let has_timed_out = saturating_add(deleted_at, FINAL_BACKUP_TIMEOUT) < observed.now;
+    let are_members_stopped = observed
+        .members
+        .values()
+        .all(|member| running_pod(member).is_none());
+    let is_pod_refused = observed
+        .deferred
+        .get(start.name())
+        .is_some_and(|failed| failed.refused.is_some());
+    let has_result = task.is_some_and(|task| task.result::<BaseInfo>(observed.now).is_some());
+    let can_remove_finalizer = !needs_final_base(facts)
+        || has_timed_out
+        || are_members_stopped
+        || is_pod_refused
+        || has_result;
     let step = match task {
-        _ if is_over => BackupStep::SetFinalizer(false).into(),
+        _ if can_remove_finalizer => BackupStep::SetFinalizer(false).into(),
         Some(_) => Step::Wait,
         None => start.into(),
     };
@@ -107,7 +114,8 @@ pub(super) fn back_up_before_deletion(facts: &Facts<'_>) -> Option<Verdict> {
     Some(Verdict::working(step, "Deleting", message))
 }
 
-fn maintain_policy(facts: &Facts<'_>) -> Option<BackupStep> {
+/// Writes or deletes the NetworkPolicy for backups and restores.
+fn maintain_network_policy(facts: &Facts<'_>) -> Option<BackupStep> {
     let spec = &facts.observed.spec;
     let is_needed =
         spec.network_policy.enabled && (spec.backup.is_some() || restore::awaits_bootstrap(facts));
@@ -118,8 +126,9 @@ fn maintain_policy(facts: &Facts<'_>) -> Option<BackupStep> {
     }
 }
 
+/// Creates or expands the archive's PVC, if `spec.backup.volume` has a size.
 fn maintain_volume(facts: &Facts<'_>) -> Option<BackupStep> {
-    let size = facts
+    let desired_size = facts
         .observed
         .spec
         .backup
@@ -131,12 +140,12 @@ fn maintain_volume(facts: &Facts<'_>) -> Option<BackupStep> {
     let Some(volume) = &facts.observed.backups.volume else {
         return Some(BackupStep::CreateArchiveVolume);
     };
-    (!volume.pending && volume.bytes() < quantity::bytes(size)?)
+    (!volume.pending && volume.bytes() < quantity::bytes(desired_size)?)
         .then(|| BackupStep::ExpandArchiveVolume(volume.preconditions.clone()))
 }
 
 /// Whether everything exists that a pod needs to write to the archive.
-fn can_write(facts: &Facts<'_>) -> bool {
+fn can_write_archive(facts: &Facts<'_>) -> bool {
     let observed = facts.observed;
     observed.client_service.is_some()
         && observed.backups.missing_secret.is_none()
@@ -144,24 +153,28 @@ fn can_write(facts: &Facts<'_>) -> bool {
         && maintain_volume(facts) != Some(BackupStep::CreateArchiveVolume)
 }
 
+/// Creates, updates or deletes the archiver's Deployment.
 fn maintain_archiver(facts: &Facts<'_>) -> Option<BackupStep> {
     let observed = facts.observed;
     match (&observed.spec.backup, &observed.backups.archiver) {
-        (None, archiver) => Some(BackupStep::DeleteArchiver(archiver.clone()?.0)),
-        (_, Some((_, true))) => None,
-        // It stops after the members, so that it archives their last entries.
+        (None, archiver) => {
+            let (deployment, _) = archiver.clone()?;
+            Some(BackupStep::DeleteArchiver(deployment))
+        }
+        (_, Some((_, is_up_to_date))) if *is_up_to_date => None,
+        // In hibernation the archiver stops after the members, so that it archives their last entries.
         _ if observed.spec.hibernated
             && observed.members.values().any(|member| member.pod.is_some()) =>
         {
             None
         }
-        // Until then an archiver that runs keeps running.
-        _ => can_write(facts).then_some(BackupStep::WriteArchiver),
+        // While a prerequisite is missing, an existing archiver keeps running unchanged.
+        _ => can_write_archive(facts).then_some(BackupStep::WriteArchiver),
     }
 }
 
 /// The name of the EtcdBackup that an upgrade needs, and that object if it exists.
-fn upgrade_base<'a>(facts: &Facts<'a>) -> Option<(String, Option<&'a EtcdBackup>)> {
+fn pre_upgrade_backup<'a>(facts: &Facts<'a>) -> Option<(String, Option<&'a EtcdBackup>)> {
     let observed = facts.observed;
     observed
         .spec
@@ -173,25 +186,25 @@ fn upgrade_base<'a>(facts: &Facts<'a>) -> Option<(String, Option<&'a EtcdBackup>
         observed.names.cluster,
         observed.generation.unwrap_or_default()
     );
-    let request = observed
+    let etcd_backup = observed
         .backups
         .requests
         .iter()
-        .find(|request| request.name_any() == name);
-    Some((name, request))
+        .find(|etcd_backup| etcd_backup.name_any() == name);
+    Some((name, etcd_backup))
 }
 
-fn request_upgrade_base(facts: &Facts<'_>) -> Option<BackupStep> {
-    let (name, request) = upgrade_base(facts)?;
-    request
+fn request_pre_upgrade_backup(facts: &Facts<'_>) -> Option<BackupStep> {
+    let (name, etcd_backup) = pre_upgrade_backup(facts)?;
+    etcd_backup
         .is_none()
         .then_some(BackupStep::CreateRequest(name, None))
 }
 
-/// Why an upgrade waits, while its base is missing.
-pub(super) fn awaited_base(facts: &Facts<'_>) -> Option<ConditionReason> {
-    let (name, request) = upgrade_base(facts)?;
-    let advice = match request.map(EtcdBackup::phase) {
+/// Why an upgrade waits, while the base backup that must precede it is not complete.
+pub(super) fn pending_upgrade_backup(facts: &Facts<'_>) -> Option<ConditionReason> {
+    let (name, etcd_backup) = pre_upgrade_backup(facts)?;
+    let advice = match etcd_backup.map(EtcdBackup::phase) {
         Some(BackupPhase::Completed | BackupPhase::Expired) => return None,
         Some(BackupPhase::Failed) => {
             ", which failed. Delete it to retry, or set spec.backup.beforeUpgrade to false"
@@ -204,64 +217,71 @@ pub(super) fn awaited_base(facts: &Facts<'_>) -> Option<ConditionReason> {
     ))
 }
 
-/// The request that is carried out now, with the name of its pod. One runs at a time.
-fn current_request<'a>(facts: &Facts<'a>) -> Option<(&'a EtcdBackup, String)> {
+/// The EtcdBackup to carry out now, with the name of its pod. One runs at a time, and a running one comes first.
+fn current_etcd_backup<'a>(facts: &Facts<'a>) -> Option<(&'a EtcdBackup, String)> {
     let open = facts
         .observed
         .backups
         .requests
         .iter()
-        .filter(|request| request.is_open() && represented_base(request).is_none());
-    let request = open.min_by_key(|request| request.is_pending())?;
+        .filter(|etcd_backup| etcd_backup.is_open() && scheduled_base_name(etcd_backup).is_none());
+    // `false` sorts first, so one that is not pending wins.
+    let etcd_backup = open.min_by_key(|etcd_backup| etcd_backup.is_pending())?;
+    let uid_hash = hash(&json!(etcd_backup.uid()));
     Some((
-        request,
-        facts
-            .observed
-            .names
-            .backup_pod(&hash(&json!(request.uid()))[..10]),
+        etcd_backup,
+        facts.observed.names.backup_pod(&uid_hash[..10]),
     ))
 }
 
-fn run_request(facts: &Facts<'_>) -> Option<BackupStep> {
+/// Starts the pod of the current EtcdBackup, or reports the pod's progress in the EtcdBackup's status.
+fn run_etcd_backup(facts: &Facts<'_>) -> Option<BackupStep> {
     let observed = facts.observed;
-    let (request, pod) = current_request(facts)?;
+    let (etcd_backup, pod_name) = current_etcd_backup(facts)?;
     if observed.spec.backup.is_none() {
-        return Some(BackupStep::ReportBackup(request.with_failure(NO_BACKUP)));
+        return Some(BackupStep::ReportBackup(
+            etcd_backup.with_failure(NO_BACKUP_MESSAGE),
+        ));
     }
-    let in_phase = |phase, message| EtcdBackupStatus {
+    let status_in_phase = |phase, message| EtcdBackupStatus {
         phase,
         message,
         ..EtcdBackupStatus::default()
     };
-    let status = match observed.backups.tasks.get(&pod) {
-        None if observed.member_list.is_some() && can_write(facts) => {
-            return Some(BackupStep::StartBackup(pod));
+    let status = match observed.backups.tasks.get(&pod_name) {
+        None if observed.has_quorum() && can_write_archive(facts) => {
+            return Some(BackupStep::StartBackup(pod_name));
         }
         None => {
             let message = "waiting for the cluster: see its conditions Available and BackupHealthy";
-            in_phase(BackupPhase::Pending, Some(message.to_owned()))
+            status_in_phase(BackupPhase::Pending, Some(message.to_owned()))
         }
         Some(task) => match task.result(observed.now) {
-            None => in_phase(BackupPhase::Running, task.pod.problem.clone()),
-            Some(Err(error)) => in_phase(BackupPhase::Failed, Some(error)),
-            Some(Ok(base)) => completed_status(facts, request, &base),
+            None => status_in_phase(BackupPhase::Running, task.pod.problem.clone()),
+            Some(Err(error)) => status_in_phase(BackupPhase::Failed, Some(error)),
+            Some(Ok(base)) => completed_status(facts, etcd_backup, &base),
         },
     };
-    report(request, status)
+    status_update_step(etcd_backup, status)
 }
 
-fn report(request: &EtcdBackup, status: EtcdBackupStatus) -> Option<BackupStep> {
+/// The step that writes the status of an EtcdBackup, unless it already has that status.
+fn status_update_step(etcd_backup: &EtcdBackup, status: EtcdBackupStatus) -> Option<BackupStep> {
     let status = Some(status);
-    (request.status != status).then(|| {
+    (etcd_backup.status != status).then(|| {
         BackupStep::ReportBackup(Box::new(EtcdBackup {
             status,
-            ..request.clone()
+            ..etcd_backup.clone()
         }))
     })
 }
 
-fn completed_status(facts: &Facts<'_>, request: &EtcdBackup, base: &BaseInfo) -> EtcdBackupStatus {
-    let before = request
+fn completed_status(
+    facts: &Facts<'_>,
+    etcd_backup: &EtcdBackup,
+    base: &BaseInfo,
+) -> EtcdBackupStatus {
+    let recorded_completion = etcd_backup
         .status
         .as_ref()
         .and_then(|status| status.completed_at.clone());
@@ -273,22 +293,23 @@ fn completed_status(facts: &Facts<'_>, request: &EtcdBackup, base: &BaseInfo) ->
         index: base.index.try_into().ok(),
         revision: Some(base.revision),
         size: Some(quantity::format_rounded(base.compressed_bytes)),
-        taken_at: stored_time(base.taken),
-        completed_at: before.or_else(|| stored_time(facts.observed.now.as_millisecond())),
-        verified_at: base.verified.and_then(stored_time),
+        taken_at: time_from_millis(base.taken),
+        completed_at: recorded_completion
+            .or_else(|| time_from_millis(facts.observed.now.as_millisecond())),
+        verified_at: base.verified.and_then(time_from_millis),
     }
 }
 
 /// Deletes the pod of a task whose result is recorded, or whose request is gone.
 fn delete_unused_task(facts: &Facts<'_>) -> Option<BackupStep> {
-    let used = [
-        current_request(facts).map(|(_, pod)| pod),
-        restore::current_pod(facts),
-        origin::check_pod(facts),
+    let pods_in_use = [
+        current_etcd_backup(facts).map(|(_, pod)| pod),
+        restore::current_task_pod_name(facts),
+        origin::archive_check_pod_name(facts),
     ];
     let mut tasks = facts.observed.backups.tasks.iter();
     let (name, task) = tasks.find(|(name, task)| {
-        !task.pod.deleting && !used.iter().flatten().any(|pod| pod == *name)
+        !task.pod.deleting && !pods_in_use.iter().flatten().any(|pod| pod == *name)
     })?;
     Some(BackupStep::DeleteTask(
         name.clone(),
@@ -296,8 +317,8 @@ fn delete_unused_task(facts: &Facts<'_>) -> Option<BackupStep> {
     ))
 }
 
-/// Keeps one EtcdBackup for each scheduled base in the archive.
-fn show_scheduled_base(facts: &Facts<'_>) -> Option<BackupStep> {
+/// Keeps one EtcdBackup for each scheduled base backup in the archive.
+fn sync_scheduled_backups(facts: &Facts<'_>) -> Option<BackupStep> {
     let observed = facts.observed;
     let bases: &[BaseInfo] = match observed.spec.backup {
         Some(_) => {
@@ -314,18 +335,21 @@ fn show_scheduled_base(facts: &Facts<'_>) -> Option<BackupStep> {
         bases
             .iter()
             .filter(|base| base.scheduled)
-            .take(MAX_REPRESENTED_BASES)
+            .take(MAX_SCHEDULED_BACKUP_OBJECTS)
     };
+    // The EtcdBackups that stand for a scheduled base, each with the name of that base.
     let represented = || {
         observed
             .backups
             .requests
             .iter()
-            .filter_map(|request| Some((request, represented_base(request)?)))
+            .filter_map(|etcd_backup| Some((etcd_backup, scheduled_base_name(etcd_backup)?)))
     };
 
-    if let Some((stale, _)) = represented().find(|(request, name)| {
-        request.metadata.deletion_timestamp.is_none() && scheduled().all(|base| base.name != **name)
+    // Delete an EtcdBackup whose base is no longer among the scheduled ones.
+    if let Some((stale, _)) = represented().find(|(etcd_backup, name)| {
+        etcd_backup.metadata.deletion_timestamp.is_none()
+            && scheduled().all(|base| base.name != **name)
     }) {
         return Some(BackupStep::DeleteRequest(
             stale.name_any(),
@@ -333,37 +357,42 @@ fn show_scheduled_base(facts: &Facts<'_>) -> Option<BackupStep> {
         ));
     }
 
+    // Create an EtcdBackup for a base that has none.
     scheduled().find_map(|base| {
-        let taken = stored_time(base.taken)?.0.strftime("%Y%m%d-%H%M%S");
+        let taken = time_from_millis(base.taken)?.0.strftime("%Y%m%d-%H%M%S");
         let name = format!("{}-{taken}", observed.names.cluster);
         let is_missing = observed
             .backups
             .requests
             .iter()
-            .all(|request| request.name_any() != name);
+            .all(|etcd_backup| etcd_backup.name_any() != name);
         is_missing.then(|| BackupStep::CreateRequest(name, Some(base.name.clone())))
     })
 }
 
-/// Reports what has become of a base: it was verified, or has expired.
-fn update_finished(facts: &Facts<'_>) -> Option<BackupStep> {
-    let archive = facts.observed.backups.report.as_ref()?;
-    let listed = stored_time(archive.listed?)?.0;
-    facts.observed.backups.requests.iter().find_map(|request| {
-        let name = represented_base(request).or_else(|| request.status.as_ref()?.base.as_ref())?;
-        if let Some(base) = archive.bases.iter().find(|base| base.name == *name) {
-            return report(request, completed_status(facts, request, base));
-        }
-        let status = request.status.clone()?;
-        let is_gone = archive.bases.len() < MAX_REPORTED_BASES
-            && saturating_add(status.completed_at.as_ref()?.0, CLOCK_SKEW) < listed;
-        report(
-            request,
-            EtcdBackupStatus {
+/// Updates a finished EtcdBackup from the archiver's report: its base backup was verified, or has expired.
+fn update_finished_backup(facts: &Facts<'_>) -> Option<BackupStep> {
+    let report = facts.observed.backups.report.as_ref()?;
+    let listed_at = time_from_millis(report.listed?)?.0;
+    facts
+        .observed
+        .backups
+        .requests
+        .iter()
+        .find_map(|etcd_backup| {
+            let name = scheduled_base_name(etcd_backup)
+                .or_else(|| etcd_backup.status.as_ref()?.base.as_ref())?;
+            if let Some(base) = report.bases.iter().find(|base| base.name == *name) {
+                return status_update_step(etcd_backup, completed_status(facts, etcd_backup, base));
+            }
+            let status = etcd_backup.status.clone()?;
+            // A base that the report lacks has expired only if the report is complete and newer than the backup.
+            let is_gone = report.bases.len() < MAX_REPORTED_BASES
+                && saturating_add(status.completed_at.as_ref()?.0, CLOCK_SKEW) < listed_at;
+            let expired = EtcdBackupStatus {
                 phase: BackupPhase::Expired,
                 ..status
-            },
-        )
-        .filter(|_| is_gone)
-    })
+            };
+            status_update_step(etcd_backup, expired).filter(|_| is_gone)
+        })
 }

@@ -21,35 +21,36 @@ use super::{Facts, backup::due_steps};
 
 /// Minimum time between two writes of the status for values that change all the time.
 const UPDATE_EVERY: Duration = Duration::from_secs(20);
-/// A shorter lag is reported as none: members send something only once a second.
+/// A lag below this is reported as 0. It is normal, because members send to the archiver only once a second.
 const MIN_LAG_SECONDS: i64 = 3;
 /// The archiver's default for `spec.backup.baseInterval`.
 const DEFAULT_BASE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Maximum length of the cause of a gap, in characters.
 const MAX_CAUSE_CHARS: usize = 200;
 
-/// A time in milliseconds as Kubernetes stores it, which is in whole seconds.
-pub(super) fn stored_time(millis: i64) -> Option<Time> {
+/// Converts Unix milliseconds to a Kubernetes `Time`, which has only whole seconds.
+pub(super) fn time_from_millis(millis: i64) -> Option<Time> {
     Timestamp::from_second(millis / 1000).ok().map(Time)
 }
 
-/// A time in milliseconds. The ends of a period are not rounded: a rounded one might not be restorable.
-fn exact_time(millis: i64) -> Option<MicroTime> {
+/// A time in milliseconds, not rounded. It is used for the ends of a period: a rounded end might not be restorable.
+fn micro_time_from_millis(millis: i64) -> Option<MicroTime> {
     Timestamp::from_millisecond(millis).ok().map(MicroTime)
 }
 
-/// `status.backup`. It has a window of restorable moments only while the archiver confirms it. What is known about the
-/// past stays without a report: the history, its gaps and its last base.
+/// Computes `status.backup`. The window of restorable moments is set only while the archiver's report confirms it. The
+/// history, its gaps and its last base backup are kept even without a report.
 pub fn backup_status(facts: &Facts<'_>) -> Option<BackupStatus> {
     let observed = facts.observed;
-    let before = facts.observed.status.backup.clone();
+    let previous = facts.observed.status.backup.clone();
     let Some(spec) = &observed.spec.backup else {
-        // It stays so that the next reconciliation knows that an archiver is left.
-        return before.filter(|_| observed.backups.archiver.is_some());
+        // Backups were disabled. The status is kept until the archiver is deleted, so that the next reconciliation
+        // knows that an archiver is left.
+        return previous.filter(|_| observed.backups.archiver.is_some());
     };
     let archive = Location::of_backup(&observed.names, spec).to_string();
-    let before = before
-        .filter(|before| before.archive == archive)
+    let previous = previous
+        .filter(|previous| previous.archive == archive)
         .unwrap_or(BackupStatus {
             archive,
             ..BackupStatus::default()
@@ -59,7 +60,7 @@ pub fn backup_status(facts: &Facts<'_>) -> Option<BackupStatus> {
         recoverable_from: None,
         recoverable_to: None,
         lag_seconds: None,
-        ..before.clone()
+        ..previous.clone()
     };
     // An archiver that has just started knows nothing yet.
     let report = observed.backups.report.as_ref();
@@ -69,48 +70,50 @@ pub fn backup_status(facts: &Facts<'_>) -> Option<BackupStatus> {
         copy_report(report, &mut status);
     }
     let interval = spec.base_interval.as_deref().and_then(duration::parse);
-    let last = status
+    let last_base = status
         .last_base
         .as_ref()
         .filter(|_| !observed.spec.hibernated);
-    status.next_base = last.map(|last| {
+    status.next_base = last_base.map(|last_base| {
         Time(saturating_add(
-            last.0,
+            last_base.0,
             interval.unwrap_or(DEFAULT_BASE_INTERVAL),
         ))
     });
 
-    let steady = BackupStatus {
-        recoverable_to: before.recoverable_to.clone(),
-        lag_seconds: before.lag_seconds,
-        gaps: before.gaps.clone(),
+    // `recoverable_to`, the lag and the gaps change all the time. If only they have changed, the status is written at
+    // most once in `UPDATE_EVERY`, unless it would promise a point in time that can no longer be restored.
+    let with_previous_progress = BackupStatus {
+        recoverable_to: previous.recoverable_to.clone(),
+        lag_seconds: previous.lag_seconds,
+        gaps: previous.gaps.clone(),
         ..status.clone()
     };
-    let is_recent = before
+    let is_recent = previous
         .updated_at
         .as_ref()
         .is_some_and(|time| observed.now < saturating_add(time.0, UPDATE_EVERY));
-    if is_recent && steady == before && !has_window_shrunk(&before, &status) {
-        return Some(before);
+    if is_recent && with_previous_progress == previous && !has_window_shrunk(&previous, &status) {
+        return Some(previous);
     }
-    if status != before {
-        status.updated_at = stored_time(observed.now.as_millisecond());
+    if status != previous {
+        status.updated_at = time_from_millis(observed.now.as_millisecond());
     }
     Some(status)
 }
 
 fn copy_report(report: &Report, status: &mut BackupStatus) {
     status.history = Some(report.history.clone());
-    status.last_base = report.last_base.and_then(stored_time);
-    status.last_verified = report.last_verified.and_then(stored_time);
+    status.last_base = report.last_base.and_then(time_from_millis);
+    status.last_verified = report.last_verified.and_then(time_from_millis);
     let gaps = report
         .gaps
         .iter()
         .take(MAX_REPORTED_GAPS)
         .filter_map(|gap| {
             Some(Gap {
-                from: exact_time(gap.from)?,
-                to: exact_time(gap.to)?,
+                from: micro_time_from_millis(gap.from)?,
+                to: micro_time_from_millis(gap.to)?,
                 cause: gap.cause.chars().take(MAX_CAUSE_CHARS).collect(),
             })
         });
@@ -118,24 +121,26 @@ fn copy_report(report: &Report, status: &mut BackupStatus) {
     if let Some((from, to)) = report.recoverable_from.zip(report.recoverable_to) {
         let lag = i64::try_from(report.lag_seconds).unwrap_or(i64::MAX);
         status.lag_seconds = Some(if lag < MIN_LAG_SECONDS { 0 } else { lag });
-        status.recoverable_from = exact_time(from);
-        status.recoverable_to = exact_time(to);
+        status.recoverable_from = micro_time_from_millis(from);
+        status.recoverable_to = micro_time_from_millis(to);
     }
 }
 
-/// Whether `before` calls a moment restorable that `now` does not.
-pub fn has_window_shrunk(before: &BackupStatus, now: &BackupStatus) -> bool {
+/// Whether some point in time is restorable according to `before`, but not according to `after`.
+pub fn has_window_shrunk(before: &BackupStatus, after: &BackupStatus) -> bool {
     let window = |status: &BackupStatus| {
         Some((
             status.recoverable_from.as_ref()?.0,
             status.recoverable_to.as_ref()?.0,
         ))
     };
-    window(before)
-        .is_some_and(|(from, to)| window(now).is_none_or(|(start, end)| from < start || end < to))
+    let Some((old_from, old_to)) = window(before) else {
+        return false;
+    };
+    window(after).is_none_or(|(new_from, new_to)| old_from < new_from || new_to < old_to)
 }
 
-/// The condition BackupHealthy; `None` without `spec.backup`.
+/// The condition BackupHealthy: whether it is true, and its reason. `None` without `spec.backup`.
 pub fn backup_condition(facts: &Facts<'_>) -> Option<(bool, ConditionReason)> {
     facts.observed.spec.backup.as_ref()?;
     Some(match find_problem(facts) {
@@ -150,15 +155,16 @@ pub fn backup_condition(facts: &Facts<'_>) -> Option<(bool, ConditionReason)> {
         None => {
             let report = facts.observed.backups.report.as_ref();
             let has_gaps = report.is_some_and(|report| !report.gaps.is_empty());
-            let gaps = if has_gaps { ", but has gaps" } else { "" };
+            let gaps_note = if has_gaps { ", but has gaps" } else { "" };
             let message = format!(
-                "the archive is up to date{gaps}; status.backup says which moments can be restored"
+                "the archive is up to date{gaps_note}; status.backup says which moments can be restored"
             );
             (true, ConditionReason::new("Archiving", message))
         }
     })
 }
 
+/// The first reason why backups are not healthy.
 fn find_problem(facts: &Facts<'_>) -> Option<ConditionReason> {
     let observed = facts.observed;
     let backups = &facts.observed.backups;
@@ -181,11 +187,11 @@ fn find_problem(facts: &Facts<'_>) -> Option<ConditionReason> {
         let name = observed.names.archiver();
         return Some(
             match pod.and_then(|pod| pod.problem.as_ref().or(pod.last_termination.as_ref())) {
-                Some(trouble) => ConditionReason::new(
+                Some(problem) => ConditionReason::new(
                     "ArchiverFailing",
                     format!(
                         "the archiver does not run: {}",
-                        describe_backup_problem(trouble)
+                        describe_backup_problem(problem)
                     ),
                 ),
                 None if pod.is_some_and(|pod| pod.ready) => ConditionReason::new(
@@ -201,8 +207,8 @@ fn find_problem(facts: &Facts<'_>) -> Option<ConditionReason> {
     };
 
     if let Some(problem) = report.problems.first() {
-        let mut known = Reason::ALL.into_iter().map(Reason::name);
-        let reason = known.find(|known| *known == problem.reason);
+        let mut known_reasons = Reason::ALL.into_iter().map(Reason::name);
+        let reason = known_reasons.find(|name| *name == problem.reason);
         return Some(ConditionReason::new(
             reason.unwrap_or("ArchiverFailing"),
             normalize_message(&problem.message),
@@ -212,6 +218,7 @@ fn find_problem(facts: &Facts<'_>) -> Option<ConditionReason> {
         let message = "nothing can be restored until the next base is archived";
         return Some(ConditionReason::new("AwaitingBase", message));
     }
+    // After a restore, the archiver reports the old cluster ID until it has reconnected.
     (Some(&report.cluster_id) != facts.cluster_id.as_ref()).then(|| {
         ConditionReason::new(
             "AwaitingBase",

@@ -9,7 +9,7 @@ use super::{
     create::{create_objects, new_record, refuse_replaced_volume},
 };
 
-/// The next step for the first member; `None` once its record says `run`.
+/// The next step for the first member; `None` once its bootstrap record says `run`, which marks it as a full member.
 pub(super) fn bootstrap(facts: &Facts<'_>, number: i64) -> Option<Verdict> {
     let member = facts.observed.names.member(number);
     let working = |step, message: &str| {
@@ -50,7 +50,7 @@ pub(super) fn bootstrap(facts: &Facts<'_>, number: i64) -> Option<Verdict> {
     }
 
     let volume = observed_member.volume.as_ref()?;
-    // A Pending PVC may still be recreated for a changed spec, and the record would not be rewritten for the new PVC.
+    // The bootstrap record is tied to the PVC's UID. So wait while the PVC is Pending and may still be recreated.
     if volume.pending || volume.wal_volume().is_some_and(|wal| wal.pending) {
         return working(Step::Wait, "waiting for its volume");
     }
@@ -60,9 +60,12 @@ pub(super) fn bootstrap(facts: &Facts<'_>, number: i64) -> Option<Verdict> {
         return Some(refused);
     }
 
-    // Any other action was written for a cluster that exists.
-    let may_bootstrap = matches!(observed_member.bootstrap_record(), Some(record) if matches!(record.action, Action::Hold | Action::New));
-    // A PVC with a cluster ID never bootstraps either, even if other remaining PVCs have another ID.
+    // Only a record with `hold` or `new` may bootstrap: any other action was written for a cluster that exists.
+    let action = observed_member
+        .bootstrap_record()
+        .map(|record| record.action);
+    let may_bootstrap = matches!(action, Some(Action::Hold | Action::New));
+    // A PVC with a cluster ID already holds data, so it never bootstraps either.
     if facts.observed.members.len() > 1 || !may_bootstrap || volume.cluster_id.is_some() {
         return Some(Verdict::stalled(
             "AdoptionRequired",
@@ -71,13 +74,13 @@ pub(super) fn bootstrap(facts: &Facts<'_>, number: i64) -> Option<Verdict> {
         ));
     }
 
-    let mut new = new_record(facts, number, Action::New, Some(&pod.preconditions.uid));
-    new.initial_cluster = format!("{member}={}", facts.observed.names.peer_url(number));
-    new.token = facts.observed.names.token();
+    let mut record = new_record(facts, number, Action::New, Some(&pod.preconditions.uid));
+    record.initial_cluster = format!("{member}={}", facts.observed.names.peer_url(number));
+    record.token = facts.observed.names.token();
     working(
         Step::WriteRecord {
             member: number,
-            record: new,
+            record,
             volume_uid: Some(volume.preconditions.uid.clone()),
             replaces: observed_member
                 .record

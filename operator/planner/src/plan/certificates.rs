@@ -26,12 +26,13 @@ use crate::{
 
 use super::{Facts, deferred::is_deferred};
 
-use self::rotation::{is_held_for_clients, rotate};
+use self::rotation::{is_kept_for_old_clients, rotate};
 
 /// The maximum number of old CAs that are trusted beside the signing one. At this number a further rotation waits.
 const MAX_OLD_CAS: usize = 3;
 
-type Check = fn(&Facts<'_>) -> Option<Step>;
+/// Returns the step that one aspect of the certificates needs, if any.
+type StepPlanner = fn(&Facts<'_>) -> Option<Step>;
 
 /// The next step for certificates.
 pub(super) fn next_certificate_step(facts: &Facts<'_>) -> Option<Step> {
@@ -40,7 +41,7 @@ pub(super) fn next_certificate_step(facts: &Facts<'_>) -> Option<Step> {
 
 /// All steps that are due for certificates, including deferred ones. Prerequisites come first.
 pub(super) fn due_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
-    let checks: &[Check] = if facts.observed.names.tls_mode().has_certificates() {
+    let planners: &[StepPlanner] = if facts.observed.names.tls_mode().has_certificates() {
         &[
             create_ca,
             publish_bundle,
@@ -56,7 +57,7 @@ pub(super) fn due_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
     } else {
         &[certify_archiver, delete_unused]
     };
-    checks.iter().filter_map(|check| check(facts))
+    planners.iter().filter_map(|plan_step| plan_step(facts))
 }
 
 /// The first of these steps that is not deferred. A deferred change of a CA or the CA bundle blocks all later steps,
@@ -81,13 +82,13 @@ pub(super) fn delete_unused(facts: &Facts<'_>) -> Option<Step> {
     }
 }
 
-/// The next step while reconciliation is suspended. Certificates are still renewed, because they would expire, and the
-/// CA bundle is kept up to date. Members reload both without a restart.
+/// The next renewal or update of the CA bundle, for a cluster that is otherwise left alone. These steps continue
+/// because certificates would expire, and members reload both without a restart.
 pub(super) fn renew_certificates(facts: &Facts<'_>) -> Option<Step> {
     if !facts.observed.names.tls_mode().has_certificates() {
         return None;
     }
-    let checks: [Check; 6] = [
+    let planners: [StepPlanner; 6] = [
         publish_bundle,
         issue_certificates,
         track_reload,
@@ -95,17 +96,20 @@ pub(super) fn renew_certificates(facts: &Facts<'_>) -> Option<Step> {
         save_operator_certificate,
         certify_archiver,
     ];
-    first_not_deferred(facts, checks.iter().filter_map(|check| check(facts)))
+    first_not_deferred(
+        facts,
+        planners.iter().filter_map(|plan_step| plan_step(facts)),
+    )
 }
 
 /// Creates the client CA and the peer CA. A CA that replaces a lost or external one signs nothing until all members
 /// trust it.
 fn create_ca(facts: &Facts<'_>) -> Option<Step> {
     let pki = &facts.observed.pki;
-    let mut own_sides = Side::ALL
+    let mut operator_managed_sides = Side::ALL
         .into_iter()
         .filter(|side| !pki.external.contains_key(side));
-    let side = own_sides.find(|side| {
+    let side = operator_managed_sides.find(|side| {
         let authority = pki.authority(*side);
         authority.is_none_or(|authority| {
             let can_sign = authority.current.is_some() || authority.next.is_some();
@@ -113,18 +117,20 @@ fn create_ca(facts: &Facts<'_>) -> Option<Step> {
         })
     })?;
     let trusted_cas = pki.known_authorities(side);
-    let sets = facts
+    let stateful_sets = facts
         .observed
         .members
         .values()
-        .filter_map(|member| member.set.as_ref());
-    let mut tls_modes = sets.map(|set| set.template.effective_tls_mode(&facts.observed.names));
+        .filter_map(|member| member.stateful_set.as_ref());
+    let mut tls_modes =
+        stateful_sets.map(|set| set.template.effective_tls_mode(&facts.observed.names));
     let has_tls_members = tls_modes.any(TlsMode::has_certificates);
     Some(Step::CreateCa {
         side,
         replaces: pki
             .authority(side)
             .map(|authority| authority.preconditions.clone()),
+        // Only the cluster's very first CA signs at once: no member has to learn to trust it.
         first: trusted_cas.is_empty() && pki.members.is_empty() && !has_tls_members,
         trusted_cas,
     })
@@ -135,70 +141,78 @@ fn create_ca(facts: &Facts<'_>) -> Option<Step> {
 /// certificates.
 fn has_external_issuers(facts: &Facts<'_>, side: Side, authority: &Authority) -> bool {
     let pki = &facts.observed.pki;
-    let published = pki.ca_bundles.as_ref().map(|trust| trust.for_side(side));
-    let mut external = Certificate::read(published.unwrap_or_default());
-    external.retain(|certificate| !authority.trusted_cas().contains(&certificate));
+    let published = pki
+        .ca_bundles
+        .as_ref()
+        .map(|bundles| bundles.for_side(side));
+    let mut external_cas = Certificate::read(published.unwrap_or_default());
+    external_cas.retain(|certificate| !authority.trusted_cas().contains(&certificate));
     pki.members
         .values()
         .filter_map(|certificates| certificates.issuers.get(&side))
         .flatten()
-        .any(|issuer| external.contains(issuer))
+        .any(|issuer| external_cas.contains(issuer))
 }
 
 /// Publishes the CA bundle that members trust. For the operator's own CAs, the steps of a rotation determine its
 /// content.
 ///
-/// With external certificates, a CA stays in the bundle while a member may present one of its certificates, and for a
-/// grace period for clients. The bundle does not change while the external certificates are unusable: members keep
-/// their old certificates, and would refuse each other with other CAs.
+/// With external certificates, a CA stays in the bundle while a member may present one of its certificates, and during
+/// the clients' grace period. The bundle does not change while the external certificates are unusable: members then
+/// keep their old certificates, so they must keep trusting the old CAs.
 fn publish_bundle(facts: &Facts<'_>) -> Option<Step> {
     let pki = &facts.observed.pki;
-    let bundle = |side: Side| {
+    let bundle_for = |side: Side| {
         let desired = pki.bundle(side)?;
-        let trust = pki.ca_bundles.as_ref();
-        let published = trust.map(|trust| trust.for_side(side)).unwrap_or_default();
+        let bundles = pki.ca_bundles.as_ref();
+        let published = bundles
+            .map(|bundles| bundles.for_side(side))
+            .unwrap_or_default();
         let external = pki.external.get(&side);
         if external.is_some_and(|external| external.problem.is_some()) {
-            let known = pki.known_authorities(side);
+            // The external certificates are unusable: keep the published bundle or, if it is empty, use the known CAs.
+            let known_cas = pki.known_authorities(side);
             return Some(if Certificate::read(published).is_empty() {
-                known.iter().map(Certificate::pem).collect()
+                known_cas.iter().map(Certificate::pem).collect()
             } else {
                 published.to_owned()
             });
         }
-        let since = trust.and_then(|trust| trust.since);
-        let is_grace_ended = since.is_none_or(|since| is_grace_over(facts, side, since));
-        let can_drop_old_cas = is_grace_ended
-            && !has_own_secrets(facts, side)
+        let client_bundle_changed_at = bundles.and_then(|bundles| bundles.since);
+        let has_grace_passed =
+            client_bundle_changed_at.is_none_or(|since| is_grace_over(facts, side, since));
+        let can_drop_old_cas = has_grace_passed
+            && !has_operator_issued_secrets(facts, side)
             && is_operator_certificate_saved(facts, side);
-        let is_switch_complete = || can_drop_old_cas && is_reissued(facts, side);
+        let is_switch_complete = || can_drop_old_cas && are_certificates_reissued(facts, side);
         if external.is_none() || is_switch_complete() {
             return Some(desired);
         }
-        let known = Certificate::read(&desired);
-        let mut former = Certificate::read(published);
-        former.retain(|certificate| !known.contains(certificate));
-        let all = former.iter().chain(&known);
-        Some(all.map(Certificate::pem).collect::<String>())
+        // The switch to the external CAs is in progress, so the former CAs stay in the bundle.
+        let desired_cas = Certificate::read(&desired);
+        let mut former_cas = Certificate::read(published);
+        former_cas.retain(|certificate| !desired_cas.contains(certificate));
+        let all_cas = former_cas.iter().chain(&desired_cas);
+        Some(all_cas.map(Certificate::pem).collect::<String>())
     };
 
-    let before = pki.ca_bundles.clone().unwrap_or_default();
-    let client = bundle(Side::Client)?;
+    let published_bundles = pki.ca_bundles.clone().unwrap_or_default();
+    let client = bundle_for(Side::Client)?;
     let desired = CaBundles {
-        since: if client == before.client {
-            before.since
+        since: if client == published_bundles.client {
+            published_bundles.since
         } else {
             Some(facts.observed.now)
         },
         client,
-        peer: bundle(Side::Peer)?,
-        preconditions: before.preconditions,
+        peer: bundle_for(Side::Peer)?,
+        preconditions: published_bundles.preconditions,
     };
     (pki.ca_bundles.as_ref() != Some(&desired)).then(|| Step::WriteCaBundles {
         replaces: pki
             .ca_bundles
             .as_ref()
-            .map(|trust| trust.preconditions.clone()),
+            .map(|bundles| bundles.preconditions.clone()),
         trust: desired,
     })
 }
@@ -208,15 +222,16 @@ fn publish_bundle(facts: &Facts<'_>) -> Option<Step> {
 enum Urgency {
     /// After the other members have loaded their new certificates.
     Soon,
+    /// At once, whatever the state of the other members.
     Now,
 }
 
 /// Issues a member's certificates before its pod is created, and renews them when due. Unless it is urgent, one member
 /// is renewed at a time, so that a bad certificate affects only one.
 fn issue_certificates(facts: &Facts<'_>) -> Option<Step> {
-    let (due, step) = most_urgent_renewal(facts)?;
-    let healthy = facts.all_voters_healthy() && member_awaiting_reload(facts).is_none();
-    if due == Urgency::Soon && !healthy {
+    let (urgency, step) = most_urgent_renewal(facts)?;
+    let is_cluster_settled = facts.all_voters_healthy() && member_awaiting_reload(facts).is_none();
+    if urgency == Urgency::Soon && !is_cluster_settled {
         return None;
     }
     Some(step)
@@ -228,16 +243,16 @@ fn most_urgent_renewal(facts: &Facts<'_>) -> Option<(Urgency, Step)> {
     let pki = &facts.observed.pki;
     let needs_certificates = |member: &ObservedMember| {
         let volume = member.volume.as_ref();
-        member.set.is_some() || volume.is_some_and(|volume| !volume.deleting)
+        member.stateful_set.is_some() || volume.is_some_and(|volume| !volume.deleting)
     };
     let members = facts
         .observed
         .members
         .iter()
         .filter(|(_, member)| needs_certificates(member));
-    let due = members.filter_map(|(number, _)| {
+    let renewals = members.filter_map(|(number, _)| {
         let certificates = pki.members.get(number);
-        let due = match certificates {
+        let urgency = match certificates {
             Some(certificates) => renewal_urgency(facts, *number, certificates)?,
             None if Side::ALL.iter().all(|side| pki.can_certify(*side, *number)) => Urgency::Now,
             None => return None,
@@ -246,9 +261,9 @@ fn most_urgent_renewal(facts: &Facts<'_>) -> Option<(Urgency, Step)> {
             member: *number,
             replaces: certificates.map(|certificates| certificates.preconditions.clone()),
         };
-        Some((due, step))
+        Some((urgency, step))
     });
-    due.min_by_key(|(due, step)| (is_deferred(facts, &step.key()), Reverse(*due)))
+    renewals.min_by_key(|(urgency, step)| (is_deferred(facts, &step.key()), Reverse(*urgency)))
 }
 
 /// How urgently a member needs new certificates, if it does. If one side (client or peer) cannot be issued, the member
@@ -260,8 +275,9 @@ fn renewal_urgency(
 ) -> Option<Urgency> {
     let observed = facts.observed;
     let can_issue = |side: &Side| observed.pki.can_certify(*side, number);
-    let mut kept = Side::ALL.into_iter().filter(|side| !can_issue(side));
-    if kept.any(|side| certificates.for_side(side).is_none()) {
+    // The Secret needs both certificates, so it cannot be written if one is missing and cannot be issued.
+    let mut unissuable_sides = Side::ALL.into_iter().filter(|side| !can_issue(side));
+    if unissuable_sides.any(|side| certificates.for_side(side).is_none()) {
         return None;
     }
 
@@ -272,7 +288,7 @@ fn renewal_urgency(
             return Some(Urgency::Now);
         };
         let urgency_by_age = || {
-            if certificate.urgent_renewal() <= observed.now
+            if certificate.urgent_renewal_time() <= observed.now
                 || certificate.is_not_yet_valid(observed.now)
             {
                 Some(Urgency::Now)
@@ -283,20 +299,27 @@ fn renewal_urgency(
             }
         };
         if !can_issue(&side) {
+            // No regular source can provide the certificate. If the cluster's former CA still can, renew it when due.
             return observed
                 .pki
                 .renewing_issuer(side, number)
                 .and_then(|_| urgency_by_age());
         }
         if let Some(external) = observed.pki.external.get(&side) {
-            let late =
-                certificate.urgent_renewal() <= observed.now && is_bundle_loaded(facts, side);
-            let due = if late { Urgency::Now } else { Urgency::Soon };
-            return (external.certificate().as_ref() != Some(certificate)).then_some(due);
+            // An external certificate is copied to the member whenever it differs from the member's.
+            let is_urgent =
+                certificate.urgent_renewal_time() <= observed.now && is_bundle_loaded(facts, side);
+            let urgency = if is_urgent {
+                Urgency::Now
+            } else {
+                Urgency::Soon
+            };
+            return (external.certificate().as_ref() != Some(certificate)).then_some(urgency);
         }
         let issuer = signer(observed.pki.authority(side)?)?;
         let has_extra_sans = extra_sans.iter().all(|host| certificate.is_for(host));
-        if side == Side::Client && has_extra_sans && is_held_for_clients(facts, certificate) {
+        // Keep a certificate of an old CA while clients may not trust the new one, unless it lacks a name.
+        if side == Side::Client && has_extra_sans && is_kept_for_old_clients(facts, certificate) {
             return None;
         }
         let is_current = certificate.issuer == issuer.name
@@ -309,15 +332,16 @@ fn renewal_urgency(
 
 /// Whether every responding member reports the current CA bundle. Members that do not respond are not waited for.
 fn is_bundle_loaded(facts: &Facts<'_>, side: Side) -> bool {
-    let trust = facts.observed.pki.ca_bundles.as_ref();
-    let bundle = trust.map(|trust| trust.sha256(side));
+    let bundles = facts.observed.pki.ca_bundles.as_ref();
+    let current_hash = bundles.map(|bundles| bundles.sha256(side));
     members_with_running_pod(facts).all(|number| {
-        let reported =
+        let reported_hash =
             loaded_files(facts, number).map(|presented| &presented.for_side(side).bundle);
-        reported.is_none_or(|reported| Some(reported) == bundle.as_ref())
+        reported_hash.is_none_or(|reported_hash| Some(reported_hash) == current_hash.as_ref())
     })
 }
 
+/// The certificate of the CA that currently signs, unless its key is lost.
 fn signer(authority: &Authority) -> Option<&Certificate> {
     authority.current.as_ref().map(|issuer| &issuer.certificate)
 }
@@ -334,6 +358,7 @@ fn members_with_running_pod(facts: &Facts<'_>) -> impl Iterator<Item = i64> {
     running.map(|(number, _)| *number)
 }
 
+/// The certificates and CA bundles that a member's server was seen to use.
 fn loaded_files<'a>(facts: &'a Facts<'_>, number: i64) -> Option<&'a PresentedCertificates> {
     facts.observed.pki.pods.get(&number)?.presented.as_ref()
 }
@@ -348,7 +373,8 @@ fn member_awaiting_reload(facts: &Facts<'_>) -> Option<i64> {
     members_with_running_pod(facts).find(is_outdated)
 }
 
-/// Annotates pods so that they get new files at once, and again when they have loaded them.
+/// Annotates a pod when its certificates change, so that the kubelet refreshes the mounted files at once. Annotates it
+/// again when the server has loaded them.
 fn track_reload(facts: &Facts<'_>) -> Option<Step> {
     members_with_running_pod(facts).find_map(|member| {
         let pki = &facts.observed.pki;
@@ -387,34 +413,35 @@ fn track_reload(facts: &Facts<'_>) -> Option<Step> {
 fn write_client_secret(facts: &Facts<'_>) -> Option<Step> {
     let observed = facts.observed;
     observed.status.cluster_id.as_ref()?;
-    let external = observed.pki.external.contains_key(&Side::Client);
+    let is_external = observed.pki.external.contains_key(&Side::Client);
     let signer = observed.pki.client.as_ref().and_then(signer);
-    let trusted = observed.pki.trusted_by_clients()?;
+    let desired_bundle = observed.pki.trusted_by_clients()?;
 
-    let Some(clients) = &observed.pki.client_secret else {
-        let signer = signer.filter(|_| !external);
+    let Some(client_secret) = &observed.pki.client_secret else {
+        let signer = signer.filter(|_| !is_external);
         return signer.map(|_| Step::WriteClientSecret {
             replaces: None,
-            by_next: false,
+            signed_by_next_ca: false,
         });
     };
 
-    let certificate = clients.certificate.as_ref();
-    let next = observed
+    let certificate = client_secret.certificate.as_ref();
+    let next_ca = observed
         .pki
         .client
         .as_ref()
-        .and_then(|certificate| certificate.next.as_ref())
+        .and_then(|authority| authority.next.as_ref())
         .map(|next| &next.certificate);
-    // A client that reads its files once then needs only one restart to get the new CA and its certificate, long before
-    // members present that CA. A member that goes down afterwards changes nothing, because it rereads its files when it
-    // starts.
-    let successor = next.filter(|next| {
+    // During a CA rotation, the next CA signs the clients' certificate as soon as all members trust it. A client that
+    // reads its files only at startup then gets the new CA and its new certificate with a single restart. The next CA
+    // keeps signing if a member goes down afterwards, because a member rereads its files when it starts.
+    let trusted_next_ca = next_ca.filter(|next| {
         let has_switched = certificate.is_some_and(|certificate| certificate.issuer == next.name);
-        let trusted = || all_members(facts, |number| trusts_bundle(facts, Side::Client, number));
-        signer.is_some() && !external && (has_switched || trusted())
+        let is_trusted_by_all =
+            || holds_for_all_members(facts, |number| trusts_bundle(facts, Side::Client, number));
+        signer.is_some() && !is_external && (has_switched || is_trusted_by_all())
     });
-    let needs_renewal = successor.or(signer).is_some_and(|signer| {
+    let needs_renewal = trusted_next_ca.or(signer).is_some_and(|signer| {
         certificate.is_none_or(|certificate| {
             certificate.issuer != signer.name
                 || certificate.renewal_time() <= observed.now
@@ -423,33 +450,33 @@ fn write_client_secret(facts: &Facts<'_>) -> Option<Step> {
     });
 
     // Older operators did not record since when the Secret has its CA bundle.
-    let lacks_timestamp = (external || next.is_some()) && clients.since.is_none();
-    (needs_renewal || lacks_timestamp || clients.trusted != trusted).then(|| {
+    let lacks_timestamp = (is_external || next_ca.is_some()) && client_secret.since.is_none();
+    (needs_renewal || lacks_timestamp || client_secret.trusted != desired_bundle).then(|| {
         Step::WriteClientSecret {
-            replaces: Some(clients.preconditions.clone()),
-            by_next: successor.is_some(),
+            replaces: Some(client_secret.preconditions.clone()),
+            signed_by_next_ca: trusted_next_ca.is_some(),
         }
     })
 }
 
-/// Saves a copy of the operator's external client certificate once members accept it. The user's Secret for it may
-/// change before the members' does, or be deleted. Members then keep their files, and accept only the earlier
-/// certificate.
+/// Saves a copy of the operator's external client certificate once members accept it. The operator needs the copy if
+/// the user deletes that certificate, or replaces it before members trust the new one.
 fn save_operator_certificate(facts: &Facts<'_>) -> Option<Step> {
     let pki = &facts.observed.pki;
     let external = pki.external.get(&Side::Client)?;
-    let is_accepted = external.problem.is_none() && is_reissued(facts, Side::Client);
+    let is_accepted = external.problem.is_none() && are_certificates_reissued(facts, Side::Client);
     (is_accepted && !is_operator_certificate_saved(facts, Side::Client)).then(|| {
         Step::SaveOperatorCertificate {
             replaces: pki
                 .operator_client
                 .as_ref()
-                .map(|caller| caller.preconditions.clone()),
+                .map(|secret| secret.preconditions.clone()),
         }
     })
 }
 
-/// The archiver's client certificate, for as long as the cluster has backups and TLS.
+/// Issues and renews the archiver's client certificate while the cluster has backups and TLS, and deletes it
+/// afterwards.
 fn certify_archiver(facts: &Facts<'_>) -> Option<Step> {
     let observed = facts.observed;
     let pki = &facts.observed.pki;
@@ -460,18 +487,19 @@ fn certify_archiver(facts: &Facts<'_>) -> Option<Step> {
             secret,
         });
     }
-    let existing = pki.archiver.as_ref().map(|(_, pair)| pair);
+    let archiver_pair = pki.archiver.as_ref().map(|(_, pair)| pair);
     let is_current = match pki.client.as_ref().and_then(signer) {
         Some(signer) => {
-            let existing = existing
-                .and_then(|existing| Certificate::read(&existing.certificates).into_iter().next());
-            existing.is_some_and(|existing| {
-                existing.issuer == signer.name
-                    && observed.now < existing.renewal_time()
-                    && !existing.is_not_yet_valid(observed.now)
+            let certificate = archiver_pair
+                .and_then(|pair| Certificate::read(&pair.certificates).into_iter().next());
+            certificate.is_some_and(|certificate| {
+                certificate.issuer == signer.name
+                    && observed.now < certificate.renewal_time()
+                    && !certificate.is_not_yet_valid(observed.now)
             })
         }
-        None => existing == Some(pki.operator_client.as_ref()?.pair.as_ref()?),
+        // If the operator manages no client CA, the archiver uses a copy of the operator's external certificate.
+        None => archiver_pair == Some(pki.operator_client.as_ref()?.pair.as_ref()?),
     };
     (!is_current).then_some(Step::CertifyArchiver)
 }
@@ -480,11 +508,11 @@ fn certify_archiver(facts: &Facts<'_>) -> Option<Step> {
 fn is_operator_certificate_saved(facts: &Facts<'_>, side: Side) -> bool {
     let pki = &facts.observed.pki;
     let external = pki.external.get(&side).filter(|_| side == Side::Client);
-    let kept = pki
+    let saved_pair = pki
         .operator_client
         .as_ref()
-        .and_then(|caller| caller.pair.as_ref());
-    external.is_none_or(|external| kept == Some(&external.operator_client))
+        .and_then(|secret| secret.pair.as_ref());
+    external.is_none_or(|external| saved_pair == Some(&external.operator_client))
 }
 
 /// How long clients get to replace their copies of a CA certificate, or of a certificate that it signed. Peers need no
@@ -504,34 +532,31 @@ fn is_grace_over(facts: &Facts<'_>, side: Side, since: Timestamp) -> bool {
 }
 
 /// Whether `test` holds for all members in etcd's member list, and for all other running ones, which may join soon.
-/// Nothing is known about a member that is down.
-fn all_members(facts: &Facts<'_>, test: impl Fn(i64) -> bool) -> bool {
-    let mut listed = facts
+/// Members that are down are tested too, because nothing shows that they have the new files.
+fn holds_for_all_members(facts: &Facts<'_>, test: impl Fn(i64) -> bool) -> bool {
+    let mut numbers_in_member_list = facts
         .voters
         .iter()
         .chain(&facts.learners)
         .map(|member| facts.member_number(member));
-    facts.observed.member_list.is_some()
-        && listed.all(|number| number.is_some_and(&test))
+    facts.observed.has_quorum()
+        && numbers_in_member_list.all(|number| number.is_some_and(&test))
         && members_with_running_pod(facts).all(&test)
 }
 
 /// Whether a member was seen to have the current CA bundle and to accept a certificate of the newest CA.
 fn trusts_bundle(facts: &Facts<'_>, side: Side, number: i64) -> bool {
-    let bundle = facts
-        .observed
-        .pki
-        .ca_bundles
-        .as_ref()
-        .map(|trust| trust.sha256(side));
+    let bundles = facts.observed.pki.ca_bundles.as_ref();
+    let current_hash = bundles.map(|bundles| bundles.sha256(side));
     loaded_files(facts, number).is_some_and(|presented| {
         let port = presented.for_side(side);
-        !port.certificate.is_empty() && Some(&port.bundle) == bundle.as_ref()
+        // The certificate hash is empty if the port rejected the operator's certificate of the newest CA.
+        !port.certificate.is_empty() && Some(&port.bundle) == current_hash.as_ref()
     })
 }
 
 /// Whether all certificates in use are signed by the current CA, or are the current external ones.
-fn is_reissued(facts: &Facts<'_>, side: Side) -> bool {
+fn are_certificates_reissued(facts: &Facts<'_>, side: Side) -> bool {
     let pki = &facts.observed.pki;
     let external = pki
         .external
@@ -543,38 +568,35 @@ fn is_reissued(facts: &Facts<'_>, side: Side) -> bool {
         (Some(certificate), None, Some(signer)) => certificate.issuer == signer.name,
         _ => false,
     };
-    let clients = pki
+    let is_client_secret_current = pki
         .client_secret
         .as_ref()
         .filter(|_| external.is_none())
-        .is_none_or(|clients| is_current(clients.certificate.as_ref()));
-    (side == Side::Peer || clients)
-        && pki
-            .members
-            .values()
-            .all(|certificates| is_current(certificates.for_side(side)))
+        .is_none_or(|secret| is_current(secret.certificate.as_ref()));
+    let are_member_secrets_current = pki
+        .members
+        .values()
+        .all(|certificates| is_current(certificates.for_side(side)));
+    (side == Side::Peer || is_client_secret_current)
+        && are_member_secrets_current
         && have_all_reloaded(facts)
 }
 
-/// Whether a Secret is left that external certificates replace. Clients' certificates stay trusted while the client
-/// Secret exists, and the operator's certificate while its own CA exists.
-fn has_own_secrets(facts: &Facts<'_>, side: Side) -> bool {
+/// Whether a Secret of the operator's own PKI is left after a switch to external certificates. The former CA must stay
+/// trusted meanwhile, because clients and the operator may still present its certificates.
+fn has_operator_issued_secrets(facts: &Facts<'_>, side: Side) -> bool {
     let pki = &facts.observed.pki;
-    let clients = side == Side::Client && pki.client_secret.is_some();
-    clients || pki.authority(side).is_some()
+    let has_client_secret = side == Side::Client && pki.client_secret.is_some();
+    has_client_secret || pki.authority(side).is_some()
 }
 
 /// Whether the CA bundle still has a CA that the external bundle no longer has.
 fn trusts_former_ca(facts: &Facts<'_>, side: Side, external: &ExternalCertificates) -> bool {
-    let trust = facts
-        .observed
-        .pki
-        .ca_bundles
-        .as_ref()
-        .map(|trust| trust.for_side(side));
-    let trusted_cas = Certificate::read(trust.unwrap_or_default());
-    let known = Certificate::read(&external.trusted);
-    trusted_cas.iter().any(|ca| !known.contains(ca))
+    let bundles = facts.observed.pki.ca_bundles.as_ref();
+    let published = bundles.map(|bundles| bundles.for_side(side));
+    let published_cas = Certificate::read(published.unwrap_or_default());
+    let external_cas = Certificate::read(&external.trusted);
+    published_cas.iter().any(|ca| !external_cas.contains(ca))
 }
 
 /// Deletes the Secrets of members that have no other objects left, and Secrets that were superseded. The client Secret
@@ -582,37 +604,41 @@ fn trusts_former_ca(facts: &Facts<'_>, side: Side, external: &ExternalCertificat
 fn delete_superseded(facts: &Facts<'_>) -> Option<Step> {
     let names = &facts.observed.names;
     let pki = &facts.observed.pki;
-    let of_removed_members = pki
+    let secrets_of_removed_members = pki
         .members
         .iter()
         .filter(|(number, _)| {
             let member = facts.observed.members.get(number);
-            let pod = member.is_some_and(|member| member.pod.is_some());
-            !pod && !facts.has_objects(**number) && facts.list_entry(**number).is_none()
+            let has_pod = member.is_some_and(|member| member.pod.is_some());
+            !has_pod && !facts.has_objects(**number) && facts.member_list_entry(**number).is_none()
         })
         .map(|(number, certificates)| (names.certificates(*number), &certificates.preconditions));
 
-    let replaced = pki
+    let replaced_by_external = pki
         .external
         .keys()
-        .filter(|side| is_reissued(facts, **side))
+        .filter(|side| are_certificates_reissued(facts, **side))
         .flat_map(|side| {
             let authority = pki.authority(*side);
-            let clients = pki.client_secret.as_ref().filter(|clients| {
-                let since = clients.since.filter(|_| *side == Side::Client);
+            let client_secret = pki.client_secret.as_ref().filter(|client_secret| {
+                let since = client_secret.since.filter(|_| *side == Side::Client);
                 since.is_some_and(|since| is_grace_over(facts, *side, since))
             });
             let authority = authority.map(|secret| (names.authority(*side), &secret.preconditions));
-            let clients = clients.map(|secret| (names.client_secret(), &secret.preconditions));
-            authority.into_iter().chain(clients)
+            let client_secret =
+                client_secret.map(|secret| (names.client_secret(), &secret.preconditions));
+            authority.into_iter().chain(client_secret)
         });
 
-    let unused = pki
+    let unused_operator_secret = pki
         .operator_client
         .as_ref()
         .filter(|_| !pki.external.contains_key(&Side::Client))
         .map(|secret| (names.operator_secret(), &secret.preconditions));
-    let (name, secret) = of_removed_members.chain(replaced).chain(unused).next()?;
+    let (name, secret) = secrets_of_removed_members
+        .chain(replaced_by_external)
+        .chain(unused_operator_secret)
+        .next()?;
     Some(Step::DeleteSecret {
         name,
         secret: secret.clone(),
@@ -632,39 +658,42 @@ fn delete_all(facts: &Facts<'_>) -> Option<Step> {
         let authority = pki.authority(side)?;
         Some((names.authority(side), &authority.preconditions))
     });
-    let clients = pki
+    let client_secret = pki
         .client_secret
         .iter()
         .map(|secret| (names.client_secret(), &secret.preconditions));
-    let members = pki
+    let member_secrets = pki
         .members
         .iter()
         .map(|(number, secret)| (names.certificates(*number), &secret.preconditions));
-    let caller = pki
+    let operator_secret = pki
         .operator_client
         .iter()
         .map(|secret| (names.operator_secret(), &secret.preconditions));
-    let mut secrets = authorities.chain(clients).chain(caller).chain(members);
+    let mut secrets = authorities
+        .chain(client_secret)
+        .chain(operator_secret)
+        .chain(member_secrets);
     if let Some((name, secret)) = secrets.next() {
         let secret = secret.clone();
         return Some(Step::DeleteSecret { name, secret });
     }
     pki.ca_bundles
         .as_ref()
-        .map(|trust| Step::DeleteCaBundles(trust.preconditions.clone()))
+        .map(|bundles| Step::DeleteCaBundles(bundles.preconditions.clone()))
 }
 
 /// The TLS modes of a member's pod template and pod.
 pub(super) fn tls_modes(names: &Names, member: &ObservedMember) -> impl Iterator<Item = TlsMode> {
-    let set = member.set.as_ref().map(|set| &set.template);
-    let pod = member.pod.as_ref().map(|pod| &pod.template);
-    let template = set.into_iter().chain(pod);
-    template.map(|template| template.effective_tls_mode(names))
+    let set_template = member.stateful_set.as_ref().map(|set| &set.template);
+    let pod_template = member.pod.as_ref().map(|pod| &pod.template);
+    let templates = set_template.into_iter().chain(pod_template);
+    templates.map(|template| template.effective_tls_mode(names))
 }
 
 /// Whether all members have loaded their current certificates and CA bundle, and so trust each other.
 pub(super) fn have_all_reloaded(facts: &Facts<'_>) -> bool {
-    all_members(facts, |number| {
+    holds_for_all_members(facts, |number| {
         let expected = facts.observed.pki.expected_certificates(number);
         expected.is_some() && loaded_files(facts, number) == expected.as_ref()
     })

@@ -23,8 +23,8 @@ pub(super) fn cluster_id_mismatch(facts: &Facts<'_>) -> Option<ConditionReason> 
 pub(super) fn isolate_foreign_members(facts: &Facts<'_>) -> Option<Verdict> {
     let ConditionReason { reason, message } = cluster_id_mismatch(facts)?;
     for (number, observed_member) in &facts.observed.members {
-        if let Some(step) =
-            remove_from_service(*number, observed_member).filter(|_| facts.is_foreign(*number))
+        if facts.is_foreign(*number)
+            && let Some(step) = remove_from_service(*number, observed_member)
         {
             let member = facts.observed.names.member(*number);
             let message =

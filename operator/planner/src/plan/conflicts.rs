@@ -1,4 +1,4 @@
-//! Foreign objects that have the cluster's names, and the adoption of PVCs.
+//! Foreign objects, which have names that the cluster needs but do not belong to it, and the adoption of PVCs.
 
 use crate::{
     names::{ADOPT, CLUSTER_UID},
@@ -8,11 +8,12 @@ use crate::{
 use super::{Facts, Step, Verdict, recover::may_have_data};
 
 /// The kinds of all objects of a cluster except its PVCs, for `kubectl delete`.
-const KINDS: &str = "statefulset,service,configmap,secret,poddisruptionbudget,networkpolicy";
+const KINDS_TO_DELETE: &str =
+    "statefulset,service,configmap,secret,poddisruptionbudget,networkpolicy";
 
 /// Whether a member has a pod, or may have had one.
 fn is_deployed(member: &ObservedMember) -> bool {
-    member.set.is_some() || member.pod.is_some() || may_have_data(member)
+    member.stateful_set.is_some() || member.pod.is_some() || may_have_data(member)
 }
 
 /// Whether the cluster has an ID and deployed members, rather than only PVCs that it may adopt.
@@ -20,73 +21,75 @@ fn has_deployed_members(facts: &Facts<'_>) -> bool {
     facts.cluster_id.is_some() && facts.observed.members.values().any(is_deployed)
 }
 
-/// Whether it is known if the cluster uses TLS. For an adopted cluster that is known once its PVCs are adopted.
+/// Whether the cluster's TLS mode is known. It is unknown while there are foreign PVCs that the cluster may yet adopt.
 pub(super) fn is_tls_mode_known(facts: &Facts<'_>) -> bool {
     facts.observed.foreign.is_empty() || has_deployed_members(facts)
 }
 
-/// Foreign objects whose names the cluster needs. A deployed cluster needs only the names of its members and shared
-/// objects. If a user restores another PVC beside them, the step that needs its name reports the conflict, if there
-/// ever is one.
+/// Foreign objects whose names the cluster needs. A deployed cluster needs only the names of its deployed members and
+/// its shared objects. An object that is named after another member, such as a PVC that a user restored, is no conflict
+/// until a step needs that name. That step then reports it.
 fn conflicting_objects<'a>(facts: &Facts<'a>) -> impl Iterator<Item = &'a Foreign> {
     let names = &facts.observed.names;
     let members = &facts.observed.members;
-    let is_free = |other: &Foreign| {
+    let has_unused_name = |object: &Foreign| {
         let number = names
-            .member_number(&other.name)
-            .or_else(|| names.number_of_certificates(&other.name));
+            .member_number(&object.name)
+            .or_else(|| names.member_number_from_secret(&object.name));
         number.is_some_and(|number| !members.get(&number).is_some_and(is_deployed))
     };
-    let runs = has_deployed_members(facts);
+    let is_cluster_deployed = has_deployed_members(facts);
     facts
         .observed
         .foreign
         .iter()
-        .filter(move |other| !(runs && is_free(other)))
+        .filter(move |object| !(is_cluster_deployed && has_unused_name(object)))
 }
 
-/// Whether it is a PVC of an earlier cluster with this name.
-fn is_earlier_volume(other: &Foreign) -> bool {
-    other.kind == "PersistentVolumeClaim" && !other.cluster_uid.is_empty()
+/// Whether a foreign object is a PVC of an earlier cluster with this name.
+fn is_pvc_of_earlier_cluster(object: &Foreign) -> bool {
+    object.kind == "PersistentVolumeClaim" && !object.cluster_uid.is_empty()
 }
 
 /// Handles objects that have the cluster's names but do not belong to it. Only PVCs are ever adopted, and only when an
 /// annotation requests it.
 pub(super) fn resolve_conflicts(facts: &Facts<'_>) -> Option<Verdict> {
-    if let Some(terminating) = conflicting_objects(facts).find(|other| other.will_be_deleted) {
+    if let Some(terminating) = conflicting_objects(facts).find(|object| object.will_be_deleted) {
         let message = format!(
             "waiting until {} {} of an earlier cluster with this name is deleted",
             terminating.kind, terminating.name
         );
         return Some(Verdict::working(Step::Wait, "AwaitingRemoval", message));
     }
-    if let Some(other) = conflicting_objects(facts).find(|other| !is_earlier_volume(other)) {
-        return Some(report_conflict(facts, other));
+    if let Some(object) =
+        conflicting_objects(facts).find(|object| !is_pvc_of_earlier_cluster(object))
+    {
+        return Some(report_conflict(facts, object));
     }
-    if let Some(adopted) = adopt_volume(facts) {
-        return Some(adopted);
+    if let Some(adoption) = adopt_volume(facts) {
+        return Some(adoption);
     }
     let volumes: Vec<&Foreign> = conflicting_objects(facts).collect();
     let uid = &volumes.first()?.cluster_uid;
-    let names: Vec<&str> = volumes.iter().map(|volume| volume.name.as_str()).collect();
+    let pvc_names: Vec<&str> = volumes.iter().map(|volume| volume.name.as_str()).collect();
     Some(Verdict::stalled(
         "AdoptionRequired",
         format!(
             "the PVCs {} hold the data of an earlier cluster with this name (UID {uid}). They were not changed. To use \
              their data, annotate this cluster with {ADOPT}={uid}. Otherwise delete them, or give this cluster another \
              name",
-            names.join(", "),
+            pvc_names.join(", "),
         ),
     ))
 }
 
 /// Reports a conflict that only a user can resolve.
-fn report_conflict(facts: &Facts<'_>, other: &Foreign) -> Verdict {
-    let kind = other.kind;
-    let name = &other.name;
-    let uid = &other.cluster_uid;
+fn report_conflict(facts: &Facts<'_>, object: &Foreign) -> Verdict {
+    let kind = object.kind;
+    let name = &object.name;
+    let uid = &object.cluster_uid;
     let names = &facts.observed.names;
-    // If the object has this cluster's UID label, a deletion by label would delete the cluster itself.
+    // Suggest a deletion by label only for another cluster's UID. With this cluster's UID it would delete this cluster.
     let message = if uid.is_empty() || *uid == names.uid {
         format!(
             "{kind} {name} has a name that this cluster needs, but does not belong to it. It was not changed. Delete \
@@ -95,7 +98,7 @@ fn report_conflict(facts: &Facts<'_>, other: &Foreign) -> Verdict {
     } else {
         format!(
             "{kind} {name} belongs to an earlier cluster with this name (UID {uid}), whose members may still run. \
-             'kubectl -n {} delete {KINDS} -l {CLUSTER_UID}={uid}' stops them and deletes everything except their \
+             'kubectl -n {} delete {KINDS_TO_DELETE} -l {CLUSTER_UID}={uid}' stops them and deletes everything except their \
              volumes. Or give this cluster another name",
             names.namespace
         )
@@ -112,18 +115,21 @@ fn adopt_volume(facts: &Facts<'_>) -> Option<Verdict> {
         .get(ADOPT)
         .filter(|uid| !uid.is_empty())?;
     let mut foreign = observed.foreign.iter();
-    let claim = foreign.find(|other| {
-        is_earlier_volume(other) && !other.will_be_deleted && other.cluster_uid == *requested_uid
+    let pvc = foreign.find(|object| {
+        is_pvc_of_earlier_cluster(object)
+            && !object.will_be_deleted
+            && object.cluster_uid == *requested_uid
     })?;
+    // PVCs of different etcd clusters are never mixed. The caller reports one that stays unadopted.
     let is_same_cluster = |id: &String| facts.cluster_id.as_ref().is_none_or(|known| known == id);
-    if !claim.cluster_id.iter().all(is_same_cluster) {
+    if !pvc.cluster_id.iter().all(is_same_cluster) {
         return None;
     }
     let step = Step::AdoptVolume {
-        name: claim.name.clone(),
-        identity: claim.identity.clone(),
-        volume: claim.preconditions.clone(),
+        name: pvc.name.clone(),
+        identity: pvc.identity.clone(),
+        volume: pvc.preconditions.clone(),
     };
-    let message = format!("adopting the PVC {}", claim.name);
+    let message = format!("adopting the PVC {}", pvc.name);
     Some(Verdict::working(step, "Adopting", message))
 }

@@ -7,7 +7,7 @@ use crate::observed::member::ObservedMember;
 
 use super::{
     Facts, Step, Verdict, hex,
-    storage::{Claim, sizes_too_small},
+    storage::{MemberPvc, sizes_too_small},
     wal,
 };
 
@@ -19,16 +19,17 @@ pub(super) fn create_objects(facts: &Facts<'_>, number: i64) -> Option<Step> {
     if let Some(step) = recreate_pending_volume(facts, number, member) {
         return Some(step);
     }
-    if member.set.is_some() {
+    if member.stateful_set.is_some() {
         return None;
     }
-    // The spec's quota would block all writes, or its volume size would not hold the data.
+    // No member is created while the spec's quota would block all writes, or its volume size would not hold the data.
     if sizes_too_small(facts).is_some() {
         return Some(Step::Wait);
     }
 
-    let Some(stored) = member.bootstrap_record() else {
+    let Some(record) = member.bootstrap_record() else {
         return Some(match &member.record {
+            // A record with the action `hold` keeps the server from starting until the operator allows it.
             None => Step::Hold(number),
             Some(unreadable) => Step::WriteRecord {
                 member: number,
@@ -39,16 +40,16 @@ pub(super) fn create_objects(facts: &Facts<'_>, number: i64) -> Option<Step> {
         });
     };
     Some(match &member.volume {
-        None if stored.action == Action::Hold => Step::CreateVolume(number),
-        // Its volume is lost, and must not be replaced by an empty one.
+        None if record.action == Action::Hold => Step::CreateVolume(number),
+        // The member's volume is lost, and must not be replaced by an empty one.
         None => Step::Wait,
-        // The next PVC needs the same name.
+        // A Pending PVC is being recreated. The new one needs the same name, so the old one must be gone first.
         Some(volume) if volume.deleting && volume.pending => Step::Wait,
-        // Its WAL is lost, and must not be replaced by an empty one.
-        Some(volume) if volume.lacks_wal() && stored.action != Action::Hold => Step::Wait,
+        // The member's WAL is lost, and must not be replaced by an empty one.
+        Some(volume) if volume.lacks_wal() && record.action != Action::Hold => Step::Wait,
         Some(volume) => match wal::create_volume(number, volume) {
             Some(step) => step,
-            // Its certificates are issued as soon as a CA can sign them.
+            // The rule MaintainCertificates issues the member's certificates as soon as a CA can sign them.
             None if !facts.has_certificates(number) => Step::Wait,
             None => Step::CreateSet(number),
         },
@@ -66,30 +67,30 @@ fn recreate_pending_volume(
     observed_member: &ObservedMember,
 ) -> Option<Step> {
     let volume = observed_member.volume.as_ref()?;
-    let is_held = observed_member.bootstrap_record()?.action == Action::Hold
-        && facts.list_entry(member).is_none();
-    let is_outdated = |claim: &Claim<'_>| is_held && claim.needs_recreation();
-    let claim = Claim::of_member(facts, member, volume).find(is_outdated)?;
-    Some(match &observed_member.set {
+    let has_never_started = observed_member.bootstrap_record()?.action == Action::Hold
+        && facts.member_list_entry(member).is_none();
+    let is_outdated = |pvc: &MemberPvc<'_>| has_never_started && pvc.needs_recreation();
+    let pvc = MemberPvc::of_member(facts, member, volume).find(is_outdated)?;
+    Some(match &observed_member.stateful_set {
         Some(set) if set.deleting => Step::Wait,
         Some(set) => Step::DeleteSet {
             member,
             set: set.preconditions.clone(),
         },
-        None if claim.volume.deleting => Step::Wait,
-        None => claim.delete_step(),
+        None if pvc.volume.deleting => Step::Wait,
+        None => pvc.delete_step(),
     })
 }
 
-/// Refuses to rewrite a record for another PVC than it was written for: the first PVC may hold data that the second
-/// lacks.
+/// Stalls if a member's bootstrap record was written for another PVC than its current one. The record must not be
+/// rewritten then, because the first PVC may hold data that the second lacks.
 pub(super) fn refuse_replaced_volume(
     member: &str,
     observed_member: &ObservedMember,
     volume_uid: &str,
 ) -> Option<Verdict> {
-    let written = observed_member.record.as_ref()?.volume_uid.as_ref()?;
-    (written != volume_uid).then(|| {
+    let recorded_uid = observed_member.record.as_ref()?.volume_uid.as_ref()?;
+    (recorded_uid != volume_uid).then(|| {
         Verdict::stalled(
             "VolumeReplaced",
             format!(
@@ -121,17 +122,19 @@ fn initial_cluster(facts: &Facts<'_>) -> String {
 /// The record with which a member joins. It is valid for one pod and the current member list; another list gives
 /// another record ID.
 pub(super) fn join_record(facts: &Facts<'_>, number: i64, pod_uid: &str) -> Record {
-    let mut join = new_record(facts, number, Action::Join, Some(pod_uid));
-    join.initial_cluster = initial_cluster(facts);
-    join.token = facts.observed.names.token();
-    let list = Sha256::digest(join.initial_cluster.as_bytes());
-    join.record_id.push('-');
-    join.record_id.push_str(&::hex::encode(&list[..4]));
-    join
+    let mut record = new_record(facts, number, Action::Join, Some(pod_uid));
+    record.initial_cluster = initial_cluster(facts);
+    record.token = facts.observed.names.token();
+    let member_list_hash = Sha256::digest(record.initial_cluster.as_bytes());
+    record.record_id.push('-');
+    record
+        .record_id
+        .push_str(&::hex::encode(&member_list_hash[..4]));
+    record
 }
 
-/// Builds a bootstrap record. Its ID depends only on what distinguishes it, so repeating a write whose response was
-/// lost is idempotent.
+/// Builds a bootstrap record. Its ID depends only on the action, the member and the pod, so repeating a write whose
+/// response was lost is idempotent. Callers fill in `initial_cluster` and `token` for `new` and `join`.
 pub fn new_record(facts: &Facts<'_>, number: i64, action: Action, pod_uid: Option<&str>) -> Record {
     let names = &facts.observed.names;
     let member = names.member(number);

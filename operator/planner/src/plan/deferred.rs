@@ -1,11 +1,11 @@
-//! Deferred steps. Little depends on Services, NetworkPolicies, certificates, changes of PVCs and pod templates. When
-//! such a step fails it is retried after a backoff, and repairs and restarts continue meanwhile.
+//! Deferred steps. Steps for Services, NetworkPolicies, certificates, PVCs and pod templates are deferred when they
+//! fail: they are retried after a backoff, while repairs and restarts continue. Little else depends on them.
 
 use crate::message::ConditionReason;
 
 use super::{
     Facts, Step, Verdict, WalStep, certificates,
-    member_objects::missing_sets,
+    member_objects::missing_stateful_set_steps,
     retention::expired_volume_steps,
     shared_objects::shared_object_steps,
     storage::{retention_steps, volume_steps},
@@ -20,8 +20,8 @@ pub(super) fn first_not_deferred(
 }
 
 /// Whether the step with this key has failed and its backoff is not over.
-pub(super) fn is_deferred(facts: &Facts<'_>, step: &str) -> bool {
-    let deferred = facts.observed.deferred.get(step);
+pub(super) fn is_deferred(facts: &Facts<'_>, step_key: &str) -> bool {
+    let deferred = facts.observed.deferred.get(step_key);
     deferred.is_some_and(|deferred| facts.observed.now < deferred.until)
 }
 
@@ -37,7 +37,7 @@ pub(super) fn failure_count(facts: &Facts<'_>, step: &Step) -> usize {
 pub(super) fn report_refusal(facts: &Facts<'_>, step: &Step) -> Option<ConditionReason> {
     let deferred = facts.observed.deferred.get(step.key().as_ref())?;
     let remedy = match step {
-        // The cluster is ready without backups. BackupHealthy reports it.
+        // The cluster is ready even if backups fail. The condition BackupHealthy reports the refusal.
         Step::Backup(_) => return None,
         Step::CreateNetworkPolicy | Step::ApplyNetworkPolicy => "Correct spec.networkPolicy",
         Step::CreateClientService | Step::ApplyClientService => {
@@ -91,12 +91,15 @@ pub(super) fn report_deferred(facts: &Facts<'_>, step: &Step) -> Option<Verdict>
 
 /// Reports deferred steps when nothing else is due.
 pub(super) fn report_failed_requests(facts: &Facts<'_>) -> Option<Verdict> {
-    // A missing StatefulSet may be why there is no quorum.
-    let set = missing_sets(facts, None).find_map(|step| report_deferred(facts, &step));
-    set.or_else(|| {
-        facts.observed.member_list.as_ref()?;
-        let unused = certificates::delete_unused(facts).map(Step::Certificates);
-        let cleanup = expired_volume_steps(facts).chain(unused);
+    // A StatefulSet that cannot be recreated is reported even without a quorum, because it may be the cause.
+    let missing_set_verdict =
+        missing_stateful_set_steps(facts, None).find_map(|step| report_deferred(facts, &step));
+    missing_set_verdict.or_else(|| {
+        if !facts.observed.has_quorum() {
+            return None;
+        }
+        let unused_secret = certificates::delete_unused(facts).map(Step::Certificates);
+        let cleanup = expired_volume_steps(facts).chain(unused_secret);
         let mut steps = shared_object_steps(facts)
             .chain(volume_steps(facts))
             .chain(cleanup);

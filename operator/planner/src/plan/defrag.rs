@@ -36,19 +36,19 @@ const MAX_HISTORY: usize = 10;
 
 /// Begins a run when one is due, and defragments the next member.
 pub(super) fn defragment(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
-    if facts.cluster_id.is_none() || facts.observed.member_list.is_none() {
+    if facts.cluster_id.is_none() || !facts.observed.has_quorum() {
         return None;
     }
-    let mut state = status.defrag.take().unwrap_or_default();
-    let unreadable = follow_schedule(facts, &mut state).err();
-    if let Some(run) = &mut state.run {
-        // If the clock was set back, no member would count as defragmented until it reaches the start time again.
+    let mut defrag_status = status.defrag.take().unwrap_or_default();
+    let schedule_error = update_next_run_time(facts, &mut defrag_status).err();
+    if let Some(run) = &mut defrag_status.run {
+        // If the clock was set back, move the start back too. Otherwise finished members would not count as done.
         run.started_at.0 = run.started_at.0.min(facts.observed.now);
     }
-    finish_run(facts, &mut state);
+    finish_run_if_over(facts, &mut defrag_status);
 
-    if state.run.is_none() && report::are_all_ready(facts) {
-        state.run = due_cause(facts, &mut state).map(|cause| DefragRun {
+    if defrag_status.run.is_none() && report::are_all_ready(facts) {
+        defrag_status.run = take_due_cause(facts, &mut defrag_status).map(|cause| DefragRun {
             cause,
             started_at: Time(facts.observed.now),
             ended_at: None,
@@ -58,24 +58,26 @@ pub(super) fn defragment(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> O
         });
     }
 
-    let next = next_member(facts, &state).zip(state.run.clone());
-    status.defrag = Some(state).filter(|state| *state != DefragStatus::default());
-    if let Some((member, run)) = next {
+    let next_in_run = next_member(facts, &defrag_status).zip(defrag_status.run.clone());
+    // An empty state is left out of the status.
+    status.defrag =
+        Some(defrag_status).filter(|defrag_status| *defrag_status != DefragStatus::default());
+    if let Some((member, run)) = next_in_run {
         let mut operation = new_operation(facts.observed, OperationType::Defragment, member, None);
         operation.id = format!("{}-{}", operation.id, run.started_at.0.as_second());
         status.operation = Some(operation);
         return run_operation(facts, status);
     }
-    unreadable
+    schedule_error
         .map(|error| Verdict::stalled("InvalidSchedule", format!("{error}. Correct spec.defrag")))
 }
 
 /// The next step for the member that is being defragmented.
 pub(super) fn defragment_member(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict> {
     let number = operation.member;
-    let member = facts.observed.names.member(number);
+    let member_name = facts.observed.names.member(number);
     let working = |step, message: &str| {
-        let message = format!("{member}: {message}");
+        let message = format!("{member_name}: {message}");
         Some(Verdict::working(step, "Defragmenting", message))
     };
     let member = facts.observed.members.get(&number)?;
@@ -106,13 +108,13 @@ pub(super) fn is_needed(
     status
         .defrag
         .as_ref()
-        .and_then(|state| next_member(facts, state))
+        .and_then(|defrag_status| next_member(facts, defrag_status))
         == Some(operation.member)
 }
 
 /// The next member of the current run: followers first, by number.
-fn next_member(facts: &Facts<'_>, state: &DefragStatus) -> Option<i64> {
-    let run = state.run.as_ref()?;
+fn next_member(facts: &Facts<'_>, defrag_status: &DefragStatus) -> Option<i64> {
+    let run = defrag_status.run.as_ref()?;
     let now = facts.observed.now;
     let is_running =
         run.started_at.0 <= now && now < saturating_add(run.started_at.0, MAX_RUN_TIME);
@@ -128,8 +130,8 @@ fn next_member(facts: &Facts<'_>, state: &DefragStatus) -> Option<i64> {
 fn remaining_members(facts: &Facts<'_>, run: &DefragRun) -> Vec<i64> {
     let volume = |number: &i64| facts.observed.members.get(number)?.volume.as_ref();
     let is_defragmented = |number: &i64| {
-        let last = volume(number).and_then(|volume| volume.defragmented);
-        last.is_some_and(|last| last >= run.started_at.0)
+        let defragmented_at = volume(number).and_then(|volume| volume.defragmented);
+        defragmented_at.is_some_and(|defragmented_at| defragmented_at >= run.started_at.0)
     };
     let voters = facts.voter_numbers();
     let remaining = voters.filter(|number| !is_defragmented(number));
@@ -139,12 +141,14 @@ fn remaining_members(facts: &Facts<'_>, run: &DefragRun) -> Vec<i64> {
 }
 
 /// Ends the run when all its members are defragmented, or when it takes too long.
-fn finish_run(facts: &Facts<'_>, state: &mut DefragStatus) {
-    let Some(run) = &state.run else { return };
+fn finish_run_if_over(facts: &Facts<'_>, defrag_status: &mut DefragStatus) {
+    let Some(run) = &defrag_status.run else {
+        return;
+    };
     let now = facts.observed.now;
     let remaining = remaining_members(facts, run);
-    let done = remaining.is_empty() && report::are_all_ready(facts);
-    if !done && now < saturating_add(run.started_at.0, MAX_RUN_TIME) {
+    let is_done = remaining.is_empty() && report::are_all_ready(facts);
+    if !is_done && now < saturating_add(run.started_at.0, MAX_RUN_TIME) {
         return;
     }
 
@@ -152,7 +156,7 @@ fn finish_run(facts: &Facts<'_>, state: &mut DefragStatus) {
         .iter()
         .map(|number| facts.observed.names.member(*number))
         .collect();
-    let message = (!done).then(|| {
+    let message = (!is_done).then(|| {
         format!(
             "it took too long; not defragmented: {}",
             if names.is_empty() {
@@ -163,19 +167,19 @@ fn finish_run(facts: &Facts<'_>, state: &mut DefragStatus) {
         )
     });
 
-    let ended = DefragRun {
+    let ended_run = DefragRun {
         ended_at: Some(Time(now)),
         size_after: largest_db_size(facts),
         message,
         ..run.clone()
     };
-    state.run = None;
-    record_run(state, ended);
+    defrag_status.run = None;
+    record_run(defrag_status, ended_run);
 }
 
-fn record_run(state: &mut DefragStatus, ended: DefragRun) {
-    state.history.insert(0, ended);
-    state.history.truncate(MAX_HISTORY);
+fn record_run(defrag_status: &mut DefragStatus, ended_run: DefragRun) {
+    defrag_status.history.insert(0, ended_run);
+    defrag_status.history.truncate(MAX_HISTORY);
 }
 
 fn largest_db_size(facts: &Facts<'_>) -> Option<String> {
@@ -185,39 +189,41 @@ fn largest_db_size(facts: &Facts<'_>) -> Option<String> {
 }
 
 /// Updates the time of the next scheduled run. A run that is too late is skipped.
-fn follow_schedule(facts: &Facts<'_>, state: &mut DefragStatus) -> Result<(), String> {
+fn update_next_run_time(facts: &Facts<'_>, defrag_status: &mut DefragStatus) -> Result<(), String> {
     let spec = facts.observed.spec.defrag.as_ref();
     let Some(cron) = spec.and_then(|spec| spec.schedule.as_deref()) else {
-        state.schedule = None;
-        state.next_run_time = None;
+        defrag_status.schedule = None;
+        defrag_status.next_run_time = None;
         return Ok(());
     };
     let zone = spec.and_then(|spec| spec.time_zone.as_deref());
     let schedule = format!("{cron} {}", zone.unwrap_or("UTC"));
     let now = facts.observed.now;
-    let next = state
+    // The stored time of the next run is valid only if it was computed for the same schedule.
+    let stored_run_time = defrag_status
         .next_run_time
         .as_ref()
-        .map(|next| next.0)
-        .filter(|_| state.schedule.as_ref() == Some(&schedule));
+        .map(|stored_run_time| stored_run_time.0)
+        .filter(|_| defrag_status.schedule.as_ref() == Some(&schedule));
 
-    let due = next.filter(|next| *next <= now);
-    if due.is_some_and(|due| now <= saturating_add(due, MAX_START_DELAY)) {
+    let due_at = stored_run_time.filter(|stored_run_time| *stored_run_time <= now);
+    // A run that is due and may still begin keeps its time, so that `take_due_cause` begins it.
+    if due_at.is_some_and(|due_at| now <= saturating_add(due_at, MAX_START_DELAY)) {
         return Ok(());
     }
 
-    // Recompute it even if it is set: a clock that was ahead may have put it far into the future.
-    let following = Schedule::read(cron, zone).map(|schedule| schedule.next_after(now));
-    state.schedule = following.is_ok().then_some(schedule);
-    state.next_run_time = following.clone().ok().flatten().map(Time);
-    if let Some(missed) = due {
+    // Recompute the next run time even if it is set: a clock that was ahead may have put it far into the future.
+    let next_run = Schedule::read(cron, zone).map(|schedule| schedule.next_after(now));
+    defrag_status.schedule = next_run.is_ok().then_some(schedule);
+    defrag_status.next_run_time = next_run.clone().ok().flatten().map(Time);
+    if let Some(missed_at) = due_at {
         let message =
             "skipped: for an hour the cluster was not healthy, or no operator was running";
         record_run(
-            state,
+            defrag_status,
             DefragRun {
                 cause: DefragCause::Schedule,
-                started_at: Time(missed),
+                started_at: Time(missed_at),
                 ended_at: Some(Time(now)),
                 size_before: None,
                 size_after: None,
@@ -225,38 +231,40 @@ fn follow_schedule(facts: &Facts<'_>, state: &mut DefragStatus) -> Result<(), St
             },
         );
     }
-    following.map(|_| ())
+    next_run.map(|_| ())
 }
 
 /// The cause of a run that is due now, if any.
-fn due_cause(facts: &Facts<'_>, state: &mut DefragStatus) -> Option<DefragCause> {
+fn take_due_cause(facts: &Facts<'_>, defrag_status: &mut DefragStatus) -> Option<DefragCause> {
     let now = facts.observed.now;
     let request = facts.observed.annotations.get(DEFRAGMENT);
-    if state.request.as_ref() != request {
-        state.request = request.cloned();
+    // Each new value of the annotation requests one run.
+    if defrag_status.request.as_ref() != request {
+        defrag_status.request = request.cloned();
         if request.is_some() {
             return Some(DefragCause::Annotation);
         }
     }
-    let next = state.next_run_time.as_ref().map(|next| next.0);
+    let next = defrag_status.next_run_time.as_ref().map(|next| next.0);
     if next.is_some_and(|next| next <= now) {
-        // Schedule the following run in the same reconciliation.
-        state.next_run_time = None;
-        let _ = follow_schedule(facts, state);
+        // Schedule the next run in the same reconciliation. The caller has already handled an invalid schedule.
+        defrag_status.next_run_time = None;
+        let _ = update_next_run_time(facts, defrag_status);
         return Some(DefragCause::Schedule);
     }
-    let last = state
+    let last_run_end = defrag_status
         .history
         .iter()
         .filter_map(|run| run.ended_at.as_ref())
-        .map(|ended| ended.0)
+        .map(|ended_at| ended_at.0)
         .max();
-    let is_interval_over = last.is_none_or(|last| saturating_add(last, MIN_RULE_INTERVAL) <= now);
-    let mut voters = facts
+    let is_interval_over = last_run_end
+        .is_none_or(|last_run_end| saturating_add(last_run_end, MIN_RULE_INTERVAL) <= now);
+    let mut matching_voters = facts
         .voter_numbers()
         .filter(|number| matches_rule(facts, *number));
     let is_allowed = is_interval_over && facts.observed.maintenance.is_allowed();
-    (is_allowed && voters.next().is_some()).then_some(DefragCause::Rule)
+    (is_allowed && matching_voters.next().is_some()).then_some(DefragCause::Rule)
 }
 
 /// Whether a member matches `spec.defrag.rule`.
@@ -270,15 +278,17 @@ fn matches_rule(facts: &Facts<'_>, number: i64) -> bool {
     let (Some(rule), Some(response)) = (rule, facts.status_of(number)) else {
         return false;
     };
-    let free = response.db_size.saturating_sub(response.db_in_use);
+    let reclaimable = response.db_size.saturating_sub(response.db_in_use);
     let max_free = rule.free_space_above.as_ref().and_then(quantity::bytes);
     let min_reclaim = quantity::bytes(&rule.min_reclaim).unwrap_or_default();
-    let percent = rule
+    let max_usage_percent = rule
         .quota_usage_above
-        .and_then(|percent| u128::try_from(percent).ok());
-    let is_full = percent.is_some_and(|percent| {
+        .and_then(|max_usage_percent| u128::try_from(max_usage_percent).ok());
+    let is_above_usage_threshold = max_usage_percent.is_some_and(|max_usage_percent| {
         response.db_quota > 0
-            && u128::from(response.db_size) * 100 > u128::from(response.db_quota) * percent
+            && u128::from(response.db_size) * 100
+                > u128::from(response.db_quota) * max_usage_percent
     });
-    max_free.is_some_and(|max_free| free > max_free) || (is_full && free >= min_reclaim)
+    max_free.is_some_and(|max_free| reclaimable > max_free)
+        || (is_above_usage_threshold && reclaimable >= min_reclaim)
 }

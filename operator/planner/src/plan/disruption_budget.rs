@@ -15,21 +15,21 @@ use super::{
 fn ready_leaving_members(facts: &Facts<'_>) -> Vec<i64> {
     let leaving = leaving_member(&facts.observed.status);
     let members = facts.observed.members.iter();
-    let leaving_pods = members.filter(|(number, member)| {
+    let leaving_members = members.filter(|(number, member)| {
         let pod = member.pod.as_ref();
         let is_ready = pod.is_some_and(|pod| pod.ready && !pod.deleting);
         let is_removed_soon = Some(**number) == leaving && is_removed_next(facts, **number, member);
         is_ready && (is_removed_soon || facts.is_removed(**number))
     });
-    leaving_pods.map(|(number, _)| *number).collect()
+    leaving_members.map(|(number, _)| *number).collect()
 }
 
 /// Keeps `minAvailable` at a quorum of the current and imminent voters. So it rises before a promotion and falls after
 /// a removal.
 ///
-/// Joining members count once all their pods run, since none is promoted earlier. Before that, one of two pods may stay
-/// unschedulable, and a higher budget would block the eviction that frees a node. A leaving member raises the budget
-/// until its pod terminates: otherwise a voter could be evicted in its place.
+/// Joining members count once all their pods run, since none is promoted earlier. Counting them sooner could block the
+/// eviction that frees a node for one of them. A leaving member raises `minAvailable` until its pod terminates:
+/// otherwise a voter could be evicted in its place.
 pub(super) fn budget_step(facts: &Facts<'_>) -> Option<Step> {
     let observed = facts.observed;
     if is_hibernated(facts) {
@@ -37,35 +37,38 @@ pub(super) fn budget_step(facts: &Facts<'_>) -> Option<Step> {
         return budget.map(|budget| Step::DeleteBudget(budget.preconditions.clone()));
     }
 
-    // Without the member list, use the last status, but at least the members with a `run` record and `spec.replicas`. A
-    // wiped status must not allow a drain that breaks the quorum.
-    let voters = if observed.member_list.is_some() {
+    // Without a quorum, assume the largest of three estimates of the number of voters. A wiped status must not allow a
+    // drain that breaks the quorum.
+    let voters = if observed.has_quorum() {
         facts.voters.len()
     } else {
         let reported = usize::try_from(observed.status.replicas).unwrap_or_default();
         reported
-            .max(facts.established_members().len())
+            .max(facts.members_with_run_record().len())
             .max(facts.desired_voters())
     };
 
     let operation = observed.status.operation.iter();
     let members = operation.flat_map(Operation::joining_members);
     let joining: Vec<i64> = members.filter(|number| !facts.is_voter(*number)).collect();
-    let runs = |number: &i64| observed.members.get(number).and_then(running_pod).is_some();
-    let expected_voters = if joining.iter().all(runs) {
+    let has_running_pod =
+        |number: &i64| observed.members.get(number).and_then(running_pod).is_some();
+    let expected_voters = if joining.iter().all(has_running_pod) {
         voters + joining.len()
     } else {
         voters
     };
 
-    let leaving_pods = ready_leaving_members(facts);
-    let leaving = leaving_pods
+    // Kubernetes counts the ready pods of leaving members as available, so `minAvailable` must rise by their number.
+    let leaving_members = ready_leaving_members(facts);
+    let leaving_voters = leaving_members
         .iter()
         .filter(|number| facts.is_voter(**number));
-    let needed = quorum(expected_voters - leaving.count()) + leaving_pods.len();
+    let needed = quorum(expected_voters - leaving_voters.count()) + leaving_members.len();
     let min_available = i32::try_from(needed).unwrap_or(i32::MAX);
 
     match &observed.budget {
+        // A single member has no budget: it would block every eviction of its pod.
         Some(budget) if expected_voters <= 1 => {
             Some(Step::DeleteBudget(budget.preconditions.clone()))
         }

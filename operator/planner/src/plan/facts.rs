@@ -13,7 +13,7 @@ use crds::{
 use jiff::Timestamp;
 
 use crate::{
-    etcd::{ALARM, Alarm, AlarmKind, Hash, Member, StatusReport, USER_EMPTY},
+    etcd::{ALARM_ERROR_MARKER, Alarm, AlarmKind, Hash, Member, StatusReport, USER_EMPTY_ERROR},
     observed::{Observed, member::ObservedMember, pod::DATA_LOST},
     time::saturating_add,
 };
@@ -25,7 +25,7 @@ pub fn quorum(members: usize) -> usize {
     members / 2 + 1
 }
 
-/// The observed state of a cluster, with the queries that the rules share.
+/// Wraps the observed state of a cluster with the queries that the planner's rules share.
 #[derive(Clone, Debug)]
 pub struct Facts<'a> {
     /// The observed state.
@@ -45,12 +45,15 @@ impl<'a> Facts<'a> {
     pub fn of(observed: &'a Observed) -> Self {
         let list = observed.member_list.as_deref().unwrap_or_default();
         let (learners, voters) = list.iter().partition(|member| member.learner);
-        let stored = observed
+        // At the end of a restore, the restored cluster's ID replaces the one in the status.
+        let known_cluster_id = observed
             .backups
-            .next_cluster_id()
+            .restored_cluster_id()
             .or(observed.status.cluster_id.as_ref());
         Self {
-            cluster_id: stored.cloned().or_else(|| recover_cluster_id(observed)),
+            cluster_id: known_cluster_id
+                .cloned()
+                .or_else(|| infer_cluster_id(observed)),
             observed,
             voters,
             learners,
@@ -72,7 +75,7 @@ impl<'a> Facts<'a> {
     }
 
     /// A member's entry in etcd's member list.
-    pub fn list_entry(&self, number: i64) -> Option<&'a Member> {
+    pub fn member_list_entry(&self, number: i64) -> Option<&'a Member> {
         let all = self.voters.iter().chain(&self.learners);
         all.copied()
             .find(|member| self.member_number(member) == Some(number))
@@ -86,38 +89,39 @@ impl<'a> Facts<'a> {
     }
 
     /// The numbers of all managed members in etcd's member list, learners last.
-    pub fn listed_numbers(&self) -> impl Iterator<Item = i64> {
+    pub fn numbers_in_member_list(&self) -> impl Iterator<Item = i64> {
         let all = self.voters.iter().chain(&self.learners);
         all.filter_map(|member| self.member_number(member))
     }
 
     /// Whether a member has ever started in the cluster: etcd's member list has its name.
     pub fn has_started(&self, number: i64) -> bool {
-        self.list_entry(number)
+        self.member_list_entry(number)
             .is_some_and(|member| !member.name.is_empty())
     }
 
     /// Whether a member responds, has a leader and reports no error.
     ///
-    /// Alarms do not count as errors, because every member reports the alarms of all. So a full member is healthy, but
-    /// a corrupt one is not. A member whose StatefulSet is scaled to zero is unhealthy, although it responds until the
-    /// StatefulSet controller acts.
+    /// Alarms do not count as errors, because every member reports the alarms of all. So a member that is out of space
+    /// is healthy. A corrupt member is found by its hash, and is unhealthy. So is a member whose StatefulSet is scaled
+    /// to zero, although it responds until the StatefulSet controller acts.
     pub fn is_healthy(&self, number: i64) -> bool {
         let set = self
             .observed
             .members
             .get(&number)
-            .and_then(|member| member.set.as_ref());
+            .and_then(|member| member.stateful_set.as_ref());
         let response = self
             .status_of(number)
             .filter(|_| set.is_none_or(|set| !set.stopped));
         response.is_some_and(|response| {
-            let alarm = |error: &String| error.contains(ALARM);
-            response.leader != 0 && response.errors.iter().all(alarm) && !self.is_corrupt(number)
+            let is_alarm = |error: &String| error.contains(ALARM_ERROR_MARKER);
+            let has_leader = response.leader != 0;
+            has_leader && response.errors.iter().all(is_alarm) && !self.is_corrupt(number)
         })
     }
 
-    /// Whether a CORRUPT alarm is active. A member that joins then could receive corrupt data.
+    /// Whether a CORRUPT alarm is active. No member may join during one, because it could receive corrupt data.
     pub fn has_corrupt_alarm(&self) -> bool {
         self.observed.corrupt_alarms().next().is_some()
     }
@@ -128,25 +132,29 @@ impl<'a> Facts<'a> {
         if !self.has_corrupt_alarm() || !self.is_voter(number) {
             return false;
         }
-        // Hashes were compared when its replacement began, and hashing takes long.
+        // If the member is already being replaced, the hashes were compared when the replacement began. Hashing takes
+        // long, so it is not repeated.
         let operation = self.observed.status.operation.as_ref();
         if operation.and_then(Operation::lost_member) == Some(number) {
             return true;
         }
-        let is_in_alarm = self.list_entry(number).is_some_and(|member| {
+        let is_in_alarm = self.member_list_entry(number).is_some_and(|entry| {
             let kind = AlarmKind::Corrupt;
-            let member = member.id;
-            self.observed.alarms.contains(&Alarm { kind, member })
+            self.observed.alarms.contains(&Alarm {
+                kind,
+                member: entry.id,
+            })
         });
         match (self.majority_hash(), self.observed.hashes.get(&number)) {
             // The hash of a lagging member proves nothing yet.
             (Some(majority), Some(hash)) => hash.revision >= majority.revision && *hash != majority,
             (Some(_), None) => is_in_alarm,
-            // A user may have named the other member as the corrupt one.
+            // Without a majority, hashes cannot decide. Only a sole voter then counts as corrupt, if the alarm names it
+            // and the replace annotation does not name another member instead.
             (None, _) => {
-                let replace = &self.observed.replace;
-                let is_other_chosen = !replace.is_empty() && !replace.contains(&number);
-                is_in_alarm && self.voters.len() == 1 && !is_other_chosen
+                let replace = &self.observed.members_to_replace;
+                let is_other_annotated = !replace.is_empty() && !replace.contains(&number);
+                is_in_alarm && self.voters.len() == 1 && !is_other_annotated
             }
         }
     }
@@ -158,9 +166,12 @@ impl<'a> Facts<'a> {
             .filter_map(|number| self.observed.hashes.get(&number))
             .collect();
         let min_voters = quorum(self.voters.len()).max(2);
-        let is_majority =
-            |hash: &&&Hash| hashes.iter().filter(|other| *other == *hash).count() >= min_voters;
-        hashes.iter().find(is_majority).map(|hash| **hash)
+        let count_voters_with = |hash: &Hash| hashes.iter().filter(|other| **other == hash).count();
+        hashes
+            .iter()
+            .copied()
+            .find(|hash| count_voters_with(hash) >= min_voters)
+            .copied()
     }
 
     /// Whether a member responds at all, even if only with an authentication error.
@@ -168,13 +179,13 @@ impl<'a> Facts<'a> {
         self.status_of(number).is_some() || self.refuses_operator(number)
     }
 
-    /// Whether a member rejects the operator: authentication is enabled, and no certificate names the operator's user.
+    /// Whether a member rejects the operator, because authentication is enabled and the operator presents no user name.
     pub fn refuses_operator(&self, number: i64) -> bool {
         let member = self.observed.members.get(&number);
         let response = member.and_then(|member| member.response.as_ref());
         response.is_some_and(|response| {
-            let refused = response.as_ref().err();
-            refused.is_some_and(|error| error.contains(USER_EMPTY))
+            let error = response.as_ref().err();
+            error.is_some_and(|error| error.contains(USER_EMPTY_ERROR))
         })
     }
 
@@ -193,35 +204,37 @@ impl<'a> Facts<'a> {
     }
 
     /// How many voters are healthy.
-    pub fn healthy_voters(&self) -> usize {
+    pub fn healthy_voter_count(&self) -> usize {
         let voters = self.voter_numbers();
         voters.filter(|number| self.is_healthy(*number)).count()
     }
 
     /// Whether there is at least one voter, all voters are healthy, and no CORRUPT alarm is active.
     pub fn all_voters_healthy(&self) -> bool {
-        let all = self.healthy_voters() == self.voters.len();
-        all && !self.voters.is_empty() && !self.has_corrupt_alarm()
+        let are_all_healthy = self.healthy_voter_count() == self.voters.len();
+        are_all_healthy && !self.voters.is_empty() && !self.has_corrupt_alarm()
     }
 
     /// Whether all voters other than this member are healthy.
     pub fn others_healthy(&self, number: i64) -> bool {
         let is_healthy_voter = self.is_voter(number) && self.is_healthy(number);
         let others = self.voters.len() - usize::from(self.is_voter(number));
-        self.healthy_voters() - usize::from(is_healthy_voter) == others
+        self.healthy_voter_count() - usize::from(is_healthy_voter) == others
     }
 
-    /// Whether etcd accepts another member. Even for a learner, a quorum of the enlarged cluster must be connected.
+    /// Whether a member may be added: no CORRUPT alarm is active, and etcd would accept it. Even for a learner, etcd
+    /// requires a connected quorum of the enlarged cluster, unless there is only one voter.
     pub fn can_add_member(&self) -> bool {
         let voters = self.voters.len();
-        !self.has_corrupt_alarm() && (voters == 1 || self.healthy_voters() >= quorum(voters + 1))
+        !self.has_corrupt_alarm()
+            && (voters == 1 || self.healthy_voter_count() >= quorum(voters + 1))
     }
 
     /// Whether a member may join to reach `spec.replicas`. With an even number of voters it may also join while one is
     /// unhealthy: the quorum stays the same, and the cluster tolerates one more failure.
     pub fn can_join(&self) -> bool {
-        let even = self.voters.len().is_multiple_of(2);
-        self.all_voters_healthy() || (even && self.can_add_member())
+        let is_even = self.voters.len().is_multiple_of(2);
+        self.all_voters_healthy() || (is_even && self.can_add_member())
     }
 
     /// The desired number of members, `spec.replicas`.
@@ -230,22 +243,22 @@ impl<'a> Facts<'a> {
     }
 
     /// How many voters are missing.
-    pub fn missing_voters(&self) -> usize {
+    pub fn missing_voter_count(&self) -> usize {
         self.desired_voters().saturating_sub(self.voters.len())
     }
 
-    /// How many members join together: two, or one if the number of voters is even. An even number costs one more voter
-    /// and tolerates no more failures.
+    /// How many members join together: two, or one if the number of voters is even. The goal is an odd number of
+    /// voters, because the next even number has a larger quorum and tolerates no more failures.
     pub fn join_batch_size(&self) -> usize {
         match self.voters.len() % 2 {
-            1 => self.missing_voters().min(2),
-            _ => self.missing_voters().min(1),
+            1 => self.missing_voter_count().min(2),
+            _ => self.missing_voter_count().min(1),
         }
     }
 
     /// Whether a member is a voter in etcd's member list.
     pub fn is_voter(&self, number: i64) -> bool {
-        self.list_entry(number)
+        self.member_list_entry(number)
             .is_some_and(|member| !member.learner)
     }
 
@@ -267,15 +280,15 @@ impl<'a> Facts<'a> {
 
     /// The members whose bootstrap record says `run`. Without etcd's member list this is the best estimate of the
     /// voters.
-    pub fn established_members(&self) -> Vec<i64> {
-        let runs = |member: &ObservedMember| {
+    pub fn members_with_run_record(&self) -> Vec<i64> {
+        let has_run_record = |member: &ObservedMember| {
             member.bootstrap_record().map(|record| record.action) == Some(Action::Run)
         };
         let established = self
             .observed
             .members
             .iter()
-            .filter(|(_, member)| runs(member));
+            .filter(|(_, member)| has_run_record(member));
         established.map(|(number, _)| *number).collect()
     }
 
@@ -287,18 +300,19 @@ impl<'a> Facts<'a> {
 
     /// Whether a member reports another cluster ID than the known one.
     pub fn is_foreign(&self, number: i64) -> bool {
-        let reported = self
+        let reported_id = self
             .status_of(number)
             .map(|response| response.cluster_id)
             .filter(|id| *id != 0)
             .map(hex);
-        reported.is_some() && self.cluster_id.is_some() && reported != self.cluster_id
+        reported_id.is_some() && self.cluster_id.is_some() && reported_id != self.cluster_id
     }
 
     /// Whether a member reports itself as the leader.
     pub fn is_leader(&self, number: i64) -> bool {
-        let own_value = self.list_entry(number).map(|member| member.id);
-        own_value.is_some() && self.status_of(number).map(|response| response.leader) == own_value
+        let member_id = self.member_list_entry(number).map(|member| member.id);
+        let reported_leader_id = self.status_of(number).map(|response| response.leader);
+        member_id.is_some() && reported_leader_id == member_id
     }
 
     /// Whether a learner is healthy and has nearly all of the voters' log.
@@ -310,44 +324,49 @@ impl<'a> Facts<'a> {
     pub fn has_recent_log(&self, number: i64) -> bool {
         let voters = self.voter_numbers();
         let indexes = voters.filter_map(|voter| Some(self.status_of(voter)?.raft_index));
-        let leader = u128::from(indexes.max().unwrap_or_default());
-        let own_value = self.status_of(number).map(|response| response.raft_index);
-        own_value.is_some_and(|own_value| u128::from(own_value) * 10 >= leader * 9)
+        let highest_index = u128::from(indexes.max().unwrap_or_default());
+        let member_index = self.status_of(number).map(|response| response.raft_index);
+        member_index.is_some_and(|index| u128::from(index) * 10 >= highest_index * 9)
     }
 
-    /// Whether a user has named a voter as corrupt, and another voter is healthy.
-    fn has_user_named_corrupt(&self) -> bool {
-        let named = |number: &i64| self.observed.replace.contains(number);
-        let mut others = self.voter_numbers().filter(|number| !named(number));
+    /// Whether the replace annotation names a voter, and another voter that it does not name is healthy.
+    fn is_corrupt_voter_annotated(&self) -> bool {
+        let is_named = |number: &i64| self.observed.members_to_replace.contains(number);
+        let mut others = self.voter_numbers().filter(|number| !is_named(number));
         others.any(|number| self.is_healthy(number))
-            && self.voter_numbers().any(|number| named(&number))
+            && self.voter_numbers().any(|number| is_named(&number))
     }
 
-    /// Whether this voter can be removed. The others must have a quorum without it and, if it serves, must all be
-    /// healthy.
+    /// Whether this voter can be removed. The other voters must have a quorum without it. If it still serves clients,
+    /// all other voters must be healthy.
     ///
     /// During a CORRUPT alarm only a corrupt member is removed, because the others determine which data is right. Once
     /// a user has named the corrupt member, an unhealthy one may be removed first.
-    pub fn can_spare(&self, number: i64) -> bool {
+    pub fn can_remove_voter(&self, number: i64) -> bool {
         let is_healthy = self.is_healthy(number);
-        let is_suspect = self.is_corrupt(number) || self.observed.replace.contains(&number);
-        if self.has_corrupt_alarm() && !is_suspect && (is_healthy || !self.has_user_named_corrupt())
+        let is_suspect =
+            self.is_corrupt(number) || self.observed.members_to_replace.contains(&number);
+        if self.has_corrupt_alarm()
+            && !is_suspect
+            && (is_healthy || !self.is_corrupt_voter_annotated())
         {
             return false;
         }
-        let others = self.voters.len().saturating_sub(1);
-        let healthy = self
-            .healthy_voters()
+        let other_voters = self.voters.len().saturating_sub(1);
+        let healthy_others = self
+            .healthy_voter_count()
             .saturating_sub(usize::from(is_healthy));
         // During a CORRUPT alarm no member serves clients.
-        let serves = is_healthy && !self.has_corrupt_alarm();
-        others > 0 && healthy >= quorum(others) && (!serves || healthy == others)
+        let serves_clients = is_healthy && !self.has_corrupt_alarm();
+        other_voters > 0
+            && healthy_others >= quorum(other_voters)
+            && (!serves_clients || healthy_others == other_voters)
     }
 
     /// Whether the others keep a quorum while this voter is down for a moment.
-    pub fn can_pause(&self, number: i64) -> bool {
+    pub fn keeps_quorum_without(&self, number: i64) -> bool {
         let is_healthy = self.is_voter(number) && self.is_healthy(number);
-        self.healthy_voters() - usize::from(is_healthy) >= quorum(self.voters.len())
+        self.healthy_voter_count() - usize::from(is_healthy) >= quorum(self.voters.len())
     }
 
     /// Whether the certificates that a member's pod mounts exist, or it needs none.
@@ -360,12 +379,12 @@ impl<'a> Facts<'a> {
     pub fn has_objects(&self, number: i64) -> bool {
         let member = self.observed.members.get(&number);
         member.is_some_and(|member| {
-            member.set.is_some() || member.record.is_some() || member.volume.is_some()
+            member.stateful_set.is_some() || member.record.is_some() || member.volume.is_some()
         })
     }
 
     /// Whether a member was removed from etcd. Its bootstrap record says that it belongs to the cluster, but the member
-    /// list, which was read after the record, lacks it. A member that left before it joined is known by its retired PVC.
+    /// list, which was read after the record, lacks it. A member that never joined counts once its PVC is retired.
     pub fn is_removed(&self, number: i64) -> bool {
         let member = self.observed.members.get(&number);
         let action = member
@@ -373,22 +392,24 @@ impl<'a> Facts<'a> {
             .map(|record| record.action);
         let has_joined = matches!(action, Some(Action::Run | Action::Join | Action::ForceNew));
         let is_retired = action.is_some() && self.observed.retired.contains_key(&number);
-        self.observed.member_list.is_some()
+        self.observed.has_quorum()
             && self.cluster_id.is_some()
             && (has_joined || is_retired)
-            && self.list_entry(number).is_none()
+            && self.member_list_entry(number).is_none()
     }
 
-    /// Members whose bootstrap record says `force-new`. It says so while any object of a discarded member is left.
-    pub fn forced_members(&self) -> impl Iterator<Item = i64> {
-        let forced = |member: &ObservedMember| {
+    /// Members whose bootstrap record says `force-new`: the survivor of a quorum recovery. The record keeps that action
+    /// until all objects of the discarded members are gone.
+    pub fn recovery_survivors(&self) -> impl Iterator<Item = i64> {
+        let is_forced = |member: &ObservedMember| {
             let action = member.bootstrap_record().map(|record| record.action);
             action == Some(Action::ForceNew)
         };
         self.observed
             .members
             .iter()
-            .filter_map(move |(number, member)| forced(member).then_some(*number))
+            .filter(move |(_, member)| is_forced(member))
+            .map(|(number, _)| *number)
     }
 
     /// Members that exist and are not voters yet. Those that have caught up come first, then those with a running pod,
@@ -398,8 +419,8 @@ impl<'a> Facts<'a> {
             .learners
             .iter()
             .filter_map(|learner| self.member_number(learner));
-        let known = self.observed.members.keys().copied();
-        let all: BTreeSet<i64> = known
+        let observed_numbers = self.observed.members.keys().copied();
+        let all: BTreeSet<i64> = observed_numbers
             .filter(|number| self.has_objects(*number))
             .chain(learners)
             .collect();
@@ -407,14 +428,14 @@ impl<'a> Facts<'a> {
             .into_iter()
             .filter(|number| !self.is_voter(*number) && !self.is_removed(*number))
             .collect();
-        let runs = |number| {
+        let has_running_pod = |number| {
             self.observed
                 .members
                 .get(&number)
                 .and_then(running_pod)
                 .is_some()
         };
-        pending.sort_by_key(|number| (!self.is_caught_up(*number), !runs(*number)));
+        pending.sort_by_key(|number| (!self.is_caught_up(*number), !has_running_pod(*number)));
         pending
     }
 
@@ -453,55 +474,62 @@ impl<'a> Facts<'a> {
         }
     }
 
-    /// A message if a member's pod still exists `patience` after it should have terminated.
+    /// A message if a member's pod still exists `timeout` after it should have terminated.
     pub fn stuck_terminating(&self, number: i64, timeout: Duration) -> Option<String> {
         let pod = self.observed.members.get(&number)?.pod.as_ref()?;
-        let late = saturating_add(pod.deletion_deadline?, timeout) < self.observed.now;
+        let is_overdue = saturating_add(pod.deletion_deadline?, timeout) < self.observed.now;
         let member = self.observed.names.member(number);
-        late.then(|| format!("the pod of member {member} does not terminate"))
+        is_overdue.then(|| format!("the pod of member {member} does not terminate"))
     }
 
-    /// A message if a member's pod has waited for its sandbox for longer than `unreachableTimeout`. Its volume may
-    /// never attach.
+    /// A message if a member's pod has had no sandbox for longer than `unreachableTimeout`. The sandbox needs the pod's
+    /// volumes, so this suggests a volume that cannot be attached.
     fn stuck_attaching(&self, number: i64) -> Option<String> {
         let pod = self.observed.members.get(&number)?.pod.as_ref()?;
         let timeout = duration::parse(&self.observed.spec.repair.unreachable_timeout)?;
-        let over = saturating_add(pod.sandbox_not_ready_since?, timeout) <= self.observed.now;
+        let is_overdue = saturating_add(pod.sandbox_not_ready_since?, timeout) <= self.observed.now;
         let member = self.observed.names.member(number);
-        over.then(|| format!("the volume of member {member} cannot be attached to its node"))
+        is_overdue.then(|| format!("the volume of member {member} cannot be attached to its node"))
     }
 
     /// Whether a member's data is lost: its PVC or volume is gone, or the server found the volume empty.
     pub fn has_lost_data(&self, number: i64) -> bool {
         let Some(member) = self.observed.members.get(&number) else {
-            // It is in etcd's member list, but has no Kubernetes objects left.
-            return self.list_entry(number).is_some();
+            // A member without Kubernetes objects has lost its data if it is still in etcd's member list.
+            return self.member_list_entry(number).is_some();
         };
-        let has_begun = member
+        let was_allowed_to_start = member
             .bootstrap_record()
             .is_some_and(|record| record.action != Action::Hold);
-        let volume = member
+        let needs_volume = member.stateful_set.is_some() || was_allowed_to_start;
+        let is_volume_lost = member
             .volume
             .as_ref()
-            .is_none_or(|volume| volume.is_lost_or_deleting() || volume.lacks_wal())
-            && (member.set.is_some() || has_begun);
-        let refused = member.pod.as_ref().and_then(|pod| pod.refused.as_ref());
-        volume || refused.is_some_and(|refused| refused.reason == DATA_LOST)
+            .is_none_or(|volume| volume.is_lost_or_deleting() || volume.lacks_wal());
+        let refusal = member
+            .pod
+            .as_ref()
+            .and_then(|pod| pod.start_refusal.as_ref());
+        let server_reports_loss = refusal.is_some_and(|refusal| refusal.reason == DATA_LOST);
+        (needs_volume && is_volume_lost) || server_reports_loss
     }
 }
 
 /// Maps etcd member IDs to member numbers. A member is recognized by its peer URL or, if a user changed that, by its ID
 /// or name.
 fn member_numbers(observed: &Observed, list: &[Member]) -> BTreeMap<u64, i64> {
-    let by_url = list
-        .iter()
-        .filter_map(|entry| Some((entry.id, observed.names.number_of_urls(&entry.peer_urls)?)));
+    let by_url = list.iter().filter_map(|entry| {
+        Some((
+            entry.id,
+            observed.names.member_number_from_urls(&entry.peer_urls)?,
+        ))
+    });
     let mut numbers: BTreeMap<u64, i64> = by_url.collect();
     for entry in list {
-        let known: BTreeSet<i64> = numbers.values().copied().collect();
-        let mut others = observed.members.iter();
-        let matching = others.find(|(number, member)| {
-            !known.contains(number) && is_entry_of(observed, **number, member, entry)
+        let matched_numbers: BTreeSet<i64> = numbers.values().copied().collect();
+        let mut candidates = observed.members.iter();
+        let matching = candidates.find(|(number, member)| {
+            !matched_numbers.contains(number) && is_entry_of(observed, **number, member, entry)
         });
         if let Some((number, _)) = matching {
             numbers.entry(entry.id).or_insert(*number);
@@ -510,27 +538,28 @@ fn member_numbers(observed: &Observed, list: &[Member]) -> BTreeMap<u64, i64> {
     numbers
 }
 
-/// Whether an entry of the member list is this member, although it has none of its URLs. The member ID decides, if the
-/// status has it. Otherwise the name decides, except for a member that has yet to join: an unknown member can have the
-/// same name.
+/// Whether an entry of the member list is this member, although the entry lacks the member's peer URL. The member ID
+/// decides, if the status has it. Otherwise the name decides, except for a member that has yet to join (its bootstrap
+/// record says `hold`): an unknown member can have the same name.
 fn is_entry_of(observed: &Observed, number: i64, member: &ObservedMember, entry: &Member) -> bool {
     let name = observed.names.member(number);
-    let last = observed
+    let last_status = observed
         .status
         .members
         .iter()
-        .find(|last| last.name == name);
-    match last.and_then(|last| last.member_id.as_ref()) {
+        .find(|last_status| last_status.name == name);
+    match last_status.and_then(|last_status| last_status.member_id.as_ref()) {
         Some(id) => *id == hex(entry.id),
         None => {
-            let held = member.bootstrap_record().map(|record| record.action) == Some(Action::Hold);
-            entry.name == name && !held
+            let has_yet_to_join =
+                member.bootstrap_record().map(|record| record.action) == Some(Action::Hold);
+            entry.name == name && !has_yet_to_join
         }
     }
 }
 
 /// Recovers the cluster ID from PVCs and members after the status was lost. All of them must agree.
-fn recover_cluster_id(observed: &Observed) -> Option<String> {
+fn infer_cluster_id(observed: &Observed) -> Option<String> {
     let ids = observed
         .members
         .values()
@@ -543,7 +572,7 @@ fn recover_cluster_id(observed: &Observed) -> Option<String> {
     let responses = observed
         .members
         .iter()
-        .filter(|(number, _)| !observed.backups.is_staged(**number))
+        .filter(|(number, _)| !observed.backups.is_being_restored(**number))
         .filter_map(|(_, member)| member.response.as_ref()?.as_ref().ok());
     // The cluster ID of a first member is not durable until it has elected itself leader.
     let responses = responses.filter(|response| response.leader != 0 && response.cluster_id != 0);
@@ -551,7 +580,7 @@ fn recover_cluster_id(observed: &Observed) -> Option<String> {
     ids.sort();
     ids.dedup();
     match ids.as_slice() {
-        [one] => Some(one.clone()),
+        [only_id] => Some(only_id.clone()),
         _ => None,
     }
 }

@@ -31,7 +31,7 @@ pub(super) fn join_members(facts: &Facts<'_>, operation: &Operation) -> Option<V
         let Some(verdict) = join_one(facts, operation, number) else {
             continue;
         };
-        // While one waits, the other may continue.
+        // While one member waits, the other may have a step to take.
         if verdict.step != Step::Wait {
             return Some(verdict);
         }
@@ -40,6 +40,7 @@ pub(super) fn join_members(facts: &Facts<'_>, operation: &Operation) -> Option<V
     waiting
 }
 
+/// The next step for one joining member: create its objects, add it as a learner, let its pod join, and promote it.
 fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Verdict> {
     let member = facts.observed.names.member(number);
     let is_replacement = operation.r#type == OperationType::Replace;
@@ -52,14 +53,14 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
         let message = format!("{member}: {message}");
         Some(Verdict::working(step, reason, message))
     };
-    // The member that it replaces may be unhealthy.
-    let are_others_healthy = if is_replacement {
+    // The member that is being replaced may be unhealthy, so it does not count.
+    let is_cluster_ready_for_join = if is_replacement {
         facts.others_healthy(operation.member) && facts.can_add_member()
     } else {
         facts.can_join()
     };
 
-    if facts.observed.member_list.is_none() {
+    if !facts.observed.has_quorum() {
         return working(Step::Wait, "waiting for a quorum of healthy members");
     }
     if let Some(step) = create_objects(facts, number) {
@@ -71,32 +72,37 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
         return working(Step::Wait, "waiting for its pod");
     };
 
+    // The partner is the second member that joins in this operation. It is ignored once it is a voter.
     let partner = operation
         .joining_members()
         .find(|other| *other != number)
         .filter(|partner| !facts.is_voter(*partner));
-    let Some(listed) = facts.list_entry(number) else {
+    let Some(member_list_entry) = facts.member_list_entry(number) else {
         let awaits_partner =
             partner.is_some_and(|partner| is_partner_awaited(facts, operation, partner));
-        let can_add = facts.learners.len() < MAX_LEARNERS && are_others_healthy;
-        return match (awaits_partner, can_add) {
-            (true, _) => working(
+        let can_add = facts.learners.len() < MAX_LEARNERS && is_cluster_ready_for_join;
+        return if awaits_partner {
+            working(
                 Step::Wait,
                 "waiting for the pod of the member that joins with it",
-            ),
-            (false, true) => working(Step::AddLearner(number), "adding it as a learner"),
-            (false, false) => working(Step::Wait, "waiting until every member is healthy"),
+            )
+        } else if can_add {
+            working(Step::AddLearner(number), "adding it as a learner")
+        } else {
+            working(Step::Wait, "waiting until every member is healthy")
         };
     };
 
-    let is_established = observed_member
+    let has_run_record = observed_member
         .bootstrap_record()
         .is_some_and(|record| record.action == Action::Run);
-    if !listed.name.is_empty() {
-        if !listed.learner && is_established {
+    // etcd lists a member without a name until it has started.
+    let has_started = !member_list_entry.name.is_empty();
+    if has_started {
+        if !member_list_entry.learner && has_run_record {
             return None;
         }
-        if !(is_established && facts.is_healthy(number) && are_others_healthy) {
+        if !(has_run_record && facts.is_healthy(number) && is_cluster_ready_for_join) {
             return working(Step::Wait, "waiting until it is healthy");
         }
         if let Some(message) = promotion_obstacle(facts, number, partner, is_replacement) {
@@ -104,7 +110,7 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
         }
         let step = Step::Promote {
             member: number,
-            id: listed.id,
+            id: member_list_entry.id,
         };
         return working(step, "promoting it to a voter");
     }
@@ -115,19 +121,20 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
     {
         return Some(refused);
     }
-    let join = join_record(facts, number, &pod.preconditions.uid);
+    let desired_record = join_record(facts, number, &pod.preconditions.uid);
     if observed_member
         .bootstrap_record()
-        .is_some_and(|record| record.record_id == join.record_id)
+        .is_some_and(|record| record.record_id == desired_record.record_id)
     {
         return working(Step::Wait, "joining the cluster");
     }
 
-    let is_partner_next = partner.is_some_and(|partner| {
+    // The bootstrap record lists all members. So if the second joining member's pod runs, it is added to etcd first.
+    let must_add_partner_first = partner.is_some_and(|partner| {
         let member = facts.observed.members.get(&partner);
-        facts.list_entry(partner).is_none() && member.and_then(running_pod).is_some()
+        facts.member_list_entry(partner).is_none() && member.and_then(running_pod).is_some()
     });
-    if is_partner_next {
+    if must_add_partner_first {
         return working(
             Step::Wait,
             "waiting until the member that joins with it is added",
@@ -135,7 +142,7 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
     }
     let step = Step::WriteRecord {
         member: number,
-        record: join,
+        record: desired_record,
         volume_uid: Some(volume.preconditions.uid.clone()),
         replaces: observed_member
             .record
@@ -145,7 +152,8 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
     working(step, "allowing its pod to join the cluster")
 }
 
-/// What a healthy learner waits for before it is promoted.
+/// What a healthy learner waits for before it is promoted. `partner` is a second member that joins with it: the two are
+/// promoted together, so that the number of voters stays odd.
 fn promotion_obstacle(
     facts: &Facts<'_>,
     number: i64,
@@ -172,7 +180,7 @@ pub(super) fn running_pod(member: &ObservedMember) -> Option<&ObservedPod> {
         .filter(|pod| !pod.deleting && pod.running)
 }
 
-/// Whether the operation still waits for the partner's pod.
+/// Whether the operation still waits for the pod of `partner`, the second joining member.
 fn is_partner_awaited(facts: &Facts<'_>, operation: &Operation, partner: i64) -> bool {
     let member = facts.observed.members.get(&partner);
     let until = saturating_add(operation.started_at.0, PARTNER_TIMEOUT.unsigned_abs());
@@ -187,13 +195,17 @@ pub(super) fn add_missing_member(
     let can_add = facts.can_join()
         && facts.unknown_members().next().is_none()
         && is_backoff_over(facts, status);
-    can_add.then(|| scale_out(facts, status)).flatten()
+    if can_add {
+        scale_out(facts, status)
+    } else {
+        None
+    }
 }
 
 /// Begins to add members if there are fewer than `spec.replicas` and the cluster is healthy enough.
 pub(super) fn scale_out(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
     let observed = facts.observed;
-    if observed.member_list.is_none() || facts.missing_voters() == 0 {
+    if !observed.has_quorum() || facts.missing_voter_count() == 0 {
         return None;
     }
     if !facts.can_join() || !facts.learners.is_empty() {

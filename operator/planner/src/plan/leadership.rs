@@ -8,7 +8,8 @@ use crate::observed::{ObservedNode, member::ObservedMember};
 
 use super::{Facts, Step, Verdict, deferred};
 
-/// Transfers leadership away from a member. Otherwise the others would have no leader until their election timeout.
+/// Transfers leadership away from a member before it stops. Without that, the others would wait for an election
+/// timeout.
 pub(super) fn transfer_leadership(
     facts: &Facts<'_>,
     number: i64,
@@ -34,8 +35,9 @@ fn transfer_to_best(
         leader: leader.clone(),
         to: *to,
     };
-    let failed = deferred::failure_count(facts, &transfer(candidates.first()?)) % candidates.len();
-    let step = candidates.get(failed).map(transfer);
+    // All transfers share one failure count, whatever their target.
+    let failures = deferred::failure_count(facts, &transfer(candidates.first()?));
+    let step = candidates.get(failures % candidates.len()).map(transfer);
     step.filter(|step| !deferred::is_deferred(facts, &step.key()))
 }
 
@@ -48,7 +50,8 @@ fn transferees(facts: &Facts<'_>, number: i64) -> impl Iterator<Item = (i64, u64
     voters.filter(move |(other, _)| *other != number && facts.is_healthy(*other))
 }
 
-/// The sort key of transferees. The one with the longest log becomes leader soonest, and writes are blocked until then.
+/// The sort key of transferees. The member with the longest log comes first: it becomes leader soonest, and writes are
+/// blocked until then.
 fn transferee_rank(facts: &Facts<'_>, number: i64) -> Reverse<u64> {
     let response = facts.status_of(number);
     Reverse(response.map_or(0, |response| response.raft_index))
@@ -70,16 +73,19 @@ pub(super) fn move_leadership(
     facts: &Facts<'_>,
     status: &mut EtcdClusterStatus,
 ) -> Option<Verdict> {
-    facts.observed.member_list.as_ref()?;
+    if !facts.observed.has_quorum() {
+        return None;
+    }
     let leader = facts
         .voter_numbers()
         .find(|number| facts.is_leader(*number))?;
     if !is_cordoned(facts, leader) {
         return None;
     }
-    // The member of the current operation must not get leadership back from this rule.
-    let busy = status.operation.as_ref().map(|operation| operation.member);
-    let is_eligible = |number: i64| Some(number) != busy && !is_cordoned(facts, number);
+    // The member of the current operation is about to stop or leave, so it must not become leader.
+    let member_in_operation = status.operation.as_ref().map(|operation| operation.member);
+    let is_eligible =
+        |number: i64| Some(number) != member_in_operation && !is_cordoned(facts, number);
     let candidates = transferees(facts, leader).filter(|(other, _)| is_eligible(*other));
     let step = transfer_to_best(
         facts,

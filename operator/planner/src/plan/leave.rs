@@ -10,11 +10,11 @@ use crate::observed::{member::ObservedMember, pod::FOREIGN_DATA};
 
 use super::{Facts, Step, Verdict, leadership::transfer_leadership};
 
-/// The next step in removing a member. `None` when only its terminating pod and its retired PVC are left; the retention
-/// policy decides about the PVC.
+/// The next step in removing a member. `None` when only its terminating pod and its PVC are left. The PVC is then
+/// marked as retired, and the retention policy decides when it is deleted.
 pub(super) fn remove_member(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict> {
     let number = operation.member;
-    let member = facts.observed.names.member(number);
+    let member_name = facts.observed.names.member(number);
     let reason = match operation.r#type {
         OperationType::Shrink => "Shrinking",
         OperationType::Abandon => "AbandoningLearner",
@@ -24,17 +24,17 @@ pub(super) fn remove_member(facts: &Facts<'_>, operation: &Operation) -> Option<
         Some(Verdict::working(
             step,
             reason,
-            format!("{member}: {message}"),
+            format!("{member_name}: {message}"),
         ))
     };
 
-    if facts.observed.member_list.is_none() {
+    if !facts.observed.has_quorum() {
         return working(Step::Wait, "waiting for a quorum of healthy members");
     }
     let absent = ObservedMember::default();
     let member = facts.observed.members.get(&number).unwrap_or(&absent);
-    if let Some(listed) = facts.list_entry(number) {
-        if facts.is_voter(number) && !facts.can_spare(number) {
+    if let Some(member_list_entry) = facts.member_list_entry(number) {
+        if facts.is_voter(number) && !facts.can_remove_voter(number) {
             let message = "waiting until enough other members are healthy to remove it";
             return working(Step::Wait, message);
         }
@@ -49,13 +49,14 @@ pub(super) fn remove_member(facts: &Facts<'_>, operation: &Operation) -> Option<
         }
         let step = Step::RemoveMember {
             member: number,
-            id: listed.id,
+            id: member_list_entry.id,
         };
         return working(step, "removing it from etcd's member list");
     }
 
     if let Some(volume) = member.volume.as_ref().filter(|_| has_foreign_data(member)) {
-        // Record this while the pod still reports it: the operator never deletes such a PVC.
+        // Record on the PVC that it holds another member's data, while the pod still reports that. The operator never
+        // deletes such a PVC.
         let step = Step::RetireVolume {
             member: number,
             volume: volume.preconditions.clone(),
@@ -64,7 +65,7 @@ pub(super) fn remove_member(facts: &Facts<'_>, operation: &Operation) -> Option<
         return working(step, "its volume belongs to another member and is kept");
     }
 
-    if let Some(set) = &member.set {
+    if let Some(set) = &member.stateful_set {
         let step = if set.deleting {
             Step::Wait
         } else {
@@ -77,15 +78,15 @@ pub(super) fn remove_member(facts: &Facts<'_>, operation: &Operation) -> Option<
     }
 
     if let Some(volume) = &member.volume {
-        // Members discarded in a quorum recovery may have writes that no other member has, so their PVCs are kept.
-        let by = match facts.forced_members().next() {
+        // Members discarded in a quorum recovery may have unique writes. A PVC retired by `Recover` is never deleted.
+        let retired_by = match facts.recovery_survivors().next() {
             Some(_) => OperationType::Recover,
             None => operation.r#type,
         };
         let step = Step::RetireVolume {
             member: number,
             volume: volume.preconditions.clone(),
-            by: by.name(),
+            by: retired_by.name(),
         };
         return working(step, "marking its PVC as retired");
     }
@@ -121,22 +122,28 @@ pub fn departing_members(facts: &Facts<'_>) -> Vec<i64> {
         .collect()
 }
 
-/// The leaving member, unless it may be needed. Its removal needs a quorum, which may need its vote. So while there is
-/// no quorum, a leaving voter is maintained like any other member.
-pub(super) fn dispensable_member(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<i64> {
-    leaving_member(status)
-        .filter(|number| facts.observed.member_list.is_some() || !facts.was_voter(*number))
+/// The leaving member, if the operator may stop repairing and restarting it. Its removal needs a quorum, which may need
+/// its vote. So while there is no quorum, a leaving voter is kept running like any other member.
+pub(super) fn unneeded_leaving_member(
+    facts: &Facts<'_>,
+    status: &EtcdClusterStatus,
+) -> Option<i64> {
+    leaving_member(status).filter(|number| facts.observed.has_quorum() || !facts.was_voter(*number))
 }
 
 /// Whether the next step for a leaving voter is its removal from etcd's member list.
 pub(super) fn is_removed_next(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> bool {
-    let is_spare = facts.is_voter(number) && facts.can_spare(number);
-    is_spare && remove_from_service(number, member).is_none() && !facts.is_leader(number)
+    let is_removable = facts.is_voter(number) && facts.can_remove_voter(number);
+    let is_out_of_service = remove_from_service(number, member).is_none();
+    is_removable && is_out_of_service && !facts.is_leader(number)
 }
 
 /// Whether the server reported that the volume holds another member's data.
 fn has_foreign_data(member: &ObservedMember) -> bool {
-    let refused = member.pod.as_ref().and_then(|pod| pod.refused.as_ref());
+    let refused = member
+        .pod
+        .as_ref()
+        .and_then(|pod| pod.start_refusal.as_ref());
     refused.is_some_and(|refused| refused.reason == FOREIGN_DATA)
 }
 
@@ -144,7 +151,7 @@ fn has_foreign_data(member: &ObservedMember) -> bool {
 /// before the pod, so that a pod that is recreated meanwhile does not get the label.
 pub(super) fn remove_from_service(number: i64, member: &ObservedMember) -> Option<Step> {
     if let Some(set) = member
-        .set
+        .stateful_set
         .as_ref()
         .filter(|set| set.serving && !set.deleting)
     {

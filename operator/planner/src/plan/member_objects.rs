@@ -7,7 +7,7 @@ use crate::observed::member::ObservedMember;
 
 use super::{
     Facts, Step, Verdict, alarms::quota_too_small, create::new_record, deferred,
-    leave::dispensable_member, stopped::is_fenced,
+    leave::unneeded_leaving_member, stopped::is_fenced,
 };
 
 /// Updates the PVC, bootstrap record, labels, peer URL or StatefulSet of the first member that needs it.
@@ -20,7 +20,7 @@ pub(super) fn maintain_member_objects(
 }
 
 fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Step> {
-    let leaving = dispensable_member(facts, status);
+    let leaving = unneeded_leaving_member(facts, status);
     let mut staying = facts
         .observed
         .members
@@ -28,43 +28,47 @@ fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Step> {
         .filter(|(number, _)| Some(**number) != leaving && !facts.is_removed(**number));
     staying
         .find_map(|(number, member)| {
-            record_cluster_id(facts, *number, member)
+            annotate_cluster_id(facts, *number, member)
                 .or_else(|| set_record_to_run(facts, *number, member))
-                .or_else(|| announce_record(*number, member))
+                .or_else(|| refresh_mounted_record(*number, member))
                 .or_else(|| add_to_service(facts, *number, member))
                 .or_else(|| reset_peer_url(facts, *number))
         })
-        .or_else(|| deferred::first_not_deferred(facts, missing_sets(facts, leaving)))
+        .or_else(|| deferred::first_not_deferred(facts, missing_stateful_set_steps(facts, leaving)))
 }
 
 /// Steps that recreate missing StatefulSets. A leaving member must run as long as it is a voter, because its removal
 /// needs a quorum, which may need its vote.
-pub(super) fn missing_sets(facts: &Facts<'_>, leaving: Option<i64>) -> impl Iterator<Item = Step> {
+pub(super) fn missing_stateful_set_steps(
+    facts: &Facts<'_>,
+    leaving: Option<i64>,
+) -> impl Iterator<Item = Step> {
     let members = facts.observed.members.iter();
-    let staying = members.filter(move |(number, _)| {
+    let members_that_must_run = members.filter(move |(number, _)| {
         !facts.is_removed(**number) && (Some(**number) != leaving || facts.was_voter(**number))
     });
-    staying.filter_map(|(number, member)| recreate_set(facts, *number, member))
+    members_that_must_run
+        .filter_map(|(number, member)| recreate_stateful_set(facts, *number, member))
 }
 
-/// Annotates the PVC with the cluster ID before the member's record says `run`. Even after the status is lost, what
-/// remains must prevent a second bootstrap.
-fn record_cluster_id(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> Option<Step> {
-    let stored = facts.observed.status.cluster_id.as_ref()?;
+/// Annotates the PVC with the cluster ID before the member's record says `run`. If the status is lost, the annotation
+/// prevents a second bootstrap.
+fn annotate_cluster_id(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> Option<Step> {
+    let stored_id = facts.observed.status.cluster_id.as_ref()?;
     let volume = member.volume.as_ref().filter(|volume| !volume.deleting)?;
-    // A cluster that adopts the PVCs has no other way to know whether the peer URLs use TLS.
-    let missing =
+    // The TLS mode is recorded too: a cluster that adopts the PVCs has no other way to know whether peer URLs use TLS.
+    let needs_annotation =
         volume.cluster_id.is_none() || volume.tls_mode != Some(facts.observed.names.tls_mode());
-    (missing && facts.has_started(number)).then(|| Step::NoteCluster {
+    (needs_annotation && facts.has_started(number)).then(|| Step::NoteCluster {
         member: number,
-        cluster_id: stored.clone(),
+        cluster_id: stored_id.clone(),
         volume: volume.preconditions.clone(),
     })
 }
 
 /// Sets the record of a member that has started to `run`. From then on it refuses to start without its data.
 fn set_record_to_run(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> Option<Step> {
-    let run = || {
+    let write_run_record = || {
         Some(Step::WriteRecord {
             member: number,
             record: new_record(facts, number, Action::Run, None),
@@ -77,14 +81,16 @@ fn set_record_to_run(facts: &Facts<'_>, number: i64, member: &ObservedMember) ->
     };
     match member.bootstrap_record() {
         Some(record) if record.action == Action::Run => None,
-        // While the record says `force-new`, the discarded members are not started.
+        // Keep `force-new` until the members that the recovery discarded are gone, because it keeps them from starting.
         Some(record) if record.action == Action::ForceNew && has_removed_members(facts) => None,
-        // It has started in a cluster whose ID is in the status, so an empty volume would mean lost data.
-        Some(_) if facts.has_started(number) && facts.observed.status.cluster_id.is_some() => run(),
+        // The member has started in a cluster whose ID is in the status. `run` makes it refuse an empty volume.
+        Some(_) if facts.has_started(number) && facts.observed.status.cluster_id.is_some() => {
+            write_run_record()
+        }
         Some(_) => None,
         // The record was deleted, so the member's history is unknown. With `run`, a member with data starts, and one
         // with an empty volume stops and is reported.
-        None if member.set.is_some() || has_cluster_id(member) => run(),
+        None if member.stateful_set.is_some() || has_cluster_id(member) => write_run_record(),
         None => None,
     }
 }
@@ -106,7 +112,8 @@ fn has_cluster_id(member: &ObservedMember) -> bool {
         .is_some_and(|volume| volume.cluster_id.is_some())
 }
 
-fn announce_record(number: i64, member: &ObservedMember) -> Option<Step> {
+/// Annotates a pod with the ID of its bootstrap record, so that the kubelet refreshes the mounted record at once.
+fn refresh_mounted_record(number: i64, member: &ObservedMember) -> Option<Step> {
     let record = member.bootstrap_record()?;
     let pod = member.pod.as_ref().filter(|pod| !pod.deleting)?;
     let is_for_pod = record
@@ -130,18 +137,18 @@ fn add_to_service(
 ) -> Option<Step> {
     facts.observed.status.cluster_id.as_ref()?;
     let is_voter = facts
-        .list_entry(number)
+        .member_list_entry(number)
         .is_some_and(|member| !member.learner);
     if is_fenced(facts, number) {
         return None;
     }
-    let is_established = observed_member
+    let has_run_record = observed_member
         .bootstrap_record()
         .is_some_and(|record| record.action == Action::Run);
     let set = observed_member
-        .set
+        .stateful_set
         .as_ref()
-        .filter(|set| is_voter && is_established && !set.deleting)?;
+        .filter(|set| is_voter && has_run_record && !set.deleting)?;
     if !set.serving {
         return Some(Step::ServeSet {
             member: number,
@@ -158,31 +165,38 @@ fn add_to_service(
     })
 }
 
-/// Resets a peer URL that a user changed in etcd to the pod's DNS name. An IP address is valid for one pod only.
+/// Restores a member's peer URL if a user changed it in etcd. It must be the DNS name, since a pod's IP address
+/// changes.
 fn reset_peer_url(facts: &Facts<'_>, member: i64) -> Option<Step> {
-    let listed = facts.list_entry(member)?;
-    let known = facts.observed.names.number_of_urls(&listed.peer_urls);
-    known.is_none().then_some(Step::MoveMember {
+    let listed = facts.member_list_entry(member)?;
+    let number_in_urls = facts
+        .observed
+        .names
+        .member_number_from_urls(&listed.peer_urls);
+    number_in_urls.is_none().then_some(Step::MoveMember {
         member,
         id: listed.id,
     })
 }
 
 /// Recreates a member's deleted StatefulSet on its existing PVC.
-fn recreate_set(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> Option<Step> {
-    let volume = member
+fn recreate_stateful_set(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> Option<Step> {
+    let has_usable_volume = member
         .volume
         .as_ref()
         .is_some_and(|volume| !volume.deleting && !volume.lacks_wal());
-    let runs = member
+    let has_run_record = member
         .bootstrap_record()
         .is_some_and(|record| record.action == Action::Run);
-    let missing = member.set.is_none() && volume && runs && facts.has_certificates(number);
-    // Without the member list, it may be a member that a quorum recovery discarded.
-    if facts.observed.member_list.is_none() && facts.forced_members().next().is_some() {
+    let needs_stateful_set = member.stateful_set.is_none()
+        && has_usable_volume
+        && has_run_record
+        && facts.has_certificates(number);
+    // During a quorum recovery, wait for the member list, because this member may have been discarded.
+    if !facts.observed.has_quorum() && facts.recovery_survivors().next().is_some() {
         return None;
     }
-    // With too small a quota it would block all writes. Without a quorum there are no writes anyway.
-    let refused = facts.observed.member_list.is_some() && quota_too_small(facts).is_some();
-    (missing && !refused).then_some(Step::CreateSet(number))
+    // A member that starts with too small a quota blocks all writes. Without a quorum there are no writes anyway.
+    let would_block_writes = facts.observed.has_quorum() && quota_too_small(facts).is_some();
+    (needs_stateful_set && !would_block_writes).then_some(Step::CreateSet(number))
 }

@@ -23,9 +23,9 @@ use super::{
     roll, scale_in::scale_in_candidate,
 };
 
-/// After this time an operation is overdue. It continues, and a condition reports it.
+/// After this time a condition reports an operation as overdue. The operation still continues.
 const OVERDUE_AFTER: SignedDuration = SignedDuration::from_mins(10);
-/// The backoff after an abandoned learner. It doubles with each one.
+/// How long no member is added after a learner was abandoned. The time doubles with each abandoned learner.
 const ABANDONED_BACKOFF: Duration = Duration::from_secs(60);
 /// The maximum backoff after an abandoned learner.
 const MAX_ABANDONED_BACKOFF: Duration = Duration::from_secs(3600);
@@ -34,24 +34,33 @@ const MAX_ABANDONED_BACKOFF: Duration = Duration::from_secs(3600);
 pub(super) fn select_operation(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
     let observed = facts.observed;
     let current = status.operation.take();
-    if let Some(late) = current
+    if let Some(hopeless_member) = current
         .as_ref()
         .and_then(|current| member_to_abandon(facts, current))
     {
-        let before = status.abandoned.as_ref().map_or(0, |before| before.count);
+        let earlier_count = status
+            .abandoned
+            .as_ref()
+            .map_or(0, |abandoned| abandoned.count);
         status.abandoned = Some(Abandoned {
-            count: before.saturating_add(1),
+            count: earlier_count.saturating_add(1),
             last: Time(observed.now),
         });
-        status.operation = Some(new_operation(observed, OperationType::Abandon, late, None));
+        status.operation = Some(new_operation(
+            observed,
+            OperationType::Abandon,
+            hopeless_member,
+            None,
+        ));
         return;
     }
 
-    let joined = current.as_ref().is_some_and(|current| {
+    // A successful join resets the backoff for abandoned learners.
+    let have_all_joined = current.as_ref().is_some_and(|current| {
         let mut joining = current.joining_members().peekable();
         joining.peek().is_some() && joining.all(|number| facts.is_voter(number))
     });
-    if joined {
+    if have_all_joined {
         status.abandoned = None;
     }
 
@@ -64,13 +73,14 @@ pub(super) fn select_operation(facts: &Facts<'_>, status: &mut EtcdClusterStatus
         Some(begun)
     });
 
+    // `learner_since` records since when a learner lags behind, for `spec.repair.learnerTimeout`.
     if let Some(operation) = &mut status.operation
         && operation.r#type != OperationType::Bootstrap
-        && observed.member_list.is_some()
+        && observed.has_quorum()
     {
         let since = operation.learner_since.take();
-        let behind = lagging_learner(facts, operation).is_some();
-        operation.learner_since = behind.then(|| since.unwrap_or(Time(observed.now)));
+        let is_lagging = lagging_learner(facts, operation).is_some();
+        operation.learner_since = is_lagging.then(|| since.unwrap_or(Time(observed.now)));
     }
 }
 
@@ -80,11 +90,11 @@ fn awaited_members(facts: &Facts<'_>, operation: &Operation) -> impl Iterator<It
     joining.filter(|number| !facts.observed.fenced.contains(number))
 }
 
-/// A learner of the operation that has not caught up. A learner that has caught up costs nothing while it waits for
-/// promotion. Neither does a member that waits for a node and is not in etcd's member list.
+/// A learner of the operation that has not caught up, and so is subject to `learnerTimeout`. A learner that waits for
+/// its promotion is not, and neither is a member that is not in etcd's member list yet.
 fn lagging_learner(facts: &Facts<'_>, operation: &Operation) -> Option<i64> {
     let mut learners = awaited_members(facts, operation).filter(|number| {
-        let listed = facts.list_entry(*number);
+        let listed = facts.member_list_entry(*number);
         listed.is_some_and(|member| member.learner)
     });
     learners.find(|number| !facts.is_caught_up(*number))
@@ -103,42 +113,48 @@ fn is_needed(facts: &Facts<'_>, status: &EtcdClusterStatus, operation: &Operatio
     if operation.r#type == OperationType::Recover {
         return false;
     }
-    if operation.r#type == OperationType::Bootstrap || facts.observed.member_list.is_none() {
+    if operation.r#type == OperationType::Bootstrap || !facts.observed.has_quorum() {
         return true;
     }
 
-    let learner = facts
-        .list_entry(number)
+    let is_learner = facts
+        .member_list_entry(number)
         .is_some_and(|member| member.learner);
     match operation.r#type {
+        // These types were handled above.
         OperationType::Bootstrap
         | OperationType::Defragment
         | OperationType::Roll
         | OperationType::Recover => true,
         OperationType::Grow => {
+            // A scale-out continues only while it adds as many members as should join together: one or two. Otherwise
+            // it is planned again. No second member is added during the backoff after an abandoned learner.
             let joining = operation
                 .members()
                 .filter(|number| !facts.is_voter(*number))
                 .count();
-            let lacks_partner = joining < facts.join_batch_size() && is_backoff_over(facts, status);
+            let should_add_second_member =
+                joining < facts.join_batch_size() && is_backoff_over(facts, status);
             joining > 0
                 && joining <= facts.join_batch_size()
-                && !lacks_partner
+                && !should_add_second_member
                 && !operation.members().any(|number| facts.is_removed(number))
         }
-        OperationType::Shrink if learner => {
+        OperationType::Shrink if is_learner => {
             surplus_members(facts, &facts.pending_members()).contains(&number)
         }
         OperationType::Shrink if facts.is_voter(number) => {
-            // If this member waits for an unhealthy one to recover, the unhealthy one is removed instead.
-            let best = facts.can_spare(number) || scale_in_candidate(facts) == Some(number);
-            let fenced = facts.observed.fenced.contains(&number);
-            facts.has_too_many_voters() && best && !fenced
+            // If this member cannot be spared and is no longer the best candidate, another one is removed instead.
+            let is_still_candidate =
+                facts.can_remove_voter(number) || scale_in_candidate(facts) == Some(number);
+            let is_fenced = facts.observed.fenced.contains(&number);
+            facts.has_too_many_voters() && is_still_candidate && !is_fenced
         }
+        // The learner was promoted after all.
         OperationType::Abandon if facts.is_voter(number) => false,
         OperationType::Replace if facts.is_voter(number) => repair::is_needed(facts, operation),
         OperationType::Shrink | OperationType::Replace | OperationType::Abandon => {
-            learner || facts.has_objects(number)
+            is_learner || facts.has_objects(number)
         }
     }
 }
@@ -146,48 +162,51 @@ fn is_needed(facts: &Facts<'_>, status: &EtcdClusterStatus, operation: &Operatio
 /// A joining member to abandon: it did not catch up in time, lost its volume, or its node is gone. As a learner it
 /// would make the leader send a snapshot again and again.
 fn member_to_abandon(facts: &Facts<'_>, operation: &Operation) -> Option<i64> {
-    let joins = matches!(
+    let adds_members = matches!(
         operation.r#type,
         OperationType::Grow | OperationType::Replace
     );
-    if !joins || facts.observed.member_list.is_none() {
+    if !adds_members || !facts.observed.has_quorum() {
         return None;
     }
     let mut joining = awaited_members(facts, operation).filter(|number| !facts.is_voter(*number));
     let is_hopeless = |number: &i64| {
-        let wasted = repair::has_successor_timed_out(facts, *number);
-        facts.has_lost_data(*number) || is_stranded(facts, *number) || wasted
+        let has_timed_out = repair::has_successor_timed_out(facts, *number);
+        facts.has_lost_data(*number) || is_unreachable_too_long(facts, *number) || has_timed_out
     };
     if let Some(hopeless) = joining.find(is_hopeless) {
         return Some(hopeless);
     }
     let since = operation.learner_since.as_ref()?;
     let limit = duration::parse(&facts.observed.spec.repair.learner_timeout)?;
-    let overdue = saturating_add(since.0, limit) < facts.observed.now;
-    lagging_learner(facts, operation).filter(|_| overdue)
+    let is_overdue = saturating_add(since.0, limit) < facts.observed.now;
+    lagging_learner(facts, operation).filter(|_| is_overdue)
 }
 
-/// Whether a new member has been unreachable for `unreachableTimeout`, as for a voter. Waiting to be scheduled does not
-/// count.
-fn is_stranded(facts: &Facts<'_>, number: i64) -> bool {
+/// Whether a new member has been unreachable for `unreachableTimeout`, the limit that also applies to voters. Waiting
+/// to be scheduled does not count.
+fn is_unreachable_too_long(facts: &Facts<'_>, number: i64) -> bool {
     let pod = facts
         .observed
         .members
         .get(&number)
         .and_then(|member| member.pod.as_ref());
-    // A deleted node has no timestamp.
-    let since = facts.unreachable_since(number).or_else(|| pod?.since);
+    // A deleted node has no transition time, so the time at which the pod became unready is used.
+    let since = facts
+        .unreachable_since(number)
+        .or_else(|| pod?.readiness_changed_at);
     let timeout = duration::parse(&facts.observed.spec.repair.unreachable_timeout);
-    let due = since
-        .zip(timeout)
-        .map(|(since, timeout)| saturating_add(since, timeout));
-    facts.unreachable_reason(number).is_some() && due.is_some_and(|due| due <= facts.observed.now)
+    let has_timed_out = match (since, timeout) {
+        (Some(since), Some(timeout)) => saturating_add(since, timeout) <= facts.observed.now,
+        _ => false,
+    };
+    facts.unreachable_reason(number).is_some() && has_timed_out
 }
 
 /// When the backoff after an abandoned learner ends.
 pub(super) fn backoff_end(abandoned: &Abandoned) -> Timestamp {
-    let before = abandoned.count.saturating_sub(1);
-    let pause = backoff(ABANDONED_BACKOFF, before, MAX_ABANDONED_BACKOFF);
+    let doublings = abandoned.count.saturating_sub(1);
+    let pause = backoff(ABANDONED_BACKOFF, doublings, MAX_ABANDONED_BACKOFF);
     saturating_add(abandoned.last.0, pause)
 }
 
@@ -201,31 +220,34 @@ pub(super) fn is_backoff_over(facts: &Facts<'_>, status: &EtcdClusterStatus) -> 
 
 /// The pending members beyond `spec.replicas`.
 fn surplus_members<'a>(facts: &Facts<'_>, pending: &'a [i64]) -> &'a [i64] {
-    pending.get(facts.missing_voters()..).unwrap_or_default()
+    pending
+        .get(facts.missing_voter_count()..)
+        .unwrap_or_default()
 }
 
-/// The operation that the observed state requires: one that was lost with the status, a membership change, or the
-/// bootstrap.
+/// The operation that the observed state requires: the bootstrap or a membership change. This also finds an operation
+/// again after the status was lost.
 fn next_operation(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Operation> {
     let observed = facts.observed;
     if facts.cluster_id.is_none() {
         return bootstrap_operation(facts, status);
     }
-    if observed.member_list.is_none() {
-        let waiting = |member: &ObservedMember| {
+    if !observed.has_quorum() {
+        // Without a member list, a member whose record does not say `run` yet is taken to be joining.
+        let is_joining = |member: &ObservedMember| {
             let action = member.bootstrap_record().map(|record| record.action);
             action.is_some_and(|action| action != Action::Run)
         };
-        let mut waiting = observed
+        let (number, _) = observed
             .members
             .iter()
-            .filter(|(_, member)| waiting(member));
-        let (number, _) = waiting.next()?;
+            .find(|(_, member)| is_joining(member))?;
         return Some(new_operation(observed, OperationType::Grow, *number, None));
     }
 
-    let known = || observed.members.keys().copied();
-    if let Some(number) = known().find(|number| facts.is_removed(*number)) {
+    // A member that etcd no longer lists still has objects. A replacement cleans them up.
+    let mut numbers = observed.members.keys().copied();
+    if let Some(number) = numbers.find(|number| facts.is_removed(*number)) {
         return Some(new_operation(
             observed,
             OperationType::Replace,
@@ -237,6 +259,7 @@ fn next_operation(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Opera
         return Some(operation);
     }
 
+    // Members that are not voters yet are removed if `spec.replicas` has no place for them, and otherwise join.
     let pending = facts.pending_members();
     if let Some(surplus) = surplus_members(facts, &pending).last() {
         return Some(new_operation(
@@ -247,10 +270,12 @@ fn next_operation(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Opera
         ));
     }
     let member = *pending.first()?;
+    // The partner is a second member that joins at the same time, so that the number of voters stays odd.
     let needs_partner = facts.join_batch_size() > 1;
-    let known = pending.get(1).copied().filter(|_| needs_partner);
-    let new = || (needs_partner && is_backoff_over(facts, status)).then_some(status.next_member);
-    let partner = known.or_else(new);
+    let pending_partner = pending.get(1).copied().filter(|_| needs_partner);
+    let new_partner =
+        || (needs_partner && is_backoff_over(facts, status)).then_some(status.next_member);
+    let partner = pending_partner.or_else(new_partner);
     Some(new_operation(
         observed,
         OperationType::Grow,
@@ -259,6 +284,7 @@ fn next_operation(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Opera
     ))
 }
 
+/// The operation that creates the etcd cluster, unless members or PVCs suggest that it already exists.
 fn bootstrap_operation(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Operation> {
     let observed = facts.observed;
     match observed.members.len() {
@@ -274,8 +300,8 @@ fn bootstrap_operation(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<
         // The first member, whose cluster ID has not been observed yet.
         1 => {
             let (number, member) = observed.members.iter().next()?;
-            let seed = member.bootstrap_record().map(|record| record.action);
-            matches!(seed, Some(Action::Hold | Action::New))
+            let action = member.bootstrap_record().map(|record| record.action);
+            matches!(action, Some(Action::Hold | Action::New))
                 .then(|| new_operation(observed, OperationType::Bootstrap, *number, None))
         }
         _ => None,
@@ -289,12 +315,12 @@ pub(super) fn new_operation(
     partner: Option<i64>,
 ) -> Operation {
     let prefix = r#type.name().to_lowercase();
-    let second = partner.map(|partner| format!("-{partner}"));
-    // Member numbers are never reused, so the ID is unique within the cluster. Only restarts repeat, so their ID
-    // includes the time.
-    let timestamp =
+    let partner_suffix = partner.map(|partner| format!("-{partner}"));
+    // Member numbers are never reused, so the ID is unique within the cluster. A member can be restarted many times, so
+    // the ID of a rolling restart includes the time.
+    let time_suffix =
         (r#type == OperationType::Roll).then(|| format!("-{}", observed.now.as_second()));
-    let suffix = second.or(timestamp);
+    let suffix = partner_suffix.or(time_suffix);
     Operation {
         id: format!("{prefix}-{member}{}", suffix.unwrap_or_default()),
         r#type,
@@ -323,6 +349,7 @@ pub(super) fn run_operation(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -
         OperationType::Shrink | OperationType::Abandon => remove_member(facts, &operation),
         OperationType::Defragment => defrag::defragment_member(facts, &operation),
         OperationType::Roll => roll::restart_member(facts, &operation),
+        // The rule RecoverQuorum runs a recovery itself.
         OperationType::Recover => None,
     }
 }

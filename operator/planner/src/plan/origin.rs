@@ -1,8 +1,8 @@
-//! Which data a new cluster starts with: none, those that `spec.bootstrap.restore` names, or those in its own archive.
+//! How a new cluster starts: empty, from the backup that `spec.bootstrap.restore` names, or from its own archive.
 //!
 //! After the loss of a namespace, a GitOps tool applies the same manifest again. A cluster that started empty would
 //! look healthy, and would become the newest backup in the archive. So a pod lists the archive before the first member
-//! is created. Only the answer that there is no archive counts as empty.
+//! is created. The archive counts as empty only if the pod reports that it does not exist, not after any other error.
 
 use contract::backup::NO_ARCHIVE;
 use crds::{
@@ -20,27 +20,30 @@ use crate::{
 
 use super::{Facts, Step, Verdict, deferred, version::refuse_version};
 
-const HAS_BACKUP: &str = "ArchiveHasBackup";
-const UNREADABLE: &str = "ArchiveUnreadable";
+// The reasons of the condition Stalled while the archive keeps a new cluster from starting.
+const REASON_HAS_BACKUP: &str = "ArchiveHasBackup";
+const REASON_UNREADABLE: &str = "ArchiveUnreadable";
 
 /// The backup that a new cluster starts from.
 pub(super) struct Source {
     pub from: Location,
     pub to: Moment,
-    /// Identifies the attempt to restore it. A change of the spec that matters to the restore begins another one.
+    /// Identifies the attempt to restore this backup. A change of the spec that affects the restore begins another one.
     pub attempt: String,
 }
 
-/// Whether nothing exists of any member, except one that a restore prepares.
+/// Whether the cluster is new: it has no ID, and no member has objects, except the one that a restore is filling.
 fn is_new(facts: &Facts<'_>) -> bool {
     let observed = facts.observed;
     let mut members = observed.members.keys();
     facts.cluster_id.is_none()
         && observed.retired.is_empty()
-        && members.all(|number| observed.backups.is_staged(*number) || !facts.has_objects(*number))
+        && members.all(|number| {
+            observed.backups.is_being_restored(*number) || !facts.has_objects(*number)
+        })
 }
 
-fn policy(facts: &Facts<'_>) -> ExistingBackupPolicy {
+fn existing_backup_policy(facts: &Facts<'_>) -> ExistingBackupPolicy {
     facts
         .observed
         .spec
@@ -50,19 +53,21 @@ fn policy(facts: &Facts<'_>) -> ExistingBackupPolicy {
         .unwrap_or_default()
 }
 
-/// The archive that a new cluster will write to, unless the spec already says what a backup in it is for.
+/// The archive that a new cluster will write to, if it must be checked for a backup. The check is skipped if the spec
+/// restores from that same archive, or ignores its backups.
 fn archive_to_check(facts: &Facts<'_>) -> Option<Location> {
     let observed = facts.observed;
     let archive = Location::of_backup(&observed.names, observed.spec.backup.as_ref()?);
-    let is_source = bootstrap_source(&observed.spec).is_some_and(|source| {
+    let is_restored_from = bootstrap_source(&observed.spec).is_some_and(|source| {
         Location::of_source(&observed.names, source).is_same_archive(&archive)
     });
-    let is_ignored = policy(facts) == ExistingBackupPolicy::Ignore;
-    (is_new(facts) && !is_source && !is_ignored).then_some(archive)
+    let is_ignored = existing_backup_policy(facts) == ExistingBackupPolicy::Ignore;
+    (is_new(facts) && !is_restored_from && !is_ignored).then_some(archive)
 }
 
-/// The pod that lists the archive, while its answer is needed. Other settings or Secrets give another pod.
-pub(super) fn check_pod(facts: &Facts<'_>) -> Option<String> {
+/// The name of the pod that lists the archive, while its answer is needed. The name changes with the settings and
+/// Secrets, so that a change causes a new check.
+pub(super) fn archive_check_pod_name(facts: &Facts<'_>) -> Option<String> {
     let observed = facts.observed;
     archive_to_check(facts)?;
     let inputs = json!([
@@ -76,7 +81,11 @@ pub(super) fn check_pod(facts: &Facts<'_>) -> Option<String> {
 
 /// Whether the archive has a backup, or why it cannot be listed; `None` until the pod has answered.
 fn has_backup(facts: &Facts<'_>) -> Option<Result<bool, String>> {
-    let task = facts.observed.backups.tasks.get(&check_pod(facts)?)?;
+    let task = facts
+        .observed
+        .backups
+        .tasks
+        .get(&archive_check_pod_name(facts)?)?;
     Some(match task.outcome(facts.observed.now)? {
         Ok(_) => Ok(true),
         Err(error) if error.contains(NO_ARCHIVE) => Ok(false),
@@ -94,8 +103,8 @@ fn has_begun(facts: &Facts<'_>, source: &Source) -> bool {
         .is_some_and(|staged| staged.progress.request == source.attempt)
 }
 
-/// The backup that a new cluster has yet to get its data from.
-pub(super) fn bootstrap_from(facts: &Facts<'_>) -> Option<Source> {
+/// The backup from which a new cluster is to be restored; `None` once it has its data.
+pub(super) fn pending_bootstrap_source(facts: &Facts<'_>) -> Option<Source> {
     let observed = facts.observed;
     if !is_new(facts) {
         return None;
@@ -113,16 +122,16 @@ pub(super) fn bootstrap_from(facts: &Facts<'_>) -> Option<Source> {
     ]));
 
     if let Some(from) = archive_to_check(facts) {
-        // A restore that has begun stands for the answer about this archive, so the pod may be lost.
         attempt = hash(&json!([attempt, observed.spec.backup]));
-        let own = Source {
+        let own_archive = Source {
             from,
             to: Moment::default(),
             attempt: format!("own-{attempt}"),
         };
-        let is_found = has_begun(facts, &own) || has_backup(facts) == Some(Ok(true));
-        if is_found && policy(facts) == ExistingBackupPolicy::Restore {
-            return Some(own);
+        // Once the restore has begun, the archive is known to have a backup, even if the checking pod is gone.
+        let is_found = has_begun(facts, &own_archive) || has_backup(facts) == Some(Ok(true));
+        if is_found && existing_backup_policy(facts) == ExistingBackupPolicy::Restore {
+            return Some(own_archive);
         }
     }
 
@@ -137,8 +146,9 @@ pub(super) fn bootstrap_from(facts: &Facts<'_>) -> Option<Source> {
 pub(super) fn check_own_archive(facts: &Facts<'_>) -> Option<Verdict> {
     let observed = facts.observed;
     let archive = archive_to_check(facts)?;
-    let pod = check_pod(facts)?;
-    let is_restoring = bootstrap_from(facts).is_some_and(|source| has_begun(facts, &source));
+    let pod_name = archive_check_pod_name(facts)?;
+    let is_restoring =
+        pending_bootstrap_source(facts).is_some_and(|source| has_begun(facts, &source));
     if is_restoring || observed.spec.hibernated {
         return None;
     }
@@ -146,32 +156,40 @@ pub(super) fn check_own_archive(facts: &Facts<'_>) -> Option<Verdict> {
         return Some(refusal);
     }
 
-    let task = observed.backups.tasks.get(&pod);
-    let due = match task {
+    let task = observed.backups.tasks.get(&pod_name);
+    // Start the pod that checks the archive, or retry after it has ended.
+    let backup_step = match task {
         Some(task) => task
             .outcome(observed.now)
-            .and(retry_task(task, &pod, observed.now)),
-        None => Some(BackupStep::CheckArchive(pod)),
+            .and(retry_task(task, &pod_name, observed.now)),
+        None => Some(BackupStep::CheckArchive(pod_name)),
     };
-    let due = due.map(Step::from);
-    let refused = due.as_ref().and_then(|step| {
+    let due_step = backup_step.map(Step::from);
+    let refusal_message = due_step.as_ref().and_then(|step| {
         let failed = observed.deferred.get(step.name())?;
         failed.refused.map(|_| &failed.message)
     });
-    let step = deferred::first_not_deferred(facts, due.into_iter());
+    let step = deferred::first_not_deferred(facts, due_step.into_iter());
 
-    let missing = observed.backups.missing_secret.as_ref();
+    let missing_secret = observed.backups.missing_secret.as_ref();
     let stalled = match has_backup(facts) {
         Some(Ok(false)) => return None,
-        Some(Ok(true)) if policy(facts) == ExistingBackupPolicy::Restore => return None,
-        Some(Ok(true)) => Some(refuse_start(&archive)),
-        Some(Err(error)) => Some(report_unreadable(&archive, missing.unwrap_or(&error))),
-        None => refused
-            .map(|error| report_unreadable(&archive, error))
-            .or_else(|| last_refusal(facts)),
+        Some(Ok(true)) if existing_backup_policy(facts) == ExistingBackupPolicy::Restore => {
+            return None;
+        }
+        Some(Ok(true)) => Some(existing_backup_reason(&archive)),
+        Some(Err(error)) => Some(unreadable_archive_reason(
+            &archive,
+            missing_secret.unwrap_or(&error),
+        )),
+        None => refusal_message
+            .map(|error| unreadable_archive_reason(&archive, error))
+            .or_else(|| previous_stall_reason(facts)),
     };
     let problem = task.and_then(|task| task.pod.problem.as_ref());
-    let detail = missing.or(problem).map(|detail| format!(": {detail}"));
+    let detail = missing_secret
+        .or(problem)
+        .map(|detail| format!(": {detail}"));
     let message = format!(
         "checking whether the archive ({archive}) has a backup{}",
         detail.unwrap_or_default()
@@ -182,28 +200,29 @@ pub(super) fn check_own_archive(facts: &Facts<'_>) -> Option<Verdict> {
     })
 }
 
-fn refuse_start(archive: &Location) -> ConditionReason {
+fn existing_backup_reason(archive: &Location) -> ConditionReason {
     let message = format!(
         "the archive ({archive}) has the backup of an earlier cluster, so no member is created. To start from that \
          backup, set spec.bootstrap.onExistingBackup to Restore. To start without it, give spec.backup another \
          archive, or set onExistingBackup to Ignore"
     );
-    ConditionReason::new(HAS_BACKUP, message)
+    ConditionReason::new(REASON_HAS_BACKUP, message)
 }
 
-fn report_unreadable(archive: &Location, error: &str) -> ConditionReason {
+fn unreadable_archive_reason(archive: &Location, error: &str) -> ConditionReason {
     let message = format!(
         "the archive ({archive}) cannot be read and may have a backup, so no member is created. Correct spec.backup or \
          the cause below; the check is retried. To start without the check, set spec.bootstrap.onExistingBackup to \
          Ignore. The cause: {error}"
     );
-    ConditionReason::new(UNREADABLE, message)
+    ConditionReason::new(REASON_UNREADABLE, message)
 }
 
-/// The refusal after the last check. It stays while the check is repeated, or no alert for a stalled cluster would fire.
-fn last_refusal(facts: &Facts<'_>) -> Option<ConditionReason> {
+/// The reason of the condition Stalled after the last check. It is kept while the check is repeated: otherwise the
+/// condition would flap, and no alert for a stalled cluster would fire.
+fn previous_stall_reason(facts: &Facts<'_>) -> Option<ConditionReason> {
     let stalled = facts.observed.status.condition(STALLED)?;
-    let mut reasons = [HAS_BACKUP, UNREADABLE].into_iter();
+    let mut reasons = [REASON_HAS_BACKUP, REASON_UNREADABLE].into_iter();
     let reason = reasons.find(|reason| *reason == stalled.reason)?;
     (stalled.observed_generation == facts.observed.generation)
         .then(|| ConditionReason::new(reason, &stalled.message))

@@ -1,7 +1,7 @@
 //! The connected clients that the next step of a CA rotation cuts off.
 //!
-//! A member cannot see which CAs a client trusts. But a client gets the new `ca.crt` no later than its certificate of the
-//! new CA. So one that still presents a certificate of the old CA has not loaded the new files.
+//! A member cannot see which CAs a client trusts, only its certificate. The client Secret has the new CA by the time it
+//! has a certificate of that CA. So a client that presents a certificate of the old CA has not loaded the new files.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -14,26 +14,28 @@ use super::Facts;
 
 /// Maximum number of clients that the status names.
 const MAX_NAMED: usize = 20;
-/// Minimum time between two changes of the list. Clients come and go, and a pass that writes the status takes no step.
+/// Minimum time between two changes of the list. A reconciliation that writes the status executes no step, so a list
+/// that changes all the time would stall the rotation.
 const UPDATE_EVERY: Duration = Duration::from_secs(20);
 
 /// `status.tls.clientCA.outdatedClients`; `None` unless a client CA is being replaced.
 pub(super) fn status(facts: &Facts<'_>) -> Option<OutdatedClients> {
     let observed = facts.observed;
-    let outgoing = observed.pki.outgoing_client_cas();
-    if outgoing.is_empty() {
+    let retiring_cas = observed.pki.retiring_client_cas();
+    if retiring_cas.is_empty() {
         return None;
     }
 
     // The operator renews the archiver's certificate itself.
-    let archiver = observed
+    let archiver_ip = observed
         .backups
         .archiver_pod
         .as_ref()
         .and_then(|pod| pod.ip.as_ref());
+    // The clients of all members, skipping members that do not report theirs.
     let connected = observed.pki.connected.values().flatten().flatten();
     let names: BTreeSet<String> = connected
-        .filter(|client| outgoing.contains(&client.ca) && Some(&client.address) != archiver)
+        .filter(|client| retiring_cas.contains(&client.ca) && Some(&client.address) != archiver_ip)
         .map(|client| format!("{} at {}", client.name, client.address))
         .collect();
     let unchecked = observed
@@ -41,7 +43,7 @@ pub(super) fn status(facts: &Facts<'_>) -> Option<OutdatedClients> {
         .connected
         .iter()
         .filter(|(_, clients)| clients.is_none());
-    let now = OutdatedClients {
+    let current = OutdatedClients {
         count: i64::try_from(names.len()).unwrap_or(i64::MAX),
         names: names.into_iter().take(MAX_NAMED).collect(),
         unchecked_members: unchecked
@@ -55,16 +57,18 @@ pub(super) fn status(facts: &Facts<'_>) -> Option<OutdatedClients> {
         .tls
         .as_ref()
         .and_then(|tls| tls.client_ca.as_ref());
-    let before = ca.and_then(|ca| ca.outdated_clients.clone());
-    let kept = before.filter(|before| {
-        let is_same = (before.count, &before.names, &before.unchecked_members)
-            == (now.count, &now.names, &now.unchecked_members);
-        is_same || observed.now < saturating_add(before.updated_at.0, UPDATE_EVERY)
+    let previous = ca.and_then(|ca| ca.outdated_clients.clone());
+    // Keep the stored list if nothing has changed, or if it was written less than `UPDATE_EVERY` ago.
+    let unchanged_previous = previous.filter(|previous| {
+        let is_same = previous.count == current.count
+            && previous.names == current.names
+            && previous.unchecked_members == current.unchecked_members;
+        is_same || observed.now < saturating_add(previous.updated_at.0, UPDATE_EVERY)
     });
-    kept.or(Some(now))
+    unchanged_previous.or(Some(current))
 }
 
-/// The sentences about them for the condition TLSReady, each after a full stop.
+/// Sentences about outdated clients, to append to the message of the condition TLSReady. Each begins with a full stop.
 pub(super) fn describe(facts: &Facts<'_>) -> String {
     let Some(clients) = status(facts) else {
         return String::new();

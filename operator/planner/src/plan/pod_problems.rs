@@ -12,16 +12,16 @@ use crate::{
 use super::{
     Facts,
     leadership::is_cordoned,
-    repair::{describe_cancellation, flags_location, gets_freed_node},
-    roll::{blocks_operator, pod_creation_failure},
+    repair::{describe_cancellation, describe_extra_args, will_get_predecessors_node},
+    roll::{is_ready_but_unresponsive, pod_creation_failure},
 };
 
 /// How long a pod may be unschedulable before that is reported: a node may be being provisioned.
 const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(300);
 /// The word in the scheduler's message when pod anti-affinity excludes nodes.
 const ANTI_AFFINITY: &str = "anti-affinity";
-/// How long a scheduled pod may fail to start before that is reported. A registry may be down for a moment, and tools
-/// that wait for a cluster give up when it is stalled.
+/// How long a scheduled pod may fail to start before the cluster counts as stalled. It outlasts a short outage of a
+/// registry, because tools that wait for a cluster give up as soon as it is stalled.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The scheduler's message for a pod that has been unschedulable for [`SCHEDULING_TIMEOUT`].
@@ -33,11 +33,12 @@ fn scheduling_failure<'a>(facts: &Facts<'a>, number: i64) -> Option<&'a str> {
         .pod
         .as_ref()
         .filter(|pod| !pod.deleting && pod.node.is_none())?;
-    let late = saturating_add(pod.since?, SCHEDULING_TIMEOUT) <= facts.observed.now;
-    pod.problem.as_deref().filter(|_| late)
+    let is_overdue =
+        saturating_add(pod.readiness_changed_at?, SCHEDULING_TIMEOUT) <= facts.observed.now;
+    pod.problem.as_deref().filter(|_| is_overdue)
 }
 
-/// Whether a pod has long been unschedulable, on some nodes because of its anti-affinity to other members.
+/// Whether a pod has long been unschedulable, and the scheduler names anti-affinity as one of the reasons.
 pub(super) fn is_blocked_by_anti_affinity(facts: &Facts<'_>, number: i64) -> bool {
     scheduling_failure(facts, number).is_some_and(|problem| problem.contains(ANTI_AFFINITY))
 }
@@ -53,54 +54,56 @@ pub(super) fn blocked_drain(facts: &Facts<'_>) -> Option<ConditionReason> {
             .as_ref()
             .is_some_and(|pod| pod.ready && !pod.deleting)
     };
-    let ready = observed
+    let ready_pod_count = observed
         .members
         .values()
         .filter(|member| is_ready(member))
         .count();
     let min_available = usize::try_from(observed.budget.as_ref()?.min_available).ok()?;
-    if ready > min_available {
+    if ready_pod_count > min_available {
         return None;
     }
 
     let mut members = observed.members.iter();
-    let (number, cordoned) =
+    let (number, cordoned_member) =
         members.find(|(number, member)| is_ready(member) && is_cordoned(facts, **number))?;
-    let is_late = |number: &i64| {
-        let down = facts
+    let is_down_too_long = |number: &i64| {
+        let down_since = facts
             .last_status(*number)
             .and_then(|last| last.down_since.as_ref());
-        down.is_some_and(|down| saturating_add(down.0, SCHEDULING_TIMEOUT) <= observed.now)
+        down_since.is_some_and(|down_since| {
+            saturating_add(down_since.0, SCHEDULING_TIMEOUT) <= observed.now
+        })
     };
-    let missing = facts.voter_numbers().find(is_late)?;
+    let unready_number = facts.voter_numbers().find(is_down_too_long)?;
 
     let member = names.member(*number);
-    let missing = names.member(missing);
+    let unready_member = names.member(unready_number);
     let message = format!(
-        "node {} is cordoned, but member {member} cannot be evicted: {missing} is not ready, and the remaining members \
-         would have no quorum. Bring {missing} back, uncordon the node, or replace {missing} on another node: 'kubectl \
-         -n {} annotate etcd {} --overwrite {REPLACE}={missing}'",
-        cordoned.pod.as_ref()?.node.as_ref()?,
+        "node {} is cordoned, but member {member} cannot be evicted: {unready_member} is not ready, and the remaining members \
+         would have no quorum. Bring {unready_member} back, uncordon the node, or replace {unready_member} on another node: 'kubectl \
+         -n {} annotate etcd {} --overwrite {REPLACE}={unready_member}'",
+        cordoned_member.pod.as_ref()?.node.as_ref()?,
         names.namespace,
         names.cluster,
     );
     Some(ConditionReason::new("DrainBlocked", message))
 }
 
-/// Reports an unschedulable pod. Only its own member waits for it, so no other rule would report it.
+/// Reports an unschedulable pod, for which a user has to provide a node or correct the spec.
 pub(super) fn unschedulable_pod(facts: &Facts<'_>) -> Option<ConditionReason> {
     let mut waiting = facts.observed.members.keys().filter_map(|number| {
         let problem = scheduling_failure(facts, *number)?;
-        (!gets_freed_node(facts, *number)).then_some((*number, problem))
+        (!will_get_predecessors_node(facts, *number)).then_some((*number, problem))
     });
     let (number, problem) = waiting.next()?;
     let member = facts.observed.names.member(number);
-    let required = facts.observed.spec.pod.has_required_anti_affinity();
+    let is_anti_affinity_required = facts.observed.spec.pod.has_required_anti_affinity();
     let operation = facts.observed.status.operation.as_ref();
     let is_successor = operation.is_some_and(|operation| {
         operation.r#type == OperationType::Replace && operation.partner == Some(number)
     });
-    if required && is_successor && is_blocked_by_anti_affinity(facts, number) {
+    if is_anti_affinity_required && is_successor && is_blocked_by_anti_affinity(facts, number) {
         let message = format!(
             "the pod of member {member} is {problem}. It needs a node without another member, because of \
              a required anti-affinity: add a node, or set spec.pod.antiAffinity to Preferred and remove required terms \
@@ -109,8 +112,9 @@ pub(super) fn unschedulable_pod(facts: &Facts<'_>) -> Option<ConditionReason> {
         return Some(ConditionReason::new("PodUnschedulable", message));
     }
 
-    // If another member were restarted, this pod could take its node.
-    let consequence = if facts.observed.member_list.is_some() && !facts.is_voter(number) {
+    // While a new member is unschedulable, updates wait: if another member were restarted, this pod could take its
+    // node.
+    let consequence = if facts.observed.has_quorum() && !facts.is_voter(number) {
         let remedy = describe_cancellation(facts, number)
             .unwrap_or_else(|| format!("set spec.replicas back to {}", facts.voters.len()));
         format!("until then changes of the spec are not rolled out. To roll them out now, {remedy}")
@@ -134,9 +138,11 @@ pub(super) fn pod_not_running(facts: &Facts<'_>) -> Option<ConditionReason> {
             .as_ref()
             .filter(|pod| !pod.deleting && !pod.ready)?;
         let problem = pod.problem.as_ref().filter(|_| pod.node.is_some())?;
-        let is_repaired = pod.refused.is_some() || facts.unreachable_reason(*number).is_some();
-        let late = saturating_add(pod.since?, START_TIMEOUT) <= facts.observed.now;
-        (late && !is_repaired).then_some((*number, problem))
+        let is_repaired_by_operator =
+            pod.start_refusal.is_some() || facts.unreachable_reason(*number).is_some();
+        let is_overdue =
+            saturating_add(pod.readiness_changed_at?, START_TIMEOUT) <= facts.observed.now;
+        (is_overdue && !is_repaired_by_operator).then_some((*number, problem))
     });
     let (number, problem) = waiting.next()?;
     let message = format!(
@@ -150,11 +156,12 @@ pub(super) fn pod_not_running(facts: &Facts<'_>) -> Option<ConditionReason> {
 /// Reports a member that is ready but does not respond to the operator.
 pub(super) fn unresponsive_member(facts: &Facts<'_>) -> Option<ConditionReason> {
     let mut members = facts.observed.members.iter();
-    let (number, _) = members.find(|(number, member)| blocks_operator(facts, **number, member))?;
+    let (number, _) =
+        members.find(|(number, member)| is_ready_but_unresponsive(facts, **number, member))?;
     let flags_hint = if facts.observed.spec.etcd.extra_args.is_empty() {
         String::new()
     } else {
-        format!(", or {}", flags_location(facts))
+        format!(", or {}", describe_extra_args(facts))
     };
     let message = format!(
         "the pod of member {} is ready, but does not answer the operator. Check what blocks the connection, such as a \

@@ -3,17 +3,17 @@
 //!
 //! The user sets the annotation `cairn.dev/recover-quorum`: `{"from": "db-0", "discard": ["db-1", "db-2"]}`. A value
 //! that was seen while the cluster had a quorum is ignored until it is removed and set again. Otherwise the next leader
-//! election would trigger a recovery.
+//! election, which looks like a lost quorum, would trigger a recovery.
 //!
-//! A refused annotation may stay while nodes are repaired. So members that have their data and can run get time to
-//! start first. If they form a quorum, no member is discarded.
+//! A refused annotation may still be set when repaired nodes come back. Members that have their data and can run
+//! therefore get time to start before it takes effect. If they form a quorum, no member is discarded.
 //!
 //! The danger is a split brain, in which two parts of the cluster accept writes. The steps are:
 //!
 //! 1. All other members are stopped, and their pods must be gone. A pod whose termination cannot be confirmed needs
 //!    `acceptSplitRisk`. Up to here, removing the annotation starts all members again.
-//! 2. The survivor is stopped, its record is set to `force-new`, and it starts. This cannot be undone.
-//! 3. That record stays until no object of the others is left, and keeps them from being started. Their PVCs are kept.
+//! 2. The survivor is stopped, its bootstrap record is set to `force-new`, and it starts. This cannot be undone.
+//! 3. That record keeps the other members from being started, and stays until only their PVCs are left.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -28,65 +28,77 @@ use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
 use crate::{
-    message::ConditionReason,
     names::RECOVER,
     observed::{member::ObservedMember, pod::ObservedPod},
     time::saturating_add,
 };
 
 use super::{
-    Facts, Step, Verdict, create::new_record, leave::remove_from_service, operation::new_operation,
-    quorum, repair::data_loss, stopped::scale_set,
+    Facts, Step, Verdict,
+    create::new_record,
+    leave::remove_from_service,
+    operation::new_operation,
+    quorum,
+    repair::data_loss,
+    stopped::{start_member, stop_member},
 };
 
 /// The annotation's format, for messages.
-const FORMAT: &str = r#"{"from":"<member>","discard":["<member>","<member>"]}"#;
-/// After this time a survivor that is not ready has failed, and one without a leader did not see its record when it
-/// started. A pod that exists this long after it should have terminated may never terminate.
+const ANNOTATION_FORMAT: &str = r#"{"from":"<member>","discard":["<member>","<member>"]}"#;
+/// The timeout for a pod during a recovery. After this time:
+///
+/// - a survivor that is not ready has failed;
+/// - a survivor without a leader did not see its `force-new` record when it started;
+/// - a pod that should have terminated may never terminate.
 const POD_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a member with data may take to start after its node is ready.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// New members are numbered after the highest discarded one. A number above this one is taken for a typo.
-const MAX_NUMBER: i64 = 99_999;
+/// New members are numbered after the highest discarded one. A higher member number than this is ignored as a typo.
+const MAX_MEMBER_NUMBER: i64 = 99_999;
 
 /// The content of the annotation.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Request {
+    // The name of the survivor: the member that continues alone.
     from: String,
     #[serde(default)]
     discard: Vec<String>,
+    // The cluster's name, as a confirmation that members on unreachable nodes may still run.
     accept_split_risk: Option<String>,
 }
 
 /// A validated request: which member survives.
 struct Recovery {
-    from: i64,
+    /// The number of the survivor: the member that continues alone.
+    survivor: i64,
     /// Whether the user accepts that other members may still run.
-    accepted: bool,
+    accepts_split_risk: bool,
     /// The highest member number that the request names.
-    highest: i64,
+    highest_number: i64,
 }
 
-/// Stores in the status the last log entry seen before a quorum was lost, and the annotation value to ignore.
+/// Stores in the status the last log entry seen before a quorum was lost. Also stores the hash of a recovery annotation
+/// that is set while there is a quorum, so that it cannot trigger a recovery later.
 pub(super) fn record_recovery_state(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
     let observed = facts.observed;
-    let mut state = status.recovery.take().unwrap_or_default();
+    let mut recovery_status = status.recovery.take().unwrap_or_default();
     let request = observed.annotations.get(RECOVER);
     if request.is_none() {
-        state.request = None;
+        recovery_status.request = None;
     }
-    if observed.member_list.is_some() {
-        state.request = request.map(|text| hash_recovery_request(text));
-        state.last_seen = None;
-    } else if state.last_seen.is_none() && !observed.spec.hibernated {
-        state.last_seen.clone_from(&observed.last_seen);
+    if observed.has_quorum() {
+        recovery_status.request = request.map(|text| hash_recovery_request(text));
+        recovery_status.last_seen = None;
+    } else if recovery_status.last_seen.is_none() && !observed.spec.hibernated {
+        recovery_status.last_seen.clone_from(&observed.last_seen);
     }
-    status.recovery = Some(state).filter(|state| *state != RecoveryStatus::default());
+    status.recovery = Some(recovery_status)
+        .filter(|recovery_status| *recovery_status != RecoveryStatus::default());
 }
 
-/// What `status.recovery.request` has for a value of the annotation.
+/// The short hash under which `status.recovery.request` stores a value of the annotation.
 pub fn hash_recovery_request(text: &str) -> String {
     ::hex::encode(&Sha256::digest(text.as_bytes())[..8])
 }
@@ -94,9 +106,13 @@ pub fn hash_recovery_request(text: &str) -> String {
 /// The requested recovery or the reason for refusing it, while there is no quorum.
 fn requested_recovery(facts: &Facts<'_>) -> Option<Result<Recovery, String>> {
     let observed = facts.observed;
-    let lost =
-        observed.member_list.is_none() && facts.cluster_id.is_some() && !observed.spec.hibernated;
-    lost.then(|| current_recovery(facts)).flatten()
+    let is_quorum_lost =
+        !observed.has_quorum() && facts.cluster_id.is_some() && !observed.spec.hibernated;
+    if is_quorum_lost {
+        current_recovery(facts)
+    } else {
+        None
+    }
 }
 
 /// Lets one member continue alone, if there is no quorum and the annotation requests it.
@@ -105,7 +121,9 @@ pub(super) fn recover_quorum(facts: &Facts<'_>, status: &mut EtcdClusterStatus) 
     let recovery = match requested_recovery(facts) {
         Some(Ok(recovery)) => recovery,
         // Discarded members must not be started again by later rules.
-        Some(Err(_)) if facts.forced_members().next().is_some() => return refuse_recovery(facts),
+        Some(Err(_)) if facts.recovery_survivors().next().is_some() => {
+            return refuse_recovery(facts);
+        }
         // Continue as if there were no request.
         _ => {
             let is_recovery = |current: &mut Operation| current.r#type == OperationType::Recover;
@@ -118,20 +136,23 @@ pub(super) fn recover_quorum(facts: &Facts<'_>, status: &mut EtcdClusterStatus) 
         .operation
         .as_ref()
         .filter(|current| current.r#type == OperationType::Recover);
-    if current.is_none_or(|current| current.member != recovery.from) {
+    // Begin a new operation, unless one with this survivor is in progress.
+    if current.is_none_or(|current| current.member != recovery.survivor) {
         // The names of discarded members are never reused, even if none of their objects is left.
-        status.next_member = status.next_member.max(recovery.highest + 1);
-        let mut operation = new_operation(observed, OperationType::Recover, recovery.from, None);
+        status.next_member = status.next_member.max(recovery.highest_number + 1);
+        let mut operation =
+            new_operation(observed, OperationType::Recover, recovery.survivor, None);
+        // The same survivor may recover again later, when `next_member` has risen.
         operation.id = format!("{}-{}", operation.id, status.next_member);
         status.operation = Some(operation);
         let unknown_entry = LogEntry {
-            member: observed.names.member(recovery.from),
+            member: observed.names.member(recovery.survivor),
             term: 0,
             index: 0,
             seen_at: Time(observed.now),
         };
-        let state = status.recovery.get_or_insert_default();
-        state.survivor = Some(observed.entry(recovery.from).unwrap_or(unknown_entry));
+        let recovery_status = status.recovery.get_or_insert_default();
+        recovery_status.survivor = Some(observed.entry(recovery.survivor).unwrap_or(unknown_entry));
     }
     Some(next_step(facts, status, &recovery))
 }
@@ -148,12 +169,14 @@ pub(super) fn refuse_recovery(facts: &Facts<'_>) -> Option<Verdict> {
 /// Reports an annotation that would discard a member although the cluster has a quorum.
 pub(super) fn report_stale_recovery(facts: &Facts<'_>) -> Option<Verdict> {
     let observed = facts.observed;
-    observed.member_list.as_ref()?;
+    if !observed.has_quorum() {
+        return None;
+    }
     let request: Request = serde_json::from_str(observed.annotations.get(RECOVER)?).ok()?;
     let mut discarded = request.discard.iter();
     let member = discarded.find(|name| {
         let number = observed.names.member_number(name);
-        number.is_some_and(|number| facts.list_entry(number).is_some())
+        number.is_some_and(|number| facts.member_list_entry(number).is_some())
     })?;
     let message = format!(
         "the annotation {RECOVER} would discard {member}, but a quorum of members is healthy, so no member is \
@@ -164,14 +187,16 @@ pub(super) fn report_stale_recovery(facts: &Facts<'_>) -> Option<Verdict> {
     Some(Verdict::stalled("RecoveryRefused", message))
 }
 
-/// Whether the annotation was already set while the cluster had a quorum.
+/// Whether this annotation value was already set while the cluster had a quorum: the status then has its hash.
 fn is_stale(facts: &Facts<'_>, text: &str) -> bool {
     facts
         .observed
         .status
         .recovery
         .as_ref()
-        .is_some_and(|state| state.request.as_ref() == Some(&hash_recovery_request(text)))
+        .is_some_and(|recovery_status| {
+            recovery_status.request.as_ref() == Some(&hash_recovery_request(text))
+        })
 }
 
 /// Reads the request from the annotation. Without one, a member whose record already says `force-new` continues its
@@ -181,13 +206,14 @@ fn current_recovery(facts: &Facts<'_>) -> Option<Result<Recovery, String>> {
     if let Some(text) = annotation.filter(|text| !is_stale(facts, text)) {
         return Some(parse_request(facts, text));
     }
-    let mut forced = facts.forced_members();
-    let from = forced.next()?;
+    let mut forced = facts.recovery_survivors();
+    let survivor = forced.next()?;
     Some(match forced.next() {
         None => Ok(Recovery {
-            from,
-            accepted: true,
-            highest: from,
+            survivor,
+            // `force-new` cannot be undone, so waiting for other pods would protect nothing.
+            accepts_split_risk: true,
+            highest_number: survivor,
         }),
         Some(_) => Err(format!(
             "more than one member was chosen to continue alone: name one of them in the annotation {RECOVER}"
@@ -195,42 +221,45 @@ fn current_recovery(facts: &Facts<'_>) -> Option<Result<Recovery, String>> {
     })
 }
 
+/// Parses and validates the annotation. An error is the message for the user.
 fn parse_request(facts: &Facts<'_>, text: &str) -> Result<Recovery, String> {
     let observed = facts.observed;
     let request: Request = serde_json::from_str(text).map_err(|error| {
-        format!("the annotation {RECOVER} is invalid ({error}): its format is {FORMAT}")
+        format!("the annotation {RECOVER} is invalid ({error}): its format is {ANNOTATION_FORMAT}")
     })?;
     let cluster = &observed.names.cluster;
-    let risk = request.accept_split_risk.as_ref();
-    if risk.is_some_and(|risk| risk != cluster) {
+    let confirmed_cluster_name = request.accept_split_risk.as_ref();
+    if confirmed_cluster_name
+        .is_some_and(|confirmed_cluster_name| confirmed_cluster_name != cluster)
+    {
         return Err(format!(
             "acceptSplitRisk in the annotation {RECOVER} must be the cluster's name, {cluster}, or absent"
         ));
     }
 
-    let from = check_survivor(facts, &request.from)?;
-    let numbers = request
+    let survivor = check_survivor(facts, &request.from)?;
+    let discarded_numbers = request
         .discard
         .iter()
         .filter_map(|name| observed.names.member_number(name));
     let recovery = Recovery {
-        from,
-        accepted: risk.is_some(),
-        highest: numbers
-            .filter(|number| *number <= MAX_NUMBER)
-            .fold(from, i64::max),
+        survivor,
+        accepts_split_risk: confirmed_cluster_name.is_some(),
+        highest_number: discarded_numbers
+            .filter(|number| *number <= MAX_MEMBER_NUMBER)
+            .fold(survivor, i64::max),
     };
 
     // These checks are for choosing a survivor. One whose record already says `force-new` is not checked again.
-    if record_action(facts, from) != Some(Action::ForceNew) {
-        check_no_quorum_runs(facts, &request, from)?;
-        check_all_named(facts, &request, from)?;
-        check_no_quorum_may_start(facts, &request, from)?;
+    if bootstrap_action(facts, survivor) != Some(Action::ForceNew) {
+        refuse_if_quorum_runs(facts, &request, survivor)?;
+        check_discard_list(facts, &request, survivor)?;
+        refuse_if_quorum_may_start(facts, &request, survivor)?;
     }
 
-    let mut others = other_members(facts, from).map(|(number, _)| number);
-    match others.find_map(|number| unconfirmed_termination(facts, number)) {
-        Some(cause) if !recovery.accepted => Err(format!(
+    let mut others = other_members(facts, survivor).map(|(number, _)| number);
+    match others.find_map(|number| unreachable_pod_node(facts, number)) {
+        Some(cause) if !recovery.accepts_split_risk => Err(format!(
             "{cause}, so its pod may still run and accept writes. If the node is shut down for good, taint it ('kubectl \
              taint node <node> node.kubernetes.io/out-of-service=nodeshutdown:NoExecute'); {}",
             split_risk_hint(facts)
@@ -239,6 +268,7 @@ fn parse_request(facts: &Facts<'_>, text: &str) -> Result<Recovery, String> {
     }
 }
 
+/// The end of a message that explains how to set `acceptSplitRisk`.
 fn split_risk_hint(facts: &Facts<'_>) -> String {
     format!(
         "to continue without that certainty, add \"acceptSplitRisk\":\"{}\" to the annotation {RECOVER}",
@@ -260,20 +290,20 @@ fn check_survivor(facts: &Facts<'_>, name: &str) -> Result<i64, String> {
         ));
     };
 
-    let learner = facts.last_status(number).map(|last| last.role) == Some(Role::Learner);
+    let is_learner = facts.last_status(number).map(|last| last.role) == Some(Role::Learner);
     let obstacle = if observed.fenced.contains(&number) {
         Some(format!(
             "member {name} is fenced: remove the annotation {}",
             crate::names::FENCE
         ))
-    } else if learner {
+    } else if is_learner {
         Some(format!(
             "member {name} is a learner, and may lack any write"
         ))
     } else {
         data_loss(facts, number)
             .map(|reason| reason.message)
-            .or_else(|| unconfirmed_termination(facts, number))
+            .or_else(|| unreachable_pod_node(facts, number))
     };
     match obstacle {
         Some(cause) => Err(format!(
@@ -283,11 +313,15 @@ fn check_survivor(facts: &Facts<'_>, name: &str) -> Result<i64, String> {
     }
 }
 
-/// Refuses the recovery if a quorum of members runs. They are electing a leader, or the network separates them from
-/// each other or from the operator. None of this justifies discarding a member.
-fn check_no_quorum_runs(facts: &Facts<'_>, request: &Request, from: i64) -> Result<(), String> {
-    let running = live_members(facts).count();
-    let total = member_count(facts, request, from);
+/// Refuses the recovery if a quorum of members runs. Such members are electing a leader, or a network partition
+/// separates them from each other or from the operator. Neither justifies discarding a member.
+fn refuse_if_quorum_runs(
+    facts: &Facts<'_>,
+    request: &Request,
+    survivor: i64,
+) -> Result<(), String> {
+    let running = running_members(facts).count();
+    let total = member_count(facts, request, survivor);
     if running >= quorum(total) && total > 1 {
         Err(format!(
             "{running} of {total} members run, which is a quorum: they elect a leader soon. If they do not, check the \
@@ -299,47 +333,50 @@ fn check_no_quorum_runs(facts: &Facts<'_>, request: &Request, from: i64) -> Resu
 }
 
 /// The number of members of the cluster, as far as it is known.
-fn member_count(facts: &Facts<'_>, request: &Request, from: i64) -> usize {
+fn member_count(facts: &Facts<'_>, request: &Request, survivor: i64) -> usize {
     // After an adoption, members whose PVCs are missing count too: the others cannot elect a leader without them.
-    let counts =
-        is_adopted(facts) && (is_in_progress(facts, from) || missing_members(facts).is_some());
-    let names: BTreeSet<&String> = request.discard.iter().collect();
-    let missing = names.into_iter().filter(|name| is_missing(facts, name));
-    let missing = if counts { missing.count() } else { 0 };
-    facts.established_members().len() + missing
+    let includes_missing = is_adopted(facts)
+        && (is_in_progress(facts, survivor) || missing_members_verdict(facts).is_some());
+    let discarded: BTreeSet<&String> = request.discard.iter().collect();
+    let missing = discarded.into_iter().filter(|name| is_missing(facts, name));
+    let missing_count = if includes_missing { missing.count() } else { 0 };
+    facts.members_with_run_record().len() + missing_count
 }
 
 /// Members that respond, or whose pod is ready on a reachable node.
-fn live_members(facts: &Facts<'_>) -> impl Iterator<Item = i64> {
-    let serves = |number: i64| {
+fn running_members(facts: &Facts<'_>) -> impl Iterator<Item = i64> {
+    let has_ready_pod = |number: i64| {
         let member = facts.observed.members.get(&number);
         let pod = member.and_then(|member| member.pod.as_ref());
         pod.is_some_and(|pod| pod.ready && !pod.deleting)
-            && unconfirmed_termination(facts, number).is_none()
+            && unreachable_pod_node(facts, number).is_none()
     };
     facts
-        .established_members()
+        .members_with_run_record()
         .into_iter()
-        .filter(move |number| facts.is_responding(*number) || serves(*number))
+        .filter(move |number| facts.is_responding(*number) || has_ready_pod(*number))
 }
 
 /// Refuses the recovery while members that are about to start could form a quorum.
-fn check_no_quorum_may_start(
+fn refuse_if_quorum_may_start(
     facts: &Facts<'_>,
     request: &Request,
-    from: i64,
+    survivor: i64,
 ) -> Result<(), String> {
-    // Members that were stopped for this recovery had their time before, and discarded members never start again.
-    if is_in_progress(facts, from) || facts.forced_members().next().is_some() {
+    // Once a recovery has begun, no member is waited for: each has had its chance to start, and discarded members never
+    // start again.
+    if is_in_progress(facts, survivor) || facts.recovery_survivors().next().is_some() {
         return Ok(());
     }
-    let running: Vec<i64> = live_members(facts).collect();
-    let idle = facts
-        .established_members()
+    let running: Vec<i64> = running_members(facts).collect();
+    let not_running = facts
+        .members_with_run_record()
         .into_iter()
         .filter(|number| !running.contains(number));
-    let starting: Vec<i64> = idle.filter(|number| may_start(facts, *number)).collect();
-    let total = member_count(facts, request, from);
+    let starting: Vec<i64> = not_running
+        .filter(|number| may_start(facts, *number))
+        .collect();
+    let total = member_count(facts, request, survivor);
     if running.len() + starting.len() >= quorum(total) && total > 1 {
         Err(format!(
             "{} may still start, and then there is a quorum. The annotation takes effect if they have not started a \
@@ -360,28 +397,28 @@ fn may_start(facts: &Facts<'_>, number: i64) -> bool {
     if facts.observed.fenced.contains(&number) || data_loss(facts, number).is_some() {
         return false;
     }
-    // It is stopped, and will be started unless it is discarded.
-    if member.set.as_ref().is_some_and(|set| set.stopped) {
+    // A stopped member will be started again unless it is discarded.
+    if member.stateful_set.as_ref().is_some_and(|set| set.stopped) {
         return true;
     }
-    let within = |since: Option<Timestamp>, timeout| {
+    let is_before_timeout = |since: Option<Timestamp>, timeout| {
         since.is_some_and(|since| saturating_add(since, timeout) > facts.observed.now)
     };
     let Some(pod) = &member.pod else {
-        return within(member.pod_missing_since, POD_TIMEOUT);
+        return is_before_timeout(member.pod_missing_since, POD_TIMEOUT);
     };
     let Some(node) = &pod.node else {
-        return within(pod.since, POD_TIMEOUT);
+        return is_before_timeout(pod.readiness_changed_at, POD_TIMEOUT);
     };
     let node = facts.observed.nodes.get(node);
     let is_node_ready = node.is_none_or(|node| node.ready && !node.gone);
-    // When a node returns, Kubernetes does not update the timestamps of the pods that were on it.
-    let since = node.and_then(|node| node.since);
-    is_node_ready
-        && within(
-            since.max(pod.since).max(pod.deletion_deadline),
-            START_TIMEOUT,
-        )
+    // The timeout runs from the latest change of the node or the pod, because Kubernetes does not update the timestamps
+    // of pods when their node returns.
+    let node_changed_at = node.and_then(|node| node.since);
+    let last_change = node_changed_at
+        .max(pod.readiness_changed_at)
+        .max(pod.deletion_deadline);
+    is_node_ready && is_before_timeout(last_change, START_TIMEOUT)
 }
 
 /// Whether the PVCs were adopted from an earlier cluster with the same name.
@@ -390,14 +427,14 @@ fn is_adopted(facts: &Facts<'_>) -> bool {
 }
 
 /// Whether a recovery from this member is already in progress.
-fn is_in_progress(facts: &Facts<'_>, from: i64) -> bool {
+fn is_in_progress(facts: &Facts<'_>, survivor: i64) -> bool {
     facts
         .observed
         .status
         .operation
         .as_ref()
         .is_some_and(|operation| {
-            operation.r#type == OperationType::Recover && operation.member == from
+            operation.r#type == OperationType::Recover && operation.member == survivor
         })
 }
 
@@ -407,10 +444,10 @@ fn is_missing(facts: &Facts<'_>, name: &str) -> bool {
     number.is_some_and(|number| !facts.observed.members.contains_key(&number))
 }
 
-/// Checks that `discard` names all other members, except those that respond and have no more log than the survivor.
-fn check_all_named(facts: &Facts<'_>, request: &Request, from: i64) -> Result<(), String> {
+/// Checks that `discard` names all other members, except responding ones whose log is not ahead of the survivor's.
+fn check_discard_list(facts: &Facts<'_>, request: &Request, survivor: i64) -> Result<(), String> {
     let observed = facts.observed;
-    let others: Vec<i64> = other_members(facts, from)
+    let others: Vec<i64> = other_members(facts, survivor)
         .map(|(number, _)| number)
         .collect();
     let discarded: Vec<Option<i64>> = request
@@ -418,51 +455,56 @@ fn check_all_named(facts: &Facts<'_>, request: &Request, from: i64) -> Result<()
         .iter()
         .map(|name| observed.names.member_number(name))
         .collect();
-    let unknown = |name: &String| {
+    let is_unknown = |name: &String| {
         let number = observed.names.member_number(name);
         !is_missing(facts, name) && number.is_none_or(|number| !others.contains(&number))
     };
-    if let Some(name) = request.discard.iter().find(|name| unknown(name)) {
+    if let Some(name) = request.discard.iter().find(|name| is_unknown(name)) {
         return Err(format!(
             "discard in the annotation {RECOVER} names {name:?}, which is not one of the other members ({})",
             facts.names_of(others)
         ));
     }
 
-    let survivor_entry = observed.entry(from).map(|entry| (entry.term, entry.index));
-    let has_no_newer_entry = |number: i64| {
+    // Log entries are compared by term, then by index.
+    let survivor_entry = observed
+        .entry(survivor)
+        .map(|entry| (entry.term, entry.index));
+    let is_covered_by_survivor = |number: i64| {
         let entry = observed
             .entry(number)
             .map(|entry| (entry.term, entry.index));
         entry.is_some() && entry <= survivor_entry
     };
-    // Members that were stopped for this recovery passed the check when it began.
-    let under_way = is_in_progress(facts, from);
-    let stopped = |number: i64| {
+    // Members that were stopped for this recovery no longer respond. Their logs were compared when it began.
+    let has_begun = is_in_progress(facts, survivor);
+    let was_stopped_for_recovery = |number: i64| {
         let set = observed
             .members
             .get(&number)
-            .and_then(|member| member.set.as_ref());
-        under_way && set.is_none_or(|set| set.stopped) && !observed.fenced.contains(&number)
+            .and_then(|member| member.stateful_set.as_ref());
+        has_begun && set.is_none_or(|set| set.stopped) && !observed.fenced.contains(&number)
     };
-    let unnamed: Vec<i64> = others
+    let missing_from_discard: Vec<i64> = others
         .iter()
         .copied()
         .filter(|number| {
-            !discarded.contains(&Some(*number)) && !has_no_newer_entry(*number) && !stopped(*number)
+            !discarded.contains(&Some(*number))
+                && !is_covered_by_survivor(*number)
+                && !was_stopped_for_recovery(*number)
         })
         .collect();
-    if unnamed.is_empty() {
+    if missing_from_discard.is_empty() {
         Ok(())
     } else {
         Err(format!(
             "discard in the annotation {RECOVER} must also name {}: writes that only they have are lost",
-            facts.names_of(unnamed)
+            facts.names_of(missing_from_discard)
         ))
     }
 }
 
-fn record_action(facts: &Facts<'_>, number: i64) -> Option<Action> {
+fn bootstrap_action(facts: &Facts<'_>, number: i64) -> Option<Action> {
     let member = facts.observed.members.get(&number)?;
     member.bootstrap_record().map(|record| record.action)
 }
@@ -476,15 +518,16 @@ pub(super) fn may_have_data(member: &ObservedMember) -> bool {
 /// All members that may have data, except the survivor.
 fn other_members<'a>(
     facts: &Facts<'a>,
-    from: i64,
+    survivor: i64,
 ) -> impl Iterator<Item = (i64, &'a ObservedMember)> {
     let members = facts.observed.members.iter();
-    let others = members.filter(move |(number, member)| **number != from && may_have_data(member));
+    let others =
+        members.filter(move |(number, member)| **number != survivor && may_have_data(member));
     others.map(|(number, member)| (*number, member))
 }
 
-/// Why the termination of a member's pod cannot be confirmed, if it cannot.
-fn unconfirmed_termination(facts: &Facts<'_>, number: i64) -> Option<String> {
+/// A message if a member's pod is on a node that is gone or not ready, so that its termination cannot be confirmed.
+fn unreachable_pod_node(facts: &Facts<'_>, number: i64) -> Option<String> {
     let pod = facts.observed.members.get(&number)?.pod.as_ref()?;
     // An unscheduled pod has never run.
     pod.node.as_ref()?;
@@ -493,15 +536,16 @@ fn unconfirmed_termination(facts: &Facts<'_>, number: i64) -> Option<String> {
 
 /// The next step of a recovery: first stop the others, then restart the survivor.
 fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus, recovery: &Recovery) -> Verdict {
-    let from = recovery.from;
+    let survivor = recovery.survivor;
     let name = |number| facts.observed.names.member(number);
     let working = |step, message: String| Verdict::working(step, "RecoveringQuorum", message);
-    for (number, member) in other_members(facts, from) {
-        if let Some(step) = isolate_member(number, member) {
+    // Step 1: take all other members out of the client Service, and stop them.
+    for (number, member) in other_members(facts, survivor) {
+        if let Some(step) = stop_client_traffic(number, member) {
             let message = format!("{}: removing it from the client Service", name(number));
             return working(step, message);
         }
-        if let Some(step) = scale_set(number, member, true) {
+        if let Some(step) = stop_member(number, member) {
             return working(
                 step,
                 format!("{}: discarding and stopping it", name(number)),
@@ -509,13 +553,16 @@ fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus, recovery: &Recovery)
         }
     }
 
-    let mut remaining = other_members(facts, from).filter(|(_, member)| !is_terminated(member));
-    let late = |number| facts.stuck_terminating(number, POD_TIMEOUT);
-    let may_run_on =
-        |number| unconfirmed_termination(facts, number).is_some() || late(number).is_some();
-    let awaited = remaining.find(|(number, _)| !(recovery.accepted && may_run_on(*number)));
+    // Wait until their pods are gone. With `acceptSplitRisk`, a pod that may never terminate is not waited for.
+    let mut remaining = other_members(facts, survivor).filter(|(_, member)| !is_terminated(member));
+    let overdue_termination = |number| facts.stuck_terminating(number, POD_TIMEOUT);
+    let may_never_terminate = |number| {
+        unreachable_pod_node(facts, number).is_some() || overdue_termination(number).is_some()
+    };
+    let awaited = remaining
+        .find(|(number, _)| !(recovery.accepts_split_risk && may_never_terminate(*number)));
     if let Some((number, _)) = awaited {
-        let cause = late(number)
+        let cause = overdue_termination(number)
             .map(|cause| {
                 format!(
                     "; {cause}, and may still accept writes: {}",
@@ -530,25 +577,26 @@ fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus, recovery: &Recovery)
         return working(Step::Wait, message);
     }
 
-    let survivor = name(from);
-    let working = |step, message: &str| working(step, format!("{survivor}: {message}"));
+    // Step 2: stop the survivor, set its record to `force-new`, and start it again.
+    let survivor_name = name(survivor);
+    let working = |step, message: &str| working(step, format!("{survivor_name}: {message}"));
     let absent = ObservedMember::default();
-    let member = facts.observed.members.get(&from).unwrap_or(&absent);
-    if record_action(facts, from) != Some(Action::ForceNew) {
-        // It reads its record when it starts.
-        if let Some(step) = scale_set(from, member, true) {
+    let member = facts.observed.members.get(&survivor).unwrap_or(&absent);
+    if bootstrap_action(facts, survivor) != Some(Action::ForceNew) {
+        // The server reads its record only when it starts, so it must be stopped first.
+        if let Some(step) = stop_member(survivor, member) {
             return working(step, "stopping it, to continue alone");
         }
         if !is_terminated(member) {
             return working(Step::Wait, "waiting until its pod has terminated");
         }
-        let mut force = new_record(facts, from, Action::ForceNew, None);
-        // The server executes `force-new` once for each record ID. `next_member` is constant during this recovery, and
-        // differs for the next, because members join in between.
-        force.record_id = format!("{}-{}", force.record_id, status.next_member);
+        let mut force_record = new_record(facts, survivor, Action::ForceNew, None);
+        // The server executes `force-new` once for each record ID, so each recovery needs its own. `next_member` is
+        // constant during a recovery, and rises afterwards when members join.
+        force_record.record_id = format!("{}-{}", force_record.record_id, status.next_member);
         let step = Step::WriteRecord {
-            member: from,
-            record: force,
+            member: survivor,
+            record: force_record,
             volume_uid: None,
             replaces: member
                 .record
@@ -558,9 +606,9 @@ fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus, recovery: &Recovery)
         return working(step, "starting it as the only member");
     }
 
-    let start = match member.set {
-        None => Some(Step::CreateSet(from)),
-        Some(_) => scale_set(from, member, false),
+    let start = match member.stateful_set {
+        None => Some(Step::CreateSet(survivor)),
+        Some(_) => start_member(survivor, member),
     };
     if let Some(step) = start {
         return working(step, "starting its pod as the only member");
@@ -569,17 +617,18 @@ fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus, recovery: &Recovery)
     let pod = member.pod.as_ref().filter(|pod| !pod.deleting);
     if let Some(cause) = pod.and_then(|pod| start_failure(facts, pod)) {
         let message = format!(
-            "member {survivor} was chosen to continue alone, but does not start: {cause}. Fix it, or name another member \
+            "member {survivor_name} was chosen to continue alone, but does not start: {cause}. Fix it, or name another member \
              in the annotation {RECOVER}"
         );
         return Verdict::stalled("RecoveryFailed", message);
     }
 
-    let leaderless = facts
-        .status_of(from)
+    // If the survivor is still leaderless, it started before its `force-new` record was mounted. Restart it.
+    let is_leaderless = facts
+        .status_of(survivor)
         .is_some_and(|response| response.leader == 0);
-    if pod.is_some_and(|pod| leaderless && is_late(facts, pod))
-        && let Some(step) = scale_set(from, member, true)
+    if pod.is_some_and(|pod| is_leaderless && is_pod_timeout_over(facts, pod))
+        && let Some(step) = stop_member(survivor, member)
     {
         return working(step, "it did not read its bootstrap record; restarting it");
     }
@@ -588,22 +637,34 @@ fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus, recovery: &Recovery)
 
 /// Whether a member has no pod and gets none.
 fn is_terminated(member: &ObservedMember) -> bool {
-    member.pod.is_none() && member.set.as_ref().is_none_or(|set| set.idle)
+    member.pod.is_none()
+        && member
+            .stateful_set
+            .as_ref()
+            .is_none_or(|set| set.fully_stopped)
 }
 
-fn is_late(facts: &Facts<'_>, pod: &ObservedPod) -> bool {
-    let over = |since| saturating_add(since, POD_TIMEOUT) < facts.observed.now;
-    pod.since.is_some_and(over)
+/// Whether a pod has been in its current state for longer than [`POD_TIMEOUT`].
+fn is_pod_timeout_over(facts: &Facts<'_>, pod: &ObservedPod) -> bool {
+    let is_over = |since| saturating_add(since, POD_TIMEOUT) < facts.observed.now;
+    pod.readiness_changed_at.is_some_and(is_over)
 }
 
+/// Why a pod does not start: the server's refusal, or a problem of the pod that has lasted too long.
 fn start_failure(facts: &Facts<'_>, pod: &ObservedPod) -> Option<String> {
-    let refused = pod.refused.as_ref().map(|refused| refused.message.clone());
-    let problem = pod.problem.clone().filter(|_| is_late(facts, pod));
+    let refused = pod
+        .start_refusal
+        .as_ref()
+        .map(|refused| refused.message.clone());
+    let problem = pod
+        .problem
+        .clone()
+        .filter(|_| is_pod_timeout_over(facts, pod));
     refused.or(problem)
 }
 
 /// Removes a member from the client Service, even if its pod is terminating: it may still run and be reachable.
-fn isolate_member(number: i64, member: &ObservedMember) -> Option<Step> {
+fn stop_client_traffic(number: i64, member: &ObservedMember) -> Option<Step> {
     let pod = member.pod.as_ref().filter(|pod| pod.serving);
     remove_from_service(number, member).or_else(|| {
         Some(Step::UnservePod {
@@ -615,13 +676,14 @@ fn isolate_member(number: i64, member: &ObservedMember) -> Option<Step> {
 
 /// The message of the event for a recovery: which log entries may be lost, and which clients must be restarted.
 pub fn recovery_message(status: &EtcdClusterStatus) -> Option<String> {
-    let state = status.recovery.as_ref()?;
-    let survivor = state.survivor.as_ref()?;
+    let recovery_status = status.recovery.as_ref()?;
+    let survivor = recovery_status.survivor.as_ref()?;
     let own_entry = match survivor.index {
+        // Index 0 is stored when the survivor did not respond before the recovery began.
         0 => "its last entry is unknown".to_owned(),
         index => format!("it has entry {index} of term {}", survivor.term),
     };
-    let last_seen = state
+    let last_seen = recovery_status
         .last_seen
         .as_ref()
         .map(describe_last_entry)
@@ -640,7 +702,7 @@ fn describe_last_entry(last: &LogEntry) -> String {
     )
 }
 
-/// The last log entries of the responding members, and the last one seen with a quorum, for messages. The survivor
+/// The last raft entries of the responding members, and the last one seen with a quorum, for messages. The survivor
 /// should have the longest log.
 fn describe_logs(facts: &Facts<'_>) -> String {
     let members = facts.observed.members.keys();
@@ -652,47 +714,55 @@ fn describe_logs(facts: &Facts<'_>) -> String {
                 entry.member, entry.index, entry.term
             )
         });
-    let state = facts.observed.status.recovery.as_ref();
-    let last = state
-        .and_then(|state| state.last_seen.as_ref())
+    let recovery_status = facts.observed.status.recovery.as_ref();
+    let last = recovery_status
+        .and_then(|recovery_status| recovery_status.last_seen.as_ref())
         .map(describe_last_entry)
         .unwrap_or_default();
     entries.collect::<String>() + &last
 }
 
+/// Why a member is unavailable.
+struct Outage {
+    is_data_lost: bool,
+    cause: String,
+}
 /// Reports that too many members are lost, fenced or unreachable for a quorum.
-pub(super) fn lost_quorum(facts: &Facts<'_>) -> Option<Verdict> {
-    let established = facts.established_members();
-    let unavailable = |number: &i64| -> Option<(bool, String)> {
+pub(super) fn lost_quorum_verdict(facts: &Facts<'_>) -> Option<Verdict> {
+    let former_voters = facts.members_with_run_record();
+    let outage_of = |number: &i64| -> Option<Outage> {
         if facts.observed.fenced.contains(number) {
             let member = facts.observed.names.member(*number);
-            return Some((false, format!("member {member} is fenced")));
+            return Some(Outage {
+                is_data_lost: false,
+                cause: format!("member {member} is fenced"),
+            });
         }
-        if let Some(ConditionReason { message, .. }) = data_loss(facts, *number) {
-            return Some((true, message));
+        if let Some(loss) = data_loss(facts, *number) {
+            return Some(Outage {
+                is_data_lost: true,
+                cause: loss.message,
+            });
         }
-        Some((false, facts.unreachable_reason(*number)?))
+        Some(Outage {
+            is_data_lost: false,
+            cause: facts.unreachable_reason(*number)?,
+        })
     };
-    let unavailable: Vec<(bool, String)> = established.iter().filter_map(unavailable).collect();
-    let remaining = established.len() - unavailable.len();
-    if remaining >= quorum(established.len()) {
+    let outages: Vec<Outage> = former_voters.iter().filter_map(outage_of).collect();
+    let remaining = former_voters.len() - outages.len();
+    if remaining >= quorum(former_voters.len()) {
         return None;
     }
 
-    let permanent = unavailable
-        .iter()
-        .filter(|(permanent, _)| *permanent)
-        .count();
-    let causes: Vec<&str> = unavailable
-        .iter()
-        .map(|(_, causes)| causes.as_str())
-        .collect();
-    let remedy = if established.len() - permanent >= quorum(established.len()) {
+    let members_without_data = outages.iter().filter(|outage| outage.is_data_lost).count();
+    let causes: Vec<&str> = outages.iter().map(|outage| outage.cause.as_str()).collect();
+    let remedy = if former_voters.len() - members_without_data >= quorum(former_voters.len()) {
         "Bring the other members back: the cluster then recovers by itself. If they are lost for good"
     } else {
         "Restore the volumes. If they are lost for good"
     };
-    let alternatives = if established.len() == permanent {
+    let alternatives = if former_voters.len() == members_without_data {
         "restore the cluster from a snapshot (documentation: 'Recover from a lost quorum')"
     } else {
         "continue with the data of one member, or restore the cluster from a snapshot (documentation: 'Recover \
@@ -703,7 +773,7 @@ pub(super) fn lost_quorum(facts: &Facts<'_>) -> Option<Verdict> {
         "{}. {remaining} of {} members are left, which is no quorum: reads and writes fail. {remedy}, {alternatives}. The remaining \
          volumes are not changed{}{}",
         causes.join("; "),
-        established.len(),
+        former_voters.len(),
         describe_logs(facts),
         stale_annotation_hint(facts)
     );
@@ -724,25 +794,25 @@ fn stale_annotation_hint(facts: &Facts<'_>) -> String {
 }
 
 /// Reports that all existing members run but find no leader, because other members have no objects left. This happens
-/// when only some PVCs of a deleted cluster are adopted. If several members were not adopted, none is missing, and the
-/// cause is a network partition.
-pub(super) fn missing_members(facts: &Facts<'_>) -> Option<Verdict> {
+/// when only some PVCs of a deleted cluster are adopted. In a cluster of several members that was not adopted, no
+/// member is missing, and the cause is a network partition.
+pub(super) fn missing_members_verdict(facts: &Facts<'_>) -> Option<Verdict> {
     let observed = facts.observed;
     facts.cluster_id.as_ref()?;
-    let established = facts.established_members();
+    let former_voters = facts.members_with_run_record();
     let is_leaderless = |number: &i64| {
         let pod = observed
             .members
             .get(number)
             .and_then(|member| member.pod.as_ref());
-        let leaderless = facts
+        let reports_no_leader = facts
             .status_of(*number)
             .is_some_and(|response| response.leader == 0);
-        leaderless && pod.is_some_and(|pod| !pod.deleting && is_late(facts, pod))
+        reports_no_leader && pod.is_some_and(|pod| !pod.deleting && is_pod_timeout_over(facts, pod))
     };
-    if established.is_empty()
-        || (established.len() > 1 && !is_adopted(facts))
-        || !established.iter().all(is_leaderless)
+    if former_voters.is_empty()
+        || (former_voters.len() > 1 && !is_adopted(facts))
+        || !former_voters.iter().all(is_leaderless)
     {
         return None;
     }
@@ -751,7 +821,7 @@ pub(super) fn missing_members(facts: &Facts<'_>) -> Option<Verdict> {
          missing. Restore those volumes. If they are lost for good, continue with the data of one member, or restore \
          the cluster from a snapshot (documentation: 'Recover from a lost quorum'). The remaining volumes are not \
          changed{}{}",
-        facts.names_of(established),
+        facts.names_of(former_voters),
         describe_logs(facts),
         stale_annotation_hint(facts)
     );

@@ -16,35 +16,36 @@ use super::{Facts, Step, Verdict, roll::is_node_unreachable};
 pub(super) fn disk_error<'a>(facts: &'a Facts<'_>, number: i64) -> Option<&'a str> {
     let pod = facts.observed.members.get(&number)?.pod.as_ref()?;
     let refused = pod
-        .refused
+        .start_refusal
         .as_ref()
         .filter(|_| !pod.ready)
         .filter(|refused| refused.reason == DISK_FAILED);
     refused.map(|refused| refused.message.as_str())
 }
 
-/// Deletes the pod of a member whose volume fails, once per outage: a pod that was created since then has already
-/// remounted it.
+/// Deletes the pod of a member whose volume fails, once per outage: a pod that was created during the outage has
+/// already remounted the volume.
 pub(super) fn remount_volumes(facts: &Facts<'_>) -> Option<Verdict> {
     let grace = duration::parse(&facts.observed.spec.repair.disk_grace).unwrap_or(Duration::MAX);
     let mut members = facts.observed.members.iter();
-    let (member, step) = members.find_map(|(number, member)| {
+    let (number, step) = members.find_map(|(number, member)| {
         disk_error(facts, *number)?;
         // A pod on an unreachable node would terminate only when the node is back.
         if is_node_unreachable(facts, *number, member) {
             return None;
         }
-        let down = facts.last_status(*number)?.down_since.as_ref()?.0;
+        let down_since = facts.last_status(*number)?.down_since.as_ref()?.0;
         let pod = member.pod.as_ref().filter(|pod| !pod.deleting)?;
-        let is_old = pod.created.is_some_and(|created| created <= down);
+        let is_from_before_outage = pod.created.is_some_and(|created| created <= down_since);
         let step = Step::DeletePod {
             member: *number,
             pod: pod.preconditions.clone(),
         };
-        let due = is_old && saturating_add(down, grace) <= facts.observed.now;
-        due.then_some((*number, step))
+        let is_due =
+            is_from_before_outage && saturating_add(down_since, grace) <= facts.observed.now;
+        is_due.then_some((*number, step))
     })?;
-    let member = facts.observed.names.member(member);
+    let member = facts.observed.names.member(number);
     let message = format!("{member}: its disk fails; restarting the pod to mount it again");
     Some(Verdict::working(step, "Remounting", message))
 }

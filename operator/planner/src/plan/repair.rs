@@ -2,7 +2,7 @@
 //!
 //! A dead voter counts towards the quorum:
 //!
-//! | voters | alive | quorum | quorum without the dead voter |
+//! | voters | alive | quorum | quorum and voters after removing the dead one |
 //! |---|---|---|---|
 //! | 3 | 2 | 2 | 2 of 2 |
 //! | 5 | 4 | 3 | 3 of 4 |
@@ -16,17 +16,17 @@
 //!   member then joins as in a scale-out.
 //! - A member that may recover (its node is unreachable) or still serves (a user requested its replacement) stays until
 //!   its successor's pod runs. If that pod cannot be scheduled, nothing is changed.
-//! - If etcd accepts the addition, that member stays until the successor is a voter. etcd requires a connected quorum
-//!   of the enlarged cluster: 4 of 5 members, but all of 3. So of 3 members an unreachable one is removed before its
-//!   successor is added.
+//! - If etcd accepts an additional member, the old one stays until its successor is a voter. etcd requires a connected
+//!   quorum of the enlarged cluster: 4 members to grow from 5, but all 3 to grow from 3. So in a cluster of 3 an
+//!   unreachable member is removed before its successor is added.
 //! - A serving member is not removed while members are missing: of 3 with one lost, the lost one is replaced first.
 //! - With required anti-affinity and as many nodes as members, the successor's pod is never scheduled. After a while
 //!   the old member is stopped to free its node. It keeps its volume and its vote until the successor's pod runs, and
-//!   starts again if the successor is abandoned. If the others have no quorum without it, only another node helps.
+//!   starts again if the successor is abandoned. If the others have no quorum without it, a user must add a node.
 //!
 //! One member is replaced at a time, only while the others have a quorum without it, and at most
-//! `spec.repair.maxPerHour` in an hour. No pod is ever force-deleted: one that still runs somewhere finds that it was
-//! removed.
+//! `spec.repair.maxPerHour` in an hour. No pod needs to be force-deleted: if it still runs somewhere, its server learns
+//! from the others that it was removed.
 
 use std::time::Duration;
 
@@ -54,44 +54,44 @@ use super::{
     leave::{remove_from_service, remove_member},
     operation::{is_backoff_over, new_operation, run_operation},
     pod_problems::is_blocked_by_anti_affinity,
-    recover::{lost_quorum, missing_members},
+    recover::{lost_quorum_verdict, missing_members_verdict},
     remount,
-    roll::{hold_reason, needs_update},
-    stopped::scale_set,
+    roll::{needs_update, update_hold_reason},
+    stopped::stop_member,
     storage::{sizes_too_small, volume_mismatch},
 };
 
-/// How long a successor may take to run after the old member was stopped for it. It counts from when the pod began to
-/// wait for a node, or got one.
+/// How long the pod of a successor (the member that replaces another) may take to start after the old member was
+/// stopped for it. The time counts from the pod's last change of readiness or scheduling.
 const SUCCESSOR_START_TIMEOUT: Duration = Duration::from_secs(900);
 /// The period in which replacements are counted for `spec.repair.maxPerHour`.
-const HOUR: SignedDuration = SignedDuration::from_hours(1);
+const RATE_LIMIT_PERIOD: SignedDuration = SignedDuration::from_hours(1);
 
 /// Why a member is to be replaced.
 struct Cause {
     /// How likely the member is to recover.
-    kind: Kind,
+    urgency: Urgency,
     /// What happened.
     reason: ConditionReason,
 }
 
-/// The kinds of causes, the most urgent first.
+/// How urgent a replacement is, the most urgent first. Each level is named after its typical cause.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
-    /// Its data is corrupt, and the alarm blocks all writes.
+enum Urgency {
+    /// The member's data is corrupt, and the alarm blocks all writes.
     Corrupt,
-    /// Its data is permanently lost.
+    /// The member's data is permanently lost.
     Lost,
-    /// It is unreachable, and may recover.
+    /// The member is unreachable, and may recover.
     Unreachable,
-    /// It serves, but a user requested its replacement or deleted its PVC.
+    /// The member serves, but a user requested its replacement or deleted its PVC.
     Requested,
-    /// It serves, but its PVC does not match the spec.
+    /// The member serves, but its PVC does not match the spec.
     VolumeMismatch,
 }
 
-impl Kind {
-    /// Whether the successor is created before the member is removed.
+impl Urgency {
+    /// Whether the successor is created before the member is removed, because that member may still be of use.
     fn needs_successor_first(self) -> bool {
         matches!(
             self,
@@ -107,49 +107,52 @@ fn replacement_cause(facts: &Facts<'_>, number: i64) -> Option<Cause> {
         return None;
     }
     let member = facts.observed.names.member(number);
-    let cause = |kind, reason, message| {
-        let because = ConditionReason::new(reason, message);
+    let cause = |urgency, reason, message| {
         Some(Cause {
-            kind,
-            reason: because,
+            urgency,
+            reason: ConditionReason::new(reason, message),
         })
     };
-    let is_requested = facts.observed.replace.contains(&number);
-    // During a CORRUPT alarm no member may get data from one that a user named for replacement.
+    let is_requested = facts.observed.members_to_replace.contains(&number);
+    // During a CORRUPT alarm, the replace annotation is how a user says which member is corrupt.
     if facts.is_corrupt(number) || (is_requested && facts.has_corrupt_alarm()) {
         let message = format!("the data of member {member} differs from the other members' data");
-        return cause(Kind::Corrupt, "MemberCorrupt", message);
+        return cause(Urgency::Corrupt, "MemberCorrupt", message);
     }
 
-    let healthy = facts.is_healthy(number);
-    if let Some(because) = data_loss(facts, number) {
+    let is_healthy = facts.is_healthy(number);
+    if let Some(loss) = data_loss(facts, number) {
         // A terminating PVC exists as long as its pod, and the member serves until then.
-        let kind = if healthy { Kind::Requested } else { Kind::Lost };
+        let urgency = if is_healthy {
+            Urgency::Requested
+        } else {
+            Urgency::Lost
+        };
         return Some(Cause {
-            kind,
-            reason: because,
+            urgency,
+            reason: loss,
         });
     }
 
     if is_requested {
-        let kind = if healthy {
-            Kind::Requested
+        let urgency = if is_healthy {
+            Urgency::Requested
         } else {
-            Kind::Unreachable
+            Urgency::Unreachable
         };
         let message = format!("member {member} is replaced because of an annotation");
-        return cause(kind, "ReplacementAsked", message);
+        return cause(urgency, "ReplacementAsked", message);
     }
 
-    if let Some(error) = remount::disk_error(facts, number).filter(|_| !healthy) {
+    if let Some(error) = remount::disk_error(facts, number).filter(|_| !is_healthy) {
         let message = format!("the disk of member {member} fails: {error}");
-        return cause(Kind::Unreachable, DISK_FAILED, message);
+        return cause(Urgency::Unreachable, DISK_FAILED, message);
     }
-    if let Some(message) = facts.unreachable_reason(number).filter(|_| !healthy) {
-        return cause(Kind::Unreachable, "MemberAway", message);
+    if let Some(message) = facts.unreachable_reason(number).filter(|_| !is_healthy) {
+        return cause(Urgency::Unreachable, "MemberAway", message);
     }
     cause(
-        Kind::VolumeMismatch,
+        Urgency::VolumeMismatch,
         "ReplacingDisks",
         volume_mismatch(facts, number)?,
     )
@@ -159,20 +162,22 @@ fn replacement_cause(facts: &Facts<'_>, number: i64) -> Option<Cause> {
 pub(super) fn data_loss(facts: &Facts<'_>, number: i64) -> Option<ConditionReason> {
     let member = facts.observed.names.member(number);
     let observed_member = facts.observed.members.get(&number);
-    let refused = observed_member.and_then(|member| member.pod.as_ref()?.refused.as_ref());
-    let known = [DATA_LOST, DATA_DAMAGED, FOREIGN_DATA].into_iter();
-    let reported = refused.and_then(|refused| {
-        let reason = known.into_iter().find(|known| refused.reason == *known)?;
-        Some((reason, refused))
-    });
-    if let Some((reason, refused)) = reported {
+    let refused = observed_member.and_then(|member| member.pod.as_ref()?.start_refusal.as_ref());
+    let data_loss_reasons = [DATA_LOST, DATA_DAMAGED, FOREIGN_DATA];
+    if let Some(refused) = refused
+        && let Some(reason) = data_loss_reasons
+            .into_iter()
+            .find(|reason| refused.reason == *reason)
+    {
         let message = format!("member {member} does not start: {}", refused.message);
         return Some(ConditionReason::new(reason, message));
     }
-    let data = observed_member.and_then(|member| member.volume.as_ref());
-    let pvc = match data.filter(|data| data.wal.is_some() && !data.deleting && !data.lost) {
-        Some(_) => facts.observed.names.wal_volume(number),
-        None => member.clone(),
+    // If the data PVC is intact and the member has a WAL PVC, the lost one is the WAL PVC.
+    let volume = observed_member.and_then(|member| member.volume.as_ref());
+    let pvc = if volume.is_some_and(|data| data.wal.is_some() && !data.deleting && !data.lost) {
+        facts.observed.names.wal_volume(number)
+    } else {
+        member.clone()
     };
     let message = format!(
         "the PVC {pvc} or its volume is missing or being deleted, and with it the data of member {member}"
@@ -183,46 +188,53 @@ pub(super) fn data_loss(facts: &Facts<'_>, number: i64) -> Option<ConditionReaso
 }
 
 /// When a member may be replaced: a grace period after it was last ready. If it was already down when its node became
-/// unreachable, as after a drain, the period starts again then.
-fn due_at(facts: &Facts<'_>, number: i64, kind: Kind) -> Option<Timestamp> {
+/// unreachable, as after a drain, the period counts from the later event. `None` if the status has no such time yet.
+fn due_at(facts: &Facts<'_>, number: i64, urgency: Urgency) -> Option<Timestamp> {
     let repair = &facts.observed.spec.repair;
-    if facts.observed.replace.contains(&number) {
+    if facts.observed.members_to_replace.contains(&number) {
         return Some(facts.observed.now);
     }
-    let grace = match kind {
-        Kind::Corrupt | Kind::Requested | Kind::VolumeMismatch => return Some(facts.observed.now),
-        Kind::Lost => duration::parse(&repair.disk_grace),
-        Kind::Unreachable => duration::parse(&repair.unreachable_timeout),
+    let grace = match urgency {
+        Urgency::Corrupt | Urgency::Requested | Urgency::VolumeMismatch => {
+            return Some(facts.observed.now);
+        }
+        Urgency::Lost => duration::parse(&repair.disk_grace),
+        Urgency::Unreachable => duration::parse(&repair.unreachable_timeout),
     };
-    let down = facts.last_status(number)?.down_since.as_ref()?.0;
+    let down_since = facts.last_status(number)?.down_since.as_ref()?.0;
     let unreachable_since = facts
         .unreachable_since(number)
-        .filter(|_| kind == Kind::Unreachable);
-    let since = unreachable_since.map_or(down, |unreachable_since| unreachable_since.max(down));
+        .filter(|_| urgency == Urgency::Unreachable);
+    let since = unreachable_since.map_or(down_since, |unreachable_since| {
+        unreachable_since.max(down_since)
+    });
     Some(saturating_add(since, grace.unwrap_or(Duration::MAX)))
 }
 
-/// The voters to replace, with their causes: the most urgent first, the leader last. During a CORRUPT alarm those that
-/// can be removed come before all others.
+/// The voters to replace, with their causes: the most urgent first, the leader last. During a CORRUPT alarm, voters
+/// whose removal is safe come before all others.
 fn voters_to_replace(facts: &Facts<'_>) -> Vec<(i64, Cause)> {
     let voters = facts.voter_numbers();
     let mut voters_with_cause: Vec<(i64, Cause)> = voters
         .filter_map(|number| Some((number, replacement_cause(facts, number)?)))
         .collect();
     voters_with_cause.sort_by_key(|(number, cause)| {
-        let stays = facts.has_corrupt_alarm() && !facts.can_spare(*number);
-        (stays, cause.kind, facts.is_leader(*number), *number)
+        let must_stay = facts.has_corrupt_alarm() && !facts.can_remove_voter(*number);
+        (must_stay, cause.urgency, facts.is_leader(*number), *number)
     });
     voters_with_cause
 }
 
-/// The successor, if it is already a voter while the member that it replaces still is. It then takes the place of
-/// whichever member is removed next.
+/// The successor of the current replacement, if it is already a voter and the old member is not removed yet. It can
+/// also serve as the successor of another member that has to be replaced first.
 fn promoted_successor(facts: &Facts<'_>) -> Option<i64> {
     let operation = facts.observed.status.operation.as_ref()?;
-    let replaces = operation.r#type == OperationType::Replace && facts.is_voter(operation.member);
-    let one_more = facts.voter_numbers().count() == facts.desired_voters() + 1;
-    let successor = operation.partner.filter(|_| replaces && one_more);
+    let is_replacing_voter =
+        operation.r#type == OperationType::Replace && facts.is_voter(operation.member);
+    let has_one_extra_voter = facts.voter_numbers().count() == facts.desired_voters() + 1;
+    let successor = operation
+        .partner
+        .filter(|_| is_replacing_voter && has_one_extra_voter);
     successor.filter(|successor| facts.is_voter(*successor))
 }
 
@@ -232,20 +244,23 @@ fn next_replacement(
     facts: &Facts<'_>,
     status: &EtcdClusterStatus,
 ) -> Option<Result<Operation, Verdict>> {
-    facts.observed.member_list.as_ref()?;
+    if !facts.observed.has_quorum() {
+        return None;
+    }
     let voters_with_cause = voters_to_replace(facts).into_iter();
-    let mut all =
+    let mut plans =
         voters_with_cause.map(|(number, cause)| plan_replacement(facts, status, number, cause));
-    let begins = |one: &Option<Result<Operation, Verdict>>| matches!(one, Some(Ok(_)));
-    let first = all.next()?;
-    if begins(&first) {
-        first
+    let can_begin = |plan: &Option<Result<Operation, Verdict>>| matches!(plan, Some(Ok(_)));
+    let most_urgent = plans.next()?;
+    if can_begin(&most_urgent) {
+        most_urgent
     } else {
-        all.find(begins).unwrap_or(first)
+        plans.find(can_begin).unwrap_or(most_urgent)
     }
 }
 
-/// The replacement of one member if it begins now, or the reason why it waits.
+/// The replacement of one member if it begins now (`Ok`), or the verdict that says why it waits (`Err`). `None` leaves
+/// the decision to other rules.
 fn plan_replacement(
     facts: &Facts<'_>,
     status: &EtcdClusterStatus,
@@ -253,12 +268,12 @@ fn plan_replacement(
     cause: Cause,
 ) -> Option<Result<Operation, Verdict>> {
     let observed = facts.observed;
-    let promoted = promoted_successor(facts);
+    let promoted_number = promoted_successor(facts);
     // With too many voters, a scale-in removes this member first. A corrupt member does not wait for that, because it
     // blocks all writes.
-    let surplus = facts.has_too_many_voters() && promoted.is_none();
-    let newest = promoted == Some(number) && facts.is_healthy(number);
-    if cause.kind != Kind::Corrupt && (surplus || newest) {
+    let awaits_scale_in = facts.has_too_many_voters() && promoted_number.is_none();
+    let is_healthy_successor = promoted_number == Some(number) && facts.is_healthy(number);
+    if cause.urgency != Urgency::Corrupt && (awaits_scale_in || is_healthy_successor) {
         return None;
     }
 
@@ -269,18 +284,21 @@ fn plan_replacement(
         Some(Err(Verdict::working(Step::Wait, reason, message)))
     };
 
-    let is_planned = cause.kind == Kind::VolumeMismatch;
-    if is_planned && hold_reason(facts, &[number]).is_some() {
+    // A replacement because of changed storage settings counts as an update, so `spec.update` can hold it back.
+    let is_volume_update = cause.urgency == Urgency::VolumeMismatch;
+    if is_volume_update && update_hold_reason(facts, &[number]).is_some() {
         return None;
     }
     // Missing members are added first.
-    if matches!(cause.kind, Kind::Requested | Kind::VolumeMismatch) && facts.missing_voters() > 0 {
+    if matches!(cause.urgency, Urgency::Requested | Urgency::VolumeMismatch)
+        && facts.missing_voter_count() > 0
+    {
         return None;
     }
 
-    let is_requested = is_planned || observed.replace.contains(&number);
+    let is_requested = is_volume_update || observed.members_to_replace.contains(&number);
     let is_only_member = facts.voters.len() == 1;
-    if is_only_member && matches!(cause.kind, Kind::Lost | Kind::Corrupt) {
+    if is_only_member && matches!(cause.urgency, Urgency::Lost | Urgency::Corrupt) {
         let remedy = "It is the only member, so it cannot be replaced: restore the volume, or restore the cluster from a \
                     snapshot (documentation: 'Recover from a lost quorum')";
         return Some(Err(Verdict::stalled(
@@ -300,7 +318,7 @@ fn plan_replacement(
         )));
     }
 
-    match due_at(facts, number, cause.kind) {
+    match due_at(facts, number, cause.urgency) {
         Some(due) if due <= observed.now => {}
         Some(due) => return wait(format!("it is replaced after {due} unless it recovers")),
         None => return wait("it will be replaced unless it recovers".to_owned()),
@@ -314,18 +332,18 @@ fn plan_replacement(
     }
 
     // No member joins during a CORRUPT alarm.
-    let needs_successor = cause.kind.needs_successor_first() && !facts.has_corrupt_alarm();
-    let are_all_healthy = needs_successor && facts.all_voters_healthy();
-    if !are_all_healthy && (is_planned || !facts.can_spare(number)) {
+    let needs_successor = cause.urgency.needs_successor_first() && !facts.has_corrupt_alarm();
+    let can_add_successor_first = needs_successor && facts.all_voters_healthy();
+    if !can_add_successor_first && (is_volume_update || !facts.can_remove_voter(number)) {
         return wait("it is replaced when enough other members are healthy".to_owned());
     }
-    if needs_successor && promoted.is_none() && !is_backoff_over(facts, status) {
+    if needs_successor && promoted_number.is_none() && !is_backoff_over(facts, status) {
         return wait("the last replacement did not join in time".to_owned());
     }
 
     // Reuse the successor of another member, or a member that is already joining.
-    let joining = promoted.or_else(|| facts.pending_members().first().copied());
-    // No new member is created while the sizes are too small. With no operation in progress, `RefuseSmallSizes` reports
+    let joining = promoted_number.or_else(|| facts.pending_members().first().copied());
+    // No new member is created while the spec's volume size or quota is too small for the data. A later rule reports
     // that and reclaims space.
     if needs_successor && joining.is_none() && sizes_too_small(facts).is_some() {
         return None;
@@ -339,16 +357,18 @@ fn plan_replacement(
 
 /// When the next replacement is allowed, if `spec.repair.maxPerHour` is reached.
 fn rate_limited_until(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Timestamp> {
-    let ends = status
+    let expiry_times = status
         .replacements
         .iter()
-        .map(|begun| saturating_add(begun.0, HOUR.unsigned_abs()));
-    let mut expiries: Vec<Timestamp> = ends.filter(|end| *end > facts.observed.now).collect();
+        .map(|started_at| saturating_add(started_at.0, RATE_LIMIT_PERIOD.unsigned_abs()));
+    let mut expiries: Vec<Timestamp> = expiry_times
+        .filter(|end| *end > facts.observed.now)
+        .collect();
     expiries.sort_unstable();
     let limit = usize::try_from(facts.observed.spec.repair.max_per_hour).unwrap_or(usize::MAX);
-    // The time when enough replacements are older than an hour to allow another.
-    let too_many = (expiries.len() + 1).checked_sub(limit.max(1))?;
-    expiries.get(too_many.checked_sub(1)?).copied()
+    // One more replacement would exceed the limit by this many. It is allowed when that many entries have expired.
+    let above_limit = (expiries.len() + 1).checked_sub(limit.max(1))?;
+    expiries.get(above_limit.checked_sub(1)?).copied()
 }
 
 /// Records a replacement for the rate limit, if the operator decided on it itself.
@@ -358,13 +378,15 @@ pub(super) fn record_replacement(
     operation: &Operation,
 ) {
     let number = operation.member;
-    let is_planned =
-        replacement_cause(facts, number).is_some_and(|cause| cause.kind == Kind::VolumeMismatch);
-    let is_automatic =
-        facts.is_voter(number) && !is_planned && !facts.observed.replace.contains(&number);
+    let is_volume_update = replacement_cause(facts, number)
+        .is_some_and(|cause| cause.urgency == Urgency::VolumeMismatch);
+    let is_automatic = facts.is_voter(number)
+        && !is_volume_update
+        && !facts.observed.members_to_replace.contains(&number);
     if operation.r#type == OperationType::Replace && is_automatic {
         let now = facts.observed.now;
-        let recent = |begun: &Timestamp| saturating_add(*begun, HOUR.unsigned_abs()) > now;
+        let recent =
+            |begun: &Timestamp| saturating_add(*begun, RATE_LIMIT_PERIOD.unsigned_abs()) > now;
         status.replacements.retain(|begun| recent(&begun.0));
         status.replacements.push(operation.started_at.clone());
     }
@@ -377,56 +399,59 @@ pub(super) fn due_replacement(facts: &Facts<'_>, status: &EtcdClusterStatus) -> 
 
 /// Whether the replacement of a voter is still needed.
 pub(super) fn is_needed(facts: &Facts<'_>, operation: &Operation) -> bool {
+    // The partner of a replacement is the successor. It raises the allowed number of voters once it is promoted.
     let successor = operation.partner.filter(|partner| facts.is_voter(*partner));
     let max_voters = facts.desired_voters() + usize::from(successor.is_some());
     // A member without a successor is removed first, whatever `spec.replicas` is.
-    let surplus = operation.partner.is_some() && facts.voter_numbers().count() > max_voters;
+    let has_too_many_voters =
+        operation.partner.is_some() && facts.voter_numbers().count() > max_voters;
     // A member that has recovered is removed only for a successor. That successor may be needed instead for another
     // member that was removed meanwhile.
-    let serves = facts.is_healthy(operation.member) && !facts.has_corrupt_alarm();
-    let lacks_successor = serves && operation.partner.is_none();
-    let is_premature = serves && facts.voters.len() < max_voters;
+    let is_old_member_serving = facts.is_healthy(operation.member) && !facts.has_corrupt_alarm();
+    let lacks_successor = is_old_member_serving && operation.partner.is_none();
+    let would_leave_too_few_voters = is_old_member_serving && facts.voters.len() < max_voters;
     // A successor that a user removed from etcd never joins.
-    let removed = operation
+    let is_successor_removed = operation
         .partner
         .is_some_and(|partner| facts.is_removed(partner));
     !lacks_successor
-        && !is_premature
-        && !surplus
-        && !removed
+        && !would_leave_too_few_voters
+        && !has_too_many_voters
+        && !is_successor_removed
         && replacement_cause(facts, operation.member).is_some()
 }
 
-/// Begins a replacement, or reports why it cannot begin yet.
+/// Begins a replacement. If it has to wait, adds a missing member meanwhile, or reports why it waits.
 pub(super) fn replace_member(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
     match next_replacement(facts, status)? {
         Err(verdict) => Some(add_missing_member(facts, status).unwrap_or(verdict)),
-        Ok(begun) => {
-            record_replacement(facts, status, &begun);
-            status.operation = Some(begun);
+        Ok(operation) => {
+            record_replacement(facts, status, &operation);
+            status.operation = Some(operation);
             run_operation(facts, status)
         }
     }
 }
 
-/// Whether the replacement of another member preempts this operation, which could wait for long.
+/// Whether this operation must yield to the replacement of another member, which it could delay for a long time.
 pub(super) fn is_preempted(
     facts: &Facts<'_>,
     status: &EtcdClusterStatus,
     operation: &Operation,
 ) -> bool {
-    let votes = facts.is_voter(operation.member);
+    let is_voter = facts.is_voter(operation.member);
     match operation.r#type {
-        // It waits for all members to be healthy.
+        // A scale-out waits for all members to be healthy, which may need the replacement.
         OperationType::Grow => due_replacement(facts, status).is_some(),
-        // The successor may be unschedulable, while a member whose data is lost needs none. Also, a serving member is
-        // not removed until all others are healthy again.
-        OperationType::Replace if votes && operation.partner.is_some() => {
-            let serves = facts.is_healthy(operation.member);
-            let other =
-                due_replacement(facts, status).filter(|other| other.member != operation.member);
-            other.is_some_and(|other| {
-                other.partner.is_none() || (serves && !facts.is_healthy(other.member))
+        // This replacement may wait forever for its successor's pod. So it yields to one that needs no successor, and,
+        // if its own member still serves, to that of an unhealthy member.
+        OperationType::Replace if is_voter && operation.partner.is_some() => {
+            let is_old_member_serving = facts.is_healthy(operation.member);
+            let other_replacement = due_replacement(facts, status)
+                .filter(|other_replacement| other_replacement.member != operation.member);
+            other_replacement.is_some_and(|other_replacement| {
+                other_replacement.partner.is_none()
+                    || (is_old_member_serving && !facts.is_healthy(other_replacement.member))
             })
         }
         _ => false,
@@ -436,10 +461,10 @@ pub(super) fn is_preempted(
 /// The next step of a replacement; `None` when nothing is left of the old member.
 pub(super) fn continue_replacement(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict> {
     let number = operation.member;
-    let awaited = operation
+    let awaited_successor = operation
         .partner
         .filter(|partner| facts.is_voter(number) && !facts.is_voter(*partner));
-    let Some(successor) = awaited else {
+    let Some(successor) = awaited_successor else {
         return remove_member(facts, operation);
     };
     let member = facts.observed.names.member(successor);
@@ -448,20 +473,24 @@ pub(super) fn continue_replacement(facts: &Facts<'_>, operation: &Operation) -> 
         Some(Verdict::working(step, "Replacing", message))
     };
 
-    let odd = facts.voters.len() % 2 == 1;
-    let lost = replacement_cause(facts, number).is_some_and(|cause| cause.kind <= Kind::Lost);
-    if lost || (!odd && !facts.is_healthy(number)) {
+    // The old member is removed first if its data is corrupt or lost, or if it is an unhealthy one of an even number of
+    // voters: its removal then gains fault tolerance.
+    let is_voter_count_odd = facts.voters.len() % 2 == 1;
+    let is_data_lost = replacement_cause(facts, number)
+        .is_some_and(|cause| matches!(cause.urgency, Urgency::Corrupt | Urgency::Lost));
+    if is_data_lost || (!is_voter_count_odd && !facts.is_healthy(number)) {
         return remove_member(facts, operation);
     }
-    if let Some(verdict) = free_node(facts, number, successor) {
+    if let Some(verdict) = stop_to_free_node(facts, number, successor) {
         return Some(verdict);
     }
 
-    // With an even number of voters only a serving member gets here, and another voter then costs no fault tolerance.
+    // Prefer to let the successor join while the old member stays, because that costs no fault tolerance.
     if facts.can_add_member() && facts.others_healthy(number) {
-        let joins = join_members(facts, operation);
-        return joins.or_else(|| working(Step::Wait, "waiting for its objects"));
+        let join_verdict = join_members(facts, operation);
+        return join_verdict.or_else(|| working(Step::Wait, "waiting for its objects"));
     }
+    // etcd would refuse another member, so the old one is removed first, as soon as the successor's pod runs.
     if let Some(step) = create_objects(facts, successor) {
         return working(step, "creating the member's objects");
     }
@@ -474,14 +503,14 @@ pub(super) fn continue_replacement(facts: &Facts<'_>, operation: &Operation) -> 
     }
 }
 
-/// Whether a member can be stopped to free its node for its successor: the others keep a quorum, and it could start
-/// there again.
+/// Whether a member can be stopped to free its node for its successor: the others keep a quorum, and the node is not
+/// cordoned, so the member could return to it.
 fn can_free_node(facts: &Facts<'_>, number: i64) -> bool {
-    facts.all_voters_healthy() && facts.can_pause(number) && !is_cordoned(facts, number)
+    facts.all_voters_healthy() && facts.keeps_quorum_without(number) && !is_cordoned(facts, number)
 }
 
-/// Stops a member whose successor is unschedulable because of anti-affinity.
-fn free_node(facts: &Facts<'_>, number: i64, successor: i64) -> Option<Verdict> {
+/// Stops a member to free its node, if its successor is unschedulable because of anti-affinity.
+fn stop_to_free_node(facts: &Facts<'_>, number: i64, successor: i64) -> Option<Verdict> {
     if !is_blocked_by_anti_affinity(facts, successor) || !can_free_node(facts, number) {
         return None;
     }
@@ -491,7 +520,7 @@ fn free_node(facts: &Facts<'_>, number: i64, successor: i64) -> Option<Verdict> 
         None if facts.is_leader(number) => {
             transfer_leadership(facts, number, member).unwrap_or(Step::Wait)
         }
-        None => scale_set(number, member, true)?,
+        None => stop_member(number, member)?,
     };
     let names = &facts.observed.names;
     let message = format!(
@@ -505,16 +534,19 @@ fn free_node(facts: &Facts<'_>, number: i64, successor: i64) -> Option<Verdict> 
 /// The member that was stopped, or is about to be, to free a node for this successor.
 fn member_freeing_node(facts: &Facts<'_>, successor: i64) -> Option<i64> {
     let operation = facts.observed.status.operation.as_ref()?;
-    let replaces = operation.r#type == OperationType::Replace;
+    let is_replacement = operation.r#type == OperationType::Replace;
     let number = operation.member;
-    let is_replaced = replaces && operation.partner == Some(successor) && facts.is_voter(number);
-    let set = facts.observed.members.get(&number)?.set.as_ref();
-    let stopped = set.is_some_and(|set| set.stopped) && !facts.observed.should_stop(number);
-    (is_replaced && (stopped || can_free_node(facts, number))).then_some(number)
+    let is_replaced_by_successor =
+        is_replacement && operation.partner == Some(successor) && facts.is_voter(number);
+    let set = facts.observed.members.get(&number)?.stateful_set.as_ref();
+    let is_stopped_for_successor =
+        set.is_some_and(|set| set.stopped) && !facts.observed.should_stop(number);
+    (is_replaced_by_successor && (is_stopped_for_successor || can_free_node(facts, number)))
+        .then_some(number)
 }
 
 /// Whether a successor that anti-affinity blocks gets the node of the member that it replaces. No user has to act then.
-pub(super) fn gets_freed_node(facts: &Facts<'_>, successor: i64) -> bool {
+pub(super) fn will_get_predecessors_node(facts: &Facts<'_>, successor: i64) -> bool {
     is_blocked_by_anti_affinity(facts, successor) && member_freeing_node(facts, successor).is_some()
 }
 
@@ -526,28 +558,30 @@ pub(super) fn has_successor_timed_out(facts: &Facts<'_>, successor: i64) -> bool
             .observed
             .members
             .get(&number)
-            .and_then(|member| member.set.as_ref());
+            .and_then(|member| member.stateful_set.as_ref());
         set.is_some_and(|set| set.stopped)
     };
     let member = facts.observed.members.get(&successor);
     let pod = member.and_then(|member| member.pod.as_ref());
-    let since = pod.filter(|pod| !pod.running).and_then(|pod| pod.since);
-    let late = since
+    let since = pod
+        .filter(|pod| !pod.running)
+        .and_then(|pod| pod.readiness_changed_at);
+    let is_overdue = since
         .is_some_and(|since| saturating_add(since, SUCCESSOR_START_TIMEOUT) <= facts.observed.now);
-    late && member_freeing_node(facts, successor).is_some_and(is_stopped)
+    is_overdue && member_freeing_node(facts, successor).is_some_and(is_stopped)
 }
 
 /// How a user can cancel the replacement that needs this successor, for messages. The old member then stays.
 pub(super) fn describe_cancellation(facts: &Facts<'_>, successor: i64) -> Option<String> {
     let operation = facts.observed.status.operation.as_ref()?;
     let number = operation.member;
-    let replaces = operation.r#type == OperationType::Replace && facts.is_voter(number);
+    let is_replacing_voter = operation.r#type == OperationType::Replace && facts.is_voter(number);
     let cause = replacement_cause(facts, number)
-        .filter(|_| replaces && operation.partner == Some(successor))?;
+        .filter(|_| is_replacing_voter && operation.partner == Some(successor))?;
     let member = facts.observed.names.member(number);
-    Some(match cause.kind {
-        Kind::VolumeMismatch => "revert spec.storage".to_owned(),
-        _ if facts.observed.replace.contains(&number) => {
+    Some(match cause.urgency {
+        Urgency::VolumeMismatch => "revert spec.storage".to_owned(),
+        _ if facts.observed.members_to_replace.contains(&number) => {
             format!("remove {member} from the annotation {REPLACE}")
         }
         _ => format!("bring member {member} back"),
@@ -564,13 +598,14 @@ pub(super) fn invalid_flags(facts: &Facts<'_>) -> Option<ConditionReason> {
             .as_ref()
             .filter(|pod| !needs_update(facts, &pod.template))?;
         let refused = pod
-            .refused
+            .start_refusal
             .as_ref()
             .filter(|refused| refused.reason == INVALID_FLAGS)?;
         Some((*number, refused))
     })?;
     let member = facts.observed.names.member(number);
 
+    // Some flags come from a field of the spec. If the server names such a flag, the message names that field.
     let mut fields = ACCESS_FLAGS.iter();
     if let Some((_, field)) = fields.find(|(flag, _)| refused.message.contains(flag)) {
         let message = format!(
@@ -584,14 +619,14 @@ pub(super) fn invalid_flags(facts: &Facts<'_>) -> Option<ConditionReason> {
     let message = format!(
         "member {member} refuses its flags: {}. Correct {}: it then starts again. The other members keep running",
         refused.message,
-        flags_location(facts)
+        describe_extra_args(facts)
     );
     Some(ConditionReason::new("InvalidExtraArgs", message))
 }
 
-/// Names the part of the spec that has the members' flags, with all extra flags: a server does not always name the one
-/// that it refuses.
-pub(super) fn flags_location(facts: &Facts<'_>) -> String {
+/// Names the part of the spec that has the members' flags, for messages. It lists all extra flags, because a server
+/// does not always name the one that it refuses.
+pub(super) fn describe_extra_args(facts: &Facts<'_>) -> String {
     let names: Vec<String> = facts
         .observed
         .spec
@@ -611,19 +646,21 @@ pub(super) fn flags_location(facts: &Facts<'_>) -> String {
 /// may keep the names of former members.
 pub(super) fn unknown_name_in_annotation(facts: &Facts<'_>) -> Option<ConditionReason> {
     let observed = facts.observed;
-    observed.member_list.as_ref()?;
-    let is_wrong = |key: &str, name: &str| {
+    if !observed.has_quorum() {
+        return None;
+    }
+    let is_unknown = |key: &str, name: &str| {
         let number = observed.names.parse_member_name(name);
         number.is_none_or(|number| {
             let is_former_member = key == REPLACE && number < observed.status.next_member;
             !is_former_member
                 && !observed.members.contains_key(&number)
-                && facts.list_entry(number).is_none()
+                && facts.member_list_entry(number).is_none()
         })
     };
     let (key, name) = [FENCE, REPLACE].into_iter().find_map(|key| {
         let mut names = observed.annotations.get(key)?.split(',').map(str::trim);
-        let unknown = names.find(|name| !name.is_empty() && is_wrong(key, name))?;
+        let unknown = names.find(|name| !name.is_empty() && is_unknown(key, name))?;
         Some((key, unknown))
     })?;
     let message = format!(
@@ -636,25 +673,26 @@ pub(super) fn unknown_name_in_annotation(facts: &Facts<'_>) -> Option<ConditionR
 /// Reports a loss that no replacement can repair. No new operation begins meanwhile.
 pub(super) fn report_lost_quorum(facts: &Facts<'_>) -> Option<Verdict> {
     // A replacement needs a quorum.
-    if facts.observed.member_list.is_some() && facts.cluster_id.is_some() {
+    if facts.observed.has_quorum() && facts.cluster_id.is_some() {
         return None;
     }
-    let established = facts.established_members();
-    if established.len() > 1 && facts.cluster_id.is_some() {
-        return lost_quorum(facts).or_else(|| missing_members(facts));
+    let former_voters = facts.members_with_run_record();
+    if former_voters.len() > 1 && facts.cluster_id.is_some() {
+        return lost_quorum_verdict(facts).or_else(|| missing_members_verdict(facts));
     }
 
-    let concerns = |number: &i64| established.is_empty() || established.contains(number);
-    let known = facts
+    // The cluster has at most one established member, or no ID yet. Report the members whose data is lost.
+    let is_relevant = |number: &i64| former_voters.is_empty() || former_voters.contains(number);
+    let numbers = facts
         .observed
         .members
         .keys()
-        .filter(|number| concerns(number));
-    let losses: Vec<ConditionReason> = known
+        .filter(|number| is_relevant(number));
+    let losses: Vec<ConditionReason> = numbers
         .filter_map(|number| data_loss(facts, *number))
         .collect();
     let Some(first) = losses.first() else {
-        return missing_members(facts);
+        return missing_members_verdict(facts);
     };
     let causes: Vec<&str> = losses
         .iter()

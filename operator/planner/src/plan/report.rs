@@ -33,11 +33,14 @@ const LOST_QUORUM_REASONS: [&str; 3] = ["QuorumLost", "RecoveryRefused", "Recove
 
 /// Describes each member and PVC whose cluster ID differs from the cluster's.
 pub fn cluster_id_mismatches(facts: &Facts<'_>) -> Vec<String> {
-    let mut claims: Vec<(String, String)> = Vec::new();
+    // (description, cluster ID) for each member and PVC that has an ID.
+    let mut found_ids: Vec<(String, String)> = Vec::new();
     let backups = &facts.observed.backups;
     for (number, observed_member) in &facts.observed.members {
-        // The new member of a restore has another ID until the cut-over, and the old members from then on.
-        if backups.is_staged(*number) != backups.next_cluster_id().is_some() {
+        // During a restore two IDs are expected. Skip the new member before the cut-over, and the old members after it.
+        let is_after_cut_over = backups.restored_cluster_id().is_some();
+        let is_new_member = backups.is_being_restored(*number);
+        if is_new_member != is_after_cut_over {
             continue;
         }
         let member = facts.observed.names.member(*number);
@@ -45,28 +48,28 @@ pub fn cluster_id_mismatches(facts: &Facts<'_>) -> Vec<String> {
             && response.cluster_id != 0
         {
             let id = format!("{:x}", response.cluster_id);
-            claims.push((format!("member {member} belongs to cluster {id}"), id));
+            found_ids.push((format!("member {member} belongs to cluster {id}"), id));
         }
         let pvc_cluster_id = observed_member
             .volume
             .as_ref()
             .and_then(|volume| volume.cluster_id.clone());
         if let Some(id) = pvc_cluster_id {
-            claims.push((format!("the PVC {member} holds data of cluster {id}"), id));
+            found_ids.push((format!("the PVC {member} holds data of cluster {id}"), id));
         }
     }
 
-    let agreed = match &facts.cluster_id {
+    let expected_id = match &facts.cluster_id {
         Some(id) => Some(id.clone()),
         // No cluster ID is recorded, so if any two differ, all are reported.
-        None => claims
+        None => found_ids
             .first()
             .map(|(_, id)| id.clone())
-            .filter(|first| claims.iter().all(|(_, id)| id == first)),
+            .filter(|first| found_ids.iter().all(|(_, id)| id == first)),
     };
-    claims
+    found_ids
         .into_iter()
-        .filter(|(_, id)| Some(id) != agreed.as_ref())
+        .filter(|(_, id)| Some(id) != expected_id.as_ref())
         .map(|(text, _)| text)
         .collect()
 }
@@ -81,7 +84,7 @@ fn is_ready(facts: &Facts<'_>, number: i64) -> bool {
     facts.is_healthy(number) && pod.is_some_and(|pod| pod.ready && !pod.deleting)
 }
 
-fn ready_voters(facts: &Facts<'_>) -> usize {
+fn ready_voter_count(facts: &Facts<'_>) -> usize {
     let voters = facts.voter_numbers();
     voters.filter(|number| is_ready(facts, *number)).count()
 }
@@ -92,23 +95,23 @@ pub fn are_all_ready(facts: &Facts<'_>) -> bool {
     facts.voters.len() == target
         && facts.observed.alarms.is_empty()
         && facts.learners.is_empty()
-        && ready_voters(facts) == facts.voters.len()
+        && ready_voter_count(facts) == facts.voters.len()
 }
 
 /// Fills in the reported fields of the status.
 pub fn write(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClusterStatus) {
     let observed = facts.observed;
-    // A user may delete the cluster as soon as the generation is observed, so what the spec retains must be protected
-    // first.
+    // A user may delete the cluster as soon as `observedGeneration` confirms a changed retention policy. So that field
+    // is updated only when the PVCs that the spec retains would survive that.
     if are_volumes_retained(facts) {
         status.observed_generation = observed.generation;
     }
 
     // Without the member list the number of voters is unknown, so the last value stays.
-    if observed.member_list.is_some() {
+    if observed.has_quorum() {
         status.replicas = i32::try_from(facts.voters.len()).unwrap_or(i32::MAX);
     }
-    status.ready_replicas = i32::try_from(ready_voters(facts)).unwrap_or(i32::MAX);
+    status.ready_replicas = i32::try_from(ready_voter_count(facts)).unwrap_or(i32::MAX);
     status.ready = Some(format!(
         "{}/{}",
         status.ready_replicas, observed.spec.replicas
@@ -121,14 +124,14 @@ pub fn write(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClusterStatu
     status.selector = Some(selector.join(","));
 
     let existing = observed.members.keys().copied();
-    let numbers: BTreeSet<i64> = existing.chain(facts.listed_numbers()).collect();
+    let numbers: BTreeSet<i64> = existing.chain(facts.numbers_in_member_list()).collect();
     let absent = ObservedMember::default();
     let leaving = leaving_member(status);
     status.members = numbers
         .into_iter()
         .map(|number| {
             let observed_member = observed.members.get(&number).unwrap_or(&absent);
-            member(facts, number, observed_member, leaving == Some(number))
+            member_status(facts, number, observed_member, leaving == Some(number))
         })
         .collect();
 
@@ -137,11 +140,11 @@ pub fn write(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClusterStatu
         .iter()
         .find(|member| member.role == Role::Leader)
         .map(|member| member.name.clone());
-    let answers = observed
+    let responses = observed
         .members
         .values()
         .filter_map(|member| member.response.as_ref()?.as_ref().ok());
-    if let Some(largest) = answers.map(|response| response.db_size).max() {
+    if let Some(largest) = responses.map(|response| response.db_size).max() {
         status.db_size = Some(quantity::format_rounded(largest));
     }
 
@@ -151,52 +154,58 @@ pub fn write(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClusterStatu
     status.phase = Some(phase(facts, verdict, status));
 }
 
-/// The archiver's report can differ in each pass, and a pass that writes the status does nothing else. So while a step is
-/// due, the report is copied only if the status would promise too much otherwise. A step can stay due for hours.
+/// Writes `status.backup` and the condition BackupHealthy.
+///
+/// A reconciliation that writes the status executes no step, so the archiver's ever-changing report could starve all
+/// steps. While a step is due, the stored values are therefore kept, unless backups have failed or can restore less.
 fn write_backups(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClusterStatus) {
     let name = condition::BACKUP_HEALTHY;
     let stored = &facts.observed.status;
     let backup = backup_status(facts);
-    let healthy = backup_condition(facts);
-    let kept = stored.condition(name).filter(|before| {
-        let has_failed = before.status == "True" && matches!(healthy, Some((false, _)));
-        let mut windows = stored.backup.iter().zip(&backup);
-        let has_shrunk = windows.any(|(before, now)| has_window_shrunk(before, now));
+    let health = backup_condition(facts);
+    let kept_condition = stored.condition(name).filter(|before| {
+        let has_failed = before.status == "True" && matches!(health, Some((false, _)));
+        let has_shrunk = match (&stored.backup, &backup) {
+            (Some(stored_backup), Some(new_backup)) => has_window_shrunk(stored_backup, new_backup),
+            _ => false,
+        };
         verdict.changes_anything() && !has_failed && !has_shrunk
     });
-    let healthy = kept.cloned().or_else(|| {
-        status.backup = backup;
-        healthy.map(|healthy| build_condition(facts, name, healthy, status.observed_generation))
-    });
-    status.conditions.extend(healthy);
+    if let Some(kept) = kept_condition {
+        status.conditions.push(kept.clone());
+        return;
+    }
+    status.backup = backup;
+    let new_condition =
+        health.map(|health| build_condition(facts, name, health, status.observed_generation));
+    status.conditions.extend(new_condition);
 }
 
+/// The client endpoints: that of the client Service, then that of each voter.
 fn endpoints(facts: &Facts<'_>) -> Vec<String> {
     let observed = facts.observed;
     if facts.cluster_id.is_none() || observed.client_service.is_none() {
         return Vec::new();
     }
-    if observed.member_list.is_none() {
+    if !observed.has_quorum() {
         return observed.status.endpoints.clone();
     }
     let names = &observed.names;
     let mut members: Vec<i64> = facts.voter_numbers().collect();
     members.sort_unstable();
-    let service = (names.service_host(), members.as_slice());
-    let single = members
+    let service_host = endpoint_host(facts, names.service_host(), &members);
+    let member_hosts = members
         .iter()
-        .map(std::slice::from_ref)
-        .map(|number| (names.host(number[0]), number));
-    let all = std::iter::once(service).chain(single);
-    all.map(|(host, members)| names.endpoint(&endpoint_host(facts, host, members)))
-        .collect()
+        .map(|number| endpoint_host(facts, names.host(*number), &[*number]));
+    let hosts = std::iter::once(service_host).chain(member_hosts);
+    hosts.map(|host| names.endpoint(&host)).collect()
 }
 
-/// Appends the cluster domain to a host, so that it also resolves outside of pods. The domain is omitted if external
-/// certificates are valid only for the short name.
+/// Appends the cluster domain to a host, so that it also resolves outside of pods. The domain is omitted if the
+/// external certificates of `members`, which serve at that host, are valid only for the short name.
 fn endpoint_host(facts: &Facts<'_>, host: String, members: &[i64]) -> String {
     let observed = facts.observed;
-    let long = format!("{host}.{}", observed.settings.cluster_domain);
+    let qualified_host = format!("{host}.{}", observed.settings.cluster_domain);
     let is_covered = |host: &str| {
         let certificates = members
             .iter()
@@ -204,45 +213,51 @@ fn endpoint_host(facts: &Facts<'_>, host: String, members: &[i64]) -> String {
         let mut presented = certificates.filter_map(|certificates| certificates.client.as_ref());
         presented.all(|certificate| certificate.is_for(host))
     };
-    if observed.names.secure && !is_covered(&long) && is_covered(&host) {
+    if observed.names.uses_tls && !is_covered(&qualified_host) && is_covered(&host) {
         host
     } else {
-        long
+        qualified_host
     }
 }
 
-fn member(facts: &Facts<'_>, number: i64, member: &ObservedMember, leaving: bool) -> MemberStatus {
+/// A member's entry in `status.members`.
+fn member_status(
+    facts: &Facts<'_>,
+    number: i64,
+    member: &ObservedMember,
+    is_leaving: bool,
+) -> MemberStatus {
     let names = &facts.observed.names;
-    let listed = facts.list_entry(number);
+    let listed = facts.member_list_entry(number);
     let response = member
         .response
         .as_ref()
         .and_then(|response| response.as_ref().ok());
-    let before = facts.last_status(number);
+    let previous = facts.last_status(number);
     let role = match (listed, response) {
         (Some(listed), _) if listed.learner => Role::Learner,
         (Some(listed), Some(response)) if response.leader == listed.id => Role::Leader,
         (Some(_), _) => Role::Voter,
         // Without a quorum there is no leader, and the other roles stay as they were.
-        (None, _) if facts.observed.member_list.is_none() => match before.map(|before| before.role)
-        {
+        (None, _) if !facts.observed.has_quorum() => match previous.map(|previous| previous.role) {
             Some(Role::Leader) => Role::Voter,
-            before => before.unwrap_or(Role::None),
+            previous_role => previous_role.unwrap_or(Role::None),
         },
         (None, _) => Role::None,
     };
 
     let ready = is_ready(facts, number);
     let phase = match role {
-        _ if member.set.as_ref().is_some_and(|set| set.stopped) => MemberPhase::Stopped,
-        _ if leaving || facts.is_removed(number) => MemberPhase::Leaving,
+        _ if member.stateful_set.as_ref().is_some_and(|set| set.stopped) => MemberPhase::Stopped,
+        _ if is_leaving || facts.is_removed(number) => MemberPhase::Leaving,
         Role::None if !facts.has_objects(number) => MemberPhase::Leaving,
         Role::Learner if facts.has_started(number) && facts.is_healthy(number) => {
             MemberPhase::Learner
         }
         Role::Leader | Role::Voter if ready => MemberPhase::Ready,
         Role::Learner | Role::None
-            if member.response.as_ref().is_none_or(Result::is_err) && !has_refused(member) =>
+            if member.response.as_ref().is_none_or(Result::is_err)
+                && !has_refused_to_start(member) =>
         {
             MemberPhase::Provisioning
         }
@@ -251,10 +266,10 @@ fn member(facts: &Facts<'_>, number: i64, member: &ObservedMember, leaving: bool
 
     let id = listed.map(|listed| format!("{:x}", listed.id));
     let node = member.pod.as_ref().and_then(|pod| pod.node.clone());
-    let down_since = before.and_then(|before| before.down_since.clone());
+    let down_since = previous.and_then(|previous| previous.down_since.clone());
     MemberStatus {
         name: names.member(number),
-        member_id: id.or_else(|| before.and_then(|before| before.member_id.clone())),
+        member_id: id.or_else(|| previous.and_then(|previous| previous.member_id.clone())),
         pod_name: names.pod(number),
         role,
         phase,
@@ -262,21 +277,25 @@ fn member(facts: &Facts<'_>, number: i64, member: &ObservedMember, leaving: bool
             .map(|response| response.version.clone())
             .filter(|version| !version.is_empty()),
         db_size: response.map(|response| quantity::format_rounded(response.db_size)),
-        node: node.or_else(|| before.and_then(|before| before.node.clone())),
+        node: node.or_else(|| previous.and_then(|previous| previous.node.clone())),
         // A member that a user stopped does not count as down.
         down_since: (!ready && role != Role::Learner && phase != MemberPhase::Stopped)
             .then(|| down_since.unwrap_or(Time(facts.observed.now))),
-        message: message(facts, number, member, phase),
+        message: describe_problem(facts, number, member, phase),
     }
 }
 
-fn has_refused(member: &ObservedMember) -> bool {
-    member.pod.as_ref().is_some_and(|pod| pod.refused.is_some())
+/// Whether the member's server refused to start.
+fn has_refused_to_start(member: &ObservedMember) -> bool {
+    member
+        .pod
+        .as_ref()
+        .is_some_and(|pod| pod.start_refusal.is_some())
 }
 
 /// Describes a member's problem. Connection errors are omitted: they vary between attempts, which would cause constant
 /// status updates.
-fn message(
+fn describe_problem(
     facts: &Facts<'_>,
     number: i64,
     member: &ObservedMember,
@@ -287,17 +306,17 @@ fn message(
     }
     let text = match (&member.pod, &member.response) {
         (None, _) if phase == MemberPhase::Stopped => return None,
-        (None, _) if member.set.is_some() => {
+        (None, _) if member.stateful_set.is_some() => {
             let failure = pod_creation_failure(facts, number, member);
             failure.unwrap_or_else(|| "it has no pod yet".to_owned())
         }
-        (None, _) if facts.list_entry(number).is_some() => {
+        (None, _) if facts.member_list_entry(number).is_some() => {
             "all of its objects are missing".to_owned()
         }
         (None, _) => return None,
         (Some(pod), _) if pod.deleting => "its pod is terminating".to_owned(),
-        (Some(pod), _) if pod.refused.is_some() => {
-            let refused = pod.refused.as_ref()?;
+        (Some(pod), _) if pod.start_refusal.is_some() => {
+            let refused = pod.start_refusal.as_ref()?;
             format!("{}: {}", refused.reason, refused.message)
         }
         (Some(pod), _) if pod.problem.is_some() => pod.problem.clone()?,
@@ -306,7 +325,9 @@ fn message(
             let last = pod.last_termination.as_ref()?;
             format!("its server restarts after it ended with {last}")
         }
-        (_, Some(Err(_))) if facts.list_entry(number).is_some() => "it does not answer".to_owned(),
+        (_, Some(Err(_))) if facts.member_list_entry(number).is_some() => {
+            "it does not answer".to_owned()
+        }
         (_, Some(Ok(response))) if response.leader == 0 => "it has no leader".to_owned(),
         (_, Some(Ok(response))) if !response.errors.is_empty() => {
             let errors = response.errors.iter().map(|error| normalize_message(error));
@@ -321,45 +342,47 @@ fn message(
 }
 
 fn is_available(facts: &Facts<'_>) -> bool {
-    if facts.observed.member_list.is_none() {
-        return serves_only_clients(facts);
+    if !facts.observed.has_quorum() {
+        return has_quorum_that_rejects_operator(facts);
     }
-    !facts.voters.is_empty() && facts.healthy_voters() >= quorum(facts.voters.len())
+    !facts.voters.is_empty() && facts.healthy_voter_count() >= quorum(facts.voters.len())
 }
 
 /// Whether a quorum of members is ready and rejects only the operator, which cannot authenticate.
-fn serves_only_clients(facts: &Facts<'_>) -> bool {
-    let established = facts.established_members();
-    let serving = established.iter().filter(|number| {
+fn has_quorum_that_rejects_operator(facts: &Facts<'_>) -> bool {
+    let former_voters = facts.members_with_run_record();
+    let serving = former_voters.iter().filter(|number| {
         let member = facts.observed.members.get(number);
         let pod = member.and_then(|member| member.pod.as_ref());
         facts.refuses_operator(**number) && pod.is_some_and(|pod| pod.ready && !pod.deleting)
     });
-    serving.count() >= quorum(established.len())
+    serving.count() >= quorum(former_voters.len())
 }
 
+/// The cluster's phase. If several apply, the first one in the chain below wins.
 fn phase(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) -> Phase {
     let observed = facts.observed;
-    let has_too_few =
+    let has_too_few_voters =
         usize::try_from(observed.spec.replicas).unwrap_or_default() > facts.voters.len();
     let operation = status.operation.as_ref();
-    let growing = operation.is_some_and(|operation| operation.r#type == OperationType::Grow);
-    let replacing = operation.is_some_and(|operation| operation.r#type == OperationType::Replace);
-    let removing = leaving_member(status).is_some();
+    let is_growing = operation.is_some_and(|operation| operation.r#type == OperationType::Grow);
+    let is_replacing =
+        operation.is_some_and(|operation| operation.r#type == OperationType::Replace);
+    let is_removing = leaving_member(status).is_some();
     let is_rolling = operation.is_some_and(|operation| operation.r#type == OperationType::Roll);
     let state = update_state(facts);
     let has_update = matches!(state, UpdateState::Next(_) | UpdateState::Waits(_));
-    let updating = is_rolling || (has_update && are_all_ready(facts));
-    let has_too_many =
-        observed.member_list.is_some() && facts.voters.len() > facts.desired_voters();
-    let recovering = operation.is_some_and(|operation| operation.r#type == OperationType::Recover);
+    let is_updating = is_rolling || (has_update && are_all_ready(facts));
+    let has_too_many_voters = observed.has_quorum() && facts.voters.len() > facts.desired_voters();
+    let is_recovering =
+        operation.is_some_and(|operation| operation.r#type == OperationType::Recover);
     let reason = verdict.stalled.as_ref().map(|cause| cause.reason);
     let is_quorum_lost = reason.is_some_and(|reason| LOST_QUORUM_REASONS.contains(&reason))
-        && observed.member_list.is_none();
+        && !observed.has_quorum();
 
     if observed.deleting {
         Phase::Deleting
-    } else if recovering || is_quorum_lost {
+    } else if is_recovering || is_quorum_lost {
         Phase::QuorumLost
     } else if observed.spec.paused {
         Phase::Paused
@@ -376,13 +399,13 @@ fn phase(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) -> Ph
             Some(OperationType::Bootstrap) => Phase::Creating,
             _ => Phase::Unavailable,
         }
-    } else if replacing {
+    } else if is_replacing {
         Phase::Repairing
-    } else if removing || has_too_many {
+    } else if is_removing || has_too_many_voters {
         Phase::Shrinking
-    } else if growing || has_too_few {
+    } else if is_growing || has_too_few_voters {
         Phase::Growing
-    } else if updating {
+    } else if is_updating {
         Phase::Updating
     } else if are_all_ready(facts) {
         Phase::Running
@@ -392,17 +415,17 @@ fn phase(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) -> Ph
 }
 
 /// The message for a cluster without a quorum. It names the missing members.
-pub fn no_quorum(facts: &Facts<'_>) -> String {
-    let established = facts.established_members().into_iter();
-    let unreachable: Vec<String> = established
+pub fn no_quorum_message(facts: &Facts<'_>) -> String {
+    let former_voters = facts.members_with_run_record().into_iter();
+    let unreachable_reasons: Vec<String> = former_voters
         .filter_map(|number| facts.unreachable_reason(number))
         .collect();
-    if unreachable.is_empty() {
+    if unreachable_reasons.is_empty() {
         "no quorum of members is healthy".to_owned()
     } else {
         format!(
             "no quorum of members is healthy: {}. Bring them back: without a quorum no member can be replaced",
-            unreachable.join("; ")
+            unreachable_reasons.join("; ")
         )
     }
 }

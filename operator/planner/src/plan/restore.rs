@@ -1,4 +1,4 @@
-//! Restores: in place by an EtcdRestore, and of a new cluster by `spec.bootstrap` (`origin.rs`).
+//! Restoring a backup: in place for an EtcdRestore, or into a new cluster for `spec.bootstrap` (`origin.rs`).
 //!
 //! Both fill the PVC of one new member, which becomes the whole cluster; others join it as after any creation.
 //!
@@ -7,8 +7,9 @@
 //!     '------------'-----------'-----------'--> Failed -> (the PVC is deleted)
 //! ```
 //!
-//! The first two phases touch nothing of the old cluster, and find every wrong bucket, key, time and size. The write of
-//! CuttingOver decides: before it no client reaches the new member, and after it no old member starts again.
+//! The first two phases change nothing in the old cluster, and detect a wrong bucket, key, time or size. The point of
+//! no return is when the phase CuttingOver is recorded on the new PVC: before it no client reaches the new member, and
+//! after it no old member starts again.
 
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ use kube::ResourceExt;
 use crate::{
     access::restored::is_access_applied,
     archive::Location,
-    backup::{NO_BACKUP, Request, Step as BackupStep, retry_task},
+    backup::{NO_BACKUP_MESSAGE, Request, Step as BackupStep, retry_task},
     names::Side,
     observed::{
         backups::{Progress, START_TIMEOUT, StagedMember},
@@ -39,23 +40,24 @@ use crate::{
 };
 
 use super::{
-    Facts, Step, Verdict, create::new_record, deferred, hex, origin::bootstrap_from, quorum,
-    stopped::scale_set, version::refuse_version, wal,
+    Facts, Step, Verdict, create::new_record, deferred, hex, origin::pending_bootstrap_source,
+    quorum, stopped::stop_member, version::refuse_version, wal,
 };
 
-/// The reason on the PVCs of old members whose data are in a safety base.
+/// The retirement reason on the PVCs of old members, if a safety backup of their data was taken before the restore.
 pub(super) const RETIRED_BY_RESTORE: &str = "Restore";
+/// The default of `spec.maxDowntime` in an EtcdRestore.
 const DEFAULT_MAX_DOWNTIME: Duration = Duration::from_secs(900);
 /// An EtcdRestore that has not begun after this time fails. A forgotten one must not undo the writes of weeks.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(3600);
-/// After so long without a quorum no safety base is taken.
+/// The safety backup is skipped if the cluster has had no quorum for this long.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the cut-over waits for users and roles. After that clients are served, and the cluster is not ready.
-const ACCESS_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long clients wait for users and roles to be applied. Then they are served, although `Ready` stays false.
+const USERS_AND_ROLES_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Whether a new cluster has yet to get its data from a backup.
 pub(super) fn awaits_bootstrap(facts: &Facts<'_>) -> bool {
-    bootstrap_from(facts).is_some()
+    pending_bootstrap_source(facts).is_some()
 }
 
 /// Whether a restore keeps the cluster from serving.
@@ -73,8 +75,8 @@ pub fn is_restoring(facts: &Facts<'_>) -> bool {
         )
 }
 
-/// The pod that the restore in progress waits for.
-pub(super) fn current_pod(facts: &Facts<'_>) -> Option<String> {
+/// The name of the pod that the restore in progress waits for.
+pub(super) fn current_task_pod_name(facts: &Facts<'_>) -> Option<String> {
     let names = &facts.observed.names;
     let staged = facts.observed.backups.staged.as_ref()?;
     match staged.progress.phase {
@@ -87,7 +89,9 @@ pub(super) fn current_pod(facts: &Facts<'_>) -> Option<String> {
 /// The phases of a restore that run while the old cluster serves.
 pub(super) fn prepare_restore(facts: &Facts<'_>) -> Option<Verdict> {
     let restore = Restore::in_progress(facts);
-    if let Some(source) = bootstrap_from(facts).filter(|_| !facts.observed.spec.hibernated) {
+    if let Some(source) =
+        pending_bootstrap_source(facts).filter(|_| !facts.observed.spec.hibernated)
+    {
         return refuse_version(facts)
             .or_else(|| Some(bootstrap(facts, source.attempt, restore.as_ref())));
     }
@@ -95,7 +99,8 @@ pub(super) fn prepare_restore(facts: &Facts<'_>) -> Option<Verdict> {
         return None;
     }
     let next_step = restore.as_ref().and_then(Restore::prepare);
-    let others = facts
+    // Each other open EtcdRestore is either begun or refused.
+    let steps_for_other_requests = facts
         .observed
         .backups
         .restores
@@ -107,11 +112,11 @@ pub(super) fn prepare_restore(facts: &Facts<'_>) -> Option<Verdict> {
                     .is_none_or(|restore| restore.request != Some(request))
         })
         .filter_map(|request| begin_or_refuse(facts, request, restore.as_ref()));
-    deferred::first_not_deferred(facts, next_step.into_iter().chain(others))
+    deferred::first_not_deferred(facts, next_step.into_iter().chain(steps_for_other_requests))
         .map(Verdict::without_reason)
 }
 
-/// The phases of a restore during which no other rule may decide.
+/// The next step while a restore switches from the old members to the new one. No later rule runs meanwhile.
 pub(super) fn switch_to_restored_member(
     facts: &Facts<'_>,
     status: &mut EtcdClusterStatus,
@@ -121,7 +126,7 @@ pub(super) fn switch_to_restored_member(
         RestorePhase::Stopping => restore.stop_old_members(),
         RestorePhase::Starting => restore.start_new_member(),
         RestorePhase::CuttingOver => {
-            // These were about the old members.
+            // These fields of the status describe the old members, so they are reset.
             status.abandoned = None;
             status.reclaimed = None;
             status.halted = None;
@@ -129,7 +134,7 @@ pub(super) fn switch_to_restored_member(
                 let now = Time(facts.observed.now);
                 status.created_from_backup_at.get_or_insert(now);
             }
-            restore.await_access().unwrap_or_else(|| {
+            restore.await_users_and_roles().unwrap_or_else(|| {
                 let message = "routing clients to the restored member";
                 (restore.cut_over(), message.to_owned())
             })
@@ -141,29 +146,33 @@ pub(super) fn switch_to_restored_member(
         _ => return None,
     };
 
-    // If the restore fails, the operation is rediscovered, as after a lost status.
+    // Drop any operation on the old members. If the restore fails, it is planned again from the observed state.
     status.operation = None;
-    let report = restore.report(restore.progress().phase, &message);
+    let report_step = restore.report_step(restore.progress().phase, &message);
     Some(Verdict::working(
-        deferred::first_not_deferred(facts, report.into_iter()).unwrap_or(step),
+        deferred::first_not_deferred(facts, report_step.into_iter()).unwrap_or(step),
         "Restoring",
         message,
     ))
 }
 
+/// The next step of restoring a new cluster from a backup. A failure stalls the cluster while the restore is retried.
 fn bootstrap(facts: &Facts<'_>, attempt: String, restore: Option<&Restore<'_>>) -> Verdict {
     let observed = facts.observed;
     let step = match restore {
         Some(restore) => restore.prepare().unwrap_or(Step::Wait),
-        None => begin(facts, attempt, None),
+        None => begin_restore(facts, attempt, None),
     };
-    let task = current_pod(facts).and_then(|pod| observed.backups.tasks.get(&pod));
-    let failed = task.and_then(|task| task.result::<Restored>(observed.now)?.err());
+    let task = current_task_pod_name(facts).and_then(|pod| observed.backups.tasks.get(&pod));
+    let task_error = task.and_then(|task| task.result::<Restored>(observed.now)?.err());
     let refused = observed
         .deferred
         .get(step.name())
         .filter(|failed| failed.refused.is_some());
-    if let Some(error) = failed.as_ref().or(refused.map(|refused| &refused.message)) {
+    if let Some(error) = task_error
+        .as_ref()
+        .or(refused.map(|refused| &refused.message))
+    {
         let message = format!(
             "{error}. Correct what the message names, or choose the archive and the moment in spec.bootstrap.restore; the restore is retried"
         );
@@ -189,13 +198,14 @@ fn with_detail(message: &str, detail: Option<&str>) -> String {
     )
 }
 
-fn begin(facts: &Facts<'_>, id: String, request: Option<&EtcdRestore>) -> Step {
+/// The step that begins a restore into a new member's PVC. `request` is `None` for the bootstrap of a new cluster.
+fn begin_restore(facts: &Facts<'_>, request_id: String, request: Option<&EtcdRestore>) -> Step {
     let member = facts.observed.status.next_member;
-    let backs_up = request.is_some_and(|request| !request.spec.skip_safety_backup);
+    let takes_safety_backup = request.is_some_and(|request| !request.spec.skip_safety_backup);
     let progress = Progress {
-        request: id,
+        request: request_id,
         is_bootstrap: request.is_none(),
-        phase: if backs_up {
+        phase: if takes_safety_backup {
             RestorePhase::BackingUp
         } else {
             RestorePhase::Restoring
@@ -211,27 +221,33 @@ fn begin(facts: &Facts<'_>, id: String, request: Option<&EtcdRestore>) -> Step {
 fn begin_or_refuse(
     facts: &Facts<'_>,
     request: &EtcdRestore,
-    other: Option<&Restore<'_>>,
+    running_restore: Option<&Restore<'_>>,
 ) -> Option<Step> {
     let observed = facts.observed;
     let created = request
         .creation_timestamp()
         .map_or(observed.now, |time| time.0);
     let refusal = if !request.is_pending() {
+        // The request has begun, but its progress is lost, because that was stored on the PVC.
         "the PVC of the restored member was deleted".to_owned()
     } else if facts.cluster_id.is_none() || Some(created) <= observed.backups.created {
         "the cluster did not exist yet: use spec.bootstrap.restore to create a cluster from a backup".to_owned()
     } else if saturating_add(created, BEGIN_TIMEOUT) < observed.now {
         "the restore did not begin within an hour: create it again".to_owned()
-    } else if let Some(other) = other {
-        let other = other.request.filter(|other| other.is_open())?;
-        format!("the EtcdRestore {} is in progress", other.name_any())
+    } else if let Some(running_restore) = running_restore {
+        let running_request = running_restore
+            .request
+            .filter(|request| request.is_open())?;
+        format!(
+            "the EtcdRestore {} is in progress",
+            running_request.name_any()
+        )
     } else if let Some(obstacle) =
         find_obstacle(facts).or_else(|| requested_moment(facts, request).err())
     {
         obstacle
     } else {
-        return Some(begin(
+        return Some(begin_restore(
             facts,
             request.uid().unwrap_or_default(),
             Some(request),
@@ -243,29 +259,24 @@ fn begin_or_refuse(
 /// Why a cluster cannot be restored in place now.
 fn find_obstacle(facts: &Facts<'_>) -> Option<String> {
     let observed = facts.observed;
-    let recovers = observed
+    let is_recovering = observed
         .status
         .operation
         .as_ref()
         .is_some_and(|operation| operation.r#type == OperationType::Recover);
-    let obstacles = [
-        (observed.spec.backup.is_none(), NO_BACKUP),
-        (
-            observed.spec.hibernated,
-            "the cluster is hibernated: set spec.hibernated to false first",
-        ),
-        (
-            recovers,
-            "a quorum recovery is in progress: wait for it, or remove its annotation",
-        ),
-    ];
-    let found = obstacles.into_iter().find(|(holds, _)| *holds);
-    found
-        .map(|(_, message)| message.to_owned())
-        .or_else(|| observed.backups.missing_secret.clone())
+    let obstacle = if observed.spec.backup.is_none() {
+        NO_BACKUP_MESSAGE
+    } else if observed.spec.hibernated {
+        "the cluster is hibernated: set spec.hibernated to false first"
+    } else if is_recovering {
+        "a quorum recovery is in progress: wait for it, or remove its annotation"
+    } else {
+        return observed.backups.missing_secret.clone();
+    };
+    Some(obstacle.to_owned())
 }
 
-/// The moment that a request names.
+/// The point in time to restore: that of the EtcdBackup that the request names, or its `spec.to`.
 fn requested_moment(facts: &Facts<'_>, request: &EtcdRestore) -> Result<Moment, String> {
     let Some(name) = &request.spec.backup else {
         return Ok(request.spec.to.clone().unwrap_or_default());
@@ -285,7 +296,7 @@ fn requested_moment(facts: &Facts<'_>, request: &EtcdRestore) -> Result<Moment, 
 
 /// Deletes the StatefulSet of a member, then its record.
 fn delete_member_objects(member: i64, observed_member: &ObservedMember) -> Option<Step> {
-    match &observed_member.set {
+    match &observed_member.stateful_set {
         Some(set) if set.deleting => Some(Step::Wait),
         Some(set) => Some(Step::DeleteSet {
             member,
@@ -301,6 +312,7 @@ fn delete_member_objects(member: i64, observed_member: &ObservedMember) -> Optio
 /// The restore in progress.
 struct Restore<'a> {
     facts: &'a Facts<'a>,
+    /// The new member, whose PVC holds the restored data and the progress of the restore.
     staged: &'a StagedMember,
     /// `None` for a new cluster, and when the EtcdRestore was deleted.
     request: Option<&'a EtcdRestore>,
@@ -328,6 +340,7 @@ impl<'a> Restore<'a> {
         &self.staged.progress
     }
 
+    /// The objects of the new member, once it has any.
     fn member(&self) -> Option<&'a ObservedMember> {
         self.facts.observed.members.get(&self.staged.member)
     }
@@ -342,6 +355,7 @@ impl<'a> Restore<'a> {
         members.filter(|(number, _)| *number != self.staged.member)
     }
 
+    /// The step that moves the restore to `phase`. `change` updates other fields of its progress.
     fn advance(&self, phase: RestorePhase, change: impl FnOnce(&mut Progress)) -> Step {
         let mut progress = Progress {
             phase,
@@ -363,8 +377,8 @@ impl<'a> Restore<'a> {
         })
     }
 
-    /// Writes the status of the EtcdRestore, unless it is unchanged or final.
-    fn report(&self, phase: RestorePhase, message: &str) -> Option<Step> {
+    /// The step that writes the status of the EtcdRestore; `None` if that status is unchanged or final.
+    fn report_step(&self, phase: RestorePhase, message: &str) -> Option<Step> {
         let request = self.request.filter(|request| request.is_open())?;
         let progress = self.progress();
         let status = Some(EtcdRestoreStatus {
@@ -384,7 +398,7 @@ impl<'a> Restore<'a> {
     }
 
     /// Fails the restore if it is no longer requested or possible.
-    fn cancel(&self) -> Option<Step> {
+    fn fail_if_cancelled(&self) -> Option<Step> {
         let facts = self.facts;
         let progress = self.progress();
         let volume = &self.staged.volume;
@@ -394,7 +408,8 @@ impl<'a> Restore<'a> {
             "spec.tls.enabled changed during the restore".to_owned()
         } else if progress.is_bootstrap {
             let is_wanted = !facts.observed.spec.hibernated
-                && bootstrap_from(facts).is_some_and(|source| source.attempt == progress.request);
+                && pending_bootstrap_source(facts)
+                    .is_some_and(|source| source.attempt == progress.request);
             (!is_wanted).then(|| "the spec has changed".to_owned())?
         } else if self.request.is_none_or(|request| {
             !request.is_open() || request.metadata.deletion_timestamp.is_some()
@@ -414,53 +429,56 @@ impl<'a> Restore<'a> {
             progress,
         } = self.staged;
         match progress.phase {
-            // The status first: without the PVC a pending request would begin again.
+            // Report the failure before the PVC is deleted: without the PVC, a pending request would begin again.
             RestorePhase::Failed => {
-                self.report(progress.phase, &progress.failure)
+                self.report_step(progress.phase, &progress.failure)
                     .or(Some(Step::DeleteVolume {
                         member: *member,
                         volume: volume.preconditions.clone(),
                     }))
             }
-            // A creation of the PVC that timed out can arrive after the number was given to another member.
+            // A request to create the PVC can time out and succeed later, when another member has taken its name.
             _ if self.member().is_some() => {
                 Some(self.fail_restore("another member got the same name"))
             }
-            RestorePhase::BackingUp => self.cancel().or_else(|| self.take_safety_base()),
-            _ => self.cancel().or_else(|| self.fill_volume()),
+            RestorePhase::BackingUp => self
+                .fail_if_cancelled()
+                .or_else(|| self.take_safety_backup()),
+            _ => self.fail_if_cancelled().or_else(|| self.fill_volume()),
         }
     }
 
-    fn take_safety_base(&self) -> Option<Step> {
+    /// The phase BackingUp: takes a backup of the current data, unless the cluster has no quorum.
+    fn take_safety_backup(&self) -> Option<Step> {
         let observed = self.facts.observed;
         let available = observed.status.condition(condition::AVAILABLE);
-        let is_down = available.is_some_and(|available| {
+        let is_unavailable_too_long = available.is_some_and(|available| {
             available.status != "True"
                 && saturating_add(available.last_transition_time.0, QUORUM_TIMEOUT) <= observed.now
         });
-        let pod = current_pod(self.facts)?;
+        let pod = current_task_pod_name(self.facts)?;
         match self.task_result::<BaseInfo>(&pod) {
             Some(Ok(base)) => Some(self.advance(RestorePhase::Restoring, |progress| {
                 progress.saved_in = Some(base.history)
             })),
-            _ if is_down => Some(self.advance(RestorePhase::Restoring, |_| {})),
+            _ if is_unavailable_too_long => Some(self.advance(RestorePhase::Restoring, |_| {})),
             Some(Err(error)) => Some(self.fail_restore(&format!(
                 "the safety backup failed: {error}. To restore without one, set skipSafetyBackup"
             ))),
             None => {
                 let start = observed
-                    .member_list
-                    .as_ref()
-                    .map(|_| BackupStep::StartBackup(pod.clone()));
-                self.await_task(&pod, start, "taking a base of the current data")
+                    .has_quorum()
+                    .then(|| BackupStep::StartBackup(pod.clone()));
+                self.start_or_report_task(&pod, start, "taking a base of the current data")
             }
         }
     }
 
+    /// The phase Restoring: runs the pod that restores the backup to the new member's PVC.
     fn fill_volume(&self) -> Option<Step> {
         let observed = self.facts.observed;
         let member = self.staged.member;
-        let pod = current_pod(self.facts)?;
+        let pod = current_task_pod_name(self.facts)?;
         match (self.task_result::<Restored>(&pod), self.request) {
             (Some(Ok(_)), Some(_)) if !self.can_certify() => {
                 let host = observed.names.host(member);
@@ -471,11 +489,13 @@ impl<'a> Restore<'a> {
             (Some(Ok(restored)), _) => Some(self.advance(RestorePhase::Stopping, |progress| {
                 progress.restored = Some(restored)
             })),
+            // A failure ends an EtcdRestore. The bootstrap of a new cluster, which has no request, is retried.
             (Some(Err(error)), Some(_)) => Some(self.fail_restore(&error)),
             (Some(Err(_)), None) => {
                 let failed = observed.backups.tasks.get(&pod)?;
                 retry_task(failed, &pod, observed.now).map(Step::from)
             }
+            // The pod has no result yet, or has not been started.
             (None, request) => {
                 let (from, to) = match request.map(|request| requested_moment(self.facts, request))
                 {
@@ -484,17 +504,19 @@ impl<'a> Restore<'a> {
                         to,
                     ),
                     Some(Err(error)) => return Some(self.fail_restore(&error)),
-                    None => bootstrap_from(self.facts).map(|source| (source.from, source.to))?,
+                    None => pending_bootstrap_source(self.facts)
+                        .map(|source| (source.from, source.to))?,
                 };
 
                 let keep_users = request.is_some_and(|request| request.spec.keep_users);
                 let message = format!("pod {pod} restores the data to a new volume");
-                // Only the creation: while the old members run, a restore never makes other rules wait.
+                // Create a missing WAL PVC. `Wait` is not returned, because it would block later planner rules while
+                // the old members still run.
                 if self.staged.volume.lacks_wal() {
                     let step = wal::create_volume(member, &self.staged.volume);
                     return step.filter(|step| *step != Step::Wait);
                 }
-                self.await_task(
+                self.start_or_report_task(
                     &pod,
                     Some(BackupStep::StartRestore {
                         member,
@@ -508,6 +530,7 @@ impl<'a> Restore<'a> {
         }
     }
 
+    /// The result of the task in this pod; `None` until it has ended.
     fn task_result<T: serde::de::DeserializeOwned>(&self, pod: &str) -> Option<Result<T, String>> {
         self.facts
             .observed
@@ -518,20 +541,26 @@ impl<'a> Restore<'a> {
     }
 
     /// Starts the pod of this phase, and reports what blocks it.
-    fn await_task(&self, pod: &str, start: Option<BackupStep>, message: &str) -> Option<Step> {
+    fn start_or_report_task(
+        &self,
+        pod: &str,
+        start: Option<BackupStep>,
+        message: &str,
+    ) -> Option<Step> {
         let observed = self.facts.observed;
         let progress = self.progress();
         if let Some(task) = observed.backups.tasks.get(pod) {
-            return self.report(
+            return self.report_step(
                 progress.phase,
                 &with_detail(message, task.pod.problem.as_deref()),
             );
         }
-        let failed = start
+        let creation_error = start
             .as_ref()
             .and_then(|start| observed.deferred.get(start.name()))
             .map(|failed| &failed.message[..]);
-        match failed {
+        match creation_error {
+            // Only an EtcdRestore times out. The bootstrap of a new cluster is retried.
             Some(error)
                 if self.request.is_some()
                     && saturating_add(progress.since, START_TIMEOUT) < observed.now =>
@@ -539,7 +568,7 @@ impl<'a> Restore<'a> {
                 Some(self.fail_restore(error))
             }
             _ => self
-                .report(progress.phase, &with_detail(message, failed))
+                .report_step(progress.phase, &with_detail(message, creation_error))
                 .or(start.map(Step::from)),
         }
     }
@@ -548,7 +577,7 @@ impl<'a> Restore<'a> {
     fn can_certify(&self) -> bool {
         let observed = self.facts.observed;
         let member = self.staged.member;
-        let mut external = observed
+        let mut external_certificates = observed
             .pki
             .external
             .values()
@@ -557,12 +586,14 @@ impl<'a> Restore<'a> {
             || (Side::ALL
                 .iter()
                 .all(|side| observed.pki.can_certify(*side, member))
-                && external.all(|certificate| certificate.is_for(&observed.names.host(member))))
+                && external_certificates
+                    .all(|certificate| certificate.is_for(&observed.names.host(member))))
     }
 
-    /// Takes `step`, unless the restore is cancelled or the cluster has been stopped for too long.
-    fn unless_overdue(&self, step: Step, message: String) -> (Step, String) {
-        let overdue = self.request.and_then(|request| {
+    /// Returns `step` with its message. If the restore is cancelled, or the cluster has been stopped for longer than
+    /// `maxDowntime`, the step fails the restore instead.
+    fn step_or_failure(&self, step: Step, message: String) -> (Step, String) {
+        let overdue_failure = self.request.and_then(|request| {
             let limit = request
                 .spec
                 .max_downtime
@@ -573,12 +604,16 @@ impl<'a> Restore<'a> {
                     < self.facts.observed.now;
             is_overdue.then(|| self.fail_restore(&format!("maxDowntime passed while {message}")))
         });
-        (self.cancel().or(overdue).unwrap_or(step), message)
+        (
+            self.fail_if_cancelled().or(overdue_failure).unwrap_or(step),
+            message,
+        )
     }
 
+    /// The phase Stopping: the next step, and the message for the status.
     fn stop_old_members(&self) -> (Step, String) {
         let facts = self.facts;
-        // A sidecar would keep the volume attached.
+        // The restore pod is deleted first, because a sidecar in it would keep the new member's volume attached.
         let pod = facts.observed.names.restore_pod(self.staged.member);
         let task = facts
             .observed
@@ -586,45 +621,52 @@ impl<'a> Restore<'a> {
             .tasks
             .get(&pod)
             .filter(|task| !task.pod.deleting);
-        let delete =
+        let delete_restore_pod =
             task.map(|task| BackupStep::DeleteTask(pod, task.pod.preconditions.clone()).into());
-        let stop = delete.or_else(|| {
+        let stop = delete_restore_pod.or_else(|| {
             self.old_members()
-                .find_map(|(number, member)| scale_set(number, member, true))
+                .find_map(|(number, member)| stop_member(number, member))
         });
 
-        let alive: Vec<i64> = self
+        let possibly_running: Vec<i64> = self
             .old_members()
             .filter(|(_, member)| {
-                member.pod.is_some() || member.set.as_ref().is_some_and(|set| !set.idle)
+                member.pod.is_some()
+                    || member
+                        .stateful_set
+                        .as_ref()
+                        .is_some_and(|set| !set.fully_stopped)
             })
             .map(|(number, _)| number)
             .collect();
-        let are_stuck = alive
+        // This is also true when no old member is left.
+        let are_all_stuck = possibly_running
             .iter()
             .all(|number| facts.stuck_terminating(*number, Duration::ZERO).is_some());
-        let voters = usize::try_from(facts.observed.status.replicas).unwrap_or_default();
+        let old_voter_count = usize::try_from(facts.observed.status.replicas).unwrap_or_default();
 
         let mut message = "stopping the old members".to_owned();
         let step = match stop {
             Some(step) => step,
-            // Pods on unreachable nodes may still run. Fewer than a quorum accept no write.
-            None if are_stuck && alive.len() < quorum(voters) => self
+            // Pods on unreachable nodes may still run, but fewer than a quorum cannot accept a write. The start time of
+            // this phase is kept, because the downtime counts from it.
+            None if are_all_stuck && possibly_running.len() < quorum(old_voter_count) => self
                 .advance(RestorePhase::Starting, |progress| {
                     progress.since = self.progress().since
                 }),
-            None if are_stuck => {
+            None if are_all_stuck => {
                 message += &format!(
                     ": {} may still run and accept writes. Switch their nodes off and taint them as out-of-service",
-                    facts.names_of(alive)
+                    facts.names_of(possibly_running)
                 );
                 Step::Wait
             }
             None => Step::Wait,
         };
-        self.unless_overdue(step, message)
+        self.step_or_failure(step, message)
     }
 
+    /// The phase Starting: the next step, and the message for the status.
     fn start_new_member(&self) -> (Step, String) {
         let facts = self.facts;
         let member = self.staged.member;
@@ -633,19 +675,19 @@ impl<'a> Restore<'a> {
             "starting the restored member",
             pod.and_then(|pod| pod.problem.as_deref()),
         );
-        let restored = self
+        let restored_id = self
             .progress()
             .restored
             .as_ref()
             .map(|restored| &restored.cluster_id);
+        let reported_id = facts
+            .status_of(member)
+            .map(|response| hex(response.cluster_id));
         let serves = facts.is_healthy(member)
             && pod.is_some_and(|pod| pod.ready)
-            && facts
-                .status_of(member)
-                .map(|response| hex(response.cluster_id))
-                .as_ref()
-                == restored;
-        let step = match pod.and_then(|pod| pod.refused.as_ref()) {
+            && reported_id.as_ref() == restored_id;
+        let step = match pod.and_then(|pod| pod.start_refusal.as_ref()) {
+            // Only an EtcdRestore fails here. The bootstrap of a new cluster keeps trying.
             Some(refused) if self.request.is_some() => self.fail_restore(&format!(
                 "the restored member does not start: {}",
                 refused.message
@@ -653,10 +695,11 @@ impl<'a> Restore<'a> {
             _ if serves => self.advance(RestorePhase::CuttingOver, |_| {}),
             _ => self.create_member().unwrap_or(Step::Wait),
         };
-        self.unless_overdue(step, message)
+        self.step_or_failure(step, message)
     }
 
-    /// The record says `run` from the start, so an empty volume never creates an empty cluster.
+    /// Creates the new member's bootstrap record, then its StatefulSet. The record says `run` from the start, so an
+    /// empty volume never creates an empty cluster.
     fn create_member(&self) -> Option<Step> {
         let member = self.staged.member;
         let observed_member = self.member()?;
@@ -669,35 +712,37 @@ impl<'a> Restore<'a> {
                 replaces: None,
             });
         }
-        (observed_member.set.is_none() && self.facts.has_certificates(member))
+        (observed_member.stateful_set.is_none() && self.facts.has_certificates(member))
             .then_some(Step::CreateSet(member))
     }
 
-    /// The restored data may have users that were deleted since, and old passwords. The loop for users corrects them as
-    /// soon as the status has the new cluster ID, and clients wait for that.
-    fn await_access(&self) -> Option<(Step, String)> {
+    /// Keeps clients away until users and roles are applied, because the backup may contain since-deleted users and old
+    /// passwords. The loop that reconciles users corrects them as soon as the status has the new cluster ID.
+    fn await_users_and_roles(&self) -> Option<(Step, String)> {
         let observed = self.facts.observed;
-        let is_late = saturating_add(self.progress().since, ACCESS_TIMEOUT) < observed.now;
+        let is_late = saturating_add(self.progress().since, USERS_AND_ROLES_TIMEOUT) < observed.now;
         let message = "applying users and roles to the restored data";
         (!is_late && !is_access_applied(observed, self.facts.cluster_id.as_ref()))
             .then(|| (Step::Wait, message.to_owned()))
     }
 
+    /// The phase CuttingOver: routes clients to the new member, retires the old members, and ends the restore.
     fn cut_over(&self) -> Step {
         let observed = self.facts.observed;
         let member = self.staged.member;
-        // Only the pod, to end the downtime. The ordinary rules label its template next.
+        // Only the pod is added to the client Service, to end the downtime. Other rules label the StatefulSet later.
         let pod = self
             .member()
             .and_then(|member| member.pod.as_ref())
             .filter(|pod| !pod.serving && !pod.deleting);
-        let serve = pod.map(|pod| Step::ServePod {
+        let add_to_service = pod.map(|pod| Step::ServePod {
             member,
             pod: pod.preconditions.uid.clone(),
         });
 
-        // Without a safety base the old volumes may hold writes that are nowhere else: they are never deleted.
-        let by = match self.progress().saved_in {
+        // Without a safety backup the old volumes may hold writes that exist nowhere else. They are then retired as in
+        // a quorum recovery, and are never deleted.
+        let retirement_reason = match self.progress().saved_in {
             Some(_) => RETIRED_BY_RESTORE,
             None => OperationType::Recover.name(),
         };
@@ -706,23 +751,24 @@ impl<'a> Restore<'a> {
                 Some(Step::RetireVolume {
                     member,
                     volume: observed_member.volume.as_ref()?.preconditions.clone(),
-                    by,
+                    by: retirement_reason,
                 })
             })
         };
 
-        // A lost status is rebuilt from the IDs on all PVCs, which must agree.
-        let old = observed
+        // Remove the old cluster ID from retired PVCs: a lost status is rebuilt from the IDs on all PVCs, which must
+        // agree.
+        let volume_with_old_id = observed
             .retired
             .iter()
             .find(|(_, volume)| volume.cluster_id.is_some());
-        let forget = old.map(|(number, volume)| {
+        let forget_old_id = volume_with_old_id.map(|(number, volume)| {
             BackupStep::ForgetClusterId(*number, volume.preconditions.clone()).into()
         });
 
-        serve
+        add_to_service
             .or_else(|| self.old_members().find_map(retire))
-            .or(forget)
+            .or(forget_old_id)
             .or_else(|| {
                 let warnings = self
                     .progress()
@@ -730,9 +776,10 @@ impl<'a> Restore<'a> {
                     .map(|warnings| format!(". Warning: {warnings}"))
                     .unwrap_or_default();
                 let message = format!("the cluster serves the restored data{warnings}");
-                self.report(RestorePhase::Completed, &message)
+                self.report_step(RestorePhase::Completed, &message)
             })
             .unwrap_or_else(|| {
+                // Removing the progress from the PVC ends the restore.
                 BackupStep::AdvanceRestore(member, self.staged.volume.preconditions.clone(), None)
                     .into()
             })

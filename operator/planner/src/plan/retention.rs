@@ -29,17 +29,17 @@ fn is_retention_over(facts: &Facts<'_>, volume: &Volume) -> bool {
     if is_retired_by(OperationType::Shrink) {
         return retain.on_scale_down == RetainPolicy::Delete;
     }
-    // It was never a voter, so it has no data that the others lack.
+    // An abandoned learner was never a voter, so it has no data that the others lack.
     if is_retired_by(OperationType::Abandon) {
         return true;
     }
     // A PVC with an unknown reason or retention is kept.
     let retention = retain.time_after_replace();
-    let until = volume
+    let retained_until = volume
         .retired_at
         .zip(retention)
         .map(|(retired_at, retention)| saturating_add(retired_at, retention));
     let is_replaced = is_retired_by(OperationType::Replace)
         || volume.retired_by.as_deref() == Some(RETIRED_BY_RESTORE);
-    is_replaced && until.is_some_and(|until| until <= facts.observed.now)
+    is_replaced && retained_until.is_some_and(|retained_until| retained_until <= facts.observed.now)
 }

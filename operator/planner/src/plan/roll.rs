@@ -1,8 +1,8 @@
 //! Rolling updates. Members are restarted one at a time, the leader last, and only while all are healthy.
 //!
 //! Each pod records the template that it was created from, and this determines the next member. So a lost status loses
-//! nothing, and a spec change during an update leads to the newest spec. Only a halted update is stored in the status,
-//! because the member that failed may be removed.
+//! nothing, and a spec change during an update leads to the newest spec. If an updated member fails, the update halts.
+//! Only that is stored in the status, because the failed member may be removed, and the evidence with it.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ use super::{
     alarms::quota_too_small,
     deferred,
     leadership::{node_of, transfer_leadership},
-    leave::dispensable_member,
+    leave::unneeded_leaving_member,
     operation::{new_operation, run_operation},
     pod_problems::is_blocked_by_anti_affinity,
     quorum,
@@ -47,8 +47,8 @@ const FAILURE_TIMEOUT: Duration = Duration::from_secs(60);
 pub enum UpdateState {
     /// All members are up to date.
     Current,
-    /// All members have the current spec, but this operator version would create other pods from it. That alone
-    /// restarts no member outside a maintenance window.
+    /// All members have the current spec, but this operator version would create other pods from it. They are restarted
+    /// for that only in a maintenance window.
     Pending,
     /// The spec pauses the update, or restricts it to a maintenance window.
     Held(ConditionReason),
@@ -64,40 +64,41 @@ pub enum UpdateState {
 pub(super) fn needs_update(facts: &Facts<'_>, template: &TemplateId) -> bool {
     let desired = &facts.observed.template;
     // Removing the restart annotation causes no restart.
-    let restart = desired.restart.is_some() && template.restart != desired.restart;
+    let is_restart_due = desired.restart.is_some() && template.restart != desired.restart;
     let names = &facts.observed.names;
     // Changes that come only from a newer operator wait for the next restart or a maintenance window.
-    let older =
+    let applies_operator_changes_now =
         facts.observed.maintenance.open == Some(true) && template.full_hash != desired.full_hash;
     template.spec_hash != desired.spec_hash
-        || restart
-        || older
+        || is_restart_due
+        || applies_operator_changes_now
         || template.effective_tls_mode(names) != names.tls_mode()
 }
 
-/// Like [`needs_update`], for a failed member. It also gets the changes of a newer operator: that costs no restart, and
-/// may fix it, for example by a new image location. A member that only does not respond to the operator is excepted,
-/// because it still serves.
+/// Like [`needs_update`], for a failed member. It also gets the changes of a newer operator: it is down anyway, and
+/// they may fix it, for example by a new image location. The exception is a member that is unreachable only for the
+/// operator, because it still serves clients.
 fn needs_update_if_failed(
     facts: &Facts<'_>,
     number: i64,
     member: &ObservedMember,
     template: &TemplateId,
 ) -> bool {
-    let older = template.full_hash != facts.observed.template.full_hash;
-    needs_update(facts, template) || (older && !blocks_operator(facts, number, member))
+    let has_other_template = template.full_hash != facts.observed.template.full_hash;
+    needs_update(facts, template)
+        || (has_other_template && !is_ready_but_unresponsive(facts, number, member))
 }
 
 /// Members whose pod or pod template needs an update.
 fn outdated_members(facts: &Facts<'_>) -> Vec<i64> {
     let members = facts.observed.members.iter().filter(|(number, member)| {
-        let set = member.set.as_ref().filter(|set| !set.deleting);
+        let set = member.stateful_set.as_ref().filter(|set| !set.deleting);
         let pod = member.pod.as_ref().filter(|pod| !pod.deleting);
-        let mut template = set
+        let mut templates = set
             .map(|set| &set.template)
             .into_iter()
             .chain(pod.map(|pod| &pod.template));
-        !facts.is_removed(**number) && template.any(|template| needs_update(facts, template))
+        !facts.is_removed(**number) && templates.any(|template| needs_update(facts, template))
     });
     members.map(|(number, _)| *number).collect()
 }
@@ -129,7 +130,7 @@ pub fn update_state(facts: &Facts<'_>) -> UpdateState {
     if let Some(state) = deferred_update(facts, &outdated) {
         return state;
     }
-    if let Some(reason) = hold_reason(facts, &outdated) {
+    if let Some(reason) = update_hold_reason(facts, &outdated) {
         return UpdateState::Held(reason);
     }
 
@@ -143,18 +144,19 @@ pub fn update_state(facts: &Facts<'_>) -> UpdateState {
     }
 
     let reverted = reverted_members(facts, &voters, &outdated);
-    let mut next = voters
+    // Members that run a spec which the user has since reverted come first, and the leader last.
+    let mut candidates = voters
         .into_iter()
         .filter(|number| outdated.contains(number))
         .collect::<Vec<_>>();
-    next.sort_by_key(|number| {
+    candidates.sort_by_key(|number| {
         (
             !reverted.contains(number),
             facts.is_leader(*number),
             *number,
         )
     });
-    match next.first() {
+    match candidates.first() {
         Some(next) => UpdateState::Next(*next),
         None => waiting_state(
             "Updating",
@@ -166,11 +168,11 @@ pub fn update_state(facts: &Facts<'_>) -> UpdateState {
 /// The state while all pods have the current spec.
 fn state_without_outdated_members(facts: &Facts<'_>) -> UpdateState {
     // Replacing volumes is an update too.
-    let mismatched: Vec<i64> = facts
+    let members_with_outdated_volume: Vec<i64> = facts
         .voter_numbers()
         .filter(|number| volume_mismatch(facts, *number).is_some())
         .collect();
-    if let Some(reason) = hold_reason(facts, &mismatched) {
+    if let Some(reason) = update_hold_reason(facts, &members_with_outdated_volume) {
         return UpdateState::Held(reason);
     }
     let mut pods = facts
@@ -200,29 +202,34 @@ fn restart_obstacle(facts: &Facts<'_>, voters: &[i64], outdated: &[i64]) -> Opti
         let message = " until etcd's member list has only members that the operator added";
         return Some(message.to_owned());
     }
-    if let Some(unhealthy) = voters.iter().find(|number| !is_steady(facts, **number)) {
+    if let Some(unhealthy) = voters
+        .iter()
+        .find(|number| !is_ready_and_caught_up(facts, **number))
+    {
         let unhealthy = facts.observed.names.member(*unhealthy);
         return Some(format!(": {unhealthy} is not healthy"));
     }
 
-    let needed = quorum(voters.len().max(facts.desired_voters()));
-    let has_no_spare = voters.len() > 1 && voters.len() <= needed;
+    // A single member is exempt, because it could never be updated otherwise.
+    let quorum_size = quorum(voters.len().max(facts.desired_voters()));
+    let has_no_spare = voters.len() > 1 && voters.len() <= quorum_size;
     (has_no_spare || voters.len() < facts.desired_voters())
         .then(|| " until the cluster keeps its quorum with one member down".to_owned())
 }
 
 /// Whether the restart annotation requests a restart of one of these members.
 fn is_restart_requested(facts: &Facts<'_>, outdated: &[i64]) -> bool {
-    let request = facts.observed.template.restart.as_ref();
-    let mut pods = outdated
+    let restart_annotation = facts.observed.template.restart.as_ref();
+    let mut restart_values_of_pods = outdated
         .iter()
         .filter_map(|number| facts.observed.members.get(number)?.pod.as_ref())
         .map(|pod| pod.template.restart.as_ref());
-    request.is_some() && pods.any(|template| template != request)
+    restart_annotation.is_some()
+        && restart_values_of_pods.any(|applied| applied != restart_annotation)
 }
 
 /// Why `spec.update` holds back the update of these members, if it does.
-pub(super) fn hold_reason(facts: &Facts<'_>, members: &[i64]) -> Option<ConditionReason> {
+pub(super) fn update_hold_reason(facts: &Facts<'_>, members: &[i64]) -> Option<ConditionReason> {
     if members.is_empty() {
         return None;
     }
@@ -233,10 +240,10 @@ pub(super) fn hold_reason(facts: &Facts<'_>, members: &[i64]) -> Option<Conditio
         let message = format!("spec.update.paused is true: {names} are not updated");
         return Some(ConditionReason::new("UpdatePaused", message));
     }
-    let waits = update.only_in_windows
+    let waits_for_window = update.only_in_windows
         && !maintenance.is_allowed()
         && !is_restart_requested(facts, members);
-    waits.then(|| {
+    waits_for_window.then(|| {
         let window = maintenance.describe_next();
         let message = format!("the update of {names} waits for {window}");
         ConditionReason::new("AwaitingWindow", message)
@@ -247,28 +254,21 @@ fn waiting_state(reason: &'static str, message: String) -> UpdateState {
     UpdateState::Waits(ConditionReason::new(reason, message))
 }
 
-/// Outdated members whose template is newer than that of an up-to-date voter: their change was reverted. The current
-/// spec has run all along, so it needs no canary.
+/// Outdated members that were updated later than some up-to-date voter. That happens only if the user reverted a change
+/// that had reached them. The current spec has run all along, so it needs no canary.
 fn reverted_members(facts: &Facts<'_>, voters: &[i64], outdated: &[i64]) -> Vec<i64> {
-    let since = |number: &i64| {
-        Some(
-            facts
-                .observed
-                .members
-                .get(number)?
-                .pod
-                .as_ref()?
-                .template_updated_at,
-        )
+    let template_updated_at = |number: &i64| {
+        let pod = facts.observed.members.get(number)?.pod.as_ref()?;
+        Some(pod.template_updated_at)
     };
-    let done = voters.iter().filter(|number| !outdated.contains(number));
-    let Some(first) = done.filter_map(since).min() else {
+    let up_to_date = voters.iter().filter(|number| !outdated.contains(number));
+    let Some(earliest_update) = up_to_date.filter_map(template_updated_at).min() else {
         return Vec::new();
     };
     outdated
         .iter()
         .copied()
-        .filter(|number| since(number) > Some(first))
+        .filter(|number| template_updated_at(number) > Some(earliest_update))
         .collect()
 }
 
@@ -279,13 +279,13 @@ fn canary_wait(facts: &Facts<'_>, voters: &[i64], outdated: &[i64]) -> Option<Up
         return None;
     }
     let canary = &facts.observed.spec.update.canary;
-    let done = voters.iter().filter(|number| !outdated.contains(number));
-    let ready = done.filter_map(|number| {
+    let updated = voters.iter().filter(|number| !outdated.contains(number));
+    let ready_times = updated.filter_map(|number| {
         let pod = facts.observed.members.get(number)?.pod.as_ref()?;
-        Some((pod.since?, *number))
+        Some((pod.readiness_changed_at?, *number))
     });
-    let (since, first) = ready.min()?;
-    let member = facts.observed.names.member(first);
+    let (ready_since, canary_number) = ready_times.min()?;
+    let member = facts.observed.names.member(canary_number);
     if canary.pause_after_canary {
         let message = format!(
             "{member} is updated; the others follow when you set spec.update.canary.pauseAfterCanary to false"
@@ -295,7 +295,7 @@ fn canary_wait(facts: &Facts<'_>, voters: &[i64], outdated: &[i64]) -> Option<Up
             message,
         )));
     }
-    let until = saturating_add(since, canary.soak_time());
+    let until = saturating_add(ready_since, canary.soak_time());
     (facts.observed.now < until).then(|| {
         waiting_state(
             "CanarySoaking",
@@ -316,15 +316,15 @@ fn failed_after_update<'a>(
         .iter()
         .map(|(number, member)| (*number, member));
     let mut failed = members.filter(|(number, member)| {
-        let stuck =
+        let has_failed =
             is_stuck(facts, *number, member) && !has_volume_or_node_failure(facts, *number, member);
-        stuck && !outdated.contains(number) && facts.is_voter(*number)
+        has_failed && !outdated.contains(number) && facts.is_voter(*number)
     });
     failed.next().filter(|_| !outdated.is_empty())
 }
 
-/// The halt stored in the status, if it still applies. It covers a failed member that was removed, or is just
-/// restarting.
+/// The record in the status that a failed member halted this update, if it still applies. It keeps the update halted
+/// after that member was removed, and while it restarts.
 fn stored_halt<'a>(facts: &Facts<'a>, outdated: &[i64]) -> Option<&'a Halted> {
     let halted = facts.observed.status.halted.as_ref()?;
     let desired = &facts.observed.template;
@@ -332,12 +332,13 @@ fn stored_halt<'a>(facts: &Facts<'a>, outdated: &[i64]) -> Option<&'a Halted> {
     let mut updated = facts
         .voter_numbers()
         .filter(|number| !outdated.contains(number));
-    let is_over = outdated.is_empty() || updated.any(|number| is_steady(facts, number));
-    (halted.spec_hash == desired.spec_hash && !restart_requested && !is_over).then_some(halted)
+    let is_halt_over =
+        outdated.is_empty() || updated.any(|number| is_ready_and_caught_up(facts, number));
+    (halted.spec_hash == desired.spec_hash && !restart_requested && !is_halt_over).then_some(halted)
 }
 
-/// Stores in the status which update a member failed with. A scale-in removes that member first, and the next member
-/// would then get the same update.
+/// Stores in the status which update a member failed with. Without this record, a scale-in would remove the failed
+/// member, and the next member would get the same update.
 pub(super) fn record_halt(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
     let outdated = outdated_members(facts);
     let desired = &facts.observed.template;
@@ -365,7 +366,7 @@ fn halt_reason(facts: &Facts<'_>, outdated: &[i64]) -> Option<ConditionReason> {
         .and_then(|pod| pod.problem.clone())
         .or_else(|| pod_creation_failure(facts, number, failed))
         .unwrap_or_else(|| "its pod is not ready".to_owned());
-    let symptom = if blocks_operator(facts, number, failed) {
+    let symptom = if is_ready_but_unresponsive(facts, number, failed) {
         "does not answer the operator although its pod is ready".to_owned()
     } else {
         format!("does not run: {problem}")
@@ -380,17 +381,22 @@ fn halt_reason(facts: &Facts<'_>, outdated: &[i64]) -> Option<ConditionReason> {
     ))
 }
 
-/// Reports a failed update of a StatefulSet until it is retried.
+/// The state of the update while a failed write to a StatefulSet waits for its retry.
 fn deferred_update(facts: &Facts<'_>, outdated: &[i64]) -> Option<UpdateState> {
-    let member = |number: &i64| Some((*number, facts.observed.members.get(number)?.set.as_ref()?));
-    let (number, set) = outdated.iter().find_map(member)?;
-    let verdict = deferred::report_deferred(facts, &update_set(number, set))?;
+    let set_of = |number: &i64| {
+        Some((
+            *number,
+            facts.observed.members.get(number)?.stateful_set.as_ref()?,
+        ))
+    };
+    let (number, set) = outdated.iter().find_map(set_of)?;
+    let verdict = deferred::report_deferred(facts, &update_stateful_set(number, set))?;
     let halted = verdict.stalled.map(UpdateState::Halted);
     halted.or_else(|| verdict.working.map(UpdateState::Waits))
 }
 
 /// The step that updates a member's StatefulSet to the current spec.
-fn update_set(member: i64, set: &ObservedStatefulSet) -> Step {
+fn update_stateful_set(member: i64, set: &ObservedStatefulSet) -> Step {
     Step::ReplaceSet {
         member,
         set: set.preconditions.clone(),
@@ -398,11 +404,11 @@ fn update_set(member: i64, set: &ObservedStatefulSet) -> Step {
 }
 
 /// Whether a member is ready, healthy and caught up.
-fn is_steady(facts: &Facts<'_>, number: i64) -> bool {
+fn is_ready_and_caught_up(facts: &Facts<'_>, number: i64) -> bool {
     let member = facts.observed.members.get(&number);
     let pod = member.and_then(|member| member.pod.as_ref());
-    let ready = pod.is_some_and(|pod| pod.ready && !pod.deleting);
-    ready && facts.is_healthy(number) && facts.has_recent_log(number)
+    let is_ready = pod.is_some_and(|pod| pod.ready && !pod.deleting);
+    is_ready && facts.is_healthy(number) && facts.has_recent_log(number)
 }
 
 /// A member's pod, if it is not ready and the member is unhealthy.
@@ -424,9 +430,10 @@ pub fn pod_creation_failure(
     number: i64,
     member: &ObservedMember,
 ) -> Option<String> {
-    let late = saturating_add(member.pod_missing_since?, FAILURE_TIMEOUT) < facts.observed.now;
+    let is_overdue =
+        saturating_add(member.pod_missing_since?, FAILURE_TIMEOUT) < facts.observed.now;
     let names = &facts.observed.names;
-    late.then(|| {
+    is_overdue.then(|| {
         format!(
             "Kubernetes creates no pod for it. A ResourceQuota or an admission rule may forbid it, or its \
              PriorityClass or service account may be missing. See 'kubectl -n {} describe statefulset {}'",
@@ -436,89 +443,107 @@ pub fn pod_creation_failure(
     })
 }
 
-/// Whether a member's pod is ready but has long not responded to the operator. A flag, or a label that a NetworkPolicy
-/// selects, can block only the operator.
-pub fn blocks_operator(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> bool {
+/// Whether a member's pod is ready but has long not responded to the operator. A flag or a NetworkPolicy can block the
+/// operator while clients are still served.
+pub fn is_ready_but_unresponsive(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> bool {
     let pod = member.pod.as_ref().filter(|pod| pod.ready && !pod.deleting);
-    let ready = pod.and_then(|pod| pod.since);
-    let last = facts.last_status(number);
-    let down = last.and_then(|last| last.down_since.as_ref());
-    let since = ready.zip(down).map(|(ready, down)| ready.max(down.0));
-    let late = since.is_some_and(|since| saturating_add(since, READY_TIMEOUT) < facts.observed.now);
-    late && !facts.is_responding(number)
+    let ready_since = pod.and_then(|pod| pod.readiness_changed_at);
+    let last_status = facts.last_status(number);
+    let down_since = last_status.and_then(|status| status.down_since.as_ref());
+    let (Some(ready_since), Some(down_since)) = (ready_since, down_since) else {
+        return false;
+    };
+    let silent_since = ready_since.max(down_since.0);
+    saturating_add(silent_since, READY_TIMEOUT) < facts.observed.now && !facts.is_responding(number)
 }
 
-/// Whether a member that blocks only the operator may be restarted: the others keep a quorum, and the spec allows it.
+/// Whether a member that is unreachable only for the operator may be restarted: the others keep a quorum, and the spec
+/// allows it.
 fn may_restart(facts: &Facts<'_>, number: i64) -> bool {
-    let enough = match facts.observed.member_list {
-        Some(_) => facts.can_pause(number),
+    let keeps_quorum_without = match facts.observed.member_list {
+        Some(_) => facts.keeps_quorum_without(number),
         None => facts.observed.members.len() == 1,
     };
-    enough && hold_reason(facts, &[number]).is_none()
+    keeps_quorum_without && update_hold_reason(facts, &[number]).is_none()
 }
 
-/// Whether a member will not recover by itself: it refuses to start, has long been unready, gets no pod, or blocks the
-/// operator.
+/// Whether a member will not recover by itself: it refuses to start, has long been unready, gets no pod, or is
+/// unreachable for the operator.
 fn is_stuck(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> bool {
     let is_unready_too_long = unready_pod(facts, number, member).is_some_and(|pod| {
-        // An unscheduled pod may be waiting for a node that is being added.
+        // The short timeout is only for a scheduled pod. An unscheduled one may be waiting for a new node.
         let timeout = if pod.problem.is_some() && pod.node.is_some() {
             FAILURE_TIMEOUT
         } else {
             READY_TIMEOUT
         };
-        let until = pod.since.map(|since| saturating_add(since, timeout));
-        pod.refused.is_some() || until.is_some_and(|until| until < facts.observed.now)
+        let until = pod
+            .readiness_changed_at
+            .map(|since| saturating_add(since, timeout));
+        pod.start_refusal.is_some() || until.is_some_and(|until| until < facts.observed.now)
     });
     is_unready_too_long
-        || blocks_operator(facts, number, member)
+        || is_ready_but_unresponsive(facts, number, member)
         || pod_creation_failure(facts, number, member).is_some()
 }
 
 /// Whether a member fails with its current pod, possibly only for now.
 fn is_failing(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> bool {
-    let in_trouble = unready_pod(facts, number, member).is_some_and(|pod| pod.problem.is_some());
-    in_trouble || is_stuck(facts, number, member)
+    let has_pod_problem =
+        unready_pod(facts, number, member).is_some_and(|pod| pod.problem.is_some());
+    has_pod_problem || is_stuck(facts, number, member)
 }
 
 /// Whether a member's volume or node keeps it from running, whatever its pod template is.
 fn has_volume_or_node_failure(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> bool {
-    let refused = member.pod.as_ref().and_then(|pod| pod.refused.as_ref());
-    let refuses_data = refused.is_some_and(|refused| refused.reason != INVALID_FLAGS);
+    let refused = member
+        .pod
+        .as_ref()
+        .and_then(|pod| pod.start_refusal.as_ref());
+    // Every refusal except that of flags is about the volume or its data.
+    let has_data_problem = refused.is_some_and(|refused| refused.reason != INVALID_FLAGS);
     let is_unreachable =
-        facts.unreachable_reason(number).is_some() || is_drained(facts, number, member);
-    refuses_data || facts.has_lost_data(number) || is_unreachable
+        facts.unreachable_reason(number).is_some() || is_evicted_by_drain(facts, number, member);
+    has_data_problem || facts.has_lost_data(number) || is_unreachable
 }
 
-/// Whether a pod is unscheduled while its last node is cordoned. Its volume may be bound to that node, or every other
-/// node may have a member.
-fn is_drained(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> bool {
-    let last = facts
+/// Whether a pod is unscheduled while its last node is cordoned. The drain is then the likely cause: the volume may be
+/// bound to that node, or every other node may have a member.
+fn is_evicted_by_drain(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> bool {
+    let last_node = facts
         .last_status(number)
-        .and_then(|last| last.node.as_ref());
-    let node = last.and_then(|node| facts.observed.nodes.get(node));
-    let pod = member.pod.as_ref().filter(|pod| pod.node.is_none());
-    pod.is_some() && node.is_some_and(|node| node.cordoned)
+        .and_then(|status| status.node.as_ref());
+    let node = last_node.and_then(|node| facts.observed.nodes.get(node));
+    let unscheduled_pod = member
+        .pod
+        .as_ref()
+        .filter(|unscheduled_pod| unscheduled_pod.node.is_none());
+    unscheduled_pod.is_some() && node.is_some_and(|node| node.cordoned)
 }
 
 /// Whether the spec holds back the update of a member that only waits for its drained node. Otherwise draining node
 /// after node would bypass the pause or the canary.
-fn is_held(facts: &Facts<'_>, number: i64, member: &ObservedMember, outdated: &[i64]) -> bool {
-    let held = || {
-        hold_reason(facts, &[number]).is_some()
-            || canary_wait(facts, &facts.established_members(), outdated).is_some()
+fn is_held_while_drained(
+    facts: &Facts<'_>,
+    number: i64,
+    member: &ObservedMember,
+    outdated: &[i64],
+) -> bool {
+    let is_held_by_spec = || {
+        update_hold_reason(facts, &[number]).is_some()
+            || canary_wait(facts, &facts.members_with_run_record(), outdated).is_some()
     };
-    is_drained(facts, number, member) && held()
+    is_evicted_by_drain(facts, number, member) && is_held_by_spec()
 }
 
-/// Whether Kubernetes cannot reach a member's node. The member may still serve there. Without permission to read nodes,
-/// the pod's status shows it.
+/// Whether Kubernetes cannot reach a member's node. The member may still serve there. The pod's status also shows a
+/// lost node, which helps if the operator may not read nodes.
 pub(super) fn is_node_unreachable(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> bool {
-    let was_ready = member
+    let was_ready_before_node_loss = member
         .pod
         .as_ref()
         .is_some_and(|pod| pod.was_ready_before_node_loss);
-    was_ready || node_of(facts, number).is_some_and(|node| !node.ready)
+    was_ready_before_node_loss || node_of(facts, number).is_some_and(|node| !node.ready)
 }
 
 /// Updates a failed member to the current spec at once. That may fix it, and costs no availability. It needs no quorum.
@@ -531,19 +556,19 @@ pub(super) fn update_failed_members(
         return None;
     }
 
-    let leaving = dispensable_member(facts, status);
+    let leaving = unneeded_leaving_member(facts, status);
     let members = observed
         .members
         .iter()
         .filter(|(number, _)| Some(**number) != leaving && !facts.is_removed(**number));
     let is_updated = |number: i64, member: &ObservedMember| {
-        let set = member.set.as_ref();
+        let set = member.stateful_set.as_ref();
         let pod = member.pod.as_ref().filter(|pod| !pod.deleting);
-        let current = |template| !needs_update_if_failed(facts, number, member, template);
-        set.is_some_and(|set| current(&set.template))
-            && pod.is_none_or(|pod| current(&pod.template))
+        let is_current = |template| !needs_update_if_failed(facts, number, member, template);
+        set.is_some_and(|set| is_current(&set.template))
+            && pod.is_none_or(|pod| is_current(&pod.template))
     };
-    let holds_data = |member: &ObservedMember| {
+    let has_run_record = |member: &ObservedMember| {
         member
             .bootstrap_record()
             .is_some_and(|record| record.action == Action::Run)
@@ -552,35 +577,42 @@ pub(super) fn update_failed_members(
     // Update one at a time, or a wrong spec would stop all members: the last updated one must respond first. Members
     // without data are not waited for.
     let awaits_last_update = members.clone().any(|(number, member)| {
-        let runs = member.set.as_ref().is_some_and(|set| !set.stopped);
-        let awaited = runs && !has_volume_or_node_failure(facts, *number, member);
-        awaited
+        let should_run = member.stateful_set.as_ref().is_some_and(|set| !set.stopped);
+        let is_awaited = should_run && !has_volume_or_node_failure(facts, *number, member);
+        is_awaited
             && is_updated(*number, member)
-            && holds_data(member)
+            && has_run_record(member)
             && !facts.is_responding(*number)
     });
     let outdated = outdated_members(facts);
+    // A halted update counts too, because its failed member may have been removed.
     let awaits_last_update = awaits_last_update || stored_halt(facts, &outdated).is_some();
 
+    // The members to update now: they fail with an outdated spec, and nothing forbids their restart.
     let failing = members.filter(|(number, member)| {
         facts.has_certificates(**number)
             && !is_node_unreachable(facts, **number, member)
             && !is_updated(**number, member)
             && is_failing(facts, **number, member)
-            && (!blocks_operator(facts, **number, member) || may_restart(facts, **number))
-            && !(awaits_last_update && holds_data(member))
-            && !is_held(facts, **number, member, &outdated)
+            && (!is_ready_but_unresponsive(facts, **number, member) || may_restart(facts, **number))
+            && !(awaits_last_update && has_run_record(member))
+            && !is_held_while_drained(facts, **number, member, &outdated)
     });
 
+    // The StatefulSet is updated first, and then the pod is removed.
     let mut steps = failing.filter_map(|(number, observed_member)| {
-        let set = observed_member.set.as_ref().filter(|set| !set.deleting)?;
+        let set = observed_member
+            .stateful_set
+            .as_ref()
+            .filter(|set| !set.deleting)?;
         if needs_update_if_failed(facts, *number, observed_member, &set.template) {
-            return Some((number, update_set(*number, set)));
+            return Some((number, update_stateful_set(*number, set)));
         }
         let member = *number;
         let pod = observed_member.pod.as_ref()?;
         let target = pod.preconditions.clone();
-        // During the bootstrap no client uses the pod, and the PodDisruptionBudget already counts all future members.
+        // A pod that is ready, though silent to the operator, is evicted. The exception is a cluster without an ID yet:
+        // no client uses the pod then, and the PodDisruptionBudget already counts all future members.
         let step = if pod.ready && facts.cluster_id.is_some() {
             Step::EvictPod {
                 member,
@@ -620,16 +652,19 @@ pub(super) fn update_member(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -
 }
 
 /// Updates members early if their pods have a required anti-affinity that the spec no longer has, and it blocks another
-/// pod. An operation waits for that pod, and an ordinary update would wait for the operation.
-pub(super) fn update_crowding_members(
+/// pod. This avoids a deadlock: an operation waits for that pod, and an ordinary update waits for the operation.
+pub(super) fn update_to_lift_anti_affinity(
     facts: &Facts<'_>,
     status: &mut EtcdClusterStatus,
 ) -> Option<Verdict> {
     let operation = status.operation.as_ref();
-    let rolls = operation.is_some_and(|operation| operation.r#type == OperationType::Roll);
-    let required = facts.observed.spec.pod.has_required_anti_affinity();
+    let is_rolling = operation.is_some_and(|operation| operation.r#type == OperationType::Roll);
+    let is_anti_affinity_required = facts.observed.spec.pod.has_required_anti_affinity();
     let mut members = facts.observed.members.keys();
-    if rolls || required || !members.any(|number| is_blocked_by_anti_affinity(facts, *number)) {
+    if is_rolling
+        || is_anti_affinity_required
+        || !members.any(|number| is_blocked_by_anti_affinity(facts, *number))
+    {
         return None;
     }
     update_member(facts, status)
@@ -637,26 +672,24 @@ pub(super) fn update_crowding_members(
 
 /// Whether a restart is still needed. It is cancelled when this member or another one needs a repair.
 pub(super) fn is_needed(facts: &Facts<'_>, number: i64) -> bool {
-    let is_cancelled = facts.observed.member_list.is_some() && !facts.is_voter(number);
-    let is_cancelled = is_cancelled || facts.has_corrupt_alarm();
-    let Some(member) = facts
-        .observed
-        .members
-        .get(&number)
-        .filter(|_| !is_cancelled)
-    else {
-        return false;
-    };
-    if member.set.as_ref().is_some_and(|set| set.stopped) {
+    let is_no_longer_voter = facts.observed.has_quorum() && !facts.is_voter(number);
+    if is_no_longer_voter || facts.has_corrupt_alarm() {
         return false;
     }
-    // The template can be outdated while the pod is not, if a spec change was reverted.
-    let set = member.set.as_ref().map(|set| &set.template);
+    let Some(member) = facts.observed.members.get(&number) else {
+        return false;
+    };
+    if member.stateful_set.as_ref().is_some_and(|set| set.stopped) {
+        return false;
+    }
+    // The StatefulSet can be outdated while the pod is not, if a spec change was reverted.
+    let set_template = member.stateful_set.as_ref().map(|set| &set.template);
     let pod = member.pod.as_ref().filter(|pod| !pod.deleting);
-    let mut template = set.into_iter().chain(pod.map(|pod| &pod.template));
-    if template.any(|template| needs_update(facts, template)) {
+    let mut templates = set_template.into_iter().chain(pod.map(|pod| &pod.template));
+    if templates.any(|template| needs_update(facts, template)) {
         matches!(update_state(facts), UpdateState::Next(_))
     } else {
+        // The member has restarted. The operation waits for it to become healthy, unless it is stuck.
         !is_stuck(facts, number, member)
     }
 }
@@ -674,25 +707,25 @@ pub(super) fn restart_member(facts: &Facts<'_>, operation: &Operation) -> Option
         ))
     };
 
-    // Update the StatefulSet first, whatever terminates the pod. Changes that come only from a newer operator are no
-    // reason to update it.
-    let set = observed_member.set.as_ref()?;
+    // Update the StatefulSet first, so that the next pod has the current spec however this one ends. Skip that if the
+    // templates differ only by changes of a newer operator.
+    let set = observed_member.stateful_set.as_ref()?;
     let pod = observed_member.pod.as_ref().filter(|pod| !pod.deleting);
-    let mut template = pod
+    let mut templates = pod
         .map(|pod| &pod.template)
         .into_iter()
         .chain([&set.template]);
     if set.template != facts.observed.template
-        && template.any(|template| needs_update(facts, template))
+        && templates.any(|template| needs_update(facts, template))
     {
-        return working(update_set(number, set), "updating its StatefulSet");
+        return working(update_stateful_set(number, set), "updating its StatefulSet");
     }
 
     let Some(pod) = pod else {
         return working(Step::Wait, "waiting for its new pod");
     };
     if !needs_update(facts, &pod.template) {
-        return if is_steady(facts, number) {
+        return if is_ready_and_caught_up(facts, number) {
             None
         } else {
             working(Step::Wait, "waiting until it runs again and has caught up")

@@ -30,7 +30,7 @@ pub(super) fn report_unknown_members(facts: &Facts<'_>) -> Option<Verdict> {
 /// Begins to remove a member if there are more than `spec.replicas`.
 pub(super) fn scale_in(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
     let observed = facts.observed;
-    if observed.member_list.is_none() || !facts.has_too_many_voters() {
+    if !observed.has_quorum() || !facts.has_too_many_voters() {
         return None;
     }
     let candidate = scale_in_candidate(facts)?;
@@ -41,7 +41,7 @@ pub(super) fn scale_in(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Opt
         );
         return Some(Verdict::working(Step::Wait, "Shrinking", message));
     }
-    if !facts.can_spare(candidate) {
+    if !facts.can_remove_voter(candidate) {
         let message = "scale-in waits until enough other members are healthy";
         return Some(Verdict::working(Step::Wait, "Shrinking", message));
     }
@@ -68,12 +68,14 @@ pub(super) fn scale_in_candidate(facts: &Facts<'_>) -> Option<i64> {
         same.count()
     };
     voters.iter().copied().min_by_key(|number| {
+        // `false` sorts before `true`, so members that match the earliest of these criteria are removed first.
+        let is_first_if = |criterion: bool| !criterion;
         (
-            !facts.is_corrupt(*number),
-            facts.is_healthy(*number),
-            facts.is_leader(*number),
-            !observed.replace.contains(number),
-            !is_cordoned(facts, *number),
+            is_first_if(facts.is_corrupt(*number)),
+            is_first_if(!facts.is_healthy(*number)),
+            is_first_if(!facts.is_leader(*number)),
+            is_first_if(observed.members_to_replace.contains(number)),
+            is_first_if(is_cordoned(facts, *number)),
             Reverse(voters_in_zone(*number)),
             Reverse(*number),
         )

@@ -2,7 +2,7 @@
 
 use super::{Facts, Step, Verdict, deferred, disruption_budget::budget_step};
 
-/// Creates or updates the shared objects, the headless Service and the PodDisruptionBudget first.
+/// Creates or updates the next shared object. The headless Service and the PodDisruptionBudget come first.
 pub(super) fn maintain_shared_objects(facts: &Facts<'_>) -> Option<Verdict> {
     let step = shared_object_steps(facts).find(|step| !is_skipped(facts, step))?;
     let message = "updating Services and PodDisruptionBudget";
@@ -12,21 +12,22 @@ pub(super) fn maintain_shared_objects(facts: &Facts<'_>) -> Option<Verdict> {
 /// Whether a failed step is skipped for now. A step for the PodDisruptionBudget is skipped only if the current budget
 /// keeps enough pods, or if the request is permanently refused. Otherwise membership changes wait for it.
 fn is_skipped(facts: &Facts<'_>, step: &Step) -> bool {
-    let enough = |min_available: i32| {
+    let keeps_enough_pods = |min_available: i32| {
         facts
             .observed
             .budget
             .as_ref()
             .is_some_and(|budget| budget.min_available >= min_available)
     };
-    let deferred = deferred::is_deferred(facts, step.name());
-    deferred
-        && match step {
-            Step::CreateBudget(min_available) | Step::ApplyBudget(min_available) => {
-                enough(*min_available) || deferred::report_refusal(facts, step).is_some()
-            }
-            _ => true,
+    if !deferred::is_deferred(facts, step.name()) {
+        return false;
+    }
+    match step {
+        Step::CreateBudget(min_available) | Step::ApplyBudget(min_available) => {
+            keeps_enough_pods(*min_available) || deferred::report_refusal(facts, step).is_some()
         }
+        _ => true,
+    }
 }
 
 /// All steps that are due for the shared objects.
@@ -46,11 +47,10 @@ pub(super) fn shared_object_steps(facts: &Facts<'_>) -> impl Iterator<Item = Ste
 }
 
 fn peer_service_step(facts: &Facts<'_>) -> Option<Step> {
-    match facts.observed.peer_service {
-        None => Some(Step::CreatePeerService),
-        Some(false) => Some(Step::ApplyPeerService),
-        Some(true) => None,
-    }
+    let Some(is_up_to_date) = facts.observed.peer_service else {
+        return Some(Step::CreatePeerService);
+    };
+    (!is_up_to_date).then_some(Step::ApplyPeerService)
 }
 
 fn network_policy_step(facts: &Facts<'_>) -> Option<Step> {
@@ -65,12 +65,14 @@ fn network_policy_step(facts: &Facts<'_>) -> Option<Step> {
     }
 }
 
+/// The client Service is created once the cluster has an ID and a member serves.
 fn client_service_step(facts: &Facts<'_>) -> Option<Step> {
-    let mut sets = facts.observed.members.values();
-    let serving = sets.any(|member| member.set.as_ref().is_some_and(|set| set.serving));
+    let mut members = facts.observed.members.values();
+    let is_any_serving =
+        members.any(|member| member.stateful_set.as_ref().is_some_and(|set| set.serving));
     match facts.observed.client_service {
-        None if serving && facts.cluster_id.is_some() => Some(Step::CreateClientService),
-        Some(false) => Some(Step::ApplyClientService),
+        None if is_any_serving && facts.cluster_id.is_some() => Some(Step::CreateClientService),
+        Some(is_up_to_date) if !is_up_to_date => Some(Step::ApplyClientService),
         _ => None,
     }
 }

@@ -1,4 +1,4 @@
-//! The steps that the planner can choose. Each has one effect.
+//! The steps that the planner can choose. Each makes at most one change.
 
 use std::borrow::Cow;
 
@@ -6,7 +6,8 @@ use contract::Record;
 
 use crate::{backup, common::Relabel, etcd::Alarm, metadata::ObjectVersion, pki};
 
-/// One effect, or none.
+/// One change in Kubernetes or etcd, or none. Members are identified by their number. An `ObjectVersion` is the
+/// observed UID and resourceVersion of the object to change.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
     /// Create the headless Service.
@@ -50,7 +51,7 @@ pub enum Step {
     Announce {
         /// The member.
         member: i64,
-        /// The record's ID.
+        /// The ID of the bootstrap record.
         record: String,
         /// UID of the pod.
         pod: String,
@@ -73,7 +74,7 @@ pub enum Step {
         /// The PVC.
         volume: ObjectVersion,
     },
-    /// Add the label that the client Service selects to a member's pod template.
+    /// Label a member's pod template, so that the client Service selects its future pods.
     ServeSet {
         /// The member.
         member: i64,
@@ -87,7 +88,7 @@ pub enum Step {
         /// UID of the pod.
         pod: String,
     },
-    /// Remove the label that the client Service selects from a member's pod template.
+    /// Remove that label from a member's pod template, so that the client Service does not select its future pods.
     UnserveSet {
         /// The member.
         member: i64,
@@ -121,7 +122,7 @@ pub enum Step {
     MoveLeader {
         /// The leader.
         member: i64,
-        /// Its address.
+        /// The IP address of the leader's pod.
         leader: String,
         /// The etcd member ID of the transferee.
         to: u64,
@@ -132,7 +133,7 @@ pub enum Step {
     Defragment {
         /// The member.
         member: i64,
-        /// Its address.
+        /// The IP address of the member's pod.
         address: String,
         /// UID of the PVC.
         volume: String,
@@ -241,13 +242,13 @@ pub enum Step {
 /// A step for a member's WAL PVC.
 #[derive(Clone, Debug, PartialEq)]
 pub enum WalStep {
-    /// Create it, owned by the data PVC with this UID.
+    /// Create the WAL PVC, owned by the data PVC with this UID.
     Create(String),
-    /// Give it the cluster's labels, and the data PVC with this UID as its owner.
+    /// Give the WAL PVC the cluster's labels, and make the data PVC with this UID its owner.
     Adopt(String, ObjectVersion),
-    /// Expand it.
+    /// Expand the WAL PVC.
     Grow(ObjectVersion),
-    /// Delete it while it is Pending.
+    /// Delete the WAL PVC while it is Pending.
     Delete(ObjectVersion),
 }
 
@@ -258,7 +259,8 @@ impl From<backup::Step> for Step {
 }
 
 impl Step {
-    /// Whether the step is deferred when it fails, so that other steps continue. At most its own member depends on it.
+    /// Whether the step is deferred when it fails: it is retried after a backoff, and other steps continue meanwhile.
+    /// That is safe for these steps, because work on other members does not depend on them.
     pub fn can_wait(&self) -> bool {
         matches!(
             self,

@@ -14,10 +14,10 @@ use crate::{message::ConditionReason, observed::member::Volume, time::saturating
 use super::{Facts, Step, Verdict, WalStep, alarms::quota_too_small, deferred, wal};
 
 /// How long a volume expansion may take before it is reported as stalled.
-const RESIZE_TIMEOUT: Duration = Duration::from_secs(600);
+const EXPANSION_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A member's data PVC or WAL PVC, with what the spec says about it.
-pub(super) struct Claim<'a> {
+/// A member's data PVC or WAL PVC, with the size and StorageClass that the spec sets for it.
+pub(super) struct MemberPvc<'a> {
     member: i64,
     is_wal: bool,
     pub volume: &'a Volume,
@@ -26,16 +26,16 @@ pub(super) struct Claim<'a> {
     class: Option<String>,
 }
 
-impl<'a> Claim<'a> {
+impl<'a> MemberPvc<'a> {
     /// A member's data PVC, then its WAL PVC if that exists.
     pub fn of_member(
         facts: &Facts<'_>,
         member: i64,
-        data: &'a Volume,
+        data_volume: &'a Volume,
     ) -> impl Iterator<Item = Self> + use<'a> {
         let names = &facts.observed.names;
         let storage = &facts.observed.spec.storage;
-        let wal = data.wal_volume().map(|volume| {
+        let wal = data_volume.wal_volume().map(|volume| {
             let spec = storage.wal.clone().unwrap_or_default();
             Self {
                 member,
@@ -46,30 +46,30 @@ impl<'a> Claim<'a> {
                 class: spec.storage_class_name,
             }
         });
-        let data = Self {
+        let data_pvc = Self {
             member,
             is_wal: false,
-            volume: data,
+            volume: data_volume,
             name: names.member(member),
             size: storage.size.clone(),
             class: storage.storage_class_name.clone(),
         };
-        std::iter::once(data).chain(wal)
+        std::iter::once(data_pvc).chain(wal)
     }
 
     fn desired_bytes(&self) -> u64 {
         quantity::bytes(&self.size).unwrap_or_default()
     }
 
-    /// Whether it is Pending and differs from the spec. It may have a StorageClass that does not exist, or a size that
-    /// cannot be provisioned.
+    /// Whether the PVC is Pending and differs from the spec. It may have a StorageClass that does not exist, or a size
+    /// that cannot be provisioned.
     pub fn needs_recreation(&self) -> bool {
         let volume = self.volume;
         volume.pending
             && (volume.spec_class != self.class || volume.requested_bytes != self.desired_bytes())
     }
 
-    /// The step that deletes it.
+    /// The step that deletes the PVC.
     pub fn delete_step(&self) -> Step {
         let member = self.member;
         let volume = self.volume.preconditions.clone();
@@ -80,12 +80,12 @@ impl<'a> Claim<'a> {
         }
     }
 
-    /// The step that expands it to its size in the spec, if that is due and possible.
+    /// The step that expands the PVC to its size in the spec, if that is due and possible.
     fn expand_step(&self, facts: &Facts<'_>) -> Option<Step> {
-        let is_wanted = !self.is_wal || facts.observed.spec.storage.wal.is_some();
-        let is_used = is_wanted && !self.volume.pending && !self.volume.deleting;
-        let is_small = self.volume.bytes() < self.desired_bytes();
-        (is_used && is_small && can_grow(facts, self.volume)).then(|| {
+        let is_in_spec = !self.is_wal || facts.observed.spec.storage.wal.is_some();
+        let is_bound_and_wanted = is_in_spec && !self.volume.pending && !self.volume.deleting;
+        let is_too_small = self.volume.bytes() < self.desired_bytes();
+        (is_bound_and_wanted && is_too_small && can_expand(facts, self.volume)).then(|| {
             let member = self.member;
             let volume = self.volume.preconditions.clone();
             if self.is_wal {
@@ -96,7 +96,7 @@ impl<'a> Claim<'a> {
         })
     }
 
-    /// Why it must be replaced to match the spec, if it must.
+    /// Why the PVC must be replaced to match the spec, if it must.
     fn replacement_reason(&self, facts: &Facts<'_>) -> Option<String> {
         let pvc = &self.name;
         let size = &self.size.0;
@@ -106,15 +106,16 @@ impl<'a> Claim<'a> {
                 "the PVC {pvc} has the StorageClass '{class}', but the spec sets '{desired}'"
             ));
         }
+        // A data PVC is replaced by a smaller one only if the database fits into that.
         let is_reduced = is_size_reduced(self.volume, self.desired_bytes());
-        if is_reduced && (self.is_wal || self.desired_bytes() >= needed_bytes(facts)) {
+        if is_reduced && (self.is_wal || self.desired_bytes() >= min_volume_bytes(facts)) {
             let field = if self.is_wal { "wal.size" } else { "size" };
             return Some(format!(
                 "the PVC {pvc} is larger than spec.storage.{field} ({size})"
             ));
         }
         let cannot_expand =
-            self.volume.bytes() < self.desired_bytes() && !can_grow(facts, self.volume);
+            self.volume.bytes() < self.desired_bytes() && !can_expand(facts, self.volume);
         cannot_expand.then(|| {
             format!(
                 "the PVC {pvc} is smaller than {size}, and its StorageClass '{class}' does not allow volume expansion"
@@ -151,15 +152,15 @@ fn owner_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
 
 /// Steps for PVCs that would be deleted with the cluster although the spec retains them.
 pub(super) fn retention_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
-    let kept = facts.observed.spec.storage.retain.on_delete == RetainPolicy::Retain;
-    owner_steps(facts).filter(move |_| kept)
+    let should_retain = facts.observed.spec.storage.retain.on_delete == RetainPolicy::Retain;
+    owner_steps(facts).filter(move |_| should_retain)
 }
 
 /// Steps that expand PVCs to their sizes in the spec.
 fn expansion_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
     let used = all_volumes(facts).filter(|(_, volume)| volume.retired_by.is_none());
-    let claims = used.flat_map(|(member, volume)| Claim::of_member(facts, member, volume));
-    claims.filter_map(|claim| claim.expand_step(facts))
+    let pvcs = used.flat_map(|(member, volume)| MemberPvc::of_member(facts, member, volume));
+    pvcs.filter_map(|pvc| pvc.expand_step(facts))
 }
 
 /// Steps for the owner references of data PVCs and WAL PVCs.
@@ -204,24 +205,23 @@ pub(super) fn grow_volumes(facts: &Facts<'_>) -> Option<Verdict> {
     Some(Verdict::working(step, "GrowingStorage", message))
 }
 
-/// Reports a volume size or quota that the databases do not fit into. No member gets it, whatever a new pod or PVC is
-/// needed for.
+/// Reports a volume size or quota in the spec that the databases do not fit into. No pod or PVC is created meanwhile.
 pub(super) fn sizes_too_small(facts: &Facts<'_>) -> Option<ConditionReason> {
     volume_too_small(facts).or_else(|| quota_too_small(facts))
 }
 
 /// Reports a reduced `spec.storage.size` that the data does not fit into.
 fn volume_too_small(facts: &Facts<'_>) -> Option<ConditionReason> {
-    let mut disks = facts
+    let mut volumes = facts
         .voter_numbers()
         .filter_map(|number| volume_of(facts, number));
-    let shrinks = disks.any(|volume| is_size_reduced(volume, desired_bytes(facts)));
-    (shrinks && desired_bytes(facts) < needed_bytes(facts)).then(|| {
+    let is_reduced = volumes.any(|volume| is_size_reduced(volume, desired_bytes(facts)));
+    (is_reduced && desired_bytes(facts) < min_volume_bytes(facts)).then(|| {
         let message = format!(
             "spec.storage.size is {}, but the members' databases need at least {}, so no volume is made smaller. \
              Increase it, or delete keys and defragment the members first",
             facts.observed.spec.storage.size.0,
-            quantity::format_rounded(needed_bytes(facts))
+            quantity::format_rounded(min_volume_bytes(facts))
         );
         ConditionReason::new("StorageTooSmall", message)
     })
@@ -231,9 +231,10 @@ fn volume_of<'a>(facts: &Facts<'a>, number: i64) -> Option<&'a Volume> {
     facts.observed.members.get(&number)?.volume.as_ref()
 }
 
-fn can_grow(facts: &Facts<'_>, volume: &Volume) -> bool {
+/// Whether the PVC's StorageClass allows volume expansion.
+fn can_expand(facts: &Facts<'_>, volume: &Volume) -> bool {
     let class = volume.class.as_deref().unwrap_or_default();
-    // Without permission to read StorageClasses, try the expansion and let the API server decide.
+    // An operator that watches single namespaces may not read StorageClasses. It tries, and the API server decides.
     facts
         .observed
         .expandable_classes
@@ -247,18 +248,19 @@ fn can_grow(facts: &Facts<'_>, volume: &Volume) -> bool {
 pub(super) fn stalled_resize(facts: &Facts<'_>) -> Option<ConditionReason> {
     let members = facts.observed.members.iter();
     let volumes = members.filter_map(|(number, member)| Some((*number, member.volume.as_ref()?)));
-    let mut claims = volumes.flat_map(|(number, volume)| Claim::of_member(facts, number, volume));
-    let Claim {
-        name: pvc, volume, ..
-    } = claims.find(|Claim { volume, .. }| {
-        let small = volume
+    let mut pvcs = volumes.flat_map(|(number, volume)| MemberPvc::of_member(facts, number, volume));
+    let is_stalled = |volume: &Volume| {
+        let is_too_small = volume
             .capacity
             .is_some_and(|capacity| capacity < volume.requested_bytes);
         let deadline = volume
             .expanded_at
-            .map(|grown| saturating_add(grown, RESIZE_TIMEOUT));
-        small && deadline.is_some_and(|until| until <= facts.observed.now)
-    })?;
+            .map(|expanded_at| saturating_add(expanded_at, EXPANSION_TIMEOUT));
+        is_too_small && deadline.is_some_and(|deadline| deadline <= facts.observed.now)
+    };
+    let MemberPvc {
+        name: pvc, volume, ..
+    } = pvcs.find(|pvc| is_stalled(pvc.volume))?;
     let cause = volume.resizing.as_deref();
     let message = format!(
         "the resize of PVC {pvc} to {} stalled; its volume still has {}: {}. See 'kubectl -n {} describe pvc \
@@ -271,32 +273,34 @@ pub(super) fn stalled_resize(facts: &Facts<'_>) -> Option<ConditionReason> {
     Some(ConditionReason::new("DiskNotGrown", message))
 }
 
-/// Whether a PVC's size in the spec was reduced. A PVC that a user expanded directly is left as it is.
+/// Whether the spec's size is below the one that it had when the PVC was created or expanded. The PVC's actual size is
+/// not compared, so that one which a user expanded directly is left as it is.
 fn is_size_reduced(volume: &Volume, desired_bytes: u64) -> bool {
     volume.size.is_some_and(|size| size > desired_bytes)
 }
 
-/// The minimum size of a volume, in bytes.
-fn needed_bytes(facts: &Facts<'_>) -> u64 {
+/// The minimum size of a volume for the largest database of the cluster, in bytes.
+fn min_volume_bytes(facts: &Facts<'_>) -> u64 {
     let sizes = facts
         .voter_numbers()
         .filter_map(|voter| Some(facts.status_of(voter)?.db_size));
-    contract::room::of_disk(sizes.max().unwrap_or_default(), snapshot_transfer(facts))
+    contract::room::min_disk_bytes(sizes.max().unwrap_or_default(), snapshot_transfer(facts))
 }
 
-/// How a member of this cluster receives a snapshot. All members have to send and take engine files.
+/// The form in which members of this cluster receive a snapshot. Engine files are used only if all voters support them,
+/// which they show by reporting `snapshot_room`.
 fn snapshot_transfer(facts: &Facts<'_>) -> Transfer {
-    let mut answers = facts
+    let mut responses = facts
         .voter_numbers()
         .filter_map(|voter| facts.status_of(voter));
-    if answers.all(|response| response.snapshot_room.is_some()) {
+    if responses.all(|response| response.snapshot_room.is_some()) {
         Transfer::EngineFiles
     } else {
         Transfer::Database
     }
 }
 
-/// Reports a member whose volume has too little free space for a snapshot. It needs one when it falls behind.
+/// Reports a member whose volume has too little free space for the snapshot that it would need after falling behind.
 pub(super) fn snapshot_does_not_fit(facts: &Facts<'_>) -> Option<ConditionReason> {
     let (number, room) = facts.voter_numbers().find_map(|voter| {
         let room = facts.status_of(voter)?.snapshot_room?;
@@ -307,7 +311,7 @@ pub(super) fn snapshot_does_not_fit(facts: &Facts<'_>) -> Option<ConditionReason
          not catch up after an outage. Set spec.storage.size to at least {}",
         facts.observed.names.member(number),
         quantity::format_rounded(room.needed),
-        quantity::format_rounded(needed_bytes(facts)),
+        quantity::format_rounded(min_volume_bytes(facts)),
     );
     Some(ConditionReason::new("SnapshotDoesNotFit", message))
 }
@@ -316,6 +320,6 @@ pub(super) fn snapshot_does_not_fit(facts: &Facts<'_>) -> Option<ConditionReason
 pub(super) fn volume_mismatch(facts: &Facts<'_>, number: i64) -> Option<String> {
     let volume = volume_of(facts, number).filter(|volume| !volume.deleting)?;
     wal::layout_mismatch(facts, number, volume).or_else(|| {
-        Claim::of_member(facts, number, volume).find_map(|claim| claim.replacement_reason(facts))
+        MemberPvc::of_member(facts, number, volume).find_map(|pvc| pvc.replacement_reason(facts))
     })
 }

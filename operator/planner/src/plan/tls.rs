@@ -19,34 +19,33 @@ use super::{
     certificates::{have_all_reloaded, tls_modes},
 };
 
-/// The annotation value that confirms a change to TLS (`secure`) or away from it.
-fn annotation_value(secure: bool) -> &'static str {
-    if secure { "tls" } else { "plain" }
+/// The annotation value that confirms a change to TLS (`uses_tls`) or away from it.
+fn confirmation_value(uses_tls: bool) -> &'static str {
+    if uses_tls { "tls" } else { "plain" }
 }
 
-/// The annotation value from before the current change, as long as the annotation still has it.
+/// The value of the clients-moved annotation, if it was set before the current change and so confirms nothing. It is
+/// stored in `status.tls.clientsSaid`, and is ignored until the annotation changes.
 pub(super) fn stale_confirmation(facts: &Facts<'_>) -> Option<String> {
-    let confirmed = facts
+    let valid_values = [true, false].map(confirmation_value);
+    let confirmation = facts
         .observed
         .annotations
         .get(CLIENTS_MOVED)
-        .filter(|confirmed| {
-            [true, false]
-                .map(annotation_value)
-                .contains(&confirmed.as_str())
-        });
+        .filter(|value| valid_values.contains(&value.as_str()));
     let needs_confirmation = matches!(
         current_stage(facts),
         Some(TlsChange::Preparing | TlsChange::ChangingOver)
     );
+    // Outside of a change, any value of the annotation is stale. During one, only the value that was stored as stale is.
     let stored = facts
         .observed
         .status
         .tls
         .as_ref()
         .filter(|_| needs_confirmation);
-    let is_old = stored.is_none_or(|stored| stored.clients_said.as_ref() == confirmed);
-    confirmed.filter(|_| is_old).cloned()
+    let is_stale = stored.is_none_or(|stored| stored.clients_said.as_ref() == confirmation);
+    confirmation.filter(|_| is_stale).cloned()
 }
 
 /// Whether the spec enables TLS. If the field is unset, the current mode is kept.
@@ -56,17 +55,14 @@ fn is_tls_desired(facts: &Facts<'_>) -> bool {
         .spec
         .tls
         .enabled
-        .unwrap_or(facts.observed.names.secure)
+        .unwrap_or(facts.observed.names.uses_tls)
 }
 
 /// Whether any TLS Secret or the CA bundle is left.
 fn has_tls_objects(facts: &Facts<'_>) -> bool {
     let pki = &facts.observed.pki;
-    let authorities = pki.client.is_some() || pki.peer.is_some();
-    authorities
-        || pki.client_secret.is_some()
-        || pki.ca_bundles.is_some()
-        || !pki.members.is_empty()
+    let has_ca = pki.client.is_some() || pki.peer.is_some();
+    has_ca || pki.client_secret.is_some() || pki.ca_bundles.is_some() || !pki.members.is_empty()
 }
 
 /// The stage of the current change, also after the status was lost.
@@ -75,7 +71,7 @@ pub(super) fn current_stage(facts: &Facts<'_>) -> Option<TlsChange> {
     match &facts.observed.status.tls {
         Some(stored) => stored.change,
         None if names.accepts_tls_and_plaintext => Some(TlsChange::ChangingOver),
-        None => (!names.secure && has_tls_objects(facts)).then_some(TlsChange::Finishing),
+        None => (!names.uses_tls && has_tls_objects(facts)).then_some(TlsChange::Finishing),
     }
 }
 
@@ -89,33 +85,34 @@ fn all_have_mode(facts: &Facts<'_>, tls_mode: TlsMode) -> bool {
         .all(|member| tls_modes(names, member).all(|actual| actual == tls_mode))
 }
 
-/// The next step of enabling or disabling TLS. No operation is in progress.
+/// The next step of enabling or disabling TLS. This rule runs only while no operation is in progress.
 pub(super) fn plan_tls_change(
     facts: &Facts<'_>,
     status: &mut EtcdClusterStatus,
 ) -> Option<Verdict> {
     facts.cluster_id.as_ref()?;
     let names = &facts.observed.names;
-    let is_desired = is_tls_desired(facts);
-    let state = status.tls.as_mut()?;
+    let should_use_tls = is_tls_desired(facts);
+    let tls_status = status.tls.as_mut()?;
     let in_progress = |message: &str| Some(Verdict::working(Step::Wait, "ChangingTLS", message));
 
-    if names.secure != is_desired {
+    // Preparing: restart all members to accept both schemes, then switch to the desired one.
+    if names.uses_tls != should_use_tls {
         // With authentication but no TLS, members would refuse the operator, which could not even revert the change.
-        if !is_desired && facts.observed.is_auth_enabled != Some(false) {
+        if !should_use_tls && facts.observed.is_auth_enabled != Some(false) {
             return None;
         }
-        if state.change != Some(TlsChange::Preparing) {
-            state.change = Some(TlsChange::Preparing);
+        if tls_status.change != Some(TlsChange::Preparing) {
+            tls_status.change = Some(TlsChange::Preparing);
             return in_progress("restarting members to accept connections with and without TLS");
         }
         let exists = |number: i64| facts.observed.members.contains_key(&number);
-        let all_exist = facts.listed_numbers().all(exists);
+        let all_exist = facts.numbers_in_member_list().all(exists);
         // Disabling TLS does not need valid certificates.
-        let ready = !is_desired || have_all_reloaded(facts);
-        if all_exist && ready && all_have_mode(facts, TlsMode::Both) {
-            state.enabled = is_desired;
-            state.change = Some(TlsChange::ChangingOver);
+        let are_certificates_ready = !should_use_tls || have_all_reloaded(facts);
+        if all_exist && are_certificates_ready && all_have_mode(facts, TlsMode::Both) {
+            tls_status.enabled = should_use_tls;
+            tls_status.change = Some(TlsChange::ChangingOver);
             return in_progress(
                 "all members accept connections with and without TLS: switching the peer URLs and client endpoints",
             );
@@ -123,27 +120,30 @@ pub(super) fn plan_tls_change(
         return None;
     }
 
-    let stage = state.change?;
+    let stage = tls_status.change?;
+    // Finishing: the change ends when all members have only the new scheme, and no unused TLS object is left.
     if !names.accepts_tls_and_plaintext {
-        if all_have_mode(facts, names.tls_mode()) && (names.secure || !has_tls_objects(facts)) {
-            state.change = None;
+        if all_have_mode(facts, names.tls_mode()) && (names.uses_tls || !has_tls_objects(facts)) {
+            tls_status.change = None;
             return in_progress("all members accept only what the spec sets");
         }
         return None;
     }
 
+    // ChangingOver: update the peer URLs, then wait for a user to confirm that all clients have switched.
     if let Some(step) = update_peer_url(facts) {
         let message = "updating the members' peer URLs";
         return Some(Verdict::working(step, "ChangingTLS", message));
     }
 
-    let confirmed = facts.observed.annotations.get(CLIENTS_MOVED);
-    let is_new = confirmed != state.clients_said.as_ref();
-    let is_confirmed =
-        is_new && confirmed.map(String::as_str) == Some(annotation_value(is_desired));
+    // `clients_said` holds an annotation value from before this change, which does not count.
+    let confirmation = facts.observed.annotations.get(CLIENTS_MOVED);
+    let is_fresh_confirmation = confirmation != tls_status.clients_said.as_ref();
+    let is_confirmed = is_fresh_confirmation
+        && confirmation.map(String::as_str) == Some(confirmation_value(should_use_tls));
     // A change that was reverted while preparing never changed the client endpoints, so it needs no confirmation.
     if facts.all_voters_healthy() && (is_confirmed || stage == TlsChange::Preparing) {
-        state.change = Some(TlsChange::Finishing);
+        tls_status.change = Some(TlsChange::Finishing);
         return in_progress("restarting members to accept only what the spec sets");
     }
     None
@@ -153,15 +153,15 @@ pub(super) fn plan_tls_change(
 fn update_peer_url(facts: &Facts<'_>) -> Option<Step> {
     let names = &facts.observed.names;
     let listed = facts.voters.iter().chain(&facts.learners);
-    let mut other = listed.filter_map(|entry| {
+    let mut url_updates = listed.filter_map(|entry| {
         let member = facts.member_number(entry)?;
-        let known = entry.peer_urls == [names.desired_peer_url(member)];
-        (!known).then_some(Step::MoveMember {
+        let is_up_to_date = entry.peer_urls == [names.desired_peer_url(member)];
+        (!is_up_to_date).then_some(Step::MoveMember {
             member,
             id: entry.id,
         })
     });
-    let step = other.next()?;
+    let step = url_updates.next()?;
     Some(if facts.all_voters_healthy() {
         step
     } else {
@@ -169,13 +169,13 @@ fn update_peer_url(facts: &Facts<'_>) -> Option<Step> {
     })
 }
 
-/// Reports that authentication locks the operator out, or would without TLS: only its client certificate identifies it
-/// as root.
+/// Reports that authentication locks the operator out, or that it would if TLS were disabled as the spec asks. Only
+/// its client certificate identifies the operator as root.
 pub fn authentication_lockout(facts: &Facts<'_>) -> Option<ConditionReason> {
-    let secure = facts.observed.names.secure;
+    let uses_tls = facts.observed.names.uses_tls;
     let mut members = facts.observed.members.keys();
     let is_refused = members.any(|number| facts.refuses_operator(*number));
-    let message = if is_refused && secure {
+    let message = if is_refused && uses_tls {
         "authentication is enabled, and members refuse the operator: its certificate names no user. The \
          certificate in spec.tls.client.secretRef.operatorClient needs the common name root"
     } else if is_refused {
@@ -193,7 +193,7 @@ pub fn authentication_lockout(facts: &Facts<'_>) -> Option<ConditionReason> {
 
 /// The reason and message for a change in progress.
 pub(super) fn progress(facts: &Facts<'_>) -> Option<ConditionReason> {
-    let (old, new) = if is_tls_desired(facts) {
+    let (old_mode, new_mode) = if is_tls_desired(facts) {
         ("without TLS", "with TLS")
     } else {
         ("with TLS", "without TLS")
@@ -201,25 +201,25 @@ pub(super) fn progress(facts: &Facts<'_>) -> Option<ConditionReason> {
 
     let message = match current_stage(facts)? {
         TlsChange::Preparing => format!(
-            "restarting members one by one to accept connections with and without TLS; clients still connect {old}"
+            "restarting members one by one to accept connections with and without TLS; clients still connect {old_mode}"
         ),
         TlsChange::ChangingOver => {
-            let value = annotation_value(is_tls_desired(facts));
+            let value = confirmation_value(is_tls_desired(facts));
             let stale_hint = match stale_confirmation(facts) {
-                Some(confirmed) if confirmed == value => {
+                Some(confirmation) if confirmation == value => {
                     ". The existing annotation is older than this change and is ignored: remove it first"
                 }
                 _ => "",
             };
             let message = format!(
                 "members accept connections with and without TLS. Change all clients to the endpoints in the status, \
-                 {new}. Then annotate the cluster with {CLIENTS_MOVED}={value}: after that, connections {old} are \
+                 {new_mode}. Then annotate the cluster with {CLIENTS_MOVED}={value}: after that, connections {old_mode} are \
                  refused{stale_hint}"
             );
             return Some(ConditionReason::new("ClientsChangeOver", message));
         }
         TlsChange::Finishing => {
-            format!("restarting members one by one to accept only connections {new}")
+            format!("restarting members one by one to accept only connections {new_mode}")
         }
     };
     Some(ConditionReason::new("ChangingTLS", message))

@@ -10,16 +10,16 @@ use crate::{
 
 use super::{
     Facts, Step, Verdict,
-    backup::awaited_base,
+    backup::pending_upgrade_backup,
     deferred::is_deferred,
-    roll::{UpdateState, hold_reason},
+    roll::{UpdateState, update_hold_reason},
 };
 
 /// The version for new pods: `spec.version` if members can change to it now, otherwise their current version.
 pub(super) fn target_version(facts: &Facts<'_>) -> String {
     let desired = desired_version(facts);
     match downgrade_target(facts, &desired) {
-        Some(release) if !is_downgraded(facts, release) => {
+        Some(etcd_target) if !is_downgraded(facts, etcd_target) => {
             let current = versions::highest_version(facts.observed.versions());
             current.map_or(desired, str::to_owned)
         }
@@ -44,21 +44,25 @@ pub(super) fn is_upgrade(facts: &Facts<'_>) -> bool {
             .version
             .as_deref()
             .is_some_and(|desired| {
+                // The desired version is higher than the current one, and members can change to it.
                 versions::highest_version([desired, &current].into_iter()) != Some(&current)
                     && version_obstacle(facts, desired).is_none()
             })
 }
 
+/// Why members cannot change from their current versions to `desired`, if they cannot.
 fn version_obstacle(facts: &Facts<'_>, desired: &str) -> Option<String> {
-    let from: Vec<&str> = facts.observed.versions().collect();
-    versions::check(facts.observed.settings.releases, &from, desired).err()
+    let current_versions: Vec<&str> = facts.observed.versions().collect();
+    versions::check(facts.observed.settings.releases, &current_versions, desired).err()
 }
 
-/// The desired version, even if the cluster must be downgraded first.
+/// `spec.version`, even if a downgrade must come first. It is the current version instead if `spec.version` is unset or
+/// refused, or if the backup before an upgrade is not complete.
 fn desired_version(facts: &Facts<'_>) -> String {
     match &facts.observed.spec.version {
         Some(desired)
-            if version_obstacle(facts, desired).is_none() && awaited_base(facts).is_none() =>
+            if version_obstacle(facts, desired).is_none()
+                && pending_upgrade_backup(facts).is_none() =>
         {
             desired.clone()
         }
@@ -66,7 +70,7 @@ fn desired_version(facts: &Facts<'_>) -> String {
     }
 }
 
-/// The etcd version of `wanted`, if it is older than that of every member.
+/// The etcd version that the Cairn version `desired` implements, if it is older than that of every member.
 fn downgrade_target(facts: &Facts<'_>, desired: &str) -> Option<Number> {
     let etcd_version =
         |version: &str| versions::etcd_version(facts.observed.settings.releases, version);
@@ -83,37 +87,38 @@ fn enabled_downgrade(facts: &Facts<'_>) -> Option<Option<Number>> {
 }
 
 /// Whether the cluster is downgraded, so that servers of this etcd version can start.
-fn is_downgraded(facts: &Facts<'_>, release: Number) -> bool {
-    let answers = facts
-        .listed_numbers()
+fn is_downgraded(facts: &Facts<'_>, etcd_target: Number) -> bool {
+    let responses = facts
+        .numbers_in_member_list()
         .filter_map(|number| facts.status_of(number));
-    let mut versions = answers.filter_map(|response| response.storage);
-    enabled_downgrade(facts) == Some(Some(release)) && versions.all(|storage| storage <= release)
+    let mut storage_versions = responses.filter_map(|response| response.storage);
+    enabled_downgrade(facts) == Some(Some(etcd_target))
+        && storage_versions.all(|storage| storage <= etcd_target)
 }
 
 /// Why members are not updated to another version yet.
 pub(super) fn version_wait(facts: &Facts<'_>) -> Option<UpdateState> {
-    if let Some(reason) = awaited_base(facts) {
+    if let Some(reason) = pending_upgrade_backup(facts) {
         return Some(UpdateState::Waits(reason));
     }
     let desired = desired_version(facts);
-    let release =
-        downgrade_target(facts, &desired).filter(|release| !is_downgraded(facts, *release))?;
+    let etcd_target = downgrade_target(facts, &desired)
+        .filter(|etcd_target| !is_downgraded(facts, *etcd_target))?;
     let voters: Vec<i64> = facts.voter_numbers().collect();
-    if let Some(reason) = hold_reason(facts, &voters) {
+    if let Some(reason) = update_hold_reason(facts, &voters) {
         return Some(UpdateState::Held(reason));
     }
-    let silent = facts
-        .listed_numbers()
+    let unresponsive = facts
+        .numbers_in_member_list()
         .find(|number| !facts.is_responding(*number));
-    let missing = silent.map(|number| {
+    let unresponsive_hint = unresponsive.map(|number| {
         let member = facts.observed.names.member(number);
         format!("; that needs all members, and {member} does not answer")
     });
     let message = format!(
         "members are updated to version {desired} once the cluster is downgraded to etcd {}{}",
-        versions::text(release),
-        missing.unwrap_or_default()
+        versions::text(etcd_target),
+        unresponsive_hint.unwrap_or_default()
     );
     Some(UpdateState::Waits(ConditionReason::new(
         "Updating", message,
@@ -122,28 +127,27 @@ pub(super) fn version_wait(facts: &Facts<'_>) -> Option<UpdateState> {
 
 /// Enables a downgrade to the desired etcd version, or cancels one that is no longer needed.
 pub(super) fn prepare_downgrade(facts: &Facts<'_>) -> Option<Verdict> {
-    facts.observed.member_list.as_ref()?;
+    if !facts.observed.has_quorum() {
+        return None;
+    }
     let desired = desired_version(facts);
-    let enabled = enabled_downgrade(facts)?;
+    let enabled_target = enabled_downgrade(facts)?;
     let releases = facts.observed.settings.releases;
-    let desired_release = versions::etcd_version(releases, &desired)?;
+    let desired_etcd = versions::etcd_version(releases, &desired)?;
     let voters: Vec<i64> = facts.voter_numbers().collect();
-    let (step, message) = match (downgrade_target(facts, &desired), enabled) {
-        // A downgrade to an etcd version that no Cairn release has is not cancelled: a user enabled it to migrate to
-        // etcd.
-        (_, Some(to))
-            if to < desired_release && releases.iter().any(|release| release.etcd == to) =>
+    let (step, message) = match (downgrade_target(facts, &desired), enabled_target) {
+        // Cancel a downgrade that the spec no longer needs. One to an etcd version that no Cairn release implements
+        // stays, because a user enabled it to migrate to etcd.
+        (_, Some(target))
+            if target < desired_etcd && releases.iter().any(|release| release.etcd == target) =>
         {
-            let message = format!(
-                "the cluster stays at etcd {}",
-                versions::text(desired_release)
-            );
+            let message = format!("the cluster stays at etcd {}", versions::text(desired_etcd));
             (Step::Downgrade(None), message)
         }
-        (Some(to), None) if hold_reason(facts, &voters).is_none() => {
-            let to = versions::text(to);
-            let message = format!("downgrading the cluster to etcd {to}");
-            (Step::Downgrade(Some(to)), message)
+        (Some(target), None) if update_hold_reason(facts, &voters).is_none() => {
+            let target = versions::text(target);
+            let message = format!("downgrading the cluster to etcd {target}");
+            (Step::Downgrade(Some(target)), message)
         }
         _ => return None,
     };

@@ -16,7 +16,7 @@ pub(super) fn create_volume(member: i64, data: &Volume) -> Option<Step> {
             WalStep::Create(data.preconditions.uid.clone()),
         )),
         Wal::Present(wal) if !wal.deleting => None,
-        // The next PVC needs the same name.
+        // An old PVC must be gone first, because the new one needs the same name.
         Wal::Missing | Wal::Stale | Wal::Present(_) => Some(Step::Wait),
     }
 }

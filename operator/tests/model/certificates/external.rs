@@ -17,18 +17,22 @@ use k8s_openapi::{
 use mtls::issue::{self, Use};
 use planner::{
     names::Side,
-    pki::{Certificate, Issuer, LEAF_LIFE},
-    plan::plan,
+    pki::{Certificate, Issuer, LEAF_LIFETIME},
 };
 use serde_json::json;
 
 use crate::model::{
     certificates::{
-        ONE_CA_EACH, TWO_CLIENT_CAS, create_tls_cluster, default_tls_spec, trusted_cas,
+        OLD_AND_NEW_CLIENT_CA, ONE_CA_EACH, create_tls_cluster_with_replicas,
+        tls_spec_with_replicas, trusted_ca_counts,
     },
-    faults::{Faults, play_with_faults, sample_of},
-    scenario::{Action, Expect, SpecEdit},
-    simulation::{MAX_PASSES, Simulation, runtime, try_play},
+    faults::{FaultPoints, assert_survives_faults, sample_delays},
+    scenario::{
+        Action, Expect, PASSES_IN_5_MINUTES, PASSES_TO_FINISH_OPERATION, PASSES_TO_REACT,
+        PASSES_TO_RENEW_CERTIFICATES, PASSES_TO_REPLACE_EACH_CA, PASSES_TO_ROTATE_CA,
+        PASSES_TO_STAY_STABLE, SpecEdit,
+    },
+    simulation::{MAX_PASSES, Simulation, paused_clock_runtime, try_run_scenario},
     world::{
         NAMESPACE, TICK_SECONDS, World,
         certificates::{DAYS_UNTIL_RENEWAL, certificate_names, secret_file},
@@ -37,7 +41,7 @@ use crate::model::{
 
 /// Stores an external Secret with a certificate for these hosts, and its CA.
 fn provide_secret(sim: &Simulation, issuer: &Issuer, name: &str, hosts: &[&str]) {
-    provide_secret_valid_for(sim, issuer, name, hosts, LEAF_LIFE);
+    provide_secret_valid_for(sim, issuer, name, hosts, LEAF_LIFETIME);
 }
 
 /// Like [`provide_secret`], with a certificate of this lifetime.
@@ -48,10 +52,10 @@ fn provide_secret_valid_for(
     hosts: &[&str],
     lifetime: SignedDuration,
 ) {
-    store_secret(&mut sim.world.lock(), issuer, name, hosts, lifetime);
+    provide_secret_in_world(&mut sim.world.lock(), issuer, name, hosts, lifetime);
 }
 
-fn store_secret(
+fn provide_secret_in_world(
     world: &mut World,
     issuer: &Issuer,
     name: &str,
@@ -79,7 +83,7 @@ fn store_secret(
 }
 
 /// The host names that peers and clients use.
-const HOSTS: [&str; 2] = ["*.db-peer.prod.svc", "db-client.prod.svc"];
+const WILDCARD_HOSTS: [&str; 2] = ["*.db-peer.prod.svc", "db-client.prod.svc"];
 
 /// The status and the reason of the condition TLSReady.
 fn tls_ready_condition(sim: &Simulation) -> (String, String) {
@@ -87,39 +91,63 @@ fn tls_ready_condition(sim: &Simulation) -> (String, String) {
     (condition.status, condition.reason)
 }
 
+#[track_caller]
+fn assert_tls_is_ready(sim: &Simulation) {
+    let (status, _) = tls_ready_condition(sim);
+    assert_eq!(status, "True");
+}
+
 #[test]
 fn invalid_external_certificates_reach_no_member() {
     let issuer = new_ca();
-    let mut spec = default_tls_spec(3);
-    spec.tls.client.secret_ref = Some(one_secret());
-    let peers = LocalObjectReference {
+    let mut spec = tls_spec_with_replicas(3);
+    spec.tls.client.secret_ref = Some(refs_to_one_secret());
+    let peer_secret_ref = LocalObjectReference {
         name: "external-peer".into(),
     };
-    spec.tls.peer.secret_ref = Some(peers);
+    spec.tls.peer.secret_ref = Some(peer_secret_ref);
 
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        let step = async |sim: &mut Simulation, action: Action, expected: Expect| {
-            sim.play(&vec![(action, expected)]).await;
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        let run_step = async |sim: &mut Simulation, action: Action, expected: Expect| {
+            sim.run_steps(&vec![action.then_wait_for(expected)]).await;
         };
-        step(&mut sim, Action::CreateCluster(spec), Expect::Anything).await;
-        step(&mut sim, Action::Reconcile(20), Expect::Anything).await;
+        // No member starts while the Secrets are missing.
+        run_step(&mut sim, Action::CreateCluster(spec), Expect::AnyState).await;
+        run_step(
+            &mut sim,
+            Action::ReconcileTimes(PASSES_TO_REACT),
+            Expect::AnyState,
+        )
+        .await;
         assert_eq!(
             tls_ready_condition(&sim),
             ("False".into(), "SecretMissing".into())
         );
 
-        provide_secret(&sim, &issuer, "external-peer", &HOSTS);
+        // No member starts either if the certificate for the client port names the wrong namespace.
+        provide_secret(&sim, &issuer, "external-peer", &WILDCARD_HOSTS);
         provide_secret(&sim, &issuer, "external", &["*.db-peer.test.svc"]);
-        step(&mut sim, Action::Reconcile(20), Expect::Anything).await;
+        run_step(
+            &mut sim,
+            Action::ReconcileTimes(PASSES_TO_REACT),
+            Expect::AnyState,
+        )
+        .await;
         assert_eq!(
             tls_ready_condition(&sim),
             ("False".into(), "SANMismatch".into())
         );
-        assert!(sim.world.lock().store.all("pods").is_empty());
+        assert!(sim.world.lock().store.list_objects("pods").is_empty());
 
-        provide_secret(&sim, &issuer, "external", &HOSTS);
-        step(&mut sim, Action::Reconcile(20), Expect::Ready).await;
+        // With valid certificates the cluster starts.
+        provide_secret(&sim, &issuer, "external", &WILDCARD_HOSTS);
+        run_step(
+            &mut sim,
+            Action::ReconcileTimes(PASSES_TO_REACT),
+            Expect::Ready,
+        )
+        .await;
         assert_eq!(
             tls_ready_condition(&sim),
             ("True".into(), "CertificatesInUse".into())
@@ -127,22 +155,32 @@ fn invalid_external_certificates_reach_no_member() {
 
         // A renewed certificate that matches no member is not distributed.
         provide_secret(&sim, &issuer, "external", &["db-client.prod.svc"]);
-        step(&mut sim, Action::Reconcile(20), Expect::Ready).await;
+        run_step(
+            &mut sim,
+            Action::ReconcileTimes(PASSES_TO_REACT),
+            Expect::Ready,
+        )
+        .await;
         assert_eq!(
             tls_ready_condition(&sim),
             ("False".into(), "SANMismatch".into())
         );
 
-        // Switch the running cluster back to the operator's CAs.
-        sim.world.lock().ca_ledger.extra_cas_allowed += 2;
-        step(
+        // Switch the running cluster back to the operator's CAs, which the invariant on their number must allow.
+        sim.world.lock().ca_history.extra_cas_allowed += 2;
+        run_step(
             &mut sim,
-            Action::EditSpec(USE_OPERATOR_CAS),
-            Expect::Anything,
+            Action::EditSpec(USE_OPERATOR_ISSUER),
+            Expect::AnyState,
         )
         .await;
-        step(&mut sim, Action::Reconcile(200), Expect::Ready).await;
-        assert_eq!(tls_ready_condition(&sim).0, "True");
+        run_step(
+            &mut sim,
+            Action::ReconcileTimes(PASSES_TO_REPLACE_EACH_CA),
+            Expect::Ready,
+        )
+        .await;
+        assert_tls_is_ready(&sim);
     });
 }
 
@@ -153,9 +191,9 @@ fn set_ca_bundle(sim: &Simulation, name: &str, pem: Option<&str>) {
         world.store.remove("secrets", name);
         return;
     };
-    let file = json!(ByteString(pem.as_bytes().to_vec()));
+    let encoded_bundle = json!(ByteString(pem.as_bytes().to_vec()));
     world.store.change("secrets", NAMESPACE, name, |secret| {
-        secret["data"]["ca.crt"] = file;
+        secret["data"]["ca.crt"] = encoded_bundle;
     });
 }
 
@@ -164,8 +202,8 @@ fn new_ca() -> Issuer {
     Issuer::read(&issued.certificate, &issued.key).unwrap()
 }
 
-/// Takes all client certificates from the Secret `external`.
-fn one_secret() -> ClientSecrets {
+/// References the Secret `external` for the server certificate, the CA bundle and the operator's certificate.
+fn refs_to_one_secret() -> ClientSecrets {
     ClientSecrets {
         server: "external".into(),
         trusted_ca: "external".into(),
@@ -173,34 +211,36 @@ fn one_secret() -> ClientSecrets {
     }
 }
 
-/// Takes them from three Secrets, which can change separately.
-fn separate_secrets() -> ClientSecrets {
+/// References a Secret of its own for each, so that they can change separately.
+fn refs_to_three_secrets() -> ClientSecrets {
     ClientSecrets {
         server: "server".into(),
         trusted_ca: "ca".into(),
-        operator_client: "root".into(),
+        operator_client: "operator".into(),
     }
 }
 
-/// An external issuer may write the new CA before its certificates, or an empty bundle.
+/// An external issuer may publish a new CA before it renews the certificates, or may write an empty bundle. Members
+/// must keep their working files in both cases.
 #[test]
 fn unrelated_external_ca_reaches_no_member() {
     let first_ca = new_ca();
     let second_ca = new_ca();
-    let mut spec = default_tls_spec(3);
-    spec.tls.client.secret_ref = Some(separate_secrets());
+    let mut spec = tls_spec_with_replicas(3);
+    spec.tls.client.secret_ref = Some(refs_to_three_secrets());
     spec.tls.peer.secret_ref = Some(LocalObjectReference {
         name: "peer".into(),
     });
     let second_pem = second_ca.certificate.pem();
 
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        for name in ["server", "ca", "root", "peer"] {
-            provide_secret(&sim, &first_ca, name, &HOSTS);
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        for name in ["server", "ca", "operator", "peer"] {
+            provide_secret(&sim, &first_ca, name, &WILDCARD_HOSTS);
         }
-        let step = async |sim: &mut Simulation, action: Action| {
-            sim.play(&vec![(action, Expect::Ready)]).await;
+        let run_until_ready = async |sim: &mut Simulation, action: Action| {
+            sim.run_steps(&vec![action.then_wait_for(Expect::Ready)])
+                .await;
         };
         let bundles = |sim: &Simulation| -> Vec<String> {
             let world = sim.world.lock();
@@ -208,8 +248,9 @@ fn unrelated_external_ca_reaches_no_member() {
             config_map.data.unwrap().into_values().collect()
         };
 
-        step(&mut sim, Action::CreateCluster(spec)).await;
+        run_until_ready(&mut sim, Action::CreateCluster(spec)).await;
         let before = bundles(&sim);
+        // (content of `ca.crt` or `None` to delete the Secret, expected reason of TLSReady)
         for (pem, reason) in [
             (Some(second_pem.as_str()), "CertificateUnusable"),
             (Some(""), "CertificateUnusable"),
@@ -217,44 +258,46 @@ fn unrelated_external_ca_reaches_no_member() {
         ] {
             for name in ["ca", "peer"] {
                 set_ca_bundle(&sim, name, pem);
-                step(&mut sim, Action::Reconcile(20)).await;
+                run_until_ready(&mut sim, Action::ReconcileTimes(PASSES_TO_REACT)).await;
                 assert_eq!(tls_ready_condition(&sim), ("False".into(), reason.into()));
 
                 // A restarted member gets the same files as the others.
                 let restart = vec![
-                    (Action::DeletePod("db-1-0"), Expect::Anything),
-                    (Action::Reconcile(20), Expect::Anything),
+                    Action::DeletePod("db-1-0").then_continue(),
+                    Action::ReconcileTimes(PASSES_TO_REACT).then_continue(),
                 ];
-                sim.play(&restart).await;
+                sim.run_steps(&restart).await;
                 let status = sim.status();
                 assert_eq!(status.ready.unwrap(), "3/3");
                 assert_eq!(bundles(&sim), before);
-                provide_secret(&sim, &first_ca, name, &HOSTS);
-                step(&mut sim, Action::Reconcile(20)).await;
-                assert_eq!(tls_ready_condition(&sim).0, "True");
+                provide_secret(&sim, &first_ca, name, &WILDCARD_HOSTS);
+                run_until_ready(&mut sim, Action::ReconcileTimes(PASSES_TO_REACT)).await;
+                assert_tls_is_ready(&sim);
             }
         }
 
         // With these certificates members would accept each other, but not the operator.
         for name in ["server", "ca", "peer"] {
-            provide_secret(&sim, &second_ca, name, &HOSTS);
+            provide_secret(&sim, &second_ca, name, &WILDCARD_HOSTS);
         }
-        step(&mut sim, Action::Reconcile(20)).await;
+        run_until_ready(&mut sim, Action::ReconcileTimes(PASSES_TO_REACT)).await;
         let reason = "CertificateUnusable".to_owned();
         assert_eq!(tls_ready_condition(&sim), ("False".into(), reason));
 
-        provide_secret(&sim, &second_ca, "root", &HOSTS);
-        step(&mut sim, Action::Reconcile(60)).await;
+        // Once the operator's certificate has the new CA too, the rotation begins.
+        provide_secret(&sim, &second_ca, "operator", &WILDCARD_HOSTS);
+        run_until_ready(&mut sim, Action::ReconcileTimes(PASSES_IN_5_MINUTES)).await;
         assert_eq!(
             tls_ready_condition(&sim),
             ("True".into(), "CARotation".into())
         );
 
-        // Applications may still have certificates of the old CA.
+        // The client bundle keeps both CAs for a week, because applications may still have certificates of the old one.
         let both_pems = first_ca.certificate.pem() + &second_pem;
+        // The client bundle is listed first, and the peer bundle second.
         assert_eq!(bundles(&sim), [both_pems, second_pem.clone()]);
         sim.world.lock().skip_days(7);
-        step(&mut sim, Action::Reconcile(20)).await;
+        run_until_ready(&mut sim, Action::ReconcileTimes(PASSES_TO_REACT)).await;
         assert_eq!(
             tls_ready_condition(&sim),
             ("True".into(), "CertificatesInUse".into())
@@ -263,44 +306,61 @@ fn unrelated_external_ca_reaches_no_member() {
     });
 }
 
-/// An external issuer renews certificates one by one, and the operator's may be weeks ahead of the others.
+/// An external issuer renews certificates one by one. The operator's certificate may get a new CA weeks before the
+/// members' certificates do.
 #[test]
 fn early_operator_certificate_keeps_members_reachable() {
     let first_ca = new_ca();
     let second_ca = new_ca();
-    let mut spec = default_tls_spec(3);
-    spec.tls.client.secret_ref = Some(separate_secrets());
+    let mut spec = tls_spec_with_replicas(3);
+    spec.tls.client.secret_ref = Some(refs_to_three_secrets());
 
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        for name in ["server", "ca", "root"] {
-            provide_secret(&sim, &first_ca, name, &HOSTS);
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        for name in ["server", "ca", "operator"] {
+            provide_secret(&sim, &first_ca, name, &WILDCARD_HOSTS);
         }
-        sim.play(&vec![(Action::CreateCluster(spec), Expect::Ready)])
-            .await;
+        sim.run_steps(&vec![
+            Action::CreateCluster(spec).then_wait_for(Expect::Ready),
+        ])
+        .await;
 
-        let renew_with_other_ca: fn(&mut World) = |world| {
-            store_secret(world, &EXTERNAL_CA, "root", &HOSTS, LEAF_LIFE);
+        // The operator's Secret gets a certificate of a CA that members do not trust, or disappears. The operator must
+        // use its saved copy of the last working certificate, even for a restarted member.
+        let renew_with_untrusted_ca: fn(&mut World) = |world| {
+            provide_secret_in_world(
+                world,
+                &EXTERNAL_CA,
+                "operator",
+                &WILDCARD_HOSTS,
+                LEAF_LIFETIME,
+            );
         };
         for (change, reason) in [
-            (Action::Mutate(renew_with_other_ca), "CertificateUnusable"),
-            (Action::DeleteSecret("root"), "SecretMissing"),
+            (
+                Action::ChangeWorld(renew_with_untrusted_ca),
+                "CertificateUnusable",
+            ),
+            (Action::DeleteSecret("operator"), "SecretMissing"),
         ] {
-            sim.play(&vec![
-                (change, Expect::Anything),
-                (Action::DeletePod("db-1-0"), Expect::Anything),
-                (Action::Reconcile(40), Expect::Ready),
+            sim.run_steps(&vec![
+                change.then_continue(),
+                Action::DeletePod("db-1-0").then_continue(),
+                Action::ReconcileTimes(PASSES_TO_STAY_STABLE).then_wait_for(Expect::Ready),
             ])
             .await;
             assert_eq!(tls_ready_condition(&sim), ("False".into(), reason.into()));
         }
 
-        for name in ["root", "server", "ca"] {
-            provide_secret(&sim, &second_ca, name, &HOSTS);
+        // When all Secrets have the new CA, the operator saves its new certificate.
+        for name in ["operator", "server", "ca"] {
+            provide_secret(&sim, &second_ca, name, &WILDCARD_HOSTS);
         }
-        sim.play(&vec![(Action::Reconcile(60), Expect::Ready)])
-            .await;
-        assert_eq!(tls_ready_condition(&sim).0, "True");
+        sim.run_steps(&vec![
+            Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_wait_for(Expect::Ready),
+        ])
+        .await;
+        assert_tls_is_ready(&sim);
         let saved_secret = |sim: &Simulation| -> Option<Secret> {
             let world = sim.world.lock();
             world.read("secrets", "db-operator-tls")
@@ -308,11 +368,12 @@ fn early_operator_certificate_keeps_members_reachable() {
         let saved = Certificate::read(&secret_file(&saved_secret(&sim).unwrap(), "tls.crt"));
         assert_eq!(saved[0].issuer, second_ca.certificate.name);
 
-        // With the cluster's own CA the saved certificate is not needed. Its bundle includes both external CAs.
-        sim.world.lock().ca_ledger.extra_cas_allowed += 2;
-        sim.play(&vec![
-            (Action::EditSpec(USE_OPERATOR_CAS), Expect::Anything),
-            (Action::Reconcile(200), Expect::Ready),
+        // With the cluster's own CA, the operator needs no saved copy of its certificate. The invariant on the number
+        // of CAs must allow the two external ones, which remain in the new CA's bundle.
+        sim.world.lock().ca_history.extra_cas_allowed += 2;
+        sim.run_steps(&vec![
+            Action::EditSpec(USE_OPERATOR_ISSUER).then_continue(),
+            Action::ReconcileTimes(PASSES_TO_REPLACE_EACH_CA).then_wait_for(Expect::Ready),
         ])
         .await;
         assert!(saved_secret(&sim).is_none());
@@ -323,30 +384,36 @@ fn early_operator_certificate_keeps_members_reachable() {
 #[test]
 fn invalid_client_certificates_block_no_peer_renewal() {
     let issuer = new_ca();
-    let mut spec = default_tls_spec(3);
-    spec.tls.client.secret_ref = Some(one_secret());
+    let mut spec = tls_spec_with_replicas(3);
+    spec.tls.client.secret_ref = Some(refs_to_one_secret());
 
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        provide_secret(&sim, &issuer, "external", &HOSTS);
-        sim.play(&vec![(Action::CreateCluster(spec), Expect::Ready)])
-            .await;
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        provide_secret(&sim, &issuer, "external", &WILDCARD_HOSTS);
+        sim.run_steps(&vec![
+            Action::CreateCluster(spec).then_wait_for(Expect::Ready),
+        ])
+        .await;
         let presented = |sim: &Simulation, side: Side| -> Vec<Certificate> {
             let world = sim.world.lock();
             let mounted = world
                 .processes
                 .values()
-                .map(|life| life.certificates.as_ref());
+                .map(|process| process.certificates.as_ref());
             mounted
                 .map(|mounted| mounted.unwrap().leaves[&side].clone())
                 .collect()
         };
 
+        // The new certificate for the client port names no member, so it must not be used. The peer certificates
+        // become due, and must still be renewed.
         let before = presented(&sim, Side::Client);
         provide_secret(&sim, &issuer, "external", &["db-client.prod.svc"]);
         sim.world.lock().skip_days(DAYS_UNTIL_RENEWAL);
-        sim.play(&vec![(Action::Reconcile(100), Expect::Ready)])
-            .await;
+        sim.run_steps(&vec![
+            Action::ReconcileTimes(PASSES_TO_RENEW_CERTIFICATES).then_wait_for(Expect::Ready),
+        ])
+        .await;
 
         assert_eq!(
             tls_ready_condition(&sim),
@@ -363,52 +430,59 @@ fn invalid_client_certificates_block_no_peer_renewal() {
 }
 
 static EXTERNAL_CA: LazyLock<Issuer> = LazyLock::new(new_ca);
-const USE_EXTERNAL: SpecEdit = |spec| {
-    spec.tls.client.secret_ref = Some(one_secret());
+const USE_EXTERNAL_SECRETS: SpecEdit = |spec| {
+    spec.tls.client.secret_ref = Some(refs_to_one_secret());
     spec.tls.peer.secret_ref = Some(LocalObjectReference {
         name: "external".into(),
     });
 };
-const USE_OPERATOR_CAS: SpecEdit = |spec| {
+const USE_OPERATOR_ISSUER: SpecEdit = |spec| {
     spec.tls.client.secret_ref = None;
     spec.tls.peer.secret_ref = None;
 };
-/// Stores external certificates. Also allows two more CAs for each side: switching back needs one, and so does each
-/// revert.
-const PROVIDE_CERTIFICATES: Action = Action::Mutate(|world| {
-    world.ca_ledger.extra_cas_allowed += 2;
-    store_secret(world, &EXTERNAL_CA, "external", &HOSTS, LEAF_LIFE);
+/// Stores external certificates. Also lets the invariant on the number of CAs allow those that the operator creates
+/// when a test switches back.
+const PROVIDE_CERTIFICATES: Action = Action::ChangeWorld(|world| {
+    world.ca_history.extra_cas_allowed += 2;
+    provide_secret_in_world(
+        world,
+        &EXTERNAL_CA,
+        "external",
+        &WILDCARD_HOSTS,
+        LEAF_LIFETIME,
+    );
 });
 
-/// After a change of the CA, returns how many seconds clients knew the new CA before members presented its
-/// certificates.
-async fn seconds_of_notice(sim: &mut Simulation) -> u64 {
+/// Reconciles until a member presents a certificate of a new CA. Returns how many seconds earlier that CA was
+/// published to clients.
+async fn measure_ca_lead_time_seconds(sim: &mut Simulation) -> u64 {
     let presented_cas = |world: &World| -> BTreeSet<String> {
         let mounted = world
             .processes
             .values()
-            .filter_map(|life| life.certificates.as_ref());
+            .filter_map(|process| process.certificates.as_ref());
         mounted
             .map(|mounted| mounted.leaves[&Side::Client].issuer.clone())
             .collect()
     };
     let before = presented_cas(&sim.world.lock());
-    let mut known_since = BTreeMap::new();
+    let mut published_at_tick = BTreeMap::new();
+    // Record the tick at which each CA first appears in the clients' bundle, until a member presents a new CA.
     for _ in 0..MAX_PASSES {
         sim.reconcile().await;
         let world = sim.world.lock();
         assert!(world.violations.is_empty(), "{:?}", world.violations);
         let client_secret: Option<Secret> = world.read("secrets", "db-client-tls");
-        let trust: ConfigMap = world.read("configmaps", "db-trust").unwrap();
+        let trust_config_map: ConfigMap = world.read("configmaps", "db-trust").unwrap();
         let client_bundle = match client_secret {
             Some(client_secret) => secret_file(&client_secret, "ca.crt"),
-            None => trust.data.unwrap()[Side::Client.bundle_file()].clone(),
+            None => trust_config_map.data.unwrap()[Side::Client.bundle_file()].clone(),
         };
         for name in certificate_names(&client_bundle) {
-            known_since.entry(name).or_insert(world.tick);
+            published_at_tick.entry(name).or_insert(world.tick);
         }
         if let Some(new_issuer) = presented_cas(&world).difference(&before).next() {
-            return (world.tick - known_since[new_issuer]) * TICK_SECONDS.unsigned_abs();
+            return (world.tick - published_at_tick[new_issuer]) * TICK_SECONDS.unsigned_abs();
         }
     }
     panic!(
@@ -429,89 +503,95 @@ fn switching_certificate_source_locks_out_no_client() {
         world.store.get("secrets", NAMESPACE, name).is_some()
     };
 
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        sim.play(&vec![
-            create_tls_cluster(3),
-            (PROVIDE_CERTIFICATES, Expect::Anything),
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        sim.run_steps(&vec![
+            create_tls_cluster_with_replicas(3),
+            PROVIDE_CERTIFICATES.then_continue(),
         ])
         .await;
-        sim.apply(&Action::EditSpec(USE_EXTERNAL));
-        assert!(seconds_of_notice(&mut sim).await >= 300);
-        sim.play(&vec![(Action::Reconcile(100), Expect::Ready)])
-            .await;
+        // Clients get five minutes to load the new CA.
+        sim.apply(&Action::EditSpec(USE_EXTERNAL_SECRETS));
+        assert!(measure_ca_lead_time_seconds(&mut sim).await >= 300);
+        sim.run_steps(&vec![
+            Action::ReconcileTimes(PASSES_TO_FINISH_OPERATION).then_wait_for(Expect::Ready),
+        ])
+        .await;
         assert_eq!(
             tls_ready_condition(&sim),
             ("True".into(), "CARotation".into())
         );
         assert_eq!(rotation(&sim), Some(Rotation::Retiring));
-        assert_eq!(trusted_cas(&sim), TWO_CLIENT_CAS);
+        assert_eq!(trusted_ca_counts(&sim), OLD_AND_NEW_CLIENT_CA);
         assert!(has_secret(&sim, "db-client-tls"));
 
-        // The old CAs are kept until the grace period ends.
+        // The old CAs are kept until the grace period of a week ends.
         sim.world.lock().skip_days(7);
-        sim.play(&vec![(Action::Reconcile(40), Expect::Ready)])
-            .await;
+        sim.run_steps(&vec![
+            Action::ReconcileTimes(PASSES_TO_STAY_STABLE).then_wait_for(Expect::Ready),
+        ])
+        .await;
         assert_eq!(
             tls_ready_condition(&sim),
             ("True".into(), "CertificatesInUse".into())
         );
-        assert_eq!(trusted_cas(&sim), ONE_CA_EACH);
+        assert_eq!(trusted_ca_counts(&sim), ONE_CA_EACH);
         let obsolete = ["db-client-tls", "db-client-ca", "db-peer-ca"];
         assert!(obsolete.iter().all(|name| !has_secret(&sim, name)));
 
         // Switch back to the operator's CAs.
-        sim.apply(&Action::EditSpec(USE_OPERATOR_CAS));
-        assert!(seconds_of_notice(&mut sim).await >= 300);
-        sim.play(&vec![(Action::Reconcile(100), Expect::Ready)])
-            .await;
-        assert_eq!(trusted_cas(&sim), TWO_CLIENT_CAS);
+        sim.apply(&Action::EditSpec(USE_OPERATOR_ISSUER));
+        assert!(measure_ca_lead_time_seconds(&mut sim).await >= 300);
+        sim.run_steps(&vec![
+            Action::ReconcileTimes(PASSES_TO_FINISH_OPERATION).then_wait_for(Expect::Ready),
+        ])
+        .await;
+        assert_eq!(trusted_ca_counts(&sim), OLD_AND_NEW_CLIENT_CA);
         assert!(has_secret(&sim, "db-client-tls"));
     });
 
     let scenario = vec![
-        create_tls_cluster(3),
-        (PROVIDE_CERTIFICATES, Expect::Ready),
-        (Action::EditSpec(USE_EXTERNAL), Expect::Anything),
-        (Action::Reconcile(140), Expect::Ready),
-        (Action::EditSpec(USE_OPERATOR_CAS), Expect::Anything),
-        (Action::Reconcile(200), Expect::Ready),
+        create_tls_cluster_with_replicas(3),
+        PROVIDE_CERTIFICATES.then_wait_for(Expect::Ready),
+        Action::EditSpec(USE_EXTERNAL_SECRETS).then_continue(),
+        Action::ReconcileTimes(PASSES_TO_ROTATE_CA).then_wait_for(Expect::Ready),
+        Action::EditSpec(USE_OPERATOR_ISSUER).then_continue(),
+        Action::ReconcileTimes(PASSES_TO_REPLACE_EACH_CA).then_wait_for(Expect::Ready),
     ];
-    play_with_faults(
+    assert_survives_faults(
         "external certificates",
         &scenario,
-        Faults::sparse_from_step(2),
+        FaultPoints::sampled_after_steps(2),
     );
 }
 
-/// Members trust only their current CA. The operator still reaches them, and renews their certificates.
+/// The spec names external Secrets that do not exist. The members keep the operator's CAs, so the operator still
+/// reaches them and renews their certificates.
 #[test]
-fn missing_external_certificates_block_no_management() {
+fn cluster_is_managed_while_external_certificates_are_missing() {
     let scenario = vec![
-        create_tls_cluster(3),
-        (Action::EditSpec(USE_EXTERNAL), Expect::Anything),
-        (Action::Reconcile(20), Expect::Ready),
-        (Action::DeletePod("db-1-0"), Expect::Anything),
-        (Action::Reconcile(20), Expect::Ready),
-        (
-            Action::Mutate(|world| world.skip_days(DAYS_UNTIL_RENEWAL)),
-            Expect::Anything,
-        ),
-        (Action::Reconcile(100), Expect::Ready),
+        create_tls_cluster_with_replicas(3),
+        Action::EditSpec(USE_EXTERNAL_SECRETS).then_continue(),
+        Action::ReconcileTimes(PASSES_TO_REACT).then_wait_for(Expect::Ready),
+        Action::DeletePod("db-1-0").then_continue(),
+        Action::ReconcileTimes(PASSES_TO_REACT).then_wait_for(Expect::Ready),
+        Action::ChangeWorld(|world| world.skip_days(DAYS_UNTIL_RENEWAL)).then_continue(),
+        Action::ReconcileTimes(PASSES_TO_RENEW_CERTIFICATES).then_wait_for(Expect::Ready),
     ];
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        sim.play(&scenario).await;
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        sim.run_steps(&scenario).await;
         assert_eq!(
             tls_ready_condition(&sim),
             ("False".into(), "SecretMissing".into())
         );
         let now = sim.world.lock().now();
         let first_expiry = sim.status().tls.unwrap().not_after.unwrap().0;
+        // The certificates were renewed: more than 60 of their 90 days are left.
         assert!(first_expiry.duration_since(now) > SignedDuration::from_hours(60 * 24));
-        sim.play(&vec![
-            (PROVIDE_CERTIFICATES, Expect::Anything),
-            (Action::Reconcile(140), Expect::Ready),
+        sim.run_steps(&vec![
+            PROVIDE_CERTIFICATES.then_continue(),
+            Action::ReconcileTimes(PASSES_TO_ROTATE_CA).then_wait_for(Expect::Ready),
         ])
         .await;
         assert_eq!(
@@ -521,20 +601,20 @@ fn missing_external_certificates_block_no_management() {
     });
 }
 
-/// Members trust each other throughout.
+/// The switch is reverted at any stage. The model checks that members trust each other throughout.
 #[test]
 fn switch_to_external_certificates_is_revertible() {
-    for passes in sample_of((1..130).step_by(11)) {
+    for delay_in_passes in sample_delays((1..130).step_by(11)) {
         let scenario = vec![
-            create_tls_cluster(3),
-            (PROVIDE_CERTIFICATES, Expect::Ready),
-            (Action::EditSpec(USE_EXTERNAL), Expect::Anything),
-            (Action::Reconcile(passes), Expect::Anything),
-            (Action::EditSpec(USE_OPERATOR_CAS), Expect::Anything),
-            (Action::Reconcile(200), Expect::Ready),
+            create_tls_cluster_with_replicas(3),
+            PROVIDE_CERTIFICATES.then_wait_for(Expect::Ready),
+            Action::EditSpec(USE_EXTERNAL_SECRETS).then_continue(),
+            Action::ReconcileTimes(delay_in_passes).then_continue(),
+            Action::EditSpec(USE_OPERATOR_ISSUER).then_continue(),
+            Action::ReconcileTimes(PASSES_TO_REPLACE_EACH_CA).then_wait_for(Expect::Ready),
         ];
-        try_play(&scenario, plan)
-            .unwrap_or_else(|report| panic!("after {passes} passes: {report}"));
+        try_run_scenario(&scenario)
+            .unwrap_or_else(|report| panic!("after {delay_in_passes} passes: {report}"));
     }
 }
 
@@ -549,19 +629,22 @@ fn endpoints_follow_external_certificate_names() {
         "etcd.example.com",
         "10.0.0.9",
     ];
-    let mut spec = default_tls_spec(3);
-    USE_EXTERNAL(&mut spec);
+    let mut spec = tls_spec_with_replicas(3);
+    USE_EXTERNAL_SECRETS(&mut spec);
     let add_extra_sans: SpecEdit = |spec| {
         spec.tls.client.extra_sans = vec!["etcd.example.com".into(), "10.0.0.9".into()];
     };
 
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
         let endpoints = |sim: &Simulation| sim.status().endpoints;
 
-        provide_secret(&sim, &EXTERNAL_CA, "external", &HOSTS);
-        sim.play(&vec![(Action::CreateCluster(spec), Expect::Ready)])
-            .await;
+        // The certificate has only the short host names, so the endpoints use those.
+        provide_secret(&sim, &EXTERNAL_CA, "external", &WILDCARD_HOSTS);
+        sim.run_steps(&vec![
+            Action::CreateCluster(spec).then_wait_for(Expect::Ready),
+        ])
+        .await;
         assert_eq!(
             endpoints(&sim),
             [
@@ -571,19 +654,25 @@ fn endpoints_follow_external_certificate_names() {
                 "https://db-2-0.db-peer.prod.svc:2379",
             ]
         );
-        assert_eq!(tls_ready_condition(&sim).0, "True");
+        assert_tls_is_ready(&sim);
 
-        sim.play(&vec![(Action::EditSpec(add_extra_sans), Expect::Ready)])
-            .await;
+        // The spec asks for names that the certificate lacks.
+        sim.run_steps(&vec![
+            Action::EditSpec(add_extra_sans).then_wait_for(Expect::Ready),
+        ])
+        .await;
         assert_eq!(
             tls_ready_condition(&sim),
             ("False".into(), "SANMismatch".into())
         );
 
+        // With a certificate for all names, the endpoints use the full cluster domain.
         provide_secret(&sim, &EXTERNAL_CA, "external", &all_hosts);
-        sim.play(&vec![(Action::Reconcile(60), Expect::Ready)])
-            .await;
-        assert_eq!(tls_ready_condition(&sim).0, "True");
+        sim.run_steps(&vec![
+            Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_wait_for(Expect::Ready),
+        ])
+        .await;
+        assert_tls_is_ready(&sim);
         let long_endpoints = endpoints(&sim);
         assert_eq!(long_endpoints.len(), 4);
         assert!(
@@ -596,34 +685,34 @@ fn endpoints_follow_external_certificate_names() {
 
 /// The certificate lists members by name, and its issuer does not know of new members.
 #[test]
-fn external_certificate_reaches_only_named_members() {
-    let three_members = [
+fn external_certificate_is_given_only_to_named_members() {
+    let hosts_of_three_members = [
         "db-0-0.db-peer.prod.svc",
         "db-1-0.db-peer.prod.svc",
         "db-2-0.db-peer.prod.svc",
         "db-client.prod.svc",
     ];
-    let mut spec = default_tls_spec(3);
-    USE_EXTERNAL(&mut spec);
+    let mut spec = tls_spec_with_replicas(3);
+    USE_EXTERNAL_SECRETS(&mut spec);
 
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
         let fingerprints = |sim: &Simulation| -> BTreeSet<String> {
             let world = sim.world.lock();
             let mounted = world
                 .processes
                 .values()
-                .filter_map(|life| life.certificates.as_ref());
+                .filter_map(|process| process.certificates.as_ref());
             mounted
                 .flat_map(|mounted| mounted.leaves.values())
                 .map(Certificate::sha256)
                 .collect()
         };
-        provide_secret(&sim, &EXTERNAL_CA, "external", &three_members);
-        sim.play(&vec![
-            (Action::CreateCluster(spec), Expect::Ready),
-            (Action::ScaleTo(5), Expect::Anything),
-            (Action::Reconcile(60), Expect::Anything),
+        provide_secret(&sim, &EXTERNAL_CA, "external", &hosts_of_three_members);
+        sim.run_steps(&vec![
+            Action::CreateCluster(spec).then_wait_for(Expect::Ready),
+            Action::ScaleTo(5).then_continue(),
+            Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_continue(),
         ])
         .await;
         assert_eq!(
@@ -631,25 +720,31 @@ fn external_certificate_reaches_only_named_members() {
             ("False".into(), "SANMismatch".into())
         );
 
+        // The three named members still get a renewed certificate. They all share it, so there is one fingerprint.
         let before = fingerprints(&sim);
-        provide_secret(&sim, &EXTERNAL_CA, "external", &three_members);
-        sim.play(&vec![(Action::Reconcile(60), Expect::Anything)])
-            .await;
+        provide_secret(&sim, &EXTERNAL_CA, "external", &hosts_of_three_members);
+        sim.run_steps(&vec![
+            Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_continue(),
+        ])
+        .await;
         let after = fingerprints(&sim);
         assert!(
             after.len() == 1 && after != before,
             "{}",
-            sim.failure_report("")
+            sim.failure_report("the certificate was not renewed")
         );
 
-        provide_secret(&sim, &EXTERNAL_CA, "external", &HOSTS);
-        sim.play(&vec![(Action::Reconcile(60), Expect::Ready)])
-            .await;
-        assert_eq!(tls_ready_condition(&sim).0, "True");
+        // A wildcard certificate lets the two new members join.
+        provide_secret(&sim, &EXTERNAL_CA, "external", &WILDCARD_HOSTS);
+        sim.run_steps(&vec![
+            Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_wait_for(Expect::Ready),
+        ])
+        .await;
+        assert_tls_is_ready(&sim);
     });
 }
 
-/// This happens after a long hibernation. The members' certificates are rejected, so their health is unknown. The
+/// After a long hibernation, the members' certificates have expired and are rejected, so their health is unknown. The
 /// issuer has renewed the Secrets meanwhile, perhaps with another CA.
 #[test]
 fn expired_external_certificates_are_replaced() {
@@ -658,42 +753,45 @@ fn expired_external_certificates_are_replaced() {
     let pause: SpecEdit = |spec| spec.paused = true;
     let days = |count: i64| SignedDuration::from_hours(24 * count);
 
+    // (whether peer certificates are external too, CA of the renewed Secret, whether the cluster is paused)
     for (has_external_peer_ca, renewing_ca, is_paused) in [
         (true, &first_ca, false),
         (false, &first_ca, false),
         (true, &second_ca, false),
         (true, &second_ca, true),
     ] {
-        let mut spec = default_tls_spec(3);
-        USE_EXTERNAL(&mut spec);
-        spec.tls.peer.secret_ref = spec
-            .tls
-            .peer
-            .secret_ref
-            .take()
-            .filter(|_| has_external_peer_ca);
+        let mut spec = tls_spec_with_replicas(3);
+        USE_EXTERNAL_SECRETS(&mut spec);
+        if !has_external_peer_ca {
+            spec.tls.peer.secret_ref = None;
+        }
 
-        runtime().block_on(async {
-            let mut sim = Simulation::new(plan);
-            provide_secret(&sim, &first_ca, "external", &HOSTS);
-            sim.play(&vec![(Action::CreateCluster(spec), Expect::Ready)])
-                .await;
+        paused_clock_runtime().block_on(async {
+            let mut sim = Simulation::new();
+            provide_secret(&sim, &first_ca, "external", &WILDCARD_HOSTS);
+            sim.run_steps(&vec![
+                Action::CreateCluster(spec).then_wait_for(Expect::Ready),
+            ])
+            .await;
             if is_paused {
-                sim.play(&vec![(Action::EditSpec(pause), Expect::Anything)])
+                sim.run_steps(&vec![Action::EditSpec(pause).then_continue()])
                     .await;
             }
 
-            // Certificates are checked against the real clock.
+            // The lifetime of external certificates starts at the real time. Move the model's clock past their 90 days.
             let later = Timestamp::now() + days(100);
             let ticks = later.duration_since(sim.world.lock().now()).as_secs() / TICK_SECONDS;
             sim.world.lock().tick += u64::try_from(ticks).unwrap();
-            provide_secret_valid_for(&sim, renewing_ca, "external", &HOSTS, days(400));
+            provide_secret_valid_for(&sim, renewing_ca, "external", &WILDCARD_HOSTS, days(400));
             let expected = if is_paused {
-                Expect::Anything
+                Expect::AnyState
             } else {
                 Expect::Ready
             };
-            sim.play(&vec![(Action::Reconcile(100), expected)]).await;
+            sim.run_steps(&vec![
+                Action::ReconcileTimes(PASSES_TO_RENEW_CERTIFICATES).then_wait_for(expected),
+            ])
+            .await;
             sim.world.lock().assert_certificates_are_fresh();
         });
     }

@@ -9,285 +9,350 @@ use planner::{
 };
 
 use crate::model::{
-    certificates::{create_tls_cluster, default_tls_spec},
-    faults::{Faults, play_with_faults, sample_of},
-    scenario::{Action, Expect, ScenarioStep, SpecEdit, adopt_old_pvcs, cluster_spec},
-    simulation::{Planner, Simulation, play_to_end, runtime, try_play},
+    certificates::{create_tls_cluster_with_replicas, tls_spec_with_replicas},
+    faults::{FaultPoints, assert_survives_faults, sample_delays},
+    scenario::{
+        Action, Expect, PASSES_IN_5_MINUTES, PASSES_IN_25_MINUTES, PASSES_TO_FINISH_OPERATION,
+        PASSES_TO_ROTATE_CA, ScenarioStep, SpecEdit, annotate_to_adopt_pvcs, spec_with_replicas,
+    },
+    simulation::{
+        Planner, Simulation, paused_clock_runtime, run_scenario, try_run_scenario,
+        try_run_with_planner,
+    },
     world::{NAMESPACE, World},
 };
 
 const ENABLE_TLS: SpecEdit = |spec| spec.tls.enabled = Some(true);
 const DISABLE_TLS: SpecEdit = |spec| spec.tls.enabled = Some(false);
 const UNSET_TLS: SpecEdit = |spec| spec.tls.enabled = None;
-const CLIENTS_USE_HTTP: Action = Action::Mutate(|world| world.client_schemes = ["http"].into());
+const CLIENTS_USE_HTTP: Action =
+    Action::ChangeWorld(|world| world.client_schemes = ["http"].into());
 const CLIENTS_USE_BOTH: Action =
-    Action::Mutate(|world| world.client_schemes = ["http", "https"].into());
-const CLIENTS_USE_HTTPS: Action = Action::Mutate(|world| world.client_schemes = ["https"].into());
+    Action::ChangeWorld(|world| world.client_schemes = ["http", "https"].into());
+const CLIENTS_USE_HTTPS: Action =
+    Action::ChangeWorld(|world| world.client_schemes = ["https"].into());
 
-/// From the status: whether clients are directed to TLS, and the stage of the change.
-fn tls_state(sim: &Simulation) -> (bool, Option<TlsChange>) {
-    let status = sim.status();
-    let tls = status.tls.unwrap();
-    (tls.enabled, tls.change)
+/// Enough passes for the rolling updates after which members accept both schemes.
+const PASSES_TO_SERVE_BOTH_SCHEMES: usize = 120;
+/// Enough passes for the rolling update that drops the old scheme.
+const PASSES_TO_DROP_OLD_SCHEME: usize = 80;
+
+/// What the status reports about TLS.
+#[derive(Debug, PartialEq)]
+struct TlsState {
+    /// Whether clients are directed to TLS.
+    enabled: bool,
+    /// The stage of a change that is in progress.
+    change: Option<TlsChange>,
 }
 
-fn enabling_tls(size: i32) -> Vec<ScenarioStep> {
+impl TlsState {
+    /// No change is in progress.
+    fn settled(enabled: bool) -> Self {
+        Self {
+            enabled,
+            change: None,
+        }
+    }
+
+    /// Members accept both schemes, until a user confirms that all clients have moved to the new one.
+    fn serving_both_schemes(enabled: bool) -> Self {
+        Self {
+            enabled,
+            change: Some(TlsChange::ChangingOver),
+        }
+    }
+}
+
+const SETTLED_WITH_TLS: TlsState = TlsState {
+    enabled: true,
+    change: None,
+};
+
+fn tls_state(sim: &Simulation) -> TlsState {
+    let tls = sim.status().tls.unwrap();
+    TlsState {
+        enabled: tls.enabled,
+        change: tls.change,
+    }
+}
+
+/// Creates a cluster without TLS, enables TLS, moves the clients to HTTPS, and confirms their move.
+fn scenario_enabling_tls(replicas: i32) -> Vec<ScenarioStep> {
     vec![
-        (Action::CreateCluster(cluster_spec(size)), Expect::Ready),
-        (CLIENTS_USE_HTTP, Expect::Ready),
-        (Action::EditSpec(ENABLE_TLS), Expect::Anything),
-        (Action::Reconcile(120), Expect::Ready),
-        (CLIENTS_USE_BOTH, Expect::Ready),
-        (CLIENTS_USE_HTTPS, Expect::Ready),
-        (
-            Action::Annotate(CLIENTS_MOVED, Some("tls")),
-            Expect::Anything,
-        ),
-        (Action::Reconcile(80), Expect::Ready),
+        Action::CreateCluster(spec_with_replicas(replicas)).then_wait_for(Expect::Ready),
+        CLIENTS_USE_HTTP.then_wait_for(Expect::Ready),
+        Action::EditSpec(ENABLE_TLS).then_continue(),
+        Action::ReconcileTimes(PASSES_TO_SERVE_BOTH_SCHEMES).then_wait_for(Expect::Ready),
+        CLIENTS_USE_BOTH.then_wait_for(Expect::Ready),
+        CLIENTS_USE_HTTPS.then_wait_for(Expect::Ready),
+        Action::SetAnnotation(CLIENTS_MOVED, "tls").then_continue(),
+        Action::ReconcileTimes(PASSES_TO_DROP_OLD_SCHEME).then_wait_for(Expect::Ready),
     ]
 }
 
-fn disabling_tls(size: i32) -> Vec<ScenarioStep> {
+/// Creates a cluster with TLS, disables TLS, moves the clients to HTTP, and confirms their move.
+fn scenario_disabling_tls(replicas: i32) -> Vec<ScenarioStep> {
     vec![
-        create_tls_cluster(size),
-        (CLIENTS_USE_HTTPS, Expect::Ready),
-        (Action::EditSpec(DISABLE_TLS), Expect::Anything),
-        (Action::Reconcile(120), Expect::Ready),
-        (CLIENTS_USE_BOTH, Expect::Ready),
-        (CLIENTS_USE_HTTP, Expect::Ready),
-        (
-            Action::Annotate(CLIENTS_MOVED, Some("plain")),
-            Expect::Anything,
-        ),
-        (Action::Reconcile(80), Expect::Ready),
+        create_tls_cluster_with_replicas(replicas),
+        CLIENTS_USE_HTTPS.then_wait_for(Expect::Ready),
+        Action::EditSpec(DISABLE_TLS).then_continue(),
+        Action::ReconcileTimes(PASSES_TO_SERVE_BOTH_SCHEMES).then_wait_for(Expect::Ready),
+        CLIENTS_USE_BOTH.then_wait_for(Expect::Ready),
+        CLIENTS_USE_HTTP.then_wait_for(Expect::Ready),
+        Action::SetAnnotation(CLIENTS_MOVED, "plain").then_continue(),
+        Action::ReconcileTimes(PASSES_TO_DROP_OLD_SCHEME).then_wait_for(Expect::Ready),
     ]
 }
 
 /// The model checks at each tick that clients and peers reach every member.
 #[test]
 fn running_cluster_enables_and_disables_tls() {
-    for (scenario, has_tls) in [(enabling_tls(3), true), (disabling_tls(3), false)] {
-        runtime().block_on(async {
-            let mut sim = Simulation::new(plan);
+    for (scenario, has_tls) in [
+        (scenario_enabling_tls(3), true),
+        (scenario_disabling_tls(3), false),
+    ] {
+        paused_clock_runtime().block_on(async {
+            let mut sim = Simulation::new();
             let mut state_after = async |steps: &[ScenarioStep]| {
-                sim.play(&steps.to_vec()).await;
+                sim.run_steps(&steps.to_vec()).await;
                 tls_state(&sim)
             };
 
-            let changing = Some(TlsChange::ChangingOver);
-            assert_eq!(state_after(&scenario[..2]).await, (!has_tls, None));
-            assert_eq!(state_after(&scenario[2..6]).await, (has_tls, changing));
-            // The operator waits indefinitely for the confirmation.
+            // The steps before the change of the spec, those until the user confirms that clients have moved to the new
+            // scheme, and the rest.
+            let (setup, change, confirmation) = (&scenario[..2], &scenario[2..6], &scenario[6..]);
+            assert_eq!(state_after(setup).await, TlsState::settled(!has_tls));
             assert_eq!(
-                state_after(&[(Action::Reconcile(300), Expect::Ready)]).await,
-                (has_tls, changing)
+                state_after(change).await,
+                TlsState::serving_both_schemes(has_tls)
             );
-            assert_eq!(state_after(&scenario[6..]).await, (has_tls, None));
+            // The operator waits indefinitely for the confirmation.
+            let long_wait =
+                [Action::ReconcileTimes(PASSES_IN_25_MINUTES).then_wait_for(Expect::Ready)];
+            assert_eq!(
+                state_after(&long_wait).await,
+                TlsState::serving_both_schemes(has_tls)
+            );
+            assert_eq!(state_after(confirmation).await, TlsState::settled(has_tls));
 
             let world = sim.world.lock();
             let scheme = if has_tls { "https" } else { "http" };
             for process in world.processes.values() {
                 assert_eq!(process.schemes, [scheme.to_owned()].into());
             }
-            assert_eq!(world.store.all("secrets").is_empty(), !has_tls);
+            assert_eq!(world.store.list_objects("secrets").is_empty(), !has_tls);
             let trust = world.store.get("configmaps", NAMESPACE, "db-trust");
             assert_eq!(trust.is_some(), has_tls);
         });
     }
 
-    play_with_faults("to TLS", &enabling_tls(3), Faults::sparse_from_step(2));
-    play_with_faults("from TLS", &disabling_tls(3), Faults::sparse_from_step(2));
-    play_with_faults(
+    assert_survives_faults(
+        "to TLS",
+        &scenario_enabling_tls(3),
+        FaultPoints::sampled_after_steps(2),
+    );
+    assert_survives_faults(
+        "from TLS",
+        &scenario_disabling_tls(3),
+        FaultPoints::sampled_after_steps(2),
+    );
+    assert_survives_faults(
         "single member to TLS",
-        &enabling_tls(1),
-        Faults::sparse_from_step(2),
+        &scenario_enabling_tls(1),
+        FaultPoints::sampled_after_steps(2),
     );
 }
 
 #[test]
 fn tls_change_survives_revert_and_status_wipe() {
+    // After the revert, the annotation confirms that clients use the original scheme again.
     for (spec, change, revert, confirmation) in [
-        (cluster_spec(3), ENABLE_TLS, DISABLE_TLS, "plain"),
-        (default_tls_spec(3), DISABLE_TLS, ENABLE_TLS, "tls"),
+        (spec_with_replicas(3), ENABLE_TLS, DISABLE_TLS, "plain"),
+        (tls_spec_with_replicas(3), DISABLE_TLS, ENABLE_TLS, "tls"),
     ] {
-        for passes in sample_of((1..130).step_by(3)) {
+        for delay_in_passes in sample_delays((1..130).step_by(3)) {
+            // The change is reverted at any stage.
             let scenario = vec![
-                (Action::CreateCluster(spec.clone()), Expect::Ready),
-                (Action::EditSpec(change), Expect::Anything),
-                (Action::Reconcile(passes), Expect::Anything),
-                (Action::EditSpec(revert), Expect::Anything),
-                (Action::Reconcile(60), Expect::Anything),
-                (
-                    Action::Annotate(CLIENTS_MOVED, Some(confirmation)),
-                    Expect::Anything,
-                ),
-                (Action::Reconcile(100), Expect::Ready),
+                Action::CreateCluster(spec.clone()).then_wait_for(Expect::Ready),
+                Action::EditSpec(change).then_continue(),
+                Action::ReconcileTimes(delay_in_passes).then_continue(),
+                Action::EditSpec(revert).then_continue(),
+                Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_continue(),
+                Action::SetAnnotation(CLIENTS_MOVED, confirmation).then_continue(),
+                Action::ReconcileTimes(PASSES_TO_FINISH_OPERATION).then_wait_for(Expect::Ready),
             ];
-            let sim = play_to_end(&scenario);
+            let sim = run_scenario(&scenario);
             assert_eq!(
                 tls_state(&sim),
-                (confirmation == "tls", None),
-                "after {passes} passes"
+                TlsState::settled(confirmation == "tls"),
+                "after {delay_in_passes} passes"
             );
 
+            // The status is lost at any stage.
             let scenario = vec![
-                (Action::CreateCluster(spec.clone()), Expect::Ready),
-                // A CA that no pod uses yet is recreated.
-                (
-                    Action::Mutate(|world| world.ca_ledger.extra_cas_allowed += 1),
-                    Expect::Ready,
-                ),
-                (Action::EditSpec(change), Expect::Anything),
-                (Action::Reconcile(passes), Expect::Anything),
-                (Action::WipeStatus, Expect::Anything),
-                (Action::Reconcile(120), Expect::Ready),
+                Action::CreateCluster(spec.clone()).then_wait_for(Expect::Ready),
+                // The operator may then recreate a CA that no pod uses yet.
+                Action::ChangeWorld(|world| world.ca_history.extra_cas_allowed += 1)
+                    .then_wait_for(Expect::Ready),
+                Action::EditSpec(change).then_continue(),
+                Action::ReconcileTimes(delay_in_passes).then_continue(),
+                Action::WipeStatus.then_continue(),
+                Action::ReconcileTimes(PASSES_TO_SERVE_BOTH_SCHEMES).then_wait_for(Expect::Ready),
             ];
-            try_play(&scenario, plan)
-                .unwrap_or_else(|report| panic!("lost after {passes}: {report}"));
+            try_run_scenario(&scenario).unwrap_or_else(|report| {
+                panic!("status lost after {delay_in_passes} passes: {report}")
+            });
         }
     }
 }
 
-/// The annotation is stale: clients have switched back since it was set.
+/// The `CLIENTS_MOVED` annotation still says "tls" from an earlier change. It must not end a later change, because
+/// clients may have switched their scheme since.
 #[test]
 fn stale_tls_confirmation_is_ignored() {
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
         let mut state_after = async |steps: &[ScenarioStep]| {
-            sim.play(&steps.to_vec()).await;
+            sim.run_steps(&steps.to_vec()).await;
             tls_state(&sim)
         };
-        let changing = Some(TlsChange::ChangingOver);
-        assert_eq!(state_after(&enabling_tls(3)).await, (true, None));
+        assert_eq!(
+            state_after(&scenario_enabling_tls(3)).await,
+            SETTLED_WITH_TLS
+        );
         for (change, has_tls) in [(DISABLE_TLS, false), (ENABLE_TLS, true)] {
             let steps = [
-                (Action::EditSpec(change), Expect::Anything),
-                (Action::Reconcile(150), Expect::Ready),
+                Action::EditSpec(change).then_continue(),
+                // Enough passes for the change to reach the stage at which it waits for clients.
+                Action::ReconcileTimes(150).then_wait_for(Expect::Ready),
             ];
-            assert_eq!(state_after(&steps).await, (has_tls, changing));
+            assert_eq!(
+                state_after(&steps).await,
+                TlsState::serving_both_schemes(has_tls)
+            );
         }
+        // Removing and setting the annotation makes it a new confirmation.
         let confirm_again = [
-            (Action::Annotate(CLIENTS_MOVED, None), Expect::Anything),
-            (
-                Action::Annotate(CLIENTS_MOVED, Some("tls")),
-                Expect::Anything,
-            ),
-            (Action::Reconcile(80), Expect::Ready),
+            Action::RemoveAnnotation(CLIENTS_MOVED).then_continue(),
+            Action::SetAnnotation(CLIENTS_MOVED, "tls").then_continue(),
+            Action::ReconcileTimes(PASSES_TO_DROP_OLD_SCHEME).then_wait_for(Expect::Ready),
         ];
-        assert_eq!(state_after(&confirm_again).await, (true, None));
+        assert_eq!(state_after(&confirm_again).await, SETTLED_WITH_TLS);
     });
 }
 
-/// Only a client certificate can identify the operator. Members serve all other clients, so this is not reported as an
-/// outage.
+/// With authentication enabled, the operator needs TLS, because only a client certificate can identify it. Without TLS
+/// it reports Stalled. Members still serve all other clients, so the cluster stays Available.
 #[test]
 fn authentication_blocks_disabling_tls() {
     let is_available =
         |sim: &Simulation| sim.world.lock().condition(condition::AVAILABLE).status == "True";
-    let enable_auth = || Action::Mutate(|world| world.is_auth_enabled = true);
-    let disable_auth = || Action::Mutate(|world| world.is_auth_enabled = false);
+    let enable_auth = || Action::ChangeWorld(|world| world.is_auth_enabled = true);
+    let disable_auth = || Action::ChangeWorld(|world| world.is_auth_enabled = false);
     let stalled = Expect::Stalled("AuthenticationOn");
 
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
-        sim.play(&vec![
-            (Action::CreateCluster(cluster_spec(3)), Expect::Ready),
-            (enable_auth(), stalled),
-            (Action::Reconcile(100), stalled),
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        // Authentication is enabled on a cluster without TLS.
+        sim.run_steps(&vec![
+            Action::CreateCluster(spec_with_replicas(3)).then_wait_for(Expect::Ready),
+            enable_auth().then_wait_for(stalled),
+            Action::ReconcileTimes(PASSES_TO_FINISH_OPERATION).then_wait_for(stalled),
         ])
         .await;
         assert!(is_available(&sim));
 
-        sim.play(&vec![
-            (disable_auth(), Expect::Ready),
-            (Action::EditSpec(ENABLE_TLS), Expect::Anything),
-            (Action::Reconcile(120), Expect::Ready),
-            (enable_auth(), Expect::Ready),
-            (
-                Action::Annotate(CLIENTS_MOVED, Some("tls")),
-                Expect::Anything,
-            ),
-            (Action::Reconcile(80), Expect::Ready),
+        // The user disables authentication, enables TLS, and enables authentication again.
+        sim.run_steps(&vec![
+            disable_auth().then_wait_for(Expect::Ready),
+            Action::EditSpec(ENABLE_TLS).then_continue(),
+            Action::ReconcileTimes(PASSES_TO_SERVE_BOTH_SCHEMES).then_wait_for(Expect::Ready),
+            enable_auth().then_wait_for(Expect::Ready),
+            Action::SetAnnotation(CLIENTS_MOVED, "tls").then_continue(),
+            Action::ReconcileTimes(PASSES_TO_DROP_OLD_SCHEME).then_wait_for(Expect::Ready),
         ])
         .await;
-        assert_eq!(tls_state(&sim), (true, None));
+        assert_eq!(tls_state(&sim), SETTLED_WITH_TLS);
 
-        sim.play(&vec![
-            (Action::EditSpec(DISABLE_TLS), stalled),
-            (Action::Reconcile(100), stalled),
+        // Disabling TLS waits until authentication is disabled.
+        sim.run_steps(&vec![
+            Action::EditSpec(DISABLE_TLS).then_wait_for(stalled),
+            Action::ReconcileTimes(PASSES_TO_FINISH_OPERATION).then_wait_for(stalled),
         ])
         .await;
         assert!(is_available(&sim));
-        assert_eq!(tls_state(&sim), (true, None));
+        assert_eq!(tls_state(&sim), SETTLED_WITH_TLS);
 
-        sim.play(&vec![
-            (disable_auth(), Expect::Anything),
-            (Action::Reconcile(120), Expect::Ready),
+        sim.run_steps(&vec![
+            disable_auth().then_continue(),
+            Action::ReconcileTimes(PASSES_TO_SERVE_BOTH_SCHEMES).then_wait_for(Expect::Ready),
         ])
         .await;
-        assert_eq!(tls_state(&sim), (false, Some(TlsChange::ChangingOver)));
+        let has_tls = false;
+        assert_eq!(tls_state(&sim), TlsState::serving_both_schemes(has_tls));
     });
 }
 
 /// A member that is down must not be called with a scheme that it would not accept.
 #[test]
 fn failed_member_blocks_tls_change() {
-    runtime().block_on(async {
-        let mut sim = Simulation::new(plan);
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
         let mut state_after = async |steps: &[ScenarioStep]| {
-            sim.play(&steps.to_vec()).await;
+            sim.run_steps(&steps.to_vec()).await;
             tls_state(&sim)
         };
-        let preparing = (false, Some(TlsChange::Preparing));
+        let preparing = TlsState {
+            enabled: false,
+            change: Some(TlsChange::Preparing),
+        };
         let block_start: fn(&mut World) = |world| world.block_pod_start("db-1");
         state_after(&[
-            (Action::CreateCluster(cluster_spec(3)), Expect::Ready),
-            (Action::Mutate(block_start), Expect::Anything),
+            Action::CreateCluster(spec_with_replicas(3)).then_wait_for(Expect::Ready),
+            Action::ChangeWorld(block_start).then_continue(),
         ])
         .await;
         let while_down = [
-            (Action::DeletePod("db-1-0"), Expect::Anything),
-            (Action::EditSpec(ENABLE_TLS), Expect::Anything),
-            (Action::Reconcile(300), Expect::Anything),
+            Action::DeletePod("db-1-0").then_continue(),
+            Action::EditSpec(ENABLE_TLS).then_continue(),
+            Action::ReconcileTimes(PASSES_IN_25_MINUTES).then_continue(),
         ];
         assert_eq!(state_after(&while_down).await, preparing);
         let after_return = [
-            (Action::Mutate(World::unblock_pod_starts), Expect::Anything),
-            (Action::Reconcile(120), Expect::Ready),
+            Action::ChangeWorld(World::unblock_pod_starts).then_continue(),
+            Action::ReconcileTimes(PASSES_TO_SERVE_BOTH_SCHEMES).then_wait_for(Expect::Ready),
         ];
+        let has_tls = true;
         assert_eq!(
             state_after(&after_return).await,
-            (true, Some(TlsChange::ChangingOver))
+            TlsState::serving_both_schemes(has_tls)
         );
     });
 }
 
-/// An adopted cluster first uses the URLs in its stored member list, regardless of the new spec, and then changes.
+/// An adopted cluster first uses the URLs in its stored member list. Only then does it change to the spec's TLS mode.
 #[test]
 fn adopted_cluster_changes_tls_afterwards() {
     let spec_with_tls = |tls| {
-        let mut spec = cluster_spec(3);
+        let mut spec = spec_with_replicas(3);
         spec.tls.enabled = Some(tls);
         spec
     };
-    for desired in [true, false] {
+    for wants_tls in [true, false] {
         let scenario = vec![
-            (
-                Action::CreateCluster(spec_with_tls(!desired)),
-                Expect::Ready,
-            ),
-            (Action::DeleteCluster, Expect::NoCluster),
-            (
-                Action::CreateCluster(spec_with_tls(desired)),
-                Expect::Stalled("AdoptionRequired"),
-            ),
-            (Action::Mutate(adopt_old_pvcs), Expect::Anything),
-            (Action::Reconcile(200), Expect::Ready),
+            Action::CreateCluster(spec_with_tls(!wants_tls)).then_wait_for(Expect::Ready),
+            Action::DeleteCluster.then_wait_for(Expect::NoCluster),
+            Action::CreateCluster(spec_with_tls(wants_tls))
+                .then_wait_for(Expect::Stalled("AdoptionRequired")),
+            Action::ChangeWorld(annotate_to_adopt_pvcs).then_continue(),
+            // Enough passes for the adoption and for the change of TLS that follows it.
+            Action::ReconcileTimes(200).then_wait_for(Expect::Ready),
         ];
-        runtime().block_on(async {
-            let mut sim = Simulation::new(plan);
-            sim.play(&scenario).await;
-            assert_eq!(tls_state(&sim), (desired, Some(TlsChange::ChangingOver)));
+        paused_clock_runtime().block_on(async {
+            let mut sim = Simulation::new();
+            sim.run_steps(&scenario).await;
+            assert_eq!(tls_state(&sim), TlsState::serving_both_schemes(wants_tls));
         });
     }
 }
@@ -295,17 +360,20 @@ fn adopted_cluster_changes_tls_afterwards() {
 /// If the spec leaves TLS unset, a cluster keeps its current mode, even when its status is lost.
 #[test]
 fn unset_tls_keeps_current_mode() {
-    for (spec, has_tls) in [(cluster_spec(1), false), (default_tls_spec(1), true)] {
+    for (spec, has_tls) in [
+        (spec_with_replicas(1), false),
+        (tls_spec_with_replicas(1), true),
+    ] {
         let scenario = vec![
-            (Action::CreateCluster(spec), Expect::Ready),
-            (Action::EditSpec(UNSET_TLS), Expect::Ready),
-            (Action::WipeStatus, Expect::Ready),
-            (Action::Reconcile(60), Expect::Ready),
+            Action::CreateCluster(spec).then_wait_for(Expect::Ready),
+            Action::EditSpec(UNSET_TLS).then_wait_for(Expect::Ready),
+            Action::WipeStatus.then_wait_for(Expect::Ready),
+            Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_wait_for(Expect::Ready),
         ];
-        runtime().block_on(async {
-            let mut sim = Simulation::new(plan);
-            sim.play(&scenario).await;
-            assert_eq!(tls_state(&sim), (has_tls, None));
+        paused_clock_runtime().block_on(async {
+            let mut sim = Simulation::new();
+            sim.run_steps(&scenario).await;
+            assert_eq!(tls_state(&sim), TlsState::settled(has_tls));
             let world = sim.world.lock();
             let mut log = world.log.iter();
             assert!(
@@ -319,7 +387,7 @@ fn unset_tls_keeps_current_mode() {
 /// The model must detect a planner that assumes that members have loaded new files.
 #[test]
 fn planner_that_assumes_reloaded_bundles_is_caught() {
-    let assumes_reload: Planner = |observed: &Observed| -> Plan {
+    let planner_assuming_reload: Planner = |observed: &Observed| -> Plan {
         let mut observed = observed.clone();
         let numbers: Vec<i64> = observed.pki.pods.keys().copied().collect();
         for number in numbers {
@@ -332,22 +400,32 @@ fn planner_that_assumes_reloaded_bundles_is_caught() {
         plan(&observed)
     };
 
-    // A pod's refresh time depends on its creation time, so all three may refresh at the same tick.
-    let scenario = |before, after| {
+    // If all three kubelets refresh their files at the same tick, the bug does no harm. A pod's refresh time depends on
+    // its creation time, so recreate one pod at varying times.
+    let scenario = |passes_before_restart, passes_after_restart| {
         vec![
-            create_tls_cluster(3),
-            (Action::Reconcile(before), Expect::Anything),
-            (Action::DeletePod("db-1-0"), Expect::Anything),
-            (Action::Reconcile(after), Expect::Anything),
-            (Action::RotateCa("1"), Expect::Anything),
-            (Action::Reconcile(140), Expect::Anything),
+            create_tls_cluster_with_replicas(3),
+            Action::ReconcileTimes(passes_before_restart).then_continue(),
+            Action::DeletePod("db-1-0").then_continue(),
+            Action::ReconcileTimes(passes_after_restart).then_continue(),
+            Action::AnnotateRotateCa("any-token").then_continue(),
+            Action::ReconcileTimes(PASSES_TO_ROTATE_CA).then_continue(),
         ]
     };
 
-    try_play(&scenario(2, 20), plan).unwrap();
+    // The real planner succeeds. The broken one must fail with at least one of the timings.
+    try_run_scenario(&scenario(2, 20)).unwrap();
     let report = (2..14)
-        .flat_map(|before| [20, 24, 28].map(|after| (before, after)))
-        .filter_map(|(before, after)| try_play(&scenario(before, after), assumes_reload).err())
+        .flat_map(|passes_before_restart| {
+            [20, 24, 28].map(|passes_after_restart| (passes_before_restart, passes_after_restart))
+        })
+        .filter_map(|(passes_before_restart, passes_after_restart)| {
+            try_run_with_planner(
+                &scenario(passes_before_restart, passes_after_restart),
+                planner_assuming_reload,
+            )
+            .err()
+        })
         .next()
         .unwrap();
     assert!(report.contains("does not trust"), "{report}");

@@ -42,7 +42,7 @@ const UID_LENGTH: usize = 36;
 
 /// A kube-apiserver with the CRDs installed, which all mirrors share.
 pub struct RealApiServer {
-    /// Requests run here, so that the model's clock stays paused meanwhile.
+    /// Runs the requests. If the model's runtime waited for them, its paused clock would jump ahead and fire timeouts.
     runtime: Runtime,
     client: Client,
     api: ApiServer,
@@ -54,7 +54,7 @@ impl RealApiServer {
     pub fn start() -> Arc<Self> {
         let folder = tempfile::tempdir().unwrap();
         let store = Server::start(Kind::Cairn, folder.path(), &[]);
-        // No controller creates service accounts here, and no node reports volumes.
+        // No controller creates service accounts here, so pods must be admitted without one.
         let flags = ["--disable-admission-plugins=ServiceAccount"];
         let directory = folder.path().join("kubernetes");
         let api = ApiServer::start(&directory, &[store.url()], &flags).unwrap();
@@ -74,18 +74,19 @@ impl RealApiServer {
             _folder: folder,
         };
 
+        // Install each CRD, and wait until its kind is served.
         for manifest in crds::manifests::all().unwrap() {
             let crd: Value = serde_saphyr::from_str(&manifest.yaml).unwrap();
             let crds_path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-            real.retry_until_applied(&Method::POST, crds_path, &crd);
+            real.retry_until_accepted(&Method::POST, crds_path, &crd);
             let plural = crd["spec"]["names"]["plural"].as_str().unwrap();
-            real.retry_until_applied(&Method::GET, &collection_path(plural, ""), &Value::Null);
+            real.retry_until_accepted(&Method::GET, &collection_path(plural, ""), &Value::Null);
         }
         Arc::new(real)
     }
 
     /// Retries a request until it succeeds or conflicts.
-    fn retry_until_applied(&self, method: &Method, path: &str, body: &Value) {
+    fn retry_until_accepted(&self, method: &Method, path: &str, body: &Value) {
         let started_at = Instant::now();
         loop {
             let (code, response) = self.send(method, path, JSON, body);
@@ -131,9 +132,9 @@ pub struct Mirror {
     server: Arc<RealApiServer>,
     namespace: String,
     /// Maps the UIDs and resource versions of the model's objects to the real ones.
-    real_ids: BTreeMap<String, String>,
+    to_real_ids: BTreeMap<String, String>,
     /// The reverse map.
-    model_ids: BTreeMap<String, String>,
+    to_model_ids: BTreeMap<String, String>,
     /// The model's objects as they were last mirrored.
     mirrored: BTreeMap<Key, Arc<Value>>,
 }
@@ -146,12 +147,12 @@ impl Mirror {
 
     pub fn new(server: &Arc<RealApiServer>, name: &str) -> Self {
         let namespace = json!({ "metadata": { "name": name } });
-        server.retry_until_applied(&Method::POST, "/api/v1/namespaces", &namespace);
+        server.retry_until_accepted(&Method::POST, "/api/v1/namespaces", &namespace);
         Self {
             server: server.clone(),
             namespace: name.to_owned(),
-            real_ids: BTreeMap::new(),
-            model_ids: BTreeMap::new(),
+            to_real_ids: BTreeMap::new(),
+            to_model_ids: BTreeMap::new(),
             mirrored: BTreeMap::new(),
         }
     }
@@ -172,7 +173,8 @@ impl Mirror {
         self.server.send(method, &path, content_type, body)
     }
 
-    /// Translates the model's namespace and node names, which differ in each mirror.
+    /// Translates the model's namespace or a node name to the real one. Nodes are cluster-scoped, so they get the
+    /// mirror's namespace as a suffix.
     fn translate_name(&self, text: &str) -> String {
         let number = text.strip_prefix("node-");
         match text {
@@ -193,6 +195,7 @@ impl Mirror {
                 &format!("\"{NAMESPACE}\""),
             )
             .replace(&format!(".{}\"", self.namespace), "\"");
+        // Replace each real UID in the text by the model's.
         let mut translated = String::new();
         let mut rest = text.as_str();
         let mut offset = 0;
@@ -201,7 +204,7 @@ impl Mirror {
             let model_uid = match rest.as_bytes()[offset + 8] {
                 b'-' => rest
                     .get(offset..offset + UID_LENGTH)
-                    .and_then(|uid| self.model_ids.get(uid)),
+                    .and_then(|uid| self.to_model_ids.get(uid)),
                 _ => None,
             };
             if let Some(uid) = model_uid {
@@ -221,6 +224,7 @@ impl Mirror {
         match value {
             Value::String(text) => {
                 let text = self.translate_name(text);
+                // The model's UIDs are "uid-" followed by digits and hyphens.
                 let mut parts = text.split("uid-");
                 let mut real = parts.next().unwrap_or_default().to_owned();
                 for part in parts {
@@ -228,7 +232,7 @@ impl Mirror {
                     let max_length = part.bytes().take_while(is_uid_byte).count();
                     // Take the longest prefix that is a known UID.
                     let known = (1..=max_length).rev().find_map(|end| {
-                        let uid = self.real_ids.get(&format!("uid-{}", &part[..end]))?;
+                        let uid = self.to_real_ids.get(&format!("uid-{}", &part[..end]))?;
                         Some((uid.as_str(), &part[end..]))
                     });
                     let (uid, rest) = known.unwrap_or(("uid-", part));
@@ -240,13 +244,12 @@ impl Mirror {
             Value::Array(items) => items.iter().map(|item| self.to_real(item)).collect(),
             Value::Object(fields) => {
                 let fields = fields.iter().map(|(name, value)| {
-                    let version = value
-                        .as_str()
-                        .filter(|_| name == "resourceVersion")
-                        .map(|version| self.real_ids.get(version).cloned());
-                    let value = match version {
-                        Some(version) => json!(version.unwrap_or("1".to_owned())),
-                        None => self.to_real(value),
+                    let value = match value.as_str() {
+                        // An unknown version becomes "1", which is outdated at the real server.
+                        Some(version) if name == "resourceVersion" => {
+                            json!(self.to_real_ids.get(version).map_or("1", String::as_str))
+                        }
+                        _ => self.to_real(value),
                     };
                     (name.clone(), value)
                 });
@@ -256,23 +259,25 @@ impl Mirror {
         }
     }
 
-    /// Records that a model object corresponds to this real one.
+    /// Records that a model object corresponds to this real one. First marks a real PVC as bound, if the model's is.
     pub fn record_counterpart(&mut self, key: &Key, model: &Arc<Value>, real: &Value) {
         let phase = model["status"]["phase"].as_str();
+        let (plural, ..) = key;
         let should_be_bound =
-            key.0 == "persistentvolumeclaims" && !matches!(phase, Some("Pending" | "Lost"));
-        let bound = (should_be_bound && real["status"]["phase"] != "Bound").then(|| {
+            plural == "persistentvolumeclaims" && !matches!(phase, Some("Pending" | "Lost"));
+        let patched_pvc = (should_be_bound && real["status"]["phase"] != "Bound").then(|| {
             // No controller binds PVCs here, and only bound PVCs can be expanded.
             let path = format!("{}/status", object_path(key));
-            let bound = json!({ "status": { "phase": "Bound" } });
-            self.send(&Method::PATCH, &path, MERGE_PATCH, &bound).1
+            let patch = json!({ "status": { "phase": "Bound" } });
+            let (_, bound_pvc) = self.send(&Method::PATCH, &path, MERGE_PATCH, &patch);
+            bound_pvc
         });
-        let real = bound.as_ref().unwrap_or(real);
+        let real = patched_pvc.as_ref().unwrap_or(real);
         for field in ["uid", "resourceVersion"] {
             let [model, real] = [model, real].map(|object| object["metadata"][field].as_str());
             if let (Some(model), Some(real)) = (model, real) {
-                self.real_ids.insert(model.to_owned(), real.to_owned());
-                self.model_ids.insert(real.to_owned(), model.to_owned());
+                self.to_real_ids.insert(model.to_owned(), real.to_owned());
+                self.to_model_ids.insert(real.to_owned(), model.to_owned());
             }
         }
         self.mirrored.insert(key.clone(), model.clone());
@@ -291,7 +296,8 @@ impl Mirror {
         for key in removed.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             self.remove(&key);
         }
-        // Copy in creation order, so that an object exists before others refer to it.
+        // Copy in creation order, which the numbers in the UIDs give, so that an object exists before others refer to
+        // it.
         let mut objects: Vec<(&Key, &Arc<Value>)> = store.objects.iter().collect();
         objects.sort_by_key(|(key, object)| {
             let uid = object["metadata"]["uid"]
@@ -303,14 +309,17 @@ impl Mirror {
         });
         for (key, object) in objects {
             if self.mirrored.get(key) != Some(object) {
-                self.copy(key, object);
+                self.copy_to_real_server(key, object);
             }
         }
     }
 
+    /// Deletes the real object at once, regardless of finalizers and grace periods.
     fn remove(&mut self, key: &Key) {
         self.mirrored.remove(key);
-        if key.0 == STORAGE_CLASSES {
+        // Other mirrors still use the shared StorageClasses.
+        let (plural, ..) = key;
+        if plural == STORAGE_CLASSES {
             return;
         }
         let path = object_path(key);
@@ -321,15 +330,17 @@ impl Mirror {
         assert!(code < 300 || code == 404, "{path}: {response}");
     }
 
-    fn copy(&mut self, key: &Key, object: &Arc<Value>) {
+    /// Makes the real object equal to the model's.
+    fn copy_to_real_server(&mut self, key: &Key, object: &Arc<Value>) {
         let (plural, namespace, name) = key;
         let collection = collection_path(plural, namespace);
-        let own_path = object_path(key);
+        let object_url = object_path(key);
         let expect_success = |(code, response): ApiResponse, verb: &str| {
-            assert!(code < 300, "{verb} {own_path}: {response}");
+            assert!(code < 300, "{verb} {object_url}: {response}");
             response
         };
 
+        // Translate the last mirrored version and the current one. Drop generated fields, and split off the status.
         let [(old_object, old_status), (new_object, new_status)] =
             [self.mirrored.get(key), Some(object)].map(|object| {
                 let mut object = object
@@ -347,7 +358,7 @@ impl Mirror {
                 (self.to_real(&object), self.to_real(&status))
             });
 
-        // Create or patch the object, then its status, then its deletion.
+        // Create or patch the object. Then patch its status, and delete it if the model's is terminating.
         let mut real = if self.mirrored.contains_key(key) {
             let mut patch = merge_patch_between(&old_object, &new_object);
             let spec = patch.get_mut("spec").and_then(Value::as_object_mut);
@@ -355,17 +366,18 @@ impl Mirror {
                 // As the scheduler does: only a binding can assign a node to an existing pod.
                 let node = json!({ "kind": "Node", "name": node });
                 let binding = json!({ "metadata": { "name": name }, "target": node });
-                let path = format!("{own_path}/binding");
+                let path = format!("{object_url}/binding");
                 expect_success(self.send(&Method::POST, &path, JSON, &binding), "POST");
             }
             expect_success(
-                self.send(&Method::PATCH, &own_path, MERGE_PATCH, &patch),
+                self.send(&Method::PATCH, &object_url, MERGE_PATCH, &patch),
                 "PATCH",
             )
         } else {
             match self.send(&Method::POST, &collection, JSON, &new_object) {
+                // Another mirror has already created the shared StorageClass.
                 (409, _) if plural == STORAGE_CLASSES => expect_success(
-                    self.send(&Method::GET, &own_path, JSON, &Value::Null),
+                    self.send(&Method::GET, &object_url, JSON, &Value::Null),
                     "GET",
                 ),
                 response => expect_success(response, "POST"),
@@ -374,7 +386,7 @@ impl Mirror {
 
         if old_status != new_status {
             let patch = json!({ "status": merge_patch_between(&old_status, &new_status) });
-            let path = format!("{own_path}/status");
+            let path = format!("{object_url}/status");
             real = expect_success(
                 self.send(&Method::PATCH, &path, MERGE_PATCH, &patch),
                 "PATCH",
@@ -383,12 +395,12 @@ impl Mirror {
 
         let is_terminating = |object: &Value| object["metadata"]["deletionTimestamp"].is_string();
         if is_terminating(object) && !is_terminating(&real) {
-            expect_success(self.add_finalizer(&own_path), "PATCH");
+            expect_success(self.add_finalizer(&object_url), "PATCH");
             expect_success(
-                self.send(&Method::DELETE, &own_path, JSON, &Value::Null),
+                self.send(&Method::DELETE, &object_url, JSON, &Value::Null),
                 "DELETE",
             );
-            real = self.send(&Method::GET, &own_path, JSON, &Value::Null).1;
+            real = self.send(&Method::GET, &object_url, JSON, &Value::Null).1;
         }
         self.record_counterpart(key, object, &real);
     }
@@ -399,12 +411,12 @@ impl Mirror {
         self.send(&Method::PATCH, path, MERGE_PATCH, &with_finalizer)
     }
 
-    /// Keeps a pod that the operator deletes for as long as the model has it.
+    /// Before the operator deletes a pod, adds a finalizer, so that the real pod exists as long as the model's does.
     pub fn keep_deleted_pod(&mut self, key: &Key) {
         if let Some(pod) = self.mirrored.get(key).filter(|_| key.0 == "pods").cloned() {
             let (code, with_finalizer) = self.add_finalizer(&object_path(key));
             if code < 300 {
-                // It has a new resource version now.
+                // Adding the finalizer changed the real pod's resource version.
                 self.record_counterpart(key, &pod, &with_finalizer);
             }
         }
@@ -425,7 +437,8 @@ impl Mirror {
     /// Applies the scenario's admission rule, which the real server does not have, to an object that was just written.
     pub fn apply_admission(&self, key: &Key, rule: fn(&str, &mut Value), written: Value) -> Value {
         let mut mutated = written.clone();
-        rule(&key.0, &mut mutated);
+        let (plural, ..) = key;
+        rule(plural, &mut mutated);
         if mutated == written {
             return written;
         }
@@ -444,17 +457,22 @@ const STORAGE_CLASSES: &str = "storageclasses";
 
 /// The API path of a kind.
 fn collection_path(plural: &str, namespace: &str) -> String {
-    let (version, _) = api_version_and_kind(plural);
-    let group = if version.contains('/') { "apis" } else { "api" };
+    let (group_version, _) = api_version_and_kind(plural);
+    let root = if group_version.contains('/') {
+        "apis"
+    } else {
+        "api"
+    };
     match namespace {
-        "" => format!("/{group}/{version}/{plural}"),
-        namespace => format!("/{group}/{version}/namespaces/{namespace}/{plural}"),
+        "" => format!("/{root}/{group_version}/{plural}"),
+        namespace => format!("/{root}/{group_version}/namespaces/{namespace}/{plural}"),
     }
 }
 
 /// The API path of an object.
 fn object_path(key: &Key) -> String {
-    format!("{}/{}", collection_path(&key.0, &key.1), key.2)
+    let (plural, namespace, name) = key;
+    format!("{}/{name}", collection_path(plural, namespace))
 }
 
 /// The merge patch from `before` to `after`.

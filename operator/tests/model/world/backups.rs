@@ -1,4 +1,5 @@
-//! Models `cairn backup` in the pods of the archiver and of tasks, and checks the invariants of a restore.
+//! Models `cairn backup`, which runs in the archiver's pod and in one-off pods that take a backup, list the archive or
+//! restore. Also checks the invariants of a restore.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +9,7 @@ use contract::{
 };
 use planner::{
     etcd::Member,
-    names::{ARCHIVER_COMPONENT, COMPONENT, RESTORE, SERVING, TASK_COMPONENT},
+    names::{ARCHIVER_COMPONENT, COMPONENT, RESTORE, SERVING_LABEL, TASK_COMPONENT},
 };
 use serde_json::{Value, json};
 
@@ -18,11 +19,12 @@ use crate::model::world::{
 
 /// A time that no archive covers.
 pub const TOO_EARLY: &str = "2001-01-01T00:00:00Z";
+/// The ID of the only history in the model's archive.
 const HISTORY: &str = "00000000000000aa";
 
 #[derive(Clone, Debug, Default)]
 pub struct Archive {
-    /// The newest first.
+    /// The base backups, newest first.
     pub bases: Vec<BaseInfo>,
     /// Whether the store refuses writes.
     pub is_full: bool,
@@ -31,9 +33,9 @@ pub struct Archive {
     /// Whether the archive was emptied, and gets no new base.
     pub is_lost: bool,
     pub gaps: Vec<Gap>,
-    /// The warnings of each restore.
+    /// The warnings that every restore reports.
     pub warnings: Vec<String>,
-    /// Restored clusters before their cut-over.
+    /// The IDs of restored clusters before the cut-over, which is when they replace the old cluster.
     staged: BTreeSet<u64>,
     /// Clusters that a restored one has replaced.
     replaced: BTreeSet<u64>,
@@ -54,12 +56,16 @@ pub fn is_backup_pod(pod: &Value) -> bool {
 }
 
 impl World {
+    /// Acts as the Deployment controller for the archiver, and runs all backup pods. A pod's name ends with the
+    /// generation of its Deployment, and pods of other generations are removed.
     pub(super) fn run_backups(&mut self) {
-        for deployment in self.store.all("deployments") {
+        for deployment in self.store.list_objects("deployments") {
             let name = string_of(&deployment["metadata"]["name"]);
             let pod_name = format!("{name}-g{}", deployment["metadata"]["generation"]);
-            self.store.objects.retain(|(plural, _, other), _| {
-                plural != "pods" || *other == pod_name || !other.starts_with(&format!("{name}-g"))
+            self.store.objects.retain(|(plural, _, object_name), _| {
+                plural != "pods"
+                    || *object_name == pod_name
+                    || !object_name.starts_with(&format!("{name}-g"))
             });
             if deployment["spec"]["replicas"] == 1 {
                 let mut pod = deployment["spec"]["template"].clone();
@@ -76,20 +82,27 @@ impl World {
     fn run_backup_pods(&mut self) {
         for pod in self
             .store
-            .all("pods")
+            .list_objects("pods")
             .into_iter()
             .filter(|pod| is_backup_pod(pod) && pod["metadata"]["deletionTimestamp"].is_null())
         {
+            // The arguments begin with `backup <command>`.
             let command = string_of(&pod["spec"]["containers"][0]["args"][1]);
+            // `result` is the outcome of a command that ends at this tick. It is `None` for a pod that only starts.
             let result = match (pod["status"]["phase"].as_str(), &command[..]) {
                 (None, _) => None,
+                // The archiver keeps running, and takes the first base of an empty archive.
                 (Some("Running"), "run")
                     if self.archive.bases.is_empty() && !self.archive.is_lost =>
                 {
-                    let _ = self.take_base(true);
+                    let is_scheduled = true;
+                    let _ = self.create_base_backup(is_scheduled);
                     continue;
                 }
-                (Some("Running"), "now") => Some(self.take_base(false)),
+                (Some("Running"), "now") => {
+                    let is_scheduled = false;
+                    Some(self.create_base_backup(is_scheduled))
+                }
                 (Some("Running"), "list") => Some(self.list_archive()),
                 (Some("Running"), "restore") => Some(self.restore(&pod)),
                 _ => continue,
@@ -102,6 +115,7 @@ impl World {
                 Some(Ok(result)) => ("Succeeded", "False", terminated(0, result.to_string())),
                 Some(Err(error)) => ("Failed", "False", terminated(1, error.to_owned())),
             };
+            // In the model, a pod's UID serves as its address.
             let status = json!({
                 "phase": phase,
                 "podIP": pod["metadata"]["uid"],
@@ -116,6 +130,7 @@ impl World {
         }
     }
 
+    /// The ID of the cluster that has the live data and a leader.
     fn serving_cluster(&self) -> Option<u64> {
         self.clusters
             .keys()
@@ -123,7 +138,8 @@ impl World {
             .find(|id| self.archive.is_in_use(*id) && self.leader(*id).is_some())
     }
 
-    pub fn take_base(&mut self, scheduled: bool) -> Result<Value, &'static str> {
+    /// Adds a base backup to the archive. `scheduled` is false for one that an EtcdBackup requested.
+    pub fn create_base_backup(&mut self, scheduled: bool) -> Result<Value, &'static str> {
         self.serving_cluster().ok_or("no member answers")?;
         if self.archive.is_full {
             return Err("no space left on device");
@@ -140,6 +156,7 @@ impl World {
         Ok(json!(base))
     }
 
+    /// Models only whether listing the archive succeeds.
     fn list_archive(&self) -> Result<Value, &'static str> {
         if self.archive.is_unreadable {
             Err("Error: could not list the archive: the store denies access")
@@ -150,6 +167,7 @@ impl World {
         }
     }
 
+    /// Runs the restore command of a pod. Returns its termination message, or its error.
     fn restore(&mut self, pod: &Value) -> Result<Value, &'static str> {
         if flag_value(pod, "to").as_deref() == Some(TOO_EARLY) {
             return Err("the archive does not have this moment");
@@ -162,23 +180,23 @@ impl World {
 
         // The first attempt writes the data of a new cluster with one member.
         if !self.disks.contains_key(&pvc_uid) {
-            let cluster = self.allocate_id();
-            let id = self.allocate_id();
+            let cluster_id = self.allocate_id();
+            let member_id = self.allocate_id();
             let members = vec![Member {
-                id,
+                id: member_id,
                 name: name.to_owned(),
                 peer_urls: vec![url.to_owned()],
                 learner: false,
             }];
             self.clusters.insert(
-                cluster,
+                cluster_id,
                 Cluster {
                     members,
                     version: ClusterVersion::new((3, 7)),
                     ..Cluster::default()
                 },
             );
-            self.archive.staged.insert(cluster);
+            self.archive.staged.insert(cluster_id);
 
             let identity = Identity {
                 cluster_uid: flag_value(pod, "cluster-uid").unwrap(),
@@ -192,22 +210,22 @@ impl World {
                 pvc_uid.clone(),
                 Disk {
                     identity: Some(identity),
-                    data: Some((cluster, id)),
+                    data: Some((cluster_id, member_id)),
                     wal: self.wal_pvc_uid(pod),
                 },
             );
         }
 
-        let (cluster, _) = self.disks[&pvc_uid].data.unwrap();
+        let (cluster_id, _) = self.disks[&pvc_uid].data.unwrap();
         Ok(json!(Restored {
             revision: 7,
             warnings: self.archive.warnings.clone(),
-            cluster_id: format!("{cluster:x}"),
+            cluster_id: format!("{cluster_id:x}"),
             ..Restored::default()
         }))
     }
 
-    /// The times differ in each report, as on a busy cluster.
+    /// The archiver's report. Its times differ in each report, as on a busy cluster.
     pub(super) fn backup_report(&self) -> Report {
         let now = Some(self.now().as_millisecond());
         let problem = |reason: &str| Problem {
@@ -222,6 +240,7 @@ impl World {
                 .is_empty()
                 .then(|| problem("AwaitingBase")),
         ];
+        // The base backups are listed newest first.
         Report {
             history: HISTORY.to_owned(),
             cluster_id: format!("{:x}", self.serving_cluster().unwrap_or_default()),
@@ -242,7 +261,9 @@ impl World {
             return;
         }
 
-        for pvc in self.store.all("persistentvolumeclaims") {
+        // The annotation on the restored member's PVC marks the cut-over, after which all other clusters count as
+        // replaced.
+        for pvc in self.store.list_objects("persistentvolumeclaims") {
             let disk = self.disks.get(&string_of(&pvc["metadata"]["uid"]));
             if string_of(&pvc["metadata"]["annotations"][RESTORE]).contains("CuttingOver")
                 && let Some((cluster, _)) = disk.and_then(|disk| disk.data)
@@ -255,13 +276,14 @@ impl World {
             }
         }
 
-        for pod in self.store.all("pods") {
-            let running_as = self
+        for pod in self.store.list_objects("pods") {
+            let cluster_and_member_id = self
                 .processes
                 .get(&string_of(&pod["metadata"]["uid"]))
-                .and_then(|process| process.running_as);
-            if pod["metadata"]["labels"][SERVING] == "true"
-                && running_as.is_some_and(|(cluster, _)| self.archive.staged.contains(&cluster))
+                .and_then(|process| process.cluster_and_member_id);
+            if pod["metadata"]["labels"][SERVING_LABEL] == "true"
+                && cluster_and_member_id
+                    .is_some_and(|(cluster, _)| self.archive.staged.contains(&cluster))
             {
                 self.record_violation(
                     "clients reach a restored member before the cut-over".to_owned(),
@@ -275,7 +297,8 @@ impl World {
                 .processes
                 .values()
                 .filter(|process| process.is_member_of(old_cluster));
-            if 2 * running.count() > self.clusters[&old_cluster].voters().count() {
+            let has_quorum = 2 * running.count() > self.clusters[&old_cluster].voters().count();
+            if has_quorum {
                 self.record_violation("the old cluster has a quorum after the cut-over".to_owned());
             }
         }

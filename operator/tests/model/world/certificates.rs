@@ -24,7 +24,7 @@ use crate::model::{
     world::{NAMESPACE, World},
 };
 
-/// An age at which a member's certificate is due for renewal, and has not expired.
+/// After this many days a member's certificate is due for renewal. It expires after 90.
 pub const DAYS_UNTIL_RENEWAL: u64 = 61;
 
 /// The certificates that a pod has mounted.
@@ -39,27 +39,25 @@ pub struct MountedCertificates {
 
 /// All CAs that were ever stored.
 #[derive(Clone, Debug, Default)]
-pub struct CaLedger {
-    /// Their names, by side.
+pub struct CaHistory {
+    /// The name of each CA, and whether it is for client or peer TLS.
     known_cas: BTreeSet<(Side, String)>,
     /// The number of CAs that each side may have in addition to its first.
     pub extra_cas_allowed: usize,
-    /// Whether members may lose trust in each other, because all their trust data was deleted.
-    pub ignores_distrust: bool,
     /// Each version of `ca.crt` in the client Secret: its CAs, and when the next version replaced it.
     client_bundles: Vec<(BTreeSet<String>, Option<Timestamp>)>,
-    /// Whether members may present certificates that older versions do not verify. That is allowed if a CA's key was
-    /// lost, or on request.
-    is_grace_waived: bool,
+    /// Whether members may present certificates that older versions of `ca.crt` do not verify. That is allowed if a
+    /// CA's key was lost, or on request.
+    is_bundle_grace_waived: bool,
 }
 
-impl CaLedger {
+impl CaHistory {
     /// Allows members to present certificates that clients with an older `ca.crt` reject.
     pub fn waive_grace_period(&mut self) {
-        self.is_grace_waived = true;
+        self.is_bundle_grace_waived = true;
     }
 
-    /// Records the CAs that are in the client Secret now. `None` means that it does not exist.
+    /// Records the CAs that are in the client Secret now. Without that Secret (`None`), no client relies on any bundle.
     fn record_client_bundle(&mut self, trusted: Option<BTreeSet<String>>, now: Timestamp) {
         let Some(trusted) = trusted else {
             self.client_bundles.clear();
@@ -75,7 +73,7 @@ impl CaLedger {
 }
 
 /// A cache of issued certificates, shared by a world and its clones. The same request at the same time gets the same
-/// result. Otherwise random keys would make all runs differ.
+/// result. Otherwise random keys would make all runs differ, and no run could end early in a known state.
 #[derive(Clone, Default)]
 pub struct CertificateCache(Arc<Mutex<HashMap<String, IssuedCertificate>>>);
 
@@ -116,7 +114,8 @@ pub fn secret_file(secret: &Secret, file: &str) -> String {
 impl MountedCertificates {
     /// Whether the handshake succeeds: the member trusts the caller's CA, and its own certificate has not expired.
     pub fn accepts(&self, connection: &ConnectionSettings, now: Timestamp) -> bool {
-        let issuer = connection.issuer(Side::Client, false);
+        let use_newest_ca = false;
+        let issuer = connection.issuer(Side::Client, use_newest_ca);
         let is_valid = self.leaves[&Side::Client].until > now;
         is_valid && issuer.is_some_and(|issuer| self.trusted_cas[&Side::Client].contains(&issuer))
     }
@@ -128,11 +127,12 @@ impl MountedCertificates {
         connection: &ConnectionSettings,
         now: Timestamp,
     ) -> PresentedCertificates {
-        let port = |side: Side| {
-            let issuer = connection.issuer(side, true);
-            let is_accepted =
+        let presented_on_port = |side: Side| {
+            let use_newest_ca = true;
+            let issuer = connection.issuer(side, use_newest_ca);
+            let trusts_caller =
                 issuer.is_some_and(|issuer| self.trusted_cas[&side].contains(&issuer));
-            let is_accepted = is_accepted && self.leaves[&side].until > now;
+            let is_accepted = trusts_caller && self.leaves[&side].until > now;
             Port {
                 certificate: if is_accepted {
                     self.leaves[&side].sha256()
@@ -143,8 +143,8 @@ impl MountedCertificates {
             }
         };
         PresentedCertificates {
-            client: port(Side::Client),
-            peer: port(Side::Peer),
+            client: presented_on_port(Side::Client),
+            peer: presented_on_port(Side::Peer),
         }
     }
 }
@@ -155,8 +155,8 @@ impl World {
         T::deserialize(object.as_ref()).ok()
     }
 
-    /// The current content of a pod's certificate volume, or `Ok(None)` if it has none. Returns an error if a source is
-    /// missing, in which case the pod cannot start.
+    /// The current content of a pod's certificate volume, or `Ok(None)` if it has none. Returns an error if its
+    /// Secret or ConfigMap is missing, in which case the pod cannot start.
     pub fn certificates_of(&self, pod: &Value) -> Result<Option<MountedCertificates>, ()> {
         let volume = pod["spec"]["volumes"]
             .as_array()
@@ -212,13 +212,13 @@ impl World {
     }
 
     /// Checks that members trust each other's certificates, that clients trust the members, and that no CA is created
-    /// without a request.
+    /// that the scenario did not ask for.
     pub fn check_certificates(&mut self) {
         let running: Vec<(u64, &MountedCertificates)> = self
             .processes
             .values()
             .filter_map(|process| {
-                let (cluster, _) = process.running_as?;
+                let (cluster, _) = process.cluster_and_member_id?;
                 Some((cluster, process.certificates.as_ref()?))
             })
             .collect();
@@ -236,7 +236,7 @@ impl World {
             }
         }
 
-        // Members trust clients. Only certificates of a leaked CA are refused at once.
+        // Members must trust the clients' certificate, unless a CA has leaked: that one is dropped without waiting.
         let client_secret: Option<Secret> =
             self.read("secrets", &format!("{CLUSTER_NAME}-client-tls"));
         let client_certificates: Vec<Certificate> = client_secret
@@ -258,64 +258,65 @@ impl World {
         }
 
         // Clients trust members.
-        let trusted =
+        let trusted_by_clients =
             client_secret.map(|secret| certificate_names(&secret_file(&secret, "ca.crt")));
         let presented_cas: BTreeSet<String> = running
             .iter()
             .map(|(_, member)| member.leaves[&Side::Client].issuer.clone())
             .collect();
-        if let Some(trusted) = &trusted {
-            for issuer in presented_cas.difference(trusted) {
+        if let Some(trusted_by_clients) = &trusted_by_clients {
+            for issuer in presented_cas.difference(trusted_by_clients) {
                 violations.push(format!(
                     "a member presents a certificate of {issuer}, which clients distrust"
                 ));
             }
         }
 
-        if let Some(violation) = violations
-            .pop()
-            .filter(|_| !self.ca_ledger.ignores_distrust)
-        {
+        // One violation is enough to fail the test.
+        if let Some(violation) = violations.pop() {
             self.record_violation(violation);
         }
-        self.check_client_bundles(trusted, &presented_cas);
-        self.update_ca_ledger();
+        self.check_client_bundles(trusted_by_clients, &presented_cas);
+        self.update_ca_history();
     }
 
-    /// Checks that clients that read `ca.crt` once can verify members, until `bundleGrace` after the file changed.
+    /// Checks that an old copy of `ca.crt` still verifies the members, until `bundleGrace` after it was replaced.
     fn check_client_bundles(
         &mut self,
         trusted: Option<BTreeSet<String>>,
         presented_cas: &BTreeSet<String>,
     ) {
         let now = self.now();
-        self.ca_ledger.record_client_bundle(trusted, now);
+        self.ca_history.record_client_bundle(trusted, now);
         let cluster = self.cluster(CLUSTER_NAME);
-        let Some(cluster) = cluster.filter(|_| !self.ca_ledger.client_bundles.is_empty()) else {
-            self.ca_ledger.is_grace_waived = false;
+        let Some(cluster) = cluster.filter(|_| !self.ca_history.client_bundles.is_empty()) else {
+            // Without a cluster or a client Secret there are no clients to protect, and an earlier waiver ends.
+            self.ca_history.is_bundle_grace_waived = false;
             return;
         };
 
         let annotations = cluster.metadata.annotations.unwrap_or_default();
-        let waivers = [CLIENTS_TRUST, LEAKED_CA].map(|key| annotations.contains_key(key));
-        let client = &cluster.spec.tls.client;
+        let is_waived_by_user =
+            annotations.contains_key(CLIENTS_TRUST) || annotations.contains_key(LEAKED_CA);
+        let client_tls = &cluster.spec.tls.client;
         let authority: Option<Secret> = self.read("secrets", &format!("{CLUSTER_NAME}-client-ca"));
         let has_lost_key =
             authority.is_none_or(|authority| secret_file(&authority, "tls.key").is_empty());
-        // Users that provide certificates or enable TLS must update their clients, as the docs describe.
-        self.ca_ledger.is_grace_waived |=
-            waivers.contains(&true) || has_lost_key || client.secret_ref.is_some();
+        // Users that provide their own certificates must update their clients themselves, as the docs describe.
+        self.ca_history.is_bundle_grace_waived |=
+            is_waived_by_user || has_lost_key || client_tls.secret_ref.is_some();
 
-        let grace = crds::duration::parse(&client.bundle_grace).unwrap();
-        let may_be_in_use =
-            |until: &Option<Timestamp>| until.is_none_or(|until| now < until + grace);
+        let grace = crds::duration::parse(&client_tls.bundle_grace).unwrap();
+        let may_be_in_use = |replaced_at: &Option<Timestamp>| {
+            replaced_at.is_none_or(|replaced_at| now < replaced_at + grace)
+        };
         let outdated = self
-            .ca_ledger
+            .ca_history
             .client_bundles
             .iter()
-            .filter(|(_, until)| may_be_in_use(until))
+            .filter(|(_, replaced_at)| may_be_in_use(replaced_at))
             .find(|(trusted, _)| !presented_cas.is_subset(trusted));
-        if let Some((trusted, _)) = outdated.filter(|_| !self.ca_ledger.is_grace_waived) {
+        if let Some((trusted, _)) = outdated.filter(|_| !self.ca_history.is_bundle_grace_waived) {
             let violation = format!(
                 "members present certificates of {presented_cas:?}, and clients know {trusted:?}"
             );
@@ -323,35 +324,36 @@ impl World {
         }
     }
 
-    fn update_ca_ledger(&mut self) {
-        for secret in self.store.all("secrets") {
+    /// Records the CAs in each changed CA Secret. Checks that client and peer TLS each have only their initial CA and
+    /// those that the scenario allows.
+    fn update_ca_history(&mut self) {
+        for secret in self.store.list_objects("secrets") {
             let name = secret["metadata"]["name"].as_str().unwrap().to_owned();
             let version = secret["metadata"]["resourceVersion"].clone();
             let side = Side::ALL
                 .into_iter()
                 .find(|side| name.ends_with(&format!("-{}-ca", side.name())));
-            let Some(side) =
-                side.filter(|_| self.recorded_ca_versions.get(&name) != Some(&version))
-            else {
+            let Some(side) = side else { continue };
+            if self.recorded_ca_versions.get(&name) == Some(&version) {
                 continue;
-            };
+            }
 
             self.recorded_ca_versions.insert(name, version);
             let secret: Secret = Secret::deserialize(secret.as_ref()).unwrap();
             for file in ["tls.crt", "next.crt", "old.crt"] {
                 let names = certificate_names(&secret_file(&secret, file)).into_iter();
-                self.ca_ledger
+                self.ca_history
                     .known_cas
                     .extend(names.map(|name| (side, name)));
             }
 
             let count = self
-                .ca_ledger
+                .ca_history
                 .known_cas
                 .iter()
                 .filter(|(ca_side, _)| *ca_side == side)
                 .count();
-            if count > 1 + self.ca_ledger.extra_cas_allowed {
+            if count > 1 + self.ca_history.extra_cas_allowed {
                 self.record_violation(format!(
                     "{count} CAs for {side:?}, more than were requested"
                 ));

@@ -11,12 +11,13 @@ pub const DEFAULT_QUOTA_MIB: u64 = 1024;
 #[derive(Clone, Debug)]
 pub struct Databases {
     pub revision: i64,
+    /// The revision of the last compaction.
     pub compacted: i64,
     /// The size of the live keys.
     live_mib: u64,
     /// The size of the history.
     history_mib: u64,
-    /// The free space in each member's database.
+    /// The free space in each member's database, by member ID.
     free_mib: BTreeMap<u64, u64>,
     pub alarms: BTreeSet<Alarm>,
     /// Members with corrupt keys.
@@ -64,11 +65,12 @@ impl Databases {
         self.free_mib.insert(member, mebibytes);
     }
 
-    /// Whether no database has free space.
+    /// Whether no database has space left to reclaim.
     pub fn is_defragmented(&self) -> bool {
         self.free_mib.values().all(|free_mib| *free_mib == 0)
     }
 
+    /// The size of the live keys and the history, in MiB.
     pub fn in_use(&self) -> u64 {
         self.live_mib + self.history_mib
     }
@@ -77,16 +79,17 @@ impl Databases {
     pub fn hash(&self, member: u64) -> u32 {
         const INTACT: u32 = 7;
         const CORRUPT: u32 = 8;
-        match (
-            self.corrupt_members.contains(&member),
-            self.has_distinct_corruptions,
-        ) {
-            (false, _) => INTACT,
-            (true, false) => CORRUPT,
-            (true, true) => 100 + u32::try_from(member).unwrap(),
+        if !self.corrupt_members.contains(&member) {
+            INTACT
+        } else if self.has_distinct_corruptions {
+            // Any value that is unique to the member will do.
+            100 + u32::try_from(member).unwrap()
+        } else {
+            CORRUPT
         }
     }
 
+    /// The size of a member's database file, including its free space, in MiB.
     pub fn size(&self, member: u64) -> u64 {
         self.in_use() + self.free_mib.get(&member).copied().unwrap_or_default()
     }
@@ -103,6 +106,7 @@ impl Databases {
         }
     }
 
+    /// Discards the history. Its space stays in each member's file until a defragmentation.
     pub fn compact(&mut self, revision: i64, members: &[u64]) {
         if revision <= self.compacted {
             return;

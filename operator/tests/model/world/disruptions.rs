@@ -28,11 +28,11 @@ impl World {
 
     /// Keeps the next pods of a member from starting.
     pub fn block_pod_start(&mut self, member: &str) {
-        self.unstartable.insert(member.to_owned());
+        self.unstartable_members.insert(member.to_owned());
     }
 
     pub fn unblock_pod_starts(&mut self) {
-        self.unstartable = BTreeSet::new();
+        self.unstartable_members = BTreeSet::new();
     }
 
     /// Deletes a pod. On a failed node it stays Terminating.
@@ -56,12 +56,12 @@ impl World {
 
     /// Deletes all pods at once.
     pub fn delete_all_pods(&mut self) {
-        for pod in self.store.all("pods") {
+        for pod in self.store.list_objects("pods") {
             self.delete_pod(&string_of(&pod["metadata"]["name"]));
         }
     }
 
-    /// Deletes a PVC. It is removed when its pod is.
+    /// Requests the deletion of a PVC. It is removed once no pod uses it.
     pub fn delete_pvc(&mut self, name: &str) {
         self.store
             .change("persistentvolumeclaims", NAMESPACE, name, |pvc| {
@@ -69,7 +69,7 @@ impl World {
             });
     }
 
-    /// Makes a member's volume return I/O errors, for all pods.
+    /// Makes a member's volume return I/O errors, whichever pod mounts it.
     pub fn break_disk(&mut self, member: &str) {
         self.failing_disks.insert(member.to_owned(), None);
     }
@@ -100,7 +100,7 @@ impl World {
     }
 
     /// Gives a member's volume the identity of another member.
-    pub fn mislabel_disk(&mut self, member: &str) {
+    pub fn give_identity_of_other_member(&mut self, member: &str) {
         let pvc = self.store.pvc(member);
         let uid = string_of(&pvc.unwrap()["metadata"]["uid"]);
         let identity = &mut self.disks.get_mut(&uid).unwrap().identity;
@@ -108,13 +108,13 @@ impl World {
     }
 
     /// Gives a member's volume the data of another cluster, in which it is the only member.
-    pub fn graft_foreign_data(&mut self, member: &str) {
+    pub fn give_data_of_other_cluster(&mut self, member: &str) {
         let pvc = self.store.pvc(member);
         let uid = string_of(&pvc.unwrap()["metadata"]["uid"]);
-        let cluster = self.allocate_id();
-        let id = self.allocate_id();
+        let cluster_id = self.allocate_id();
+        let member_id = self.allocate_id();
         let only_member = Member {
-            id,
+            id: member_id,
             name: member.to_owned(),
             peer_urls: vec!["http://elsewhere:2380".to_owned()],
             learner: false,
@@ -123,32 +123,39 @@ impl World {
             members: vec![only_member],
             ..Cluster::default()
         };
-        self.clusters.insert(cluster, foreign_cluster);
-        self.disks.get_mut(&uid).unwrap().data = Some((cluster, id));
+        self.clusters.insert(cluster_id, foreign_cluster);
+        self.disks.get_mut(&uid).unwrap().data = Some((cluster_id, member_id));
     }
 
-    /// Sets the size of the live keys and of the history, in MiB.
-    pub fn fill_databases(&mut self, live_mib: u64, history_mib: u64) {
+    /// Sets the size of the live keys and of the old revisions, in MiB.
+    pub fn fill_databases(&mut self, live_mib: u64, old_revisions_mib: u64) {
         for cluster in self.clusters.values_mut() {
-            cluster.databases.fill(live_mib, history_mib);
+            cluster.databases.fill(live_mib, old_revisions_mib);
         }
     }
 
-    /// Exceeds the default quota with history, which a compaction can reclaim.
-    pub fn fill_quota_with_history(&mut self) {
-        self.fill_databases(100, 950);
+    /// Exceeds the default quota with old revisions, which a compaction can reclaim.
+    pub fn fill_quota_with_old_revisions(&mut self) {
+        let (live_mib, old_revisions_mib) = (100, 950);
+        self.fill_databases(live_mib, old_revisions_mib);
     }
 
     /// Exceeds the default quota with keys that only a user can delete.
     pub fn fill_quota_with_live_keys(&mut self) {
-        self.fill_databases(950, 100);
+        let (live_mib, old_revisions_mib) = (950, 100);
+        self.fill_databases(live_mib, old_revisions_mib);
+    }
+
+    /// Corrupts the keys of `member`, and raises a CORRUPT alarm that names it.
+    pub fn corrupt_member(&mut self, member: &str) {
+        self.corrupt_member_with_alarm_on(member, member);
     }
 
     /// Corrupts the keys of `member`, and raises a CORRUPT alarm that names `accused`.
-    pub fn corrupt(&mut self, member: &str, accused: &str) {
-        let (_, accused) = self.databases_and_member_id(accused);
-        let (databases, member) = self.databases_and_member_id(member);
-        databases.corrupt(member, accused);
+    pub fn corrupt_member_with_alarm_on(&mut self, member: &str, accused: &str) {
+        let (_, accused_id) = self.databases_and_member_id(accused);
+        let (databases, corrupt_id) = self.databases_and_member_id(member);
+        databases.corrupt(corrupt_id, accused_id);
     }
 
     /// Removes a member from etcd's member list manually.
@@ -173,11 +180,12 @@ impl World {
         let running: BTreeSet<u64> = self
             .processes
             .values()
-            .filter_map(|process| Some(process.running_as?.1))
+            .filter_map(|process| process.cluster_and_member_id)
+            .map(|(_, member_id)| member_id)
             .collect();
         self.clusters.values().any(|cluster| {
             let is_member = cluster.members.iter().any(|member| member.name == name);
-            let others: Vec<u64> = cluster
+            let other_voters: Vec<u64> = cluster
                 .voters()
                 .filter(|id| {
                     cluster
@@ -186,26 +194,29 @@ impl World {
                         .any(|member| member.id == *id && member.name != name)
                 })
                 .collect();
-            let running_others = others.iter().filter(|id| running.contains(id)).count();
-            // With corrupt members, the majority is needed to decide which keys are correct.
-            is_member
-                && running_others > others.len() / 2
-                && cluster.databases.corrupt_members.is_empty()
+            let running_others = other_voters
+                .iter()
+                .filter(|id| running.contains(id))
+                .count();
+            let keeps_quorum = running_others > other_voters.len() / 2;
+            // While a member is corrupt, none may be removed: all are needed to decide which keys are correct.
+            is_member && keeps_quorum && cluster.databases.corrupt_members.is_empty()
         })
     }
 
     /// Whether the members with intact data are still a quorum if this member loses its data.
     pub fn can_lose_data_of(&self, name: &str) -> bool {
-        let with_data: BTreeSet<(u64, u64)> = self
+        // The cluster ID and member ID of the data on each PVC that is not being deleted.
+        let ids_on_disks: BTreeSet<(u64, u64)> = self
             .store
-            .all("persistentvolumeclaims")
+            .list_objects("persistentvolumeclaims")
             .into_iter()
             .filter(|pvc| pvc["metadata"]["deletionTimestamp"].is_null())
             .filter_map(|pvc| self.disks.get(&string_of(&pvc["metadata"]["uid"])))
             .filter_map(|disk| disk.data)
             .collect();
         self.clusters.iter().any(|(id, cluster)| {
-            let is_named = |voter: u64| {
+            let is_given_member = |voter: u64| {
                 cluster
                     .members
                     .iter()
@@ -213,14 +224,16 @@ impl World {
             };
             let corrupt = &cluster.databases.corrupt_members;
             let is_intact =
-                |voter: &u64| with_data.contains(&(*id, *voter)) && !corrupt.contains(voter);
-            let others = cluster.voters().filter(|voter| !is_named(*voter));
-            let voters = cluster.voters().count();
-            cluster.voters().any(is_named) && others.filter(is_intact).count() > voters / 2
+                |voter: &u64| ids_on_disks.contains(&(*id, *voter)) && !corrupt.contains(voter);
+            let others = cluster.voters().filter(|voter| !is_given_member(*voter));
+            let voter_count = cluster.voters().count();
+            cluster.voters().any(is_given_member)
+                && others.filter(is_intact).count() > voter_count / 2
         })
     }
 
-    /// Restarts all members, this one without its data. Does nothing if that would lose the quorum.
+    /// Restarts all members, the named one without its data. Does nothing and returns false if that would lose the
+    /// quorum.
     pub fn restart_all_and_wipe(&mut self, name: &str) -> bool {
         let keeps_quorum = self.can_lose_data_of(name);
         if keeps_quorum {

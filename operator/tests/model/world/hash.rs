@@ -1,4 +1,4 @@
-//! Hashes the part of the world's state that affects the future.
+//! Hashes all state of the world that the rest of a run depends on, so that `KnownStates` can recognize equal states.
 
 use std::{
     fmt::{self, Debug, Write},
@@ -19,12 +19,13 @@ impl<H: Hasher> Write for HashWriter<'_, H> {
 
 impl Hash for World {
     fn hash<H: Hasher>(&self, state: &mut H) {
+        // Without `..`, a new field of `World` does not compile until it is either hashed or ignored here.
         let Self {
             store,
             tick,
             disks,
             processes,
-            ca_ledger,
+            ca_history,
             clusters,
             nodes,
             archive,
@@ -33,41 +34,42 @@ impl Hash for World {
             client_schemes,
             connected_clients,
             needs_4gi_memory,
-            unpullable_image,
+            unpullable_image_prefix,
             failing_disks,
-            unstartable,
-            unattachable,
-            refuses_request,
+            unstartable_members,
+            unattachable_pvcs,
+            refusal_predicate,
             scale_down_lag_ticks,
             scaled_down_at,
             hash_job,
-            with_short_log,
-            with_uncommitted_entries,
+            short_log_members,
+            members_with_uncommitted_entries,
             failing_transferees,
             discarded,
             is_auth_enabled,
             accepts_split_brain,
             bootstraps,
-            next_id,
-            // Caches and random keys.
+            last_id,
+            // Caches and random keys do not affect what happens next.
             recorded_ca_versions: _,
             certificate_cache: _,
-            // A fault is injected only once, and the rest is history.
+            // Hashes are only compared once a run's single fault is over. The other fields only record the past.
             fault: _,
             calls: _,
             writes: _,
             used_permissions: _,
-            killed: _,
+            kill_signal: _,
             violations: _,
             log: _,
         } = self;
 
         store.hash(state);
-        let fields: [&dyn Debug; 26] = [
+        // Not all of these types implement `Hash`, so their debug output is hashed.
+        let fields: [&dyn Debug; 28] = [
             tick,
             disks,
             processes,
-            ca_ledger,
+            ca_history,
             clusters,
             nodes,
             archive,
@@ -76,28 +78,30 @@ impl Hash for World {
             client_schemes,
             connected_clients,
             needs_4gi_memory,
-            unpullable_image,
+            unpullable_image_prefix,
             failing_disks,
-            unstartable,
-            unattachable,
-            refuses_request,
+            unstartable_members,
+            unattachable_pvcs,
+            refusal_predicate,
             scale_down_lag_ticks,
             scaled_down_at,
             hash_job,
-            with_short_log,
-            with_uncommitted_entries,
+            short_log_members,
+            members_with_uncommitted_entries,
             failing_transferees,
             discarded,
-            &(is_auth_enabled, accepts_split_brain, bootstraps),
-            next_id,
+            is_auth_enabled,
+            accepts_split_brain,
+            bootstraps,
+            last_id,
         ];
         write!(HashWriter(state), "{fields:?}").unwrap();
     }
 }
 
 impl World {
-    /// Whether the fault, if there is one, has been injected.
-    pub fn has_injected_fault(&self) -> bool {
+    /// Whether the run's fault has been injected. Also true for a run without a fault.
+    pub fn has_no_pending_fault(&self) -> bool {
         self.fault.is_none_or(|fault| {
             if fault.counts_only_writes {
                 self.writes >= fault.call_number

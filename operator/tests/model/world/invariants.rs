@@ -22,13 +22,15 @@ impl World {
                 .iter()
                 .filter(|member| member.learner)
                 .count();
+            // The modelled etcd accepts at most two learners.
             if learners > 2 {
                 self.record_violation(format!("{learners} learners at once"));
             }
-            self.check_budget(id);
+            self.check_disruption_budget(id);
         }
 
-        for service in self.store.all("services") {
+        // The client Service selects only pods with the serving label, and only voters may have that label.
+        for service in self.store.list_objects("services") {
             let selector = &service["spec"]["selector"];
             let name = string_of(&service["metadata"]["name"]);
             if name.ends_with("-client") && selector["cairn.dev/serving"] != "true" {
@@ -36,13 +38,13 @@ impl World {
             }
         }
 
-        for pod in self.store.all("pods") {
+        for pod in self.store.list_objects("pods") {
             if pod["metadata"]["labels"]["cairn.dev/serving"] == "true" {
                 let process = self.processes.get(&string_of(&pod["metadata"]["uid"]));
-                let is_voter = process
-                    .and_then(|process| process.running_as)
-                    .is_none_or(|(cluster, member)| self.clusters[&cluster].is_voter(member));
-                if !is_voter {
+                let is_learner = process
+                    .and_then(|process| process.cluster_and_member_id)
+                    .is_some_and(|(cluster, member)| !self.clusters[&cluster].is_voter(member));
+                if is_learner {
                     self.record_violation("clients reach a learner".to_owned());
                 }
             }
@@ -53,20 +55,22 @@ impl World {
     pub(super) fn check_restart(&mut self, pod: &Value) {
         let name = string_of(&pod["metadata"]["name"]);
         let process = self.processes.get(&string_of(&pod["metadata"]["uid"]));
-        let Some((cluster, member)) = process.and_then(|process| process.running_as) else {
+        let Some((cluster, member)) = process.and_then(|process| process.cluster_and_member_id)
+        else {
             return;
         };
-        let voters = self.clusters[&cluster].voters().count();
+        let voter_count = self.clusters[&cluster].voters().count();
         let leader = self.leader(cluster);
-        if voters < 2 || leader.is_none() {
+        // A single voter cannot transfer leadership, and a cluster without a leader has no quorum to keep.
+        if voter_count < 2 || leader.is_none() {
             return;
         }
 
         if leader == Some(member) {
             self.record_violation(format!("the leader {name} was restarted"));
         }
-        let others = self.running_members(cluster).len() - 1;
-        if self.clusters[&cluster].is_voter(member) && others <= voters / 2 {
+        let other_running_members = self.running_members(cluster).len() - 1;
+        if self.clusters[&cluster].is_voter(member) && other_running_members <= voter_count / 2 {
             self.record_violation(format!("the restart of {name} took the quorum"));
         }
     }
@@ -78,14 +82,17 @@ impl World {
             return;
         };
 
+        // A serving pod may only be evicted, because a deletion bypasses the PodDisruptionBudget.
         if let (&http::Method::DELETE, "pods") = (method, plural) {
             let pod = self.store.pod(name);
-            let serves = |pod: &Value| {
+            let is_serving = |pod: &Value| {
                 pod["status"]["conditions"][0]["status"] == "True"
                     && pod["metadata"]["labels"]["cairn.dev/serving"] == "true"
             };
-            if pod.is_some_and(|pod| serves(pod)) {
-                self.record_violation(format!("{name} serves and was deleted past its budget"));
+            if pod.is_some_and(|pod| is_serving(pod)) {
+                self.record_violation(format!(
+                    "{name} serves clients and was deleted instead of evicted"
+                ));
             }
         }
 
@@ -98,13 +105,15 @@ impl World {
             return;
         }
 
-        let member = name.strip_suffix("-wal").unwrap_or(name);
+        // The objects of a member may be deleted only after its removal from etcd, or after a restore replaced its
+        // cluster.
+        let member_name = name.strip_suffix("-wal").unwrap_or(name);
         let disk = self
             .store
-            .pvc(member)
+            .pvc(member_name)
             .map(|pvc| string_of(&pvc["metadata"]["uid"]))
             .and_then(|uid| self.disks.get(&uid));
-        let Some((cluster, member)) = disk.and_then(|disk| disk.data) else {
+        let Some((cluster, member_id)) = disk.and_then(|disk| disk.data) else {
             return;
         };
         if !self.archive.is_in_use(cluster) {
@@ -112,13 +121,13 @@ impl World {
         }
 
         let members = self.clusters.get(&cluster).map(|cluster| &cluster.members);
-        if members.is_some_and(|members| members.iter().any(|entry| entry.id == member)) {
+        if members.is_some_and(|members| members.iter().any(|entry| entry.id == member_id)) {
             self.record_violation(format!("{plural} {name} of a member was deleted"));
         }
     }
 
     /// Checks that the messages in a cluster's status and events are readable for users.
-    pub(super) fn check_messages(&mut self, description: &str, object: &Value) {
+    pub(super) fn check_messages(&mut self, request: &str, object: &Value) {
         let status = &object["status"];
         let conditions = status["conditions"].as_array().into_iter().flatten();
         let members = status["members"].as_array().into_iter().flatten();
@@ -128,7 +137,7 @@ impl World {
             .chain([&object["note"]])
             .filter_map(Value::as_str)
             .find_map(|message| Some(format!("{:?} in {message}", find_formatting_flaw(message)?)));
-        let is_for_users = description.contains("etcdclusters") || description.contains("events");
+        let is_for_users = request.contains("etcdclusters") || request.contains("events");
         if is_for_users && let Some(flaw) = flaw {
             self.record_violation(format!("a message for users has {flaw}"));
         }
@@ -138,19 +147,19 @@ impl World {
     fn check_url_schemes(&mut self) {
         let mut violations = Vec::new();
         for process in self.processes.values() {
-            let Some((cluster, id)) = process.running_as else {
+            let Some((cluster, id)) = process.cluster_and_member_id else {
                 continue;
             };
             let members = &self.clusters[&cluster].members;
-            let Some(entry) = members.iter().find(|entry| entry.id == id) else {
+            let Some(member) = members.iter().find(|member| member.id == id) else {
                 continue;
             };
 
-            let scheme = entry.peer_urls[0].split(':').next().unwrap_or_default();
+            let scheme = member.peer_urls[0].split(':').next().unwrap_or_default();
             if !process.schemes.contains(scheme) {
                 violations.push(format!(
                     "{} has a peer URL with {scheme}, and does not listen for it",
-                    entry.name
+                    member.name
                 ));
             }
 
@@ -161,7 +170,7 @@ impl World {
             if scheme == "https" && has_peer_without_tls {
                 violations.push(format!(
                     "a member without a certificate has to call {}",
-                    entry.name
+                    member.name
                 ));
             }
 
@@ -170,11 +179,12 @@ impl World {
             {
                 violations.push(format!(
                     "clients use {scheme}, and {} does not listen for it",
-                    entry.name
+                    member.name
                 ));
             }
         }
 
+        // One violation is enough to fail the test.
         if let Some(violation) = violations.pop() {
             self.record_violation(violation);
         }
@@ -185,15 +195,16 @@ impl World {
         &mut self,
         member: &Member,
         leader: Option<u64>,
-        healthy_after: usize,
+        remaining_running_voters: usize,
     ) {
-        if leader == Some(member.id) && healthy_after > 0 {
+        // If no other voter runs, the leader had no member to transfer leadership to.
+        if leader == Some(member.id) && remaining_running_voters > 0 {
             self.record_violation(format!("the leader {} was removed", member.name));
         }
-        let is_serving = self.store.all("pods").into_iter().any(|pod| {
+        let is_serving = self.store.list_objects("pods").into_iter().any(|pod| {
             let process = self.processes.get(&string_of(&pod["metadata"]["uid"]));
             process
-                .and_then(|process| process.running_as)
+                .and_then(|process| process.cluster_and_member_id)
                 .is_some_and(|(_, id)| id == member.id)
                 && pod["metadata"]["labels"]["cairn.dev/serving"] == "true"
         });
@@ -204,7 +215,7 @@ impl World {
 
     /// Checks that a serving member is removed only if there are more voters than desired, or if its keys may be
     /// corrupt.
-    pub(super) fn check_surplus(&mut self, cluster: u64, member: &Member) {
+    pub(super) fn check_removed_voter_is_surplus(&mut self, cluster: u64, member: &Member) {
         let Some(desired) = self
             .cluster(CLUSTER_NAME)
             .map(|object| object.spec.replicas)
@@ -228,21 +239,21 @@ impl World {
     }
 
     /// Checks that no eviction can break the quorum of a cluster with several voters.
-    pub(super) fn check_budget(&mut self, cluster: u64) {
+    pub(super) fn check_disruption_budget(&mut self, cluster: u64) {
         let voters: Vec<u64> = self.clusters[&cluster].voters().collect();
         // Ready pods of non-voters could satisfy the budget in place of voters.
-        let ready_non_voters = self.store.all("pods").into_iter().filter(|pod| {
+        let ready_non_voters = self.store.list_objects("pods").into_iter().filter(|pod| {
             let process = self.processes.get(&string_of(&pod["metadata"]["uid"]));
             let is_non_voter = process
-                .and_then(|process| process.running_as)
+                .and_then(|process| process.cluster_and_member_id)
                 .is_some_and(|(cluster_id, id)| cluster_id == cluster && !voters.contains(&id));
             is_non_voter && is_ready(pod)
         });
-        let voters = voters.len();
+        let voter_count = voters.len();
         let ready_non_voters = ready_non_voters.count();
 
-        // The invariant does not apply if the EtcdCluster is deleted.
-        let uid = self.disks.values().find_map(|disk| {
+        // The invariant does not apply once the EtcdCluster is deleted. The cluster's disks record that object's UID.
+        let cluster_uid = self.disks.values().find_map(|disk| {
             let is_of_cluster = disk
                 .data
                 .is_some_and(|(cluster_id, _)| cluster_id == cluster);
@@ -251,27 +262,32 @@ impl World {
                 .filter(|_| is_of_cluster)
                 .map(|identity| identity.cluster_uid.clone())
         });
-        let exists = self
+        let cluster_object_exists = self
             .store
-            .all("etcdclusters")
+            .list_objects("etcdclusters")
             .iter()
-            .any(|object| Some(string_of(&object["metadata"]["uid"])) == uid);
+            .any(|object| Some(string_of(&object["metadata"]["uid"])) == cluster_uid);
         // A hibernated cluster has no pod to evict.
-        let statefulsets = self.store.all("statefulsets");
+        let statefulsets = self.store.list_objects("statefulsets");
         let is_hibernated = statefulsets.iter().all(|set| set["spec"]["replicas"] == 0);
-        if voters < 2 || !self.archive.is_in_use(cluster) || !exists || is_hibernated {
+        if voter_count < 2
+            || !self.archive.is_in_use(cluster)
+            || !cluster_object_exists
+            || is_hibernated
+        {
             return;
         }
 
-        let budgets = self.store.all("poddisruptionbudgets");
-        let guaranteed = budgets
+        let budgets = self.store.list_objects("poddisruptionbudgets");
+        let kept_available = budgets
             .iter()
-            .filter_map(|budget| min_available(budget, voters))
+            .filter_map(|budget| min_available(budget, voter_count))
             .max();
-        let quorum = (voters / 2 + 1 + ready_non_voters) as u64;
-        if guaranteed.is_none_or(|guaranteed| guaranteed < quorum) {
+        // Ready non-voters count towards the budget too, so it must keep them in addition to a quorum.
+        let required_available = (voter_count / 2 + 1 + ready_non_voters) as u64;
+        if kept_available.is_none_or(|kept_available| kept_available < required_available) {
             let violation = format!(
-                "{voters} members vote, {ready_non_voters} others are ready and the budget keeps {guaranteed:?}"
+                "{voter_count} members vote, {ready_non_voters} others are ready and the budget keeps {kept_available:?}"
             );
             self.record_violation(violation);
         }

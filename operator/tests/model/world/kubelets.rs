@@ -21,9 +21,11 @@ const GRACE_TICKS: u64 = 1;
 impl World {
     /// Stops the servers of deleted pods at once, and removes the pods after the grace period.
     pub(super) fn terminate_pods(&mut self) {
-        for pod in self.store.all("pods") {
-            let terminating_since = pod["status"]["ends"].as_u64();
+        for pod in self.store.list_objects("pods") {
+            // `modelTerminatingSince` is the model's own status field, and holds a tick.
+            let terminating_since = pod["status"]["modelTerminatingSince"].as_u64();
             let name = string_of(&pod["metadata"]["name"]);
+            // The kubelet of a failed node cannot terminate the pod.
             if self.is_on_failed_node(&pod) {
                 continue;
             }
@@ -36,7 +38,7 @@ impl World {
                     let tick = self.tick;
                     self.processes.remove(&string_of(&pod["metadata"]["uid"]));
                     self.store.change("pods", NAMESPACE, &name, |pod| {
-                        pod["status"]["ends"] = json!(tick);
+                        pod["status"]["modelTerminatingSince"] = json!(tick);
                     });
                 }
                 None => {}
@@ -44,10 +46,11 @@ impl World {
         }
     }
 
+    /// Starts each member pod that can start, and crashes each server that has a reason to crash.
     pub(super) fn run_pods(&mut self) {
         for pod in self
             .store
-            .all("pods")
+            .list_objects("pods")
             .into_iter()
             .filter(|pod| !is_backup_pod(pod))
         {
@@ -62,7 +65,7 @@ impl World {
             let pvc_uid = string_of(&pvc["metadata"]["uid"]);
             let is_unmountable = pvc["metadata"]["deletionTimestamp"].is_string()
                 || pvc["status"]["phase"] == "Lost"
-                || self.unattachable.contains(&data_pvc_of(&pod))
+                || self.unattachable_pvcs.contains(&data_pvc_of(&pod))
                 || wal_pvc_of(&pod).is_some_and(|_| self.wal_pvc_uid(&pod).is_none());
             if !self.processes.contains_key(&uid) && is_unmountable {
                 continue;
@@ -78,8 +81,9 @@ impl World {
                     NAMESPACE,
                     &string_of(&pod["metadata"]["name"]),
                     |pod| {
+                        // 137 is the exit code after SIGKILL.
                         let reason = if code == 137 { "OOMKilled" } else { "Error" };
-                        pod["status"]["ended"] =
+                        pod["status"]["modelLastCrash"] =
                             json!({ "exitCode": code, "reason": reason, "message": message });
                     },
                 );
@@ -88,8 +92,8 @@ impl World {
 
             // A pod needs its image and its mounts to start.
             let can_start = || {
-                self.has_image(&pod)
-                    && !self.unstartable.contains(&data_pvc_of(&pod))
+                self.can_pull_image(&pod)
+                    && !self.unstartable_members.contains(&data_pvc_of(&pod))
                     && self.certificates_of(&pod).is_ok()
             };
             if !self.processes.contains_key(&uid) && !can_start() {
@@ -99,7 +103,7 @@ impl World {
             if self
                 .processes
                 .get(&uid)
-                .is_some_and(|process| process.running_as.is_none())
+                .is_some_and(|process| process.cluster_and_member_id.is_none())
             {
                 self.start_server(&pod, &uid, &pvc_uid);
             }
@@ -115,9 +119,10 @@ impl World {
         (!is_gone).then(|| string_of(&pvc["metadata"]["uid"]))
     }
 
-    fn has_image(&self, pod: &Value) -> bool {
+    /// Whether the pod's image can be pulled.
+    fn can_pull_image(&self, pod: &Value) -> bool {
         !self
-            .unpullable_image
+            .unpullable_image_prefix
             .into_iter()
             .chain([MISSING_IMAGE])
             .any(|prefix| image_of(pod).starts_with(prefix))
@@ -140,9 +145,10 @@ impl World {
             return Some((1, message));
         }
 
+        // A volume fails either for all pods, or only for the pod with the recorded UID.
         let failure = self.failing_disks.get(&data_pvc_of(pod));
-        if failure.is_some_and(|mount| {
-            mount.is_none() || mount.as_deref() == pod["metadata"]["uid"].as_str()
+        if failure.is_some_and(|affected_pod| {
+            affected_pod.is_none() || affected_pod.as_deref() == pod["metadata"]["uid"].as_str()
         }) {
             let message = r#"{"reason":"DiskFailed","message":"Input/output error","exitCode":70}"#;
             return Some((70, message));
@@ -152,79 +158,91 @@ impl World {
         let has_enough_memory = if self.needs_4gi_memory {
             memory == "4Gi"
         } else {
+            // Tests set a limit of 1Mi to make a server run out of memory.
             memory != "1Mi"
         };
+        // The kernel kills a process that exceeds its limit: exit code 137, and no message.
         (!has_enough_memory).then_some((137, ""))
     }
 
-    /// Refreshes the mounted record and certificates: at the start, when the pod changes, and periodically.
+    /// Refreshes the mounted bootstrap record and certificates: at the start, when the pod changes, and periodically.
     fn refresh_mounts(&mut self, pod: &Value, uid: &str) {
         let annotations = pod["metadata"]["annotations"].clone();
         let is_new = !self.processes.contains_key(uid);
         let tick = self.tick;
         let process = self.processes.entry(uid.to_owned()).or_default();
         if !is_new
-            && process.refreshed.0 == annotations
-            && tick < process.refreshed.1 + REFRESH_TICKS
+            && process.annotations_at_refresh == annotations
+            && tick < process.refreshed_at_tick + REFRESH_TICKS
         {
             return;
         }
-        process.refreshed = (annotations, tick);
+        process.annotations_at_refresh = annotations;
+        process.refreshed_at_tick = tick;
 
         let version = string_of(&pod["metadata"]["annotations"][VERSION]);
         process.etcd_version = versions::etcd_version(RELEASES, &version).unwrap_or_default();
+        // A member's PVC and the ConfigMap with its bootstrap record have the same name.
         let config_map = self.store.get("configmaps", NAMESPACE, &data_pvc_of(pod));
         let record = config_map
             .and_then(|map| map["data"]["record.json"].as_str())
             .and_then(|json| serde_json::from_str(json).ok());
         let certificates = self.certificates_of(pod);
         let schemes = listen_schemes(pod);
-        let quota = flag_value(pod, "quota-backend-bytes").and_then(|bytes| bytes.parse().ok());
+        let quota_bytes =
+            flag_value(pod, "quota-backend-bytes").and_then(|bytes| bytes.parse().ok());
 
         if let Some(process) = self.processes.get_mut(uid) {
             process.mounted_record = record;
             process.schemes = schemes;
-            process.quota = quota.map_or(DEFAULT_QUOTA_MIB, |bytes: u64| bytes >> 20);
-            process.blocks_operator = pod["metadata"]["labels"][BLOCK_OPERATOR_LABEL].is_string();
-            // If a source is deleted, the mounted files stay.
+            process.quota = quota_bytes.map_or(DEFAULT_QUOTA_MIB, |bytes: u64| bytes >> 20);
+            process.is_ready_but_unresponsive =
+                pod["metadata"]["labels"][BLOCK_OPERATOR_LABEL].is_string();
+            // If the Secret or ConfigMap of a volume is deleted, the mounted files stay.
             if let Ok(certificates) = certificates {
                 process.certificates = certificates;
             }
         }
     }
 
+    /// Reports the phase, the conditions and the container state of each member pod.
     pub(super) fn update_pod_statuses(&mut self) {
         for pod in self
             .store
-            .all("pods")
+            .list_objects("pods")
             .into_iter()
             .filter(|pod| !is_backup_pod(pod))
         {
             let uid = string_of(&pod["metadata"]["uid"]);
             let name = string_of(&pod["metadata"]["name"]);
-            let termination = pod["status"]["ended"].clone();
+            let termination = pod["status"]["modelLastCrash"].clone();
             if pod["metadata"]["deletionTimestamp"].is_string() {
                 continue;
             }
 
             let process = self.processes.get(&uid).cloned();
+            // A member is ready if it runs as a voter in a cluster that has a leader.
             let is_ready = process
                 .as_ref()
                 .filter(|process| !process.is_partitioned)
-                .and_then(|process| process.running_as)
+                .and_then(|process| process.cluster_and_member_id)
                 .is_some_and(|(cluster, member)| {
                     self.leader(cluster).is_some() && self.clusters[&cluster].is_voter(member)
                 });
 
             let is_unattachable =
-                process.is_none() && self.unattachable.contains(&data_pvc_of(&pod));
+                process.is_none() && self.unattachable_pvcs.contains(&data_pvc_of(&pod));
             // A pod that has not started has only the condition PodScheduled.
-            let is_pending = process.is_none()
+            let awaits_start = process.is_none()
                 && termination.is_null()
                 && !self.is_on_failed_node(&pod)
-                && self.has_image(&pod)
+                && self.can_pull_image(&pod)
                 && !is_unattachable;
-            let condition_type = if is_pending { "PodScheduled" } else { "Ready" };
+            let condition_type = if awaits_start {
+                "PodScheduled"
+            } else {
+                "Ready"
+            };
             let condition_status = if is_ready { "True" } else { "False" };
             // Keep the transition time while the condition stays the same.
             let previous = &pod["status"]["conditions"][0];
@@ -235,7 +253,7 @@ impl World {
                     json!(self.now().to_string())
                 };
             let mut conditions = json!([{ "type": condition_type, "status": condition_status, "lastTransitionTime": since }]);
-            if is_pending && node_of(&pod).is_empty() {
+            if awaits_start && node_of(&pod).is_empty() {
                 conditions[0]["message"] = json!(self.scheduler_message(&pod));
             }
             if is_unattachable && let Some(conditions) = conditions.as_array_mut() {
@@ -244,13 +262,15 @@ impl World {
                     .push(json!({ "type": condition_type, "status": "False", "lastTransitionTime": since }));
             }
 
-            let mut status = match (&process, termination.is_null()) {
+            let has_crashed = !termination.is_null();
+            let mut status = match (&process, has_crashed) {
+                // The kubelet of a failed node reports nothing, so only the conditions change.
                 _ if self.is_on_failed_node(&pod) => {
-                    let mut last = pod["status"].clone();
-                    last["conditions"] = conditions;
-                    last
+                    let mut last_status = pod["status"].clone();
+                    last_status["conditions"] = conditions;
+                    last_status
                 }
-                (None, true) if !self.has_image(&pod) => json!({
+                (None, false) if !self.can_pull_image(&pod) => json!({
                     "phase": "Pending",
                     "conditions": conditions,
                     "containerStatuses": [{
@@ -261,8 +281,9 @@ impl World {
                         } },
                     }],
                 }),
-                (None, true) => json!({ "phase": "Pending", "conditions": conditions }),
-                (Some(_), true) => json!({
+                (None, false) => json!({ "phase": "Pending", "conditions": conditions }),
+                // In the model, a pod's UID serves as its address.
+                (Some(_), false) => json!({
                     "phase": "Running",
                     "podIP": uid,
                     "conditions": conditions,
@@ -271,7 +292,7 @@ impl World {
                         "state": { "running": {} },
                     }],
                 }),
-                (_, false) => json!({
+                (_, true) => json!({
                     "phase": "Running",
                     "podIP": uid,
                     "conditions": conditions,
@@ -283,8 +304,9 @@ impl World {
                 }),
             };
 
-            if !termination.is_null() {
-                status["ended"] = termination;
+            // Keep the model's own record of the crash for the next tick.
+            if has_crashed {
+                status["modelLastCrash"] = termination;
             }
             self.store.set_status("pods", &name, status);
         }
@@ -296,7 +318,7 @@ impl World {
 
     /// Partitions the pods of a node, which keep running, or heals the partition.
     pub fn set_partitioned(&mut self, node: &str, is_partitioned: bool) {
-        for pod in self.store.all("pods") {
+        for pod in self.store.list_objects("pods") {
             if node_of(&pod) == node
                 && let Some(process) = self.processes.get_mut(&string_of(&pod["metadata"]["uid"]))
             {
@@ -309,17 +331,17 @@ impl World {
     pub fn count_partitioned(&self) -> usize {
         self.processes
             .values()
-            .filter(|process| process.is_partitioned && process.running_as.is_some())
+            .filter(|process| process.is_partitioned && process.cluster_and_member_id.is_some())
             .count()
     }
 
-    /// Stops the processes on a node.
-    pub fn stop_pods_of(&mut self, node: &str) {
-        for pod in self.store.all("pods") {
+    /// Stops the servers in the pods of a node.
+    pub fn stop_servers_on_node(&mut self, node: &str) {
+        for pod in self.store.list_objects("pods") {
             if node_of(&pod) == node
                 && let Some(process) = self.processes.get_mut(&string_of(&pod["metadata"]["uid"]))
             {
-                process.running_as = None;
+                process.cluster_and_member_id = None;
             }
         }
     }

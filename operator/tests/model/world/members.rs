@@ -22,14 +22,19 @@ const HASH_TICKS: u64 = 3;
 /// Ticks that a learner needs to catch up.
 const CATCH_UP_TICKS: u64 = 3;
 
-/// The commit index of a member that has caught up, of one with a short log, and of a learner that has not caught up.
+/// The commit index of a member that has caught up.
 const COMMIT_INDEX: u64 = 100;
+/// The commit index of a member that lacks the last few entries.
 const SHORT_LOG_INDEX: u64 = 95;
+/// The commit index of a learner that is far behind.
 const LAGGING_INDEX: u64 = 10;
+/// The model holds no elections, so the raft term never changes.
+const RAFT_TERM: u64 = 2;
+const MAX_LEARNERS: usize = 2;
 /// The number of entries after the commit index, in a log that has any.
 const UNCOMMITTED_ENTRIES: u64 = 3;
 
-/// The members as the operator reaches them. A pod's address is its UID.
+/// The members as the operator reaches them. The model has no network, so a pod's UID serves as its address.
 #[derive(Clone)]
 pub struct ModelEtcd {
     world: Arc<Mutex<World>>,
@@ -44,10 +49,15 @@ impl ModelEtcd {
         }
     }
 
-    /// A server that does not serve yet accepts connections but does not respond.
-    async fn hang_until_timeout(&self, address: &str, timeout: Duration) {
-        let is_serving = |process: &PodProcess| process.running_as.is_some();
-        let is_starting = self.world.lock().processes.get(address).map(is_serving) == Some(false);
+    /// Waits for `timeout` if the server at `address` is still starting: it accepts connections but does not respond.
+    async fn hang_if_starting(&self, address: &str, timeout: Duration) {
+        let has_no_server = |process: &PodProcess| process.cluster_and_member_id.is_none();
+        let is_starting = self
+            .world
+            .lock()
+            .processes
+            .get(address)
+            .is_some_and(has_no_server);
         if is_starting {
             sleep(timeout).await;
         }
@@ -59,7 +69,8 @@ impl ModelEtcd {
         description: &str,
         serve: impl FnOnce(&mut World) -> Result<T, String> + Send,
     ) -> Result<T, String> {
-        self.call(false, description, serve).await
+        let is_write = false;
+        self.call(is_write, description, serve).await
     }
 
     /// Serves one call that changes the cluster.
@@ -68,7 +79,8 @@ impl ModelEtcd {
         description: &str,
         serve: impl FnOnce(&mut World) -> Result<T, String> + Send,
     ) -> Result<T, String> {
-        self.call(true, description, serve).await
+        let is_write = true;
+        self.call(is_write, description, serve).await
     }
 
     /// Serves one call, with its fault if it gets one.
@@ -78,7 +90,10 @@ impl ModelEtcd {
         description: &str,
         serve: impl FnOnce(&mut World) -> Result<T, String> + Send,
     ) -> Result<T, String> {
-        let fault_kind = self.world.lock().register_call(is_write, description);
+        let fault_kind = self
+            .world
+            .lock()
+            .count_call_and_get_fault(is_write, description);
         match fault_kind {
             FaultKind::None => {
                 if is_write {
@@ -107,8 +122,8 @@ impl ModelEtcd {
     }
 }
 
-/// Finds a cluster with a quorum that has a voter at one of the addresses.
-fn find_quorum(
+/// Authenticates, and returns the ID of a cluster that has a quorum and a voter at one of the addresses.
+fn cluster_id_with_quorum(
     world: &World,
     connection: &ConnectionSettings,
     addresses: &[String],
@@ -155,13 +170,13 @@ impl Etcd for ModelEtcd {
         address: &str,
         timeout: Duration,
     ) -> Result<PresentedCertificates, String> {
-        self.hang_until_timeout(address, timeout).await;
+        self.hang_if_starting(address, timeout).await;
         self.read("fetch certificates", |world| {
             let process = world.processes.get(address).ok_or("cannot connect")?;
             let certificates = process
                 .certificates
                 .as_ref()
-                .filter(|_| process.running_as.is_some())
+                .filter(|_| process.cluster_and_member_id.is_some())
                 .ok_or("the server has not started")?;
             Ok(certificates.presented_to(&self.connection, world.now()))
         })
@@ -180,7 +195,7 @@ impl Etcd for ModelEtcd {
     }
 
     async fn status(&self, address: &str, timeout: Duration) -> Result<StatusReport, String> {
-        self.hang_until_timeout(address, timeout).await;
+        self.hang_if_starting(address, timeout).await;
         self.read("status", |world| {
             let (cluster, member) = world
                 .member_at(&self.connection, address)
@@ -190,16 +205,17 @@ impl Etcd for ModelEtcd {
             let learner = !world.clusters[&cluster].is_voter(member);
             let committed = if learner && !world.has_caught_up(cluster, member) {
                 LAGGING_INDEX
-            } else if world.is_among(&world.with_short_log, cluster, member) {
+            } else if world.is_among(&world.short_log_members, cluster, member) {
                 SHORT_LOG_INDEX
             } else {
                 COMMIT_INDEX
             };
-            let uncommitted = if world.is_among(&world.with_uncommitted_entries, cluster, member) {
-                UNCOMMITTED_ENTRIES
-            } else {
-                0
-            };
+            let uncommitted =
+                if world.is_among(&world.members_with_uncommitted_entries, cluster, member) {
+                    UNCOMMITTED_ENTRIES
+                } else {
+                    0
+                };
 
             let databases = &world.clusters[&cluster].databases;
             Ok(StatusReport {
@@ -207,17 +223,18 @@ impl Etcd for ModelEtcd {
                 member_id: member,
                 leader: world.leader(cluster).unwrap_or_default(),
                 version: "3.7.3".to_owned(),
+                // The model counts sizes in MiB, and etcd reports bytes.
                 db_size: databases.size(member) << 20,
                 db_in_use: databases.in_use() << 20,
                 db_quota: world.processes[address].quota << 20,
                 revision: databases.revision,
                 learner,
                 raft_index: committed,
-                raft_term: 2,
-                // The rules for sizes must also work for members that do not report this.
+                raft_term: RAFT_TERM,
+                // Report no value, so that the operator is tested with servers that lack this field.
                 snapshot_room: None,
                 last_entry: Some(Entry {
-                    term: 2,
+                    term: RAFT_TERM,
                     index: committed + uncommitted,
                 }),
                 storage: world.clusters[&cluster].version.storage_version(),
@@ -234,7 +251,7 @@ impl Etcd for ModelEtcd {
 
     async fn members(&self, addresses: &[String]) -> Result<Vec<Member>, String> {
         self.read("members", |world| {
-            let cluster = find_quorum(world, &self.connection, addresses)?;
+            let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
             Ok(world.clusters[&cluster].members.clone())
         })
         .await
@@ -242,7 +259,7 @@ impl Etcd for ModelEtcd {
 
     async fn is_auth_enabled(&self, addresses: &[String]) -> Result<bool, String> {
         self.read("auth status", |world| {
-            find_quorum(world, &self.connection, addresses)?;
+            cluster_id_with_quorum(world, &self.connection, addresses)?;
             Ok(world.is_auth_enabled)
         })
         .await
@@ -254,7 +271,7 @@ impl Etcd for ModelEtcd {
         peer_url: &str,
     ) -> Result<CallOutcome, String> {
         self.write(&format!("add {peer_url}"), |world| {
-            let cluster = find_quorum(world, &self.connection, addresses)?;
+            let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
             let running = world.running_members(cluster);
             let id = world.allocate_id();
             let members = &mut world.clusters.get_mut(&cluster).ok_or("not found")?.members;
@@ -262,18 +279,16 @@ impl Etcd for ModelEtcd {
                 return Ok(CallOutcome::Done);
             }
 
-            let voters = members.iter().filter(|member| !member.learner);
-            let (running_voters, voters) =
-                voters.fold((0, 0_usize), |(running_voters, voters), member| {
-                    (
-                        running_voters + usize::from(running.contains(&member.id)),
-                        voters + 1,
-                    )
-                });
-            // etcd's rule: the connected members must be a quorum of the cluster with one more voter.
-            let lacks_quorum = voters > 1 && running_voters < voters.div_ceil(2) + 1;
+            let voters = members.iter().filter(|member| !member.learner).count();
+            let running_voters = members
+                .iter()
+                .filter(|member| !member.learner && running.contains(&member.id))
+                .count();
+            // etcd's rule: unless there is only one voter, the running ones must be a quorum with one more voter.
+            let quorum_with_new_voter = voters.div_ceil(2) + 1;
+            let lacks_quorum = voters > 1 && running_voters < quorum_with_new_voter;
             let learners = members.iter().filter(|member| member.learner).count();
-            if lacks_quorum || learners >= 2 {
+            if lacks_quorum || learners >= MAX_LEARNERS {
                 return Ok(CallOutcome::NotYet);
             }
 
@@ -290,7 +305,7 @@ impl Etcd for ModelEtcd {
 
     async fn promote(&self, addresses: &[String], id: u64) -> Result<CallOutcome, String> {
         self.write(&format!("promote {id}"), |world| {
-            let cluster = find_quorum(world, &self.connection, addresses)?;
+            let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
             let has_caught_up = world.has_caught_up(cluster, id);
             let members = &mut world.clusters.get_mut(&cluster).ok_or("not found")?.members;
             let member = members
@@ -318,7 +333,7 @@ impl Etcd for ModelEtcd {
         self.write(
             &format!("set the peer URL of {id} to {peer_url}"),
             |world| {
-                let cluster = find_quorum(world, &self.connection, addresses)?;
+                let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
                 let members = &mut world.clusters.get_mut(&cluster).ok_or("not found")?.members;
                 members
                     .iter_mut()
@@ -333,30 +348,32 @@ impl Etcd for ModelEtcd {
 
     async fn remove(&self, addresses: &[String], id: u64) -> Result<CallOutcome, String> {
         self.write(&format!("remove {id}"), |world| {
-            let cluster = find_quorum(world, &self.connection, addresses)?;
+            let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
             let running = world.running_members(cluster);
             let leader = world.leader(cluster);
             let members = &world.clusters.get(&cluster).ok_or("not found")?.members;
             let Some(member) = members.iter().find(|member| member.id == id).cloned() else {
+                // The member is already removed.
                 return Ok(CallOutcome::Done);
             };
 
             let voters = members.iter().filter(|member| !member.learner).count();
             let is_running_voter =
                 |member: &&Member| !member.learner && running.contains(&member.id);
-            let healthy = members.iter().filter(is_running_voter).count();
-            // etcd's rule: the connected members must be a quorum without this one.
-            let healthy_after = healthy - usize::from(running.contains(&id) && !member.learner);
-            if !member.learner && running.contains(&id) && healthy_after < 1 + (voters - 1) / 2 {
+            let running_voters = members.iter().filter(is_running_voter).count();
+            // etcd's rule: the running voters must still be a quorum without this one.
+            let removes_running_voter = running.contains(&id) && !member.learner;
+            let remaining_running_voters = running_voters - usize::from(removes_running_voter);
+            if removes_running_voter && remaining_running_voters < 1 + (voters - 1) / 2 {
                 return Ok(CallOutcome::NotYet);
             }
 
-            world.check_removal(&member, leader, healthy_after);
-            world.check_surplus(cluster, &member);
+            world.check_removal(&member, leader, remaining_running_voters);
+            world.check_removed_voter_is_surplus(cluster, &member);
             let members = &mut world.clusters.get_mut(&cluster).ok_or("not found")?.members;
             members.retain(|member| member.id != id);
-            // Its pod stays Ready for a while.
-            world.check_budget(cluster);
+            // The removed member's pod stays Ready for a while, and still counts for the PodDisruptionBudget.
+            world.check_disruption_budget(cluster);
             if world.leader(cluster).is_none() {
                 world.record_violation("a removal took the quorum".to_owned());
             }
@@ -370,8 +387,8 @@ impl Etcd for ModelEtcd {
         self.write("defragment", serve).await
     }
 
-    async fn move_leader(&self, leader: &str, to: u64) -> Result<CallOutcome, String> {
-        self.write(&format!("transfer leadership to {to}"), |world| {
+    async fn move_leader(&self, leader: &str, transferee: u64) -> Result<CallOutcome, String> {
+        self.write(&format!("transfer leadership to {transferee}"), |world| {
             let (cluster, member) = world
                 .member_at(&self.connection, leader)
                 .ok_or("cannot connect")?;
@@ -380,16 +397,17 @@ impl Etcd for ModelEtcd {
             }
             let running = world.running_members(cluster);
             let cluster = world.clusters.get_mut(&cluster).ok_or("not found")?;
-            if !cluster.voters().any(|voter| voter == to) || !running.contains(&to) {
+            if !cluster.voters().any(|voter| voter == transferee) || !running.contains(&transferee)
+            {
                 return Err("bad leader transferee".to_owned());
             }
             let mut members = cluster.members.iter();
-            if members
-                .any(|entry| entry.id == to && world.failing_transferees.contains(&entry.name))
-            {
+            if members.any(|entry| {
+                entry.id == transferee && world.failing_transferees.contains(&entry.name)
+            }) {
                 return Ok(CallOutcome::NotYet);
             }
-            cluster.transferee = Some(to);
+            cluster.transferee = Some(transferee);
             Ok(CallOutcome::Done)
         })
         .await
@@ -397,7 +415,7 @@ impl Etcd for ModelEtcd {
 
     async fn alarms(&self, addresses: &[String]) -> Result<Vec<Alarm>, String> {
         self.read("alarms", |world| {
-            let cluster = find_quorum(world, &self.connection, addresses)?;
+            let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
             let alarms = world.clusters[&cluster].databases.alarms.iter();
             Ok(alarms.copied().collect())
         })
@@ -406,7 +424,7 @@ impl Etcd for ModelEtcd {
 
     async fn disarm(&self, addresses: &[String], alarm: Alarm) -> Result<CallOutcome, String> {
         self.write(&format!("disarm {alarm:?}"), |world| {
-            let cluster = find_quorum(world, &self.connection, addresses)?;
+            let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
             let quotas = world.quotas(cluster);
             let cluster = world.clusters.get_mut(&cluster).ok_or("not found")?;
             let corrupt = &cluster.databases.corrupt_members;
@@ -429,19 +447,19 @@ impl Etcd for ModelEtcd {
     async fn downgrade(
         &self,
         addresses: &[String],
-        to: Option<&str>,
+        target_version: Option<&str>,
     ) -> Result<CallOutcome, String> {
-        self.write(&format!("downgrade to {to:?}"), |world| {
-            let cluster = find_quorum(world, &self.connection, addresses)?;
+        self.write(&format!("downgrade to {target_version:?}"), |world| {
+            let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
             let cluster = world.clusters.get_mut(&cluster).ok_or("not found")?;
-            cluster.version.set_downgrade(to)
+            cluster.version.set_downgrade(target_version)
         })
         .await
     }
 
     async fn compact(&self, addresses: &[String], revision: i64) -> Result<CallOutcome, String> {
         self.write(&format!("compact {revision}"), |world| {
-            let cluster = find_quorum(world, &self.connection, addresses)?;
+            let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
             let cluster = world.clusters.get_mut(&cluster).ok_or("not found")?;
             if revision > cluster.databases.revision {
                 return Err("a future revision".to_owned());
@@ -459,7 +477,7 @@ impl Etcd for ModelEtcd {
 
     async fn is_compacted(&self, addresses: &[String], revision: i64) -> Result<bool, String> {
         self.read("is compacted", |world| {
-            let cluster = find_quorum(world, &self.connection, addresses)?;
+            let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
             Ok(world.clusters[&cluster].databases.compacted >= revision)
         })
         .await
@@ -471,9 +489,10 @@ impl Etcd for ModelEtcd {
         alarms: &[Alarm],
     ) -> Result<Option<Hashes>, String> {
         self.read("hashes", |world| {
+            // Hashing takes several ticks. An identical request continues the running job; a different one replaces it.
             let is_same_job = |job: &HashJob| job.addresses == addresses && job.alarms == alarms;
             let job = world.hash_job.take().filter(|(job, _)| is_same_job(job));
-            let (job, until) = job.unwrap_or_else(|| {
+            let (job, done_at_tick) = job.unwrap_or_else(|| {
                 let new_job = HashJob {
                     addresses: addresses.to_vec(),
                     alarms: alarms.to_vec(),
@@ -481,8 +500,8 @@ impl Etcd for ModelEtcd {
                 };
                 (new_job, world.tick + HASH_TICKS)
             });
-            if world.tick < until {
-                world.hash_job = Some((job, until));
+            if world.tick < done_at_tick {
+                world.hash_job = Some((job, done_at_tick));
                 return Ok(None);
             }
             Ok(Some(job.hashes))
@@ -510,12 +529,12 @@ impl World {
             .find(|entry| entry.id == member)
             .ok_or("not found")?;
         let name = entry.name.clone();
-        // A learner cannot take over leadership.
+        // The only voter may be defragmented while it leads, because a learner cannot take over leadership.
         let is_only_voter = etcd_cluster.voters().count() == 1;
         let is_learner = entry.learner;
         let are_all_running = members.iter().all(|entry| running.contains(&entry.id));
-        // During a NOSPACE alarm no client writes, and a member serves reads while it is defragmented. So a missing
-        // member must not delay the return of writes.
+        // Normally all members must run. During a NOSPACE alarm a member may be defragmented although another is down,
+        // because clients cannot write until that is done, and reads are still served.
         let mut alarms = etcd_cluster.databases.alarms.iter();
         let can_spare_member =
             are_all_running || alarms.any(|alarm| alarm.kind == AlarmKind::NoSpace);
@@ -535,6 +554,7 @@ impl World {
             }
         }
 
+        // The first call starts the defragmentation. Repeated calls report `NotYet` until its ticks have passed.
         match self.defragmenting {
             Some((current, until)) if current == member && self.tick >= until => {
                 self.defragmenting = None;
@@ -560,11 +580,12 @@ impl World {
             return false;
         }
         self.processes.values().any(|process| {
-            process.running_as == Some((cluster, member))
+            process.cluster_and_member_id == Some((cluster, member))
                 && self.tick >= process.started_at_tick + CATCH_UP_TICKS
         })
     }
 
+    /// Whether the name of the member with this ID is in `names`.
     fn is_among(&self, names: &BTreeSet<String>, cluster: u64, member: u64) -> bool {
         self.clusters[&cluster]
             .members
@@ -581,18 +602,18 @@ impl World {
         }
     }
 
-    /// The member at an address, if it accepts the operator's connection.
+    /// The cluster ID and member ID of the server at an address, if it accepts the operator's connection.
     fn member_at(&self, connection: &ConnectionSettings, address: &str) -> Option<(u64, u64)> {
         let process = self.processes.get(address)?;
-        let accepts_scheme = match (connection.is_secure(), &process.certificates) {
+        let accepts_connection = match (connection.is_secure(), &process.certificates) {
             (true, Some(certificates)) => {
                 process.schemes.contains("https") && certificates.accepts(connection, self.now())
             }
             (true, None) => false,
             (false, _) => process.schemes.contains("http"),
         };
-        process
-            .running_as
-            .filter(|_| accepts_scheme && !process.is_partitioned && !process.blocks_operator)
+        process.cluster_and_member_id.filter(|_| {
+            accepts_connection && !process.is_partitioned && !process.is_ready_but_unresponsive
+        })
     }
 }

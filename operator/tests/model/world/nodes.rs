@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use crate::model::world::{NAMESPACE, World, data_pvc_of, pvcs_of, string_of};
+use crate::model::world::{CLUSTER_SCOPED, NAMESPACE, World, data_pvc_of, pvcs_of, string_of};
 
 /// The number of nodes. They are in three zones.
 const NODE_COUNT: usize = 7;
@@ -15,16 +15,16 @@ const TOLERATION_TICKS: u64 = 60;
 #[derive(Clone, Debug, Default)]
 pub struct Nodes {
     /// The tick at which each failed node went down.
-    down: BTreeMap<String, u64>,
+    down_since_tick: BTreeMap<String, u64>,
     /// Whether volumes are local to nodes.
-    local_disks: bool,
+    has_local_volumes: bool,
     /// The node of each volume, by the UID of its PVC.
-    disks: BTreeMap<String, String>,
+    volume_nodes: BTreeMap<String, String>,
 }
 
 impl Nodes {
     pub fn is_down(&self, node: &str) -> bool {
-        self.down.contains_key(node)
+        self.down_since_tick.contains_key(node)
     }
 }
 
@@ -32,9 +32,9 @@ impl Nodes {
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
-/// Whether one of these anti-affinity terms of `pod` matches `other`.
-fn avoids(pod: &Value, other: &Value, terms: &str) -> bool {
-    let mut selectors = pod["spec"]["affinity"]["podAntiAffinity"][terms]
+/// Whether `other` matches an anti-affinity term of `pod`. `terms_field` is [`REQUIRED`] or [`PREFERRED`].
+fn has_anti_affinity(pod: &Value, other: &Value, terms_field: &str) -> bool {
+    let mut selectors = pod["spec"]["affinity"]["podAntiAffinity"][terms_field]
         .as_array()
         .into_iter()
         .flatten()
@@ -49,11 +49,12 @@ fn avoids(pod: &Value, other: &Value, terms: &str) -> bool {
             .as_array()
             .into_iter()
             .flatten();
+        // The members' match expressions only use NotIn, so the model supports nothing else.
         match_labels.all(|(key, value)| labels[key] == *value)
-            && expressions.all(|rule| {
-                assert_eq!(rule["operator"], "NotIn");
-                let values = rule["values"].as_array().unwrap();
-                !values.contains(&labels[string_of(&rule["key"])])
+            && expressions.all(|expression| {
+                assert_eq!(expression["operator"], "NotIn");
+                let values = expression["values"].as_array().unwrap();
+                !values.contains(&labels[string_of(&expression["key"])])
             })
     })
 }
@@ -74,18 +75,18 @@ impl World {
                 "spec": {},
                 "status": { "conditions": [{ "type": "Ready", "status": "True" }] },
             });
-            self.store.create("nodes", "", node);
+            self.store.create("nodes", CLUSTER_SCOPED, node);
         }
     }
 
     /// Makes each volume local to the node of its pod.
     pub fn use_local_volumes(&mut self) {
-        self.nodes.local_disks = true;
-        for pod in self.store.all("pods") {
+        self.nodes.has_local_volumes = true;
+        for pod in self.store.list_objects("pods") {
             let pvc = self.store.pvc(&data_pvc_of(&pod));
             if let Some(pvc) = pvc {
                 let uid = string_of(&pvc["metadata"]["uid"]);
-                self.nodes.disks.insert(uid, node_of(&pod));
+                self.nodes.volume_nodes.insert(uid, node_of(&pod));
             }
         }
     }
@@ -96,15 +97,16 @@ impl World {
         if self.has_pending_pvc(pod) {
             return None;
         }
-        let pvc = pvc.map(|pvc| string_of(&pvc["metadata"]["uid"]));
-        let volume_node = pvc
+        let pvc_uid = pvc.map(|pvc| string_of(&pvc["metadata"]["uid"]));
+        let volume_node = pvc_uid
             .as_ref()
-            .and_then(|pvc| self.nodes.disks.get(pvc))
+            .and_then(|uid| self.nodes.volume_nodes.get(uid))
             .cloned();
         let usable = self.usable_nodes(volume_node.as_ref());
 
-        // Required terms exclude nodes. Of the others, take the one with the fewest conflicts, then the fewest pods.
-        let pods = self.store.all("pods");
+        // Required anti-affinity excludes nodes. Of the others, take the one that violates the fewest preferred terms,
+        // then the one with the fewest pods.
+        let pods = self.store.list_objects("pods");
         let pods_on = |node: &str| {
             pods.iter()
                 .filter(|other| node_of(other) == node)
@@ -114,21 +116,22 @@ impl World {
         let node = usable
             .into_iter()
             .filter(|node| {
-                pods_on(node)
-                    .into_iter()
-                    .all(|other| !avoids(pod, &other, REQUIRED) && !avoids(&other, pod, REQUIRED))
+                pods_on(node).into_iter().all(|other| {
+                    !has_anti_affinity(pod, &other, REQUIRED)
+                        && !has_anti_affinity(&other, pod, REQUIRED)
+                })
             })
             .min_by_key(|node| {
                 let others = pods_on(node);
                 let conflicts = others.iter().map(|other| {
-                    usize::from(avoids(pod, other, PREFERRED))
-                        + usize::from(avoids(other, pod, PREFERRED))
+                    usize::from(has_anti_affinity(pod, other, PREFERRED))
+                        + usize::from(has_anti_affinity(other, pod, PREFERRED))
                 });
                 (conflicts.sum::<usize>(), others.len())
             })?;
 
-        if self.nodes.local_disks {
-            self.nodes.disks.insert(pvc?, node.clone());
+        if self.nodes.has_local_volumes {
+            self.nodes.volume_nodes.insert(pvc_uid?, node.clone());
         }
         Some(node)
     }
@@ -143,7 +146,7 @@ impl World {
     /// The schedulable nodes. A pod with a local volume can use only `volume_node`.
     fn usable_nodes(&self, volume_node: Option<&String>) -> BTreeSet<String> {
         self.store
-            .all("nodes")
+            .list_objects("nodes")
             .into_iter()
             .filter(|node| node["spec"]["unschedulable"] != json!(true))
             .map(|node| string_of(&node["metadata"]["name"]))
@@ -158,8 +161,8 @@ impl World {
         if self.has_pending_pvc(pod) {
             return "pod has unbound immediate PersistentVolumeClaims.".to_owned();
         }
-        let pvc = pvc.map(|pvc| string_of(&pvc["metadata"]["uid"]));
-        let volume_node = pvc.and_then(|pvc| self.nodes.disks.get(&pvc));
+        let pvc_uid = pvc.map(|pvc| string_of(&pvc["metadata"]["uid"]));
+        let volume_node = pvc_uid.and_then(|uid| self.nodes.volume_nodes.get(&uid));
         match self.usable_nodes(volume_node).len() {
             0 => "no node has room.".to_owned(),
             count => format!(
@@ -175,23 +178,23 @@ impl World {
     /// Cordons all nodes except the first `count`.
     pub fn limit_schedulable_nodes(&mut self, count: usize) {
         for node in count..NODE_COUNT {
-            self.cordon(&format!("node-{node}"), true);
+            self.cordon(&format!("node-{node}"));
         }
     }
 
     /// Whether members share a node.
     pub fn has_shared_node(&self) -> bool {
-        let pods = self.store.all("pods");
+        let pods = self.store.list_objects("pods");
         let nodes: BTreeSet<String> = pods.iter().map(|pod| node_of(pod)).collect();
         nodes.len() < pods.len()
     }
 
     /// Schedules pending pods, and deletes pods whose node has been down too long.
-    pub fn update_nodes(&mut self) {
-        for pod in self.store.all("pods") {
+    pub fn schedule_and_expel_pods(&mut self) {
+        for pod in self.store.list_objects("pods") {
             let name = string_of(&pod["metadata"]["name"]);
             let node = node_of(&pod);
-            let down_since = self.nodes.down.get(&node).copied();
+            let down_since = self.nodes.down_since_tick.get(&node).copied();
             if node.is_empty() {
                 if let Some(node) = self.schedule(&pod) {
                     self.store.change("pods", NAMESPACE, &name, |pod| {
@@ -205,9 +208,9 @@ impl World {
         }
     }
 
-    fn set_ready(&mut self, node: &str, status: &str) {
+    fn set_node_ready_condition(&mut self, node: &str, status: &str) {
         let now = self.now().to_string();
-        self.store.change("nodes", "", node, |node| {
+        self.store.change("nodes", CLUSTER_SCOPED, node, |node| {
             let ready = &mut node["status"]["conditions"][0];
             ready["status"] = json!(status);
             ready["lastTransitionTime"] = json!(now);
@@ -217,18 +220,18 @@ impl World {
     /// Powers off the node of a pod.
     pub fn fail_node_of(&mut self, pod: &str) {
         let node = self.node_of_pod(pod);
-        self.nodes.down.insert(node.clone(), self.tick);
-        self.set_ready(&node, "Unknown");
-        self.stop_pods_of(&node);
+        self.nodes.down_since_tick.insert(node.clone(), self.tick);
+        self.set_node_ready_condition(&node, "Unknown");
+        self.stop_servers_on_node(&node);
     }
 
     /// Takes all cordoned nodes down, as a reboot after a drain does. They have no pods.
     pub fn power_off_cordoned_nodes(&mut self) {
-        for node in self.store.all("nodes") {
+        for node in self.store.list_objects("nodes") {
             if node["spec"]["unschedulable"] == json!(true) {
                 let name = string_of(&node["metadata"]["name"]);
-                self.nodes.down.insert(name.clone(), self.tick);
-                self.set_ready(&name, "Unknown");
+                self.nodes.down_since_tick.insert(name.clone(), self.tick);
+                self.set_node_ready_condition(&name, "Unknown");
             }
         }
     }
@@ -236,15 +239,15 @@ impl World {
     /// Partitions the node of a pod. Its pods keep running, and its kubelet sees no deletions.
     pub fn partition_node_of(&mut self, pod: &str) {
         let node = self.node_of_pod(pod);
-        self.nodes.down.insert(node.clone(), self.tick);
-        self.set_ready(&node, "Unknown");
+        self.nodes.down_since_tick.insert(node.clone(), self.tick);
+        self.set_node_ready_condition(&node, "Unknown");
         self.set_partitioned(&node, true);
     }
 
     /// Gives the node of a pod the out-of-service taint, so that Kubernetes removes its pods.
-    pub fn put_out_of_service(&mut self, pod: &str) {
+    pub fn put_node_out_of_service(&mut self, pod: &str) {
         let node = self.node_of_pod(pod);
-        for pod in self.store.all("pods") {
+        for pod in self.store.list_objects("pods") {
             if node_of(&pod) == node {
                 let name = string_of(&pod["metadata"]["name"]);
                 let key = ("pods".to_owned(), NAMESPACE.to_owned(), name);
@@ -256,10 +259,10 @@ impl World {
 
     /// Restores power and network of all nodes. Their Terminating pods are removed.
     pub fn restore_nodes(&mut self) {
-        for node in std::mem::take(&mut self.nodes.down).into_keys() {
-            self.set_ready(&node, "True");
+        for node in std::mem::take(&mut self.nodes.down_since_tick).into_keys() {
+            self.set_node_ready_condition(&node, "True");
             self.set_partitioned(&node, false);
-            for pod in self.store.all("pods") {
+            for pod in self.store.list_objects("pods") {
                 if node_of(&pod) == node && pod["metadata"]["deletionTimestamp"].is_string() {
                     self.delete_pod(&string_of(&pod["metadata"]["name"]));
                 }
@@ -270,30 +273,40 @@ impl World {
     /// Deletes the node of a pod permanently, with its pods.
     pub fn delete_node_of(&mut self, pod: &str) {
         let node = self.node_of_pod(pod);
-        self.nodes.down.remove(&node);
-        let key = ("nodes".to_owned(), String::new(), node.clone());
+        self.nodes.down_since_tick.remove(&node);
+        let key = ("nodes".to_owned(), CLUSTER_SCOPED.to_owned(), node.clone());
         self.store.objects.remove(&key);
-        for pod in self.store.all("pods") {
+        for pod in self.store.list_objects("pods") {
             if node_of(&pod) == node {
                 self.delete_pod(&string_of(&pod["metadata"]["name"]));
             }
         }
     }
 
-    pub fn cordon(&mut self, node: &str, cordoned: bool) {
-        self.store.change("nodes", "", node, |node| {
-            node["spec"]["unschedulable"] = json!(cordoned);
+    pub fn cordon(&mut self, node: &str) {
+        let is_unschedulable = true;
+        self.set_unschedulable(node, is_unschedulable);
+    }
+
+    pub fn uncordon(&mut self, node: &str) {
+        let is_unschedulable = false;
+        self.set_unschedulable(node, is_unschedulable);
+    }
+
+    fn set_unschedulable(&mut self, node: &str, is_unschedulable: bool) {
+        self.store.change("nodes", CLUSTER_SCOPED, node, |node| {
+            node["spec"]["unschedulable"] = json!(is_unschedulable);
         });
     }
 
     pub fn cordon_node_of(&mut self, pod: &str) {
         let node = self.node_of_pod(pod);
-        self.cordon(&node, true);
+        self.cordon(&node);
     }
 
     pub fn uncordon_all(&mut self) {
-        for node in self.store.all("nodes") {
-            self.cordon(&string_of(&node["metadata"]["name"]), false);
+        for node in self.store.list_objects("nodes") {
+            self.uncordon(&string_of(&node["metadata"]["name"]));
         }
     }
 
@@ -304,6 +317,8 @@ impl World {
 
     /// Evicts a pod as `kubectl drain` does. Returns false if the PodDisruptionBudget refuses.
     pub fn try_evict(&mut self, pod: &str) -> bool {
-        self.evict(pod, &Value::Null).0 < 300
+        let empty_body = Value::Null;
+        let (status_code, _) = self.evict(pod, &empty_body);
+        status_code < 300
     }
 }

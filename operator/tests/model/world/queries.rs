@@ -62,21 +62,17 @@ impl World {
         cluster
             .members
             .iter()
-            .find(|entry| Some(entry.id) == leader)
-            .map(|entry| entry.name.clone())
+            .find(|member| Some(member.id) == leader)
+            .map(|member| member.name.clone())
             .unwrap_or_default()
     }
 
     /// The databases of the only cluster, and the ID of a member.
-    pub fn databases_and_member_id(&mut self, member: &str) -> (&mut Databases, u64) {
+    pub fn databases_and_member_id(&mut self, name: &str) -> (&mut Databases, u64) {
         let cluster = self.clusters.values_mut().next().unwrap();
-        let member = cluster
-            .members
-            .iter()
-            .find(|entry| entry.name == member)
-            .unwrap()
-            .id;
-        (&mut cluster.databases, member)
+        let member = cluster.members.iter().find(|member| member.name == name);
+        let member_id = member.unwrap().id;
+        (&mut cluster.databases, member_id)
     }
 
     /// The number of alarms in the only cluster.
@@ -98,39 +94,42 @@ impl World {
             .unwrap_or_default()
     }
 
-    /// Whether no database has free space.
+    /// Whether no database has space left to reclaim.
     pub fn is_defragmented(&self) -> bool {
         self.clusters
             .values()
             .all(|cluster| cluster.databases.is_defragmented())
     }
 
-    /// Whether removed members have left no objects, except possibly their PVCs.
-    pub fn has_only_objects_of(&self, members: usize) -> bool {
-        let count = |plural| self.store.all(plural).len();
-        let budgets = self.store.all("poddisruptionbudgets");
+    /// Whether exactly this many members have a StatefulSet, a bootstrap record and, with TLS, a certificate, and the
+    /// PodDisruptionBudget keeps their quorum.
+    pub fn has_only_objects_of(&self, member_count: usize) -> bool {
+        let count = |plural| self.store.list_objects(plural).len();
+        let budgets = self.store.list_objects("poddisruptionbudgets");
         let min_available: Vec<u64> = budgets
             .iter()
             .filter_map(|budget| budget["spec"]["minAvailable"].as_u64())
             .collect();
-        let quorum: Vec<u64> = match members {
+        // A single member has no PodDisruptionBudget.
+        let expected_min_available: Vec<u64> = match member_count {
             1 => Vec::new(),
-            _ => vec![(members / 2 + 1) as u64],
+            _ => vec![(member_count / 2 + 1) as u64],
         };
-        let records = self
+        let bootstrap_records = self
             .store
-            .all("configmaps")
+            .list_objects("configmaps")
             .into_iter()
             .filter(|map| map["data"]["record.json"].is_string());
-        let certificates = self
+        let certificate_count = self
             .store
-            .all("secrets")
+            .list_objects("secrets")
             .into_iter()
             .filter(|secret| secret["data"]["server.crt"].is_string())
             .count();
-        count("statefulsets") == members
-            && records.count() == members
-            && (certificates == members || certificates == 0)
-            && min_available == quorum
+        // A cluster without TLS has no certificates.
+        count("statefulsets") == member_count
+            && bootstrap_records.count() == member_count
+            && (certificate_count == member_count || certificate_count == 0)
+            && min_available == expected_min_available
     }
 }

@@ -1,4 +1,4 @@
-//! Models the start of `cairn`, with the real decision function of its bootstrap guard.
+//! Models the start of `cairn`, with the real function that decides whether it bootstraps, joins, restarts or refuses.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use crate::model::world::{
 
 impl World {
     /// Starts the server of a pod.
-    pub(super) fn start_server(&mut self, pod: &Value, uid: &str, pvc_uid: &str) {
+    pub(super) fn start_server(&mut self, pod: &Value, pod_uid: &str, pvc_uid: &str) {
         let environment = pod["spec"]["containers"][0]["env"]
             .as_array()
             .cloned()
@@ -23,40 +23,46 @@ impl World {
         let cluster_uid = environment
             .iter()
             .find(|variable| variable["name"] == "CAIRN_CLUSTER_UID");
-        let guarded_pod = Pod {
-            uid: uid.to_owned(),
+        let starting_pod = Pod {
+            uid: pod_uid.to_owned(),
             cluster_uid: cluster_uid
                 .map(|variable| string_of(&variable["value"]))
                 .unwrap_or_default(),
+            // A member and its data PVC have the same name.
             member: data_pvc_of(pod),
         };
 
-        let wal = self.wal_pvc_uid(pod);
-        let is_unmountable = wal.is_none() && flag_value(pod, "wal-dir").is_some();
+        // The WAL volume that a member first starts with belongs to its data. It must never start with another one.
+        let wal_pvc_uid = self.wal_pvc_uid(pod);
+        let is_unmountable = wal_pvc_uid.is_none() && flag_value(pod, "wal-dir").is_some();
         let disk = self.disks.entry(pvc_uid.to_owned()).or_default();
         if disk.data.is_none() {
-            disk.wal.clone_from(&wal);
+            disk.wal.clone_from(&wal_pvc_uid);
         }
         let disk = disk.clone();
         if is_unmountable {
             return;
         }
-        if disk.wal != wal {
-            self.record_violation(format!("{} starts with another WAL", guarded_pod.member));
+        if disk.wal != wal_pvc_uid {
+            self.record_violation(format!("{} starts with another WAL", starting_pod.member));
         }
 
         let content = DiskContent {
             data: disk.data.is_some(),
             identity: disk.identity.clone(),
         };
-        let Some(process) = self.processes.get(uid).cloned() else {
+        let Some(process) = self.processes.get(pod_uid).cloned() else {
             return;
         };
-        let record = process.mounted_record.as_ref();
-        let is_record_used =
-            record.is_some_and(|record| process.used_record_ids.contains(&record.record_id));
-        let decision = decide_start(&content, record, is_record_used, &guarded_pod);
+        let bootstrap_record = process.mounted_record.as_ref();
+        let is_record_used = bootstrap_record.is_some_and(|bootstrap_record| {
+            process
+                .used_record_ids
+                .contains(&bootstrap_record.record_id)
+        });
+        let decision = decide_start(&content, bootstrap_record, is_record_used, &starting_pod);
 
+        // `decide_start` lets a removed member run, but etcd then refuses it.
         let is_removed = disk.data.is_some_and(|(cluster, member)| {
             let members = self.clusters.get(&cluster).map(|cluster| &cluster.members);
             members.is_some_and(|members| members.iter().all(|entry| entry.id != member))
@@ -68,7 +74,7 @@ impl World {
             // With the other discarded members, it could form the old cluster again.
             self.record_violation(format!(
                 "{} was discarded and runs again",
-                guarded_pod.member
+                starting_pod.member
             ));
         }
         let decision = match decision {
@@ -77,13 +83,14 @@ impl World {
         };
 
         match decision {
-            Decision::Run => self.run_member(uid, disk.data),
-            Decision::Force(record) => self.force_new_cluster(uid, pvc_uid, record),
+            Decision::Run => self.run_member(pod_uid, disk.data),
+            Decision::Force(record_id) => self.force_new_cluster(pod_uid, pvc_uid, record_id),
             Decision::Begin => {
-                if let Some(record) = record {
+                if let Some(bootstrap_record) = bootstrap_record {
+                    // The record must list this member with the peer URL that its pod advertises.
                     let url = flag_value(pod, "initial-advertise-peer-urls");
-                    let own_entry = format!("{}={}", guarded_pod.member, url.unwrap_or_default());
-                    if !record
+                    let own_entry = format!("{}={}", starting_pod.member, url.unwrap_or_default());
+                    if !bootstrap_record
                         .initial_cluster
                         .split(',')
                         .any(|other| other == own_entry)
@@ -91,7 +98,7 @@ impl World {
                         self.record_violation(format!("a record has another URL than {own_entry}"));
                         return;
                     }
-                    self.initialize_member(record, &guarded_pod, pvc_uid);
+                    self.initialize_member(bootstrap_record, &starting_pod, pvc_uid);
                 }
             }
             Decision::Wait(_) => {}
@@ -103,16 +110,21 @@ impl World {
                     NAMESPACE,
                     &string_of(&pod["metadata"]["name"]),
                     |pod| {
-                        pod["status"]["ended"] = json!({ "exitCode": code, "message": message });
+                        pod["status"]["modelLastCrash"] =
+                            json!({ "exitCode": code, "message": message });
                     },
                 );
             }
         }
     }
 
-    fn run_member(&mut self, uid: &str, ids: Option<(u64, u64)>) {
+    /// Runs the pod's server with these cluster and member IDs. Checks that it is not too old for the cluster.
+    fn run_member(&mut self, pod_uid: &str, ids: Option<(u64, u64)>) {
         let tick = self.tick;
-        let etcd_version = self.processes.get(uid).map(|process| process.etcd_version);
+        let etcd_version = self
+            .processes
+            .get(pod_uid)
+            .map(|process| process.etcd_version);
         let cluster_version = ids.map(|(cluster, _)| self.clusters[&cluster].version.clone());
         if etcd_version.zip(cluster_version.as_ref()).is_some_and(
             |(server_version, cluster_version)| !cluster_version.admits(server_version),
@@ -122,27 +134,27 @@ impl World {
             ));
             return;
         }
-        if let Some(process) = self.processes.get_mut(uid) {
-            process.running_as = ids;
+        if let Some(process) = self.processes.get_mut(pod_uid) {
+            process.cluster_and_member_id = ids;
             process.started_at_tick = tick;
         }
     }
 
     /// Forces a new cluster from one member's data.
-    fn force_new_cluster(&mut self, uid: &str, pvc_uid: &str, record: String) {
+    fn force_new_cluster(&mut self, pod_uid: &str, pvc_uid: &str, record_id: String) {
         let disk = self.disks.entry(pvc_uid.to_owned()).or_default();
         let (Some((cluster, member)), Some(identity)) = (disk.data, &mut disk.identity) else {
             return;
         };
-        identity.last_record_id = Some(record);
+        identity.last_record_id = Some(record_id);
         let ids = disk.data;
 
-        let do_others_run = self
+        let has_other_running_members = self
             .processes
             .values()
-            .filter_map(|process| process.running_as)
+            .filter_map(|process| process.cluster_and_member_id)
             .any(|(cluster_id, id)| cluster_id == cluster && id != member);
-        if do_others_run && !self.accepts_split_brain {
+        if has_other_running_members && !self.accepts_split_brain {
             self.record_violation("a member forced a new cluster while others run".to_owned());
         }
 
@@ -153,15 +165,16 @@ impl World {
             cluster.members = survivor;
             let others: Vec<Member> = others;
             if others.is_empty() {
-                // A second force could lose what was written after the first.
+                // Only an earlier force leaves a single member. Forcing again could lose what was written since.
                 self.violations
                     .push("a member forced a new cluster twice".to_owned());
             }
             self.discarded.extend(others.iter().map(|entry| entry.id));
         }
-        self.run_member(uid, ids);
+        self.run_member(pod_uid, ids);
     }
 
+    /// Fills an empty disk by bootstrapping or joining a cluster, as the record says, and runs the member.
     fn initialize_member(&mut self, record: &Record, pod: &Pod, pvc_uid: &str) {
         let initial_cluster: Vec<(String, String)> = record
             .initial_cluster
@@ -182,7 +195,9 @@ impl World {
             Action::New => self.bootstrap_cluster(record, pod, url),
             _ => self.join_cluster(&initial_cluster, pod, &url),
         };
-        let Some(ids) = ids else { return };
+        let Some((cluster_id, member_id)) = ids else {
+            return;
+        };
 
         let wal = self.disks.get(pvc_uid).and_then(|disk| disk.wal.clone());
         self.disks.insert(
@@ -192,21 +207,23 @@ impl World {
                 identity: Some(Identity {
                     cluster_uid: pod.cluster_uid.clone(),
                     member: pod.member.clone(),
-                    cluster_id: Some(format!("{:x}", ids.0)),
+                    cluster_id: Some(format!("{cluster_id:x}")),
                     last_record_id: Some(record.record_id.clone()),
                     begun: record.bootstrap_settings(),
                     forcing: None,
                 }),
-                data: Some(ids),
+                data: Some((cluster_id, member_id)),
             },
         );
 
         if let Some(process) = self.processes.get_mut(&pod.uid) {
             process.used_record_ids.insert(record.record_id.clone());
         }
-        self.run_member(&pod.uid, Some(ids));
+        self.run_member(&pod.uid, Some((cluster_id, member_id)));
     }
 
+    /// Creates a cluster with one member, and returns the cluster ID and member ID. Checks that it is the first
+    /// bootstrap, and that the initial cluster token is unique to this EtcdCluster.
     fn bootstrap_cluster(&mut self, record: &Record, pod: &Pod, url: String) -> Option<(u64, u64)> {
         let count = self.bootstraps.entry(pod.cluster_uid.clone()).or_default();
         *count += 1;
@@ -218,29 +235,31 @@ impl World {
             self.record_violation("the token could be another cluster's".to_owned());
         }
 
-        let cluster = self.allocate_id();
-        let member = self.allocate_id();
+        let cluster_id = self.allocate_id();
+        let member_id = self.allocate_id();
         let etcd_version = self
             .processes
             .get(&pod.uid)
             .map(|process| process.etcd_version);
         let first_member = Member {
-            id: member,
+            id: member_id,
             name: pod.member.clone(),
             peer_urls: vec![url],
             learner: false,
         };
         self.clusters.insert(
-            cluster,
+            cluster_id,
             Cluster {
                 members: vec![first_member],
                 version: ClusterVersion::new(etcd_version.unwrap_or_default()),
                 ..Cluster::default()
             },
         );
-        Some((cluster, member))
+        Some((cluster_id, member_id))
     }
 
+    /// Joins the cluster whose members have exactly the peer URLs in `initial_cluster`, if it has a quorum. `url` is
+    /// the joining member's peer URL. Returns the cluster ID and member ID.
     fn join_cluster(
         &mut self,
         initial_cluster: &[(String, String)],
@@ -252,11 +271,11 @@ impl World {
             .clusters
             .keys()
             .copied()
-            .filter(|id| self.leader(*id).is_some())
+            .filter(|cluster_id| self.leader(*cluster_id).is_some())
             .collect();
 
-        for id in with_quorum {
-            let Some(cluster) = self.clusters.get_mut(&id) else {
+        for cluster_id in with_quorum {
+            let Some(cluster) = self.clusters.get_mut(&cluster_id) else {
                 continue;
             };
             let member_urls: BTreeSet<&String> = cluster
@@ -272,8 +291,9 @@ impl World {
                 .members
                 .iter_mut()
                 .find(|member| member.peer_urls[0] == url)?;
+            // A member that was added has no name until it starts for the first time.
             let previous_name = std::mem::replace(&mut member.name, pod.member.clone());
-            let ids = (id, member.id);
+            let ids = (cluster_id, member.id);
             if !previous_name.is_empty() {
                 let violation = format!("{previous_name} joined again with an empty disk");
                 self.record_violation(violation);

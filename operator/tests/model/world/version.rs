@@ -1,7 +1,7 @@
 //! Models the cluster version with the real rules of `cairn`.
 
 use operator::etcd::CallOutcome;
-use planner::versions::Number;
+use planner::versions::Number as MajorMinor;
 use state::version::{Downgrade, Version, next_cluster_version};
 
 /// The version state of a cluster.
@@ -11,63 +11,70 @@ pub struct ClusterVersion {
     cluster_version: Option<Version>,
     downgrade: Downgrade,
     /// The storage version, which follows the cluster version with a delay.
-    storage: Option<Version>,
+    storage_version: Option<Version>,
+    /// Whether the storage version has already waited its one tick.
     is_storage_delayed: bool,
 }
 
-fn to_version((major, minor): Number) -> Version {
+fn to_version((major, minor): MajorMinor) -> Version {
     Version::new(major.try_into().unwrap(), minor.try_into().unwrap(), 0)
 }
 
-fn to_number(version: Version) -> Number {
+fn to_major_minor(version: Version) -> MajorMinor {
     (version.major.into(), version.minor.into())
 }
 
 impl ClusterVersion {
-    pub fn new(initial: Number) -> Self {
+    pub fn new(initial: MajorMinor) -> Self {
         let version = Some(to_version(initial));
         Self {
             cluster_version: version,
-            storage: version,
+            storage_version: version,
             ..Self::default()
         }
     }
 
     /// Whether a server of this version can start in the cluster.
-    pub fn admits(&self, server: Number) -> bool {
-        Some(to_version(server)) >= self.cluster_version.max(self.storage)
+    pub fn admits(&self, server_version: MajorMinor) -> bool {
+        Some(to_version(server_version)) >= self.cluster_version.max(self.storage_version)
     }
 
-    pub fn cluster_version(&self) -> Option<Number> {
-        self.cluster_version.map(to_number)
+    pub fn cluster_version(&self) -> Option<MajorMinor> {
+        self.cluster_version.map(to_major_minor)
     }
 
     /// The target of the running downgrade.
-    pub fn downgrade_target(&self) -> Option<Number> {
-        self.downgrade.target().map(to_number)
+    pub fn downgrade_target(&self) -> Option<MajorMinor> {
+        self.downgrade.target().map(to_major_minor)
     }
 
-    pub fn storage_version(&self) -> Option<Number> {
-        self.storage.map(to_number)
+    pub fn storage_version(&self) -> Option<MajorMinor> {
+        self.storage_version.map(to_major_minor)
     }
 
     /// The leader derives the cluster version from the versions of all members.
-    pub fn tick(&mut self, members: &[Number]) {
-        let members = || members.iter().map(|member| Some(to_version(*member)));
+    pub fn tick(&mut self, member_versions: &[MajorMinor]) {
+        let member_versions = || {
+            member_versions
+                .iter()
+                .map(|member| Some(to_version(*member)))
+        };
         self.cluster_version =
-            next_cluster_version(self.cluster_version, members(), &self.downgrade)
+            next_cluster_version(self.cluster_version, member_versions(), &self.downgrade)
                 .or(self.cluster_version);
-        if self.storage != self.cluster_version
-            && !std::mem::replace(&mut self.is_storage_delayed, true)
-        {
+        // The storage version follows a new cluster version one tick later.
+        if self.storage_version != self.cluster_version && !self.is_storage_delayed {
+            self.is_storage_delayed = true;
             return;
         }
-        (self.storage, self.is_storage_delayed) = (self.cluster_version, false);
-        if self.downgrade.is_done(members()) {
+        self.storage_version = self.cluster_version;
+        self.is_storage_delayed = false;
+        if self.downgrade.is_done(member_versions()) {
             self.downgrade = Downgrade::default();
         }
     }
 
+    /// Enables a downgrade to the version `to`, or cancels the downgrade if that is `None`.
     pub fn set_downgrade(&mut self, to: Option<&str>) -> Result<CallOutcome, String> {
         let target = to.and_then(Version::of_release);
         if to.is_some() && self.downgrade.enabled {

@@ -1,4 +1,5 @@
-//! An archive that is open.
+//! Reads, writes, lists and deletes the objects of an archive. A base is a full backup of the database, and a log
+//! object holds the raft entries between two positions.
 
 mod inventory;
 
@@ -15,7 +16,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
-use object_store::{ObjectStore, ObjectStoreExt, path::Path as Key};
+use object_store::{ObjectStore, ObjectStoreExt, path::Path as ObjectPath};
 use proto::cairnpb::LogObject;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{sync::mpsc, task::spawn_blocking, time::timeout};
@@ -23,105 +24,109 @@ use tokio::{sync::mpsc, task::spawn_blocking, time::timeout};
 pub use self::inventory::Inventory;
 use crate::{
     base::{compress, decompress},
-    deadline::{STALL_TIMEOUT, within},
+    deadline::{STALL_TIMEOUT, with_timeout},
     error::Error,
     layout::{
-        self, BASES, Base, BaseName, FORMAT, HISTORY, History, HistoryId, LOG, LogName, MANIFEST,
-        Manifest, Mark, VERIFICATION, Verification,
+        self, BASES_FOLDER, Base, BaseName, DamageMark, FORMAT_FOLDER, HISTORY_FILE, History,
+        HistoryId, LOG_FOLDER, LogName, MANIFEST_FILE, Manifest, VERIFICATION_FILE, Verification,
     },
     location::{Location, Variables},
     log,
-    seal::{Decryption, Encryption, Key as SealKey, Keys},
+    seal::{Decryption, Encryption, Key as EncryptionKey, Keys},
     upload::Upload,
 };
 
 /// The approximate size of the entries in one log object, in bytes. It holds at least one entry.
 pub const MAX_LOG_BYTES: usize = 4 << 20;
-/// The longest small object that is read: a history or a manifest.
+/// Maximum size of a JSON object that is read, such as a history or a manifest.
 const MAX_JSON_BYTES: u64 = 1 << 20;
-/// The longest log object that is read.
-const MAX_OBJECT_BYTES: u64 = 1 << 30;
+/// Maximum size of a log object that is read.
+const MAX_LOG_DOWNLOAD_BYTES: u64 = 1 << 30;
 /// How many small objects are read concurrently.
 const MAX_CONCURRENT_READS: usize = 8;
-/// Parts of a base that wait to be uploaded, or to be decompressed.
+/// Maximum number of parts of a base that wait for their upload or decompression.
 const MAX_QUEUED_PARTS: usize = 1;
 
-/// An archive that is open. Clones are cheap.
+/// A handle to an open archive. Clones are cheap.
 #[derive(Clone, Debug)]
 pub struct Archive {
     store: Arc<dyn ObjectStore>,
     location: Location,
+    /// The encryption keys.
     keys: Arc<Keys>,
-    transferred: Arc<AtomicU64>,
+    /// The bytes of bases that were uploaded and downloaded, shared by all clones.
+    transferred_bytes: Arc<AtomicU64>,
 }
 
-/// A history with all that is in it.
+/// A history, with the names of all its objects.
 #[derive(Clone, Debug)]
 pub struct Listing {
     /// The history.
     pub history: History,
-    /// Whether `history.json` is missing or damaged. `history` then has only the ID and the start.
+    /// Whether `history.json` is missing or damaged. `history` then has only its ID and an estimated creation time.
     pub is_history_damaged: bool,
-    /// Its complete bases, the oldest first.
+    /// The complete bases (full backups), the oldest first.
     pub bases: Vec<Base>,
     /// Bases without a manifest: their upload runs, or was interrupted.
     pub incomplete: Vec<BaseName>,
     /// Bases whose manifest cannot be read.
     pub damaged: Vec<BaseName>,
-    /// Its log objects, in the order that [`plan`](crate::plan) takes.
+    /// The log objects, sorted by their first entry.
     pub logs: Vec<LogName>,
-    /// Their size together, in bytes.
+    /// The total size of the log objects, in bytes.
     pub log_bytes: u64,
-    /// All damage that is known. `bases` and `logs` include the marked objects, which may have been repaired since.
-    pub marks: Vec<Mark>,
+    /// The records of known damage. Objects marked as damaged stay in `bases` and `logs`: they may have been repaired.
+    pub marks: Vec<DamageMark>,
 }
 
 impl Listing {
-    /// The same without the objects that are marked as damaged.
+    /// A copy of this listing without the objects that are marked as damaged.
     pub fn intact(&self) -> Self {
-        let key = |log: &LogName| (log.before.index, log.last.index, log.unique);
+        let identity = |log: &LogName| (log.before.index, log.last.index, log.random_id);
         let marked: HashSet<_> = self
             .marks
             .iter()
             .filter_map(|mark| match mark {
-                Mark::Log(name) => Some(key(name)),
+                DamageMark::Log(name) => Some(identity(name)),
                 _ => None,
             })
             .collect();
         let mut intact = self.with_intact_bases();
-        intact.logs.retain(|log| !marked.contains(&key(log)));
+        intact.logs.retain(|log| !marked.contains(&identity(log)));
         intact
     }
 
-    /// The same with the marked bases among the damaged ones.
+    /// A copy of this listing in which the bases that are marked as damaged have moved from `bases` to `damaged`.
     pub fn with_intact_bases(&self) -> Self {
         let mut intact = self.clone();
-        let is_marked = |base: &mut Base| self.marks.contains(&Mark::Base(base.name));
+        let is_marked = |base: &mut Base| self.marks.contains(&DamageMark::Base(base.name));
         let marked = intact.bases.extract_if(.., is_marked);
         intact.damaged.extend(marked.map(|base| base.name));
         intact
     }
 
-    /// Whether nothing was written to it, or is left of it.
+    /// Whether the history has no bases, log objects or marks.
     pub fn is_empty(&self) -> bool {
         self.bases.is_empty() && self.logs.is_empty() && self.marks.is_empty()
     }
 
-    /// When the history began, in milliseconds since 1970. The log corrects an archiver whose clock was ahead.
+    /// When the history began, in milliseconds since 1970. If its first log object with timestamps ends before
+    /// `history.created`, the archiver's clock was ahead, and the time of that object is used.
     pub fn start_time(&self) -> i64 {
         self.logs
             .iter()
-            .find(|log| log.until != 0)
+            .find(|log| log.has_times())
             .filter(|log| log.until < self.history.created)
             .map_or(self.history.created, |log| log.since)
     }
 
-    /// The time of its last entries. Earlier objects can have later times, by a clock that was ahead.
+    /// The time of the history's last entries. Only the last log object and the last base count, because a clock that
+    /// was ahead can have given earlier objects later times.
     pub fn end_time(&self) -> i64 {
-        let log = self.logs.iter().rfind(|log| log.until != 0);
-        let is_newer = |base: &&Base| log.is_none_or(|log| log.last.index <= base.name.index);
-        let base = self.bases.last().filter(is_newer);
-        let times = [log.map(|log| log.until), base.map(Base::time)];
+        let last_log = self.logs.iter().rfind(|log| log.has_times());
+        let is_at_end = |base: &&Base| last_log.is_none_or(|log| log.last.index <= base.name.index);
+        let final_base = self.bases.last().filter(is_at_end);
+        let times = [last_log.map(|log| log.until), final_base.map(Base::time)];
         times
             .into_iter()
             .flatten()
@@ -129,7 +134,7 @@ impl Listing {
             .unwrap_or(self.history.created)
     }
 
-    /// The highest revision that is known of it.
+    /// The highest revision in any base or log object of the history.
     pub fn revision(&self) -> i64 {
         self.bases
             .iter()
@@ -141,15 +146,16 @@ impl Listing {
 }
 
 impl Archive {
-    /// Opens the archive at `location`, and checks that it can be read. With `create` it may be a new one.
+    /// Opens the archive at `location`, and checks that it can be read. With `create`, it need not exist yet.
     ///
     /// # Errors
-    /// Why there is no archive, with what to do.
+    /// The archive is missing, unreadable, or in a newer format. The message says what to do.
     pub async fn open(
         location: &Location,
         variables: &Variables,
         create: bool,
     ) -> Result<Self, Error> {
+        // An archive that an earlier release wrote below a percent-encoded prefix takes precedence.
         let store = match location.open_encoded(variables).await? {
             Some(store) => store,
             None => location.open(variables, create)?,
@@ -158,18 +164,19 @@ impl Archive {
             store,
             location: location.clone(),
             keys: Arc::default(),
-            transferred: Arc::default(),
+            transferred_bytes: Arc::default(),
         };
 
-        let formats = archive.list_folders(&Key::default()).await?;
+        // Each top-level folder is a version of the format. This release knows only "v1".
+        let formats = archive.list_folders(&ObjectPath::default()).await?;
         let is_newer = |name: &&String| {
             let number = name.strip_prefix('v').map(str::parse::<u32>);
             matches!(number, Some(Ok(2..)))
         };
         if let Some(newer) = formats.iter().find(is_newer) {
-            return Err(Error::Newer(newer.clone()));
+            return Err(Error::NewerFormat(newer.clone()));
         }
-        if !create && !formats.iter().any(|name| name == FORMAT) {
+        if !create && !formats.iter().any(|name| name == FORMAT_FOLDER) {
             return Err(Error::Config(format!(
                 "there is no archive in {location}. Check that the bucket, the folder and the prefix are those that the \
                  backup was written to"
@@ -178,31 +185,31 @@ impl Archive {
         Ok(archive)
     }
 
-    /// The same with keys: the current one encrypts what is written, and all of them decrypt.
+    /// Sets the encryption keys. The current key encrypts new objects, and all keys are tried for decryption.
     pub fn with_keys(mut self, keys: Keys) -> Self {
         self.keys = Arc::new(keys);
         self
     }
 
-    /// Whether what is written is encrypted.
-    pub fn is_sealed(&self) -> bool {
+    /// Whether new objects are encrypted.
+    pub fn is_encrypted(&self) -> bool {
         self.keys.current.is_some()
     }
 
     /// The fingerprint of the current key, if there is one.
     pub fn key_id(&self) -> Option<String> {
-        self.keys.current.as_ref().map(SealKey::id)
+        self.keys.current.as_ref().map(EncryptionKey::id)
     }
 
     /// Checks that the objects of a history can be decrypted.
     ///
     /// # Errors
-    /// There is no key, or another one.
+    /// The history is encrypted, and its key is not among the configured ones.
     pub fn check_key(&self, history: &History) -> Result<(), Error> {
         let name = format!("history {}", history.id);
-        let key_ids: Vec<String> = self.keys.all().map(SealKey::id).collect();
+        let key_ids: Vec<String> = self.keys.all().map(EncryptionKey::id).collect();
         match &history.key_id {
-            Some(_) if key_ids.is_empty() => Err(Error::Sealed(name)),
+            Some(_) if key_ids.is_empty() => Err(Error::KeyMissing(name)),
             Some(needed) if !key_ids.contains(needed) => Err(Error::Config(format!(
                 "{name} is encrypted with another key: give the key that it was written with, by \
                  --former-encryption-key-file"
@@ -211,36 +218,37 @@ impl Archive {
         }
     }
 
-    /// Checks that a forgotten key adds no plain backup to encrypted ones. Call it before the first write.
+    /// Refuses to add unencrypted backups to encrypted ones, which happens if a user omits the key by mistake. Call it
+    /// before the first write.
     ///
     /// # Errors
     /// [`Error::Unencrypted`], or an error of the store.
     pub async fn check_encryption(&self) -> Result<(), Error> {
-        if self.is_sealed() || self.keys.allow_unencrypted {
+        if self.is_encrypted() || self.keys.allow_unencrypted {
             return Ok(());
         }
-        // All histories count: the one that is being written need not be the one that began last.
-        for name in self.list_folders(&Key::from(FORMAT)).await? {
+        // All histories are checked, because the one that is being written need not be the one that began last.
+        for name in self.list_folders(&ObjectPath::from(FORMAT_FOLDER)).await? {
             let Ok(id) = name.parse() else { continue };
-            let is_sealed = match self.read_history(id).await? {
+            let is_encrypted = match self.read_history(id).await? {
                 Some(history) => history.key_id.is_some(),
-                None => self.has_sealed_objects(id).await?,
+                None => self.has_encrypted_objects(id).await?,
             };
-            if is_sealed {
+            if is_encrypted {
                 return Err(Error::Unencrypted(self.location.to_string()));
             }
         }
         Ok(())
     }
 
-    /// Whether a history is encrypted, by the name of its first database or log object.
-    async fn has_sealed_objects(&self, history: HistoryId) -> Result<bool, Error> {
-        let folder = folder(history);
+    /// Whether a history is encrypted, judging by the file name of its first database or log object.
+    async fn has_encrypted_objects(&self, history: HistoryId) -> Result<bool, Error> {
+        let folder = history_folder(history);
         let mut objects = self.store.list(Some(&folder));
         let action = format!("list {folder}");
-        while let Some(object) = within(STALL_TIMEOUT, &action, objects.try_next()).await? {
-            if let Some(is_sealed) = object.location.filename().and_then(layout::is_sealed) {
-                return Ok(is_sealed);
+        while let Some(object) = with_timeout(STALL_TIMEOUT, &action, objects.try_next()).await? {
+            if let Some(is_encrypted) = object.location.filename().and_then(layout::is_encrypted) {
+                return Ok(is_encrypted);
             }
         }
         Ok(false)
@@ -248,33 +256,33 @@ impl Archive {
 
     /// Bytes of bases that this archive and its clones have uploaded and downloaded so far.
     pub fn transferred_bytes(&self) -> u64 {
-        self.transferred.load(Ordering::Relaxed)
+        self.transferred_bytes.load(Ordering::Relaxed)
     }
 
-    /// How to encrypt the object at `path`; `None` unless it is `sealed`.
-    fn encryption(&self, path: &Key, sealed: bool) -> Result<Option<Encryption>, Error> {
+    /// The key and associated data for encrypting the object at `path`; `None` if `sealed` (encrypted) is false.
+    fn encryption(&self, path: &ObjectPath, sealed: bool) -> Result<Option<Encryption>, Error> {
         match (sealed, &self.keys.current) {
             (false, _) => Ok(None),
             (true, Some(key)) => Ok(Some(Encryption {
                 key: key.clone(),
                 path: path.to_string(),
             })),
-            (true, None) => Err(Error::Sealed(path.to_string())),
+            (true, None) => Err(Error::KeyMissing(path.to_string())),
         }
     }
 
-    /// How to decrypt the object at `path`; `None` unless it is `sealed`.
-    fn decryption(&self, path: &Key, sealed: bool) -> Result<Option<Decryption>, Error> {
-        let keys: Vec<SealKey> = self.keys.all().cloned().collect();
+    /// The keys and associated data for decrypting the object at `path`; `None` if `sealed` (encrypted) is false.
+    fn decryption(&self, path: &ObjectPath, sealed: bool) -> Result<Option<Decryption>, Error> {
+        let keys: Vec<EncryptionKey> = self.keys.all().cloned().collect();
         let path = path.to_string();
         if sealed && keys.is_empty() {
-            return Err(Error::Sealed(path));
+            return Err(Error::KeyMissing(path));
         }
         Ok(sealed.then_some(Decryption { keys, path }))
     }
 
     /// The location of the archive.
-    pub fn place(&self) -> &Location {
+    pub fn location(&self) -> &Location {
         &self.location
     }
 
@@ -293,8 +301,9 @@ impl Archive {
         Ok(histories)
     }
 
+    /// The ID of each history, with its `history.json`; `None` where that is missing or damaged.
     async fn read_histories(&self) -> Result<Vec<(HistoryId, Option<History>)>, Error> {
-        let names = self.list_folders(&Key::from(FORMAT)).await?;
+        let names = self.list_folders(&ObjectPath::from(FORMAT_FOLDER)).await?;
         let reads = names
             .into_iter()
             .filter_map(|name| name.parse().ok())
@@ -303,30 +312,33 @@ impl Archive {
         reads.try_collect().await
     }
 
-    /// Begins a history.
+    /// Begins a history by writing its `history.json`.
     ///
     /// # Errors
     /// An error of the store.
-    pub async fn begin(&self, history: &History) -> Result<(), Error> {
-        self.put_json(&folder(history.id).join(HISTORY), history)
+    pub async fn begin_history(&self, history: &History) -> Result<(), Error> {
+        self.put_json(&history_folder(history.id).join(HISTORY_FILE), history)
             .await
     }
 
     async fn base_names(&self, history: HistoryId) -> Result<Vec<BaseName>, Error> {
-        let names = self.list_folders(&folder(history).join(BASES)).await?;
+        let names = self
+            .list_folders(&history_folder(history).join(BASES_FOLDER))
+            .await?;
         Ok(names
             .iter()
             .filter_map(|name| BaseName::parse(name))
             .collect())
     }
 
-    /// `None` without a manifest: the upload is not complete. A damaged result of a verification counts as none.
-    async fn base(&self, history: HistoryId, name: BaseName) -> Result<Option<Base>, Error> {
-        let key = |object| base_folder(history, name).join(object);
-        let Some(manifest) = self.get_json(&key(MANIFEST)).await? else {
+    /// Reads a base's manifest and the result of its last verification. `None` if it has no manifest, which means that
+    /// its upload is not complete. A damaged verification is treated as missing.
+    async fn read_base(&self, history: HistoryId, name: BaseName) -> Result<Option<Base>, Error> {
+        let object_path = |object| base_folder(history, name).join(object);
+        let Some(manifest) = self.get_json(&object_path(MANIFEST_FILE)).await? else {
             return Ok(None);
         };
-        let verification = match self.get_json(&key(VERIFICATION)).await {
+        let verification = match self.get_json(&object_path(VERIFICATION_FILE)).await {
             Err(error) if error.is_damage() => None,
             read => read?,
         };
@@ -337,7 +349,7 @@ impl Archive {
         }))
     }
 
-    /// Records the result of a test restore beside its base.
+    /// Stores the result of verifying a base (by a test restore) beside that base.
     ///
     /// # Errors
     /// An error of the store.
@@ -347,11 +359,14 @@ impl Archive {
         base: BaseName,
         verification: &Verification,
     ) -> Result<(), Error> {
-        self.put_json(&base_folder(history, base).join(VERIFICATION), verification)
-            .await
+        self.put_json(
+            &base_folder(history, base).join(VERIFICATION_FILE),
+            verification,
+        )
+        .await
     }
 
-    /// Lists all histories, the oldest first. This takes one request for 1000 log objects, and two for each base.
+    /// Lists all histories, the oldest first. This takes one request per 1000 log objects, and two per base.
     ///
     /// # Errors
     /// An error of the store.
@@ -367,9 +382,10 @@ impl Archive {
         Ok(all)
     }
 
-    /// Lists a history without its `history.json`. A restore needs only the other objects, and they may be the newest.
+    /// Lists a history whose `history.json` is missing or damaged. A restore does not need that file, and this history
+    /// may hold the newest backups. `None` if the history is empty.
     async fn list_without_history_json(&self, id: HistoryId) -> Result<Option<Listing>, Error> {
-        let unknown = History {
+        let placeholder = History {
             id,
             cluster_id: String::new(),
             created: 0,
@@ -377,8 +393,8 @@ impl Archive {
             start: None,
             key_id: None,
         };
-        let mut listing = self.list(unknown).await?;
-        let first_log = listing.logs.iter().find(|log| log.until != 0);
+        let mut listing = self.list(placeholder).await?;
+        let first_log = listing.logs.iter().find(|log| log.has_times());
         let start = listing
             .bases
             .first()
@@ -398,7 +414,7 @@ impl Archive {
         let names = self.base_names(id).await?;
 
         let mut reads = stream::iter(names)
-            .map(|name| async move { (name, self.base(id, name).await) })
+            .map(|name| async move { (name, self.read_base(id, name).await) })
             .buffered(MAX_CONCURRENT_READS);
         let mut bases = Vec::new();
         let mut incomplete = Vec::new();
@@ -407,20 +423,22 @@ impl Archive {
             match base {
                 Ok(Some(base)) => bases.push(base),
                 Ok(None) => incomplete.push(name),
-                // It must not keep all other bases from being restored.
+                // One damaged base must not prevent the restore of all others.
                 Err(error) if error.is_damage() => damaged.push(name),
                 Err(error) => return Err(error),
             }
         }
         bases.sort_by_key(|base| (base.name.index, base.manifest.taken));
 
-        // After the manifests: the database of a base is written before its manifest.
+        // List the objects after reading the manifests. A database is written before its manifest, so one that is
+        // missing now is really lost, and not still being uploaded.
         let inventory = self.take_inventory(id).await?;
-        let mut marks: Vec<Mark> = inventory.marks().collect();
+        // Bases with a lost database or an unreadable manifest count as damaged, even without a stored mark.
+        let mut marks: Vec<DamageMark> = inventory.marks().collect();
         let without_database = bases.iter().filter(|base| !inventory.has_database(base));
         for name in without_database.map(|base| &base.name).chain(&damaged) {
-            if !marks.contains(&Mark::Base(*name)) {
-                marks.push(Mark::Base(*name));
+            if !marks.contains(&DamageMark::Base(*name)) {
+                marks.push(DamageMark::Base(*name));
             }
         }
         Ok(Listing {
@@ -445,12 +463,14 @@ impl Archive {
         name: &LogName,
         object: LogObject,
     ) -> Result<(), Error> {
-        let key = folder(history).join(LOG).join(name.to_string());
-        let encryption = self.encryption(&key, name.sealed)?;
+        let object_path = history_folder(history)
+            .join(LOG_FOLDER)
+            .join(name.to_string());
+        let encryption = self.encryption(&object_path, name.sealed)?;
         let bytes = spawn_blocking(move || log::encode(&object, encryption.as_ref()))
             .await
             .map_err(io::Error::other)??;
-        self.put(&key, bytes.into()).await
+        self.put(&object_path, bytes.into()).await
     }
 
     /// Reads a log object.
@@ -458,9 +478,11 @@ impl Archive {
     /// # Errors
     /// An error of the store, or a damaged object.
     pub async fn get_log(&self, history: HistoryId, name: &LogName) -> Result<LogObject, Error> {
-        let key = folder(history).join(LOG).join(name.to_string());
-        let decryption = self.decryption(&key, name.sealed)?;
-        let bytes = self.get(&key, MAX_OBJECT_BYTES).await?;
+        let object_path = history_folder(history)
+            .join(LOG_FOLDER)
+            .join(name.to_string());
+        let decryption = self.decryption(&object_path, name.sealed)?;
+        let bytes = self.get(&object_path, MAX_LOG_DOWNLOAD_BYTES).await?;
         let name = *name;
         spawn_blocking(move || log::decode(&name, &bytes, decryption.as_ref()))
             .await
@@ -471,7 +493,7 @@ impl Archive {
     /// here.
     ///
     /// # Errors
-    /// An error of the store or of the file; there is no base then.
+    /// An error of the store or of the file. No complete base is left behind then.
     pub async fn put_base(
         &self,
         history: HistoryId,
@@ -480,24 +502,26 @@ impl Archive {
     ) -> Result<Base, Error> {
         let name = BaseName {
             index: manifest.index,
-            unique: rand::random(),
+            random_id: rand::random(),
         };
         let manifest = Manifest {
-            sealed: self.is_sealed(),
+            sealed: self.is_encrypted(),
             ..manifest
         };
 
         let folder = base_folder(history, name);
-        let key = folder.clone().join(manifest.database());
-        let encryption = self.encryption(&key, manifest.sealed)?;
+        let object_path = folder.clone().join(manifest.database_file());
+        let encryption = self.encryption(&object_path, manifest.sealed)?;
 
-        let mut upload = Upload::begin(&*self.store, &key).await?;
-        let (parts, receiver) = mpsc::channel(MAX_QUEUED_PARTS);
-        let compressing = spawn_blocking(move || compress(database, encryption.as_ref(), &parts));
+        // A blocking thread compresses the database into parts, which this task uploads as they arrive.
+        let mut upload = Upload::begin(&*self.store, &object_path).await?;
+        let (part_sender, receiver) = mpsc::channel(MAX_QUEUED_PARTS);
+        let compressing =
+            spawn_blocking(move || compress(database, encryption.as_ref(), &part_sender));
         let sent: Result<_, Error> = async {
             // A failure drops the receiver, which ends the compression too.
-            let bytes = upload.send(receiver, &self.transferred).await?;
-            Ok((compressing.await.map_err(io::Error::other)??, bytes))
+            let sent_bytes = upload.send(receiver, &self.transferred_bytes).await?;
+            Ok((compressing.await.map_err(io::Error::other)??, sent_bytes))
         }
         .await;
         let (checksum, compressed_bytes) = match sent {
@@ -515,7 +539,8 @@ impl Archive {
             compressed_bytes,
             ..manifest
         };
-        self.put_json(&folder.join(MANIFEST), &manifest).await?;
+        self.put_json(&folder.join(MANIFEST_FILE), &manifest)
+            .await?;
         Ok(Base {
             name,
             manifest,
@@ -523,32 +548,35 @@ impl Archive {
         })
     }
 
-    /// Writes the database of a base to the file `to`.
+    /// Downloads the database of a base into the file `to`, and verifies its checksum.
     ///
     /// # Errors
     /// An error of the store or of the file, or a damaged base.
     pub async fn get_base(&self, history: HistoryId, base: &Base, to: &Path) -> Result<(), Error> {
-        let key = base_folder(history, base.name).join(base.manifest.database());
-        let decryption = self.decryption(&key, base.manifest.sealed)?;
-        let to = to.to_owned();
-        let limit = base.manifest.bytes;
+        let object_path = base_folder(history, base.name).join(base.manifest.database_file());
+        let decryption = self.decryption(&object_path, base.manifest.sealed)?;
+        let destination = to.to_owned();
+        let max_bytes = base.manifest.bytes;
 
-        let (chunks, receiver) = mpsc::channel(MAX_QUEUED_PARTS);
-        let writing = spawn_blocking(move || decompress(receiver, decryption.as_ref(), &to, limit));
-        let downloaded = self.download(&key, chunks).await;
+        // This task downloads chunks, which a blocking thread decompresses into the file.
+        let (chunk_sender, receiver) = mpsc::channel(MAX_QUEUED_PARTS);
+        let writing = spawn_blocking(move || {
+            decompress(receiver, decryption.as_ref(), &destination, max_bytes)
+        });
+        let downloaded = self.download(&object_path, chunk_sender).await;
         let written = writing.await.map_err(io::Error::other)?;
         downloaded?;
 
         let checksum = match written {
-            // zstd's own errors, and a file that ends early.
+            // An error that is not from the operating system means bad content: truncated, corrupt, or a wrong key.
             Err(error) if error.raw_os_error().is_none() => {
-                return Err(Error::content(key.as_ref(), &error));
+                return Err(Error::content(object_path.as_ref(), &error));
             }
             written => written?,
         };
         if checksum.sha256 != base.manifest.sha256 || checksum.bytes != base.manifest.bytes {
             return Err(Error::Damaged {
-                path: key.to_string(),
+                path: object_path.to_string(),
                 problem: "its checksum is not that of the manifest".to_owned(),
             });
         }
@@ -556,15 +584,19 @@ impl Archive {
     }
 
     /// Sends the content of an object to `chunks`.
-    async fn download(&self, key: &Key, chunks: mpsc::Sender<Bytes>) -> Result<(), Error> {
-        let action = format!("read {key}");
-        let object = within(STALL_TIMEOUT, &action, self.store.get(key)).await?;
+    async fn download(
+        &self,
+        object_path: &ObjectPath,
+        chunks: mpsc::Sender<Bytes>,
+    ) -> Result<(), Error> {
+        let action = format!("read {object_path}");
+        let object = with_timeout(STALL_TIMEOUT, &action, self.store.get(object_path)).await?;
         let mut stream = object.into_stream();
-        while let Some(chunk) = within(STALL_TIMEOUT, &action, stream.try_next()).await? {
-            self.transferred
+        while let Some(chunk) = with_timeout(STALL_TIMEOUT, &action, stream.try_next()).await? {
+            self.transferred_bytes
                 .fetch_add(chunk.len() as u64, Ordering::Relaxed);
             if chunks.send(chunk).await.is_err() {
-                // The receiver has failed, and reports why.
+                // The receiver has failed to decompress the content, and reports that error itself.
                 break;
             }
         }
@@ -583,42 +615,48 @@ impl Archive {
     ) -> Result<(), Error> {
         for base in bases {
             let folder = base_folder(history, *base);
-            // The manifest first: after a crash a half-deleted base does not count as one.
-            self.delete(vec![folder.clone().join(MANIFEST)]).await?;
+            // The manifest is deleted first, so that a crash cannot leave a partial base that looks complete.
+            self.delete(vec![folder.clone().join(MANIFEST_FILE)])
+                .await?;
             self.delete_folder(&folder).await?;
         }
-        let key = |name: &LogName| folder(history).join(LOG).join(name.to_string());
-        self.delete(logs.iter().map(key).collect()).await
+        let object_path = |name: &LogName| {
+            history_folder(history)
+                .join(LOG_FOLDER)
+                .join(name.to_string())
+        };
+        self.delete(logs.iter().map(object_path).collect()).await
     }
 
-    /// Deletes what is left of a history without bases.
+    /// Deletes a history's folder with all remaining objects. Remove its bases first.
     ///
     /// # Errors
     /// An error of the store.
     pub async fn remove_history(&self, history: HistoryId) -> Result<(), Error> {
-        self.delete_folder(&folder(history)).await
+        self.delete_folder(&history_folder(history)).await
     }
 
-    /// Deletes what interrupted uploads have left. An upload counts as interrupted when two later bases are complete.
+    /// Deletes the leftovers of interrupted uploads. An upload counts as interrupted once two later bases are complete.
     ///
     /// # Errors
     /// An error of the store.
     pub async fn remove_incomplete(&self, listing: &Listing) -> Result<(), Error> {
-        let (id, [.., later, _]) = (listing.history.id, &listing.bases[..]) else {
+        let id = listing.history.id;
+        let [.., second_newest, _] = &listing.bases[..] else {
             return Ok(());
         };
         for name in &listing.incomplete {
-            // A slow upload may have ended since the listing.
-            if name.index < later.name.index && self.base(id, *name).await?.is_none() {
+            // The manifest is read again, because a slow upload may have completed since the listing.
+            if name.index < second_newest.name.index && self.read_base(id, *name).await?.is_none() {
                 self.delete_folder(&base_folder(id, *name)).await?;
             }
         }
         Ok(())
     }
 
-    async fn delete_folder(&self, folder: &Key) -> Result<(), Error> {
+    async fn delete_folder(&self, folder: &ObjectPath) -> Result<(), Error> {
         if let Location::Folder(root) = &self.location {
-            // The library neither lists the files of interrupted uploads nor deletes folders.
+            // `object_store` cannot delete folders or the files of interrupted uploads, so the file system is used.
             let removing = tokio::fs::remove_dir_all(root.join(folder.as_ref()));
             let removed = timeout(STALL_TIMEOUT, removing).await;
             return match removed.map_err(|_| Error::timeout(format!("delete {folder}")))? {
@@ -627,23 +665,24 @@ impl Archive {
             };
         }
 
-        let listing = self
+        let objects = self
             .store
             .list(Some(folder))
             .map_ok(|object| object.location);
-        let keys = within(
+        let paths = with_timeout(
             STALL_TIMEOUT,
             &format!("list {folder}"),
-            listing.try_collect(),
+            objects.try_collect(),
         )
         .await?;
-        self.delete(keys).await
+        self.delete(paths).await
     }
 
-    async fn delete(&self, keys: Vec<Key>) -> Result<(), Error> {
+    /// Deletes objects; those that do not exist are ignored. The timeout applies to each object, not to the whole list.
+    async fn delete(&self, paths: Vec<ObjectPath>) -> Result<(), Error> {
         let action = || format!("delete old objects in {}", self.location);
-        let keys = stream::iter(keys).map(Ok).boxed();
-        let mut deleted = self.store.delete_stream(keys);
+        let paths = stream::iter(paths).map(Ok).boxed();
+        let mut deleted = self.store.delete_stream(paths);
         loop {
             let next = timeout(STALL_TIMEOUT, deleted.next()).await;
             match next.map_err(|_| Error::timeout(action()))? {
@@ -654,72 +693,82 @@ impl Archive {
         }
     }
 
-    /// The names of the folders in one.
-    async fn list_folders(&self, key: &Key) -> Result<Vec<String>, Error> {
+    /// The names of the folders directly below `object_path`.
+    async fn list_folders(&self, object_path: &ObjectPath) -> Result<Vec<String>, Error> {
         let action = format!("list {}", self.location);
-        let listed = within(
+        let listed = with_timeout(
             STALL_TIMEOUT,
             &action,
-            self.store.list_with_delimiter(Some(key)),
+            self.store.list_with_delimiter(Some(object_path)),
         )
         .await?;
         Ok(listed
             .common_prefixes
             .iter()
-            .filter_map(|key| Some(key.filename()?.to_owned()))
+            .filter_map(|object_path| Some(object_path.filename()?.to_owned()))
             .collect())
     }
 
-    async fn put(&self, key: &Key, bytes: Bytes) -> Result<(), Error> {
-        let put = self.store.put(key, bytes.into());
-        within(STALL_TIMEOUT, &format!("write {key}"), put)
+    async fn put(&self, object_path: &ObjectPath, bytes: Bytes) -> Result<(), Error> {
+        let put = self.store.put(object_path, bytes.into());
+        with_timeout(STALL_TIMEOUT, &format!("write {object_path}"), put)
             .await
             .map(drop)
     }
 
-    async fn get(&self, key: &Key, limit: u64) -> Result<Bytes, Error> {
+    /// Reads a whole object. One of more than `limit` bytes counts as damaged.
+    async fn get(&self, object_path: &ObjectPath, limit: u64) -> Result<Bytes, Error> {
         let read = async {
-            let object = self.store.get(key).await?;
+            let object = self.store.get(object_path).await?;
             if object.meta.size <= limit {
                 object.bytes().await.map(Some)
             } else {
                 Ok(None)
             }
         };
-        within(STALL_TIMEOUT, &format!("read {key}"), read)
+        with_timeout(STALL_TIMEOUT, &format!("read {object_path}"), read)
             .await?
             .ok_or_else(|| Error::Damaged {
-                path: key.to_string(),
+                path: object_path.to_string(),
                 problem: format!("it has more than {limit} bytes"),
             })
     }
 
-    async fn put_json(&self, key: &Key, value: &impl Serialize) -> Result<(), Error> {
+    async fn put_json(
+        &self,
+        object_path: &ObjectPath,
+        value: &impl Serialize,
+    ) -> Result<(), Error> {
         let bytes = serde_json::to_vec_pretty(value).map_err(io::Error::other)?;
-        self.put(key, bytes.into()).await
+        self.put(object_path, bytes.into()).await
     }
 
-    /// `None` when the object does not exist.
-    async fn get_json<T: DeserializeOwned>(&self, key: &Key) -> Result<Option<T>, Error> {
-        let bytes = match self.get(key, MAX_JSON_BYTES).await {
+    /// Reads a JSON object; `None` if it does not exist.
+    async fn get_json<T: DeserializeOwned>(
+        &self,
+        object_path: &ObjectPath,
+    ) -> Result<Option<T>, Error> {
+        let bytes = match self.get(object_path, MAX_JSON_BYTES).await {
             Err(error) if error.is_missing() => return Ok(None),
             read => read?,
         };
         serde_json::from_slice(&bytes)
             .map(Some)
             .map_err(|error| Error::Damaged {
-                path: key.to_string(),
+                path: object_path.to_string(),
                 problem: error.to_string(),
             })
     }
 }
 
-fn folder(history: HistoryId) -> Key {
-    Key::from(FORMAT).join(history.to_string())
+fn history_folder(history: HistoryId) -> ObjectPath {
+    ObjectPath::from(FORMAT_FOLDER).join(history.to_string())
 }
 
-fn base_folder(history: HistoryId, base: BaseName) -> Key {
-    folder(history).join(BASES).join(base.to_string())
+fn base_folder(history: HistoryId, base: BaseName) -> ObjectPath {
+    history_folder(history)
+        .join(BASES_FOLDER)
+        .join(base.to_string())
 }
 
 #[cfg(test)]
@@ -757,12 +806,12 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let location = Location::Folder(folder.path().join("archive"));
         let no_variables = Variables::new();
-        assert!(
-            Archive::open(&location, &no_variables, false)
-                .await
-                .is_err()
-        );
-        let archive = Archive::open(&location, &no_variables, true).await.unwrap();
+        let open_archive = |create: bool| Archive::open(&location, &no_variables, create);
+        let (create, must_exist) = (true, false);
+
+        // The archive cannot be opened before it is created.
+        assert!(open_archive(must_exist).await.is_err());
+        let archive = open_archive(create).await.unwrap();
         let history = History {
             id: HistoryId::random(),
             cluster_id: "1f".to_owned(),
@@ -771,13 +820,11 @@ mod tests {
             start: None,
             key_id: None,
         };
-        archive.begin(&history).await.unwrap();
-        let archive = Archive::open(&location, &no_variables, false)
-            .await
-            .unwrap();
+        archive.begin_history(&history).await.unwrap();
+        let archive = open_archive(must_exist).await.unwrap();
         assert_eq!(archive.list_histories().await.unwrap(), from_ref(&history));
 
-        // More than one part.
+        // Upload a base of 20 MB and download it again. Its bytes vary, so that it compresses less well.
         let database = folder.path().join("db");
         let content: Vec<u8> = (0..20_000_000u32)
             .map(|n| (n.wrapping_mul(n) >> 7) as u8)
@@ -790,15 +837,22 @@ mod tests {
         assert_eq!(base.manifest.bytes, content.len() as u64);
         let bases = async || archive.list(history.clone()).await.unwrap().bases;
         assert_eq!(bases().await, from_ref(&base));
-        let copy = folder.path().join("copy");
-        archive.get_base(history.id, &base, &copy).await.unwrap();
-        assert_eq!(fs::read(&copy).unwrap(), content);
+        let copy_path = folder.path().join("copy");
+        archive
+            .get_base(history.id, &base, &copy_path)
+            .await
+            .unwrap();
+        assert_eq!(fs::read(&copy_path).unwrap(), content);
 
+        // A base that does not match the checksum in its manifest is reported as damaged.
         let mut wrong_checksum = base.clone();
         wrong_checksum.manifest.sha256.replace_range(0..1, "x");
-        let error = archive.get_base(history.id, &wrong_checksum, &copy).await;
-        assert!(matches!(error, Err(Error::Damaged { .. })));
+        let result = archive
+            .get_base(history.id, &wrong_checksum, &copy_path)
+            .await;
+        assert!(matches!(result, Err(Error::Damaged { .. })));
 
+        // Write a log object with the entries 8 and 9, and read it again.
         let position = |index| Position {
             index,
             term: 1,
@@ -810,7 +864,7 @@ mod tests {
             since: 1,
             until: 2,
             revision: 4,
-            unique: 1,
+            random_id: 1,
             sealed: false,
         };
         let entry = |index| Entry {
@@ -832,55 +886,68 @@ mod tests {
         assert_eq!(archive.list(history.clone()).await.unwrap().logs, [name]);
         assert_eq!(archive.get_log(history.id, &name).await.unwrap(), object);
 
-        // The same, encrypted: without the key, or with another one, nothing is read.
+        // Write an encrypted base and log object, and read them with the same key.
         let key_file = folder.path().join("key");
-        let read_key = |byte: u8| {
+        let keys_filled_with = |byte: u8| {
             fs::write(&key_file, BASE64_STANDARD.encode([byte; 32])).unwrap();
             Keys {
-                current: SealKey::read(&key_file).ok(),
+                current: EncryptionKey::read(&key_file).ok(),
                 ..Keys::default()
             }
         };
-        let sealed = archive.clone().with_keys(read_key(1));
+        let archive_with_key = archive.clone().with_keys(keys_filled_with(1));
         let file = || File::open(&database).unwrap();
 
-        let sealed_base = sealed
+        let encrypted_base = archive_with_key
             .put_base(history.id, file(), manifest())
             .await
             .unwrap();
-        let sealed_name = LogName {
+        let encrypted_log = LogName {
             sealed: true,
             ..name
         };
-        sealed
-            .put_log(history.id, &sealed_name, object.clone())
+        archive_with_key
+            .put_log(history.id, &encrypted_log, object.clone())
             .await
             .unwrap();
         assert_eq!(
-            sealed.get_log(history.id, &sealed_name).await.unwrap(),
+            archive_with_key
+                .get_log(history.id, &encrypted_log)
+                .await
+                .unwrap(),
             object
         );
-        sealed
-            .get_base(history.id, &sealed_base, &copy)
+        archive_with_key
+            .get_base(history.id, &encrypted_base, &copy_path)
             .await
             .unwrap();
-        assert_eq!(fs::read(&copy).unwrap(), content);
+        assert_eq!(fs::read(&copy_path).unwrap(), content);
 
-        for without_key in [archive.clone(), archive.clone().with_keys(read_key(2))] {
-            assert!(without_key.get_log(history.id, &sealed_name).await.is_err());
+        // Without the key, or with another one, neither can be read.
+        for without_right_key in [
+            archive.clone(),
+            archive.clone().with_keys(keys_filled_with(2)),
+        ] {
             assert!(
-                without_key
-                    .get_base(history.id, &sealed_base, &copy)
+                without_right_key
+                    .get_log(history.id, &encrypted_log)
+                    .await
+                    .is_err()
+            );
+            assert!(
+                without_right_key
+                    .get_base(history.id, &encrypted_base, &copy_path)
                     .await
                     .is_err()
             );
         }
 
         archive
-            .remove(history.id, &[sealed_base.name], &[sealed_name])
+            .remove(history.id, &[encrypted_base.name], &[encrypted_log])
             .await
             .unwrap();
 
+        // Remove the unencrypted objects too. Removing them a second time is no error.
         let base_names = &[base.name];
         let log_names = &[name];
         archive
@@ -898,7 +965,7 @@ mod tests {
             .await
             .unwrap();
 
-        // No changed byte brings other entries, and no missing one is overlooked.
+        // Flipping a bit in any byte of a log object must never yield different entries, and truncating it must fail.
         let path = folder
             .path()
             .join(format!("archive/v1/{}/log/{name}", history.id));
@@ -912,39 +979,41 @@ mod tests {
             assert!(log::decode(&name, &intact[..offset], None).is_err());
         }
 
+        // An archive with a folder of a newer format is refused.
         fs::create_dir(folder.path().join("archive/v2")).unwrap();
         fs::write(folder.path().join("archive/v2/x"), "").unwrap();
-        let error = Archive::open(&location, &no_variables, true)
-            .await
-            .unwrap_err();
-        assert!(matches!(error, Error::Newer(_)), "{error}");
+        let error = open_archive(create).await.unwrap_err();
+        assert!(matches!(error, Error::NewerFormat(_)), "{error}");
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn incomplete_upload_is_deleted_after_two_later_bases() {
         let folder = tempfile::tempdir().unwrap();
         let location = Location::Folder(folder.path().to_owned());
-        let archive = Archive::open(&location, &Variables::new(), true)
+        let create = true;
+        let archive = Archive::open(&location, &Variables::new(), create)
             .await
             .unwrap();
         let history = crate::plan::tests::history(1, 0);
 
+        // An interrupted upload at index 5: no manifest, and a partial database under its temporary name ("#1").
         let name = BaseName {
             index: 5,
-            unique: 0,
+            random_id: 0,
         };
         let incomplete = folder.path().join(base_folder(history.id, name).as_ref());
         fs::create_dir_all(&incomplete).unwrap();
         fs::write(incomplete.join("database.zst#1"), "half").unwrap();
 
-        // Its database can still be restored by hand.
+        // A base with a damaged manifest must be kept, because its database can still be restored by hand.
         let damaged = BaseName { index: 3, ..name };
         let damaged_folder = folder
             .path()
             .join(base_folder(history.id, damaged).as_ref());
         fs::create_dir_all(&damaged_folder).unwrap();
-        fs::write(damaged_folder.join(MANIFEST), "{").unwrap();
+        fs::write(damaged_folder.join(MANIFEST_FILE), "{").unwrap();
 
+        // (index of a new base, whether the interrupted upload is kept). It is deleted once two bases are newer.
         for (index, is_kept) in [(4, true), (6, true), (7, false)] {
             let manifest = Manifest {
                 index,
@@ -960,6 +1029,7 @@ mod tests {
         }
 
         let listing = archive.list(history).await.unwrap();
-        assert_eq!((listing.bases.len(), listing.damaged), (3, vec![damaged]));
+        assert_eq!(listing.bases.len(), 3);
+        assert_eq!(listing.damaged, vec![damaged]);
     }
 }

@@ -15,11 +15,11 @@ use crate::{
     seal::{DecryptingReader, Decryption, EncryptingWriter, Encryption},
 };
 
-/// Minimum size of a part of an upload, as S3 requires it. Up to five parts are in memory.
+/// Minimum size of a part of a multipart upload: S3 requires 5 MiB.
 const MIN_PART_BYTES: usize = 5 << 20;
-/// S3 accepts 10,000 parts. The rest is for data that compression and encryption make longer.
-const MAX_PARTS: u64 = 9_000;
-/// Bytes that are read at once.
+/// S3 accepts 10,000 parts. Planning for fewer leaves a margin for data that compression and encryption make longer.
+const TARGET_PART_COUNT: u64 = 9_000;
+/// The size of the buffers for copying a database.
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// The length and checksum of a database.
@@ -29,55 +29,58 @@ pub(crate) struct Checksum {
     pub sha256: String,
 }
 
-/// Compresses a file, and encrypts it if there is a key, in parts of one size.
+/// Compresses a file, encrypts it if there is a key, and sends the result to `parts` in equal sizes, except for the
+/// last part. Returns the checksum of the original file.
 pub(crate) fn compress(
     file: File,
     encryption: Option<&Encryption>,
     parts: &mpsc::Sender<Bytes>,
 ) -> io::Result<Checksum> {
-    let size = usize::try_from(file.metadata()?.len() / MAX_PARTS)
+    let part_size = usize::try_from(file.metadata()?.len() / TARGET_PART_COUNT)
         .map_err(io::Error::other)?
         .max(MIN_PART_BYTES);
-    let parts = PartWriter {
-        size,
-        part: Vec::with_capacity(size),
+    let writer = PartWriter {
+        part_size,
+        part: Vec::with_capacity(part_size),
         parts,
     };
-    let (checksum, parts) = match encryption {
+    let (checksum, writer) = match encryption {
         Some(Encryption { key, path }) => {
-            let (checksum, sealed) = compress_to(file, EncryptingWriter::new(key, path, parts)?)?;
-            (checksum, sealed.finish()?)
+            let (checksum, encrypting) =
+                compress_to(file, EncryptingWriter::new(key, path, writer)?)?;
+            (checksum, encrypting.finish()?)
         }
-        None => compress_to(file, parts)?,
+        None => compress_to(file, writer)?,
     };
-    parts.finish()?;
+    writer.finish()?;
     Ok(checksum)
 }
 
-fn compress_to<W: Write>(file: File, to: W) -> io::Result<(Checksum, W)> {
-    let mut encoder = zstd::Encoder::new(to, ZSTD_LEVEL)?;
+fn compress_to<W: Write>(file: File, writer: W) -> io::Result<(Checksum, W)> {
+    let mut encoder = zstd::Encoder::new(writer, ZSTD_LEVEL)?;
+    // zstd's own checksum lets any zstd tool detect damage. The SHA-256 that is returned goes into the manifest.
     encoder.include_checksum(true)?;
     let checksum = copy_with_checksum(&mut BufReader::new(file), &mut encoder)?;
     Ok((checksum, encoder.finish()?))
 }
 
-/// Decompresses `chunks` into a file, up to `limit` bytes.
+/// Decompresses `chunks` into a file. It stops one byte after `limit`, so that the caller can detect excess data.
 pub(crate) fn decompress(
     chunks: mpsc::Receiver<Bytes>,
     decryption: Option<&Decryption>,
-    to: &Path,
+    destination: &Path,
     limit: u64,
 ) -> io::Result<Checksum> {
-    let chunks = ChunkReader {
+    let reader = ChunkReader {
         chunk: Bytes::new(),
         chunks,
     };
-    let opened: Box<dyn Read> = match decryption {
-        Some(decryption) => Box::new(DecryptingReader::new(decryption, chunks)?),
-        None => Box::new(chunks),
+    let compressed: Box<dyn Read> = match decryption {
+        Some(decryption) => Box::new(DecryptingReader::new(decryption, reader)?),
+        None => Box::new(reader),
     };
-    let decoder = zstd::Decoder::new(opened)?;
-    let mut file = BufWriter::with_capacity(CHUNK_BYTES, File::create(to)?);
+    let decoder = zstd::Decoder::new(compressed)?;
+    let mut file = BufWriter::with_capacity(CHUNK_BYTES, File::create(destination)?);
     let checksum = copy_with_checksum(&mut decoder.take(limit.saturating_add(1)), &mut file)?;
     file.flush()?;
     Ok(checksum)
@@ -101,18 +104,18 @@ fn copy_with_checksum(from: &mut impl Read, to: &mut impl Write) -> io::Result<C
     }
 }
 
-/// Cuts what is written into parts.
+/// Cuts the written bytes into parts of `part_size`, and sends each to the upload.
 struct PartWriter<'a> {
-    size: usize,
+    part_size: usize,
     part: Vec<u8>,
     parts: &'a mpsc::Sender<Bytes>,
 }
 
 impl PartWriter<'_> {
     fn send(&mut self) -> io::Result<()> {
-        let part = std::mem::replace(&mut self.part, Vec::with_capacity(self.size));
+        let part = std::mem::replace(&mut self.part, Vec::with_capacity(self.part_size));
         let sent = self.parts.blocking_send(part.into());
-        // The upload has failed, and says why.
+        // The channel closes only if the upload has failed, and the upload reports the real error.
         sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
@@ -127,12 +130,12 @@ impl PartWriter<'_> {
 
 impl Write for PartWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let n = bytes.len().min(self.size - self.part.len());
-        self.part.extend_from_slice(&bytes[..n]);
-        if self.part.len() == self.size {
+        let length = bytes.len().min(self.part_size - self.part.len());
+        self.part.extend_from_slice(&bytes[..length]);
+        if self.part.len() == self.part_size {
             self.send()?;
         }
-        Ok(n)
+        Ok(length)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -140,7 +143,8 @@ impl Write for PartWriter<'_> {
     }
 }
 
-/// Reads from a channel of pieces, until it is closed. The sender reports whether they were complete.
+/// Reads chunks from a channel until it is closed. That looks like the end of the file even if the download failed, so
+/// the caller must also check the sender's result.
 struct ChunkReader {
     chunk: Bytes,
     chunks: mpsc::Receiver<Bytes>,
@@ -154,8 +158,8 @@ impl Read for ChunkReader {
                 None => return Ok(0),
             }
         }
-        let n = to.len().min(self.chunk.len());
-        to[..n].copy_from_slice(&self.chunk.split_to(n));
-        Ok(n)
+        let length = to.len().min(self.chunk.len());
+        to[..length].copy_from_slice(&self.chunk.split_to(length));
+        Ok(length)
     }
 }

@@ -1,10 +1,10 @@
-//! Which moments of a history can be restored, and which cannot. `cairn backup list`, the archiver's status and a restore
-//! by time all use this one answer. Pure: it works on listings.
+//! Computes which periods of a history can and cannot be restored. `cairn backup list`, the archiver's status and
+//! a restore by time all use this, so they agree. It works on listings and does no I/O.
 
 use std::fmt;
 
 use crate::{
-    Listing, Mark,
+    DamageMark, Listing,
     plan::{self, Stretch, format_time},
     timeline::MAX_STEP_MS,
 };
@@ -14,17 +14,17 @@ use crate::{
 pub struct Coverage {
     /// The periods in which each time, revision and index can be restored, the oldest first.
     pub ranges: Vec<Stretch>,
-    /// The periods that should be restorable and are not, the oldest first. The periods between bases that never had a
-    /// log, or whose log has expired, are no gaps.
+    /// The periods that should be restorable but are not, the oldest first. A period between two bases is not a gap if
+    /// it never had a log, or if its log has expired.
     pub gaps: Vec<Gap>,
 }
 
 /// A period that cannot be restored.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Gap {
-    /// Its start, in milliseconds since 1970.
+    /// The start of the gap, in milliseconds since 1970.
     pub from: i64,
-    /// Its end.
+    /// The end of the gap, in milliseconds since 1970.
     pub to: i64,
     /// The first index that can be restored after it; `None` at the end of a history.
     pub next: Option<u64>,
@@ -38,8 +38,8 @@ pub enum Cause {
     /// The entries after this index were never archived, or were lost while no archiver ran.
     Missing(u64),
     /// An object is known to be lost or damaged.
-    Damaged(Mark),
-    /// All objects were lost.
+    Damaged(DamageMark),
+    /// All objects were lost. This stands for the mark `Emptied`, so that cause never appears within `Damaged`.
     Emptied,
     /// The entries are archived without their times.
     Untimed,
@@ -51,12 +51,12 @@ impl fmt::Display for Cause {
             Self::Missing(index) => {
                 write!(f, "entries after index {index} are missing in the archive")
             }
-            Self::Damaged(Mark::Log(name)) => write!(f, "the log object {name} is damaged"),
-            Self::Damaged(Mark::Base(name)) => write!(f, "the base {name} is damaged"),
-            Self::Damaged(Mark::Lost(index)) => {
+            Self::Damaged(DamageMark::Log(name)) => write!(f, "the log object {name} is damaged"),
+            Self::Damaged(DamageMark::Base(name)) => write!(f, "the base {name} is damaged"),
+            Self::Damaged(DamageMark::Lost(index)) => {
                 write!(f, "the object with entry {index} is missing in the archive")
             }
-            Self::Damaged(Mark::Emptied(_)) | Self::Emptied => {
+            Self::Damaged(DamageMark::Emptied(_)) | Self::Emptied => {
                 f.write_str("the archive was emptied")
             }
             Self::Untimed => f.write_str(
@@ -75,68 +75,73 @@ impl fmt::Display for Gap {
 }
 
 impl Coverage {
-    /// By the archive alone.
+    /// The coverage according to the archive alone, without knowledge of a running archiver.
     pub fn of(listing: &Listing) -> Self {
         Self::up_to(listing, plan::last(&listing.logs).unwrap_or_default().index)
     }
 
-    /// For an archiver that has followed the cluster up to the entry `followed`. A base that is only ahead of the log
-    /// makes no gap.
-    pub fn up_to(listing: &Listing, followed: u64) -> Self {
+    /// The coverage as seen by an archiver that has read the cluster's log up to `followed_index`. Entries beyond that
+    /// are not expected in the archive yet, so a base that is merely ahead of the log causes no gap.
+    pub fn up_to(listing: &Listing, followed_index: u64) -> Self {
         let intact = listing.intact();
         let mut coverage = Self::default();
         let mut previous = None;
         for stretch in plan::restorable_stretches(&intact.bases, &intact.logs) {
-            let gap = gap_between(listing, previous, Some(stretch), followed);
+            let gap = gap_between(listing, previous, Some(stretch), followed_index);
             coverage.gaps.extend(gap);
             coverage.add_stretch(&intact, stretch);
             previous = Some(stretch);
         }
-        let gap = gap_between(listing, previous, None, followed);
+        let gap = gap_between(listing, previous, None, followed_index);
         coverage.gaps.extend(gap);
         coverage
     }
 
-    /// The range that has a time.
+    /// The restorable range that contains `time`.
     pub fn range_at(&self, time: i64) -> Option<&Stretch> {
         self.ranges
             .iter()
             .find(|range| (range.since..=range.until).contains(&time))
     }
 
-    /// The gap that has a time.
+    /// The gap that contains `time`.
     pub fn gap_at(&self, time: i64) -> Option<&Gap> {
         self.gaps
             .iter()
             .find(|gap| (gap.from..=gap.to).contains(&time))
     }
 
-    /// Adds a stretch, split where the times of one log object do not reach those of the next.
+    /// Adds a stretch to `ranges`. It is split, with an `Untimed` gap, wherever a log object begins long after the
+    /// previous one ended.
     fn add_stretch(&mut self, listing: &Listing, stretch: Stretch) {
-        let bases_in = |first, last| {
+        let bases_between = |first, last| {
             listing
                 .bases
                 .iter()
                 .filter(move |base| (first..=last).contains(&base.name.index))
         };
-        let count_bases = |range: Stretch| Stretch {
-            bases: bases_in(range.first, range.last).count(),
+        let with_base_count = |range: Stretch| Stretch {
+            bases: bases_between(range.first, range.last).count(),
             ..range
         };
-        let term = bases_in(stretch.first, stretch.first)
+        let term = bases_between(stretch.first, stretch.first)
             .next()
             .map_or(0, |base| base.manifest.term);
         let chain = plan::chain(&listing.logs, stretch.first, term);
 
+        // `current` is the range being built. `until` and `revision` are those of the log objects so far.
         let mut current = stretch;
         let mut until = stretch.since;
         let mut revision = stretch.first_revision;
-        for log in chain.into_iter().filter(|log| log.until != 0) {
+        for log in chain.into_iter().filter(|log| log.has_times()) {
             let is_long_after = |time: i64| log.since.saturating_sub(time) > MAX_STEP_MS;
-            let last = log.before.index.max(current.first);
-            if is_long_after(until) && bases_in(last, last).all(|base| is_long_after(base.time())) {
-                self.ranges.push(count_bases(Stretch {
-                    last,
+            let split_index = log.before.index.max(current.first);
+            // Split where the timestamps have a hole, unless a base at that index was taken shortly before this object.
+            if is_long_after(until)
+                && bases_between(split_index, split_index).all(|base| is_long_after(base.time()))
+            {
+                self.ranges.push(with_base_count(Stretch {
+                    last: split_index,
                     last_revision: revision,
                     until,
                     ..current
@@ -144,64 +149,82 @@ impl Coverage {
                 self.gaps.push(Gap {
                     from: until,
                     to: log.since,
-                    next: Some(last),
+                    next: Some(split_index),
                     cause: Cause::Untimed,
                 });
-                (current.first, current.first_revision, current.since) =
-                    (last, revision, log.since);
+                current.first = split_index;
+                current.first_revision = revision;
+                current.since = log.since;
             }
-            (until, revision) = (log.until.max(current.since), log.revision.max(revision));
+            until = log.until.max(current.since);
+            revision = log.revision.max(revision);
         }
-        self.ranges.push(count_bases(current));
+        self.ranges.push(with_base_count(current));
     }
 }
 
-/// The gap between two stretches, before the first one or after the last one.
+/// The gap between the stretches `before` and `after`, if there is one. `before` is `None` at the start of the history,
+/// and `after` at its end.
 fn gap_between(
     listing: &Listing,
     before: Option<Stretch>,
     after: Option<Stretch>,
-    followed: u64,
+    followed_index: u64,
 ) -> Option<Gap> {
-    let first = before.map_or(0, |before| before.last.saturating_add(1));
-    let next = after.map_or(u64::MAX, |after| after.first);
-    let is_inside = |mark: &&Mark| match **mark {
+    let first_unrestorable = before.map_or(0, |before| before.last.saturating_add(1));
+    let next_restorable = after.map_or(u64::MAX, |after| after.first);
+    let is_in_gap = |mark: &&DamageMark| match **mark {
         // No restore needs the log before the first base.
-        Mark::Log(name) => before.is_some() && name.last.index >= first && name.before.index < next,
-        Mark::Lost(index) if before.is_some() => (first..=next).contains(&index),
-        Mark::Emptied(index) => (first..=next).contains(&index),
-        Mark::Base(_) | Mark::Lost(_) => (first..next).contains(&mark.index()),
+        DamageMark::Log(name) => {
+            before.is_some()
+                && name.last.index >= first_unrestorable
+                && name.before.index < next_restorable
+        }
+        DamageMark::Lost(index) if before.is_some() => {
+            (first_unrestorable..=next_restorable).contains(&index)
+        }
+        DamageMark::Emptied(index) => (first_unrestorable..=next_restorable).contains(&index),
+        DamageMark::Base(_) | DamageMark::Lost(_) => {
+            (first_unrestorable..next_restorable).contains(&mark.index())
+        }
     };
 
-    // Retention deletes the log from its beginning, so a log that ends and begins again has a hole.
-    let is_missing = |before: &Stretch| {
+    // Without a mark of damage, there is a gap only if a log should exist here. Retention deletes the oldest log
+    // objects first, so entries that are missing after an existing object have not merely expired.
+    let should_have_log = |before: &Stretch| {
         let has_log = before.last > before.first;
+        // A test restore that replayed the log up to the next base proves that this log once existed.
         let was_replayed = listing
             .bases
             .iter()
-            .filter(|base| base.name.index == next)
+            .filter(|base| base.name.index == next_restorable)
             .any(|base| {
                 let verification = base.verification.as_ref();
                 verification.is_some_and(|verification| verification.from_index.is_some())
             });
-        let has_earlier_log = listing.logs.iter().any(|log| log.last.index <= next);
-        (before.last < followed && (has_log || has_earlier_log)) || (has_log && was_replayed)
+        let has_earlier_log = listing
+            .logs
+            .iter()
+            .any(|log| log.last.index <= next_restorable);
+        (before.last < followed_index && (has_log || has_earlier_log)) || (has_log && was_replayed)
     };
 
-    let cause = match listing.marks.iter().find(is_inside) {
-        Some(Mark::Emptied(_)) => Cause::Emptied,
+    let cause = match listing.marks.iter().find(is_in_gap) {
+        Some(DamageMark::Emptied(_)) => Cause::Emptied,
         Some(mark) => Cause::Damaged(*mark),
-        None => Cause::Missing(before.filter(is_missing)?.last),
+        None => Cause::Missing(before.filter(should_have_log)?.last),
     };
 
     let to = after.map_or_else(|| listing.end_time(), |after| after.since);
-    let start = listing
+    // A gap before the first stretch begins with the first log object that has timestamps. Without one, or if the
+    // archive was emptied, it begins when the history was created.
+    let history_start = listing
         .logs
         .iter()
-        .find(|log| log.until != 0)
+        .find(|log| log.has_times())
         .filter(|_| cause != Cause::Emptied)
         .map_or(listing.history.created, |log| log.since);
-    let from = before.map_or(start.min(to), |before| before.until);
+    let from = before.map_or(history_start.min(to), |before| before.until);
     Some(Gap {
         from,
         to: to.max(from),
@@ -223,13 +246,15 @@ mod tests {
         },
     };
 
-    /// Bases at these indexes, and one log object for ten entries, from each of `logs` on.
-    fn archive(bases: &[u64], logs: &[u64]) -> Listing {
+    /// A history with bases at the indexes `bases`, and a log object of ten entries after each index in `logs`.
+    fn history_with(bases: &[u64], logs: &[u64]) -> Listing {
         let bases = bases.iter().copied().map(base).collect();
         listing(
             1,
             bases,
-            logs.iter().map(|first| log(*first, first + 10)).collect(),
+            logs.iter()
+                .map(|before| log(*before, before + 10))
+                .collect(),
         )
     }
 
@@ -240,45 +265,57 @@ mod tests {
 
     #[test]
     fn hole_in_log_is_a_gap() {
+        // There are bases at 0 and 30, and log objects for the entries 1 to 10 and 21 to 30. So restores are impossible
+        // after index 10, and possible again from index 30.
         let expected = Gap {
             from: time_of(10),
             to: time_of(30),
             next: Some(30),
             cause: Cause::Missing(10),
         };
-        assert_eq!(Coverage::of(&archive(&[0, 30], &[0, 20])).gaps, [expected]);
-        assert_eq!(causes(&archive(&[0], &[0, 20])), [Cause::Missing(10)]);
+        assert_eq!(
+            Coverage::of(&history_with(&[0, 30], &[0, 20])).gaps,
+            [expected]
+        );
+        assert_eq!(causes(&history_with(&[0], &[0, 20])), [Cause::Missing(10)]);
 
-        // Only bases; old bases whose log has expired; a base that is ahead of the log.
+        // No gap arises without any log, for old bases whose log has expired, or for a base that is ahead of the log.
         for logs in [&[][..], &[60], &[0, 10, 20]] {
-            assert_eq!(causes(&archive(&[0, 30, 60], logs)), [], "{logs:?}");
+            assert_eq!(causes(&history_with(&[0, 30, 60], logs)), [], "{logs:?}");
         }
-        // The archiver knows that it has passed the base.
-        let skipped = Coverage::up_to(&archive(&[0, 30], &[0]), 30);
+        // It is a gap if the archiver has followed the cluster up to index 30, but the log ends at 10.
+        let skipped = Coverage::up_to(&history_with(&[0, 30], &[0]), 30);
         assert_eq!(skipped.gaps, [expected]);
     }
 
     #[test]
     fn damage_is_a_gap_unless_redundant() {
+        // The causes of the gaps in a complete history (bases at 0 and 30, entries 1 to 40) with one mark of damage.
         let causes_with = |mark| {
             causes(&Listing {
                 marks: vec![mark],
-                ..archive(&[0, 30], &[0, 10, 20, 30])
+                ..history_with(&[0, 30], &[0, 10, 20, 30])
             })
         };
-        let first_base = Mark::Base(base(0).name);
-        for mark in [Mark::Log(log(10, 20)), Mark::Log(log(30, 40)), first_base] {
+        let first_base = DamageMark::Base(base(0).name);
+        for mark in [
+            DamageMark::Log(log(10, 20)),
+            DamageMark::Log(log(30, 40)),
+            first_base,
+        ] {
             assert_eq!(causes_with(mark), [Cause::Damaged(mark)]);
         }
-        assert_eq!(causes_with(Mark::Base(base(30).name)), []);
-        // The object was copied back.
-        assert_eq!(causes_with(Mark::Lost(11)), []);
-        assert_eq!(causes_with(Mark::Emptied(0)), [Cause::Emptied]);
+        // The base at 30 is redundant, because the log leads there from the first base.
+        assert_eq!(causes_with(DamageMark::Base(base(30).name)), []);
+        // The object with entry 11 was marked as lost, but is listed again: it was copied back.
+        assert_eq!(causes_with(DamageMark::Lost(11)), []);
+        assert_eq!(causes_with(DamageMark::Emptied(0)), [Cause::Emptied]);
     }
 
     #[test]
     fn period_without_times_splits_range() {
-        let mut listing = archive(&[0], &[0, 10, 20]);
+        let mut listing = history_with(&[0], &[0, 10, 20]);
+        // The first object ends at second 10, and the timestamps of the second object begin only at second 19.
         listing.logs[1].since = time_of(19);
         let Coverage { ranges, gaps } = Coverage::of(&listing);
         let times: Vec<_> = ranges
@@ -295,10 +332,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_range_needs_a_marked_object((bases, logs) in archives(), marked in any::<u64>()) {
-            let is_marked = |log: &LogName| (marked >> (log.last.index % 64)) & 3 == 0;
+        fn no_range_needs_a_marked_object((bases, logs) in archives(), damage_bits in any::<u64>()) {
+            // The bits of `damage_bits` select about one object in four.
+            let is_marked = |log: &LogName| (damage_bits >> (log.last.index % 64)) & 3 == 0;
             let mut listing = listing(1, bases, logs);
-            listing.marks = listing.logs.iter().copied().filter(is_marked).map(Mark::Log).collect();
+            listing.marks = listing.logs.iter().copied().filter(is_marked).map(DamageMark::Log).collect();
             let intact: Vec<_> = listing.logs.iter().copied().filter(|log| !is_marked(log)).collect();
             let Coverage { ranges, gaps } = Coverage::of(&listing);
             for range in &ranges {

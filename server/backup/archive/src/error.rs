@@ -4,22 +4,22 @@ use std::error::Error as StdError;
 
 use crate::seal::DecryptionError;
 
-/// The reason for a call that ran into its deadline.
+/// The reason in the error for a call that timed out.
 pub(crate) const NO_ANSWER: &str = "the store did not answer in time";
 /// Maximum number of characters of a store's reason. A proxy may answer with a whole web page.
 const MAX_REASON_CHARS: usize = 600;
 
-/// Why an archive cannot be read or written. Each text says what to do.
+/// Why an archive cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The location cannot hold an archive, or its settings are incomplete.
     #[error("{0}")]
     Config(String),
-    /// The store refused a request, or did not answer.
-    #[error("could not {what}: {reason}")]
+    /// The object store refused a request, or did not answer.
+    #[error("could not {action}: {reason}")]
     Store {
-        /// What was to be done, with the object's path.
-        what: String,
+        /// The action that failed, with the object's path.
+        action: String,
         /// The reason, as the store gave it.
         reason: String,
         /// Whether the object does not exist.
@@ -30,9 +30,9 @@ pub enum Error {
         "{path} is damaged: {problem}. Copy it back from another copy of the archive, if there is one"
     )]
     Damaged {
-        /// The object.
+        /// The path of the object.
         path: String,
-        /// What does not fit.
+        /// What is wrong with its content.
         problem: String,
     },
     /// A file of this machine could not be read or written.
@@ -40,13 +40,13 @@ pub enum Error {
     File(#[from] std::io::Error),
     /// An object is encrypted, and there is no key.
     #[error("{0} is encrypted: give the key that it was written with, by --encryption-key-file")]
-    Sealed(String),
+    KeyMissing(String),
     /// There is no key, and the archive has encrypted backups.
     #[error(
         "{0} has encrypted backups, and this one would not be encrypted: give the key by --encryption-key-file. To stop encrypting, give --allow-unencrypted"
     )]
     Unencrypted(String),
-    /// An object was encrypted with another key, or changed since.
+    /// An object was encrypted with another key, or was modified after it was encrypted.
     #[error(
         "{0} cannot be decrypted with this key: give the key that it was written with, by --former-encryption-key-file. If the key is correct, the object is damaged"
     )]
@@ -55,39 +55,39 @@ pub enum Error {
     #[error(
         "the archive has the format {0}, which this version does not know: use the version of cairn that wrote it"
     )]
-    Newer(String),
+    NewerFormat(String),
 }
 
 impl Error {
-    /// An error of the store, with the reasons below it.
-    pub(crate) fn store(what: String, error: &object_store::Error) -> Self {
+    /// Converts an error of `object_store` into one with a short reason. `action` is the action that failed.
+    pub(crate) fn store(action: String, error: &object_store::Error) -> Self {
         let text = innermost_reason(error);
-        let refusal = extract_refusal(&text);
-        // A missing bucket or upload has the status of a missing object, and says nothing about the object.
+        let s3_error = extract_s3_error(&text);
+        // A missing bucket or upload also has status 404, but does not prove that the object is missing.
         let missing = matches!(error, object_store::Error::NotFound { .. })
             && !matches!(
                 xml_element(&text, "Code"),
                 Some("NoSuchBucket" | "NoSuchUpload")
             );
-        let reason = match refusal {
+        let reason = match s3_error {
             _ if missing => "it does not exist".to_owned(),
-            Some(refusal) if is_denied(error) => {
+            Some(s3_error) if is_denied(error) => {
                 format!(
-                    "{refusal}. Check the credentials, and that they may read, write and list there"
+                    "{s3_error}. Check the credentials, and that they may read, write and list there"
                 )
             }
-            Some(refusal) => refusal,
-            // The text before it repeats the request.
+            Some(s3_error) => s3_error,
+            // There is no S3 error in the text. Drop the part before " - ", which only repeats the request.
             None => shorten(text.split_once(" - ").map_or(&text[..], |(_, last)| last)),
         };
         Self::Store {
-            what,
+            action,
             reason,
             missing,
         }
     }
 
-    /// An object whose content cannot be read.
+    /// The error for an object whose content cannot be decrypted or decompressed.
     pub(crate) fn content(path: &str, error: &std::io::Error) -> Self {
         if error
             .get_ref()
@@ -102,10 +102,10 @@ impl Error {
         }
     }
 
-    /// A store that did not answer.
-    pub(crate) fn timeout(what: String) -> Self {
+    /// The error for a store that did not answer in time.
+    pub(crate) fn timeout(action: String) -> Self {
         Self::Store {
-            what,
+            action,
             reason: NO_ANSWER.to_owned(),
             missing: false,
         }
@@ -116,18 +116,20 @@ impl Error {
         matches!(self, Self::Store { missing: true, .. })
     }
 
-    /// Whether an object is missing or has changed since it was written.
+    /// Whether an object is missing or damaged. A failed decryption counts, because a wrong key and a modified object
+    /// look the same.
     pub fn is_damage(&self) -> bool {
         self.is_missing() || matches!(self, Self::Damaged { .. } | Self::WrongKey(_))
     }
 
-    /// Whether the same request may succeed later.
+    /// Whether the error is from the object store, so a retry may succeed. That includes a missing object.
     pub fn is_transient(&self) -> bool {
         matches!(self, Self::Store { .. })
     }
 }
 
-/// Whether the store's policy forbids the request. The library has no error of its own for that in a listing.
+/// Whether the object store's policy forbids the request. This reads the XML of S3's error response, because for a
+/// listing `object_store` reports only a generic error.
 pub(crate) fn is_denied(error: &object_store::Error) -> bool {
     xml_element(&innermost_reason(error), "Code") == Some("AccessDenied")
 }
@@ -140,7 +142,7 @@ fn xml_element<'a>(text: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// Extracts the store's message and code from a text that also has the whole request and the store's XML.
-fn extract_refusal(text: &str) -> Option<String> {
+fn extract_s3_error(text: &str) -> Option<String> {
     let code = shorten(xml_element(text, "Code")?);
     let Some(message) = xml_element(text, "Message") else {
         return Some(code);
@@ -159,7 +161,7 @@ fn extract_refusal(text: &str) -> Option<String> {
     Some(format!("{message} ({code})"))
 }
 
-/// Makes one bounded line of a store's text.
+/// Reduces the object store's error message to one line of at most `MAX_REASON_CHARS`.
 fn shorten(text: &str) -> String {
     text.trim()
         .chars()
@@ -168,7 +170,7 @@ fn shorten(text: &str) -> String {
         .collect()
 }
 
-/// The last reason that says something new: the library repeats the request in those above.
+/// The message of the deepest cause of an error. A cause is skipped if the error that wraps it already quotes it.
 fn innermost_reason(error: &dyn StdError) -> String {
     let mut texts = vec![error.to_string()];
     let mut source = error.source();
@@ -176,7 +178,7 @@ fn innermost_reason(error: &dyn StdError) -> String {
         texts.push(cause.to_string());
         source = cause.source();
     }
-    texts.dedup_by(|next, before| before.contains(next.as_str()));
+    texts.dedup_by(|inner, outer| outer.contains(inner.as_str()));
     texts.pop().unwrap_or_default()
 }
 
@@ -184,7 +186,7 @@ fn innermost_reason(error: &dyn StdError) -> String {
 mod tests {
     use super::*;
 
-    /// The error for a response with this status and body, as the library wraps it.
+    /// The error for a response with this status and body, as `object_store` wraps it.
     fn store_error(status: u16, body: &str) -> Error {
         let text = format!("Error performing PUT http://127.0.0.1:1/b/o in 7ms - {status}: {body}");
         let path = "o".to_owned();
@@ -202,6 +204,7 @@ mod tests {
 
     #[test]
     fn store_errors_show_code_and_message() {
+        // Only the start of each message is compared. "o" is the name of the object.
         for (status, code, message, expected) in [
             (
                 403,
@@ -233,11 +236,12 @@ mod tests {
         }
 
         assert!(store_error(404, "").is_missing());
-        let page = store_error(403, &"Blocked - ask\n".repeat(1000)).to_string();
+        // A proxy's long web page is shortened to one line.
+        let message = store_error(403, &"Blocked - ask\n".repeat(1000)).to_string();
         assert!(
-            page.starts_with("could not write o: 403: Blocked - ask Blocked"),
-            "{page}"
+            message.starts_with("could not write o: 403: Blocked - ask Blocked"),
+            "{message}"
         );
-        assert!(page.len() < 2 * MAX_REASON_CHARS);
+        assert!(message.len() < 2 * MAX_REASON_CHARS);
     }
 }

@@ -1,10 +1,10 @@
-//! The HTTP client for object stores. It uses the process's own TLS, and no other TLS library.
+//! The HTTP client for object stores. It shares the TLS implementation of the rest of Cairn.
 
 use std::{
     error::Error as StdError, fmt, future::Future, net::IpAddr, pin::Pin, sync::Arc, time::Duration,
 };
 
-use address::{Dial, Proxies};
+use address::{DialOptions, Proxies};
 use futures::stream;
 use http_body_util::{BodyExt, StreamBody};
 use hyper_rustls::HttpsConnector;
@@ -26,21 +26,21 @@ use crate::{checksum::Checksums, error::NO_ANSWER};
 
 /// The connect timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a store may take to receive a request and begin its response. The largest request is a part of a base.
+/// How long a store may take to receive a request and begin its response. The largest is one part of an upload.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a store may send nothing within the body of a response.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// A connection is closed when the other side accepts no data for this long.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Stores close idle connections after some 20 s.
+/// How long an idle connection is kept for reuse. Stores close theirs after about 20 s, so this must be shorter.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Makes clients for the library.
+/// Creates the HTTP clients that `object_store` uses.
 #[derive(Clone)]
 pub(crate) struct Connector {
     pub tls: Arc<Tls>,
     pub proxies: Proxies,
-    /// `None` for a client that uploads nothing.
+    /// Adds a checksum to each upload; `None` for a client that uploads nothing.
     pub checksums: Option<Checksums>,
 }
 
@@ -59,9 +59,9 @@ impl HttpConnector for Connector {
                 store: "S3",
                 source: error.into(),
             })?;
-        let tcp = address::Connector::new(Dial {
+        let tcp = address::Connector::new(DialOptions {
             timeout: CONNECT_TIMEOUT,
-            local: None,
+            source_address: None,
             write_timeout: Some(WRITE_TIMEOUT),
         })
         .with_proxies(self.proxies.clone());
@@ -100,24 +100,21 @@ impl HttpService for Service {
     {
         Box::pin(async move {
             let host = request.uri().host().unwrap_or_default();
-            if is_link_local(host) {
-                // Cloud metadata services hand out credentials at these addresses, so they are never contacted
-                // implicitly.
+            if is_link_local_or_metadata(host) {
+                // Cloud metadata services hand out credentials at these addresses, so requests to them are refused.
                 let refused =
                     std::io::Error::other(format!("{host} is a link-local or metadata address"));
                 return Err(HttpError::new(HttpErrorKind::Unknown, refused));
             }
 
-            if let Some(checksums) = self
-                .checksums
-                .as_ref()
-                .filter(|_| request.method() == "PUT")
+            if request.method() == "PUT"
+                && let Some(checksums) = &self.checksums
             {
                 checksums.add(&mut request).await.map_err(|error| {
-                    HttpError::new(HttpErrorKind::Unknown, Cause(error.to_string()))
+                    HttpError::new(HttpErrorKind::Unknown, InnermostReason(error.to_string()))
                 })?;
             }
-            // After the signature, because the proxy removes this header.
+            // The proxy removes this header, so it is added after signing. If it were signed, the signature would fail.
             if let Some(value) = self.proxies.authorization(request.uri()) {
                 request.headers_mut().insert("proxy-authorization", value);
             }
@@ -129,12 +126,13 @@ impl HttpService for Service {
                     } else {
                         HttpErrorKind::Interrupted
                     };
-                    HttpError::new(kind, Cause(innermost_reason(&error)))
+                    HttpError::new(kind, InnermostReason(innermost_reason(&error)))
                 })?,
                 Err(_) => return Err(timed_out()),
             };
             Ok(response.map(|body| {
-                // S3 begins some responses at once and sends the result later. The connection can die in between.
+                // S3 may send the body long after the head, and the connection can die in between. So each frame has a
+                // timeout.
                 let frames = stream::try_unfold(body, |mut body| async move {
                     match timeout(BODY_TIMEOUT, body.frame()).await {
                         Ok(Some(Ok(frame))) => Ok(Some((frame, body))),
@@ -152,13 +150,16 @@ impl HttpService for Service {
 }
 
 fn timed_out() -> HttpError {
-    HttpError::new(HttpErrorKind::Timeout, Cause(NO_ANSWER.to_owned()))
+    HttpError::new(
+        HttpErrorKind::Timeout,
+        InnermostReason(NO_ANSWER.to_owned()),
+    )
 }
 
 /// The innermost cause of a failed request.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Cause(String);
+struct InnermostReason(String);
 
 fn innermost_reason(error: &dyn StdError) -> String {
     let mut cause = error;
@@ -169,7 +170,7 @@ fn innermost_reason(error: &dyn StdError) -> String {
 }
 
 /// Whether a host is a link-local address, or another address of a cloud metadata service.
-pub(crate) fn is_link_local(host: &str) -> bool {
+pub(crate) fn is_link_local_or_metadata(host: &str) -> bool {
     match host.trim_matches(['[', ']']).parse() {
         Ok(IpAddr::V4(address)) => address.is_link_local(),
         Ok(IpAddr::V6(address)) => {
@@ -185,7 +186,7 @@ pub(crate) fn is_link_local(host: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::is_link_local;
+    use super::is_link_local_or_metadata;
 
     #[test]
     fn link_local_and_metadata_addresses_are_detected() {
@@ -193,12 +194,13 @@ mod tests {
             "169.254.1.1",
             "[fe80::1]",
             "[::ffff:169.254.1.1]",
+            // AWS's IPv6 range for metadata services.
             "[fd00:ec2::1]",
         ] {
-            assert!(is_link_local(host), "{host}");
+            assert!(is_link_local_or_metadata(host), "{host}");
         }
         for host in ["127.0.0.1", "s3.example.com", "[::1]", "10.0.0.1"] {
-            assert!(!is_link_local(host), "{host}");
+            assert!(!is_link_local_or_metadata(host), "{host}");
         }
     }
 }

@@ -1,14 +1,14 @@
 //! Backups of a cluster in an object store or a folder: databases, and the log between them.
 //!
 //! Owns: the layout of an archive and its version ([`LogName`], [`BaseName`]), the format of its objects, which of them
-//! restore a point in time ([`plan`], [`timeline`], [`Coverage`]), which are deleted ([`Retention`]), and how a store is reached.
+//! restore a point in time ([`plan`], [`timeline`], [`Coverage`]), which are deleted ([`Retention`]), and the
+//! connection to the store.
 //!
 //! Must never know: how entries are read from a cluster, or what they do.
 //!
-//! An archive holds histories. A history is a period of one cluster's life in which each log index stands for one
-//! entry: a restored cluster begins a new history. A history holds bases, which are databases that etcd's tools can
-//! read, and log objects, which hold the entries between two positions. Listings are trusted; modification times and
-//! ETags are not, so that a bucket can be copied.
+//! An archive holds histories, one for each raft log: a restored cluster begins a new history. A history holds bases,
+//! which are full backups that etcd's tools can read, and log objects, which hold consecutive raft entries. Decisions
+//! rely on the names of objects, never on modification times or ETags, so that a bucket can be copied.
 //!
 //! Start reading in `layout.rs`, then `plan.rs` and `archive.rs`.
 
@@ -34,7 +34,7 @@ pub use archive::{Archive, Inventory, Listing, MAX_LOG_BYTES};
 pub use coverage::{Cause, Coverage, Gap};
 pub use error::Error;
 pub use layout::{
-    Base, BaseName, History, HistoryId, LogName, Manifest, Mark, Parent, Verification,
+    Base, BaseName, DamageMark, History, HistoryId, LogName, Manifest, Parent, Verification,
 };
 pub use location::{Location, Variables};
 pub use log::decode_plain as decode_log;

@@ -1,29 +1,29 @@
-//! Where an archive is: a folder, or a bucket of an S3 server, and how that is reached.
+//! The location of an archive, a folder or an S3 bucket, and how to connect to it.
 
 use std::{collections::BTreeMap, fmt, fs, path::PathBuf, str::FromStr, sync::Arc, time::Duration};
 
 use address::Proxies;
 use object_store::{
     BackoffConfig, ObjectStore, RetryConfig, aws::AmazonS3Builder, local::LocalFileSystem,
-    path::Path as Key, prefix::PrefixStore,
+    path::Path as ObjectPath, prefix::PrefixStore,
 };
 use tls::Tls;
 use url::Url;
 
 use crate::{
     checksum::Checksums,
-    deadline::{STALL_TIMEOUT, within},
+    deadline::{STALL_TIMEOUT, with_timeout},
     error::{Error, is_denied},
-    http::{Connector, is_link_local},
-    layout::FORMAT,
+    http::{Connector, is_link_local_or_metadata},
+    layout::FORMAT_FOLDER,
 };
 
-/// A request that fails temporarily is retried, at most this often and for this long.
+/// A request that fails temporarily is retried at most `MAX_RETRIES` times, within `RETRY_TIMEOUT`.
 const MAX_RETRIES: usize = 5;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The region for stores that have no regions.
 const DEFAULT_REGION: &str = "us-east-1";
-/// An address where nothing answers. If the library ever looks for credentials on the network, it asks here.
+/// Replaces the cloud metadata endpoint, because only explicit credentials may be used. Nothing listens here.
 const UNREACHABLE_ENDPOINT: &str = "http://127.0.0.1:1";
 
 /// Where an archive is.
@@ -35,7 +35,7 @@ pub enum Location {
     S3 {
         /// The bucket.
         bucket: String,
-        /// The prefix; none when empty.
+        /// The prefix of all object keys; empty for the root of the bucket.
         prefix: String,
     },
 }
@@ -80,7 +80,7 @@ impl FromStr for Location {
                     );
                 }
 
-                if Key::parse(prefix).is_err() {
+                if ObjectPath::parse(prefix).is_err() {
                     return unusable("the prefix has an empty part, or one of dots");
                 }
                 Ok(Self::S3 {
@@ -97,8 +97,8 @@ impl FromStr for Location {
 pub type Variables = BTreeMap<String, String>;
 
 impl Location {
-    /// Opens the store. With `create` a folder is created, but not its parent: a missing parent means that the volume
-    /// is not mounted.
+    /// Opens the object store at this location. If `create` is set, a missing folder is created. Its parent is not: a
+    /// missing parent means that the volume is not mounted.
     ///
     /// # Errors
     /// What is missing or wrong, with what to do.
@@ -119,7 +119,8 @@ impl Location {
                     })?;
                 }
 
-                // The operator starts an empty cluster if there is no archive, so only a missing folder may say that.
+                // An unreadable folder must not be reported as "no archive" below: the operator would then start an
+                // empty cluster. Only the error of this check matters, not its result.
                 path.try_exists().map_err(|error| {
                     Error::Config(format!(
                         "could not read the folder {}: {error}. Check the volume and its permissions",
@@ -137,18 +138,19 @@ impl Location {
             }
             Self::S3 { bucket, prefix } => {
                 let store = connect_s3(bucket, variables)?;
-                // Parsed, because a conversion would percent-encode it.
+                // `ObjectPath::parse` keeps the prefix as it is, whereas `ObjectPath::from` would percent-encode it.
                 let prefix =
-                    Key::parse(prefix).map_err(|error| Error::Config(error.to_string()))?;
+                    ObjectPath::parse(prefix).map_err(|error| Error::Config(error.to_string()))?;
                 Ok(Arc::new(PrefixStore::new(store, prefix)))
             }
         }
     }
 
-    /// Opens the archive below the percent-encoded prefix, if there is one. Earlier releases wrote `a~` as `a%7E`.
+    /// Opens an archive that an earlier release wrote below the percent-encoded prefix (`a%7E` for `a~`). `None` if
+    /// there is no such archive.
     ///
     /// # Errors
-    /// The store does not answer. Going on without the answer could begin a second archive.
+    /// The store does not answer. Continuing without the answer could begin a second archive next to the old one.
     pub(crate) async fn open_encoded(
         &self,
         variables: &Variables,
@@ -156,43 +158,46 @@ impl Location {
         let Self::S3 { bucket, prefix } = self else {
             return Ok(None);
         };
-        let encoded = Key::from(prefix.as_str());
+        // This conversion percent-encodes the prefix.
+        let encoded = ObjectPath::from(prefix.as_str());
         if encoded.as_ref() == prefix {
             return Ok(None);
         }
 
         let store = PrefixStore::new(connect_s3(bucket, variables)?, encoded);
-        let has_histories = async {
-            match store.list_with_delimiter(Some(&Key::from(FORMAT))).await {
+        let has_archive = async {
+            match store
+                .list_with_delimiter(Some(&ObjectPath::from(FORMAT_FOLDER)))
+                .await
+            {
                 Ok(listed) => Ok(!listed.common_prefixes.is_empty()),
-                // A policy may allow only the prefix as it was typed.
+                // A bucket policy may allow only the unencoded prefix, so a denial counts as "not found".
                 Err(error) if is_denied(&error) => Ok(false),
                 Err(error) => Err(error),
             }
         };
-        let is_found = within(STALL_TIMEOUT, &format!("list {self}"), has_histories).await?;
+        let is_found = with_timeout(STALL_TIMEOUT, &format!("list {self}"), has_archive).await?;
         Ok(is_found.then(|| Arc::new(store) as _))
     }
 }
 
-/// Connects to a bucket as the environment variables of Amazon's own tools specify. Credentials are always passed
-/// explicitly. Otherwise the library would ask the metadata address, which belongs to the cloud on one machine and
-/// could be any host on another.
+/// Connects to a bucket, configured by the environment variables of Amazon's own tools. Credentials are always passed
+/// explicitly. Otherwise `object_store` would query the metadata address, which outside a cloud could be any host.
 fn connect_s3(bucket: &str, variables: &Variables) -> Result<object_store::aws::AmazonS3, Error> {
-    let get = |name: &str| read_variable(variables, name);
-    let region = get("AWS_REGION")
-        .or_else(|| get("AWS_DEFAULT_REGION"))
+    let variable = |name: &str| read_variable(variables, name);
+    let region = variable("AWS_REGION")
+        .or_else(|| variable("AWS_DEFAULT_REGION"))
         .unwrap_or_else(|| DEFAULT_REGION.to_owned());
     let tls = Tls::load(
         "archive",
         tls::Options {
-            trusted_ca: get("AWS_CA_BUNDLE").map(PathBuf::from),
+            trusted_ca: variable("AWS_CA_BUNDLE").map(PathBuf::from),
             ..tls::Options::default()
         },
     )
     .map_err(|error| Error::Config(format!("AWS_CA_BUNDLE: {error}")))?;
 
-    let virtual_hosted = match get("AWS_S3_ADDRESSING_STYLE").as_deref() {
+    let virtual_hosted = match variable("AWS_S3_ADDRESSING_STYLE").as_deref() {
         None | Some("path" | "auto") => false,
         Some("virtual") => true,
         Some(other) => {
@@ -201,8 +206,8 @@ fn connect_s3(bucket: &str, variables: &Variables) -> Result<object_store::aws::
             )));
         }
     };
-    let custom_endpoint = get("AWS_ENDPOINT_URL_S3").or_else(|| get("AWS_ENDPOINT_URL"));
-    let endpoint = endpoint(
+    let custom_endpoint = variable("AWS_ENDPOINT_URL_S3").or_else(|| variable("AWS_ENDPOINT_URL"));
+    let endpoint = endpoint_url(
         custom_endpoint.as_deref(),
         &region,
         virtual_hosted.then_some(bucket),
@@ -210,7 +215,7 @@ fn connect_s3(bucket: &str, variables: &Variables) -> Result<object_store::aws::
 
     let connector = Connector {
         tls,
-        proxies: Proxies::from_variables(get),
+        proxies: Proxies::from_variables(variable),
         checksums: None,
     };
 
@@ -222,6 +227,7 @@ fn connect_s3(bucket: &str, variables: &Variables) -> Result<object_store::aws::
         .with_virtual_hosted_style_request(virtual_hosted)
         .with_bucket_name(bucket)
         .with_region(&region)
+        // Instance credentials must never be fetched.
         .with_metadata_endpoint(UNREACHABLE_ENDPOINT)
         .with_http_connector(connector.clone())
         .with_retry(RetryConfig {
@@ -229,12 +235,13 @@ fn connect_s3(bucket: &str, variables: &Variables) -> Result<object_store::aws::
             max_retries: MAX_RETRIES,
             retry_timeout: RETRY_TIMEOUT,
         });
-    if let Some(key) = get("AWS_SSE_KMS_KEY_ID") {
+    if let Some(key) = variable("AWS_SSE_KMS_KEY_ID") {
         builder = builder.with_sse_kms_encryption(key);
     }
-    let builder = with_credentials(builder, variables)?;
+    let builder = configure_credentials(builder, variables)?;
 
-    // The checksums need the credentials, which only a built client has. Building one sends no request.
+    // A request is signed again after its checksum is added. That needs the credentials, which only a built client has.
+    // Building one sends no request.
     let failed = |error| Error::Config(format!("could not reach the bucket {bucket}: {error}"));
     let credentials = builder
         .clone()
@@ -256,40 +263,47 @@ fn connect_s3(bucket: &str, variables: &Variables) -> Result<object_store::aws::
 
 /// The value of a variable, unless it is empty.
 fn read_variable(variables: &Variables, name: &str) -> Option<String> {
-    // A Secret that was made of a file, or with `echo`, ends with a line break.
+    // A Kubernetes Secret that was created from a file, or with `echo`, ends with a line break.
     let value = variables.get(name)?.trim();
     (!value.is_empty()).then(|| value.to_owned())
 }
 
-/// Adds an access key, or else a web identity.
-fn with_credentials(
+/// Configures the credentials: an access key if there is one, or else a web identity (IRSA).
+fn configure_credentials(
     builder: AmazonS3Builder,
     variables: &Variables,
 ) -> Result<AmazonS3Builder, Error> {
-    let get = |name: &str| read_variable(variables, name);
-    let keys = (get("AWS_ACCESS_KEY_ID"), get("AWS_SECRET_ACCESS_KEY"));
-    let identity = (get("AWS_WEB_IDENTITY_TOKEN_FILE"), get("AWS_ROLE_ARN"));
+    let variable = |name: &str| read_variable(variables, name);
+    let access_key = (
+        variable("AWS_ACCESS_KEY_ID"),
+        variable("AWS_SECRET_ACCESS_KEY"),
+    );
+    let web_identity = (
+        variable("AWS_WEB_IDENTITY_TOKEN_FILE"),
+        variable("AWS_ROLE_ARN"),
+    );
 
-    Ok(match (keys, identity) {
+    Ok(match (access_key, web_identity) {
         ((Some(id), Some(secret)), _) => {
             let builder = builder
                 .with_access_key_id(id)
                 .with_secret_access_key(secret);
-            match get("AWS_SESSION_TOKEN") {
+            match variable("AWS_SESSION_TOKEN") {
                 Some(token) => builder.with_token(token),
                 None => builder,
             }
         }
+        // A web identity is used only if both the key ID and the secret are unset. Setting one of them is an error.
         ((None, None), (Some(file), Some(role))) => {
             use object_store::aws::AmazonS3ConfigKey::{
                 RoleArn, RoleSessionName, StsEndpoint, WebIdentityTokenFile,
             };
-            let session = get("AWS_ROLE_SESSION_NAME").unwrap_or_else(|| "cairn".to_owned());
+            let session = variable("AWS_ROLE_SESSION_NAME").unwrap_or_else(|| "cairn".to_owned());
             let builder = builder
                 .with_config(WebIdentityTokenFile, file)
                 .with_config(RoleArn, role)
                 .with_config(RoleSessionName, session);
-            match get("AWS_ENDPOINT_URL_STS") {
+            match variable("AWS_ENDPOINT_URL_STS") {
                 Some(endpoint) => builder.with_config(StsEndpoint, endpoint),
                 None => builder,
             }
@@ -304,31 +318,37 @@ fn with_credentials(
     })
 }
 
-/// The URL of the store, with the `bucket` in its host if one is given. It is normalized as the library does it for the
-/// signature: the store checks that against the host that was sent.
-fn endpoint(custom: Option<&str>, region: &str, bucket: Option<&str>) -> Result<String, Error> {
-    let parse = |text: &str| {
+/// The URL of the store, with `virtual_host_bucket` in its host name if one is given. The URL is normalized as `object_store` does
+/// for signing, because the store checks the signature against the host that was sent.
+fn endpoint_url(
+    custom_endpoint: Option<&str>,
+    region: &str,
+    virtual_host_bucket: Option<&str>,
+) -> Result<String, Error> {
+    let normalize = |text: &str| {
         let url = Url::parse(text).ok()?;
         let is_valid = text.contains("://")
             && matches!(url.scheme(), "http" | "https")
-            && !url.host_str().is_none_or(is_link_local)
+            && url
+                .host_str()
+                .is_some_and(|host| !is_link_local_or_metadata(host))
             && url.query().or(url.fragment()).is_none();
         is_valid.then(|| url.as_str().trim_end_matches('/').to_owned())
     };
-    let endpoint = match custom {
-        Some(text) => parse(text).ok_or_else(|| {
+    let endpoint = match custom_endpoint {
+        Some(text) => normalize(text).ok_or_else(|| {
             format!("AWS_ENDPOINT_URL is {text:?}, which is not a valid endpoint: give http:// or https://, host and port")
         }),
-        None => parse(&format!("https://s3.{region}.amazonaws.com"))
+        None => normalize(&format!("https://s3.{region}.amazonaws.com"))
             .ok_or_else(|| format!("AWS_REGION is {region:?}: give a region such as {DEFAULT_REGION}")),
     };
     let endpoint = endpoint.map_err(Error::Config)?;
-    let Some(bucket) = bucket else {
+    let Some(virtual_host_bucket) = virtual_host_bucket else {
         return Ok(endpoint);
     };
-    parse(&endpoint.replacen("://", &format!("://{bucket}."), 1)).ok_or_else(|| {
+    normalize(&endpoint.replacen("://", &format!("://{virtual_host_bucket}."), 1)).ok_or_else(|| {
         Error::Config(format!(
-            "the bucket {bucket} cannot be a part of the host of {endpoint}: set AWS_S3_ADDRESSING_STYLE to path"
+            "the bucket {virtual_host_bucket} cannot be a part of the host of {endpoint}: set AWS_S3_ADDRESSING_STYLE to path"
         ))
     })
 }
@@ -368,7 +388,8 @@ mod tests {
 
     #[test]
     fn endpoints_are_normalized_for_signing() {
-        for (custom, bucket, expected) in [
+        // (custom endpoint, bucket for virtual-hosted addressing, expected URL)
+        for (custom_endpoint, bucket, expected) in [
             (None, None, "https://s3.eu-west-1.amazonaws.com"),
             (None, Some("b"), "https://b.s3.eu-west-1.amazonaws.com"),
             (Some("HTTPS://S3.Test:443/"), None, "https://s3.test"),
@@ -376,16 +397,20 @@ mod tests {
             (Some("http://[0::1]:9/Path"), None, "http://[::1]:9/Path"),
             (Some("http://b\u{fc}cher"), None, "http://xn--bcher-kva"),
         ] {
-            assert_eq!(endpoint(custom, "eu-west-1", bucket).unwrap(), expected);
+            assert_eq!(
+                endpoint_url(custom_endpoint, "eu-west-1", bucket).unwrap(),
+                expected
+            );
         }
-        for (custom, bucket, advice) in [
+        // Each error must name the variable to correct. "eu west" is no region, and an IP address has no subdomains.
+        for (custom_endpoint, bucket, expected_variable) in [
             (None, None, "AWS_REGION"),
             (Some("ftp://s3.test"), None, "AWS_ENDPOINT_URL"),
             (Some("http://s3.test?a"), None, "AWS_ENDPOINT_URL"),
             (Some("http://127.0.0.1:9"), Some("b"), "ADDRESSING_STYLE"),
         ] {
-            let error = endpoint(custom, "eu west", bucket).unwrap_err();
-            assert!(error.to_string().contains(advice), "{error}");
+            let error = endpoint_url(custom_endpoint, "eu west", bucket).unwrap_err();
+            assert!(error.to_string().contains(expected_variable), "{error}");
         }
     }
 
@@ -398,21 +423,24 @@ mod tests {
                 .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
                 .collect()
         };
-        let error = location.open(&Variables::new(), true).unwrap_err();
+        // Both the key ID and the secret are needed. Opening a location sends no request.
+        let create = true;
+        let error = location.open(&Variables::new(), create).unwrap_err();
         assert!(error.to_string().contains("AWS_ACCESS_KEY_ID"), "{error}");
         let keys = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")];
-        assert!(location.open(&variables(&keys[..1]), true).is_err());
+        assert!(location.open(&variables(&keys[..1]), create).is_err());
         let local = ("AWS_ENDPOINT_URL", "http://127.0.0.1:1");
         assert!(
             location
-                .open(&variables(&[keys[0], keys[1], local]), true)
+                .open(&variables(&[keys[0], keys[1], local]), create)
                 .is_ok()
         );
+        // A link-local endpoint, and one without a scheme, are refused.
         for endpoint in ["http://169.254.1.1", "127.0.0.1", ""] {
-            let all = variables(&[keys[0], keys[1], ("AWS_ENDPOINT_URL", endpoint)]);
-            // An empty variable is none.
+            let environment = variables(&[keys[0], keys[1], ("AWS_ENDPOINT_URL", endpoint)]);
+            // An empty variable counts as unset, so the default endpoint is used.
             assert_eq!(
-                location.open(&all, true).is_ok(),
+                location.open(&environment, create).is_ok(),
                 endpoint.is_empty(),
                 "{endpoint}"
             );

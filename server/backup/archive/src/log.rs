@@ -1,4 +1,4 @@
-//! The content of log objects.
+//! Encodes and decodes log objects, which hold consecutive raft entries in an archive.
 
 use std::io::{Read, Write};
 
@@ -11,15 +11,15 @@ use crate::{
     seal::{DecryptingReader, Decryption, EncryptingWriter, Encryption},
 };
 
-/// zstd's own default: more takes several times the CPU for a few percent.
+/// zstd's default level. Higher levels take several times the CPU to save a few percent.
 pub(crate) const ZSTD_LEVEL: i32 = 3;
-/// The longest content that is read. An object holds 4 MiB of entries, or a single longer one.
+/// Maximum size of a log object after decompression. It is far above the usual 4 MiB, to allow one very long entry.
 const MAX_CONTENT_BYTES: u64 = 1 << 30;
 
 /// Compresses a log object, and encrypts it if there is a key.
 ///
 /// # Errors
-/// Only those of the libraries.
+/// The compression or the encryption fails.
 pub(crate) fn encode(
     object: &LogObject,
     encryption: Option<&Encryption>,
@@ -42,15 +42,15 @@ fn compress<W: Write>(object: &LogObject, to: W) -> std::io::Result<W> {
 /// Reads a log object that is not encrypted.
 ///
 /// # Errors
-/// It is damaged, or does not hold what its name says.
+/// The object is damaged, or its content does not match its name.
 pub fn decode_plain(name: &LogName, bytes: &[u8]) -> Result<LogObject, Error> {
     decode(name, bytes, None)
 }
 
-/// Reads a log object, and checks that it holds what its name says.
+/// Decodes a log object, and checks that it holds exactly the entries that its name specifies.
 ///
 /// # Errors
-/// It is damaged.
+/// The object is damaged, or cannot be decrypted.
 pub(crate) fn decode(
     name: &LogName,
     bytes: &[u8],
@@ -60,21 +60,23 @@ pub(crate) fn decode(
         path: name.to_string(),
         problem,
     };
-    let unreadable = |error: &std::io::Error| Error::content(&name.to_string(), error);
+    let decryption_or_zstd_error =
+        |error: &std::io::Error| Error::content(&name.to_string(), error);
 
     let mut content = Vec::new();
-    let opened: Box<dyn Read + '_> = match decryption {
+    let compressed: Box<dyn Read + '_> = match decryption {
         Some(decryption) => {
-            let opened = DecryptingReader::new(decryption, bytes);
-            Box::new(opened.map_err(|error| unreadable(&error))?)
+            let compressed = DecryptingReader::new(decryption, bytes);
+            Box::new(compressed.map_err(|error| decryption_or_zstd_error(&error))?)
         }
         None => Box::new(bytes),
     };
-    let decoder = zstd::Decoder::new(opened).map_err(|error| unreadable(&error))?;
+    let decoder =
+        zstd::Decoder::new(compressed).map_err(|error| decryption_or_zstd_error(&error))?;
     decoder
         .take(MAX_CONTENT_BYTES + 1)
         .read_to_end(&mut content)
-        .map_err(|error| unreadable(&error))?;
+        .map_err(|error| decryption_or_zstd_error(&error))?;
     if content.len() as u64 > MAX_CONTENT_BYTES {
         return Err(damaged("it is too long".to_owned()));
     }
@@ -85,8 +87,8 @@ pub(crate) fn decode(
         return Err(damaged("its content does not match its name".to_owned()));
     }
 
-    let expected = (name.before.index..name.last.index).map(|index| index + 1);
-    if !object.entries.iter().map(Entry::index).eq(expected) {
+    let expected_indexes = (name.before.index..name.last.index).map(|index| index + 1);
+    if !object.entries.iter().map(Entry::index).eq(expected_indexes) {
         return Err(damaged("entries are missing in it".to_owned()));
     }
     Ok(object)

@@ -1,4 +1,5 @@
-//! Which base and which log objects lead to a moment. Everything here is pure: it works on names and manifests.
+//! Plans a restore: which base (full backup) and which log objects lead to a moment. It uses only names and manifests,
+//! and does no I/O.
 
 use jiff::Timestamp;
 use proto::cairnpb::{Moment, Position};
@@ -8,7 +9,7 @@ use crate::layout::{Base, LogName};
 /// What is to be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// All that is in the archive.
+    /// The newest state in the archive.
     Newest,
     /// The state at a time, in milliseconds since 1970.
     Time(i64),
@@ -21,20 +22,20 @@ pub enum Target {
 /// Where a replay ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// With the last entry of the objects.
+    /// After the last entry of the log objects.
     End,
-    /// With this entry.
+    /// After the entry with this index.
     Index(u64),
-    /// With the first entry after which the keys have this revision, or a higher one.
+    /// After the first entry that brings the keys to this revision or a higher one.
     Revision(i64),
 }
 
-/// How to restore a moment: a database, and the log objects to apply to it, in order.
+/// How to restore a point in time: a base (full backup), and the log objects to apply to it, in order.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan<'a> {
-    /// The database.
+    /// The full backup to start from.
     pub base: &'a Base,
-    /// The objects. Two may have entries in common; each has at least one that those before it lack.
+    /// The log objects to replay. They may overlap, but each adds at least one entry.
     pub objects: Vec<&'a LogName>,
     /// Where to stop.
     pub stop: Stop,
@@ -42,7 +43,7 @@ pub struct Plan<'a> {
 
 /// Why a moment cannot be restored.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
-pub enum Unreachable {
+pub enum Unrestorable {
     /// There is no base.
     #[error("there is no complete base in this history yet")]
     NoBase,
@@ -51,15 +52,15 @@ pub enum Unreachable {
     TooEarly {
         /// The revision of the first base.
         revision: i64,
-        /// Its last entry.
+        /// The index of the first base's last entry.
         index: u64,
-        /// When it was taken.
+        /// When the first base was taken.
         taken: i64,
     },
     /// The moment is after the last entry.
     #[error("the archive ends at index {index}{}; leave out --to for the newest moment", time_suffix(*until))]
     TooLate {
-        /// The last entry.
+        /// The index of the last archived entry.
         index: u64,
         /// The last time that is known; 0 when none is.
         until: i64,
@@ -67,15 +68,15 @@ pub enum Unreachable {
     /// Entries are missing before the moment.
     #[error("the entries after index {index}{} are missing in the archive; restore the moment before with --to index={index}, or one after the next base", time_suffix(*until))]
     Gap {
-        /// The last entry before the gap.
+        /// The index of the last entry before the gap.
         index: u64,
-        /// Its time; 0 when it is not known.
+        /// The time of that entry; 0 when it is not known.
         until: i64,
     },
-    /// The time is in a gap, which this describes.
+    /// The time is in a gap. The string describes that gap.
     #[error("there is a gap {0}. Restore a moment before or after it")]
     InGap(String),
-    /// No log is kept for the time.
+    /// The log for the requested time is not in the archive. Only an earlier full backup can be restored.
     #[error("there is no log for this time. The last base before it has index {index}{}: restore that one with --to index={index}", time_suffix(*taken))]
     OnlyBase {
         /// The last entry of the last base before the time.
@@ -83,20 +84,20 @@ pub enum Unreachable {
         /// When that base was taken.
         taken: i64,
     },
-    /// It is not known which entries were applied by then.
+    /// The members recorded no timestamps around the requested time, so the last entry at that time is unknown.
     #[error("it is not known which entries were applied by then: the members have no times between {} and {}. Choose a revision or an index instead: --to revision=N", format_time(*from), format_time(*to))]
     UnknownTime {
-        /// The last time that is known before it; 0 when there is none.
+        /// The last recorded time before the requested one; 0 when there is none.
         from: i64,
-        /// The first known time after it.
+        /// The first recorded time after the requested one.
         to: i64,
     },
-    /// A clock showed the time twice.
+    /// The requested time occurs twice in the log, for example because a clock was set back.
     #[error("the archive has this time twice: a clock was set back, or a member lagged. Choose one of the two moments: --to index={} (revision {}) or --to index={} (revision {})", first.index, first.revision, last.index, last.revision)]
     TimeRepeated {
-        /// The first moment with the time.
+        /// The first moment with the requested time.
         first: Moment,
-        /// The last one.
+        /// The last moment with that time.
         last: Moment,
     },
 }
@@ -109,6 +110,7 @@ pub fn format_time(millis: i64) -> String {
     }
 }
 
+/// ", at <time>" for a message; empty for 0, which stands for an unknown time.
 fn time_suffix(millis: i64) -> String {
     match millis {
         0 => String::new(),
@@ -116,36 +118,52 @@ fn time_suffix(millis: i64) -> String {
     }
 }
 
-/// Orders log objects as the functions here take them.
+/// Sorts log objects by their first entry, as all functions of this module expect.
 pub fn sort(logs: &mut [LogName]) {
-    logs.sort_by_key(|log| (log.before.index, log.last.index, log.unique));
+    logs.sort_by_key(|log| (log.before.index, log.last.index, log.random_id));
 }
 
-/// The objects that continue a state whose last entry is `index`, of term `term`, as far as they do so without a gap.
-/// `logs` are sorted.
+/// The longest gapless sequence of log objects that continues a state whose last entry has this `index` and `term`.
+/// `logs` must be sorted.
 pub fn chain(logs: &[LogName], index: u64, term: u64) -> Vec<&LogName> {
     let mut chain: Vec<&LogName> = Vec::new();
     let mut remaining = logs.iter().peekable();
-    let mut next: Option<&LogName> = None;
+    let mut best_next: Option<&LogName> = None;
     loop {
-        let last = chain.last().map(|log| log.last);
-        let reached = last.map_or(index, |last| last.index);
+        let chain_end = chain.last().map(|log| log.last);
+        let reached = chain_end.map_or(index, |chain_end| chain_end.index);
+        // Of the objects that begin at or before the end of the chain, take the one that reaches farthest.
         while let Some(log) = remaining.next_if(|log| log.before.index <= reached) {
-            let continues = match last {
+            let continues = match chain_end {
+                // An overlapping object is accepted, because its name has no checksum to compare at this index.
                 _ if log.before.index < reached => true,
-                Some(last) => log.before == last,
+                // An adjacent one must follow the same entry. For the initial state, only the term is compared.
+                Some(chain_end) => log.before == chain_end,
                 None => log.before.term == term,
             };
-            let farthest = next.map_or(reached, |next| next.last.index);
+            let farthest = best_next.map_or(reached, |best_next| best_next.last.index);
             if continues && log.last.index > farthest {
-                next = Some(log);
+                best_next = Some(log);
             }
         }
-        match next.take() {
+        match best_next.take() {
             Some(log) if log.last.index > reached => chain.push(log),
             _ => return chain,
         }
     }
+}
+
+/// A way to `stop` that avoids `base`: from an earlier base, whose log reaches `base` without a gap. Without that
+/// condition, a restore of the newest moment could end at the gap, and succeed with older data.
+pub fn plan_without_base<'a>(
+    bases: &'a [Base],
+    logs: &'a [LogName],
+    base: &Base,
+    stop: Stop,
+) -> Option<Plan<'a>> {
+    let earlier = &bases[..bases.iter().position(|other| other == base)?];
+    plan_restore(earlier, logs, Stop::Index(base.name.index)).ok()?;
+    plan_restore(earlier, logs, stop).ok()
 }
 
 /// Chooses the newest base that is not after `stop`, and the objects from there on. `bases` and `logs` are sorted.
@@ -156,7 +174,7 @@ pub fn plan_restore<'a>(
     bases: &'a [Base],
     logs: &'a [LogName],
     stop: Stop,
-) -> Result<Plan<'a>, Unreachable> {
+) -> Result<Plan<'a>, Unrestorable> {
     let is_not_after_stop = |base: &&Base| match stop {
         Stop::End => true,
         Stop::Index(index) => base.name.index <= index,
@@ -197,6 +215,7 @@ pub fn plan_restore<'a>(
         });
     }
 
+    // The chain ends without reaching `stop`. If the archive has anything later, entries are missing in between.
     let (index, until) = objects
         .last()
         .map_or((base.name.index, base.time()), |log| {
@@ -207,54 +226,56 @@ pub fn plan_restore<'a>(
         .map(|log| log.last.index)
         .chain(bases.iter().map(|base| base.name.index));
     if archived_indexes.max() > Some(index) {
-        return Err(Unreachable::Gap { index, until });
+        return Err(Unrestorable::Gap { index, until });
     }
     match (stop, objects.last()) {
-        // The last moment of an object can be older than its last entries: only the replay knows their revisions.
+        // `Stop::End` is satisfied by any chain. For a revision, only the replay can tell: the revision in an object's
+        // name can lag behind its last entries.
         (Stop::Revision(_), Some(_)) | (Stop::End, _) => Ok(Plan {
             base,
             objects,
             stop,
         }),
-        _ => Err(Unreachable::TooLate { index, until }),
+        _ => Err(Unrestorable::TooLate { index, until }),
     }
 }
 
 /// The error for a moment before the history begins.
-pub fn too_early(bases: &[Base]) -> Unreachable {
+pub fn too_early(bases: &[Base]) -> Unrestorable {
     let first = bases.first();
-    first.map_or(Unreachable::NoBase, |first| Unreachable::TooEarly {
+    first.map_or(Unrestorable::NoBase, |first| Unrestorable::TooEarly {
         revision: first.manifest.revision,
         index: first.manifest.index,
         taken: first.time(),
     })
 }
 
-/// A stretch of a history in which each moment can be restored.
+/// A continuous part of a history in which every moment can be restored.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Stretch {
-    /// The last entry of its first base.
+    /// The first restorable index: the last entry of the stretch's first base.
     pub first: u64,
-    /// The revision of that one.
+    /// The revision of that base.
     pub first_revision: i64,
     /// When that base was taken.
     pub since: i64,
-    /// The last entry.
+    /// The last restorable index.
     pub last: u64,
-    /// The revision that is known of it.
+    /// The last revision that is known for the stretch.
     pub last_revision: i64,
-    /// The last time that is known.
+    /// The last time that is known for the stretch.
     pub until: i64,
-    /// How many bases it has.
+    /// The number of bases in the stretch.
     pub bases: usize,
 }
 
-/// What can be restored, in order. `bases` and `logs` are sorted.
+/// The restorable stretches of a history, the oldest first. `bases` and `logs` must be sorted.
 pub fn restorable_stretches(bases: &[Base], logs: &[LogName]) -> Vec<Stretch> {
     let mut stretches: Vec<Stretch> = Vec::new();
     for base in bases {
         let index = base.name.index;
         let manifest = &base.manifest;
+        // A base within the previous stretch belongs to it. Any other base begins a new stretch.
         if let Some(stretch) = stretches.last_mut().filter(|stretch| index <= stretch.last) {
             stretch.bases += 1;
             if index == stretch.last {
@@ -265,12 +286,13 @@ pub fn restorable_stretches(bases: &[Base], logs: &[LogName]) -> Vec<Stretch> {
         }
 
         let chain = chain(logs, index, manifest.term);
-        let last_timed = chain.iter().rfind(|log| log.until != 0);
-        // The archiver's clock was ahead if the whole log after the base is older than the base.
-        let is_from_future = last_timed.is_some_and(|log| log.until < base.time());
+        let last_with_times = chain.iter().rfind(|log| log.has_times());
+        // If the whole log after the base is older than the base, the archiver's clock was ahead. The stretch then
+        // begins at the end of the first log object that follows the base and has timestamps.
+        let was_clock_ahead = last_with_times.is_some_and(|log| log.until < base.time());
         let since = chain
             .iter()
-            .find(|log| is_from_future && log.before.index >= index && log.until != 0)
+            .find(|log| was_clock_ahead && log.before.index >= index && log.has_times())
             .map_or(base.time(), |log| log.until);
 
         stretches.push(Stretch {
@@ -278,20 +300,24 @@ pub fn restorable_stretches(bases: &[Base], logs: &[LogName]) -> Vec<Stretch> {
             first_revision: manifest.revision,
             since,
             last: chain.last().map_or(index, |log| log.last.index),
-            last_revision: last_timed
+            last_revision: last_with_times
                 .map_or(0, |log| log.revision)
                 .max(manifest.revision),
-            until: last_timed.map_or(0, |log| log.until).max(since),
+            until: last_with_times.map_or(0, |log| log.until).max(since),
             bases: 1,
         });
     }
     stretches
 }
 
-/// The plan that verifies `base`: an earlier base, and the log between the two. It starts at the last earlier base that
-/// had a test restore, so that no part of the log is skipped, or else at the previous base. `None` when no log leads to
+/// The plan that verifies `base` by replaying the log from an earlier base. It starts at the last earlier base that had
+/// a test restore, so that no part of the log goes untested, or else at the previous base. `None` when no log leads to
 /// `base`.
-pub fn leading_to<'a>(bases: &'a [Base], logs: &'a [LogName], base: &Base) -> Option<Plan<'a>> {
+pub fn plan_verification<'a>(
+    bases: &'a [Base],
+    logs: &'a [LogName],
+    base: &Base,
+) -> Option<Plan<'a>> {
     let earlier = &bases[..bases.iter().position(|other| other.name == base.name)?];
     let tested = earlier.iter().rfind(|other| other.verification.is_some());
     let stop = Stop::Index(base.name.index);
@@ -318,6 +344,7 @@ pub(crate) mod tests {
         layout::{BaseName, History, HistoryId, Manifest, Verification},
     };
 
+    /// The position of an entry. The term rises every 50 entries, and the checksum is an arbitrary hash of the index.
     fn position(index: u64) -> Position {
         Position {
             index,
@@ -326,11 +353,12 @@ pub(crate) mod tests {
         }
     }
 
-    /// The time and revision of an entry: one a second, each with a revision.
+    /// The time of an entry. In these tests one entry is applied each second, and its revision equals its index.
     pub fn time_of(index: u64) -> i64 {
         1_798_000_000_000 + index as i64 * 1000
     }
 
+    /// The name of a log object with the entries after index `before`, up to and including `last`.
     pub fn log(before: u64, last: u64) -> LogName {
         LogName {
             before: position(before),
@@ -338,14 +366,18 @@ pub(crate) mod tests {
             since: time_of(before),
             until: time_of(last),
             revision: last as i64,
-            unique: 0,
+            random_id: 0,
             sealed: false,
         }
     }
 
+    /// A base that ends with the entry `index`.
     pub fn base(index: u64) -> Base {
         Base {
-            name: BaseName { index, unique: 0 },
+            name: BaseName {
+                index,
+                random_id: 0,
+            },
             manifest: Manifest {
                 index,
                 term: position(index).term,
@@ -394,33 +426,47 @@ pub(crate) mod tests {
         }
     }
 
-    /// Objects as one or two archivers leave them, some of them lost, and bases anywhere.
+    /// Random archives: a regular series of log objects with some lost, overlapping objects as a second archiver would
+    /// write them, and bases at arbitrary indexes.
     pub fn archives() -> impl Strategy<Value = (Vec<Base>, Vec<LogName>)> {
-        let objects = prop::collection::vec((0..300u64, 1..40u64), 0..30);
+        // Each object is a pair: the index before its first entry, and its number of entries. No index reaches 340.
+        let irregular = prop::collection::vec((0..300u64, 1..40u64), 0..30);
         let regular = (1..40u64, any::<u64>()).prop_map(|(step, loss_bits)| {
             (0..300 / step)
                 .map(|position| (position * step, step))
                 .enumerate()
-                // One object in eight is lost.
+                // An object is lost if three random bits are all 0, which is one in eight.
                 .filter(|(position, _)| loss_bits >> (position % 64) & 7 != 0)
                 .map(|(_, object)| object)
                 .collect::<Vec<_>>()
         });
         let bases = prop::collection::btree_set(0..340u64, 0..6);
-        (objects, regular, bases).prop_map(|(irregular, regular, bases)| {
+        (irregular, regular, bases).prop_map(|(irregular, regular, bases)| {
             let mut logs: Vec<_> = irregular
                 .into_iter()
                 .chain(regular)
-                .map(|(first, entries)| log(first, first + entries))
+                .map(|(before, entries)| log(before, before + entries))
                 .collect();
             sort(&mut logs);
             (bases.into_iter().map(base).collect(), logs)
         })
     }
 
+    #[test]
+    fn earlier_base_is_used_only_without_a_gap() {
+        let bases = [base(10), base(30)];
+        let start_without_newest_base = |logs: &[LogName]| {
+            let plan = plan_without_base(&bases, logs, &bases[1], Stop::End);
+            plan.map(|plan| plan.base.name.index)
+        };
+        assert_eq!(start_without_newest_base(&[log(10, 40)]), Some(10));
+        assert_eq!(start_without_newest_base(&[log(10, 20)]), None);
+        assert_eq!(start_without_newest_base(&[]), None);
+    }
+
     proptest! {
-        /// Checked against the plain meaning: an index can be restored when some base is followed by objects that have
-        /// each entry up to it.
+        /// The planner must agree with the definition: an index can be restored if some base is followed by log
+        /// objects that hold every entry up to it.
         #[test]
         fn index_is_restorable_iff_entries_are_archived(
             (bases, logs) in archives(), index in 0..340u64,
@@ -440,9 +486,9 @@ pub(crate) mod tests {
                     reached = log.last.index;
                 }
                 prop_assert!(reached >= index);
-                // No newer base would do.
-                let newer = bases.iter().filter(|base| base.name.index <= index);
-                prop_assert_eq!(newer.map(|base| base.name.index).max(), Some(plan.base.name.index));
+                // The plan starts from the newest base that is not after the index.
+                let usable = bases.iter().filter(|base| base.name.index <= index);
+                prop_assert_eq!(usable.map(|base| base.name.index).max(), Some(plan.base.name.index));
             }
             let stretches = restorable_stretches(&bases, &logs);
             let listed = stretches.iter().any(|stretch| (stretch.first..=stretch.last).contains(&index));
@@ -453,13 +499,16 @@ pub(crate) mod tests {
     #[test]
     fn verification_replays_log_since_last_verified_base() {
         let bases = [base(0), with_verification(base(10)), base(20), base(30)];
-        let start_and_objects = |logs: &[LogName], target: usize| {
-            leading_to(&bases, logs, &bases[target])
+        // For the base at position `target`: the index at which its verification starts, and the number of log objects.
+        let start_and_objects = |logs: &[LogName], base_position: usize| {
+            plan_verification(&bases, logs, &bases[base_position])
                 .map(|plan| (plan.base.name.index, plan.objects.len()))
         };
         let logs = [log(0, 10), log(10, 20), log(20, 35), log(35, 40)];
+        // The base at 30 is verified from the last tested base, at 10, or from 20 if the older log is gone.
         assert_eq!(start_and_objects(&logs, 3), Some((10, 2)));
         assert_eq!(start_and_objects(&logs[2..], 3), Some((20, 1)));
+        // There is no plan without a log that leads to the base, nor for the first base.
         assert_eq!(start_and_objects(&logs[3..], 3), None);
         assert_eq!(start_and_objects(&logs, 0), None);
     }
@@ -467,33 +516,38 @@ pub(crate) mod tests {
     #[test]
     fn foreign_objects_break_the_chain() {
         let mut logs = vec![log(0, 10), log(10, 20), log(20, 30)];
+        // The second object follows a different entry 10, so it is from another history.
         logs[1].before.checksum ^= 1;
-        assert_eq!(chain(&logs, 0, 1).len(), 1);
-        assert_eq!(chain(&logs, 0, 7).len(), 0);
+        let (term, wrong_term) = (1, 7);
+        assert_eq!(chain(&logs, 0, term).len(), 1);
+        assert_eq!(chain(&logs, 0, wrong_term).len(), 0);
 
+        // Index 15 cannot be reached from the first base, but index 25 can from the second.
         let bases = [base(0), base(20)];
         let gap = plan_restore(&bases[..1], &logs, Stop::Index(15)).unwrap_err();
-        assert!(matches!(gap, Unreachable::Gap { index: 10, .. }), "{gap}");
+        assert!(matches!(gap, Unrestorable::Gap { index: 10, .. }), "{gap}");
         assert!(plan_restore(&bases, &logs, Stop::Index(25)).is_ok());
-        // Restoring the newest moment never silently restores an older one.
+        // `Stop::End` reports the gap too, and does not silently stop before it.
         assert_eq!(plan_restore(&bases[..1], &logs, Stop::End), Err(gap));
         assert_eq!(restorable_stretches(&bases, &logs).len(), 2);
 
+        // Targets after the last entry, or before the first base, have errors of their own.
         let late = plan_restore(&bases, &logs, Stop::Index(31)).unwrap_err();
         assert!(
-            matches!(late, Unreachable::TooLate { index: 30, .. }),
+            matches!(late, Unrestorable::TooLate { index: 30, .. }),
             "{late}"
         );
         let early = plan_restore(&bases[1..], &logs, Stop::Revision(3)).unwrap_err();
-        assert!(matches!(early, Unreachable::TooEarly { index: 20, .. }));
+        assert!(matches!(early, Unrestorable::TooEarly { index: 20, .. }));
     }
 
     #[test]
     fn future_base_does_not_shift_restorable_range() {
         let mut bases = [base(0)];
+        // The archiver's clock was far ahead when it took the base, so the times of the log are used.
         bases[0].manifest.taken = time_of(1_000_000);
         let [stretch] = restorable_stretches(&bases, &[log(0, 10), log(10, 20)])[..] else {
-            panic!("one stretch");
+            panic!("expected exactly one stretch");
         };
         assert_eq!((stretch.since, stretch.until), (time_of(10), time_of(20)));
     }

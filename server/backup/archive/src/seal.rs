@@ -20,13 +20,14 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use crate::error::Error;
 
 const KEY_BYTES: usize = 32;
-const PREFIX_BYTES: usize = 7;
-/// Its own length, the salt, and the beginning of all nonces.
-const HEADER_BYTES: usize = 1 + KEY_BYTES + PREFIX_BYTES;
+const SALT_BYTES: usize = KEY_BYTES;
+const NONCE_PREFIX_BYTES: usize = 7;
+/// An object begins with a header: one byte with the header's length, the salt, and the prefix of all nonces.
+const HEADER_BYTES: usize = 1 + SALT_BYTES + NONCE_PREFIX_BYTES;
 const TAG_BYTES: usize = 16;
-/// Bytes of a segment with its tag; the header is a part of the first one.
+/// The size of an encrypted segment, including its tag. The header counts as part of the first segment.
 const SEGMENT_BYTES: usize = 1 << 20;
-/// The longest file that a key is read from.
+/// Maximum number of bytes that are read from a key file.
 const MAX_KEY_FILE_BYTES: u64 = 1024;
 
 /// The key of an archive.
@@ -43,7 +44,7 @@ impl Key {
     /// Reads a key: 32 random bytes in base64.
     ///
     /// # Errors
-    /// The file has none.
+    /// The file cannot be read, or does not contain such a key.
     pub fn read(path: &Path) -> Result<Self, Error> {
         let unusable = |problem: String| {
             Error::Config(format!(
@@ -51,13 +52,14 @@ impl Key {
                 path.display()
             ))
         };
-        let read = || -> io::Result<String> {
+        let read_file = || -> io::Result<String> {
             let mut text = String::new();
             let file = fs::File::open(path)?;
             file.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text)?;
             Ok(text)
         };
-        let text = read().map_err(|error| unusable(error.to_string()))?;
+        let text = read_file().map_err(|error| unusable(error.to_string()))?;
+        // Some editors begin a file with a byte order mark.
         let bytes = BASE64_STANDARD
             .decode(text.trim_start_matches('\u{feff}').trim())
             .ok();
@@ -73,15 +75,15 @@ impl Key {
         hex::encode(&hmac::sign(&key, b"cairn key id").as_ref()[..8])
     }
 
-    /// The key of one object.
+    /// Derives the key of one object with HKDF, from its random salt and its path.
     fn derive(&self, salt: &[u8], path: &str) -> io::Result<LessSafeKey> {
-        let mut key = [0; KEY_BYTES];
+        let mut key_bytes = [0; KEY_BYTES];
         let info = [path.as_bytes()];
         let key = hkdf::Salt::new(HKDF_SHA256, salt)
             .extract(&self.0[..])
             .expand(&info, KeyLength)
-            .and_then(|okm| okm.fill(&mut key))
-            .and_then(|()| UnboundKey::new(&AES_256_GCM, &key));
+            .and_then(|okm| okm.fill(&mut key_bytes))
+            .and_then(|()| UnboundKey::new(&AES_256_GCM, &key_bytes));
         Ok(LessSafeKey::new(key.map_err(io::Error::other)?))
     }
 }
@@ -89,9 +91,9 @@ impl Key {
 /// The keys of an archive. The default has none.
 #[derive(Clone, Debug, Default)]
 pub struct Keys {
-    /// Encrypts what is written, and decrypts.
+    /// The key that encrypts new objects. It also decrypts.
     pub current: Option<Key>,
-    /// Only decrypt.
+    /// Earlier keys, which are used only for decryption.
     pub former: Vec<Key>,
     /// Whether backups without a key may be added to encrypted ones.
     pub allow_unencrypted: bool,
@@ -108,18 +110,19 @@ impl Keys {
 #[derive(Clone, Debug)]
 pub(crate) struct Encryption {
     pub key: Key,
-    /// Its path in the archive.
+    /// The object's path in the archive.
     pub path: String,
 }
 
-/// The keys and associated data to decrypt one object. An object does not name its key, so each one is tried, as in Tink.
+/// The keys and associated data to decrypt one object. An object does not name its key, so all keys are tried.
 #[derive(Clone, Debug)]
 pub(crate) struct Decryption {
     pub keys: Vec<Key>,
-    /// Its path in the archive.
+    /// The object's path in the archive.
     pub path: String,
 }
 
+/// The length of a derived key, in the form that HKDF's API requires.
 struct KeyLength;
 
 impl hkdf::KeyType for KeyLength {
@@ -131,70 +134,73 @@ impl hkdf::KeyType for KeyLength {
 /// The key of an object, and the nonces of its segments.
 struct SegmentCipher {
     key: LessSafeKey,
-    prefix: [u8; PREFIX_BYTES],
+    nonce_prefix: [u8; NONCE_PREFIX_BYTES],
     counter: u32,
 }
 
 impl SegmentCipher {
     /// The nonce is the prefix, a 4-byte counter, and one byte that marks the last segment.
     fn next_nonce(&mut self, is_last: bool) -> io::Result<Nonce> {
-        let mut nonce = [0; PREFIX_BYTES + 5];
-        nonce[..PREFIX_BYTES].copy_from_slice(&self.prefix);
-        nonce[PREFIX_BYTES..][..4].copy_from_slice(&self.counter.to_be_bytes());
-        nonce[PREFIX_BYTES + 4] = u8::from(is_last);
+        let mut nonce = [0; NONCE_PREFIX_BYTES + 4 + 1];
+        nonce[..NONCE_PREFIX_BYTES].copy_from_slice(&self.nonce_prefix);
+        nonce[NONCE_PREFIX_BYTES..][..4].copy_from_slice(&self.counter.to_be_bytes());
+        nonce[NONCE_PREFIX_BYTES + 4] = u8::from(is_last);
         let counter = self.counter.checked_add(1);
         self.counter = counter.ok_or_else(|| io::Error::other("the object is too long"))?;
         Ok(Nonce::assume_unique_for_key(nonce))
     }
 }
 
-/// Encrypts what is written. Call [`EncryptingWriter::finish`] at the end.
+/// Encrypts the written bytes, segment by segment. Call [`EncryptingWriter::finish`] at the end.
 pub(crate) struct EncryptingWriter<W> {
-    to: W,
-    segments: SegmentCipher,
-    /// Of the segment that is being filled.
-    plain: Vec<u8>,
-    capacity: usize,
+    writer: W,
+    cipher: SegmentCipher,
+    /// The plaintext of the segment that is being filled. It is encrypted in place.
+    buffer: Vec<u8>,
+    /// How much plaintext fits into the current segment. The first segment has less room, because of the header.
+    segment_capacity: usize,
 }
 
 impl<W: Write> EncryptingWriter<W> {
-    pub fn new(key: &Key, path: &str, mut to: W) -> io::Result<Self> {
+    pub fn new(key: &Key, path: &str, mut writer: W) -> io::Result<Self> {
+        // The salt and the nonce prefix are random. The first byte is then overwritten with the header's length.
         let mut header = [0; HEADER_BYTES];
         SystemRandom::new()
             .fill(&mut header)
             .map_err(io::Error::other)?;
         header[0] = HEADER_BYTES as u8;
-        let (salt, prefix) = header[1..].split_at(KEY_BYTES);
-        let mut segments = SegmentCipher {
+        let (salt, nonce_prefix) = header[1..].split_at(SALT_BYTES);
+        let mut cipher = SegmentCipher {
             key: key.derive(salt, path)?,
-            prefix: [0; PREFIX_BYTES],
+            nonce_prefix: [0; NONCE_PREFIX_BYTES],
             counter: 0,
         };
-        segments.prefix.copy_from_slice(prefix);
-        to.write_all(&header)?;
+        cipher.nonce_prefix.copy_from_slice(nonce_prefix);
+        writer.write_all(&header)?;
         Ok(Self {
-            to,
-            segments,
-            plain: Vec::with_capacity(SEGMENT_BYTES),
-            capacity: SEGMENT_BYTES - TAG_BYTES - HEADER_BYTES,
+            writer,
+            cipher,
+            buffer: Vec::with_capacity(SEGMENT_BYTES),
+            // The header counts as part of the first segment.
+            segment_capacity: SEGMENT_BYTES - TAG_BYTES - HEADER_BYTES,
         })
     }
 
     fn write_segment(&mut self, is_last: bool) -> io::Result<()> {
-        let nonce = self.segments.next_nonce(is_last)?;
-        let key = &self.segments.key;
-        key.seal_in_place_append_tag(nonce, Aad::empty(), &mut self.plain)
+        let nonce = self.cipher.next_nonce(is_last)?;
+        let key = &self.cipher.key;
+        key.seal_in_place_append_tag(nonce, Aad::empty(), &mut self.buffer)
             .map_err(io::Error::other)?;
-        self.to.write_all(&self.plain)?;
-        self.plain.clear();
-        self.capacity = SEGMENT_BYTES - TAG_BYTES;
+        self.writer.write_all(&self.buffer)?;
+        self.buffer.clear();
+        self.segment_capacity = SEGMENT_BYTES - TAG_BYTES;
         Ok(())
     }
 
     /// Writes the last segment, without which decryption fails.
     pub fn finish(mut self) -> io::Result<W> {
         self.write_segment(true)?;
-        Ok(self.to)
+        Ok(self.writer)
     }
 }
 
@@ -203,120 +209,126 @@ impl<W: Write> Write for EncryptingWriter<W> {
         if bytes.is_empty() {
             return Ok(0);
         }
-        // The last segment is never empty, unless there is no other: so a full one waits for the next byte.
-        if self.plain.len() == self.capacity {
+        // A full segment is written only when more bytes follow, because the last segment must be marked as such.
+        if self.buffer.len() == self.segment_capacity {
             self.write_segment(false)?;
         }
-        let n = bytes.len().min(self.capacity - self.plain.len());
-        self.plain.extend_from_slice(&bytes[..n]);
-        Ok(n)
+        let length = bytes.len().min(self.segment_capacity - self.buffer.len());
+        self.buffer.extend_from_slice(&bytes[..length]);
+        Ok(length)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.to.flush()
+        self.writer.flush()
     }
 }
 
-/// Decrypts what is read.
+/// Decrypts an object while it is read, segment by segment.
 pub(crate) struct DecryptingReader<R> {
-    from: R,
-    segments: SegmentCipher,
-    /// The keys to try if that of `segments` does not open the first segment.
-    untried: Vec<LessSafeKey>,
-    /// Bytes that are read and not yet decrypted. It holds one byte more than the next segment, which shows whether
-    /// that is the last one.
-    sealed: Vec<u8>,
-    capacity: usize,
-    plain: Vec<u8>,
+    reader: R,
+    cipher: SegmentCipher,
+    /// The keys to try next, last first, if the key of `cipher` does not decrypt the first segment.
+    untried_keys: Vec<LessSafeKey>,
+    /// Bytes that were read but not yet decrypted. One byte is read beyond the next segment, to learn whether that
+    /// segment is the last one.
+    ciphertext: Vec<u8>,
+    /// The encrypted size of the next segment, unless it is the last one.
+    segment_capacity: usize,
+    plaintext: Vec<u8>,
+    /// How much of `plaintext` the caller has already read.
     offset: usize,
     is_at_end: bool,
 }
 
 impl<R: Read> DecryptingReader<R> {
-    pub fn new(Decryption { keys, path }: &Decryption, mut from: R) -> io::Result<Self> {
+    pub fn new(Decryption { keys, path }: &Decryption, mut reader: R) -> io::Result<Self> {
         let mut header = [0; HEADER_BYTES];
-        from.read_exact(&mut header)?;
+        reader.read_exact(&mut header)?;
+        // The first byte is the header's length.
         if usize::from(header[0]) != HEADER_BYTES {
             return Err(decryption_error());
         }
 
-        let (salt, prefix) = header[1..].split_at(KEY_BYTES);
-        let mut untried = keys
+        let (salt, nonce_prefix) = header[1..].split_at(SALT_BYTES);
+        let mut untried_keys = keys
             .iter()
             .rev()
             .map(|key| key.derive(salt, path))
             .collect::<io::Result<Vec<_>>>()?;
-        let mut segments = SegmentCipher {
-            key: untried.pop().ok_or_else(decryption_error)?,
-            prefix: [0; PREFIX_BYTES],
+        let mut cipher = SegmentCipher {
+            key: untried_keys.pop().ok_or_else(decryption_error)?,
+            nonce_prefix: [0; NONCE_PREFIX_BYTES],
             counter: 0,
         };
-        segments.prefix.copy_from_slice(prefix);
+        cipher.nonce_prefix.copy_from_slice(nonce_prefix);
         Ok(Self {
-            from,
-            segments,
-            untried,
-            sealed: Vec::with_capacity(SEGMENT_BYTES + 1),
-            capacity: SEGMENT_BYTES - HEADER_BYTES,
-            plain: Vec::new(),
+            reader,
+            cipher,
+            untried_keys,
+            ciphertext: Vec::with_capacity(SEGMENT_BYTES + 1),
+            // The header counts as part of the first segment.
+            segment_capacity: SEGMENT_BYTES - HEADER_BYTES,
+            plaintext: Vec::new(),
             offset: 0,
             is_at_end: false,
         })
     }
 
     fn read_segment(&mut self) -> io::Result<()> {
-        let missing = (self.capacity + 1 - self.sealed.len()) as u64;
-        self.from
+        // One byte is read beyond the segment. If there is none, this segment is the last one.
+        let missing = (self.segment_capacity + 1 - self.ciphertext.len()) as u64;
+        self.reader
             .by_ref()
             .take(missing)
-            .read_to_end(&mut self.sealed)?;
-        self.is_at_end = self.sealed.len() <= self.capacity;
-        let next = if self.is_at_end {
+            .read_to_end(&mut self.ciphertext)?;
+        self.is_at_end = self.ciphertext.len() <= self.segment_capacity;
+        let lookahead = if self.is_at_end {
             Vec::new()
         } else {
-            self.sealed.split_off(self.capacity)
+            self.ciphertext.split_off(self.segment_capacity)
         };
 
-        let nonce = self.segments.next_nonce(self.is_at_end)?;
-        while let Some(other) = self.untried.pop() {
-            // On a copy, because a failure overwrites the bytes.
+        let nonce = self.cipher.next_nonce(self.is_at_end)?;
+        // At the first segment, move on to the next key while the current one fails. The last key is tried below.
+        while let Some(next_key) = self.untried_keys.pop() {
+            // The trial uses a copy, because a failed decryption overwrites its input.
             let nonce = Nonce::assume_unique_for_key(*nonce.as_ref());
-            let mut copy = self.sealed.clone();
+            let mut copy = self.ciphertext.clone();
             match self
-                .segments
+                .cipher
                 .key
                 .open_in_place(nonce, Aad::empty(), &mut copy)
             {
-                Ok(_) => self.untried.clear(),
-                Err(_) => self.segments.key = other,
+                Ok(_) => self.untried_keys.clear(),
+                Err(_) => self.cipher.key = next_key,
             }
         }
 
-        let key = &self.segments.key;
+        let key = &self.cipher.key;
         let length = key
-            .open_in_place(nonce, Aad::empty(), &mut self.sealed)
+            .open_in_place(nonce, Aad::empty(), &mut self.ciphertext)
             .map_err(|_| decryption_error())?
             .len();
-        self.plain = std::mem::replace(&mut self.sealed, next);
-        self.plain.truncate(length);
+        self.plaintext = std::mem::replace(&mut self.ciphertext, lookahead);
+        self.plaintext.truncate(length);
         self.offset = 0;
-        self.capacity = SEGMENT_BYTES;
+        self.segment_capacity = SEGMENT_BYTES;
         Ok(())
     }
 }
 
 impl<R: Read> Read for DecryptingReader<R> {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        while self.offset == self.plain.len() {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.offset == self.plaintext.len() {
             if self.is_at_end {
                 return Ok(0);
             }
             self.read_segment()?;
         }
-        let n = to.len().min(self.plain.len() - self.offset);
-        to[..n].copy_from_slice(&self.plain[self.offset..][..n]);
-        self.offset += n;
-        Ok(n)
+        let length = buffer.len().min(self.plaintext.len() - self.offset);
+        buffer[..length].copy_from_slice(&self.plaintext[self.offset..][..length]);
+        self.offset += length;
+        Ok(length)
     }
 }
 
@@ -337,61 +349,67 @@ mod tests {
         Key(Arc::new([byte; KEY_BYTES]))
     }
 
-    fn seal(content: &[u8], step: usize) -> Vec<u8> {
-        let mut sealed = EncryptingWriter::new(&key(1), "log/a", Vec::new()).unwrap();
+    /// Encrypts `content` with `key(1)` for the path "log/a", in writes of `write_size` bytes.
+    fn encrypt(content: &[u8], write_size: usize) -> Vec<u8> {
+        let mut writer = EncryptingWriter::new(&key(1), "log/a", Vec::new()).unwrap();
         content
-            .chunks(step)
-            .for_each(|part| sealed.write_all(part).unwrap());
-        sealed.finish().unwrap()
+            .chunks(write_size)
+            .for_each(|part| writer.write_all(part).unwrap());
+        writer.finish().unwrap()
     }
 
-    fn open(keys: &[u8], path: &str, sealed: &[u8]) -> io::Result<Vec<u8>> {
+    /// Decrypts with the keys `key(n)` for each `n` in `key_numbers`.
+    fn decrypt(key_numbers: &[u8], path: &str, ciphertext: &[u8]) -> io::Result<Vec<u8>> {
         let decryption = Decryption {
-            keys: keys.iter().copied().map(key).collect(),
+            keys: key_numbers.iter().copied().map(key).collect(),
             path: path.to_owned(),
         };
         let mut content = Vec::new();
-        DecryptingReader::new(&decryption, sealed)?.read_to_end(&mut content)?;
+        DecryptingReader::new(&decryption, ciphertext)?.read_to_end(&mut content)?;
         Ok(content)
     }
 
     #[test]
     fn decryption_needs_right_key_path_and_bytes() {
-        let first_segment = SEGMENT_BYTES - HEADER_BYTES - TAG_BYTES;
-        let later_segment = SEGMENT_BYTES - TAG_BYTES;
+        let first_segment_bytes = SEGMENT_BYTES - HEADER_BYTES - TAG_BYTES;
+        let later_segment_bytes = SEGMENT_BYTES - TAG_BYTES;
+        // Lengths around the boundaries of segments.
         for length in [
             0,
             1,
             1000,
-            first_segment - 1,
-            first_segment,
-            first_segment + 1,
-            first_segment + later_segment,
-            first_segment + later_segment + 1,
+            first_segment_bytes - 1,
+            first_segment_bytes,
+            first_segment_bytes + 1,
+            first_segment_bytes + later_segment_bytes,
+            first_segment_bytes + later_segment_bytes + 1,
         ] {
             let content: Vec<u8> = (0..length).map(|n| (n / 7) as u8).collect();
-            let sealed = seal(&content, 100_000);
+            let ciphertext = encrypt(&content, 100_000);
 
+            // `encrypt` uses key 1 and the path "log/a". Decryption finds that key at any position in the list.
             for keys in [&[1][..], &[1, 2], &[2, 1, 3], &[3, 2, 1]] {
-                assert_eq!(open(keys, "log/a", &sealed).unwrap(), content);
+                assert_eq!(decrypt(keys, "log/a", &ciphertext).unwrap(), content);
             }
 
+            // Decryption fails without that key, and under another path.
             for keys in [&[][..], &[2], &[2, 3]] {
-                assert!(open(keys, "log/a", &sealed).is_err());
+                assert!(decrypt(keys, "log/a", &ciphertext).is_err());
             }
-            assert!(open(&[1], "log/b", &sealed).is_err());
+            assert!(decrypt(&[1], "log/b", &ciphertext).is_err());
 
-            for cut in [0, 1, HEADER_BYTES, sealed.len() - 1, SEGMENT_BYTES] {
-                let cut = cut.min(sealed.len() - 1);
+            // It also fails if the object is truncated, even at the end of a segment, or if one bit is changed.
+            for cut in [0, 1, HEADER_BYTES, ciphertext.len() - 1, SEGMENT_BYTES] {
+                let cut = cut.min(ciphertext.len() - 1);
                 assert!(
-                    open(&[1], "log/a", &sealed[..cut]).is_err(),
+                    decrypt(&[1], "log/a", &ciphertext[..cut]).is_err(),
                     "{length} {cut}"
                 );
             }
 
-            let mut changed = sealed.clone();
-            changed[sealed.len() / 2] ^= 1;
-            assert!(open(&[1], "log/a", &changed).is_err());
+            let mut changed = ciphertext.clone();
+            changed[ciphertext.len() / 2] ^= 1;
+            assert!(decrypt(&[1], "log/a", &changed).is_err());
         }
     }
 

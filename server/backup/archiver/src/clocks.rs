@@ -1,5 +1,5 @@
-//! Compares the clocks of the members, and chooses the member whose times are archived. Entries are the same on all
-//! members, but times are not: a member has none while it is stopped or cut off, and its clock can be wrong.
+//! Compares the clocks of the members, and chooses the member that supplies the timestamps of archived entries. All
+//! members have the same entries, but a stopped or partitioned member records no timestamps, and a clock can be wrong.
 
 use std::time::Duration;
 
@@ -11,36 +11,37 @@ use futures::future::join_all;
 use proto::cairnpb::{Moment, Position};
 use tokio::time::{Instant, timeout};
 
-use super::{now, pending::Pending, status::Status};
+use super::{now, pending::EntryBuffer, status::Status};
 
 /// Clocks agree if they differ by at most this many milliseconds. A member's last moment can be a second old.
 const MAX_SKEW_MS: i64 = 3_000;
 /// How long a member may take for one step of a comparison.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often the clocks are compared while the followed member's times are not those of this machine.
+/// How often the clocks are compared while the times of the followed member differ from this machine's clock.
 const COMPARE_EVERY: Duration = Duration::from_secs(10);
 
-/// The members that have a time, each with the milliseconds by which it is ahead of this machine. A member without a
-/// quorum seems to be behind: its time is the last one at which it had all writes.
+/// The members that reported a time, each with its offset: the milliseconds by which it is ahead of this machine. A
+/// member without a quorum seems to be behind, because it reports the last time at which it had all writes.
 pub(super) struct Clocks(Vec<(Member, i64)>);
 
 impl Clocks {
+    /// Asks all members for their time. Members that do not respond are left out.
     pub async fn read(members: &Members) -> Self {
-        let read = async |member: Member| {
+        let read_offset = async |member: Member| {
             let opened = timeout(PROBE_TIMEOUT, members.open_journal_at(&member, None)).await;
             let moment = opened.ok()?.ok()?.opening_moment()?;
             Some((member, moment.until.saturating_sub(now())))
         };
-        let offsets = join_all(members.current().await.into_iter().map(read)).await;
+        let offsets = join_all(members.current().await.into_iter().map(read_offset)).await;
         Self(offsets.into_iter().flatten().collect())
     }
 
-    /// By how much the cluster's time is ahead of this machine's, unless they agree.
+    /// The milliseconds by which the cluster's time is ahead of this machine's, or `None` if the two agree.
     pub fn skew(&self) -> Option<i64> {
         Some(self.median()).filter(|offset| !is_within_skew(*offset, 0))
     }
 
-    /// The offset of the cluster's time. This machine decides between two members.
+    /// The median offset of the members. With an even number of members, this machine (offset 0) breaks the tie.
     fn median(&self) -> i64 {
         let mut offsets: Vec<i64> = self.0.iter().map(|(_, offset)| *offset).collect();
         if offsets.len().is_multiple_of(2) {
@@ -58,82 +59,90 @@ impl Clocks {
     }
 }
 
-fn is_within_skew(one: i64, other: i64) -> bool {
-    one.abs_diff(other) <= MAX_SKEW_MS.unsigned_abs()
+fn is_within_skew(one_ms: i64, other_ms: i64) -> bool {
+    one_ms.abs_diff(other_ms) <= MAX_SKEW_MS.unsigned_abs()
 }
 
-/// The milliseconds without a record between two moments, or by which the clock went back.
+/// The milliseconds from the end of `last` to the start of `next`, or the milliseconds by which the clock went back.
 fn gap_ms(last: &Moment, next: &Moment) -> i64 {
-    let forward = next.since.saturating_sub(last.until);
-    forward.max(last.until.saturating_sub(next.until)).max(0)
+    let uncovered_ms = next.since.saturating_sub(last.until);
+    let went_back_ms = last.until.saturating_sub(next.until);
+    uncovered_ms.max(went_back_ms).max(0)
 }
 
-/// Checks each moment before it is archived.
-pub(super) struct Timekeeper {
+/// Checks each moment (a log index with its time) for a gap or a wrong clock before the moment is archived.
+pub(super) struct ClockChecker {
     members: Members,
     status: Status,
-    /// The last moment after which the members were compared. The best of them may have no better successor.
-    compared_after: Option<Moment>,
-    /// When the clocks were compared, while they seem to disagree.
+    /// The last archived moment when the clocks were last compared. All members may have the same gap after it, so that
+    /// gap is examined only once.
+    last_examined_moment: Option<Moment>,
+    /// When the clocks were last compared. `None` while the followed member's times agree with this machine's.
     compared_at: Option<Instant>,
-    /// Whether they disagreed then. One comparison can be wrong on a busy machine.
+    /// Whether the last comparison found a skew. Only two in a row are reported: one can be wrong on a busy machine.
     was_skewed: bool,
 }
 
-impl Timekeeper {
+impl ClockChecker {
     pub fn new(members: Members, status: Status) -> Self {
         Self {
             members,
             status,
-            compared_after: None,
+            last_examined_moment: None,
             compared_at: None,
             was_skewed: false,
         }
     }
 
-    /// Returns the journal of another member, if that one has better times than `next` of the member at `endpoint`.
+    /// Returns the journal of another member if that member has a shorter gap or a more correct clock than the followed
+    /// member at `endpoint`. `next` is the moment that the followed member has just sent.
     pub async fn find_better_journal(
         &mut self,
         endpoint: &str,
-        pending: &Pending,
+        pending: &EntryBuffer,
         next: &Moment,
     ) -> Option<JournalStream> {
         let last = pending.last_moment();
-        let own_gap = last.map_or(0, |last| gap_ms(&last, next));
-        let has_new_gap = own_gap > RESOLUTION_MS && self.compared_after != last;
-        // Also false while old entries are read.
+        let followed_gap_ms = last.map_or(0, |last| gap_ms(&last, next));
+        let has_new_gap = followed_gap_ms > RESOLUTION_MS && self.last_examined_moment != last;
+        // Old entries have old timestamps, so a late timestamp alone does not prove that the member's clock is wrong.
         let is_on_time = is_within_skew(next.until, now());
         if is_on_time {
             self.compared_at = None;
             self.report_skew(endpoint, None);
         }
         let is_recent = |time: Instant| time.elapsed() < COMPARE_EVERY;
-        if !has_new_gap && (is_on_time || self.compared_at.is_some_and(is_recent)) {
+        let was_compared_recently = self.compared_at.is_some_and(is_recent);
+        if !has_new_gap && (is_on_time || was_compared_recently) {
             return None;
         }
 
         let clocks = Clocks::read(&self.members).await;
-        (self.compared_after, self.compared_at) = (last, Some(Instant::now()));
+        self.last_examined_moment = last;
+        self.compared_at = Some(Instant::now());
         let median = clocks.median();
         let offset = clocks.offset_of(endpoint);
         let is_clock_wrong = offset.is_some_and(|offset| !is_within_skew(offset, median));
         if has_new_gap || is_clock_wrong {
+            // Among the other members with a correct clock, find the one with the shortest gap.
             let others = clocks.0.iter().filter(|(member, offset)| {
                 member.endpoint != endpoint && is_within_skew(*offset, median)
             });
             let measurements = others.map(async |(member, _)| {
-                let gap = self.measure_gap(member, pending.timed, last);
+                let gap = self.measure_gap(member, pending.timestamped_entry, last);
                 Some((timeout(PROBE_TIMEOUT, gap).await.ok()??, member))
             });
             let gaps = join_all(measurements).await.into_iter().flatten();
-            if let Some((best_gap, member)) = gaps.min_by_key(|(gap, _)| *gap)
-                && (is_clock_wrong || best_gap <= RESOLUTION_MS.max(own_gap - RESOLUTION_MS))
-                && let Ok(better) = self
+            // Unless the clock is wrong, switch only if the gap disappears or becomes measurably shorter.
+            if let Some((best_gap_ms, member)) = gaps.min_by_key(|(gap, _)| *gap)
+                && (is_clock_wrong
+                    || best_gap_ms <= RESOLUTION_MS.max(followed_gap_ms - RESOLUTION_MS))
+                && let Ok(better_journal) = self
                     .members
-                    .open_journal_at(member, Some(pending.timed))
+                    .open_journal_at(member, Some(pending.timestamped_entry))
                     .await
             {
-                return Some(better);
+                return Some(better_journal);
             }
         }
         self.report_skew(
@@ -143,17 +152,21 @@ impl Timekeeper {
         None
     }
 
-    /// The gap from `last` to the next moment of a member. `timed` is the entry of `last`.
+    /// The gap in milliseconds from `last` to the next moment of `member`. `timestamped_entry` is the log entry of
+    /// `last`.
     async fn measure_gap(
         &self,
         member: &Member,
-        timed: Position,
+        timestamped_entry: Position,
         last: Option<Moment>,
     ) -> Option<i64> {
         let Some(last) = last else {
             return Some(0);
         };
-        let opened = self.members.open_journal_at(member, Some(timed)).await;
+        let opened = self
+            .members
+            .open_journal_at(member, Some(timestamped_entry))
+            .await;
         let mut journal = opened.ok()?;
         loop {
             let moments = journal.next().await.ok()?.moments;
@@ -165,6 +178,7 @@ impl Timekeeper {
         }
     }
 
+    /// Reports a skew in milliseconds when it is seen twice in a row. `None` clears the report.
     fn report_skew(&mut self, endpoint: &str, skew: Option<i64>) {
         match skew {
             Some(skew) if self.was_skewed => {
@@ -176,6 +190,7 @@ impl Timekeeper {
                 );
                 self.status.report_failure(Reason::ClockSkew, &error);
             }
+            // A single measurement can be wrong on a busy machine, so wait for a second one.
             Some(_) => {}
             None => self.status.clear(Reason::ClockSkew),
         }

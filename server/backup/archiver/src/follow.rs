@@ -1,4 +1,5 @@
-//! Archives the journal of a cluster. One log object is uploaded at a time, so a crash leaves no hole before a later one.
+//! Reads the journal (the stream of a member's raft entries), and uploads it as log objects. Uploads run one at a time,
+//! so a crash cannot leave a missing object before an archived one.
 
 use std::time::Duration;
 
@@ -18,9 +19,9 @@ use tracing::{info, warn};
 
 use super::{
     backoff,
-    clocks::Timekeeper,
+    clocks::ClockChecker,
     history::{self, ResumedHistory},
-    pending::Pending,
+    pending::EntryBuffer,
     status::Status,
 };
 
@@ -31,12 +32,12 @@ const MAX_BACKOFF: Duration = Duration::from_secs(8);
 #[derive(Clone, Debug)]
 pub(super) struct ArchivePosition {
     pub history: History,
-    /// This process has archived all entries after this index.
+    /// This process has archived all entries after this index, up to `last`.
     pub start: u64,
     /// The last archived entry.
     pub last: Position,
-    /// The end of the last period without times that this process has archived, or 0.
-    pub timed_since: i64,
+    /// The end of the last period without timestamps, in milliseconds since 1970. 0 if this process saw no such period.
+    pub timestamps_since: i64,
 }
 
 impl ArchivePosition {
@@ -45,27 +46,29 @@ impl ArchivePosition {
             history,
             start: last.index,
             last,
-            timed_since: 0,
+            timestamps_since: 0,
         }
     }
 }
 
-pub(super) struct Follower {
+/// Reads the journal of one member at a time, and uploads its entries as log objects.
+pub(super) struct JournalArchiver {
     archive: Archive,
     members: Members,
     status: Status,
-    archived: watch::Sender<ArchivePosition>,
-    pending: Pending,
+    archive_end: watch::Sender<ArchivePosition>,
+    pending: EntryBuffer,
+    /// The upload in progress. It retries until it succeeds.
     upload: Option<BoxFuture<'static, LogName>>,
-    timekeeper: Timekeeper,
+    clock_checker: ClockChecker,
     /// The last moment that the current journal has sent.
     last_received: Option<Moment>,
-    /// Whether that journal has sent a new moment since its first one. Only then its member has a quorum.
-    is_live: bool,
+    /// Whether the current journal has sent a new moment after its first one, which shows that its member has a quorum.
+    has_quorum: bool,
 }
 
-impl Follower {
-    /// Waits until the cluster and the store answer.
+impl JournalArchiver {
+    /// Waits until the cluster and the archive's store respond, then opens the journal where the archive ends.
     pub async fn begin(
         archive: Archive,
         members: Members,
@@ -73,22 +76,25 @@ impl Follower {
     ) -> anyhow::Result<(Self, JournalStream)> {
         let resumed = find_history(&archive, &members, &status).await?;
         report_history(&status, &resumed);
-        let follower = Self {
-            timekeeper: Timekeeper::new(members.clone(), status.clone()),
+        let archiver = Self {
+            clock_checker: ClockChecker::new(members.clone(), status.clone()),
             archive,
             members,
             status,
-            archived: watch::Sender::new(ArchivePosition::at(resumed.history, resumed.tip.last)),
-            pending: Pending::after(resumed.tip, resumed.moment),
+            archive_end: watch::Sender::new(ArchivePosition::at(
+                resumed.history,
+                resumed.log_end.last,
+            )),
+            pending: EntryBuffer::after(resumed.log_end, resumed.moment),
             upload: None,
             last_received: None,
-            is_live: false,
+            has_quorum: false,
         };
-        Ok((follower, resumed.journal))
+        Ok((archiver, resumed.journal))
     }
 
     pub fn subscribe(&self) -> watch::Receiver<ArchivePosition> {
-        self.archived.subscribe()
+        self.archive_end.subscribe()
     }
 
     /// Archives the journal until a permanent error occurs.
@@ -96,31 +102,32 @@ impl Follower {
         loop {
             info!(
                 endpoint = journal.endpoint,
-                index = self.pending.tip.last.index,
+                index = self.pending.log_end.last.index,
                 "following the journal"
             );
-            (self.last_received, self.is_live) = (None, false);
+            self.last_received = None;
+            self.has_quorum = false;
             let members = self.members.clone();
             let endpoint = journal.endpoint.clone();
-            let ended = tokio::select! {
-                ended = self.read(&mut journal) => ended,
+            let read_result = tokio::select! {
+                read_result = self.read_journal(&mut journal) => read_result,
                 error = members.wait_until_stale(&endpoint) => Err(error),
             };
             drop(journal);
 
-            journal = match ended {
-                Ok(better) => {
+            journal = match read_result {
+                Ok(better_journal) => {
                     info!(endpoint, "another member has better times");
-                    better
+                    better_journal
                 }
                 Err(error) => {
                     warn!(endpoint, %error, "the journal stream was interrupted");
-                    // A member that is cut off accepts each new stream, and sends nothing.
-                    if !self.is_live {
+                    // A partitioned member accepts streams but sends nothing, so report it unless it showed a quorum.
+                    if !self.has_quorum {
                         self.status
                             .report_failure(Reason::ClusterUnreachable, &error);
                     }
-                    // If the cluster is lost permanently, these entries exist nowhere else.
+                    // Upload the pending entries first: if the cluster is lost permanently, they exist nowhere else.
                     self.flush().await;
                     self.reopen().await?
                 }
@@ -128,8 +135,9 @@ impl Follower {
         }
     }
 
-    /// Reads a journal until it fails, or another one has better times.
-    async fn read(&mut self, journal: &mut JournalStream) -> anyhow::Result<JournalStream> {
+    /// Reads and uploads a journal until it fails. If another member has more complete or more correct timestamps,
+    /// stops and returns the journal of that member.
+    async fn read_journal(&mut self, journal: &mut JournalStream) -> anyhow::Result<JournalStream> {
         loop {
             let upload_deadline = self.pending.deadline().filter(|_| self.upload.is_none());
             tokio::select! {
@@ -137,15 +145,16 @@ impl Follower {
                 Some(name) = OptionFuture::from(self.upload.as_mut()) => self.end_upload(&name),
                 Some(()) = OptionFuture::from(upload_deadline.map(sleep_until)) => self.begin_upload(),
                 response = journal.next(), if !self.pending.is_full() => {
-                    if let Some(better) = self.append(&journal.endpoint, response?).await? {
-                        return Ok(better);
+                    if let Some(better_journal) = self.append(&journal.endpoint, response?).await? {
+                        return Ok(better_journal);
                     }
                 }
             }
         }
     }
 
-    /// Returns another member's journal instead of taking a moment that is doubtful.
+    /// Buffers the entries and moments of a response. If a moment shows a gap or a wrong clock, and another member has
+    /// better times, stops and returns the journal of that member.
     async fn append(
         &mut self,
         endpoint: &str,
@@ -153,28 +162,31 @@ impl Follower {
     ) -> anyhow::Result<Option<JournalStream>> {
         self.pending.append(response.entries)?;
         for moment in response.moments {
-            self.status.lock().member_clock = Some(moment.until);
+            self.status.lock().member_time_ms = Some(moment.until);
             // Each response repeats the last moment, and each journal begins with one that may be archived already.
-            let previous = self.last_received.replace(moment);
-            let is_known = |last: Moment| match previous {
+            let previous_moment = self.last_received.replace(moment);
+            let is_archived = |last: Moment| match previous_moment {
                 Some(_) => moment.index < last.index,
                 None => (moment.index, moment.until) <= (last.index, last.until),
             };
-            if previous == Some(moment) || self.pending.last_moment().is_some_and(is_known) {
+            if previous_moment == Some(moment)
+                || self.pending.last_moment().is_some_and(is_archived)
+            {
                 continue;
             }
 
-            if let Some(better) = self
-                .timekeeper
+            if let Some(better_journal) = self
+                .clock_checker
                 .find_better_journal(endpoint, &self.pending, &moment)
                 .await
             {
-                return Ok(Some(better));
+                return Ok(Some(better_journal));
             }
             self.pending.add_moment(moment);
 
-            if previous.is_some() {
-                self.is_live = true;
+            // The first moment of a stream can be old. A member records further ones only while it has a quorum.
+            if previous_moment.is_some() {
+                self.has_quorum = true;
                 self.status.clear(Reason::ClusterUnreachable);
                 if self.upload.is_none() {
                     self.record_caught_up();
@@ -184,17 +196,19 @@ impl Follower {
         Ok(None)
     }
 
+    /// Records that the archive is complete up to the arrival of the oldest pending entry, or up to now without one.
     fn record_caught_up(&self) {
-        self.status.lock().complete_at = self.pending.since.unwrap_or_else(Instant::now);
+        self.status.lock().caught_up_at = self.pending.first_entry_at.unwrap_or_else(Instant::now);
     }
 
-    /// Continues at any member that has the next entry. Otherwise continues after a gap, or in another history.
+    /// Reopens the journal at any member that has the next entry. If none has it, continues after a gap or in another
+    /// history.
     async fn reopen(&mut self) -> anyhow::Result<JournalStream> {
         for failures in 1.. {
-            match self.pending.tip.open_journal(&self.members).await {
+            match self.pending.log_end.open_journal(&self.members).await {
                 Ok(journal)
                     if format!("{:x}", journal.opened.cluster_id)
-                        == self.archived.borrow().history.cluster_id =>
+                        == self.archive_end.borrow().history.cluster_id =>
                 {
                     return Ok(journal);
                 }
@@ -202,17 +216,18 @@ impl Follower {
                     Reason::ClusterUnreachable,
                     &history::Error::from(error).into(),
                 ),
+                // The log is truncated, or the endpoints lead to another cluster: retrying cannot help.
                 _ => break,
             }
             sleep(backoff(failures, MAX_BACKOFF)).await;
         }
 
         let resumed = find_history(&self.archive, &self.members, &self.status).await?;
-        self.pending = Pending::after(resumed.tip, resumed.moment);
-        // In this order: a survey that began earlier must not report the old range again.
-        self.archived.send_replace(ArchivePosition::at(
+        self.pending = EntryBuffer::after(resumed.log_end, resumed.moment);
+        // Publish the position before resetting the report, or a running survey would report the old range again.
+        self.archive_end.send_replace(ArchivePosition::at(
             resumed.history.clone(),
-            resumed.tip.last,
+            resumed.log_end.last,
         ));
         report_history(&self.status, &resumed);
         Ok(resumed.journal)
@@ -226,17 +241,17 @@ impl Follower {
                     let name = upload.await;
                     self.end_upload(&name);
                 }
-                None if self.pending.since.is_some() => self.begin_upload(),
+                None if self.pending.first_entry_at.is_some() => self.begin_upload(),
                 None => return,
             }
         }
     }
 
     fn begin_upload(&mut self) {
-        let (name, object) = self.pending.cut_object(self.archive.is_sealed());
+        let (name, object) = self.pending.take_log_object(self.archive.is_encrypted());
         let archive = self.archive.clone();
         let status = self.status.clone();
-        let history = self.archived.borrow().history.id;
+        let history = self.archive_end.borrow().history.id;
         let upload = async move {
             let mut failures = 0;
             while let Err(error) = archive.put_log(history, &name, object.clone()).await {
@@ -250,15 +265,17 @@ impl Follower {
         self.upload = Some(upload.boxed());
     }
 
+    /// Publishes the new end of the archive after the log object `name` was uploaded.
     fn end_upload(&mut self, name: &LogName) {
         self.upload = None;
-        let timed_since = self.pending.timed_since;
-        let follows_gap =
-            timed_since != self.archived.borrow().timed_since && name.until >= timed_since;
-        self.archived.send_modify(|archived| {
-            archived.last = name.last;
-            if follows_gap {
-                archived.timed_since = timed_since;
+        let timestamps_since = self.pending.timestamps_since;
+        // A restore by time cannot reach into a period without times, so the recoverable range restarts after it.
+        let timestamps_resumed = timestamps_since != self.archive_end.borrow().timestamps_since
+            && name.until >= timestamps_since;
+        self.archive_end.send_modify(|archive_end| {
+            archive_end.last = name.last;
+            if timestamps_resumed {
+                archive_end.timestamps_since = timestamps_since;
             }
         });
         self.record_caught_up();
@@ -266,16 +283,20 @@ impl Follower {
         let mut state = self.status.lock();
         state.log_objects += 1;
         let report = &mut state.report;
-        if follows_gap {
-            report.recoverable_from = report.recoverable_from.map(|from| from.max(timed_since));
+        if timestamps_resumed {
+            report.recoverable_from = report
+                .recoverable_from
+                .map(|from| from.max(timestamps_since));
         }
-        // Not the maximum so far: a clock may have been ahead.
+        // The newest object sets the time even if that moves it back, because a clock may have been ahead. 0 is
+        // unknown.
         if name.until != 0 {
             report.recoverable_to = Some(name.until);
         }
     }
 }
 
+/// Finds the history that the cluster continues. Reports and retries transient errors.
 async fn find_history(
     archive: &Archive,
     members: &Members,
@@ -289,7 +310,7 @@ async fn find_history(
         };
         let reason = match &error {
             history::Error::Archive(error) if error.is_transient() => Reason::StoreFailing,
-            // An archiver that exits would show only as a crash loop.
+            // This error is permanent, but is reported and retried: an exit would show only as a crash loop.
             history::Error::Archive(archive::Error::Unencrypted(_)) => Reason::StoreFailing,
             history::Error::Members(FollowError::Failed(_) | FollowError::Truncated) => {
                 Reason::ClusterUnreachable
@@ -304,7 +325,7 @@ async fn find_history(
     Ok(resumed)
 }
 
-/// Reports the history that is continued. Nothing counts as recoverable until it is listed.
+/// Reports the history that is continued. No range counts as recoverable until a survey has listed that history.
 fn report_history(status: &Status, resumed: &ResumedHistory) {
     let mut state = status.lock();
     state.report.history = resumed.history.id.to_string();
@@ -312,7 +333,8 @@ fn report_history(status: &Status, resumed: &ResumedHistory) {
         .report
         .cluster_id
         .clone_from(&resumed.history.cluster_id);
-    (state.report.recoverable_from, state.report.recoverable_to) = (None, None);
+    state.report.recoverable_from = None;
+    state.report.recoverable_to = None;
     if let Some(last) = resumed.gap_after {
         warn!(
             last,

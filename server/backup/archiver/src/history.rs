@@ -1,4 +1,5 @@
-//! Finds the history in an archive that a cluster continues, or begins one.
+//! A history is the archived backups of one cluster's log. Finds the history that a live cluster continues, or begins
+//! one.
 
 use archive::{Archive, Base, History, HistoryId, Listing, Manifest, Parent};
 use client::{FollowError, JournalStream, Members};
@@ -9,18 +10,18 @@ use tracing::info;
 use super::now;
 
 /// Maximum number of histories that are compared with a cluster, the newest first.
-const MAX_COMPARED: usize = 16;
+const MAX_COMPARED_HISTORIES: usize = 16;
 
-/// The end of a log. A cluster that is created again with the same flags has the same ID, and can have the same entry
-/// without data at the same index and term. Only an entry with data, which has the ID of its request, identifies a cluster.
+/// The end of a log. A cluster that is recreated with the same flags has the same ID, and its empty entries can match
+/// the old ones. Only an entry with data identifies a cluster, because the data contains a request ID.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Tip {
+pub(super) struct LogEnd {
     pub last: Position,
-    /// The last entry with data, if it is known.
+    /// The last entry with data, if it is known. It identifies the cluster.
     pub anchor: Option<Position>,
 }
 
-impl Tip {
+impl LogEnd {
     pub fn at(last: Position) -> Self {
         let anchor = Some(last).filter(has_data);
         Self { last, anchor }
@@ -31,7 +32,7 @@ impl Tip {
         self.anchor = Self::at(next).anchor.or(self.anchor);
     }
 
-    /// Opens the journal after the last entry, if the cluster has both entries.
+    /// Opens the journal after `last`. Fails unless the cluster's log has both `anchor` and `last`.
     pub async fn open_journal(&self, members: &Members) -> Result<JournalStream, FollowError> {
         if let Some(anchor) = self.anchor.filter(|anchor| *anchor != self.last) {
             members.open_journal(Some(anchor)).await?;
@@ -40,7 +41,7 @@ impl Tip {
     }
 }
 
-/// The checksum of no data is 0.
+/// Whether a log entry has data. An entry without data has the checksum 0.
 fn has_data(entry: &Position) -> bool {
     entry.checksum != 0
 }
@@ -49,10 +50,10 @@ fn has_data(entry: &Position) -> bool {
 pub(super) struct ResumedHistory {
     pub history: History,
     pub journal: JournalStream,
-    pub tip: Tip,
-    /// The last archived moment, if the journal continues it.
+    pub log_end: LogEnd,
+    /// The last archived moment (a log index with its time). `None` if it is unknown, or a gap follows it.
     pub moment: Option<Moment>,
-    /// The last archived entry, if no member has the next one any more.
+    /// The index of the last archived entry, if a gap follows it because no member has the next entry any more.
     pub gap_after: Option<u64>,
 }
 
@@ -68,38 +69,43 @@ pub(super) enum Error {
 /// Finds the history whose last entry is in the cluster's log, and opens the journal there.
 pub(super) async fn find(archive: &Archive, members: &Members) -> Result<ResumedHistory, Error> {
     archive.check_encryption().await?;
-    let newest = members.open_journal(None).await?;
-    let cluster_id = format!("{:x}", newest.opened.cluster_id);
+    let live_journal = members.open_journal(None).await?;
+    let cluster_id = format!("{:x}", live_journal.opened.cluster_id);
 
-    let mut after_gap = Vec::new();
+    // The histories that the cluster may continue after a gap, each with its last archived index.
+    let mut gap_candidates = Vec::new();
+    // The newest history that the cluster does not continue. A new history records it as its parent.
     let mut parent = None;
     for history in continuable_histories(archive, &cluster_id).await? {
-        // Damaged objects at the end are written again, if a member still has their entries.
+        // Leave out damaged objects, so that those at the end are written again if a member still has their entries.
         let listing = archive.list(history.clone()).await?.intact();
         let end = find_end(archive, &listing).await?;
-        let Some((tip, moment)) = end.filter(|(tip, _)| tip.anchor.is_some()) else {
+        // Without an anchor (an entry with data), a history cannot be matched to a cluster.
+        let Some((log_end, moment)) = end.filter(|(log_end, _)| log_end.anchor.is_some()) else {
             continue;
         };
 
-        let last = tip.last;
-        // No entry can be compared after a gap. But terms and revisions of one cluster never go back.
-        let revisions = newest.opening_moment().zip(moment);
-        let may_continue = newest.after.term >= last.term
-            && revisions.is_none_or(|(current, archived)| current.revision >= archived.revision);
+        let last = log_end.last;
+        // After a gap, no entry can be compared. But a cluster's term and revision never decrease, so check those.
+        let is_revision_plausible = match (live_journal.opening_moment(), moment) {
+            (Some(current), Some(archived)) => current.revision >= archived.revision,
+            _ => true,
+        };
+        let may_continue = live_journal.after.term >= last.term && is_revision_plausible;
 
-        match open_after(members, &listing, tip).await {
+        match open_journal_after(members, &listing, log_end).await {
             Ok(journal) => {
                 info!(history = %history.id, index = last.index, "continuing the archive");
                 return Ok(ResumedHistory {
                     history,
                     journal,
-                    tip,
+                    log_end,
                     moment,
                     gap_after: None,
                 });
             }
             Err(FollowError::Truncated) if may_continue => {
-                after_gap.push((history, Some(last.index)))
+                gap_candidates.push((history, Some(last.index)))
             }
             Err(FollowError::OtherHistory | FollowError::Truncated) => {
                 parent.get_or_insert(Parent {
@@ -111,42 +117,45 @@ pub(super) async fn find(archive: &Archive, members: &Members) -> Result<Resumed
         }
     }
 
-    // After a gap, a history continues only if it is the only candidate. Otherwise a new one begins.
-    let (history, gap_after) = match (after_gap.pop(), after_gap.is_empty() && parent.is_none()) {
-        (Some(only), true) => only,
+    // Continue a history after a gap only if no other history has this cluster ID. Otherwise begin a new one.
+    let is_unambiguous = gap_candidates.len() == 1 && parent.is_none();
+    let (history, gap_after) = match gap_candidates.pop() {
+        Some(only_candidate) if is_unambiguous => only_candidate,
         _ => (
-            create(archive, cluster_id, parent, Some(newest.after)).await?,
+            begin_history(archive, cluster_id, parent, Some(live_journal.after)).await?,
             None,
         ),
     };
     Ok(ResumedHistory {
         history,
-        tip: Tip::at(newest.after),
+        log_end: LogEnd::at(live_journal.after),
         moment: None,
-        journal: newest,
+        journal: live_journal,
         gap_after,
     })
 }
 
-/// Opens the journal after `tip`. A base that is ahead of the log must be of the same cluster too.
-async fn open_after(
+/// Opens the journal after `log_end`. If a base is newer than `log_end`, first checks that the cluster has its entry
+/// too.
+async fn open_journal_after(
     members: &Members,
     listing: &Listing,
-    tip: Tip,
+    log_end: LogEnd,
 ) -> Result<JournalStream, FollowError> {
-    let newest = known_entries(listing).filter(has_data);
-    if let Some(newest) = newest.max_by_key(|entry| entry.index)
-        && newest.index > tip.last.index
+    let entries_with_data = known_positions(listing).filter(has_data);
+    if let Some(newest) = entries_with_data.max_by_key(|entry| entry.index)
+        && newest.index > log_end.last.index
         && let Err(error @ (FollowError::OtherHistory | FollowError::Failed(_))) =
             members.open_journal(Some(newest)).await
     {
         return Err(error);
     }
-    tip.open_journal(members).await
+    log_end.open_journal(members).await
 }
 
-/// Finds the history of a cluster without a journal. Only index, term and revision show whether the cluster continues
-/// the last base. No log is archived, so no replay can mix two histories.
+/// Finds the history of an etcd cluster, which offers no journal. Only index, term and revision show whether the
+/// cluster continues the last base snapshot. A wrong match is harmless, because no log is archived that a replay could
+/// mix up.
 pub(super) async fn find_for_etcd(
     archive: &Archive,
     cluster_id: &str,
@@ -158,16 +167,16 @@ pub(super) async fn find_for_etcd(
         .next()
     {
         let bases = archive.list(newest.clone()).await?.bases;
-        let precedes = |Base { manifest, .. }: &Base| {
+        let precedes_new_base = |Base { manifest, .. }: &Base| {
             manifest.index <= new_base.index
                 && manifest.term <= new_base.term
                 && manifest.revision <= new_base.revision
         };
-        if bases.last().is_none_or(precedes) {
+        if bases.last().is_none_or(precedes_new_base) {
             return Ok(newest);
         }
     }
-    create(archive, cluster_id.to_owned(), None, None).await
+    begin_history(archive, cluster_id.to_owned(), None, None).await
 }
 
 /// The histories that a cluster may continue, newest first. A new encryption key begins a new history, because a
@@ -181,32 +190,34 @@ async fn continuable_histories(
         .into_iter()
         .rev()
         .filter(|history| history.cluster_id == cluster_id && history.key_id == archive.key_id())
-        .take(MAX_COMPARED)
+        .take(MAX_COMPARED_HISTORIES)
         .collect())
 }
 
-/// The entry after which the log of a history continues, and its last moment.
+/// Finds the last archived entry of a history and its last moment. `None` if the history has no known entry.
 async fn find_end(
     archive: &Archive,
     listing: &Listing,
-) -> Result<Option<(Tip, Option<Moment>)>, archive::Error> {
-    let tip_at = |last: Position| {
-        let earlier = known_entries(listing).filter(|entry| entry.index <= last.index);
+) -> Result<Option<(LogEnd, Option<Moment>)>, archive::Error> {
+    let log_end_at = |last: Position| {
+        let earlier = known_positions(listing).filter(|entry| entry.index <= last.index);
         let anchor = earlier.filter(has_data).max_by_key(|entry| entry.index);
-        Tip { last, anchor }
+        LogEnd { last, anchor }
     };
     if let Some(name) = listing.logs.iter().max_by_key(|log| log.last.index) {
         let object = match archive.get_log(listing.history.id, name).await {
-            Err(error) if error.is_damage() => return Ok(Some((tip_at(name.last), None))),
+            // The name of a damaged object still identifies its last entry, but not its last moment.
+            Err(error) if error.is_damage() => return Ok(Some((log_end_at(name.last), None))),
             read => read?,
         };
-        let mut tip = tip_at(name.before);
+        let mut log_end = log_end_at(name.before);
         for entry in &object.entries {
-            tip.advance(position(entry));
+            log_end.advance(position(entry));
         }
-        return Ok(Some((tip, object.moments.last().copied())));
+        return Ok(Some((log_end, object.moments.last().copied())));
     }
 
+    // Without log objects, the history ends with its newest base that has a checksum, or else where it started.
     let base_end = listing.bases.iter().rev().find_map(|base| {
         let Manifest { index, term, .. } = base.manifest;
         let moment = Moment {
@@ -215,23 +226,24 @@ async fn find_end(
             since: base.time(),
             until: base.time(),
         };
-        Some(((index, term, base.manifest.checksum?), Some(moment)))
+        let last_entry = (index, term, base.manifest.checksum?);
+        Some((last_entry, Some(moment)))
     });
     let end = base_end.or(listing.history.start.map(|start| (start, None)));
-    Ok(end.map(|(last, moment)| (tip_at(to_position(last)), moment)))
+    Ok(end.map(|(last, moment)| (log_end_at(to_position(last)), moment)))
 }
 
-/// The entries that a listing identifies.
-fn known_entries(listing: &Listing) -> impl Iterator<Item = Position> {
+/// The log entries whose index, term and checksum a listing shows, without reading any object.
+fn known_positions(listing: &Listing) -> impl Iterator<Item = Position> {
     let in_bases = listing.bases.iter().flat_map(|Base { manifest, .. }| {
         let last = manifest
             .checksum
             .map(|checksum| (manifest.index, manifest.term, checksum));
         [last, manifest.anchor]
     });
-    let stored = in_bases.chain([listing.history.start]).flatten();
+    let in_manifests = in_bases.chain([listing.history.start]).flatten();
     let in_logs = listing.logs.iter().flat_map(|log| [log.before, log.last]);
-    stored.map(to_position).chain(in_logs)
+    in_manifests.map(to_position).chain(in_logs)
 }
 
 fn to_position((index, term, checksum): (u64, u64, u32)) -> Position {
@@ -242,7 +254,8 @@ fn to_position((index, term, checksum): (u64, u64, u32)) -> Position {
     }
 }
 
-async fn create(
+/// Begins a new history in the archive. Its log will continue after the entry `start`, which is `None` for etcd.
+async fn begin_history(
     archive: &Archive,
     cluster_id: String,
     parent: Option<Parent>,
@@ -256,7 +269,7 @@ async fn create(
         start: start.map(|entry| (entry.index, entry.term, entry.checksum)),
         key_id: archive.key_id(),
     };
-    archive.begin(&history).await?;
+    archive.begin_history(&history).await?;
     info!(history = %history.id, "beginning a history");
     Ok(history)
 }

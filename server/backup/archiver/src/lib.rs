@@ -4,14 +4,17 @@
 //!
 //! Must never know: how an archive is laid out and encrypted (`archive`), or a running member's insides.
 //!
+//! Terms: a *history* is the backups of one cluster's log. It consists of *bases* (full snapshots) and log objects. The
+//! *journal* is the stream of raft entries from a member. A *moment* is a log index with the time when it was current.
+//!
 //! Start reading in `run`.
 //!
-//! Writing: `run.rs` is the archiver. In it `follow.rs` archives the journal with the times that `clocks.rs` chooses, and
-//! `maintenance.rs` takes, verifies and deletes bases. `survey.rs` and `scrub.rs` check what the archive still has, and
-//! `status.rs` reports on all of them. `history.rs` finds the cluster's history, and `base.rs` takes a database.
+//! Writing: `run.rs` is the archiver. In it `follow.rs` archives the journal with the times that `clocks.rs` chooses,
+//! and `maintenance.rs` takes, verifies and deletes bases. `survey.rs` and `scrub.rs` check what the archive still has,
+//! and `status.rs` reports on all of them. `history.rs` finds the cluster's history, and `base.rs` takes a database.
 //!
-//! Reading: `newest.rs` chooses a history, `moment.rs` finds the objects for a moment, and `replay.rs` builds its state,
-//! for `restore.rs`, `verify.rs` and `log.rs`.
+//! Reading: `newest.rs` chooses a history, `moment.rs` finds the objects for a moment, and `replay.rs` builds its
+//! state, for `restore.rs`, `verify.rs` and `log.rs`.
 
 mod base;
 mod clocks;
@@ -53,7 +56,7 @@ use process::{
 };
 use serde::Serialize;
 
-use self::scratch::Scratch;
+use self::scratch::ScratchDir;
 
 /// How long threads get at exit to remove their temporary files. A thread may hang in a cancelled call.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -61,8 +64,9 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Runs a `cairn backup` command. Errors go to standard error.
 pub fn start(backup: &Backup) -> ExitCode {
     // Archives and temporary files hold all keys, and password hashes.
-    files::keep_private();
-    // These run in the background in a small pod, and free megabytes for each log object. A restore needs speed instead.
+    files::set_private_umask();
+    // `run` and `verify` work in a small pod, so the memory that they free after each log object must return to the
+    // system. A restore keeps freed pages, because it needs speed.
     if matches!(backup.task, BackupTask::Run(..) | BackupTask::Verify { .. }) {
         allocator::disable_page_retention();
     }
@@ -76,7 +80,7 @@ pub fn start(backup: &Backup) -> ExitCode {
         let result = runtime.block_on(async {
             tokio::select! {
                 result = run(backup) => result,
-                // The archiver handles signals itself: it must write its pending entries first.
+                // This branch is off for `run`, which handles signals itself to write its pending entries first.
                 signal = wait_for_signal(), if !is_service => signal.and(Err(anyhow!("interrupted; run the command again"))),
             }
         });
@@ -103,65 +107,67 @@ async fn run(backup: &Backup) -> anyhow::Result<()> {
     let variables: Variables = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
-    let former = backup.former_key_files.iter().map(|path| Key::read(path));
+    let former_keys = backup.former_key_files.iter().map(|path| Key::read(path));
     let keys = Keys {
         current: backup.key_file.as_deref().map(Key::read).transpose()?,
-        former: former.collect::<Result<_, _>>()?,
+        former: former_keys.collect::<Result<_, _>>()?,
         allow_unencrypted: backup.allow_unencrypted,
     };
-    let open = async |create| {
-        let archive = Archive::open(&location, &variables, create).await;
+    let open_archive = async |create_if_missing| {
+        let archive = Archive::open(&location, &variables, create_if_missing).await;
         archive.map(|archive| archive.with_keys(keys.clone()))
     };
-
-    let scratch = || {
-        Scratch::new(
+    let open_or_create = async || open_archive(true).await;
+    let open_existing = async || open_archive(false).await;
+    let new_scratch = || {
+        ScratchDir::new(
             backup
                 .scratch_dir
                 .clone()
                 .unwrap_or_else(std::env::temp_dir),
         )
     };
-    let members =
+    let new_members =
         |client| Members::new(client).map(|members| members.with_discovery(backup.all_members));
 
     match &backup.task {
         BackupTask::Run(client, settings) => {
             logging::init_default(false)?;
-            let members = members(client)?;
-            let scratch = scratch()?;
-            run::run(open(true).await?, members, settings, scratch).await
+            let members = new_members(client)?;
+            let scratch = new_scratch()?;
+            run::run(open_or_create().await?, members, settings, scratch).await
         }
         BackupTask::Now(client) => {
-            let members = members(client)?;
-            let scratch = scratch()?;
+            let members = new_members(client)?;
+            let scratch = new_scratch()?;
             // Create no archive unless a member responds.
             members.check().await?;
-            let base = base::back_up_now(&open(true).await?, &members, &scratch).await?;
+            let base = base::back_up_now(&open_or_create().await?, &members, &scratch).await?;
             let text = format!(
                 "Backed up revision {} (index {}) to {location}: {} bytes, {} compressed",
                 base.revision, base.index, base.bytes, base.compressed_bytes
             );
             print_result(backup, &base, &text)
         }
-        BackupTask::List => list::list(&open(false).await?, backup.json).await,
+        BackupTask::List => list::list(&open_existing().await?, backup.json).await,
         BackupTask::Verify { history, all } => {
-            verify::verify_history(&open(false).await?, history, *all, &scratch()?, backup.json)
-                .await
+            let archive = open_existing().await?;
+            verify::verify_history(&archive, history, *all, &new_scratch()?, backup.json).await
         }
         BackupTask::Log { key, history } => {
-            log::log(&open(false).await?, key, history, &scratch()?, backup.json).await
+            let archive = open_existing().await?;
+            log::log(&archive, key, history, &new_scratch()?, backup.json).await
         }
         BackupTask::Restore(settings) => {
             let output = restore::Output::from_flags(&settings.output)?;
-            let to = moment::parse(&settings.to)?;
-            let restored = match output.check()? {
-                Some(earlier) => earlier,
+            let target = moment::parse(&settings.to)?;
+            let restored = match output.check_or_reuse()? {
+                Some(earlier_result) => earlier_result,
                 None => {
                     let folder = backup.scratch_dir.as_deref().unwrap_or(output.folder());
-                    let scratch = Scratch::new(folder.to_owned())?;
-                    restore::restore(&open(false).await?, settings, to, output.clone(), &scratch)
-                        .await?
+                    let scratch = ScratchDir::new(folder.to_owned())?;
+                    let archive = open_existing().await?;
+                    restore::restore(&archive, settings, target, output.clone(), &scratch).await?
                 }
             };
             print_result(backup, &restored, &output.describe(&restored))
@@ -169,6 +175,7 @@ async fn run(backup: &Backup) -> anyhow::Result<()> {
     }
 }
 
+/// Prints `text`, or `result` as JSON if that was requested. The result file, if there is one, always gets the JSON.
 fn print_result(backup: &Backup, result: &impl Serialize, text: &str) -> anyhow::Result<()> {
     let json = serde_json::to_string(result)?;
     if let Some(path) = &backup.result_file {
@@ -177,7 +184,7 @@ fn print_result(backup: &Backup, result: &impl Serialize, text: &str) -> anyhow:
     print_line(if backup.json { &json } else { text })
 }
 
-/// The reader of standard output has read enough, as `head` does. That is no failure.
+/// The reader closed standard output early, as `head` does. The command still exits with success.
 #[derive(Debug, thiserror::Error)]
 #[error("standard output is closed")]
 struct OutputClosed;
@@ -189,12 +196,13 @@ fn print_line(line: &str) -> anyhow::Result<()> {
     }
 }
 
-/// Now, in milliseconds since 1970.
+/// The current time, in milliseconds since 1970.
 fn now() -> i64 {
     Timestamp::now().as_millisecond()
 }
 
 /// The delay after consecutive failures: one second, doubled each time up to `max`.
 fn backoff(failures: u32, max: Duration) -> Duration {
+    // Limit the exponent, so that the shift cannot overflow.
     Duration::from_secs(1 << failures.saturating_sub(1).min(16)).min(max)
 }

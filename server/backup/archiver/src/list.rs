@@ -1,14 +1,14 @@
 //! `cairn backup list`: what an archive can restore.
 
 use archive::{
-    Archive, Base, Cause, Coverage, Gap, Listing, Mark,
+    Archive, Base, Cause, Coverage, DamageMark, Gap, Listing,
     plan::{Stretch, format_time},
 };
 use serde_json::{Value, json};
 
 use super::{print_line, progress::format_size};
 
-/// Prints what can be restored, the oldest first.
+/// Prints the restorable ranges, gaps and bases of each history, the oldest history first.
 pub(super) async fn list(archive: &Archive, json: bool) -> anyhow::Result<()> {
     let listings = archive.list_all().await?;
     if json {
@@ -16,7 +16,7 @@ pub(super) async fn list(archive: &Archive, json: bool) -> anyhow::Result<()> {
         return print_line(&json!({ "histories": histories }).to_string());
     }
     if listings.is_empty() {
-        return print_line(&format!("There is no backup in {} yet", archive.place()));
+        return print_line(&format!("There is no backup in {} yet", archive.location()));
     }
 
     for listing in &listings {
@@ -26,18 +26,20 @@ pub(super) async fn list(archive: &Archive, json: bool) -> anyhow::Result<()> {
             print_line("  nothing can be restored: there is no complete base")?;
         }
 
-        let gaps = gaps.iter().map(|gap| format!("GAP {gap}"));
-        let damaged = listing.marks.iter().filter_map(|mark| match mark {
-            Mark::Log(_) | Mark::Base(_) => Some(format!("DAMAGED: {}", Cause::Damaged(*mark))),
-            Mark::Lost(_) | Mark::Emptied(_) => None,
+        let gap_lines = gaps.iter().map(|gap| format!("GAP {gap}"));
+        let damage_lines = listing.marks.iter().filter_map(|mark| match mark {
+            DamageMark::Log(_) | DamageMark::Base(_) => {
+                Some(format!("DAMAGED: {}", Cause::Damaged(*mark)))
+            }
+            DamageMark::Lost(_) | DamageMark::Emptied(_) => None,
         });
-        let bases = listing.bases.iter().map(base_to_text);
+        let base_lines = listing.bases.iter().map(base_to_text);
         for line in ranges
             .iter()
             .map(stretch_to_text)
-            .chain(gaps)
-            .chain(bases)
-            .chain(damaged)
+            .chain(gap_lines)
+            .chain(base_lines)
+            .chain(damage_lines)
         {
             print_line(&format!("  {line}"))?;
         }
@@ -70,19 +72,19 @@ fn describe_history(listing: &Listing) -> String {
 fn history_to_json(listing: &Listing) -> Value {
     let history = &listing.history;
     let Coverage { ranges, gaps } = Coverage::of(listing);
-    let gap = |gap: &Gap| json!({ "from": format_time(gap.from), "to": format_time(gap.to), "cause": gap.cause.to_string() });
+    let gap_to_json = |gap: &Gap| json!({ "from": format_time(gap.from), "to": format_time(gap.to), "cause": gap.cause.to_string() });
 
     let mut damaged_bases = Vec::new();
     let mut damaged_logs = Vec::new();
     for mark in &listing.marks {
         match mark {
-            Mark::Base(name) => damaged_bases.push(name.to_string()),
-            Mark::Log(name) => damaged_logs.push(name.to_string()),
-            Mark::Lost(_) | Mark::Emptied(_) => {}
+            DamageMark::Base(name) => damaged_bases.push(name.to_string()),
+            DamageMark::Log(name) => damaged_logs.push(name.to_string()),
+            DamageMark::Lost(_) | DamageMark::Emptied(_) => {}
         }
     }
 
-    let base = |base: &Base| {
+    let base_to_json = |base: &Base| {
         json!({
             "index": base.manifest.index,
             "revision": base.manifest.revision,
@@ -104,8 +106,8 @@ fn history_to_json(listing: &Listing) -> Value {
         "encrypted": history.key_id.is_some(),
         "damaged": listing.is_history_damaged,
         "restorable": ranges.iter().map(stretch_to_json).collect::<Vec<_>>(),
-        "gaps": gaps.iter().map(gap).collect::<Vec<_>>(),
-        "bases": listing.bases.iter().map(base).collect::<Vec<_>>(),
+        "gaps": gaps.iter().map(gap_to_json).collect::<Vec<_>>(),
+        "bases": listing.bases.iter().map(base_to_json).collect::<Vec<_>>(),
         "damagedBases": damaged_bases,
         "damagedLogObjects": damaged_logs,
         "logObjects": listing.logs.len(),

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::{
     moment, newest, print_line,
     replay::{self, ReplayedEntry},
-    scratch::Scratch,
+    scratch::ScratchDir,
 };
 
 /// Maximum number of characters of a value in text output. JSON output has the whole value.
@@ -31,12 +31,13 @@ pub(super) async fn log(
     archive: &Archive,
     key: &str,
     history: &str,
-    scratch: &Scratch,
+    scratch: &ScratchDir,
     json: bool,
 ) -> anyhow::Result<()> {
     let listings = archive.list_all().await?;
-    let listing = newest::select(archive, &listings, history)?;
+    let listing = newest::select_history(archive, &listings, history)?;
     for gap in Coverage::of(listing).gaps {
+        // An untimed period has all its entries, so no change is missing from it.
         if gap.cause != Cause::Untimed {
             eprintln!("Warning: changes are not shown {gap}");
         }
@@ -46,7 +47,7 @@ pub(super) async fn log(
     let stretches = moment::restorable_stretches(&listing);
     for source in stretches.filter(|source| !source.objects.is_empty()) {
         let key = Bytes::copy_from_slice(key.as_bytes());
-        let show = move |replayed: &ReplayedEntry<'_>| -> anyhow::Result<()> {
+        let print_changes = move |replayed: &ReplayedEntry<'_>| -> anyhow::Result<()> {
             for change in find_changes(replayed, &key)? {
                 let line = if json {
                     change.to_json().to_string()
@@ -57,102 +58,105 @@ pub(super) async fn log(
             }
             Ok(())
         };
-        replay::replay(archive, &source, scratch, Some(Box::new(show))).await?;
+        replay::replay(archive, &source, scratch, Some(Box::new(print_changes))).await?;
     }
     Ok(())
 }
 
 /// One change of a key, or one refused request.
 struct Change {
-    /// In milliseconds since 1970; 0 when it is not known.
+    /// When the change was applied, in milliseconds since 1970; 0 if that is not known.
     time: i64,
     index: u64,
-    /// Empty when authentication was off.
+    /// The user that sent the request. Empty if authentication was off.
     user: String,
     kind: ChangeKind,
 }
 
 enum ChangeKind {
     Put {
-        before: Option<Bytes>,
-        after: Bytes,
+        old_value: Option<Bytes>,
+        new_value: Bytes,
         revision: i64,
     },
     Deleted {
-        before: Option<Bytes>,
+        old_value: Option<Bytes>,
         revision: i64,
         /// Whether the key was deleted because its lease expired or was revoked.
-        with_lease: bool,
+        by_lease_revoke: bool,
     },
     Refused(String),
 }
 
+/// The changes that one replayed entry made to `key`, or its refusal if it tried to write the key and failed.
 fn find_changes(replayed: &ReplayedEntry<'_>, key: &[u8]) -> anyhow::Result<Vec<Change>> {
     let request = InternalRaftRequest::decode(replayed.entry.data.clone().unwrap_or_default());
     // Only deeply nested transactions fail to decode here. Their changes are shown without the user.
     let request = request.unwrap_or_default();
-    let value = |kv: &Bytes| {
+    let decode_value = |kv: &Bytes| {
         KeyValue::decode(kv.clone())
             .map(|kv| kv.value)
             .unwrap_or_default()
     };
 
-    let with_lease = request.lease_revoke.is_some();
+    let by_lease_revoke = request.lease_revoke.is_some();
     let view = &replayed.outcome.published.view;
     let revisions = replayed.outcome.changes.events_of(key, view)?;
     let events = revisions
         .iter()
         .flat_map(|batch| batch.events.iter().map(|event| (batch.revision, event)));
-    let mut kinds: Vec<ChangeKind> = events
+    let mut changes: Vec<ChangeKind> = events
         .map(|(revision, event)| {
-            let before = event.prev.as_ref().map(value);
+            let old_value = event.prev.as_ref().map(decode_value);
             match event.kind {
                 EventKind::Put { .. } => ChangeKind::Put {
-                    before,
-                    after: value(&event.kv),
+                    old_value,
+                    new_value: decode_value(&event.kv),
                     revision,
                 },
                 EventKind::Delete => ChangeKind::Deleted {
-                    before,
+                    old_value,
                     revision,
-                    with_lease,
+                    by_lease_revoke,
                 },
             }
         })
         .collect();
 
+    // A refused request has no events, so only the request itself shows whether it concerned the key.
     let refusal = replayed
         .outcome
         .replies
         .iter()
         .find_map(|(_, reply)| reply.as_ref().err());
-    if let Some(refusal) = refusal.filter(|_| kinds.is_empty() && writes_key(&request, key)) {
-        kinds.push(ChangeKind::Refused(refusal.text().to_owned()));
+    if let Some(refusal) = refusal.filter(|_| changes.is_empty() && writes_key(&request, key)) {
+        changes.push(ChangeKind::Refused(refusal.text().to_owned()));
     }
 
     let user = request.header.unwrap_or_default().username;
-    let change = |kind| Change {
+    let to_change = |kind| Change {
         time: replayed.time,
         index: replayed.entry.index.unwrap_or_default(),
         user: user.clone(),
         kind,
     };
-    Ok(kinds.into_iter().map(change).collect())
+    Ok(changes.into_iter().map(to_change).collect())
 }
 
 /// Whether a request would write a key.
 fn writes_key(request: &InternalRaftRequest, key: &[u8]) -> bool {
-    let put = request.put.as_ref().is_some_and(|put| put.key == key);
+    let is_put = request.put.as_ref().is_some_and(|put| put.key == key);
     let delete = request.delete_range.as_ref();
     let txn = request.txn.as_ref();
-    put || delete.is_some_and(|delete| deletes_key(delete, key))
+    is_put
+        || delete.is_some_and(|delete| deletes_key(delete, key))
         || txn.is_some_and(|txn| txn_writes_key(txn, key))
 }
 
 fn deletes_key(delete: &DeleteRangeRequest, key: &[u8]) -> bool {
     match &delete.range_end[..] {
         [] => delete.key == key,
-        // The range has no end.
+        // A range end of one zero byte means all keys from `key` on.
         [0] => delete.key <= key,
         end => delete.key <= key && key < end,
     }
@@ -168,11 +172,12 @@ fn txn_writes_key(txn: &TxnRequest, key: &[u8]) -> bool {
     })
 }
 
+/// Formats a time in milliseconds since 1970. Returns `None` for 0, which stands for an unknown time.
 fn format_time(millis: i64) -> Option<String> {
     (millis != 0).then(|| plan::format_time(millis))
 }
 
-/// Formats a value for text output.
+/// Quotes and escapes a value for text output, and truncates a long one.
 fn format_value(value: &[u8]) -> String {
     let text: String = String::from_utf8_lossy(value).escape_debug().collect();
     match text.char_indices().nth(MAX_SHOWN_CHARS) {
@@ -188,30 +193,34 @@ impl Change {
             "" => String::new(),
             user => format!(" by {user}"),
         };
-        let before = |value: &Option<Bytes>| match value {
+        let describe_old = |value: &Option<Bytes>| match value {
             Some(value) => format!(", before {}", format_value(value)),
             None => String::new(),
         };
 
         match &self.kind {
             ChangeKind::Put {
-                before: old,
-                after,
+                old_value,
+                new_value,
                 revision,
             } => format!(
                 "{time} revision {revision}: put{user} {}{}",
-                format_value(after),
-                before(old)
+                format_value(new_value),
+                describe_old(old_value)
             ),
             ChangeKind::Deleted {
-                before: old,
+                old_value,
                 revision,
-                with_lease,
+                by_lease_revoke,
             } => {
-                let cause = if *with_lease { " with its lease" } else { "" };
+                let cause = if *by_lease_revoke {
+                    " with its lease"
+                } else {
+                    ""
+                };
                 format!(
                     "{time} revision {revision}: deleted{cause}{user}{}",
-                    before(old)
+                    describe_old(old_value)
                 )
             }
             ChangeKind::Refused(reason) => {
@@ -227,17 +236,17 @@ impl Change {
             json!({ "time": format_time(self.time), "index": self.index, "user": self.user });
         let details = match &self.kind {
             ChangeKind::Put {
-                before,
-                after,
+                old_value,
+                new_value,
                 revision,
-            } => json!({ "change": "put", "revision": revision, "before": encode(before),
-                "after": BASE64_STANDARD.encode(after) }),
+            } => json!({ "change": "put", "revision": revision, "before": encode(old_value),
+                "after": BASE64_STANDARD.encode(new_value) }),
             ChangeKind::Deleted {
-                before,
+                old_value,
                 revision,
-                with_lease,
-            } => json!({ "change": "delete", "revision": revision, "before": encode(before),
-                "withLease": with_lease }),
+                by_lease_revoke,
+            } => json!({ "change": "delete", "revision": revision, "before": encode(old_value),
+                "withLease": by_lease_revoke }),
             ChangeKind::Refused(reason) => json!({ "change": "refused", "reason": reason }),
         };
         if let (Value::Object(object), Value::Object(details)) = (&mut object, details) {

@@ -18,39 +18,39 @@ use super::{
     backoff, base,
     follow::ArchivePosition,
     now,
-    scratch::Scratch,
+    scratch::ScratchDir,
     scrub,
     status::Status,
-    survey::{Survey, Surveyor},
+    survey::{ArchiveMonitor, Survey},
     verify,
 };
 
-/// The longest time between two rounds. A round also verifies a base of `cairn backup now`.
+/// The longest time between two rounds. Rounds run even when no base snapshot is due, to verify manual backups.
 const ROUND_EVERY: Duration = Duration::from_secs(3600);
 /// Maximum delay after a failure.
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
-/// How long a verification waits for the log up to its base.
+/// How long the verification of a base waits until the log is archived up to that base.
 const LOG_WAIT: Duration = Duration::from_secs(60);
 
 pub(super) struct Maintenance {
     archive: Archive,
     members: Members,
-    scratch: Scratch,
+    scratch: ScratchDir,
     status: Status,
     settings: BackupRun,
     retention: Retention,
-    archived: watch::Receiver<ArchivePosition>,
-    surveyor: Surveyor,
+    archive_end: watch::Receiver<ArchivePosition>,
+    monitor: ArchiveMonitor,
 }
 
 impl Maintenance {
     pub fn new(
         archive: Archive,
         members: Members,
-        scratch: Scratch,
+        scratch: ScratchDir,
         status: Status,
         settings: &BackupRun,
-        archived: watch::Receiver<ArchivePosition>,
+        archive_end: watch::Receiver<ArchivePosition>,
     ) -> Self {
         let [last, hourly, daily, weekly, monthly] = settings.keep_bases;
         let retention = Retention {
@@ -62,47 +62,57 @@ impl Maintenance {
             monthly,
         };
         Self {
-            surveyor: Surveyor::new(archive.clone(), archived.clone(), status.clone(), retention),
+            monitor: ArchiveMonitor::new(
+                archive.clone(),
+                archive_end.clone(),
+                status.clone(),
+                retention,
+            ),
             archive,
             members,
             scratch,
             status,
             settings: settings.clone(),
             retention,
-            archived,
+            archive_end,
         }
     }
 
-    /// Runs until the follower stops. The checks go on during a round, which can take hours.
+    /// Runs until the journal archiver stops. The survey and the scrub run concurrently with the rounds, which can take
+    /// hours.
     pub async fn run(self) {
         tokio::select! {
             () = self.run_rounds() => {}
-            () = self.surveyor.watch() => {}
-            () = scrub::run(&self.surveyor, self.settings.scrub_interval) => {}
+            () = self.monitor.watch() => {}
+            () = scrub::run(&self.monitor, self.settings.scrub_interval) => {}
         }
     }
 
     async fn run_rounds(&self) {
         let mut failures = 0;
-        let mut changes = self.archived.clone();
-        while changes.has_changed().is_ok() {
-            let before = changes.borrow().clone();
+        let mut positions = self.archive_end.clone();
+        // `has_changed` fails once the sender is dropped.
+        while positions.has_changed().is_ok() {
+            let at_round_start = positions.borrow().clone();
             let is_other_history =
-                |position: &ArchivePosition| position.history.id != before.history.id;
-            let pause = tokio::select! {
+                |position: &ArchivePosition| position.history.id != at_round_start.history.id;
+            // A round is abandoned when the journal archiver switches to another history.
+            let pause_after_success = tokio::select! {
                 pause = self.run_round() => pause,
-                Ok(_) = changes.wait_for(is_other_history) => continue,
+                Ok(_) = positions.wait_for(is_other_history) => continue,
             };
-            failures = if pause.is_some() { 0 } else { failures + 1 };
-            let pause = pause.unwrap_or(backoff(
-                failures,
-                MAX_BACKOFF.min(self.settings.base_interval),
-            ));
-            // A gap needs a base at once.
+            failures = if pause_after_success.is_some() {
+                0
+            } else {
+                failures + 1
+            };
+            let max_backoff = MAX_BACKOFF.min(self.settings.base_interval);
+            let pause = pause_after_success.unwrap_or(backoff(failures, max_backoff));
+            // End the pause after damage, a new history or a gap in the log: each needs a new base snapshot at once.
             tokio::select! {
                 () = sleep(pause) => {}
-                () = self.surveyor.damaged.notified() => {}
-                _ = changes.wait_for(|position| is_other_history(position) || position.start != before.start) => {}
+                () = self.monitor.damage_found.notified() => {}
+                _ = positions.wait_for(|position| is_other_history(position) || position.start != at_round_start.start) => {}
             }
         }
     }
@@ -110,8 +120,8 @@ impl Maintenance {
     /// Returns the time until the next round, or `None` after a failure. A failed step does not block the others: in a
     /// full archive only deleting works.
     async fn run_round(&self) -> Option<Duration> {
-        let survey_again = async || self.surveyor.survey().await;
-        let mut survey = survey_again().await?;
+        let take_survey = async || self.monitor.survey().await;
+        let mut survey = take_survey().await?;
         let mut has_failed = false;
 
         if self.until_next_base(&survey).is_zero() {
@@ -120,13 +130,13 @@ impl Maintenance {
                 .status
                 .report_result(Reason::BaseFailed, taken)
                 .is_none();
-            survey = survey_again().await?;
+            survey = take_survey().await?;
         } else {
             self.status.clear(Reason::BaseFailed);
         }
 
-        let newest = survey.intact.bases.last().filter(|_| self.settings.verify);
-        if let Some(base) = newest.filter(|base| base.verification.is_none()) {
+        let newest_base = survey.intact.bases.last().filter(|_| self.settings.verify);
+        if let Some(base) = newest_base.filter(|base| base.verification.is_none()) {
             if let Err(error) = self.verify_base(&survey, base).await {
                 self.status.report_failure(
                     Reason::VerificationFailed,
@@ -134,56 +144,64 @@ impl Maintenance {
                 );
                 has_failed = true;
             }
-            survey = survey_again().await?;
+            survey = take_survey().await?;
         }
 
-        let deleted = self.delete_expired(&survey).await;
-        if self
+        let deletion = self.delete_expired(&survey).await;
+        let has_deleted = self
             .status
-            .report_result(Reason::RetentionFailed, deleted)?
-        {
-            survey = survey_again().await?;
+            .report_result(Reason::RetentionFailed, deletion)?;
+        if has_deleted {
+            survey = take_survey().await?;
         }
 
-        // Back off otherwise: taking bases in a loop would only load the cluster.
+        // If a base is still due, the round counts as failed and backs off: taking bases in a loop would load the
+        // cluster.
         let pause = self.until_next_base(&survey).min(ROUND_EVERY);
-        (!has_failed && !pause.is_zero()).then_some(pause)
+        if has_failed || pause.is_zero() {
+            return None;
+        }
+        Some(pause)
     }
 
+    /// The time until the next base is due. Zero if no intact base and log lead to the last archived entry.
     fn until_next_base(&self, survey: &Survey) -> Duration {
         let Some(newest) = survey.intact.bases.last().filter(|_| survey.is_complete) else {
             return Duration::ZERO;
         };
         let mut interval = self.settings.base_interval;
-        if newest.verification.is_some() && newest.verified_at().is_none() {
+        let has_failed_verification =
+            newest.verification.is_some() && newest.verified_at().is_none();
+        // Replace a base that failed its verification early.
+        if has_failed_verification {
             interval = interval.min(ROUND_EVERY);
         }
-        // A wrong clock can date a base in the future. That must not defer the next base until then. Such a base stays
-        // the newest while nothing is written, so all bases with its index count.
+        // A wrong clock can date a base in the future, which must not defer the next one. Bases are sorted by index, so
+        // an idle cluster has several newest ones. Take the age from the one whose date is closest to now.
         let same_index = survey
             .intact
             .bases
             .iter()
             .filter(|base| base.name.index == newest.name.index);
-        let age = same_index
+        let age_ms = same_index
             .map(|base| now().abs_diff(base.manifest.taken))
             .min();
-        interval.saturating_sub(Duration::from_millis(age.unwrap_or_default()))
+        interval.saturating_sub(Duration::from_millis(age_ms.unwrap_or_default()))
     }
 
     async fn take_base(&self, survey: &Survey) -> anyhow::Result<()> {
-        let ArchivePosition { history, last, .. } = &survey.archived;
-        let previous = survey
+        let ArchivePosition { history, last, .. } = &survey.archive_end;
+        let previous_sender = survey
             .listing()
             .bases
             .last()
             .map(|base| &base.manifest.member_id[..]);
         let mut downloaded =
-            base::download_with_position(&self.members, &self.scratch, previous).await?;
-        // The cluster may have been restored to an older state during the download.
-        let followed = self.members.open_journal(Some(*last)).await.map(drop);
+            base::download_with_position(&self.members, &self.scratch, previous_sender).await?;
+        // Probe whether the cluster still has the last archived entry: it may have been restored during the download.
+        let reopened = self.members.open_journal(Some(*last)).await.map(drop);
         if downloaded.cluster_id != history.cluster_id
-            || matches!(followed, Err(FollowError::OtherHistory))
+            || matches!(reopened, Err(FollowError::OtherHistory))
         {
             return Err(FollowError::OtherHistory.into());
         }
@@ -200,10 +218,10 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Verifies a base, and records the result in the archive.
+    /// Waits until the log is archived up to `base`, verifies the base, and records the result in the archive.
     async fn verify_base(&self, survey: &Survey, base: &Base) -> anyhow::Result<()> {
-        let mut archived = self.archived.clone();
-        let reached = archived.wait_for(|archived| archived.last.index >= base.name.index);
+        let mut archive_end = self.archive_end.clone();
+        let reached = archive_end.wait_for(|archive_end| archive_end.last.index >= base.name.index);
         timeout(LOG_WAIT, reached)
             .await
             .map(drop)
@@ -211,13 +229,13 @@ impl Maintenance {
 
         let listing = self
             .archive
-            .list(survey.archived.history.clone())
+            .list(survey.archive_end.history.clone())
             .await?
             .intact();
         let (verification, damaged) =
             verify::verify_base(&self.archive, &listing, base, &self.scratch).await?;
 
-        // The marks first: a base that has a result is not verified again.
+        // Write the damage marks first. A base with a result is not verified again, so a crash would lose them.
         for mark in damaged {
             self.archive.put_mark(listing.history.id, mark).await?;
         }
@@ -234,23 +252,25 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Returns whether anything has expired.
+    /// Deletes interrupted uploads and the objects that the retention no longer keeps. Returns whether any had expired.
     async fn delete_expired(&self, survey: &Survey) -> anyhow::Result<bool> {
         if let Err(error) = self.archive.remove_incomplete(survey.listing()).await {
-            // Without a retention the credentials need not allow deletions.
+            // This is only a warning: without a retention, the credentials need not allow deletions.
             warn!(%error, "could not delete an interrupted upload");
         }
 
         let retention = self.retention;
-        // One clock that jumps ahead must not delete everything.
-        let member_clock = self.status.lock().member_clock;
-        let Some(member_clock) = member_clock.filter(|_| retention != Retention::default()) else {
+        // Expiry uses the earlier of the member's clock and ours, so one clock that jumps ahead cannot expire
+        // everything.
+        let member_time_ms = self.status.lock().member_time_ms;
+        let has_retention = retention != Retention::default();
+        let Some(member_time_ms) = member_time_ms.filter(|_| has_retention) else {
             return Ok(false);
         };
         let expired = retention.find_expired(
-            &survey.all,
-            survey.archived.history.id,
-            now().min(member_clock),
+            &survey.listings,
+            survey.archive_end.history.id,
+            now().min(member_time_ms),
         );
 
         for objects in &expired {
@@ -260,7 +280,7 @@ impl Maintenance {
             self.archive
                 .remove_marks(objects.history, &objects.marks)
                 .await?;
-            if objects.is_all {
+            if objects.is_whole_history {
                 self.archive.remove_history(objects.history).await?;
             }
             info!(history = %objects.history, bases = objects.bases.len(), "log-objects" = objects.logs.len(), "deleted old objects");

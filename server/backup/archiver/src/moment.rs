@@ -5,24 +5,24 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use archive::{
     Archive, Base, Cause, Coverage, HistoryId, Listing, LogName,
-    plan::{self, Plan, Stop, Stretch, Target, Unreachable, format_time},
+    plan::{self, Plan, Stop, Stretch, Target, Unrestorable, format_time},
     timeline,
 };
 use jiff::Timestamp;
 
 use super::{newest, now};
 
-/// A running archiver archives any moment within this many milliseconds.
+/// A running archiver uploads each write within this many milliseconds.
 const ARCHIVED_WITHIN_MS: i64 = 12_000;
-/// Maximum number of log objects that are read to find a time. Each jump of a clock and each further archiver adds some.
+/// Maximum number of log objects that are read to find a time. Clock jumps and concurrent archivers cause overlaps.
 const MAX_OBJECTS_AT_TIME: usize = 256;
 
 /// Parses the value of `--to`.
 ///
 /// # Errors
-/// It is not a time, a revision or an index.
+/// The text is not a time, a revision or an index.
 pub(super) fn parse(text: &str) -> anyhow::Result<Target> {
-    let invalid = || {
+    let invalid_message = || {
         format!(
             "--to={text} is no moment: give a time with its zone such as 2026-12-24T18:00:00Z, revision=N or index=N, or \
              leave it out for the newest moment"
@@ -33,12 +33,16 @@ pub(super) fn parse(text: &str) -> anyhow::Result<Target> {
     }
     if let Some(revision) = text.strip_prefix("revision=") {
         let revision = revision.parse().ok().filter(|revision| *revision > 0);
-        return revision.map(Target::Revision).with_context(invalid);
+        return revision.map(Target::Revision).with_context(invalid_message);
     }
     if let Some(index) = text.strip_prefix("index=") {
-        return index.parse().ok().map(Target::Index).with_context(invalid);
+        return index
+            .parse()
+            .ok()
+            .map(Target::Index)
+            .with_context(invalid_message);
     }
-    let time: Timestamp = text.parse().ok().with_context(invalid)?;
+    let time: Timestamp = text.parse().ok().with_context(invalid_message)?;
     Ok(Target::Time(time.as_millisecond()))
 }
 
@@ -48,7 +52,7 @@ pub(super) struct RestoreSource {
     pub base: Base,
     pub objects: Vec<LogName>,
     pub stop: Stop,
-    /// How the moment may differ from the requested one.
+    /// Warnings for the user about how the restored moment may differ from the requested one.
     pub warnings: Vec<String>,
 }
 
@@ -64,28 +68,25 @@ impl RestoreSource {
     }
 
     /// The same moment from the previous base, if the log between the two is complete.
-    pub fn with_earlier_base(&self, all: &[Listing]) -> Option<Self> {
-        let listing = all
+    pub fn with_earlier_base(&self, listings: &[Listing]) -> Option<Self> {
+        let listing = listings
             .iter()
             .find(|listing| listing.history.id == self.history)?;
-        let earlier = &listing.bases[..listing.bases.iter().position(|base| *base == self.base)?];
-        plan::plan_restore(earlier, &listing.logs, Stop::Index(self.base.name.index)).ok()?;
-        Some(Self::new(
-            listing,
-            plan::plan_restore(earlier, &listing.logs, self.stop).ok()?,
-        ))
+        let plan = plan::plan_without_base(&listing.bases, &listing.logs, &self.base, self.stop)?;
+        Some(Self::new(listing, plan))
     }
 }
 
 /// Lists an archive. If the target time is only seconds ago, waits for the archiver first.
-pub(super) async fn list_for(
+pub(super) async fn list_for_target(
     archive: &Archive,
     target: Target,
 ) -> Result<Vec<Listing>, archive::Error> {
-    let all = archive.list_all().await?;
+    let listings = archive.list_all().await?;
+    // Wait only if the time is within the archiver's usual lag, and no history has a log object that reaches it yet.
     if let Target::Time(time) = target
         && let wait_ms @ 0..=ARCHIVED_WITHIN_MS = time + ARCHIVED_WITHIN_MS - now()
-        && all
+        && listings
             .iter()
             .filter_map(|listing| listing.logs.last())
             .all(|log| log.until < time)
@@ -93,37 +94,40 @@ pub(super) async fn list_for(
         tokio::time::sleep(Duration::from_millis(wait_ms.unsigned_abs())).await;
         return archive.list_all().await;
     }
-    Ok(all)
+    Ok(listings)
 }
 
-/// Finds a moment in one history of an archive, or in all of them.
+/// Finds a moment in the history with the ID `history`. If `history` is empty, searches all histories.
 ///
 /// # Errors
 /// No history has the moment, or several have it.
-pub(super) async fn find(
+pub(super) async fn find_source(
     archive: &Archive,
-    all: &[Listing],
+    all_listings: &[Listing],
     history: &str,
     target: Target,
 ) -> anyhow::Result<RestoreSource> {
-    let listings = if history.is_empty() && target != Target::Newest && !all.is_empty() {
-        all
+    let searches_all_histories =
+        history.is_empty() && target != Target::Newest && !all_listings.is_empty();
+    let listings = if searches_all_histories {
+        all_listings
     } else {
-        std::slice::from_ref(newest::select(archive, all, history)?)
+        std::slice::from_ref(newest::select_history(archive, all_listings, history)?)
     };
 
     let mut candidates = Vec::new();
-    let mut missing = Vec::new();
+    let mut miss_reasons = Vec::new();
     for listing in listings {
-        match find_in(archive, listing, target).await {
+        match find_in_history(archive, listing, target).await {
             Ok(source) => candidates.push((listing, source)),
-            Err(error) if !error.is::<Unreachable>() => return Err(error),
-            Err(reason) if listings.len() == 1 => missing.push(reason.to_string()),
-            Err(reason) => missing.push(format!("in history {} {reason}", listing.history.id)),
+            Err(error) if !error.is::<Unrestorable>() => return Err(error),
+            Err(reason) if listings.len() == 1 => miss_reasons.push(reason.to_string()),
+            Err(reason) => miss_reasons.push(format!("in history {} {reason}", listing.history.id)),
         }
     }
 
-    // Only a replay shows whether the last entries of a history reach a revision. One that is known to reach it wins.
+    // A candidate whose listing shows a lower revision might still reach the target, but only a replay could show that.
+    // Drop such candidates if another history certainly reaches it.
     if let Target::Revision(revision) = target
         && candidates
             .iter()
@@ -146,12 +150,17 @@ pub(super) async fn find(
     let Some((listing, mut source)) = candidates.pop() else {
         bail!(
             "the archive does not have this moment ('cairn backup list' shows those that it has): {}",
-            missing.join("; ")
+            miss_reasons.join("; ")
         );
     };
     archive.check_key(&listing.history)?;
     if target == Target::Newest {
-        let others = if history.is_empty() { all } else { &[] };
+        // If the user chose the history, warnings about other histories are not needed.
+        let others = if history.is_empty() {
+            all_listings
+        } else {
+            &[]
+        };
         source.warnings = newest::find_warnings(others, listing);
     }
     Ok(source)
@@ -186,8 +195,9 @@ pub(super) fn stretch_ends(listing: &Listing) -> impl Iterator<Item = RestoreSou
     })
 }
 
-/// Avoids objects that are marked as damaged. If only they lead to the moment, they are tried: they may be repaired.
-async fn find_in(
+/// Finds a moment in one history, avoiding the objects that are marked as damaged. If the moment cannot be reached
+/// without them, they are tried after all, because they may have been repaired.
+async fn find_in_history(
     archive: &Archive,
     listing: &Listing,
     target: Target,
@@ -197,22 +207,22 @@ async fn find_in(
         target => target,
     };
     match plan_for(archive, &listing.intact(), target).await {
-        Err(error) if error.is::<Unreachable>() && !listing.marks.is_empty() => {
+        Err(error) if error.is::<Unrestorable>() && !listing.marks.is_empty() => {
             plan_for(archive, listing, target).await
         }
         planned => planned,
     }
 }
 
-/// The last entry of a history.
+/// The index of the last archived entry of a history.
 ///
 /// # Errors
-/// A later one is known to be lost.
+/// The history has no base, or a damage mark shows that a later entry was archived and is lost.
 fn newest_index(listing: &Listing) -> anyhow::Result<u64> {
     let base_index = listing.bases.last().map(|base| base.name.index);
     let log_index = plan::last(&listing.logs).map(|last| last.index);
     let index = base_index
-        .ok_or(Unreachable::NoBase)?
+        .ok_or(Unrestorable::NoBase)?
         .max(log_index.unwrap_or(0));
     if let Some(mark) = listing.marks.iter().find(|mark| mark.index() > index) {
         bail!(
@@ -225,20 +235,22 @@ fn newest_index(listing: &Listing) -> anyhow::Result<u64> {
     Ok(index)
 }
 
+/// Chooses the base and the log objects that lead to `target`.
 async fn plan_for(
     archive: &Archive,
     listing: &Listing,
     target: Target,
 ) -> anyhow::Result<RestoreSource> {
+    // `later_time` is set if no member recorded the requested time. The next recorded time is then restored instead.
     let (stop, later_time) = match target {
         Target::Newest => (Stop::End, None),
         Target::Revision(revision) => (Stop::Revision(revision), None),
         Target::Index(index) => (Stop::Index(index), None),
         Target::Time(time) => {
-            let (index, since) = index_at(archive, listing, time).await?;
+            let (index, applied_at) = index_at(archive, listing, time).await?;
             (
                 Stop::Index(index),
-                Some(since).filter(|since| *since > time),
+                Some(applied_at).filter(|applied_at| *applied_at > time),
             )
         }
     };
@@ -254,12 +266,12 @@ async fn plan_for(
     Ok(source)
 }
 
-/// The entry to restore for a time, and a time at which it is known to have been applied.
+/// Returns the index of the entry to restore for `time`, and a time at which that entry is known to have been applied.
 async fn index_at(archive: &Archive, listing: &Listing, time: i64) -> anyhow::Result<(u64, i64)> {
     let history = &listing.history;
     let coverage = Coverage::of(listing);
     let range = coverage.range_at(time);
-    // The first moment of a history can reach back into the one before it.
+    // A history's first timestamp can predate the history itself. Leave such a time to the previous history.
     let is_in_history = range.is_some() || time >= listing.start_time();
     let objects: Vec<&LogName> = timeline::objects_at(&listing.logs, time)
         .filter(|_| is_in_history)
@@ -268,45 +280,49 @@ async fn index_at(archive: &Archive, listing: &Listing, time: i64) -> anyhow::Re
         objects.len() <= MAX_OBJECTS_AT_TIME,
         "the clock of a member passed this time too often: choose a revision instead, --to revision=N"
     );
-    let mut moments = Vec::new();
+    let mut moments_by_object = Vec::new();
     for name in objects {
         archive.check_key(history)?;
-        moments.push(archive.get_log(history.id, name).await?.moments);
+        moments_by_object.push(archive.get_log(history.id, name).await?.moments);
     }
 
-    let recorded = if moments.is_empty() {
+    let recorded = if moments_by_object.is_empty() {
         Err(timeline::not_covered(listing, time))
     } else {
-        timeline::moment_at(&moments, time)
+        timeline::moment_at(&moments_by_object, time)
     };
     let reason = match recorded {
-        // The moment at the start of a range can be older than its first base.
+        // The first moment of a range can precede the range's first base, which is the earliest restorable state.
         Ok(moment) => {
-            let first = range.map_or(0, |range| range.first);
-            return Ok((moment.index.max(first), moment.since));
+            let first_index = range.map_or(0, |range| range.first);
+            return Ok((moment.index.max(first_index), moment.since));
         }
-        Err(reason @ Unreachable::TimeRepeated { .. }) => return Err(reason.into()),
+        Err(reason @ Unrestorable::TimeRepeated { .. }) => return Err(reason.into()),
         Err(reason) => reason,
     };
 
+    // No log object has a record of the time. A base taken at exactly that time, or an idle period, may still cover it.
     let base = listing.bases.iter().find(|base| base.time() == time);
-    let known = base.map(|base| base.name.index);
-    if let Some(index) = known.or_else(|| timeline::idle_at(&listing.bases, &listing.logs, time)) {
+    let base_index = base.map(|base| base.name.index);
+    if let Some(index) =
+        base_index.or_else(|| timeline::idle_index_at(&listing.bases, &listing.logs, time))
+    {
         return Ok((index, time));
     }
 
     match (range, coverage.gap_at(time)) {
-        (Some(range), _) if moments.is_empty() => {
-            let next = find_next(archive, listing, range, time).await?;
+        // The time is in a restorable range, but between two log objects: use the next recorded moment.
+        (Some(range), _) if moments_by_object.is_empty() => {
+            let next = find_next_recorded_time(archive, listing, range, time).await?;
             Ok(next.ok_or(reason)?)
         }
-        (None, Some(gap)) => Err(Unreachable::InGap(gap.to_string()).into()),
+        (None, Some(gap)) => Err(Unrestorable::InGap(gap.to_string()).into()),
         _ => Err(reason.into()),
     }
 }
 
-/// The first entry and time of a range that is known after `time`, which is between two objects.
-async fn find_next(
+/// Returns the index and time of the first base or recorded moment in `range` that is not before `time`.
+async fn find_next_recorded_time(
     archive: &Archive,
     listing: &Listing,
     range: &Stretch,
@@ -314,15 +330,15 @@ async fn find_next(
 ) -> anyhow::Result<Option<(u64, i64)>> {
     let indexes = range.first..=range.last;
     let bases = listing.bases.iter();
-    let mut known: Vec<_> = bases.map(|base| (base.name.index, base.time())).collect();
+    let mut indexes_and_times: Vec<_> = bases.map(|base| (base.name.index, base.time())).collect();
     let is_next = |log: &&LogName| log.since > time && indexes.contains(&log.last.index);
     if let Some(name) = listing.logs.iter().find(is_next) {
         archive.check_key(&listing.history)?;
         let moments = archive.get_log(listing.history.id, name).await?.moments;
-        known.extend(moments.iter().map(|moment| (moment.index, moment.since)));
+        indexes_and_times.extend(moments.iter().map(|moment| (moment.index, moment.since)));
     }
-    known.retain(|(index, known_time)| indexes.contains(index) && *known_time >= time);
-    Ok(known.into_iter().min())
+    indexes_and_times.retain(|(index, known_time)| indexes.contains(index) && *known_time >= time);
+    Ok(indexes_and_times.into_iter().min())
 }
 
 #[cfg(test)]
@@ -333,6 +349,7 @@ mod tests {
 
     #[test]
     fn parse_accepts_times_revisions_and_indexes() {
+        // 2026-12-24T18:00:00Z in milliseconds since 1970.
         let time = Target::Time(1_798_135_200_000);
         for (text, expected) in [
             ("", Target::Newest),
@@ -343,6 +360,7 @@ mod tests {
         ] {
             assert_eq!(parse(text).unwrap(), expected, "{text}");
         }
+        // Invalid: a bare number, a missing or negative revision, a time without a zone or a date.
         for text in [
             "7",
             "revision=",

@@ -1,12 +1,12 @@
-//! Which history of an archive is the newest. If that is not certain, the user chooses: a restore of the wrong history
-//! looks like a success.
+//! Finds the newest history of an archive. If that is ambiguous, the user must choose, because a restore of the wrong
+//! history looks like a success.
 
 use anyhow::{Context, bail, ensure};
 use archive::{Archive, Listing};
 
 use super::now;
 
-/// Maximum difference between the clocks of two machines, in milliseconds, unless one is wrong.
+/// If the clocks of two machines differ by more milliseconds than this (one hour), one of them is wrong.
 const MAX_SKEW_MS: i64 = 3_600_000;
 /// Two clusters ran at the same time if their histories overlap by more milliseconds than this.
 const MAX_OVERLAP_MS: i64 = 10_000;
@@ -14,20 +14,20 @@ const MAX_OVERLAP_MS: i64 = 10_000;
 const MAX_WARNINGS: usize = 8;
 const CHOOSE_HINT: &str = "Choose a history with --history; 'cairn backup list' shows them";
 
-/// The history with this ID. Without an ID, the most recently written one.
+/// Returns the history with this `id`. If `id` is empty, returns the most recently written history.
 ///
 /// # Errors
 /// No such history exists, it is not certain which is the newest, or it has another encryption key.
-pub(super) fn select<'a>(
+pub(super) fn select_history<'a>(
     archive: &Archive,
-    all: &'a [Listing],
+    listings: &'a [Listing],
     id: &str,
 ) -> anyhow::Result<&'a Listing> {
     let listing = if id.is_empty() {
-        find_newest(all)?
-            .with_context(|| format!("there is no backup in {} yet", archive.place()))?
+        find_newest(listings)?
+            .with_context(|| format!("there is no backup in {} yet", archive.location()))?
     } else {
-        let found = all
+        let found = listings
             .iter()
             .find(|listing| listing.history.id.to_string() == id);
         found.with_context(|| {
@@ -38,11 +38,12 @@ pub(super) fn select<'a>(
     Ok(listing)
 }
 
-fn find_newest(all: &[Listing]) -> anyhow::Result<Option<&Listing>> {
-    let written = || all.iter().filter(|listing| !listing.is_empty());
+/// The history that was written last, or `None` if no history has a base. Fails if the choice is ambiguous.
+fn find_newest(listings: &[Listing]) -> anyhow::Result<Option<&Listing>> {
+    let non_empty = || listings.iter().filter(|listing| !listing.is_empty());
     let has_base = |listing: &Listing| !listing.bases.is_empty() || !listing.damaged.is_empty();
-    let newest = written().max_by_key(|listing| listing.end_time());
-    let Some(newest) = newest.filter(|_| all.iter().any(has_base)) else {
+    let newest = non_empty().max_by_key(|listing| listing.end_time());
+    let Some(newest) = newest.filter(|_| listings.iter().any(has_base)) else {
         return Ok(None);
     };
 
@@ -52,23 +53,25 @@ fn find_newest(all: &[Listing]) -> anyhow::Result<Option<&Listing>> {
         "the newest history, {id}, cannot be restored: its bases are missing or damaged. {CHOOSE_HINT}"
     );
 
-    for other in written().filter(|other| other.history.id != id) {
+    for other in non_empty().filter(|other| other.history.id != id) {
         ensure!(
             newest.end_time() <= now() + MAX_SKEW_MS,
             "history {id} ends in the future, so it is not known which history is the newest. Check the clock of this \
              machine. {CHOOSE_HINT}"
         );
-        let ours = &newest.history.cluster_id;
-        let theirs = &other.history.cluster_id;
-        if ours == theirs || ours.is_empty() || theirs.is_empty() {
+        // Only two different clusters make the choice ambiguous. An empty cluster ID is an unknown one.
+        let newest_cluster = &newest.history.cluster_id;
+        let other_cluster = &other.history.cluster_id;
+        if newest_cluster == other_cluster || newest_cluster.is_empty() || other_cluster.is_empty()
+        {
             continue;
         }
-        // A restored cluster begins after the original one, and with a higher revision.
-        let overlap = other.end_time().saturating_sub(newest.start_time());
-        if overlap > MAX_OVERLAP_MS || other.revision() > newest.revision() {
+        // A restored cluster begins after the original ends, at a higher revision. Otherwise the two are unrelated.
+        let overlap_ms = other.end_time().saturating_sub(newest.start_time());
+        if overlap_ms > MAX_OVERLAP_MS || other.revision() > newest.revision() {
             bail!(
-                "the archive has two clusters: history {id} of cluster {ours} was written last, and does not continue \
-                 history {} of cluster {theirs}. {CHOOSE_HINT}",
+                "the archive has two clusters: history {id} of cluster {newest_cluster} was written last, and does not continue \
+                 history {} of cluster {other_cluster}. {CHOOSE_HINT}",
                 other.history.id
             );
         }
@@ -76,13 +79,13 @@ fn find_newest(all: &[Listing]) -> anyhow::Result<Option<&Listing>> {
     Ok(Some(newest))
 }
 
-/// Why the end of `chosen` may not be the newest state, although nothing newer can be restored. `all` are the histories
-/// that it was chosen from.
-pub(super) fn find_warnings(all: &[Listing], chosen: &Listing) -> Vec<String> {
-    let others = all
+/// Returns a warning for each sign that the cluster had a newer state than the end of the history `chosen`. `listings`
+/// are all histories of the archive.
+pub(super) fn find_warnings(listings: &[Listing], chosen: &Listing) -> Vec<String> {
+    let others = listings
         .iter()
         .filter(|other| other.history.id != chosen.history.id);
-    let about_histories = others.filter_map(|other| {
+    let history_warnings = others.filter_map(|other| {
         let problem = if other.is_history_damaged {
             "has a damaged history.json, so its cluster is not known"
         } else if other.is_empty() && other.history.created > chosen.end_time() {
@@ -96,18 +99,18 @@ pub(super) fn find_warnings(all: &[Listing], chosen: &Listing) -> Vec<String> {
     });
 
     let log_ends = chosen.logs.iter().map(|log| log.last.index);
-    let end = log_ends
+    let last_index = log_ends
         .chain(chosen.bases.iter().map(|base| base.name.index))
         .max();
-    let incomplete = chosen
+    let later_incomplete_bases = chosen
         .incomplete
         .iter()
-        .filter(|name| Some(name.index) > end);
-    let about_bases = incomplete.map(|name| {
+        .filter(|name| Some(name.index) > last_index);
+    let base_warnings = later_incomplete_bases.map(|name| {
         format!("the later base {name} has no manifest: it is being uploaded, was interrupted, or is damaged")
     });
-    about_histories
-        .chain(about_bases)
+    history_warnings
+        .chain(base_warnings)
         .take(MAX_WARNINGS)
         .collect()
 }

@@ -16,7 +16,7 @@ pub(super) async fn with_progress<T>(
     loop {
         match timeout(REPORT_INTERVAL, &mut work).await {
             Ok(result) => return result,
-            // The archiver has a log; commands have a terminal.
+            // The archiver writes progress to its log. The other commands have no logger, and print to the terminal.
             Err(_) if tracing::dispatcher::has_been_set() => tracing::info!("{}", describe()),
             Err(_) => eprintln!("{}", describe()),
         }

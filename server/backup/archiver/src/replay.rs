@@ -1,4 +1,4 @@
-//! Rebuilds the state at a moment: imports a base, then applies the later entries as a member does.
+//! Rebuilds a past state: imports a base snapshot, then applies the later log entries as a member does.
 
 use std::{cell::Cell, path::Path, sync::Arc, time::Duration};
 
@@ -25,22 +25,22 @@ use tokio::{sync::mpsc, task::spawn_blocking};
 use super::{
     moment::RestoreSource,
     progress::{format_size, with_progress},
-    scratch::{Scratch, Workspace},
+    scratch::{LockedTempDir, ScratchDir},
 };
 
-/// Unflushed bytes of the engine at which it is flushed.
+/// The engine is flushed when it has this many unflushed bytes.
 const FLUSH_AT_BYTES: u64 = 32 << 20;
-/// The engine's block cache. Most rows are read once.
+/// The size of the engine's block cache. It is small because a replay reads most rows only once.
 const CACHE_BYTES: usize = 16 << 20;
 /// Log objects that are read ahead.
 const READ_AHEAD_OBJECTS: usize = 4;
-/// Maximum number of entries in one write. An object has 4 MiB of entries.
+/// Maximum number of entries in one engine write. A log object limits their total size to 4 MiB.
 const MAX_BATCH_ENTRIES: usize = 4096;
 
 /// The effect of one replayed entry.
 pub(super) struct ReplayedEntry<'a> {
     pub entry: &'a Entry,
-    /// The first time at which it is known to have been applied, in milliseconds since 1970; 0 when it is not known.
+    /// The first time at which the entry is known to have been applied, in milliseconds since 1970; 0 if unknown.
     pub time: i64,
     pub outcome: &'a Outcome<<RocksEngine as Engine>::Snapshot>,
 }
@@ -48,35 +48,36 @@ pub(super) struct ReplayedEntry<'a> {
 /// A callback for each replayed entry.
 pub(super) type Observer = Box<dyn FnMut(&ReplayedEntry<'_>) -> anyhow::Result<()> + Send>;
 
-/// The state of a moment, in a temporary folder. The fields are dropped in this order: the engine is closed first.
-pub(super) struct Replayed {
+/// A rebuilt state in a temporary folder. Fields are dropped in order, so the engine closes before its folder is
+/// deleted.
+pub(super) struct ReplayedState {
     pub machine: Machine<RocksEngine>,
-    _workspace: Workspace,
+    _temp_dir: LockedTempDir,
 }
 
-/// A base is missing or damaged. The one before may lead to the same moment.
+/// A base is missing or damaged. An earlier base may still lead to the same moment.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub(super) struct DamagedBase(archive::Error);
 
-/// Builds the state at a moment.
+/// Rebuilds the state that `source` leads to, and calls `observer` for each applied entry.
 ///
 /// # Errors
 /// An object is missing or damaged, disk space is too low, or this version is too old for the log.
 pub(super) async fn replay(
     archive: &Archive,
     source: &RestoreSource,
-    scratch: &Scratch,
+    scratch: &ScratchDir,
     observer: Option<Observer>,
-) -> anyhow::Result<Replayed> {
+) -> anyhow::Result<ReplayedState> {
     let manifest = &source.base.manifest;
-    let workspace = scratch.create_workspace(
-        manifest
-            .bytes
-            .saturating_add(room::to_install(manifest.bytes)),
-    )?;
+    // The workspace holds the downloaded database, and the engine that is imported from it.
+    let needed_bytes = manifest
+        .bytes
+        .saturating_add(room::free_bytes_to_install(manifest.bytes));
+    let temp_dir = scratch.create_temp_dir(needed_bytes)?;
 
-    let file = workspace.path().join("database");
+    let database_path = temp_dir.path().join("database");
     let bytes_before = archive.transferred_bytes();
     let progress = || {
         format!(
@@ -87,7 +88,7 @@ pub(super) async fn replay(
     };
     match with_progress(
         progress,
-        archive.get_base(source.history, &source.base, &file),
+        archive.get_base(source.history, &source.base, &database_path),
     )
     .await
     {
@@ -97,22 +98,22 @@ pub(super) async fn replay(
 
     let base = source.base.clone();
     let stop = source.stop;
-    let engines = Engines::new(workspace.path().join("engine")).with_cache(CACHE_BYTES);
-    let opened = spawn_blocking(move || {
-        let replay = Replay::open(&base, &file, &engines, observer)?;
-        // The engine now has all the data.
-        std::fs::remove_file(&file)?;
+    let engines = Engines::new(temp_dir.path().join("engine")).with_cache(CACHE_BYTES);
+    let import_task = spawn_blocking(move || {
+        let replay = Replayer::open(&base, &database_path, &engines, observer)?;
+        // The engine has all the data, so the downloaded database is no longer needed.
+        std::fs::remove_file(&database_path)?;
         anyhow::Ok(replay)
     });
     let mut replay = with_progress(
         || format!("importing the base: {}", format_size(manifest.bytes)),
-        opened,
+        import_task,
     )
     .await??;
 
     // Log objects are downloaded while a thread applies the earlier ones.
     let (sender, mut receiver) = mpsc::channel::<Result<LogObject, archive::Error>>(1);
-    let applying = spawn_blocking(move || {
+    let apply_task = spawn_blocking(move || {
         while let Some(object) = receiver.blocking_recv() {
             replay.apply(object?, stop)?;
         }
@@ -144,21 +145,23 @@ pub(super) async fn replay(
         download,
     )
     .await;
-    Ok(Replayed {
-        machine: applying.await??,
-        _workspace: workspace,
+    Ok(ReplayedState {
+        machine: apply_task.await??,
+        _temp_dir: temp_dir,
     })
 }
 
-struct Replay {
+/// A state machine that was imported from a base, and applies log objects in order.
+struct Replayer {
     machine: Machine<RocksEngine>,
-    /// The last applied entry. For the last entry of a base, the checksum may be unknown.
+    /// The last applied entry.
     last: Position,
+    /// Whether `last.checksum` is valid. The manifest of a base may lack the checksum of its last entry.
     knows_checksum: bool,
     observer: Option<Observer>,
 }
 
-impl Replay {
+impl Replayer {
     fn open(
         base: &Base,
         file: &Path,
@@ -188,16 +191,17 @@ impl Replay {
         })
     }
 
-    /// Removes the entries that the state has already, and checks that the others continue it. `before` is the entry before
-    /// the first one.
+    /// Removes the entries that are already applied, and checks that the rest follow the last applied one. `before` is
+    /// the position that precedes `entries`.
     fn skip_applied(&self, before: Position, entries: &mut Vec<Entry>) -> anyhow::Result<()> {
         // The objects of two archivers may overlap. The entry that both have must then be identical.
-        let shared = match self.last.index.checked_sub(before.index) {
+        let shared_entry = match self.last.index.checked_sub(before.index) {
             None => bail!(
                 "entries {} to {} are missing",
                 self.last.index + 1,
                 before.index
             ),
+            // The object begins directly after the last applied entry.
             Some(0) => before,
             Some(overlap) => {
                 let overlap = usize::try_from(overlap)?.min(entries.len());
@@ -205,9 +209,11 @@ impl Replay {
                 last.as_ref().map(position).unwrap_or_default()
             }
         };
-        let same_checksum = !self.knows_checksum || shared.checksum == self.last.checksum;
+        let same_checksum = !self.knows_checksum || shared_entry.checksum == self.last.checksum;
         ensure!(
-            shared.index == self.last.index && shared.term == self.last.term && same_checksum,
+            shared_entry.index == self.last.index
+                && shared_entry.term == self.last.term
+                && same_checksum,
             Damaged(format!(
                 "the archive has two entries {} in one history, which differ: restore a moment before it, or after the next base",
                 self.last.index
@@ -216,7 +222,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Applies the entries of an object that the state lacks, up to `stop`.
+    /// Applies the entries of a log object up to `stop`, and skips those that are already applied.
     fn apply(&mut self, object: LogObject, stop: Stop) -> anyhow::Result<()> {
         let mut entries = object.entries;
         self.skip_applied(object.before.unwrap_or_default(), &mut entries)?;
@@ -225,14 +231,14 @@ impl Replay {
         }
 
         // Apply one entry at a time to stop at an exact revision, or to show the observer each entry's effect.
-        let batch_entries = if matches!(stop, Stop::Revision(_)) || self.observer.is_some() {
+        let batch_size = if matches!(stop, Stop::Revision(_)) || self.observer.is_some() {
             1
         } else {
             MAX_BATCH_ENTRIES
         };
         let mut entries = entries.into_iter();
         loop {
-            let batch: Vec<Entry> = entries.by_ref().take(batch_entries).collect();
+            let batch: Vec<Entry> = entries.by_ref().take(batch_size).collect();
             let Some(last) = batch.last() else {
                 return Ok(());
             };
@@ -242,14 +248,18 @@ impl Replay {
 
             self.last = position(last);
             self.knows_checksum = true;
+            // No client waits for a reply. Leases do not expire during a replay, so its clock stays at zero.
+            let is_awaited = |_: u64| false;
             let batch: Vec<Entry> = batch.into_iter().map(without_members).collect();
-            let mut outcome = self.machine.apply(&batch, Duration::ZERO, &|_| false)?;
-            while let rest @ [_, ..] = outcome.rest_of(&batch) {
+            let mut outcome = self.machine.apply(&batch, Duration::ZERO, &is_awaited)?;
+            // The state machine may apply only the beginning of a large batch.
+            while let unapplied @ [_, ..] = outcome.rest_of(&batch) {
                 self.compact_and_flush()?;
-                outcome = self.machine.apply(rest, Duration::ZERO, &|_| false)?;
+                outcome = self.machine.apply(unapplied, Duration::ZERO, &is_awaited)?;
             }
 
             if let (Some(observer), [entry]) = (&mut self.observer, &batch[..]) {
+                // The first moment at or after the entry gives the earliest time at which it was applied.
                 let moment = object
                     .moments
                     .iter()
@@ -285,11 +295,13 @@ impl Replay {
         }
         let engine = self.machine.engine();
         if engine.unflushed_bytes() >= FLUSH_AT_BYTES {
-            engine.flush_all(true)?;
+            let wait_until_durable = true;
+            engine.flush_all(wait_until_durable)?;
         }
         Ok(())
     }
 
+    /// Returns the state machine. Fails if the log ended before `stop`.
     fn finish(mut self, stop: Stop) -> anyhow::Result<Machine<RocksEngine>> {
         self.compact_and_flush()?;
         let reached = stop == Stop::End || self.has_reached(stop);

@@ -1,4 +1,4 @@
-//! `cairn backup restore`: writes the state at a moment as a snapshot or a data directory.
+//! `cairn backup restore`: writes the state at a point in time as a snapshot or a data directory.
 
 use std::{
     fs::{self, File},
@@ -18,17 +18,17 @@ use tokio::task::spawn_blocking;
 use super::{
     moment::{self, RestoreSource},
     progress::with_progress,
-    replay::{DamagedBase, Replayed, replay},
-    rows::{Restorable, Users},
-    scratch::Scratch,
+    replay::{DamagedBase, ReplayedState, replay},
+    rows::{AuthRows, RestoredRows},
+    scratch::ScratchDir,
 };
 
 /// A restored cluster starts this far above the newest archived revision. Clients may have seen revisions that were
 /// never archived.
-const UNSEEN_REVISIONS: u64 = 1_000_000_000;
-/// Under an operator: the result of the restore, in the data directory.
+const REVISION_MARGIN: u64 = 1_000_000_000;
+/// When the operator runs a restore, this file in the data directory keeps the result in case the pod runs again.
 const RESULT_FILE: &str = "cairn-restored.json";
-/// Bytes that are written at once.
+/// The size of the write buffer for a snapshot file.
 const BUFFER_BYTES: usize = 1 << 20;
 
 /// What a restore creates.
@@ -38,13 +38,14 @@ pub(super) enum Output {
     Member {
         initial_cluster: InitialCluster,
         target: Target,
+        /// The UID of the `EtcdCluster`, if the operator runs the restore.
         cluster_uid: Option<String>,
     },
 }
 
 impl Output {
     /// # Errors
-    /// The member is not in its cluster.
+    /// `--initial-cluster` does not list the member's `--name`.
     pub fn from_flags(output: &RestoreOutput) -> anyhow::Result<Self> {
         match output {
             RestoreOutput::Snapshot(path) => Ok(Self::Snapshot(path.clone())),
@@ -80,8 +81,8 @@ impl Output {
         }
     }
 
-    /// Checks that the output does not exist. Returns the earlier result if the operator's pod runs a second time.
-    pub fn check(&self) -> anyhow::Result<Option<Restored>> {
+    /// Checks that the output does not exist. If the operator's restore pod has already succeeded, returns its result.
+    pub fn check_or_reuse(&self) -> anyhow::Result<Option<Restored>> {
         let folder = self.folder();
         ensure!(
             folder.is_dir(),
@@ -102,7 +103,8 @@ impl Output {
             } => {
                 if let Some(uid) = cluster_uid
                     && let Some(identity) = read_identity(&target.data_dir)?
-                    && (&identity.cluster_uid, &identity.member) == (uid, &initial_cluster.name)
+                    && identity.cluster_uid == *uid
+                    && identity.member == initial_cluster.name
                     && let Ok(result) = fs::read(target.data_dir.join(RESULT_FILE))
                 {
                     return Ok(Some(serde_json::from_slice(&result)?));
@@ -113,7 +115,7 @@ impl Output {
         Ok(None)
     }
 
-    /// What was created, and what to do next.
+    /// A message for the user that says what was created, and what to do next.
     pub fn describe(&self, restored: &Restored) -> String {
         let Restored {
             revision,
@@ -148,24 +150,26 @@ impl Output {
     }
 }
 
-/// Restores a moment.
+/// Restores the point in time `target` to `output`.
 ///
 /// # Errors
 /// The moment cannot be restored. The error says what to do, and no partial output remains.
 pub(super) async fn restore(
     archive: &Archive,
     settings: &BackupRestore,
-    to: plan::Target,
+    target: plan::Target,
     output: Output,
-    scratch: &Scratch,
+    scratch: &ScratchDir,
 ) -> anyhow::Result<Restored> {
-    let all = moment::list_for(archive, to).await?;
-    let source = moment::find(archive, &all, &settings.history, to).await?;
+    let listings = moment::list_for_target(archive, target).await?;
+    let source = moment::find_source(archive, &listings, &settings.history, target).await?;
     let users = if settings.keep_users {
-        let newest = moment::find(archive, &all, "", plan::Target::Newest).await;
+        let any_history = "";
+        let newest =
+            moment::find_source(archive, &listings, any_history, plan::Target::Newest).await;
         let newest = newest.context("--keep-users needs the newest moment of the archive")?;
-        let state = replay_from_any_base(archive, &all, newest, scratch).await?;
-        Some(Users::read(state.machine.published().view.snapshot())?)
+        let state = replay_from_any_base(archive, &listings, newest, scratch).await?;
+        Some(AuthRows::read(state.machine.published().view.snapshot())?)
     } else {
         None
     };
@@ -175,27 +179,32 @@ pub(super) async fn restore(
     for warning in &warnings {
         eprintln!("Warning: {warning}");
     }
-    let state = replay_from_any_base(archive, &all, source, scratch).await?;
+    let state = replay_from_any_base(archive, &listings, source, scratch).await?;
 
-    // The maximum over all histories: clients may have seen the revisions of an earlier restore.
-    let newest_revision = all.iter().map(Listing::revision).max().unwrap_or_default();
-    let created = spawn_blocking(move || {
-        // Captures all of it: its temporary folder must outlive the engine.
+    // Take the maximum over all histories, because clients may have seen the revisions of an earlier restore.
+    let newest_revision = listings
+        .iter()
+        .map(Listing::revision)
+        .max()
+        .unwrap_or_default();
+    let write_task = spawn_blocking(move || {
+        // Move the whole struct into the closure, not only `machine`: the temporary folder must outlive the engine.
         let state = state;
         let published = state.machine.published();
         let revision = published.view.revision();
-        let archived_ahead =
+        let later_revision_count =
             u64::try_from(newest_revision.saturating_sub(revision)).unwrap_or_default();
         let restored = Restored {
             history,
             index: published.applied.index,
             revision,
-            bump_revision: archived_ahead.saturating_add(UNSEEN_REVISIONS),
+            bump_revision: later_revision_count.saturating_add(REVISION_MARGIN),
+            // `write_output` sets the ID when it creates a data directory.
             cluster_id: String::new(),
             warnings,
         };
         write_output(
-            &Restorable {
+            &RestoredRows {
                 state: published.view.snapshot(),
                 users: users.as_ref(),
             },
@@ -203,15 +212,16 @@ pub(super) async fn restore(
             restored,
         )
     });
-    with_progress(|| "writing the restored database".to_owned(), created).await?
+    with_progress(|| "writing the restored database".to_owned(), write_task).await?
 }
 
+/// Replays `source`. If its base is damaged, falls back to earlier bases, one after the other.
 async fn replay_from_any_base(
     archive: &Archive,
-    all: &[Listing],
+    listings: &[Listing],
     mut source: RestoreSource,
-    scratch: &Scratch,
-) -> anyhow::Result<Replayed> {
+    scratch: &ScratchDir,
+) -> anyhow::Result<ReplayedState> {
     loop {
         eprintln!(
             "Restoring history {} from the base at index {} and {} log objects behind it",
@@ -221,7 +231,7 @@ async fn replay_from_any_base(
         );
         match replay(archive, &source, scratch, None).await {
             Err(error) if error.is::<DamagedBase>() => {
-                let Some(earlier) = source.with_earlier_base(all) else {
+                let Some(earlier) = source.with_earlier_base(listings) else {
                     return Err(error);
                 };
                 eprintln!("Warning: {error}");
@@ -232,6 +242,7 @@ async fn replay_from_any_base(
     }
 }
 
+/// Writes `rows` as a snapshot or a data directory. Returns `restored`, with the new cluster ID for a data directory.
 fn write_output(
     rows: &impl Rows,
     output: &Output,
@@ -259,10 +270,11 @@ fn write_output(
             target,
             cluster_uid: Some(uid),
         } => {
-            // The bootstrap guard refuses data without an identity, so one rename puts both in place.
-            let workspace = Scratch::new(output.folder().to_owned())?.create_workspace(0)?;
+            // A member that the operator manages refuses data without an identity file. So write both to a draft
+            // directory, and put them in place with one rename.
+            let temp_dir = ScratchDir::new(output.folder().to_owned())?.create_temp_dir(0)?;
             let draft = Target {
-                data_dir: workspace.path().join("data"),
+                data_dir: temp_dir.path().join("data"),
                 wal_dir: target.wal_dir.clone(),
             };
             restored.cluster_id = create_member(initial_cluster, &draft)?;
@@ -297,8 +309,8 @@ fn write_output(
 /// Writes a snapshot for etcd's tools, with its checksum at the end. The file gets its name only when it is complete.
 fn write_snapshot(rows: &impl Rows, path: &Path) -> anyhow::Result<()> {
     let folder = folder_of(path);
-    let workspace = Scratch::new(folder.to_owned())?.create_workspace(0)?;
-    let draft = tempfile::NamedTempFile::new_in(workspace.path())?;
+    let temp_dir = ScratchDir::new(folder.to_owned())?.create_temp_dir(0)?;
+    let draft = tempfile::NamedTempFile::new_in(temp_dir.path())?;
     write_with_checksum(rows, draft.as_file())?;
     draft.as_file().sync_all()?;
     draft.persist_noclobber(path).map_err(|error| error.error)?;
@@ -316,6 +328,7 @@ fn write_with_checksum(rows: &impl Rows, file: &File) -> io::Result<()> {
     file.flush()
 }
 
+/// Writes to a file, and hashes all written bytes.
 struct HashingWriter<'a> {
     file: BufWriter<&'a File>,
     hasher: digest::Context,

@@ -11,23 +11,26 @@ use tokio::{runtime::Handle, sync::watch, task::spawn_blocking, time::timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::{follow::Follower, maintenance::Maintenance, scratch::Scratch, status::Status};
+use super::{
+    follow::JournalArchiver, maintenance::Maintenance, scratch::ScratchDir, status::Status,
+};
 
-/// How long the last log objects may take after a signal.
+/// How long the upload of the last log objects may take at shutdown.
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs until SIGINT or SIGTERM.
 ///
 /// # Errors
-/// Permanent errors only. All others are retried.
+/// Returns only permanent errors. All other errors are retried.
 pub(super) async fn run(
     archive: Archive,
     members: Members,
     settings: &BackupRun,
-    scratch: Scratch,
+    scratch: ScratchDir,
 ) -> anyhow::Result<()> {
     let status = Status::new();
-    let (_serving, stop) = watch::channel(false);
+    // The metrics listener is never asked to stop. The sender only has to live as long as this function.
+    let (_stop_sender, stop) = watch::channel(false);
     if let Some(url) = &settings.listen {
         let bound = listen::bind(url, Options::PAGES)?;
         tokio::spawn(listen::serve(
@@ -39,11 +42,11 @@ pub(super) async fn run(
             stop,
         ));
     }
-    tokio::spawn(status.clone().watch_space(archive.place().clone()));
+    tokio::spawn(status.clone().watch_space(archive.location().clone()));
 
     let mut signal = std::pin::pin!(wait_for_signal());
-    let (mut follower, journal) = tokio::select! {
-        started = Follower::begin(archive.clone(), members.clone(), status.clone()) => started?,
+    let (mut archiver, journal) = tokio::select! {
+        started = JournalArchiver::begin(archive.clone(), members.clone(), status.clone()) => started?,
         signal = &mut signal => return signal,
     };
 
@@ -53,16 +56,16 @@ pub(super) async fn run(
         scratch,
         status,
         settings,
-        follower.subscribe(),
+        archiver.subscribe(),
     );
     let runtime = Handle::current();
     let cancellation = CancellationToken::new();
     let cancelled = cancellation.clone();
-    // On a thread of its own: it writes files, and the journal must be read meanwhile.
+    // Maintenance gets its own thread: it blocks while it writes files, and the journal must be read meanwhile.
     let mut maintenance = spawn_blocking(move || {
         runtime.block_on(async {
             tokio::select! {
-                // The runtime may be shutting down by now, and every call would fail.
+                // Check the cancellation first: the runtime may be shutting down, and every call would then fail.
                 biased;
                 () = cancelled.cancelled() => {}
                 () = maintenance.run() => {}
@@ -70,18 +73,18 @@ pub(super) async fn run(
         });
     });
 
-    let ended = tokio::select! {
-        ended = follower.archive_journal(journal) => ended,
-        signal = signal => signal,
-        panicked = &mut maintenance => panicked.map_err(Into::into),
-    };
+    let result = tokio::select! {
+            result = archiver.archive_journal(journal) => result,
+    signal_result = signal => signal_result,
+            panicked = &mut maintenance => panicked.map_err(Into::into),
+        };
     cancellation.cancel();
     info!("writing the last log object");
-    if timeout(FINAL_FLUSH_TIMEOUT, follower.flush())
+    if timeout(FINAL_FLUSH_TIMEOUT, archiver.flush())
         .await
         .is_err()
     {
         warn!("the last entries are not archived yet; the next start continues before them");
     }
-    ended
+    result
 }

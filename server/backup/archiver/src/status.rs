@@ -15,10 +15,10 @@ use tokio::{
 };
 use tracing::error;
 
-/// A longer lag is a problem. It is below ten seconds when all is healthy.
+/// A longer lag of the archive is reported as a problem. A healthy archiver lags by less than ten seconds.
 const MAX_LAG: Duration = Duration::from_secs(60);
 /// How often the free space of an archive's volume is measured.
-const SPACE_EVERY: Duration = Duration::from_secs(30);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// A volume is nearly full when its free space is below this plus the size of two bases.
 const MIN_FREE_BYTES: u64 = 256 << 20;
 
@@ -27,17 +27,18 @@ const MIN_FREE_BYTES: u64 = 256 << 20;
 pub(super) struct Status(Arc<Mutex<State>>);
 
 pub(super) struct State {
-    /// Without lag and problems, which are computed when it is read.
+    /// The report without its lag and problems, which `full_report` computes.
     pub report: Report,
-    /// When the archive last had all entries of a member that had confirmed its state with the quorum.
-    pub complete_at: Instant,
-    /// The last time that a member reported, in milliseconds since 1970.
-    pub member_clock: Option<i64>,
+    /// The archive has all writes that the cluster committed before this time.
+    pub caught_up_at: Instant,
+    /// The latest clock reading that a member sent, in milliseconds since 1970.
+    pub member_time_ms: Option<i64>,
+    /// The number of log objects that this process has written.
     pub log_objects: u64,
     /// How often this process found that no member has the next entry any more.
     pub gaps_total: u64,
-    /// The gaps in the history now.
-    pub gap_count: usize,
+    /// The number of gaps that the history had at the last survey.
+    pub current_gap_count: usize,
     pub archive_bytes: u64,
     free_bytes: Option<u64>,
     failures: BTreeMap<Reason, String>,
@@ -47,11 +48,11 @@ impl Status {
     pub fn new() -> Self {
         Self(Arc::new(Mutex::new(State {
             report: Report::default(),
-            complete_at: Instant::now(),
-            member_clock: None,
+            caught_up_at: Instant::now(),
+            member_time_ms: None,
             log_objects: 0,
             gaps_total: 0,
-            gap_count: 0,
+            current_gap_count: 0,
             archive_bytes: 0,
             free_bytes: None,
             failures: BTreeMap::new(),
@@ -82,12 +83,12 @@ impl Status {
         self.lock().failures.remove(&reason);
     }
 
-    /// Measures the free space of a folder archive periodically.
+    /// Measures the free space periodically if the archive is a folder. Returns at once for a bucket.
     pub async fn watch_space(self, location: Location) {
         while let Location::Folder(path) = location.clone() {
             let free = spawn_blocking(move || free_bytes(&path).ok()).await;
             self.lock().free_bytes = free.ok().flatten();
-            sleep(SPACE_EVERY).await;
+            sleep(SPACE_CHECK_INTERVAL).await;
         }
     }
 
@@ -101,7 +102,8 @@ impl Status {
             .route(
                 "/metrics",
                 get(async |status: extract::State<Self>| {
-                    process_metrics().0 + &status.lock().metrics()
+                    let Text(process_text) = process_metrics();
+                    process_text + &status.lock().metrics()
                 }),
             )
             .with_state(self.clone())
@@ -109,8 +111,9 @@ impl Status {
 }
 
 impl State {
+    /// The reported failures, plus the problems that follow from the current state.
     fn problems(&self) -> BTreeMap<Reason, String> {
-        let base_bytes = self
+        let newest_base_bytes = self
             .report
             .bases
             .first()
@@ -124,17 +127,19 @@ impl State {
             ),
             (
                 Reason::ArchiveLagging,
-                self.complete_at.elapsed() > MAX_LAG,
+                self.caught_up_at.elapsed() > MAX_LAG,
                 "the archive is more than a minute behind the cluster: check the speed of the store",
             ),
             (
                 Reason::ArchiveNearlyFull,
                 self.free_bytes
-                    .is_some_and(|free| free < MIN_FREE_BYTES + 2 * base_bytes),
+                    .is_some_and(|free| free < MIN_FREE_BYTES + 2 * newest_base_bytes),
                 "the volume of the archive is nearly full: expand it, or keep fewer backups",
             ),
         ] {
-            problems.extend(applies.then(|| (reason, message.to_owned())));
+            if applies {
+                problems.insert(reason, message.to_owned());
+            }
         }
         problems
     }
@@ -144,8 +149,9 @@ impl State {
         let from = self.report.recoverable_from;
         let to = self.report.recoverable_to;
         Report {
+            // Report no end without a start, and never an end before the start.
             recoverable_to: from.and(to.max(from)),
-            lag_seconds: self.complete_at.elapsed().as_secs(),
+            lag_seconds: self.caught_up_at.elapsed().as_secs(),
             problems: problems
                 .map(|(reason, message)| Problem {
                     reason: reason.name().to_owned(),
@@ -160,7 +166,7 @@ impl State {
         let mut text = Text::default();
         let report = self.full_report();
 
-        for (name, help, time) in [
+        for (name, help, time_ms) in [
             (
                 "cairn_backup_recoverable_from_timestamp_seconds",
                 "First moment that can be restored, after the last gap",
@@ -185,7 +191,7 @@ impl State {
             text.gauge(
                 name,
                 &format!("{help}; 0 if there is none."),
-                time.unwrap_or_default() as f64 / 1000.0,
+                time_ms.unwrap_or_default() as f64 / 1000.0,
             );
         }
 
@@ -202,7 +208,7 @@ impl State {
         text.gauge(
             "cairn_backup_gaps",
             "Periods of the history that cannot be restored.",
-            self.gap_count as f64,
+            self.current_gap_count as f64,
         );
         if let Some(free) = self.free_bytes {
             text.gauge(
@@ -251,10 +257,12 @@ mod tests {
         let reasons = || status.lock().problems().into_keys().collect::<Vec<_>>();
         assert_eq!(reasons(), [Reason::AwaitingBase]);
 
+        // With a restorable moment and just enough free space, there is no problem.
         status.lock().report.recoverable_from = Some(1);
         status.lock().free_bytes = Some(MIN_FREE_BYTES);
         assert_eq!(reasons(), []);
 
+        // Three problems arise at once: a lag, too little space and a failing store.
         sleep(2 * MAX_LAG).await;
         status.lock().free_bytes = Some(MIN_FREE_BYTES - 1);
         status.report_failure(Reason::StoreFailing, &anyhow::anyhow!("503"));
@@ -278,6 +286,7 @@ mod tests {
             );
         }
         let status = Status::new();
+        // The metric for free space exists only after a measurement.
         status.lock().free_bytes = Some(0);
         let metrics = status.lock().metrics();
         for name in metrics

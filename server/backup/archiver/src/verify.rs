@@ -1,9 +1,9 @@
-//! Test restores: an earlier base and the log after it must produce the state of a later base. The live cluster is no
-//! reference, because it compacts the revisions to compare.
+//! Verifies backups by test restores: an earlier base snapshot and the log after it must produce the state of a later
+//! one. The live cluster cannot serve as the reference, because it compacts the revisions that would be compared.
 
 use anyhow::ensure;
 use archive::{
-    Archive, Base, Cause, Coverage, Gap, Listing, Mark, Verification,
+    Archive, Base, Cause, Coverage, DamageMark, Gap, Listing, Verification,
     plan::{self, Plan, Stop},
 };
 use aws_lc_rs::digest;
@@ -16,39 +16,40 @@ use super::{
     moment::{self, RestoreSource},
     newest, now, print_line,
     progress::with_progress,
-    replay::{DamagedBase, Replayed, replay},
+    replay::{DamagedBase, ReplayedState, replay},
     rows::{AUTH_FAMILIES, visit_rows, with_full_ttl},
-    scratch::Scratch,
+    scratch::ScratchDir,
 };
 
-/// Checksums of the parts of a state, each with its name.
+/// Named checksums of the keys, leases, users and alarms of a state.
 type Checksums = [(&'static str, Vec<u8>); 4];
 
-/// `cairn backup verify`: verifies the newest base of a history, or all of them, then the log after the newest.
+/// `cairn backup verify`: verifies the newest base snapshot of a history (or every base), then the log after the
+/// newest.
 ///
 /// # Errors
 /// A verification failed, or could not be run.
 pub(super) async fn verify_history(
     archive: &Archive,
     history: &str,
-    all: bool,
-    scratch: &Scratch,
+    verify_all: bool,
+    scratch: &ScratchDir,
     json: bool,
 ) -> anyhow::Result<()> {
-    let listing = newest::select(archive, &archive.list_all().await?, history)?.clone();
+    let listing = newest::select_history(archive, &archive.list_all().await?, history)?.clone();
     let mut verifier = HistoryVerifier {
         archive,
         scratch,
         newest_base_index: listing.bases.last().map_or(0, |base| base.name.index),
         listing,
-        all,
+        verify_all,
         json,
         problems: Vec::new(),
     };
 
     verifier.check_manifests();
-    verifier.unmark_repaired().await?;
-    // Before the results are replaced: they show that a log once led to a base.
+    verifier.clear_damage_marks().await?;
+    // Find the gaps first. They are derived from recorded verification results, which `verify_bases` replaces.
     let gaps = Coverage::of(&verifier.listing).gaps;
     verifier.verify_bases().await?;
     verifier.verify_log_tails().await?;
@@ -60,7 +61,7 @@ pub(super) async fn verify_history(
     ensure!(
         !verifier.listing.bases.is_empty(),
         "{}",
-        plan::Unreachable::NoBase
+        plan::Unrestorable::NoBase
     );
     Ok(())
 }
@@ -68,19 +69,20 @@ pub(super) async fn verify_history(
 /// One run of `cairn backup verify`.
 struct HistoryVerifier<'a> {
     archive: &'a Archive,
-    scratch: &'a Scratch,
+    scratch: &'a ScratchDir,
     listing: Listing,
     newest_base_index: u64,
     /// Whether all bases are verified, or only the newest.
-    all: bool,
+    verify_all: bool,
     json: bool,
     problems: Vec<String>,
 }
 
 impl HistoryVerifier<'_> {
+    /// Records a problem for each damaged manifest among the bases to verify.
     fn check_manifests(&mut self) {
         for name in &self.listing.damaged {
-            if self.all || name.index >= self.newest_base_index {
+            if self.verify_all || name.index >= self.newest_base_index {
                 self.problems
                     .push(format!("the manifest of the base {name} is damaged"));
             }
@@ -88,11 +90,11 @@ impl HistoryVerifier<'_> {
     }
 
     /// Removes the marks of the objects that are intact again.
-    async fn unmark_repaired(&mut self) -> anyhow::Result<()> {
+    async fn clear_damage_marks(&mut self) -> anyhow::Result<()> {
         let marks = self.listing.marks.clone();
         let still_damaged = find_damaged(self.archive, &self.listing, marks).await?;
-        let is_repaired = |mark: &mut Mark| !still_damaged.contains(mark);
-        let repaired: Vec<Mark> = self.listing.marks.extract_if(.., is_repaired).collect();
+        let is_repaired = |mark: &mut DamageMark| !still_damaged.contains(mark);
+        let repaired: Vec<DamageMark> = self.listing.marks.extract_if(.., is_repaired).collect();
         let id = self.listing.history.id;
         warn_if_unrecorded(self.archive.remove_marks(id, &repaired).await);
         Ok(())
@@ -101,7 +103,11 @@ impl HistoryVerifier<'_> {
     async fn verify_bases(&mut self) -> anyhow::Result<()> {
         let id = self.listing.history.id;
         let count = self.listing.bases.len();
-        let first = if self.all { 0 } else { count.saturating_sub(1) };
+        let first = if self.verify_all {
+            0
+        } else {
+            count.saturating_sub(1)
+        };
         for position in first..count {
             let base = &self.listing.bases[position];
             let name = base.name;
@@ -109,7 +115,8 @@ impl HistoryVerifier<'_> {
                 verify_base(self.archive, &self.listing, base, self.scratch).await?;
             self.mark_damaged(damaged).await;
 
-            // An earlier comparison is the evidence that a log led to this base, which is lost now.
+            // Keep a recorded comparison if this run had no log to compare with. The record is the only evidence that
+            // the log before this base once existed and was lost.
             let recorded = self.listing.bases[position].verification.as_ref();
             let hides_loss = result.problem.is_none()
                 && result.from_index.is_none()
@@ -139,25 +146,25 @@ format!("The base at index {} {text}", name.index),
         Ok(())
     }
 
-    /// Replays the log after the last base of each stretch, which leads to no base.
+    /// Replays the log after the last base of each gapless stretch. No later base exists to compare the result with.
     async fn verify_log_tails(&mut self) -> anyhow::Result<()> {
         let tails: Vec<RestoreSource> = moment::stretch_ends(&self.listing).collect();
         for tail in tails {
-            let Some(last) = tail.objects.last().map(|log| log.last.index) else {
+            let Some(last_index) = tail.objects.last().map(|log| log.last.index) else {
                 continue;
             };
             let base_index = tail.base.name.index;
-            if !self.all && base_index != self.newest_base_index {
+            if !self.verify_all && base_index != self.newest_base_index {
                 continue;
             }
 
             match replay(self.archive, &tail, self.scratch, None).await {
 Ok(_) => self.print(
-json!({ "history": self.listing.history.id, "lastIndex": last }),
-format!("The log behind the base at index {base_index} can be applied, up to index {last}"),
+json!({ "history": self.listing.history.id, "lastIndex": last_index }),
+format!("The log behind the base at index {base_index} can be applied, up to index {last_index}"),
 ),
 Err(error) if is_damage(&error) => {
-let logs = tail.objects.iter().copied().map(Mark::Log).collect();
+let logs = tail.objects.iter().copied().map(DamageMark::Log).collect();
 let damaged = find_damaged(self.archive, &self.listing, logs).await?;
 self.mark_damaged(damaged).await;
 self.problems.push(format_error(&error));
@@ -168,9 +175,12 @@ Err(error) => return Err(error),
         Ok(())
     }
 
+    /// Prints the gaps that are not older than the verified bases, and records those that count as problems.
     fn report_gaps(&mut self, mut gaps: Vec<Gap>) {
         let id = self.listing.history.id;
-        gaps.retain(|gap| self.all || gap.next.is_none_or(|next| next >= self.newest_base_index));
+        gaps.retain(|gap| {
+            self.verify_all || gap.next.is_none_or(|next| next >= self.newest_base_index)
+        });
         for gap in gaps {
             let from = plan::format_time(gap.from);
             let to = plan::format_time(gap.to);
@@ -178,14 +188,15 @@ Err(error) => return Err(error),
 json!({ "history": id, "gap": { "from": from, "to": to, "cause": gap.cause.to_string() } }),
 format!("There is a gap {gap}"),
 );
-            // A gap that a later base has closed does not concern the newest moment.
-            if gap.cause != Cause::Untimed && (self.all || gap.next.is_none()) {
+            // A gap that a later base has closed counts only with `--all`. Missing timestamps never count: no entry is
+            // lost.
+            if gap.cause != Cause::Untimed && (self.verify_all || gap.next.is_none()) {
                 self.problems.push(gap.cause.to_string());
             }
         }
     }
 
-    async fn mark_damaged(&mut self, damaged: Vec<Mark>) {
+    async fn mark_damaged(&mut self, damaged: Vec<DamageMark>) {
         for mark in damaged {
             if self.may_record() && !self.listing.marks.contains(&mark) {
                 warn_if_unrecorded(self.archive.put_mark(self.listing.history.id, mark).await);
@@ -194,18 +205,19 @@ format!("There is a gap {gap}"),
         }
     }
 
-    /// Whether results are written to the archive. Without `history.json` a wrong key looks like damage.
+    /// Whether results may be written to the archive. If `history.json` is damaged, a wrong encryption key cannot be
+    /// distinguished from damaged objects, so nothing is recorded.
     fn may_record(&self) -> bool {
         !self.listing.is_history_damaged
     }
 
     fn print(&self, object: serde_json::Value, text: String) {
-        // The exit code is the result, also when nothing reads the output.
+        // A closed output is ignored: the verification must finish, because the exit code carries its result.
         let _ = print_line(&if self.json { object.to_string() } else { text });
     }
 }
 
-/// Credentials that can only read are enough to verify.
+/// A failure to record a result is only a warning, so that read-only credentials are enough to verify.
 fn warn_if_unrecorded(recorded: Result<(), archive::Error>) {
     if let Err(error) = recorded {
         eprintln!("Warning: the result is not recorded: {error}");
@@ -216,17 +228,20 @@ fn warn_if_unrecorded(recorded: Result<(), archive::Error>) {
 async fn find_damaged(
     archive: &Archive,
     listing: &Listing,
-    objects: Vec<Mark>,
-) -> Result<Vec<Mark>, archive::Error> {
+    objects: Vec<DamageMark>,
+) -> Result<Vec<DamageMark>, archive::Error> {
     let mut damaged = Vec::new();
     for object in objects {
         let damage = archive.find_damage(listing, object).await?;
-        damaged.extend(damage.map(|_| object));
+        if damage.is_some() {
+            damaged.push(object);
+        }
     }
     Ok(damaged)
 }
 
-/// Verifies one base. Damage and differences are in the result, which comes with the damaged objects.
+/// Restores `base`. If the log from an earlier base is complete, also replays that log and compares the two states.
+/// Returns the result, which describes any damage or difference, and the damaged objects.
 ///
 /// # Errors
 /// The verification could not be run: a later attempt may pass.
@@ -234,18 +249,18 @@ pub(super) async fn verify_base(
     archive: &Archive,
     listing: &Listing,
     base: &Base,
-    scratch: &Scratch,
-) -> anyhow::Result<(Verification, Vec<Mark>)> {
-    let earlier = plan::leading_to(&listing.bases, &listing.logs, base);
-    let from_index = earlier.as_ref().map(|plan| plan.base.name.index);
-    let mut objects = vec![Mark::Base(base.name)];
-    if let Some(plan) = &earlier {
-        objects.push(Mark::Base(plan.base.name));
-        objects.extend(plan.objects.iter().map(|name| Mark::Log(**name)));
+    scratch: &ScratchDir,
+) -> anyhow::Result<(Verification, Vec<DamageMark>)> {
+    let replay_plan = plan::plan_verification(&listing.bases, &listing.logs, base);
+    let from_index = replay_plan.as_ref().map(|plan| plan.base.name.index);
+    let mut involved_objects = vec![DamageMark::Base(base.name)];
+    if let Some(plan) = &replay_plan {
+        involved_objects.push(DamageMark::Base(plan.base.name));
+        involved_objects.extend(plan.objects.iter().map(|name| DamageMark::Log(**name)));
     }
 
-    // One state at a time, so that the space for one is enough.
-    let restore_checksums = async |plan| {
+    // Each state is dropped after its checksums are computed, so the scratch folder needs space for only one.
+    let restore_and_hash = async |plan| {
         let state = replay(archive, &RestoreSource::new(listing, plan), scratch, None).await?;
         with_progress(
             || "computing checksums".to_owned(),
@@ -253,19 +268,19 @@ pub(super) async fn verify_base(
         )
         .await?
     };
-    let compared = async {
-        let expected = restore_checksums(Plan {
+    let comparison = async {
+        let expected = restore_and_hash(Plan {
             base,
             objects: Vec::new(),
             stop: Stop::End,
         })
         .await?;
-        let Some(earlier) = earlier else {
+        let Some(replay_plan) = replay_plan else {
             return anyhow::Ok(None);
         };
-        let from = &earlier.base.manifest;
+        let from = &replay_plan.base.manifest;
         let to = &base.manifest;
-        let replayed = restore_checksums(earlier).await?;
+        let replayed = restore_and_hash(replay_plan).await?;
         let different: Vec<&str> = expected
             .iter()
             .filter(|part| !replayed.contains(part))
@@ -278,13 +293,13 @@ pub(super) async fn verify_base(
         )))
     };
 
-    let (problem, damaged) = match compared.await {
-        // A replay ends at the first damaged object. There may be more.
+    let (problem, damaged) = match comparison.await {
+        // A replay stops at the first damaged object, so check all involved objects to find the others.
         Err(error) if is_damage(&error) => (
             Some(format_error(&error)),
-            find_damaged(archive, listing, objects).await?,
+            find_damaged(archive, listing, involved_objects).await?,
         ),
-        compared => (compared?, Vec::new()),
+        comparison => (comparison?, Vec::new()),
     };
     let verification = Verification {
         time: now(),
@@ -301,7 +316,8 @@ fn is_damage(error: &anyhow::Error) -> bool {
         || error.downcast_ref().is_some_and(archive::Error::is_damage)
 }
 
-fn checksums(state: &Replayed) -> anyhow::Result<Checksums> {
+/// Computes separate checksums of the keys, leases, users and alarms, so that a difference can be named.
+fn checksums(state: &ReplayedState) -> anyhow::Result<Checksums> {
     let published = state.machine.published();
     let checksum = |families: &[Family], normalize: fn(&[u8]) -> Vec<u8>| {
         let mut hasher = digest::Context::new(&digest::SHA256);
@@ -313,10 +329,15 @@ fn checksums(state: &Replayed) -> anyhow::Result<Checksums> {
         }
         anyhow::Ok(hasher.finish().as_ref().to_vec())
     };
-    let keys = published.view.hash_kv(0)?;
-    let keys = [keys.hash.into(), keys.revision, keys.compact_revision];
+    // Revision 0 selects the current revision.
+    let kv_hash = published.view.hash_kv(0)?;
+    let kv_summary = [
+        kv_hash.hash.into(),
+        kv_hash.revision,
+        kv_hash.compact_revision,
+    ];
     Ok([
-        ("keys", keys.map(i64::to_be_bytes).concat()),
+        ("keys", kv_summary.map(i64::to_be_bytes).concat()),
         ("leases", checksum(&[Family::Lease], with_full_ttl)?),
         ("users", checksum(&AUTH_FAMILIES, <[u8]>::to_vec)?),
         ("alarms", checksum(&[Family::Alarm], <[u8]>::to_vec)?),

@@ -10,15 +10,15 @@ use raft::{
 
 use crate::{Error, codec, store::LogStore};
 
-/// Keeps sums of indices from overflowing. No real log comes near it.
+/// The limit for indices and terms in messages. It leaves room to add a few of them without an overflow, and no real
+/// log comes near it.
 const MAX_INDEX: u64 = u64::MAX / 4;
 
 /// Converts a message for raft, or returns why raft must not see it.
-pub(crate) fn check(
+pub(crate) fn validate_and_convert(
     node: &RawNode<LogStore>,
     mut message: raftpb::Message,
 ) -> Result<Message, Error> {
-    use MessageType as T;
     let from = message.from.unwrap_or_default();
     let malformed = |problem| Err(Error::Malformed { from, problem });
 
@@ -26,7 +26,8 @@ pub(crate) fn check(
         return malformed("addressed to another member");
     }
     // A request that this member forwarded to a former leader comes back if this member is now the leader.
-    let forwardable = [T::MsgPropose, T::MsgReadIndex].map(|kind| Some(kind.value()));
+    let forwardable =
+        [MessageType::MsgPropose, MessageType::MsgReadIndex].map(|kind| Some(kind.value()));
     if from == 0 || (from == node.raft.id && !forwardable.contains(&message.r#type)) {
         return malformed("no sender, or this member itself");
     }
@@ -39,26 +40,30 @@ pub(crate) fn check(
         if let Err(problem) = check_metadata(metadata) {
             return malformed(problem);
         }
-        // Raft does not need the data: the state to install was received separately.
+        // Drop the data, which raft does not need: the state to install was received separately.
         snapshot.map(|snapshot| snapshot.data.take());
     }
 
     let mut message =
-        codec::message_in(message).map_err(|problem| Error::Malformed { from, problem })?;
+        codec::message_from_etcd(message).map_err(|problem| Error::Malformed { from, problem })?;
     let numbers = [message.index, message.commit, message.reject_hint];
     if numbers.iter().any(|number| *number > MAX_INDEX) || message.term > MAX_INDEX {
         return malformed("a number out of range");
     }
 
     match message.msg_type {
-        T::MsgPropose | T::MsgReadIndex => {
+        MessageType::MsgPropose | MessageType::MsgReadIndex => {
             if message.entries.is_empty() {
                 return malformed("a proposal or read without an entry");
             }
             // These carry no term, and one would make raft-rs panic when it forwards them.
             message.term = 0;
         }
-        T::MsgHup | T::MsgBeat | T::MsgUnreachable | T::MsgSnapStatus | T::MsgCheckQuorum => {
+        MessageType::MsgHup
+        | MessageType::MsgBeat
+        | MessageType::MsgUnreachable
+        | MessageType::MsgSnapStatus
+        | MessageType::MsgCheckQuorum => {
             return malformed("a message that never leaves a process");
         }
         // raft-rs treats a message without a term as a local one.
@@ -67,18 +72,21 @@ pub(crate) fn check(
     }
 
     match message.msg_type {
-        T::MsgPropose => check_proposal(node, &message)?,
-        T::MsgReadIndex | T::MsgTransferLeader => check_member(node, from)?,
-        T::MsgAppend => check_append(node, &message)?,
-        T::MsgSnapshot => check_snapshot(node, &message)?,
-        T::MsgHeartbeat => check_heartbeat(node, &message)?,
-        T::MsgAppendResponse => check_acknowledgement(node, &message)?,
+        MessageType::MsgPropose => check_proposal(node, &message)?,
+        MessageType::MsgReadIndex | MessageType::MsgTransferLeader => {
+            check_sender_is_member(node, from)?
+        }
+        MessageType::MsgAppend => check_append(node, &message)?,
+        MessageType::MsgSnapshot => check_snapshot(node, &message)?,
+        MessageType::MsgHeartbeat => check_heartbeat(node, &message)?,
+        MessageType::MsgAppendResponse => check_acknowledgement(node, &message)?,
         _ => {}
     }
     Ok(message)
 }
 
-fn check_member(node: &RawNode<LogStore>, from: u64) -> Result<(), Error> {
+/// Rejects a sender that is neither a voter nor a learner.
+fn check_sender_is_member(node: &RawNode<LogStore>, from: u64) -> Result<(), Error> {
     match node.raft.prs().get(from) {
         Some(_) => Ok(()),
         None => Err(Error::UnknownPeer(from)),
@@ -86,7 +94,7 @@ fn check_member(node: &RawNode<LogStore>, from: u64) -> Result<(), Error> {
 }
 
 fn check_proposal(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
-    check_member(node, message.from)?;
+    check_sender_is_member(node, message.from)?;
     if message.entries.iter().all(|entry| !entry.data.is_empty()) {
         Ok(())
     } else {
@@ -97,10 +105,12 @@ fn check_proposal(node: &RawNode<LogStore>, message: &Message) -> Result<(), Err
     }
 }
 
+/// Rejects an append whose entries are not consecutive, or that would overwrite a committed entry.
 fn check_append(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
     let from = message.from;
     let malformed = |problem| Err(Error::Malformed { from, problem });
-    // An entry beyond the log has term 0 to raft-rs, and would match.
+    // `index` and `log_term` name the entry before the new ones, and must be 0 together. raft-rs gives an entry beyond
+    // its log the term 0, so a `log_term` of 0 would match an entry that is missing.
     if (message.index == 0) != (message.log_term == 0) {
         return malformed("an entry without a term, or a term without an entry");
     }
@@ -119,15 +129,16 @@ fn check_append(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error
 
     let raft = &node.raft;
     if message.term < raft.term || !raft.raft_log.match_term(message.index, message.log_term) {
-        // raft rejects it without a panic.
+        // raft safely rejects an append from an earlier term, or one that does not connect to its log.
         return Ok(());
     }
 
     let committed = raft.raft_log.committed;
-    // Compacted entries cannot be compared, and raft ignores them.
-    let comparable = raft.raft_log.first_index() - 1..=committed;
+    // Compare only entries whose term is known: those in the log, and the one just before it. raft ignores older ones.
+    let comparable_indices = raft.raft_log.first_index() - 1..=committed;
     let differs = |entry: &&Entry| {
-        comparable.contains(&entry.index) && !raft.raft_log.match_term(entry.index, entry.term)
+        comparable_indices.contains(&entry.index)
+            && !raft.raft_log.match_term(entry.index, entry.term)
     };
     match message.entries.iter().find(differs) {
         Some(entry) => Err(Error::Diverged {
@@ -174,6 +185,7 @@ pub(crate) fn is_member(members: &ConfState, id: u64) -> bool {
     members.voters.contains(&id) || members.learners.contains(&id)
 }
 
+/// Rejects a snapshot that raft cannot restore, or that contradicts the committed entries of this member.
 fn check_snapshot(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
     let from = message.from;
     let malformed = |problem| Err(Error::Malformed { from, problem });
@@ -186,6 +198,7 @@ fn check_snapshot(node: &RawNode<LogStore>, message: &Message) -> Result<(), Err
         return malformed("a snapshot whose membership lacks this member");
     }
     if message.term < node.raft.term {
+        // raft ignores a snapshot from the leader of an earlier term.
         return Ok(());
     }
 
@@ -193,11 +206,12 @@ fn check_snapshot(node: &RawNode<LogStore>, message: &Message) -> Result<(), Err
     let committed = log.committed;
     let diverged = |index| Err(Error::Diverged { from, index });
     match metadata.index {
+        // Terms never decrease along a log, so a later snapshot cannot have a lower term than the committed entry.
         index if index > committed => match log.term(committed) {
             Ok(term) if term > metadata.term => diverged(committed),
             _ => Ok(()),
         },
-        // The snapshot is stale, and raft responds so, unless it belongs to a different log.
+        // The snapshot ends at a committed entry. If this log still knows that entry's term, the terms must match.
         index if index + 1 >= log.first_index() && !log.match_term(index, metadata.term) => {
             diverged(index)
         }
@@ -205,6 +219,8 @@ fn check_snapshot(node: &RawNode<LogStore>, message: &Message) -> Result<(), Err
     }
 }
 
+/// Detects lost entries. A leader never sends a member a commit index above what that member has acknowledged, so an
+/// index beyond this log's end means that the log has lost entries.
 fn check_heartbeat(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
     let last_index = node.raft.raft_log.last_index();
     if message.term >= node.raft.term && message.commit > last_index {
@@ -217,6 +233,7 @@ fn check_heartbeat(node: &RawNode<LogStore>, message: &Message) -> Result<(), Er
     Ok(())
 }
 
+/// Rejects an acknowledgement of entries beyond the end of this leader's log.
 fn check_acknowledgement(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
     let raft = &node.raft;
     let is_for_this_leader = raft.state == StateRole::Leader && message.term == raft.term;

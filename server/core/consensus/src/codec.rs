@@ -1,8 +1,9 @@
-//! Converts between etcd's raft messages and those of raft-rs.
+//! Converts between etcd's raft messages (`raftpb`) and those of raft-rs (`eraftpb`).
 //!
-//! The two agree on almost all numbers, but not on the types of a `ConfChange`. raft-rs parses a proposed change with
-//! its own numbers, and would reject a learner under etcd's. So inside raft, a membership entry has the raft-rs
-//! encoding as its data and etcd's bytes as its context. Only etcd's bytes are applied or leave the process.
+//! The two use almost the same protobuf tags and enum values, but number the types of a `ConfChange` differently.
+//! raft-rs parses every proposed change, and would reject etcd's value for adding a learner. So inside raft, a
+//! membership entry has the raft-rs encoding as its data and etcd's bytes as its context. Only etcd's bytes are applied
+//! or leave the process.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -13,7 +14,8 @@ use raft::eraftpb;
 /// Why external input is invalid.
 pub(crate) type Problem = &'static str;
 
-pub(crate) fn entry_in(entry: raftpb::Entry) -> Result<eraftpb::Entry, Problem> {
+/// Converts an entry of etcd to one of raft-rs. A membership change keeps etcd's bytes in `context`.
+pub(crate) fn entry_from_etcd(entry: raftpb::Entry) -> Result<eraftpb::Entry, Problem> {
     let mut translated = eraftpb::Entry {
         term: entry.term.unwrap_or_default(),
         index: entry.index.unwrap_or_default(),
@@ -26,7 +28,7 @@ pub(crate) fn entry_in(entry: raftpb::Entry) -> Result<eraftpb::Entry, Problem> 
             let change = raftpb::ConfChange::decode(data.clone())
                 .map_err(|_| "a membership change does not decode")?;
             translated.entry_type = eraftpb::EntryType::EntryConfChange;
-            translated.data = proposed_change(&change)?;
+            translated.data = encode_proposed_change(&change)?;
             translated.context = data;
         }
         Ok(raftpb::EntryType::EntryConfChangeV2) => {
@@ -37,7 +39,8 @@ pub(crate) fn entry_in(entry: raftpb::Entry) -> Result<eraftpb::Entry, Problem> 
     Ok(translated)
 }
 
-pub(crate) fn entry_out(entry: eraftpb::Entry) -> raftpb::Entry {
+/// Converts an entry of raft-rs to one of etcd. A membership change gets etcd's bytes back from `context`.
+pub(crate) fn entry_to_etcd(entry: eraftpb::Entry) -> raftpb::Entry {
     let (kind, data) = match entry.entry_type {
         eraftpb::EntryType::EntryNormal => (raftpb::EntryType::EntryNormal, entry.data),
         // ConfChangeV2 is never proposed, and is rejected from other members.
@@ -54,18 +57,19 @@ pub(crate) fn entry_out(entry: eraftpb::Entry) -> raftpb::Entry {
 }
 
 /// An entry that proposes a membership change.
-pub(crate) fn change_entry(change: &raftpb::ConfChange) -> Result<eraftpb::Entry, Problem> {
+pub(crate) fn conf_change_entry(change: &raftpb::ConfChange) -> Result<eraftpb::Entry, Problem> {
     Ok(eraftpb::Entry {
         entry_type: eraftpb::EntryType::EntryConfChange,
-        data: proposed_change(change)?,
+        data: encode_proposed_change(change)?,
         context: change.encode_to_vec().into(),
         ..eraftpb::Entry::default()
     })
 }
 
-/// The data that raft-rs parses when a change is proposed. It only checks that there is a change.
-fn proposed_change(change: &raftpb::ConfChange) -> Result<Bytes, Problem> {
-    let placeholder = change_in(change)?.unwrap_or_else(|| eraftpb::ConfChange {
+/// Encodes a proposed change for raft-rs, which only checks that it parses. raft-rs has no `ConfChangeUpdateNode`, so
+/// that type is encoded as a placeholder of the default type.
+fn encode_proposed_change(change: &raftpb::ConfChange) -> Result<Bytes, Problem> {
+    let placeholder = change_from_etcd(change)?.unwrap_or_else(|| eraftpb::ConfChange {
         node_id: change.node_id.unwrap_or_default(),
         ..eraftpb::ConfChange::default()
     });
@@ -76,7 +80,7 @@ fn proposed_change(change: &raftpb::ConfChange) -> Result<Bytes, Problem> {
 }
 
 /// The change as raft-rs applies it. `None` for an update, which changes only addresses.
-pub(crate) fn change_in(
+pub(crate) fn change_from_etcd(
     change: &raftpb::ConfChange,
 ) -> Result<Option<eraftpb::ConfChange>, Problem> {
     use eraftpb::ConfChangeType as RaftRsType;
@@ -95,12 +99,13 @@ pub(crate) fn change_in(
     }))
 }
 
-pub(crate) fn message_in(message: raftpb::Message) -> Result<eraftpb::Message, Problem> {
+/// Converts a message of etcd to one of raft-rs.
+pub(crate) fn message_from_etcd(message: raftpb::Message) -> Result<eraftpb::Message, Problem> {
     // Both enums have the same numbers up to 18. Higher numbers are messages that never leave a process.
     let kind = eraftpb::MessageType::from_i32(message.r#type.unwrap_or_default())
         .ok_or("a message of unknown kind")?;
-    let entries: Result<Vec<_>, _> = message.entries.into_iter().map(entry_in).collect();
-    // Fields 13 and above have other meanings in raft-rs, and etcd 3.6 writes field 13 into every message.
+    let entries: Result<Vec<_>, _> = message.entries.into_iter().map(entry_from_etcd).collect();
+    // The fields `vote` (tag 13) and `responses` (14) are not copied: those tags mean something else in raft-rs.
     Ok(eraftpb::Message {
         msg_type: kind,
         to: message.to.unwrap_or_default(),
@@ -113,10 +118,10 @@ pub(crate) fn message_in(message: raftpb::Message) -> Result<eraftpb::Message, P
         reject: message.reject.unwrap_or_default(),
         reject_hint: message.reject_hint.unwrap_or_default(),
         context: message.context.unwrap_or_default(),
-        // Older etcds put an empty one into every message.
+        // Older etcd versions put an empty snapshot into every message, so only that of a MsgSnap counts.
         snapshot: match kind {
             eraftpb::MessageType::MsgSnapshot => {
-                message.snapshot.map(snapshot_in).transpose()?.into()
+                message.snapshot.map(snapshot_from_etcd).transpose()?.into()
             }
             _ => None.into(),
         },
@@ -124,9 +129,9 @@ pub(crate) fn message_in(message: raftpb::Message) -> Result<eraftpb::Message, P
     })
 }
 
-pub(crate) fn snapshot_in(snapshot: raftpb::Snapshot) -> Result<eraftpb::Snapshot, Problem> {
+pub(crate) fn snapshot_from_etcd(snapshot: raftpb::Snapshot) -> Result<eraftpb::Snapshot, Problem> {
     let metadata = snapshot.metadata.unwrap_or_default();
-    let members = conf_state_in(&metadata.conf_state.unwrap_or_default());
+    let members = conf_state_from_etcd(&metadata.conf_state.unwrap_or_default());
     let mut translated = eraftpb::Snapshot {
         data: snapshot.data.unwrap_or_default(),
         ..eraftpb::Snapshot::default()
@@ -138,23 +143,23 @@ pub(crate) fn snapshot_in(snapshot: raftpb::Snapshot) -> Result<eraftpb::Snapsho
     Ok(translated)
 }
 
-pub(crate) fn metadata_out(metadata: &eraftpb::SnapshotMetadata) -> raftpb::SnapshotMetadata {
+pub(crate) fn metadata_to_etcd(metadata: &eraftpb::SnapshotMetadata) -> raftpb::SnapshotMetadata {
     raftpb::SnapshotMetadata {
-        conf_state: Some(conf_state_out(metadata.get_conf_state())),
+        conf_state: Some(conf_state_to_etcd(metadata.get_conf_state())),
         index: Some(metadata.index),
         term: Some(metadata.term),
     }
 }
 
-fn snapshot_out(snapshot: eraftpb::Snapshot) -> raftpb::Snapshot {
+fn snapshot_to_etcd(snapshot: eraftpb::Snapshot) -> raftpb::Snapshot {
     raftpb::Snapshot {
-        metadata: Some(metadata_out(snapshot.get_metadata())),
+        metadata: Some(metadata_to_etcd(snapshot.get_metadata())),
         data: (!snapshot.data.is_empty()).then_some(snapshot.data),
     }
 }
 
-/// Writes every number, zeros too, as etcd 3.6 does. All versions can read that.
-pub(crate) fn message_out(message: eraftpb::Message) -> raftpb::Message {
+/// Converts a message of raft-rs to one of etcd. As in etcd 3.6, fields are present even if their value is 0.
+pub(crate) fn message_to_etcd(message: eraftpb::Message) -> raftpb::Message {
     raftpb::Message {
         r#type: Some(message.msg_type.value()),
         to: Some(message.to),
@@ -162,9 +167,9 @@ pub(crate) fn message_out(message: eraftpb::Message) -> raftpb::Message {
         term: Some(message.term),
         log_term: Some(message.log_term),
         index: Some(message.index),
-        entries: message.entries.into_iter().map(entry_out).collect(),
+        entries: message.entries.into_iter().map(entry_to_etcd).collect(),
         commit: Some(message.commit),
-        snapshot: message.snapshot.into_option().map(snapshot_out),
+        snapshot: message.snapshot.into_option().map(snapshot_to_etcd),
         reject: Some(message.reject),
         reject_hint: Some(message.reject_hint),
         context: (!message.context.is_empty()).then_some(message.context),
@@ -173,7 +178,7 @@ pub(crate) fn message_out(message: eraftpb::Message) -> raftpb::Message {
     }
 }
 
-pub(crate) fn hard_state_in(state: &raftpb::HardState) -> eraftpb::HardState {
+pub(crate) fn hard_state_from_etcd(state: &raftpb::HardState) -> eraftpb::HardState {
     eraftpb::HardState {
         term: state.term.unwrap_or_default(),
         vote: state.vote.unwrap_or_default(),
@@ -182,7 +187,7 @@ pub(crate) fn hard_state_in(state: &raftpb::HardState) -> eraftpb::HardState {
     }
 }
 
-pub(crate) fn hard_state_out(state: &eraftpb::HardState) -> raftpb::HardState {
+pub(crate) fn hard_state_to_etcd(state: &eraftpb::HardState) -> raftpb::HardState {
     raftpb::HardState {
         term: Some(state.term),
         vote: Some(state.vote),
@@ -191,7 +196,7 @@ pub(crate) fn hard_state_out(state: &eraftpb::HardState) -> raftpb::HardState {
 }
 
 /// Converts voters and learners. Returns `None` for a joint configuration, which etcd members never enter.
-pub(crate) fn conf_state_in(state: &raftpb::ConfState) -> Option<eraftpb::ConfState> {
+pub(crate) fn conf_state_from_etcd(state: &raftpb::ConfState) -> Option<eraftpb::ConfState> {
     if !state.voters_outgoing.is_empty() || !state.learners_next.is_empty() {
         return None;
     }
@@ -199,7 +204,7 @@ pub(crate) fn conf_state_in(state: &raftpb::ConfState) -> Option<eraftpb::ConfSt
 }
 
 /// Sorts the IDs: raft-rs yields them in the order of its hash tables.
-pub(crate) fn conf_state_out(state: &eraftpb::ConfState) -> raftpb::ConfState {
+pub(crate) fn conf_state_to_etcd(state: &eraftpb::ConfState) -> raftpb::ConfState {
     let sorted = |ids: &[u64]| {
         let mut ids = ids.to_vec();
         ids.sort_unstable();
@@ -218,6 +223,10 @@ pub(crate) fn conf_state_out(state: &eraftpb::ConfState) -> raftpb::ConfState {
 mod tests {
     use super::*;
 
+    // etcd's numbers for the entry types.
+    const NORMAL_ENTRY: i32 = 0;
+    const CONF_CHANGE_ENTRY: i32 = 1;
+    const CONF_CHANGE_V2_ENTRY: i32 = 2;
     fn change(kind: i32) -> raftpb::ConfChange {
         raftpb::ConfChange {
             id: Some(77),
@@ -240,7 +249,8 @@ mod tests {
     fn conf_change_entry_keeps_etcds_bytes() {
         use eraftpb::ConfChangeType as RaftRsType;
 
-        // etcd's number for the type (add, remove, update, add learner), and the type that raft-rs sees.
+        // etcd's number for the type (add, remove, update, add learner), and the type that raft-rs sees. raft-rs has no
+        // update, and gets `AddNode` as a placeholder.
         let types = [
             (0, RaftRsType::AddNode),
             (1, RaftRsType::RemoveNode),
@@ -248,25 +258,27 @@ mod tests {
             (3, RaftRsType::AddLearnerNode),
         ];
         for (kind, raft_rs_type) in types {
-            // An unusual encoding: the bytes come back as they came, not re-encoded.
+            // Repeat the field `id` (77), which re-encoding would drop. The bytes must come back unchanged.
             let mut bytes = change(kind).encode_to_vec();
             bytes.extend_from_slice(b"\x08\x4d");
-            let etcd_entry = entry(1, &bytes);
-            let translated = entry_in(etcd_entry.clone()).unwrap();
+            let etcd_entry = entry(CONF_CHANGE_ENTRY, &bytes);
+            let translated = entry_from_etcd(etcd_entry.clone()).unwrap();
             let mut parsed = eraftpb::ConfChange::default();
             parsed.merge_from_bytes(&translated.data).unwrap();
             assert_eq!((parsed.change_type, parsed.node_id), (raft_rs_type, 5));
-            assert_eq!(entry_out(translated), etcd_entry);
-            let proposed = change_entry(&change(kind)).unwrap();
-            let sent = entry_out(proposed).data.unwrap();
+            assert_eq!(entry_to_etcd(translated), etcd_entry);
+            // A change that this member proposes also leaves in etcd's encoding.
+            let proposed = conf_change_entry(&change(kind)).unwrap();
+            let sent = entry_to_etcd(proposed).data.unwrap();
             assert_eq!(raftpb::ConfChange::decode(sent).unwrap(), change(kind));
         }
     }
 
     #[test]
     fn member_update_never_reaches_raft() {
-        assert_eq!(change_in(&change(2)).unwrap(), None);
-        assert!(change_in(&change(4)).is_err());
+        let (update_type, unknown_type) = (2, 4);
+        assert_eq!(change_from_etcd(&change(update_type)).unwrap(), None);
+        assert!(change_from_etcd(&change(unknown_type)).is_err());
     }
 
     #[test]
@@ -274,27 +286,27 @@ mod tests {
         let data = Bytes::from(vec![7; 1 << 20]);
         let etcd_entry = raftpb::Entry {
             data: Some(data.clone()),
-            ..entry(0, b"")
+            ..entry(NORMAL_ENTRY, b"")
         };
-        let back = entry_out(entry_in(etcd_entry).unwrap());
-        assert_eq!(back.data.unwrap().as_ptr(), data.as_ptr());
+        let round_tripped = entry_to_etcd(entry_from_etcd(etcd_entry).unwrap());
+        assert_eq!(round_tripped.data.unwrap().as_ptr(), data.as_ptr());
     }
 
     #[test]
     fn entries_etcd_cannot_apply_are_refused() {
-        // A ConfChangeV2, an unknown entry type, an undecodable change, and an unknown change type.
         for bad in [
-            entry(2, b""),
-            entry(7, b""),
-            entry(1, b"\xff\xff"),
-            entry(1, b"\x10\x09"),
+            entry(CONF_CHANGE_V2_ENTRY, b""),
+            entry(7, b""),                         // unknown entry type
+            entry(CONF_CHANGE_ENTRY, b"\xff\xff"), // not valid protobuf
+            entry(CONF_CHANGE_ENTRY, b"\x10\x09"), // unknown change type 9
         ] {
-            assert!(entry_in(bad.clone()).is_err(), "{bad:?}");
+            assert!(entry_from_etcd(bad.clone()).is_err(), "{bad:?}");
         }
     }
 
     #[test]
     fn every_message_type_round_trips() {
+        // etcd and raft-rs share the message types 0 to 18.
         for kind in 0..=18 {
             let message = raftpb::Message {
                 r#type: Some(kind),
@@ -304,9 +316,9 @@ mod tests {
                 log_term: Some(3),
                 index: Some(4),
                 entries: vec![
-                    entry(0, b"abc"),
-                    entry(0, b""),
-                    entry(1, &change(3).encode_to_vec()),
+                    entry(NORMAL_ENTRY, b"abc"),
+                    entry(NORMAL_ENTRY, b""),
+                    entry(CONF_CHANGE_ENTRY, &change(3).encode_to_vec()),
                 ],
                 commit: Some(5),
                 snapshot: None,
@@ -316,22 +328,26 @@ mod tests {
                 vote: None,
                 responses: Vec::new(),
             };
-            let translated = message_in(message.clone()).unwrap();
-            assert_eq!(message_out(translated), message);
+            let translated = message_from_etcd(message.clone()).unwrap();
+            assert_eq!(message_to_etcd(translated), message);
+            // etcd 3.6 sets `vote` in every message. The conversion drops it.
             let from_etcd_3_6 = raftpb::Message {
                 vote: Some(0),
                 ..message.clone()
             };
-            assert_eq!(message_out(message_in(from_etcd_3_6).unwrap()), message);
+            assert_eq!(
+                message_to_etcd(message_from_etcd(from_etcd_3_6).unwrap()),
+                message
+            );
         }
 
-        // Unknown types, and those that never leave a process.
+        // 19 and 23 are types that never leave an etcd process. -1 and 99 are unknown.
         for kind in [-1, 19, 23, 99] {
             let message = raftpb::Message {
                 r#type: Some(kind),
                 ..Default::default()
             };
-            assert!(message_in(message).is_err());
+            assert!(message_from_etcd(message).is_err());
         }
     }
 
@@ -358,12 +374,12 @@ mod tests {
         };
 
         // Type 7 is MsgSnap, and type 3 is MsgApp.
-        let translated = message_in(message(7, Some(snapshot.clone()))).unwrap();
-        assert_eq!(message_out(translated).snapshot, Some(snapshot.clone()));
-        // Older etcds put an empty one into every message.
+        let translated = message_from_etcd(message(7, Some(snapshot.clone()))).unwrap();
+        assert_eq!(message_to_etcd(translated).snapshot, Some(snapshot.clone()));
+        // A snapshot in any other message is dropped: older etcd versions put an empty one into every message.
         for stray in [raftpb::Snapshot::default(), snapshot] {
-            let translated = message_in(message(3, Some(stray))).unwrap();
-            assert_eq!(message_out(translated).snapshot, None);
+            let translated = message_from_etcd(message(3, Some(stray))).unwrap();
+            assert_eq!(message_to_etcd(translated).snapshot, None);
         }
     }
 
@@ -374,18 +390,21 @@ mod tests {
             vote: Some(0),
             commit: Some(9),
         };
-        assert_eq!(hard_state_out(&hard_state_in(&hard)), hard);
+        assert_eq!(hard_state_to_etcd(&hard_state_from_etcd(&hard)), hard);
         let conf = raftpb::ConfState {
             voters: vec![1, 2],
             learners: vec![3],
             auto_leave: Some(false),
             ..Default::default()
         };
-        assert_eq!(conf_state_out(&conf_state_in(&conf).unwrap()), conf);
+        assert_eq!(
+            conf_state_to_etcd(&conf_state_from_etcd(&conf).unwrap()),
+            conf
+        );
         let joint = raftpb::ConfState {
             voters_outgoing: vec![1],
             ..conf
         };
-        assert!(conf_state_in(&joint).is_none());
+        assert!(conf_state_from_etcd(&joint).is_none());
     }
 }

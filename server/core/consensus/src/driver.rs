@@ -1,4 +1,4 @@
-//! The node and its inputs. Its outputs are in `outputs.rs`.
+//! The [`Driver`] and its inputs. Its outputs are in `outputs.rs`.
 
 use std::{cmp, collections::VecDeque};
 
@@ -16,7 +16,7 @@ use crate::{
     fetch::Purpose,
     inflight::Inflight,
     logger,
-    membership::Removed,
+    membership::Removals,
     reads::Reads,
     snapshots::{Installs, SnapshotRequests},
     store::LogStore,
@@ -24,31 +24,39 @@ use crate::{
 
 /// One member of a raft group.
 ///
-/// Give it inputs (`tick`, `step`, `propose`, `persisted`, ...), then call [`Driver::poll`] until it returns `None`.
+/// Give it inputs (`tick`, `step`, `propose`, `report_persisted`, ...), then call [`Driver::poll`] until it returns
+/// `None`.
 /// Nothing here blocks. All state that must survive a crash is in the outputs.
 ///
 /// A panic means that a raft invariant is broken: the process must exit.
 pub struct Driver {
     pub(crate) node: RawNode<LogStore>,
-    pub(crate) removed: Removed,
-    /// The newest durable term. A leader of a newer term holds back its messages.
+    pub(crate) removals: Removals,
+    /// The newest durable term. While this member leads a newer term, it holds back its messages.
     pub(crate) durable_term: u64,
     pub(crate) config: Config,
     pub(crate) clock: Clock,
     pub(crate) reads: Reads,
-    pub(crate) inflight: Inflight,
-    pub(crate) installs: Installs,
+    pub(crate) inflight_writes: Inflight,
+    pub(crate) snapshot_installs: Installs,
     pub(crate) snapshot_requests: SnapshotRequests,
+    /// Whether a log write has been pending for an election timeout. The member then neither sends nor receives.
     pub(crate) stalled: bool,
-    /// What raft last reported, to notice a change.
-    pub(crate) reported: (SoftState, HardState),
-    pub(crate) has_reported: bool,
+    /// The soft state at the last poll, to detect a change.
+    pub(crate) last_soft_state: SoftState,
+    /// The hard state at the last poll, to detect a change.
+    pub(crate) last_hard_state: HardState,
+    /// False until the first output, which always includes the soft state.
+    pub(crate) has_reported_soft_state: bool,
     /// A hard state in which only the commit index changed. It is written with the next append, or on a tick.
     pub(crate) unwritten_hard_state: Option<HardState>,
     /// A tick has passed since the last poll.
     pub(crate) has_ticked: bool,
-    pub(crate) last_number: u64,
-    pub(crate) handed_out: u64,
+    /// The number of raft's latest `Ready`.
+    pub(crate) last_ready_number: u64,
+    /// The index of the last entry or snapshot that was handed out for apply.
+    pub(crate) handed_out_index: u64,
+    /// The last index and the size in bytes of each batch that is handed out and not yet applied.
     pub(crate) unapplied: VecDeque<(u64, usize)>,
     pub(crate) unapplied_bytes: usize,
 }
@@ -64,6 +72,7 @@ impl Driver {
             id: config.id,
             election_tick: config.election_ticks,
             heartbeat_tick: config.heartbeat_ticks,
+            // This range holds one value, so raft draws no random timeout. `Clock` draws a seeded one instead.
             min_election_tick: Clock::configured_timeout(config.election_ticks),
             max_election_tick: Clock::configured_timeout(config.election_ticks) + 1,
             applied,
@@ -75,7 +84,7 @@ impl Driver {
             skip_bcast_commit: false,
             batch_append: false,
             priority: 0,
-            // Counted and never reached, see `propose_entries`.
+            // raft must count the uncommitted bytes but never refuse a proposal: `propose_entries` enforces the limit.
             max_uncommitted_size: i64::MAX.unsigned_abs(),
             max_committed_size_per_ready: config.max_committed_bytes_per_output,
         };
@@ -90,27 +99,29 @@ impl Driver {
         let durable_term = store.boot_state().term;
         let node = RawNode::new(&raft_config, store, &logger::logger()).map_err(boot_error)?;
 
-        let reported = (soft_state(&node), node.raft.hard_state());
-        logger::log_members(&codec::conf_state_out(
+        let last_soft_state = raft_soft_state(&node);
+        let last_hard_state = node.raft.hard_state();
+        logger::log_members(&codec::conf_state_to_etcd(
             &node.raft.prs().conf().to_conf_state(),
         ));
         Ok(Self {
             clock: Clock::new(config.election_ticks, config.seed ^ config.id),
             node,
-            removed: Removed::default(),
+            removals: Removals::default(),
             durable_term,
             config,
             reads: Reads::default(),
-            inflight: Inflight::default(),
-            installs: Installs::default(),
+            inflight_writes: Inflight::default(),
+            snapshot_installs: Installs::default(),
             snapshot_requests: SnapshotRequests::default(),
             stalled: false,
-            reported,
-            has_reported: false,
+            last_soft_state,
+            last_hard_state,
+            has_reported_soft_state: false,
             unwritten_hard_state: None,
             has_ticked: false,
-            last_number: 0,
-            handed_out: applied,
+            last_ready_number: 0,
+            handed_out_index: applied,
             unapplied: VecDeque::new(),
             unapplied_bytes: 0,
         })
@@ -120,8 +131,8 @@ impl Driver {
     ///
     /// `oldest_append_age_ticks` is the age of the oldest [`crate::Append`] that is not yet reported as persisted, or 0
     /// if there is none. Once it reaches an election timeout, this member is stalled: it does not tick, send, vote or
-    /// accept messages. That ends with a tick with a lower age, or when everything is persisted. Otherwise a leader
-    /// with a hung disk would stay leader forever and commit nothing of its own.
+    /// accept messages. This keeps a member with a hung disk from staying leader forever. The stall ends with a tick
+    /// with a lower age, or when everything is persisted.
     ///
     /// At most half an election timeout of ticks counts between two calls of [`Driver::poll`].
     pub fn tick(&mut self, oldest_append_age_ticks: usize) {
@@ -131,12 +142,14 @@ impl Driver {
         }
 
         self.has_ticked = true;
-        self.release_entries();
-        let must_step_aside = self.removed.is_self && !self.is_one_of_two();
+        self.evict_unneeded_entries();
+        // A removed member leaves leadership to the others, unless the only remaining voter may still depend on it.
+        let must_leave_leadership = self.removals.is_self_removed && !self.is_one_of_two_voters();
 
         if self.node.raft.state == StateRole::Leader {
-            self.removed.ticks_as_leader += usize::from(must_step_aside);
-            if self.removed.ticks_as_leader > self.config.election_ticks {
+            // A removed leader gets one election timeout to report the removal's commit, and then steps down.
+            self.removals.ticks_as_leader += usize::from(must_leave_leadership);
+            if self.removals.ticks_as_leader > self.config.election_ticks {
                 let term = self.node.raft.term;
                 return self.node.raft.become_follower(term, raft::INVALID_ID);
             }
@@ -145,8 +158,8 @@ impl Driver {
             return;
         }
 
-        if must_step_aside {
-            // It votes as soon as the leader is lost, but does not campaign.
+        if must_leave_leadership {
+            // A member refuses to vote until its election timer has expired, so advance the timer but never campaign.
             self.node.raft.election_elapsed += 1;
             return;
         }
@@ -158,7 +171,8 @@ impl Driver {
                 return;
             }
             self.clock.draw_timeout();
-            // raft's own timeout is pinned to a later time: advance its timer to just before that.
+            // raft is configured with the longest timeout. Advance its timer, so that the tick below starts an
+            // election.
             self.node.raft.election_elapsed =
                 Clock::configured_timeout(self.config.election_ticks) - 1;
         }
@@ -166,20 +180,21 @@ impl Driver {
     }
 
     /// Frees the cached entries that are applied, and on a leader also replicated to every member.
-    fn release_entries(&mut self) {
+    fn evict_unneeded_entries(&mut self) {
         let raft = &self.node.raft;
         let is_leader = raft.state == StateRole::Leader;
+        // Only a leader keeps entries for other members.
         let matched = raft
             .prs()
             .iter()
             .filter(|_| is_leader)
             .map(|(_, progress)| progress.matched);
-        let unneeded = matched.fold(raft.raft_log.applied, u64::min);
-        self.node.mut_store().release(unneeded);
+        let last_unneeded_index = matched.fold(raft.raft_log.applied, u64::min);
+        self.node.mut_store().evict_unneeded(last_unneeded_index);
     }
 
-    /// Advances the election timer by `ticks`, but to less than a whole election timeout. Use it after a restart, when
-    /// the other members are known to be up or the leader is known to be lost.
+    /// Advances the election timer by `ticks`, but to less than a whole election timeout. This shortens the wait for an
+    /// election when the other members are known to be up after a restart, or the leader is known to be lost.
     pub fn advance_election_clock(&mut self, ticks: usize) {
         let elapsed = self.node.raft.election_elapsed.saturating_add(ticks);
         self.node.raft.election_elapsed = cmp::min(elapsed, self.config.election_ticks - 1);
@@ -190,11 +205,10 @@ impl Driver {
         self.node.raft.promotable() && self.node.raft.prs().is_singleton()
     }
 
-    /// Whether raft-rs can campaign without a panic. It campaigns only when every committed membership change is
-    /// applied. To check that, it reads all unapplied entries, and panics if a pending snapshot has replaced them. A
-    /// single voter wins at once, which raft-rs allows only when all its entries are durable.
+    /// Whether raft-rs can campaign without a panic. No snapshot may be pending, and every committed membership change
+    /// must be applied. A single voter wins at once, so all its entries must also be durable.
     fn may_campaign(&self) -> bool {
-        if self.installs.is_pending() {
+        if self.snapshot_installs.is_pending() {
             return false;
         }
         let log = &self.node.raft.raft_log;
@@ -207,7 +221,7 @@ impl Driver {
             .may_change_membership(log.applied, log.committed)
             || committed_in_memory
                 .any(|entry| entry.entry_type != raft::eraftpb::EntryType::EntryNormal);
-        let is_idle = self.inflight.is_empty() && self.node.raft.msgs.is_empty();
+        let is_idle = self.inflight_writes.is_empty() && self.node.raft.msgs.is_empty();
         !has_pending_change
             && (!self.is_only_voter() || (is_idle && log.persisted == log.last_index()))
     }
@@ -217,8 +231,8 @@ impl Driver {
         self.stalled
     }
 
-    pub(crate) fn check_usable(&self) -> Result<(), Error> {
-        if self.removed.is_self {
+    pub(crate) fn check_not_removed_or_stalled(&self) -> Result<(), Error> {
+        if self.removals.is_self_removed {
             return Err(Error::Removed);
         }
         if self.stalled {
@@ -234,7 +248,7 @@ impl Driver {
     /// # Errors
     /// Nothing was proposed. [`Error::Overloaded`] and [`Error::Transferring`] are temporary.
     pub fn propose(&mut self, entries: Vec<Bytes>) -> Result<(), Error> {
-        self.check_usable()?;
+        self.check_not_removed_or_stalled()?;
         if entries.is_empty() {
             return Ok(());
         }
@@ -244,15 +258,18 @@ impl Driver {
 
         let is_leader = self.node.raft.state == StateRole::Leader;
         let mut batch = Vec::with_capacity(entries.len());
-        let mut bytes = 0;
+        let mut batch_bytes = 0;
         for data in entries {
-            // Heartbeat responses use the same connection, and must not wait long behind proposals. If raft accepts the
-            // first message it accepts the next: nothing happens in between.
-            if !is_leader && bytes > 0 && bytes + data.len() as u64 > self.config.max_size_per_msg {
+            // A follower forwards proposals in small messages, so that its heartbeat responses do not wait long behind
+            // them on the same connection. raft accepts all of these messages or none, so no proposal is partial.
+            if !is_leader
+                && batch_bytes > 0
+                && batch_bytes + data.len() as u64 > self.config.max_size_per_msg
+            {
                 self.propose_entries(std::mem::take(&mut batch))?;
-                bytes = 0;
+                batch_bytes = 0;
             }
-            bytes += data.len() as u64;
+            batch_bytes += data.len() as u64;
             batch.push(Entry {
                 data,
                 ..Entry::default()
@@ -261,8 +278,8 @@ impl Driver {
         self.propose_entries(batch)
     }
 
-    /// Proposes entries that this member decided on by its own clock, as the leader of `term`. They are never
-    /// forwarded: the next leader decides for itself, and may have newer information.
+    /// Proposes entries only if this member is the leader of `term`, for decisions based on its own clock, such as a
+    /// lease expiry. They are never forwarded: the next leader decides for itself, and may have newer information.
     ///
     /// # Errors
     /// As [`Driver::propose`]; [`Error::NoLeader`] when this member is not the leader in that term.
@@ -279,10 +296,11 @@ impl Driver {
     ///
     /// # Errors
     /// As [`Driver::propose`]; [`Error::ConfChangePending`] when this member is the leader and an earlier change is not
-    /// yet applied. If another member is the leader, it silently drops the change in that case.
+    /// yet applied. A follower gets no such error: its leader silently drops the forwarded change.
     pub fn propose_conf_change(&mut self, change: &raftpb::ConfChange) -> Result<(), Error> {
-        self.check_usable()?;
-        let entry = codec::change_entry(change).map_err(|problem| self.malformed_input(problem))?;
+        self.check_not_removed_or_stalled()?;
+        let entry =
+            codec::conf_change_entry(change).map_err(|problem| self.malformed_input(problem))?;
         let raft = &self.node.raft;
         if raft.state == StateRole::Leader && raft.has_pending_conf() {
             return Err(Error::ConfChangePending);
@@ -298,10 +316,11 @@ impl Driver {
     fn propose_entries(&mut self, entries: Vec<Entry>) -> Result<(), Error> {
         let raft = &self.node.raft;
         if self.is_leaderless() {
-            // raft would log each attempt, and the caller retries on each tick.
+            // Refuse here: the caller retries on each tick, and raft would print a log line for every dropped attempt.
             return Err(Error::NoLeader);
         }
 
+        // While nothing is uncommitted, a proposal of any size is accepted.
         let uncommitted = raft.uncommitted_size() as u64;
         if raft.state == StateRole::Leader && uncommitted > 0 {
             let bytes: usize = entries.iter().map(|entry| entry.data.len()).sum();
@@ -316,8 +335,11 @@ impl Driver {
             entries: entries.into(),
             ..Message::default()
         };
-        // Not through the node's own `step`: that one is for messages from others.
-        self.node.raft.step(message).map_err(|_| self.drop_reason())
+        // `RawNode::step` is meant for messages from other members, so call raft directly.
+        self.node
+            .raft
+            .step(message)
+            .map_err(|_| self.dropped_proposal_error())
     }
 
     /// Whether raft drops requests because there is no leader.
@@ -331,7 +353,7 @@ impl Driver {
     }
 
     /// Why raft dropped a proposal.
-    fn drop_reason(&self) -> Error {
+    fn dropped_proposal_error(&self) -> Error {
         let raft = &self.node.raft;
         match raft.state {
             StateRole::Leader if raft.lead_transferee.is_some() => Error::Transferring,
@@ -347,10 +369,10 @@ impl Driver {
     /// # Errors
     /// [`Error::Removed`].
     pub fn read_index(&mut self, ctx: u64) -> Result<(), Error> {
-        if self.removed.is_self {
+        if self.removals.is_self_removed {
             return Err(Error::Removed);
         }
-        self.reads.hold_own(ctx);
+        self.reads.queue_own_read(ctx);
         Ok(())
     }
 
@@ -360,7 +382,7 @@ impl Driver {
     pub fn reads_alone(&self) -> bool {
         let raft = &self.node.raft;
         raft.state == StateRole::Leader
-            && !self.removed.is_self
+            && !self.removals.is_self_removed
             && self.is_only_voter()
             && raft.commit_to_current_term()
     }
@@ -369,8 +391,8 @@ impl Driver {
     /// hold data that the state machine cannot decode.
     ///
     /// Pass a `MsgSnap` only after all its data has been received. Only its metadata is handed out, in
-    /// [`crate::Append::snapshot`] and then in [`crate::Output::install`]. [`Driver::installing_index`] shows whether it was
-    /// needed.
+    /// [`crate::Append::snapshot`] and then in [`crate::Output::install`]. [`Driver::installing_index`] shows whether
+    /// raft accepted the snapshot.
     ///
     /// # Errors
     /// The message was dropped. The caller must act only if [`Error::is_fatal`].
@@ -379,29 +401,30 @@ impl Driver {
             return Err(Error::Stalled);
         }
         let from = message.from.unwrap_or_default();
-        if self.removed.peers.contains(&from) {
+        if self.removals.peers.contains(&from) {
             return Err(Error::RemovedPeer(from));
         }
 
-        let message = boundary::check(&self.node, message)?;
-        if !self.removed.accepts_message(message.msg_type) {
+        let message = boundary::validate_and_convert(&self.node, message)?;
+        if !self.removals.accepts_message(message.msg_type) {
             return Err(Error::Removed);
         }
 
         match message.msg_type {
             MessageType::MsgReadIndex => {
-                self.reads.hold_forwarded(message);
+                self.reads.queue_forwarded_read(message);
                 return Ok(());
             }
             MessageType::MsgAppend if !message.entries.is_empty() => {
-                let unstable = self.node.raft.raft_log.unstable.entries_size;
-                if self.inflight.bytes() + unstable > self.config.max_unpersisted_bytes {
+                let unstable_bytes = self.node.raft.raft_log.unstable.entries_size;
+                if self.inflight_writes.bytes() + unstable_bytes > self.config.max_unpersisted_bytes
+                {
                     return Err(Error::DiskBehind);
                 }
             }
             MessageType::MsgSnapshot => return self.step_snapshot(message),
             MessageType::MsgPropose if self.is_leaderless() => return Err(Error::NoLeader),
-            // raft-rs panics when it forwards one that carries a term, as those from outside do.
+            // A follower would forward the transfer request, and raft-rs panics if a forwarded message has a term.
             MessageType::MsgTransferLeader if self.node.raft.state != StateRole::Leader => {
                 return Err(Error::NoLeader);
             }
@@ -415,7 +438,7 @@ impl Driver {
 
         self.node.step(message).map_err(|cause| match cause {
             RaftError::StepPeerNotFound => Error::UnknownPeer(from),
-            _ => self.drop_reason(),
+            _ => self.dropped_proposal_error(),
         })
     }
 
@@ -427,7 +450,7 @@ impl Driver {
         if heartbeat.commit >= self.commit() || !self.is_durable() {
             return;
         }
-        // raft responds to an append from before its commit index with exactly this acknowledgement.
+        // Fake an empty append at index 0. raft responds to it by acknowledging its commit index.
         let _ = self.node.raft.step(Message {
             msg_type: MessageType::MsgAppend,
             from: heartbeat.from,
@@ -437,23 +460,24 @@ impl Driver {
         });
     }
 
+    /// Whether all entries of this member's log are durable.
     fn is_durable(&self) -> bool {
         let log = &self.node.raft.raft_log;
         log.persisted == log.last_index()
     }
 
     /// Reports that all writes up to [`crate::Append::number`] `number` are durable.
-    pub fn persisted(&mut self, number: u64) {
-        let finished = self.inflight.finish(number);
+    pub fn report_persisted(&mut self, number: u64) {
+        let finished = self.inflight_writes.finish(number);
         self.durable_term = finished.term.unwrap_or(self.durable_term);
-        if self.inflight.is_empty() {
+        if self.inflight_writes.is_empty() {
             self.stalled = false;
         }
-        if let Some(number) = finished.number {
-            self.node.on_persist_ready(number);
+        if let Some(ready_number) = finished.number {
+            self.node.on_persist_ready(ready_number);
             let persisted = self.node.raft.raft_log.persisted;
-            self.node.mut_store().persisted(persisted);
-            self.installs.record_durable(number);
+            self.node.mut_store().record_persisted(persisted);
+            self.snapshot_installs.record_durable(ready_number);
         }
     }
 
@@ -461,9 +485,9 @@ impl Driver {
     /// there must have gone through [`Driver::apply_conf_change`], or have been rejected. After an
     /// [`crate::Output::install`], call this before applying later membership changes.
     pub fn report_applied(&mut self, index: u64) {
-        let index = cmp::min(index, self.handed_out);
-        while let Some((last, bytes)) = self.unapplied.front()
-            && *last <= index
+        let index = cmp::min(index, self.handed_out_index);
+        while let Some((batch_last_index, bytes)) = self.unapplied.front()
+            && *batch_last_index <= index
         {
             self.unapplied_bytes -= bytes;
             self.unapplied.pop_front();
@@ -472,11 +496,11 @@ impl Driver {
             self.node.advance_apply_to(index);
             self.node.mut_store().record_applied(index);
         }
-        self.installs.record_applied(index);
+        self.snapshot_installs.record_applied(index);
     }
 
-    /// Responds to [`crate::Output::fetch`] with the entries from `lo` on. Pass none when the log no longer has them.
-    /// That is an error only if they are not yet applied.
+    /// Responds to [`crate::Output::fetch`] with the entries from `lo` on. Pass an empty list when the log no longer
+    /// has them, which is allowed only for entries that are already applied.
     ///
     /// # Errors
     /// [`Error::LogChanged`], fatal: the log returned different entries than were written.
@@ -492,10 +516,11 @@ impl Driver {
             .borrow_mut()
             .take_request(request.id);
         let Some(purpose) = pending else {
+            // The request is no longer pending, for example because a snapshot has replaced the log.
             return Ok(());
         };
 
-        let checked = self.check_fetched(request.lo, entries);
+        let checked = self.convert_fetched(request.lo, entries);
         match purpose {
             Purpose::Apply => {
                 let entries = checked
@@ -504,11 +529,12 @@ impl Driver {
                 self.node.store().fetches.borrow_mut().to_apply = entries;
             }
             Purpose::Send(contexts) => {
-                // Entries that were replaced in the meantime are useless.
+                // The entries may have been replaced or compacted since the request. Then there is nothing to send.
                 let entries = checked.unwrap_or_default();
                 if entries.is_empty() {
                     return Ok(());
                 }
+                // raft repeats each deferred read now, and the store serves it from `arrived`.
                 self.node.store().fetches.borrow_mut().arrived = entries;
                 for context in contexts {
                     self.node.on_entries_fetched(context);
@@ -519,8 +545,9 @@ impl Driver {
         Ok(())
     }
 
-    fn check_fetched(&self, lo: u64, entries: Vec<raftpb::Entry>) -> Option<Vec<Entry>> {
-        let entries: Result<Vec<_>, _> = entries.into_iter().map(codec::entry_in).collect();
+    /// Converts fetched entries. Returns `None` unless they start at `lo`, have no gap, and have the expected terms.
+    fn convert_fetched(&self, lo: u64, entries: Vec<raftpb::Entry>) -> Option<Vec<Entry>> {
+        let entries: Result<Vec<_>, _> = entries.into_iter().map(codec::entry_from_etcd).collect();
         let entries = entries.ok()?;
         let is_as_written = |(index, entry): (u64, &Entry)| {
             entry.index == index && self.node.store().has_entry(entry)
@@ -528,29 +555,32 @@ impl Driver {
         (lo..).zip(&entries).all(is_as_written).then_some(entries)
     }
 
-    /// Reports that the log no longer has entries before `first_index`. Unapplied entries must not be dropped. A
+    /// Reports that the log no longer has entries before `first_index`. The caller must not drop unapplied entries. A
     /// follower that needs dropped entries is listed in [`crate::Output::needs_snapshot`].
     pub fn report_compacted(&mut self, first_index: u64) {
-        let kept = cmp::min(first_index, self.node.raft.raft_log.applied + 1);
-        self.node.mut_store().compact(kept);
+        let first_kept_index = cmp::min(first_index, self.node.raft.raft_log.applied + 1);
+        self.node.mut_store().compact(first_kept_index);
     }
 
     /// Transfers leadership to the voter `to`, once it has all entries. Proposals are rejected meanwhile, and the
     /// transfer is aborted after an election timeout. A follower forwards the request to its leader.
     pub fn transfer_leader(&mut self, to: u64) {
-        if self.check_usable().is_ok() && to != self.node.raft.leader_id && !self.is_leaderless() {
+        if self.check_not_removed_or_stalled().is_ok()
+            && to != self.node.raft.leader_id
+            && !self.is_leaderless()
+        {
             self.node.transfer_leader(to);
         }
     }
 
     /// Reports that a message to `id` could not be sent.
     pub fn report_unreachable(&mut self, id: u64) {
-        if self.check_usable().is_ok() {
+        if self.check_not_removed_or_stalled().is_ok() {
             self.node.report_unreachable(id);
         }
     }
 
-    /// Whether entries were handed out that are not reported as applied.
+    /// Whether the caller has received committed entries that it has not yet reported as applied.
     pub fn is_applying(&self) -> bool {
         !self.unapplied.is_empty()
     }
@@ -584,15 +614,15 @@ impl Driver {
             persisted: raft.raft_log.persisted,
             transferee: raft.lead_transferee.unwrap_or_default(),
             stalled: self.stalled,
-            removed: self.removed.is_self,
+            removed: self.removals.is_self_removed,
             peers: peers.collect(),
         }
     }
 
     /// The leader and role that the caller sees. A removed member reports itself as a follower without a leader.
     pub(crate) fn soft_state(&self) -> SoftState {
-        let soft = soft_state(&self.node);
-        if self.removed.is_self {
+        let soft = raft_soft_state(&self.node);
+        if self.removals.is_self_removed {
             SoftState {
                 leader: 0,
                 role: Role::Follower,
@@ -604,7 +634,7 @@ impl Driver {
     }
 }
 
-fn soft_state(node: &RawNode<LogStore>) -> SoftState {
+fn raft_soft_state(node: &RawNode<LogStore>) -> SoftState {
     SoftState {
         leader: node.raft.leader_id,
         role: match node.raft.state {

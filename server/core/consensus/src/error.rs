@@ -15,10 +15,10 @@ pub enum Error {
     /// Too many bytes are proposed and not committed yet.
     #[error("raft: too many uncommitted bytes")]
     Overloaded,
-    /// An earlier change of the membership is not applied yet; only one goes at a time.
+    /// An earlier membership change is not applied yet. Raft allows only one pending change.
     #[error("raft: another membership change is not applied yet")]
     ConfChangePending,
-    /// A log write has been pending for an election timeout, so this member is silent.
+    /// A log write has been pending for an election timeout, so this member has stopped sending and receiving.
     #[error("raft: the log's disk is stalled")]
     Stalled,
     /// This member was removed from the cluster.
@@ -46,7 +46,7 @@ pub enum Error {
     SnapshotNotSent {
         /// The recipient.
         to: u64,
-        /// Why not.
+        /// Why the snapshot was not sent.
         problem: &'static str,
     },
     /// Too many received entries are not yet on disk.
@@ -61,9 +61,9 @@ pub enum Error {
     LogLost {
         /// The leader.
         from: u64,
-        /// What the leader knows to be acknowledged.
+        /// The commit index in the leader's heartbeat. This member had acknowledged all entries up to it.
         commit: u64,
-        /// Where the log ends.
+        /// The last index in this member's log.
         last_index: u64,
     },
     /// The leader's log differs from this member's in a committed entry.

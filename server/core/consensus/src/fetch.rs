@@ -1,4 +1,4 @@
-//! Reads from the log of entries that are no longer in memory.
+//! Tracks requests to read entries from the log on disk, after they were evicted from the cache.
 
 use std::collections::VecDeque;
 
@@ -6,16 +6,17 @@ use raft::{GetEntriesContext, eraftpb::Entry};
 
 use crate::FetchRequest;
 
-/// Maximum number of outstanding requests. Further followers are served after their next message.
+/// Maximum number of outstanding requests. Further ones are dropped: raft retries on the follower's next message.
 const MAX_REQUESTS: usize = 16;
-/// Maximum number of raft's calls that wait for one request.
+/// Maximum number of raft's deferred reads that share one request. Further ones are dropped and retried likewise.
 const MAX_WAITING: usize = 8;
 
+/// Why entries are fetched.
 #[derive(Debug)]
 pub(crate) enum Purpose {
-    /// raft's calls for followers; each is repeated when the entries are there.
+    /// To send them to followers. Each context is a deferred read, which raft repeats when the entries arrive.
     Send(Vec<GetEntriesContext>),
-    /// The next entries to be handed out.
+    /// To hand them out for apply.
     Apply,
 }
 
@@ -29,15 +30,16 @@ struct Pending {
 pub(crate) struct Fetches {
     last_id: u64,
     pending: Vec<Pending>,
+    /// Pending requests that [`crate::Driver::poll`] has not yet returned.
     unsent: VecDeque<FetchRequest>,
-    /// Entries that have just arrived: they live as long as raft is called about them.
+    /// Entries fetched for followers. They are kept only while raft repeats its deferred reads.
     pub(crate) arrived: Vec<Entry>,
-    /// Entries that arrived for apply: they live until they are handed out.
+    /// Entries fetched for apply. They are kept until [`crate::Driver::poll`] returns them.
     pub(crate) to_apply: Vec<Entry>,
 }
 
 impl Fetches {
-    /// raft needs `lo..hi` for a follower.
+    /// Requests entries that raft needs for a follower. Calls that start at the same index share one request.
     pub(crate) fn request_for_follower(
         &mut self,
         request: FetchRequest,

@@ -2,13 +2,12 @@
 //!
 //! Owns: the raft-rs node in its asynchronous mode, the conversion between etcd's messages and those of raft-rs, the
 //! entry cache, the election timer, the validation of incoming messages, the steps of sending and receiving a snapshot,
-//! and the rule that a member with a hung disk goes silent.
+//! and the rule that a member with a hung disk stops sending and receiving.
 //!
-//! Must never know: sockets, files, threads, clocks, async runtimes, what an entry's bytes or a snapshot's data mean.
+//! Must never know: sockets, files, threads, real time, async runtimes, what an entry's or a snapshot's data mean.
 //!
-//! Start reading in `types.rs` (inputs and outputs), then `driver.rs` (the inputs) and `outputs.rs` (`poll`, the
-//! central function), then `store.rs` (the log as raft sees it), `snapshots.rs` and `boundary.rs` (messages that never
-//! reach raft).
+//! Start reading in `types.rs` (the API's types), then `driver.rs` (the inputs) and `outputs.rs` (`poll`, the central
+//! function), then `store.rs` (the log as raft sees it), `snapshots.rs` and `boundary.rs` (message validation).
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

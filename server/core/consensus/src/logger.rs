@@ -1,27 +1,26 @@
-//! raft-rs logs with slog; the rest of the tree with tracing.
+//! Forwards the log lines of raft-rs, which uses slog, to tracing.
 
 use proto::raftpb::ConfState;
 use slog::{Drain, KV, Key, Level, Logger, Never, OwnedKVList, Record, Serializer};
 use std::fmt::{Arguments, Write};
 
-/// Numbers from here on are member IDs. They are hashes of 64 bits, so fewer than one in 65,000 is
-/// smaller and stays decimal. No term and no index gets this far: at 100,000 entries a second it takes
-/// 89 years.
-const SMALLEST_ID: u64 = 1 << 48;
-/// Keys whose values are debug dumps of raft-rs's types.
-const DUMPS: [&str; 3] = ["config", "peers", "conf change"];
-/// This line holds nothing but such a dump. [`crate::Driver`] logs the members instead.
+/// Logged numbers of at least this value are taken as member IDs. IDs are 64-bit hashes, so fewer than one in 65,000 is
+/// smaller and stays decimal. No term or index gets this large: at 100,000 entries a second it would take 89 years.
+const MEMBER_ID_THRESHOLD: u64 = 1 << 48;
+/// Keys that are left out of log lines, because their values are unreadable `Debug` dumps of raft-rs's types.
+const DEBUG_DUMP_KEYS: [&str; 3] = ["config", "peers", "conf change"];
+/// raft-rs logs this message with only a debug dump, so it is dropped. [`crate::Driver`] logs the members instead.
 const MEMBERS_CHANGED: &str = "switched to configuration";
 
 /// A logger that forwards raft's lines about elections, rejections and panics to tracing. Its per-message lines are
 /// dropped unformatted. Member IDs are hexadecimal, as everywhere in the log.
 pub(crate) fn logger() -> Logger {
-    Logger::root(Tracing, slog::o!())
+    Logger::root(TracingDrain, slog::o!())
 }
 
-struct Tracing;
+struct TracingDrain;
 
-impl Drain for Tracing {
+impl Drain for TracingDrain {
     type Ok = ();
     type Err = Never;
 
@@ -29,7 +28,7 @@ impl Drain for Tracing {
         if !record.level().is_at_least(Level::Info) {
             return Ok(());
         }
-        let mut text = Text(record.msg().to_string());
+        let mut text = LogLine(record.msg().to_string());
         if text.0 == MEMBERS_CHANGED {
             return Ok(());
         }
@@ -67,14 +66,14 @@ pub(crate) fn log_members(members: &ConfState) {
 fn with_hex_ids(text: &str) -> String {
     let mut converted = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some(begin) = rest.find(|c: char| c.is_ascii_alphanumeric()) {
-        let (separator, from) = rest.split_at(begin);
-        let end = from.find(|c: char| !c.is_ascii_alphanumeric());
-        let (word, after) = from.split_at(end.unwrap_or(from.len()));
+    while let Some(word_start) = rest.find(|c: char| c.is_ascii_alphanumeric()) {
+        let (separator, from_word) = rest.split_at(word_start);
+        let word_len = from_word.find(|c: char| !c.is_ascii_alphanumeric());
+        let (word, after) = from_word.split_at(word_len.unwrap_or(from_word.len()));
         converted += separator;
         match word.parse::<u64>() {
             // Formatting into a string cannot fail.
-            Ok(id) if id >= SMALLEST_ID => drop(write!(converted, "{id:x}")),
+            Ok(id) if id >= MEMBER_ID_THRESHOLD => drop(write!(converted, "{id:x}")),
             _ => converted += word,
         }
         rest = after;
@@ -82,11 +81,12 @@ fn with_hex_ids(text: &str) -> String {
     converted + rest
 }
 
-struct Text(String);
+/// A log message, to which slog appends the key-value pairs of its record.
+struct LogLine(String);
 
-impl Serializer for Text {
+impl Serializer for LogLine {
     fn emit_arguments(&mut self, key: Key, value: &Arguments<'_>) -> slog::Result {
-        if DUMPS.contains(&key) {
+        if DEBUG_DUMP_KEYS.contains(&key) {
             return Ok(());
         }
         write!(self.0, ", {key}: {value}").map_err(slog::Error::Fmt)
@@ -104,6 +104,7 @@ mod tests {
                 "received votes response, from: 10276657743932975437, term: 12, approvals: 2",
                 "received votes response, from: 8e9e05c52164694d, term: 12, approvals: 2",
             ),
+            // The log index is 2^48 - 1, the largest number that stays decimal.
             (
                 "broadcasting vote request, log_index: 281474976710655, to: [10276657743932975437, 3]",
                 "broadcasting vote request, log_index: 281474976710655, to: [8e9e05c52164694d, 3]",

@@ -7,29 +7,28 @@ use raft::eraftpb::MessageType;
 
 use crate::{Driver, Error, codec, logger};
 
-/// Members that were removed since the start.
+/// The removals of members that this process has seen since it started.
 #[derive(Debug, Default)]
-pub(crate) struct Removed {
+pub(crate) struct Removals {
     pub(crate) peers: BTreeSet<u64>,
-    pub(crate) is_self: bool,
+    pub(crate) is_self_removed: bool,
     /// Ticks for which this member has been the leader since its own removal.
     pub(crate) ticks_as_leader: usize,
 }
 
-impl Removed {
-    /// Whether this member still accepts messages of this kind. After its removal it accepts those that elect a leader
-    /// or report commits, but no requests.
+impl Removals {
+    /// Whether this member still accepts messages of this kind. After its removal it still votes and replicates, but
+    /// refuses proposals, reads, snapshots and leadership transfers.
     pub(crate) fn accepts_message(&self, kind: MessageType) -> bool {
-        use MessageType as T;
         let is_request = matches!(
             kind,
-            T::MsgPropose
-                | T::MsgReadIndex
-                | T::MsgTransferLeader
-                | T::MsgTimeoutNow
-                | T::MsgSnapshot
+            MessageType::MsgPropose
+                | MessageType::MsgReadIndex
+                | MessageType::MsgTransferLeader
+                | MessageType::MsgTimeoutNow
+                | MessageType::MsgSnapshot
         );
-        !(self.is_self && is_request)
+        !(self.is_self_removed && is_request)
     }
 }
 
@@ -40,39 +39,42 @@ impl Driver {
     ///
     /// A removed member no longer proposes, reads or applies. Until the caller stops it, it still votes, writes its log
     /// and, as leader, reports commits to the others. In a cluster of two, the remaining member needs that until it has
-    /// applied the removal. In a larger cluster, a removed leader stays leader for only one election timeout: it sends
-    /// no snapshots, and would keep the others from electing a leader that does.
+    /// applied the removal. In a larger cluster, a removed leader steps down after one election timeout, because it
+    /// sends no snapshots and a lagging member may need one.
     ///
     /// # Errors
     /// [`Error::ConfChange`], fatal: the change is committed but cannot be applied.
     pub fn apply_conf_change(&mut self, change: &ConfChange) -> Result<ConfState, Error> {
         let fatal = |problem: String| Error::ConfChange(problem);
-        let translated = codec::change_in(change).map_err(|problem| fatal(problem.into()))?;
+        let translated =
+            codec::change_from_etcd(change).map_err(|problem| fatal(problem.into()))?;
         let node_id = change.node_id.unwrap_or_default();
         let Some(translated) = translated.filter(|change| change.node_id != 0) else {
+            // raft has nothing to do for an update of addresses, or for a change without a member ID.
             return Ok(self.conf_state());
         };
 
         let is_removal = change.r#type == Some(ConfChangeType::ConfChangeRemoveNode as i32);
-        if let Some(state) = self.installs.record_change(&translated) {
+        if let Some(state) = self.snapshot_installs.record_change(&translated) {
+            // The change precedes a pending snapshot, whose membership raft already has.
             if is_removal && self.node.raft.prs().get(node_id).is_none() {
-                self.removed.peers.insert(node_id);
+                self.removals.peers.insert(node_id);
             }
             return Ok(state);
         }
 
         let was_member = self.node.raft.prs().get(self.node.raft.id).is_some();
         if is_removal && node_id == self.node.raft.id && was_member {
-            // Raft keeps the old membership here. Every majority of the old members overlaps every majority of the
-            // remaining ones, so both agree on what is committed.
-            self.removed.is_self = true;
+            // Raft keeps the old membership, so that this member can still vote and replicate. That is safe: every
+            // majority of the old members overlaps every majority of the remaining ones.
+            self.removals.is_self_removed = true;
             return Ok(self.conf_state());
         }
 
         if is_removal {
-            self.removed.peers.insert(node_id)
+            self.removals.peers.insert(node_id)
         } else {
-            self.removed.peers.remove(&node_id)
+            self.removals.peers.remove(&node_id)
         };
         self.node
             .apply_conf_change(&translated)
@@ -84,14 +86,14 @@ impl Driver {
         Ok(self.conf_state())
     }
 
-    /// The membership at the applied index. This is also the result of a change that apply rejected, which
-    /// [`Driver::report_applied`] marks as applied for raft.
+    /// The membership at the applied index. If the state machine rejects a change, call this in place of
+    /// [`Driver::apply_conf_change`].
     pub fn conf_state(&self) -> ConfState {
-        if let Some(old) = self.installs.old_membership() {
+        if let Some(old) = self.snapshot_installs.membership_before_snapshot() {
             return old.clone();
         }
-        let mut state = codec::conf_state_out(&self.node.raft.prs().conf().to_conf_state());
-        if self.removed.is_self {
+        let mut state = codec::conf_state_to_etcd(&self.node.raft.prs().conf().to_conf_state());
+        if self.removals.is_self_removed {
             let id = self.node.raft.id;
             state.voters.retain(|voter| *voter != id);
             state.learners.retain(|learner| *learner != id);
@@ -99,9 +101,9 @@ impl Driver {
         state
     }
 
-    /// Whether this member was one of two when it was removed. If its log is longer, the other member cannot be elected
-    /// until it learns of the removal, from this member as leader.
-    pub(crate) fn is_one_of_two(&self) -> bool {
+    /// Whether this member was one of two voters when it was removed; raft still has that membership. If its log is the
+    /// longer one, the other voter cannot be elected until it learns of the removal. So this member must still lead.
+    pub(crate) fn is_one_of_two_voters(&self) -> bool {
         self.node.raft.prs().conf().voters().ids().iter().count() == 2
     }
 

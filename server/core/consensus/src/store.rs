@@ -1,7 +1,7 @@
 //! The log as raft sees it: the terms of all entries, the newest entries in memory, and the others on request.
 //!
-//! raft expects to read entries as soon as it has handed them out for writing, long before they are durable. So entries
-//! are cached when they are handed out, and evicted only when they are durable, and the cache is full or no member needs them.
+//! raft expects to read entries as soon as it has requested their write, long before they are durable. So entries are
+//! cached from that moment. A durable entry is evicted when the cache is full or no member needs it.
 
 use std::{
     cell::{Cell, RefCell},
@@ -25,37 +25,41 @@ const IDLE_CACHE_BYTES: usize = 1 << 20;
 /// and so knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadPurpose {
-    /// It scans for membership changes before an election. The driver has already checked, so raft gets no entries.
+    /// raft scans for membership changes before an election. The driver has already checked, so raft gets no entries.
     ConfChangeScan,
-    /// It collects entries for apply, but none may be handed out now.
+    /// raft collects entries for apply, but none may be handed out now.
     ApplyPaused,
-    /// It hands out entries for apply.
+    /// raft collects entries for apply, and they will be handed out.
     Apply,
 }
 
 pub(crate) struct LogStore {
-    boot: RaftState,
+    initial_raft_state: RaftState,
+    /// The first and last index of the log, whether or not those entries are cached.
     first: u64,
     last: u64,
     terms: Terms,
-    /// The entries up to `last`.
+    /// The newest entries, without a gap up to `last`.
     cache: VecDeque<Entry>,
     cached_bytes: usize,
     max_cache_bytes: usize,
-    persisted: u64,
-    /// Which entries above `conf_changes_from` are membership changes. Older entries were never seen.
-    conf_changes: VecDeque<u64>,
-    conf_changes_from: u64,
+    /// The index of the last durable entry. Later entries are never evicted.
+    persisted_index: u64,
+    /// The indices of the unapplied membership changes from `conf_changes_known_from` on. Older entries were not read
+    /// at startup, so it is unknown whether they change the membership.
+    conf_change_indices: VecDeque<u64>,
+    conf_changes_known_from: u64,
     max_apply_bytes: u64,
     pub(crate) read_purpose: Cell<ReadPurpose>,
     pub(crate) fetches: RefCell<Fetches>,
-    /// A snapshot for the one member that raft is being asked to send to.
-    pub(crate) offer: Option<Snapshot>,
-    needs_snapshot: RefCell<BTreeSet<u64>>,
+    /// The snapshot that raft may send. It is set only during [`crate::Driver::offer_snapshot`].
+    pub(crate) snapshot_to_send: Option<Snapshot>,
+    peers_needing_snapshot: RefCell<BTreeSet<u64>>,
 }
 
+/// The memory that an entry uses, as counted against the byte limits.
 pub(crate) fn entry_bytes(entry: &Entry) -> usize {
-    // A membership change's data is small beside its overhead.
+    // A membership change is held twice, in `data` and in `context`, but is small compared to the overhead.
     entry.data.len() + entry.context.len() + ENTRY_OVERHEAD
 }
 
@@ -69,7 +73,8 @@ impl LogStore {
         let refuse = |problem: String| Err(Error::Boot(problem));
         let first = boot.first_index.max(1);
         let last = boot.last_index;
-        let mut hard_state = codec::hard_state_in(&boot.hard_state);
+        let mut hard_state = codec::hard_state_from_etcd(&boot.hard_state);
+        // The commit index is written lazily, but every applied entry is committed.
         hard_state.commit = hard_state.commit.max(boot.applied);
 
         if last + 1 < first {
@@ -83,35 +88,37 @@ impl LogStore {
             let applied = boot.applied;
             return refuse(format!("applied {applied}, the log begins at {first}"));
         }
-        let Some(conf_state) = codec::conf_state_in(&boot.conf_state) else {
+        let Some(conf_state) = codec::conf_state_from_etcd(&boot.conf_state) else {
             return refuse("the membership is a joint one, which is never entered".into());
         };
-        if boot
-            .terms
-            .windows(2)
-            .any(|pair| pair[0].first >= pair[1].first || pair[0].term >= pair[1].term)
-        {
+        let is_out_of_order =
+            |pair: &[TermRun]| pair[0].first >= pair[1].first || pair[0].term >= pair[1].term;
+        if boot.terms.windows(2).any(is_out_of_order) {
             return refuse("the terms do not rise".into());
         }
 
         let mut store = Self {
-            boot: RaftState::new(hard_state, conf_state),
+            initial_raft_state: RaftState::new(hard_state, conf_state),
             first,
             last,
             terms: Terms::new(boot.terms),
             cache: VecDeque::new(),
             cached_bytes: 0,
             max_cache_bytes,
-            persisted: last,
-            conf_changes: VecDeque::new(),
-            conf_changes_from: (last + 1).saturating_sub(boot.entries.len() as u64),
+            persisted_index: last,
+            conf_change_indices: VecDeque::new(),
+            conf_changes_known_from: (last + 1).saturating_sub(boot.entries.len() as u64),
             max_apply_bytes,
             read_purpose: Cell::new(ReadPurpose::ConfChangeScan),
             fetches: RefCell::default(),
-            offer: None,
-            needs_snapshot: RefCell::default(),
+            snapshot_to_send: None,
+            peers_needing_snapshot: RefCell::default(),
         };
-        let tail: Result<Vec<_>, _> = boot.entries.into_iter().map(codec::entry_in).collect();
+        let tail: Result<Vec<_>, _> = boot
+            .entries
+            .into_iter()
+            .map(codec::entry_from_etcd)
+            .collect();
         let tail = tail.map_err(|problem| Error::Boot(problem.into()))?;
         store.load(tail)?;
 
@@ -122,42 +129,44 @@ impl LogStore {
                 "the last entry has term {found} and not {expected}"
             ));
         }
-        // If the first term is known, so are all later ones.
+        // raft needs the terms from the entry before the log on. If that one is known, so are all later ones.
         let oldest = cmp::max(first - 1, 1);
         if last > 0 && store.term_of(oldest).is_none() {
             return refuse(format!("the term of entry {oldest} is missing"));
         }
-        if boot.last_term > store.boot.hard_state.term {
+        if boot.last_term > store.initial_raft_state.hard_state.term {
             return refuse("the last entry's term is above the log's state".into());
         }
         Ok(store)
     }
 
+    /// Caches the newest entries, which were read at boot, after checking that they continue the log.
     fn load(&mut self, tail: Vec<Entry>) -> Result<(), Error> {
-        let tail_start = self.conf_changes_from;
+        let tail_start = self.conf_changes_known_from;
         if tail_start < self.first {
             return Err(Error::Boot("more entries than the log holds".into()));
         }
         self.terms.truncate(tail_start);
-        for (expected, entry) in (tail_start..).zip(&tail) {
-            let previous_term = self.term_of(expected - 1);
-            if entry.index != expected || previous_term.is_none_or(|term| term > entry.term) {
+        for (expected_index, entry) in (tail_start..).zip(&tail) {
+            let previous_term = self.term_of(expected_index - 1);
+            if entry.index != expected_index || previous_term.is_none_or(|term| term > entry.term) {
                 let index = entry.index;
                 return Err(Error::Boot(format!("entry {index} does not follow")));
             }
-            self.index_entry(entry);
+            self.record_term_and_conf_change(entry);
         }
         for entry in tail {
             self.cache_entry(entry);
         }
-        self.evict();
+        self.evict_over_limit();
         Ok(())
     }
 
-    fn index_entry(&mut self, entry: &Entry) {
+    /// Records the entry's term, and its index if it is a membership change.
+    fn record_term_and_conf_change(&mut self, entry: &Entry) {
         self.terms.push(entry.index, entry.term);
         if entry.entry_type != EntryType::EntryNormal {
-            self.conf_changes.push_back(entry.index);
+            self.conf_change_indices.push_back(entry.index);
         }
     }
 
@@ -166,7 +175,7 @@ impl LogStore {
         self.cache.push_back(entry);
     }
 
-    /// Caches entries that are about to be written, and returns their weight.
+    /// Caches entries that are about to be written, and returns their size in bytes.
     pub(crate) fn append(&mut self, entries: &[Entry]) -> usize {
         let Some(first) = entries.first() else {
             return 0;
@@ -174,21 +183,22 @@ impl LogStore {
         self.truncate(first.index);
         let before = self.cached_bytes;
         for entry in entries {
-            self.index_entry(entry);
+            self.record_term_and_conf_change(entry);
             self.cache_entry(entry.clone());
             self.last = entry.index;
         }
         self.cached_bytes - before
     }
 
+    /// Drops the entries from `index` on.
     fn truncate(&mut self, index: u64) {
         self.terms.truncate(index);
         while self
-            .conf_changes
+            .conf_change_indices
             .back()
             .is_some_and(|change| *change >= index)
         {
-            self.conf_changes.pop_back();
+            self.conf_change_indices.pop_back();
         }
         while self.cache.back().is_some_and(|entry| entry.index >= index) {
             if let Some(entry) = self.cache.pop_back() {
@@ -198,22 +208,24 @@ impl LogStore {
         self.last = index - 1;
     }
 
-    /// Entries up to `index` are durable, as raft counts it.
-    pub(crate) fn persisted(&mut self, index: u64) {
-        self.persisted = index;
-        self.evict();
+    /// Records that raft considers the entries up to `index` durable, so that they may be evicted.
+    pub(crate) fn record_persisted(&mut self, index: u64) {
+        self.persisted_index = index;
+        self.evict_over_limit();
     }
 
-    /// Evicts the entries up to `index`, which no member is expected to need, except for the newest.
-    pub(crate) fn release(&mut self, index: u64) {
-        self.evict_until(index.min(self.persisted), IDLE_CACHE_BYTES);
+    /// Evicts durable entries up to `index`, which no member needs any more, but keeps [`IDLE_CACHE_BYTES`] cached.
+    pub(crate) fn evict_unneeded(&mut self, index: u64) {
+        self.evict_until(index.min(self.persisted_index), IDLE_CACHE_BYTES);
+        // Free the capacity left from a burst, but keep room for the cache to grow fourfold.
         self.cache.shrink_to(4 * self.cache.len());
     }
 
-    fn evict(&mut self) {
-        self.evict_until(self.persisted, self.max_cache_bytes);
+    fn evict_over_limit(&mut self) {
+        self.evict_until(self.persisted_index, self.max_cache_bytes);
     }
 
+    /// Evicts the oldest entries, none beyond `index`, until at most `kept_bytes` are cached.
     fn evict_until(&mut self, index: u64, kept_bytes: usize) {
         while self.cached_bytes > kept_bytes
             && let Some(oldest) = self.cache.front()
@@ -227,23 +239,23 @@ impl LogStore {
     /// Whether an entry in `applied+1..=commit` may change the membership. True also if that is unknown: at boot only
     /// the newest entries were read.
     pub(crate) fn may_change_membership(&self, applied: u64, commit: u64) -> bool {
-        let mut conf_changes = self.conf_changes.iter();
-        (commit > applied && applied + 1 < self.conf_changes_from)
-            || conf_changes.any(|change| *change > applied && *change <= commit)
+        let mut conf_change_indices = self.conf_change_indices.iter();
+        (commit > applied && applied + 1 < self.conf_changes_known_from)
+            || conf_change_indices.any(|change| *change > applied && *change <= commit)
     }
 
-    /// Forgets the membership changes up to `index`.
+    /// Records that the entries up to `index` are applied, so that their membership changes are no longer pending.
     pub(crate) fn record_applied(&mut self, index: u64) {
         while self
-            .conf_changes
+            .conf_change_indices
             .front()
             .is_some_and(|change| *change <= index)
         {
-            self.conf_changes.pop_front();
+            self.conf_change_indices.pop_front();
         }
     }
 
-    /// The log begins at `first` from now on; the term before it is kept.
+    /// Makes `first` the first index of the log. The term of the entry before it is kept, because raft asks for it.
     pub(crate) fn compact(&mut self, first: u64) {
         if first > self.first {
             self.first = first;
@@ -252,22 +264,22 @@ impl LogStore {
     }
 
     /// Replaces the log with a snapshot. The log now starts after it.
-    pub(crate) fn restart(&mut self, index: u64, term: u64) {
+    pub(crate) fn reset_to_snapshot(&mut self, index: u64, term: u64) {
         self.first = index + 1;
         self.last = index;
         self.terms = Terms::new(vec![TermRun { first: index, term }]);
         self.cache.clear();
         self.cached_bytes = 0;
-        // Durable entries after the snapshot belonged to a different log.
-        self.persisted = cmp::min(self.persisted, index);
-        self.conf_changes.clear();
-        self.conf_changes_from = index + 1;
+        // Entries after the snapshot belonged to the replaced log, so they no longer count as durable.
+        self.persisted_index = cmp::min(self.persisted_index, index);
+        self.conf_change_indices.clear();
+        self.conf_changes_known_from = index + 1;
         self.fetches.get_mut().clear();
     }
 
     /// The peers that raft wanted to send a snapshot to.
-    pub(crate) fn take_needs_snapshot(&self) -> Vec<u64> {
-        self.needs_snapshot.take().into_iter().collect()
+    pub(crate) fn take_peers_needing_snapshot(&self) -> Vec<u64> {
+        self.peers_needing_snapshot.take().into_iter().collect()
     }
 
     /// Whether this entry is the one written at its index. Index and term determine the content.
@@ -280,6 +292,7 @@ impl LogStore {
             return Some(0);
         }
         if index + 1 < self.first || index > self.last {
+            // The oldest known term is that of the entry just before the log.
             return None;
         }
         self.terms.get(index)
@@ -287,10 +300,10 @@ impl LogStore {
 
     /// The state that raft starts with.
     pub(crate) fn boot_state(&self) -> &HardState {
-        &self.boot.hard_state
+        &self.initial_raft_state.hard_state
     }
 
-    fn cache_first(&self) -> u64 {
+    fn first_cached_index(&self) -> u64 {
         self.last + 1 - self.cache.len() as u64
     }
 
@@ -315,7 +328,7 @@ fn take_fitting<'a>(
     entries.take(fitting.count().max(1)).cloned().collect()
 }
 
-/// `low..high` out of entries without a gap, when they hold `low`.
+/// Returns the entries with indices in `low..high`, or `None` if the entry `low` is missing. `entries` has no gaps.
 fn slice_entries(entries: &[Entry], low: u64, high: u64) -> Option<&[Entry]> {
     let first = entries.first()?.index;
     let skip = usize::try_from(low.checked_sub(first)?).ok()?;
@@ -325,7 +338,7 @@ fn slice_entries(entries: &[Entry], low: u64, high: u64) -> Option<&[Entry]> {
 
 impl Storage for LogStore {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(self.boot.clone())
+        Ok(self.initial_raft_state.clone())
     }
 
     fn entries(
@@ -343,23 +356,26 @@ impl Storage for LogStore {
             return Err(RaftError::Store(StorageError::Unavailable));
         }
 
+        // raft reads asynchronously only for followers. Of the synchronous reads, only an unpaused apply needs entries:
+        // see `ReadPurpose`.
         if !context.can_async() && self.read_purpose.get() != ReadPurpose::Apply {
             return Ok(Vec::new());
         }
 
-        // From the cache, if it reaches back that far.
-        if let Some(skip) = low.checked_sub(self.cache_first()) {
+        // Serve the read from the cache, if that reaches back to `low`.
+        if let Some(skip) = low.checked_sub(self.first_cached_index()) {
             let skip = usize::try_from(skip).unwrap_or(usize::MAX);
             let entries = self.cache.range(skip..).take((high - low) as usize);
             return Ok(take_fitting(entries, max_size));
         }
 
-        // Otherwise from a read of the log: one that has arrived, or a new one.
+        // Otherwise use entries that were already fetched from disk, or request them.
         let mut fetches = self.fetches.borrow_mut();
         let request = |max_bytes| FetchRequest {
+            // `Fetches` assigns the ID.
             id: 0,
             lo: low,
-            hi: cmp::min(high, self.cache_first()),
+            hi: cmp::min(high, self.first_cached_index()),
             max_bytes,
         };
         if context.can_async() {
@@ -374,6 +390,7 @@ impl Storage for LogStore {
             return Ok(take_fitting(entries.iter(), max_size));
         }
         fetches.request_for_apply(request(self.max_apply_bytes));
+        // The entries are applied in a later poll, once they have been fetched.
         Ok(Vec::new())
     }
 
@@ -394,10 +411,10 @@ impl Storage for LogStore {
     }
 
     fn snapshot(&self, _request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        if let Some(offer) = &self.offer {
-            return Ok(offer.clone());
+        if let Some(snapshot_to_send) = &self.snapshot_to_send {
+            return Ok(snapshot_to_send.clone());
         }
-        self.needs_snapshot.borrow_mut().insert(to);
+        self.peers_needing_snapshot.borrow_mut().insert(to);
         Err(RaftError::Store(
             StorageError::SnapshotTemporarilyUnavailable,
         ))

@@ -1,36 +1,37 @@
-//! The terms of all entries, as runs: a term changes with an election, not with an entry.
+//! The terms of all entries, run-length encoded: the term changes only with an election.
 
 /// Entries from `first` on have this term, up to the next run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TermRun {
     /// Index of the run's first entry.
     pub first: u64,
-    /// Its term.
+    /// The term of all entries in the run.
     pub term: u64,
 }
 
-/// Finds the runs of the entries `first..=last`, given a function that returns the term of an entry. Returns `None`
-/// when an entry has no term. Calls it about log2(entries) times for each run.
+/// Finds the runs of equal terms among the entries `first..=last`. Returns `None` when `term` knows no term for an
+/// entry. `term` is called about log2(entries) times for each run.
 pub fn term_runs(first: u64, last: u64, term: impl Fn(u64) -> Option<u64>) -> Option<Vec<TermRun>> {
     let mut runs = Vec::new();
-    let mut next = first;
-    while next <= last {
-        let current = term(next)?;
+    let mut run_start = first;
+    while run_start <= last {
+        let run_term = term(run_start)?;
         runs.push(TermRun {
-            first: next,
-            term: current,
+            first: run_start,
+            term: run_term,
         });
-        let mut known = next;
-        let mut beyond = last + 1;
-        while beyond - known > 1 {
-            let middle = known + (beyond - known) / 2;
-            if term(middle)? == current {
-                known = middle;
+        // Find the end of the run by binary search.
+        let mut last_in_run = run_start;
+        let mut first_after_run = last + 1;
+        while first_after_run - last_in_run > 1 {
+            let middle = last_in_run + (first_after_run - last_in_run) / 2;
+            if term(middle)? == run_term {
+                last_in_run = middle;
             } else {
-                beyond = middle;
+                first_after_run = middle;
             }
         }
-        next = beyond;
+        run_start = first_after_run;
     }
     Some(runs)
 }
@@ -50,10 +51,10 @@ impl Terms {
         terms
     }
 
-    /// The caller keeps to the indices that the log holds.
+    /// Returns the term of the entry `index`. The last run has no end, so the caller must check that the entry exists.
     pub(crate) fn get(&self, index: u64) -> Option<u64> {
-        let after = self.runs.partition_point(|run| run.first <= index);
-        Some(self.runs.get(after.checked_sub(1)?)?.term)
+        let started_runs = self.runs.partition_point(|run| run.first <= index);
+        Some(self.runs.get(started_runs.checked_sub(1)?)?.term)
     }
 
     pub(crate) fn push(&mut self, index: u64, term: u64) {
@@ -81,6 +82,7 @@ mod tests {
 
     #[test]
     fn term_runs_are_found_by_bisection() {
+        // The terms of the entries 5 to 14, which form four runs.
         let terms = [1, 1, 1, 1, 3, 3, 4, 9, 9, 9];
         let lookups = std::cell::Cell::new(0);
         let runs = term_runs(5, 14, |index| {
@@ -94,11 +96,13 @@ mod tests {
         }
         assert_eq!(found.get(4), None);
         assert_eq!(runs.len(), 4);
+        // Entry 15 has no term.
         assert_eq!(
             term_runs(5, 15, |i| terms.get(i as usize - 5).copied()),
             None
         );
         assert_eq!(term_runs(1, 0, |_| None), Some(vec![]));
+        // A linear scan of 2^40 entries would never finish. The term rises at 2^39 and at 2^40.
         let long = term_runs(1, 1 << 40, |i| Some(1 + i / (1 << 39))).unwrap();
         assert_eq!(long.len(), 3);
     }
@@ -109,13 +113,16 @@ mod tests {
         for (index, term) in [(1, 1), (2, 1), (3, 2), (4, 2)] {
             terms.push(index, term);
         }
+        // Replace entry 4 with one of term 5.
         terms.truncate(4);
         assert_eq!(terms.get(3), Some(2));
         terms.push(4, 5);
         assert_eq!((terms.get(3), terms.get(4)), (Some(2), Some(5)));
+        // Replace everything from entry 2 on. The newest term is assumed for all later indices, such as 9.
         terms.truncate(2);
         terms.push(2, 5);
         assert_eq!((terms.get(1), terms.get(9)), (Some(1), Some(5)));
+        // Compaction drops only the runs that end before the given index.
         terms.push(3, 6);
         terms.compact(2);
         assert_eq!(

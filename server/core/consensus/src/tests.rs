@@ -1,4 +1,4 @@
-//! Whole nodes, joined by a network and on disks that both live in memory.
+//! Tests of whole nodes, with a network and disks that are simulated in memory.
 
 mod boundary;
 mod chaos;
@@ -11,7 +11,7 @@ mod reads;
 mod replication;
 mod snapshots;
 
-/// The driver lives on a thread of its own, which is started with it.
+/// The server moves the driver to the raft thread, so it must be `Send`.
 #[test]
 fn driver_is_send() {
     fn check<T: Send>() {}

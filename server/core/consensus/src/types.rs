@@ -4,13 +4,12 @@ use proto::raftpb::{ConfState, Entry, HardState, Message, SnapshotMetadata};
 
 use crate::TermRun;
 
-/// How the node behaves. Ticks are the caller's: 100 ms in etcd.
+/// The settings of a raft node. The caller decides how long a tick is; in etcd it is 100 ms.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// This member; not 0.
+    /// The ID of this member. It must not be 0.
     pub id: u64,
-    /// Ticks without a leader before an election; the real wait is drawn from this many up to
-    /// twice as many, exclusively.
+    /// Ticks without a leader before an election. The real timeout is random, in `election_ticks..2 * election_ticks`.
     pub election_ticks: usize,
     /// Ticks between two heartbeats of a leader; below `election_ticks`.
     pub heartbeat_ticks: usize,
@@ -18,18 +17,18 @@ pub struct Config {
     pub pre_vote: bool,
     /// Seeds the random election timeouts. Members may share a seed: it is combined with their ID.
     pub seed: u64,
-    /// Bytes of entries in one message to another member; one entry always fits.
+    /// Maximum bytes of entries in one message to another member. A single larger entry is still sent.
     pub max_size_per_msg: u64,
     /// Maximum number of unacknowledged append messages to one follower.
     pub max_inflight: usize,
     /// Maximum bytes of uncommitted proposals. Beyond it, a leader's own proposals fail with
     /// [`crate::Error::Overloaded`]. Forwarded proposals are still accepted: their sender could not be notified.
     pub max_uncommitted_bytes: u64,
-    /// Bytes of entries in one [`Output::apply`]; one entry always fits.
+    /// Maximum bytes of entries in one [`Output::apply`]. A single larger entry is still handed out.
     pub max_committed_bytes_per_output: u64,
-    /// Bytes handed out for apply and not reported as applied; beyond it the rest waits.
+    /// Maximum bytes handed out for apply and not yet reported as applied. Further committed entries wait.
     pub max_unapplied_bytes: usize,
-    /// Bytes of entries on their way to the disk; beyond it a leader's appends are refused.
+    /// Maximum bytes of entries that are not yet durable. Beyond it, this member rejects appends from the leader.
     pub max_unpersisted_bytes: usize,
     /// Bytes of entries cached in memory for followers and apply. Entries that are not yet on disk stay cached,
     /// whatever their size.
@@ -37,7 +36,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// etcd's defaults, for the member `id`.
+    /// The default settings for the member `id`. Timeouts and message limits are those of etcd.
     pub fn new(id: u64) -> Self {
         Self {
             id,
@@ -50,7 +49,7 @@ impl Config {
             max_uncommitted_bytes: 64 << 20,
             max_committed_bytes_per_output: 8 << 20,
             max_unapplied_bytes: 32 << 20,
-            // A follower that the quorum needs is never further behind than the leader's uncommitted entries.
+            // This equals `max_uncommitted_bytes`, so a follower that the quorum needs is never refused.
             max_unpersisted_bytes: 64 << 20,
             cache_bytes: 32 << 20,
         }
@@ -59,45 +58,45 @@ impl Config {
 
 /// The state on disk at startup.
 ///
-/// A new cluster boots from a log that already holds one `ConfChangeAddNode` of term 1 for each member, with
-/// `HardState{term 1, commit n}`, nothing applied and an empty `conf_state`. These entries are handed out for apply
-/// like all others. A joining member boots from the default. After a snapshot, the log starts with the entry that
-/// follows it, and may be empty.
+/// A new cluster of n members starts from a log that already holds one `ConfChangeAddNode` of term 1 for each, with
+/// `HardState{term 1, commit n}`, nothing applied and an empty `conf_state`. These entries are applied like all others.
+/// A joining member starts from `Boot::default()`. After a snapshot, the log starts with the entry that follows it, and
+/// may be empty.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Boot {
-    /// The last one written; its commit may lie below `applied`.
+    /// The hard state that was written last. Its commit index may be below `applied`.
     pub hard_state: HardState,
     /// The membership as of `applied`.
     pub conf_state: ConfState,
     /// The last entry in the state machine.
     pub applied: u64,
-    /// The newest entries, without a gap up to `last_index`; may be none.
+    /// The newest entries, without a gap up to `last_index`. May be empty.
     pub entries: Vec<Entry>,
     /// First entry that the log can still read; 0 and 1 both mean that nothing was dropped.
     pub first_index: u64,
     /// Last entry of the log; `first_index - 1` when it is empty.
     pub last_index: u64,
-    /// Its term.
+    /// The term of the entry at `last_index`.
     pub last_term: u64,
-    /// The terms from `first_index - 1` (1 when nothing was dropped) up to where `entries` begin;
-    /// see [`crate::term_runs`]. May reach further.
+    /// The terms of the entries from `first_index - 1` (or from entry 1, if nothing was dropped) at least up to where
+    /// `entries` begin. See [`crate::term_runs`].
     pub terms: Vec<TermRun>,
 }
 
-/// Work for the caller. The parts of one output are independent and may be started at once, in any order. The outputs
+/// Work for the caller. The parts of one output are independent and may run concurrently, in any order. The outputs
 /// themselves must be processed in order.
 #[derive(Debug, Default, PartialEq)]
 pub struct Output {
-    /// To be sent now.
+    /// Messages to send at once.
     pub send: Vec<Message>,
-    /// To be written to the log, in the order of their numbers.
+    /// A write to the log. Writes must be done in the order of their numbers.
     pub append: Option<Append>,
     /// A durable snapshot that replaces the content of the state machine. It is applied like an entry: after everything
-    /// handed out earlier, and before `apply`. Respond with [`crate::Driver::report_applied`] once it can be read. The new
-    /// content must be durable before the log drops any later entry. After a crash before that, the caller installs it
-    /// again before it boots.
+    /// handed out earlier, and before `apply`. Respond with [`crate::Driver::report_applied`] once it can be read. The
+    /// new content must be durable before the log drops any later entry. If a crash loses the new content, the caller
+    /// must install the snapshot again before it starts a driver.
     pub install: Option<SnapshotMetadata>,
-    /// Committed entries, durable here; each is handed out once. Answer with
+    /// Committed entries that are durable on this member. Each is handed out once. Respond with
     /// [`crate::Driver::report_applied`].
     pub apply: Vec<Entry>,
     /// Reads that may be served once their index is applied.
@@ -115,42 +114,42 @@ pub struct Output {
 /// One write of the log.
 #[derive(Debug, Default, PartialEq)]
 pub struct Append {
-    /// To be given to [`crate::Driver::persisted`]. Rises, not always by one.
+    /// Identifies the write in [`crate::Driver::report_persisted`]. Numbers increase, but may have gaps.
     pub number: u64,
-    /// Replace all entries of the log from the first one's index on. May be none.
+    /// Entries that replace the log from the index of the first one on. May be empty.
     pub entries: Vec<Entry>,
-    /// The new state, if it changed.
+    /// The new term, vote and commit index, if any of them changed.
     pub hard_state: Option<HardState>,
     /// A snapshot that replaces the whole log, before `entries` are written. The log's next entry is the one after the
     /// snapshot. Comes with a `hard_state`.
     pub snapshot: Option<SnapshotMetadata>,
-    /// Whether the write must be durable before `then_send` and `persisted`. If false, they still wait for all earlier
-    /// writes.
+    /// Whether this write must be synced before the caller sends `then_send` and reports it as persisted. If false, the
+    /// caller still waits for all earlier writes.
     pub must_sync: bool,
-    /// To be sent when this write and all before it are durable. [`crate::Driver::persisted`]
-    /// must be called before an answer to any of these is stepped.
+    /// Messages to send when this write and all earlier ones are durable. Call [`crate::Driver::report_persisted`]
+    /// before stepping a response to any of them.
     pub then_send: Vec<Message>,
 }
 
 /// A read whose index a majority confirmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadReady {
-    /// The caller's, from [`crate::Driver::read_index`].
+    /// The ID that the caller passed to [`crate::Driver::read_index`].
     pub ctx: u64,
-    /// The read is linearizable once this is applied.
+    /// The read is linearizable once the entry at this index is applied.
     pub index: u64,
 }
 
 /// The node's raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Follows, or waits for a leader; learners always.
+    /// Follows a leader, or waits for one. A learner always has this role.
     Follower,
     /// Asks whether an election would succeed.
     PreCandidate,
     /// Stands for election.
     Candidate,
-    /// Leads.
+    /// Is the leader of the current term.
     Leader,
 }
 
@@ -159,16 +158,17 @@ pub enum Role {
 pub struct SoftState {
     /// The leader, 0 when none is known.
     pub leader: u64,
-    /// What this member is.
+    /// The role of this member.
     pub role: Role,
     /// The current term.
     pub term: u64,
 }
 
-/// Entries that have left memory: `lo..hi`, as many as fit into `max_bytes`, at least one.
+/// A request to read the entries `lo..hi` from the log, because they are no longer cached. The response holds as many
+/// as fit into `max_bytes`, but at least one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FetchRequest {
-    /// Names the request.
+    /// Matches the response to this request.
     pub id: u64,
     /// First index.
     pub lo: u64,
@@ -181,13 +181,13 @@ pub struct FetchRequest {
 /// A summary of the node's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// This member.
+    /// The ID of this member.
     pub id: u64,
     /// The leader, 0 when none is known.
     pub leader: u64,
     /// The current term.
     pub term: u64,
-    /// What this member is.
+    /// The role of this member.
     pub role: Role,
     /// Last entry known to be committed.
     pub commit: u64,
@@ -199,23 +199,23 @@ pub struct Status {
     pub persisted: u64,
     /// The leadership transferee, or 0 if there is no transfer.
     pub transferee: u64,
-    /// Whether the disk hangs and this member is silent.
+    /// Whether this member has stopped sending and receiving because its disk hangs.
     pub stalled: bool,
     /// Whether this member was removed: see [`crate::Driver::apply_conf_change`].
     pub removed: bool,
-    /// All members by ID, this one included. Only a leader knows the progress of the others.
+    /// All members, this one included, sorted by ID. Only a leader knows the progress of the others.
     pub peers: Vec<PeerStatus>,
 }
 
 /// A member as the leader sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
-    /// The member.
+    /// The ID of the peer.
     pub id: u64,
-    /// Last entry that it is known to have; 0 when this member is not the leader.
+    /// The last entry that the peer is known to have, or 0 when this member is not the leader.
     pub matched: u64,
-    /// Whether it has no vote.
+    /// Whether the peer is a learner, which has no vote.
     pub is_learner: bool,
-    /// Whether it sent a message within the last election timeout.
+    /// Whether the peer sent a message within the last election timeout.
     pub recent_active: bool,
 }

@@ -1,8 +1,8 @@
-//! The writer's cache of all keys in the buckets that it has split.
+//! The writer's cache of all keys in the count buckets (see `counts.rs`) that it has split.
 //!
 //! A created key costs two reads of the engine: a lookup that finds nothing, and its share of the scan that splits its
-//! bucket. Both may wait for the disk. But keys are mostly created where others were created before, and the first split
-//! there has seen them all. So the later ones need neither read.
+//! bucket. Both may wait for the disk. But keys are mostly created near earlier ones, and the first split of a bucket
+//! has read all its keys. With those cached, later creations in that bucket need neither read.
 
 use std::{collections::HashMap, hash::BuildHasher, hint::black_box};
 
@@ -13,17 +13,19 @@ use rustc_hash::FxBuildHasher;
 const MAX_BYTES: usize = if cfg!(test) { 100_000 } else { 4 << 20 };
 /// A bucket with a longer key is not cached.
 pub(crate) const MAX_KEY_BYTES: usize = 512;
-/// Once the cache is half full, it admits a bucket at one of this many splits. A list doubles the scan of its split, which
-/// is wasted when keys are created all over a large store. A busy place splits again soon.
+/// Once the cache is half full, only one in this many splits caches its bucket. Building a list doubles the cost of a
+/// split, which is wasted when keys are created all over a large store. A busy bucket splits often, so it is still
+/// cached soon.
 const SPLITS_PER_ADMISSION: u16 = 4;
 /// The memory of a list besides its keys.
-const LIST_BYTES: usize = 200;
+const LIST_OVERHEAD_BYTES: usize = 200;
+const LENGTH_PREFIX_BYTES: usize = 2;
 
 /// The keys of one bucket, in any order.
 #[derive(Debug, Default)]
 pub(crate) struct KeyList {
-    /// A short hash of each key. A lookup reads only these.
-    tags: Vec<u16>,
+    /// A short hash of each key. Lookups read only these, because they only need to prove that a key is absent.
+    hashes: Vec<u16>,
     /// The keys in the same order, each behind two bytes with its length.
     bytes: Vec<u8>,
 }
@@ -32,8 +34,8 @@ impl KeyList {
     /// `None` if a key is too long.
     pub fn of(keys: &[&[u8]]) -> Option<Self> {
         let mut list = Self {
-            tags: Vec::with_capacity(keys.len()),
-            bytes: Vec::with_capacity(keys.iter().map(|key| 2 + key.len()).sum()),
+            hashes: Vec::with_capacity(keys.len()),
+            bytes: Vec::with_capacity(keys.iter().map(|key| LENGTH_PREFIX_BYTES + key.len()).sum()),
         };
         keys.iter().all(|key| list.add(key)).then_some(list)
     }
@@ -41,7 +43,7 @@ impl KeyList {
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
         let mut rest = &self.bytes[..];
         std::iter::from_fn(move || {
-            let length = rest.split_off(..2)?.try_into().ok()?;
+            let length = rest.split_off(..LENGTH_PREFIX_BYTES)?.try_into().ok()?;
             rest.split_off(..usize::from(u16::from_ne_bytes(length)))
         })
     }
@@ -51,7 +53,7 @@ impl KeyList {
         if key.len() > MAX_KEY_BYTES {
             return false;
         }
-        self.tags.push(tag_of(key));
+        self.hashes.push(short_hash(key));
         self.bytes.extend((key.len() as u16).to_ne_bytes());
         self.bytes.extend_from_slice(key);
         true
@@ -59,46 +61,55 @@ impl KeyList {
 
     /// Removes a key, and returns whether it was there.
     pub fn remove(&mut self, key: &[u8]) -> bool {
-        let tag = tag_of(key);
+        let hash = short_hash(key);
+        // The search advances `end` to the offset after each key that it visits.
         let mut end = 0;
-        let found = self.iter().zip(&self.tags).position(|(other, other_tag)| {
-            end += 2 + other.len();
-            *other_tag == tag && other == key
-        });
+        let found = self
+            .iter()
+            .zip(&self.hashes)
+            .position(|(other, other_hash)| {
+                end += LENGTH_PREFIX_BYTES + other.len();
+                *other_hash == hash && other == key
+            });
         if let Some(position) = found {
-            self.tags.remove(position);
-            self.bytes.drain(end - key.len() - 2..end);
+            self.hashes.remove(position);
+            self.bytes.drain(end - key.len() - LENGTH_PREFIX_BYTES..end);
         }
         found.is_some()
     }
 
     /// Whether a key is certainly not in the list.
     pub fn lacks(&self, key: &[u8]) -> bool {
-        !self.tags.contains(&tag_of(key))
+        !self.hashes.contains(&short_hash(key))
     }
 
-    /// Brings into the processor's caches what a lookup reads, and where the next key is added.
+    /// Loads into the CPU caches the start, middle and end of the hashes for a lookup, and the last key for an insert.
     pub fn warm_cpu_cache(&self) {
-        let tags = [0, self.tags.len() / 2, self.tags.len().saturating_sub(1)];
-        black_box(tags.map(|position| self.tags.get(position).copied()));
+        let positions = [
+            0,
+            self.hashes.len() / 2,
+            self.hashes.len().saturating_sub(1),
+        ];
+        black_box(positions.map(|position| self.hashes.get(position).copied()));
         black_box(self.bytes.last().copied());
     }
 
     fn memory_bytes(&self) -> usize {
-        LIST_BYTES + 2 * self.tags.capacity() + self.bytes.capacity()
+        LIST_OVERHEAD_BYTES + size_of::<u16>() * self.hashes.capacity() + self.bytes.capacity()
     }
 }
 
-fn tag_of(key: &[u8]) -> u16 {
+fn short_hash(key: &[u8]) -> u16 {
     FxBuildHasher.hash_one(key) as u16
 }
 
-/// Lists by the first key of their bucket. Each change of a bucket must update its list, or take it.
+/// The key lists, by the first key of their bucket. Each change of a bucket must update its list, or remove it.
 #[derive(Debug, Default)]
 pub(crate) struct BucketKeys {
-    /// Each with the value of `changes` at its last change.
+    /// Each list with the value of `clock` at its last change.
     lists: HashMap<Bytes, (KeyList, u64)>,
-    changes: u64,
+    /// Advances with every change, so that the least recently changed lists can be evicted.
+    clock: u64,
     bytes: usize,
 }
 
@@ -107,42 +118,42 @@ impl BucketKeys {
         self.lists.is_empty()
     }
 
-    pub fn get(&self, first: &[u8]) -> Option<&KeyList> {
-        self.lists.get(first).map(|(list, _)| list)
+    pub fn get(&self, first_key: &[u8]) -> Option<&KeyList> {
+        self.lists.get(first_key).map(|(list, _)| list)
     }
 
-    /// Whether a bucket without a list gets one when `key` splits it.
+    /// Whether a bucket without a list gets one when `key` splits it. The key's hash serves as a random sample.
     pub fn admits(&self, key: &[u8]) -> bool {
-        self.bytes < MAX_BYTES / 2 || tag_of(key).is_multiple_of(SPLITS_PER_ADMISSION)
+        self.bytes < MAX_BYTES / 2 || short_hash(key).is_multiple_of(SPLITS_PER_ADMISSION)
     }
 
     /// Adds the list of a bucket that has none.
-    pub fn insert(&mut self, first: &[u8], list: KeyList) {
-        self.changes += 1;
-        self.bytes += first.len() + list.memory_bytes();
-        let first = Bytes::copy_from_slice(first);
-        self.lists.insert(first, (list, self.changes));
+    pub fn insert(&mut self, first_key: &[u8], list: KeyList) {
+        self.clock += 1;
+        self.bytes += first_key.len() + list.memory_bytes();
+        let first_key = Bytes::copy_from_slice(first_key);
+        self.lists.insert(first_key, (list, self.clock));
         self.evict();
     }
 
-    pub fn take(&mut self, first: &[u8]) -> Option<KeyList> {
-        let (list, _) = self.lists.remove(first)?;
-        self.bytes -= first.len() + list.memory_bytes();
+    pub fn take(&mut self, first_key: &[u8]) -> Option<KeyList> {
+        let (list, _) = self.lists.remove(first_key)?;
+        self.bytes -= first_key.len() + list.memory_bytes();
         Some(list)
     }
 
     /// Changes the list of a bucket, if it has one. The list is dropped if `change` returns false.
-    pub fn update(&mut self, first: &[u8], change: impl FnOnce(&mut KeyList) -> bool) {
-        let Some((list, changed)) = self.lists.get_mut(first) else {
+    pub fn update(&mut self, first_key: &[u8], change: impl FnOnce(&mut KeyList) -> bool) {
+        let Some((list, changed_at)) = self.lists.get_mut(first_key) else {
             return;
         };
-        self.changes += 1;
-        *changed = self.changes;
+        self.clock += 1;
+        *changed_at = self.clock;
         self.bytes -= list.memory_bytes();
-        let is_complete = change(list);
+        let keeps_list = change(list);
         self.bytes += list.memory_bytes();
-        if !is_complete {
-            self.take(first);
+        if !keeps_list {
+            self.take(first_key);
         }
         self.evict();
     }
@@ -150,10 +161,17 @@ impl BucketKeys {
     /// When the cache is full, drops the quarter of the lists that are unchanged for the longest time.
     fn evict(&mut self) {
         while self.bytes > MAX_BYTES {
-            let mut ages: Vec<u64> = self.lists.values().map(|(_, changed)| *changed).collect();
-            let last = *ages.select_nth_unstable(self.lists.len() / 4).1;
-            for (first, (list, _)) in self.lists.extract_if(|_, (_, changed)| *changed <= last) {
-                self.bytes -= first.len() + list.memory_bytes();
+            let mut change_times: Vec<u64> = self
+                .lists
+                .values()
+                .map(|(_, changed_at)| *changed_at)
+                .collect();
+            let (_, &mut last_evicted, _) = change_times.select_nth_unstable(self.lists.len() / 4);
+            for (first_key, (list, _)) in self
+                .lists
+                .extract_if(|_, (_, changed_at)| *changed_at <= last_evicted)
+            {
+                self.bytes -= first_key.len() + list.memory_bytes();
             }
         }
     }
@@ -168,16 +186,17 @@ mod tests {
         let mut cache = BucketKeys::default();
         cache.insert(b"busy", KeyList::default());
         for n in 0..1000_u32 {
-            let first = n.to_be_bytes();
-            cache.insert(&first, KeyList::of(&[&[7; 500]]).unwrap());
-            cache.update(b"busy", |list| list.add(&first));
+            let first_key = n.to_be_bytes();
+            cache.insert(&first_key, KeyList::of(&[&[7; 500]]).unwrap());
+            cache.update(b"busy", |list| list.add(&first_key));
             let bytes = cache
                 .lists
                 .iter()
-                .map(|(first, (list, _))| first.len() + list.memory_bytes());
+                .map(|(first_key, (list, _))| first_key.len() + list.memory_bytes());
             assert_eq!(cache.bytes, bytes.sum::<usize>());
             assert!(cache.bytes <= MAX_BYTES);
         }
+        // The list that changed in every round is complete, and the first of the others was evicted.
         assert_eq!(cache.get(b"busy").unwrap().iter().count(), 1000);
         assert!(cache.get(&[0; 4]).is_none());
     }

@@ -25,25 +25,28 @@ pub struct Changes {
 #[derive(Clone, Debug)]
 pub(crate) struct Change {
     pub revision: Revision,
-    /// The version that it replaced or deleted; [`Revision::NONE`] if it created the key.
+    /// The version that the change replaced or deleted; [`Revision::NONE`] if it created the key.
     pub superseded: Revision,
     pub kind: EventKind,
+    /// The key and the encoded KeyValue, as spans of the batch's buffer.
     pub key: Span,
     pub kv: Span,
+    /// The event's `prev_kv`: the version from before the whole request, which may be older than `superseded`.
     pub previous: Option<Previous>,
-    /// See [`Changes::growth`].
+    /// The bytes that the change adds to the size of all current KeyValues; negative if it frees some.
     pub growth: i64,
 }
 
 /// The version before a change.
 #[derive(Clone, Debug)]
 pub(crate) enum Previous {
-    /// Its KeyValue.
+    /// The encoded KeyValue of that version.
     Read(Bytes),
-    /// Its place in family `key`.
+    /// The revision under which family `key` has that version.
     Unread(Revision),
 }
 
+/// Lets [`Bytes`] share the buffer of a batch without a copy.
 struct BatchBytes(Arc<WriteBatch>);
 
 impl AsRef<[u8]> for BatchBytes {
@@ -70,23 +73,24 @@ impl Changes {
     /// The bytes of the events' KeyValues, with or without their previous versions. It reads no rows.
     pub fn event_bytes(&self, with_previous: bool) -> usize {
         let bytes = |change: &Change| {
-            let stored = match change.kind {
+            let stored_bytes = match change.kind {
                 EventKind::Put { .. } => change.kv.len() as i64,
                 EventKind::Delete => 0,
             };
-            let previous = (stored - change.growth) as usize;
-            change.kv.len() + if with_previous { previous } else { 0 }
+            // `growth` is the new stored size minus the previous one. A deleted key stores nothing, but has an event.
+            let previous_bytes = (stored_bytes - change.growth) as usize;
+            change.kv.len() + if with_previous { previous_bytes } else { 0 }
         };
         self.changes.iter().map(bytes).sum()
     }
 
-    /// Whether a key from `lower` up to `upper` was changed. It searches, and does not visit each change.
+    /// Whether a key from `lower` up to `upper` was changed. This is a binary search.
     pub fn touches(&self, lower: &[u8], upper: Option<&[u8]>) -> bool {
-        self.batch.range(Family::Cur, lower, upper).len() > 0
+        self.batch.range(Family::Current, lower, upper).len() > 0
     }
 
     /// The events. `view` is the state after the batch. Each event keeps the whole batch in memory. The previous
-    /// versions may be far larger than that: see [`Changes::event_bytes`].
+    /// versions may be far larger than the batch, so check [`Changes::event_bytes`] first.
     ///
     /// # Errors
     /// An engine error, or damage.
@@ -94,7 +98,7 @@ impl Changes {
         self.read_events(&self.changes, view)
     }
 
-    /// The same for one key.
+    /// Like [`Changes::events`], but only the events of one key.
     ///
     /// # Errors
     /// An engine error, or damage.
@@ -106,7 +110,7 @@ impl Changes {
         let changes = self
             .changes
             .iter()
-            .filter(|change| self.batch.read(change.key) == key);
+            .filter(|change| self.batch.bytes_at(change.key) == key);
         self.read_events(&changes.cloned().collect::<Vec<_>>(), view)
     }
 
@@ -120,13 +124,13 @@ impl Changes {
         self.changes.iter().map(|change| {
             (
                 change.revision.main,
-                self.batch.read(change.key),
+                self.batch.bytes_at(change.key),
                 change.growth,
             )
         })
     }
 
-    /// Each change with its key, as the recent changes keep it.
+    /// Each change as a [`RecentChange`], paired with its key.
     pub(crate) fn without_values(&self) -> impl Iterator<Item = (RecentChange, &[u8])> {
         self.changes.iter().map(|change| {
             let recent = RecentChange {
@@ -136,10 +140,11 @@ impl Changes {
                 // A key is part of a log entry, which is shorter than 4 GiB.
                 key_length: change.key.len() as u32,
             };
-            (recent, self.batch.read(change.key))
+            (recent, self.batch.bytes_at(change.key))
         })
     }
 
+    /// Converts changes to events, and reads the previous versions that the batch did not keep.
     fn read_events<S: Read>(
         &self,
         changes: &[Change],
@@ -149,24 +154,25 @@ impl Changes {
             Some(Previous::Unread(revision)) => Some(revision),
             _ => None,
         });
-        let mut read = view.reader().versions(unread)?.into_iter();
+        let mut fetched = view.reader().versions(unread)?.into_iter();
         Ok(self.to_events(changes, |previous| match previous {
             Previous::Read(kv) => Some(kv.clone()),
-            Previous::Unread(_) => read.next(),
+            Previous::Unread(_) => fetched.next(),
         }))
     }
 
+    /// Converts changes to events, grouped by revision. `read_previous` supplies each previous version.
     fn to_events(
         &self,
         changes: &[Change],
-        mut read: impl FnMut(&Previous) -> Option<Bytes>,
+        mut read_previous: impl FnMut(&Previous) -> Option<Bytes>,
     ) -> Vec<RevisionEvents> {
         let bytes = Bytes::from_owner(BatchBytes(Arc::clone(&self.batch)));
         let mut to_event = |change: &Change| Event {
             key: bytes.slice(change.key.range()),
             kind: change.kind,
             kv: bytes.slice(change.kv.range()),
-            prev: change.previous.as_ref().and_then(&mut read),
+            prev: change.previous.as_ref().and_then(&mut read_previous),
         };
         let revisions = changes.chunk_by(|a, b| a.revision.main == b.revision.main);
         revisions

@@ -30,7 +30,7 @@ pub struct CheckSummary {
     pub revision: i64,
     /// The compacted revision; -1 before the first compaction.
     pub compact_revision: i64,
-    /// The size of the rows in etcd's database, in bytes.
+    /// The bytes that the rows would take in an etcd database.
     pub bytes: i64,
     /// HashKV at the last revision.
     pub hash: KeyValueHash,
@@ -43,34 +43,34 @@ impl<S: Read> View<S> {
     /// # Errors
     /// [`Error::Damaged`] with the first inconsistent row, or an engine error.
     pub fn check(&self) -> Result<CheckSummary, Error> {
-        let (keys, leased) = self.check_keys()?;
-        let (superseded, changes) = self.check_history()?;
-        let (puts, tombstones, changed) = self.check_versions()?;
+        let (key_count, leased) = self.check_keys()?;
+        let (superseded_count, history_changes) = self.check_history()?;
+        let (puts, tombstones, uncompacted_versions) = self.check_versions()?;
 
         check_equal(
             "changes in the history since the last compaction",
-            changes,
+            history_changes,
             "versions since then",
-            changed,
+            uncompacted_versions,
         )?;
         check_equal(
             "versions that a key has or a change superseded",
-            keys + superseded,
+            key_count + superseded_count,
             "versions that are there",
             puts,
         )?;
 
-        let attached = count_rows(&self.snapshot, Family::LeaseKey)?;
+        let attachment_count = count_rows(&self.snapshot, Family::LeaseKey)?;
         check_equal(
             "keys with a lease",
             leased,
             "rows of family leasekey",
-            attached,
+            attachment_count,
         )?;
         self.check_bytes()?;
 
         Ok(CheckSummary {
-            keys,
+            keys: key_count,
             versions: puts + tombstones,
             leased,
             revision: self.revision(),
@@ -85,12 +85,12 @@ impl<S: Read> View<S> {
         let mut buckets = BucketCountCheck::new(self.counts.buckets().collect());
         let mut keys = 0;
         let mut leased = 0;
-        for_each_batch(&self.snapshot, Family::Cur, |batch| {
+        for_each_batch(&self.snapshot, Family::Current, |batch| {
             keys += batch.len() as u64;
             let mut entries = Vec::with_capacity(batch.len());
             for (key, row) in batch {
                 buckets.count(key)?;
-                entries.push((key, rows::decode_cur(row.clone())?));
+                entries.push((key, rows::decode_current(row.clone())?));
             }
             self.check_newest(&entries)?;
             leased += self.check_leases(&entries)?;
@@ -100,23 +100,25 @@ impl<S: Read> View<S> {
         Ok((keys, leased))
     }
 
+    /// Checks that each row of family `cur` agrees with its version in family `key`.
     fn check_newest(&self, entries: &[(&Bytes, Current)]) -> Result<(), Error> {
-        let places = entries.iter().map(|(_, current)| current.revision);
-        for ((key, current), row) in entries.iter().zip(self.versions(places)?) {
+        let revisions = entries.iter().map(|(_, current)| current.revision);
+        for ((key, current), row) in entries.iter().zip(self.versions(revisions)?) {
             let damaged = |problem: &str| {
                 let revision = current.revision;
                 damage_error(key, revision, &format!("the newest version {problem}"))
             };
             let row = row.ok_or_else(|| damaged("is missing"))?;
             let version = decode_kv(&row)?;
-            let same = match &current.encoded {
+            let same = match &current.inline_kv {
                 Some(encoded) => *encoded == row,
+                // Family `cur` stores a long KeyValue without its value.
                 None => {
-                    let index = KeyValue {
+                    let without_value = KeyValue {
                         value: Bytes::new(),
                         ..version.clone()
                     };
-                    index == current.kv
+                    without_value == current.kv
                 }
             };
             if !same || version.key != **key {
@@ -135,36 +137,38 @@ impl<S: Read> View<S> {
         let leases = with_lease
             .iter()
             .map(|(_, current)| rows::lease_key(current.kv.lease));
-        let exist = self.get_all(Family::Lease, leases.collect())?;
-        let items = with_lease
+        let lease_rows = self.get_all(Family::Lease, leases.collect())?;
+        let attachment_keys = with_lease
             .iter()
             .map(|(key, current)| rows::lease_attachment_key(current.kv.lease, key));
-        let attached = self.get_all(Family::LeaseKey, items.collect())?;
-        let mut count = 0;
-        for (((key, current), lease), item) in with_lease.iter().zip(exist).zip(attached) {
+        let attachment_rows = self.get_all(Family::LeaseKey, attachment_keys.collect())?;
+        let mut attached_count = 0;
+        for (((key, current), lease), attachment) in
+            with_lease.iter().zip(lease_rows).zip(attachment_rows)
+        {
             // As in etcd, a stored version may keep the ID of a lease that no longer exists.
-            match (lease.is_some(), item.is_some()) {
+            match (lease.is_some(), attachment.is_some()) {
                 (true, false) => {
                     let problem = format!("is not attached to its lease {:x}", current.kv.lease);
                     return Err(damage_error(key, current.revision, &problem));
                 }
-                (_, attached) => count += u64::from(attached),
+                (_, is_attached) => attached_count += u64::from(is_attached),
             }
         }
-        Ok(count)
+        Ok(attached_count)
     }
 
     /// Returns how many versions of keys were superseded and are still there, and how many changes
     /// there were since the last compaction.
     fn check_history(&self) -> Result<(u64, u64), Error> {
-        let finished = self.finished_compaction()?;
-        let mut count = 0;
+        let finished_revision = self.finished_compaction()?;
+        let mut superseded_count = 0;
         let mut changes = 0;
-        for_each_batch(&self.snapshot, Family::Hist, |batch| {
+        for_each_batch(&self.snapshot, Family::History, |batch| {
             let mut entries = Vec::with_capacity(batch.len());
             for (key, row) in batch {
-                let (key, superseding) = rows::decode_hist_key(key)?;
-                if superseding.main <= finished {
+                let (key, superseding) = rows::decode_history_key(key)?;
+                if superseding.main <= finished_revision {
                     return Err(damage_error(
                         &key,
                         superseding,
@@ -174,29 +178,33 @@ impl<S: Read> View<S> {
                 changes += u64::from(superseding.main > self.compacted);
                 entries.push((key, superseding, rows::decode_superseded(row)?));
             }
-            self.check_superseding(&entries)?;
-            count += self.check_superseded(&entries)?;
+            self.check_changes_exist(&entries)?;
+            superseded_count += self.check_superseded_versions(&entries)?;
             Ok(())
         })?;
-        Ok((count, changes))
+        Ok((superseded_count, changes))
     }
 
-    fn check_superseding(&self, entries: &[(Vec<u8>, Revision, Superseded)]) -> Result<(), Error> {
+    /// Checks that family `key` has each change of the history, as a put or a tombstone of the same key.
+    fn check_changes_exist(
+        &self,
+        entries: &[(Vec<u8>, Revision, Superseded)],
+    ) -> Result<(), Error> {
         let revisions = || entries.iter().map(|(_, superseding, _)| *superseding);
         let puts = self.versions(revisions())?;
-        let tombstones = revisions().map(|revision| {
+        let tombstone_keys = revisions().map(|revision| {
             let row = RowKey {
                 revision,
                 tombstone: true,
             };
             row.encode()
         });
-        let deletes = self.get_all(Family::Key, tombstones.collect())?;
-        for ((key, superseding, _), (put, delete)) in
-            entries.iter().zip(puts.into_iter().zip(deletes))
+        let tombstones = self.get_all(Family::Key, tombstone_keys.collect())?;
+        for ((key, superseding, _), (put, tombstone)) in
+            entries.iter().zip(puts.into_iter().zip(tombstones))
         {
             let row = put
-                .or(delete)
+                .or(tombstone)
                 .ok_or_else(|| damage_error(key, *superseding, "is missing"))?;
             if decode_kv(&row)?.key != *key {
                 return Err(damage_error(key, *superseding, "is another key's"));
@@ -205,10 +213,14 @@ impl<S: Read> View<S> {
         Ok(())
     }
 
-    fn check_superseded(&self, entries: &[(Vec<u8>, Revision, Superseded)]) -> Result<u64, Error> {
-        let created = |previous: &Superseded| previous.revision == Revision::NONE;
+    /// Checks that family `key` has each superseded version, with the recorded key and size. Returns their number.
+    fn check_superseded_versions(
+        &self,
+        entries: &[(Vec<u8>, Revision, Superseded)],
+    ) -> Result<u64, Error> {
+        let is_creation = |previous: &Superseded| previous.revision == Revision::NONE;
         for (key, superseding, previous) in entries {
-            if created(previous) && previous.row_bytes != 0 {
+            if is_creation(previous) && previous.row_bytes != 0 {
                 return Err(damage_error(
                     key,
                     *superseding,
@@ -216,12 +228,16 @@ impl<S: Read> View<S> {
                 ));
             }
         }
-        let previous: Vec<_> = entries
+        let replacements: Vec<_> = entries
             .iter()
-            .filter(|(_, _, previous)| !created(previous))
+            .filter(|(_, _, previous)| !is_creation(previous))
             .collect();
-        let versions = self.versions(previous.iter().map(|(_, _, previous)| previous.revision))?;
-        for ((key, _, previous), row) in previous.iter().zip(versions) {
+        let versions = self.versions(
+            replacements
+                .iter()
+                .map(|(_, _, previous)| previous.revision),
+        )?;
+        for ((key, _, previous), row) in replacements.iter().zip(versions) {
             let damaged = |problem: &str| damage_error(key, previous.revision, problem);
             let row = row.ok_or_else(|| damaged("was superseded and is missing"))?;
             let bytes = rows::row_bytes(previous.revision.encode().len(), row.len());
@@ -229,26 +245,25 @@ impl<S: Read> View<S> {
                 return Err(damaged("is not what was superseded"));
             }
         }
-        Ok(previous.len() as u64)
+        Ok(replacements.len() as u64)
     }
 
-    /// Returns the number of stored versions, the number of tombstones, and how many of either were written since the
-    /// last compaction.
+    /// Returns the numbers of stored puts, of stored tombstones, and of both written since the last compaction.
     fn check_versions(&self) -> Result<(u64, u64, u64), Error> {
         let mut puts = 0;
         let mut tombstones = 0;
-        let mut changed = 0;
+        let mut uncompacted_count = 0;
         let mut cursor = self.snapshot.scan(Family::Key, b"", None)?;
         while cursor.is_valid() {
-            let row = decode_row_key(cursor.key())?;
+            let row_key = decode_row_key(cursor.key())?;
             let kv = decode_kv(cursor.value())?;
-            let revision = row.revision;
+            let revision = row_key.revision;
             if revision.main > self.revision() {
                 let problem = format!("is above the store's revision {}", self.revision());
                 return Err(damage_error(&kv.key, revision, &problem));
             }
 
-            let is_consistent = if row.tombstone {
+            let is_consistent = if row_key.tombstone {
                 kv.mod_revision == 0 && kv.value.is_empty()
             } else if cursor.value().is_empty() {
                 // `etcdutl snapshot restore --bump-revision` leaves such an empty row.
@@ -268,19 +283,21 @@ impl<S: Read> View<S> {
                 ));
             }
 
-            changed += u64::from(revision.main > self.compacted);
-            if row.tombstone {
+            uncompacted_count += u64::from(revision.main > self.compacted);
+            if row_key.tombstone {
                 tombstones += 1;
             } else {
                 puts += 1;
             }
             cursor.next()?;
         }
-        Ok((puts, tombstones, changed))
+        Ok((puts, tombstones, uncompacted_count))
     }
 
+    /// Checks the size counters. The size in use must equal the pages of an empty etcd database plus the rows of all
+    /// families. The total size also includes freed space, so it may be larger.
     fn check_bytes(&self) -> Result<(), Error> {
-        let bytes = Counters::EMPTY.in_use + sum_row_bytes(&self.snapshot, |_| true)?;
+        let bytes = Counters::EMPTY.used_bytes + sum_row_bytes(&self.snapshot, |_| true)?;
         let counted = self.size_in_use();
         if counted == bytes && self.size() >= bytes {
             Ok(())
@@ -294,7 +311,10 @@ impl<S: Read> View<S> {
 
     /// The revision of the last finished compaction; -1 if there is none.
     fn finished_compaction(&self) -> Result<i64, Error> {
-        match self.snapshot.get(Family::Meta, rows::FINISHED_COMPACT)? {
+        match self
+            .snapshot
+            .get(Family::Meta, rows::FINISHED_COMPACT_KEY)?
+        {
             Some(row) => Ok(decode_row_key(&row)?.revision.main),
             None => Ok(-1),
         }
@@ -315,8 +335,9 @@ impl<S: Read> View<S> {
 
 /// Compares the counts of buckets with the keys, which arrive in order.
 struct BucketCountCheck {
-    /// The last one first.
+    /// The buckets that are not checked yet, in reverse order. The last one is the current bucket.
     remaining: Vec<(Bytes, u32)>,
+    /// The keys found so far in the current bucket.
     counted: u32,
 }
 
@@ -330,23 +351,28 @@ impl BucketCountCheck {
     }
 
     fn count(&mut self, key: &[u8]) -> Result<(), Error> {
-        while self.next_bucket().is_some_and(|(first, _)| *first <= key) {
-            self.close()?;
+        while self
+            .next_bucket()
+            .is_some_and(|(first_key, _)| *first_key <= key)
+        {
+            self.check_bucket_and_advance()?;
         }
         self.counted += 1;
         Ok(())
     }
 
+    /// The bucket after the current one, which is the second last in the reversed list.
     fn next_bucket(&self) -> Option<&(Bytes, u32)> {
         self.remaining.get(self.remaining.len().checked_sub(2)?)
     }
 
-    fn close(&mut self) -> Result<(), Error> {
+    /// Compares the current bucket's stored count with the keys found, and moves to the next bucket.
+    fn check_bucket_and_advance(&mut self) -> Result<(), Error> {
         let counted = std::mem::take(&mut self.counted);
         match self.remaining.pop() {
-            Some((first, stored)) if stored != counted => Err(Error::Damaged(format!(
+            Some((first_key, stored)) if stored != counted => Err(Error::Damaged(format!(
                 "{counted} keys are in the bucket of \"{}\", and family count says {stored}",
-                first.escape_ascii()
+                first_key.escape_ascii()
             ))),
             _ => Ok(()),
         }
@@ -354,13 +380,13 @@ impl BucketCountCheck {
 
     fn finish(mut self) -> Result<(), Error> {
         while !self.remaining.is_empty() {
-            self.close()?;
+            self.check_bucket_and_advance()?;
         }
         Ok(())
     }
 }
 
-/// Hands the rows of a family over in batches.
+/// Passes all rows of a family to `visit`, in batches.
 fn for_each_batch<R: Read>(
     rows: &R,
     family: Family,
@@ -390,12 +416,17 @@ fn count_rows<R: Read>(rows: &R, family: Family) -> Result<u64, Error> {
     Ok(count)
 }
 
-fn check_equal(what: &str, found: u64, other: &str, expected: u64) -> Result<(), Error> {
+fn check_equal(
+    found_label: &str,
+    found: u64,
+    expected_label: &str,
+    expected: u64,
+) -> Result<(), Error> {
     if found == expected {
         Ok(())
     } else {
         Err(Error::Damaged(format!(
-            "there are {found} {what}, and {expected} {other}"
+            "there are {found} {found_label}, and {expected} {expected_label}"
         )))
     }
 }
@@ -417,20 +448,23 @@ mod tests {
     use crate::{Engine, MemEngine, MemSnapshot, Store, WriteBatch};
 
     /// A store with history, a lease, tombstones and long values.
-    fn store() -> Arc<MemEngine> {
+    fn filled_engine() -> Arc<MemEngine> {
         let engine = Arc::new(MemEngine::default());
         let mut store = Store::open(Arc::clone(&engine)).unwrap();
         let mut writer = store.begin();
+        const LEASE: i64 = 7;
         writer
-            .put_row(Family::Lease, &rows::lease_key(7), b"x")
+            .put_row(Family::Lease, &rows::lease_key(LEASE), b"x")
             .unwrap();
         writer.commit().unwrap();
+        // Puts cycle through nine keys, of which "k5" has the lease. Every fourth value is long, and every tenth put is
+        // followed by a delete.
         for n in 0..40_usize {
             let mut writer = store.begin();
             let put = PutRequest {
                 key: format!("k{}", n % 9).into(),
                 value: vec![b'v'; if n % 4 == 0 { 2000 } else { 10 }].into(),
-                lease: if n % 9 == 5 { 7 } else { 0 },
+                lease: if n % 9 == 5 { LEASE } else { 0 },
                 ..PutRequest::default()
             };
             writer.put(&put).unwrap();
@@ -452,38 +486,40 @@ mod tests {
 
     #[test]
     fn check_finds_every_lost_or_changed_row() {
-        let checked = view(&store()).check().unwrap();
+        let checked = view(&filled_engine()).check().unwrap();
         assert!(checked.keys > 5 && checked.leased == 1, "{checked:?}");
         assert!(checked.versions > checked.keys, "{checked:?}");
 
-        let mut damaged = 0;
+        let mut damage_count = 0;
         for family in [
             Family::Key,
-            Family::Cur,
-            Family::Hist,
+            Family::Current,
+            Family::History,
             Family::Count,
             Family::LeaseKey,
         ] {
-            let rows = view(&store());
+            let rows = view(&filled_engine());
             let mut cursor = rows.snapshot().scan(family, b"", None).unwrap();
             while cursor.is_valid() {
                 let key = Bytes::copy_from_slice(cursor.key());
                 let value = cursor.value().to_vec();
-                let mut changes = vec![None];
+                // Each row is damaged in two ways, each in a new store: deleted (`None`), and changed.
+                let mut damages = vec![None];
                 if !value.is_empty() {
-                    let mut changed = value.clone();
+                    let mut changed_value = value.clone();
                     match family {
-                        // The content of an old version is stored nowhere else; only its length is.
-                        Family::Key => drop(changed.pop()),
-                        _ => changed[damaged % value.len()] ^= 1,
+                        // Other families record only the length of an old version, so the damage must change that.
+                        Family::Key => drop(changed_value.pop()),
+                        // The position of the flipped bit varies with the running count.
+                        _ => changed_value[damage_count % value.len()] ^= 1,
                     }
-                    changes.push(Some(changed));
+                    damages.push(Some(changed_value));
                 }
 
-                for change in changes {
-                    let engine = store();
+                for damage in damages {
+                    let engine = filled_engine();
                     let mut batch = WriteBatch::default();
-                    match &change {
+                    match &damage {
                         Some(value) => batch.put(family, key.clone(), value.clone()),
                         None => batch.delete(family, key.clone()),
                     }
@@ -491,16 +527,16 @@ mod tests {
                     // Some damage is already found when the store is opened.
                     let result =
                         Store::open(Arc::clone(&engine)).and_then(|store| store.view().check());
-                    let what = format!("{} {key:?} {change:?}", family.name());
+                    let what = format!("{} {key:?} {damage:?}", family.name());
                     assert!(
                         matches!(result, Err(Error::Damaged(_))),
                         "{what}: {result:?}"
                     );
-                    damaged += 1;
+                    damage_count += 1;
                 }
                 cursor.next().unwrap();
             }
         }
-        assert!(damaged > 100, "only {damaged}");
+        assert!(damage_count > 100, "only {damage_count}");
     }
 }

@@ -1,5 +1,5 @@
-//! The second half of compaction: deletes the rows that can no longer be read, in bounded batches, while requests are
-//! applied in between. Also the hash that etcd keeps of each compaction.
+//! Finishes the compactions that `Writer::compact` schedules. A *sweep* deletes the rows that can no longer be read, in
+//! bounded steps, while requests are applied in between. Also computes the hash that etcd keeps of each compaction.
 
 use rustc_hash::FxHashSet;
 
@@ -21,7 +21,7 @@ pub enum CompactionProgress {
     Idle,
     /// There is more to do.
     More,
-    /// All rows up to this revision are done.
+    /// The compaction at this revision has deleted all its rows.
     Finished(i64),
 }
 
@@ -36,8 +36,8 @@ pub(crate) struct Compactions {
     is_partly_swept: bool,
     /// The progress of [`Store::compaction_step`].
     sweep: Option<Sweep>,
-    /// Rows of family `key` deleted since the start.
-    pub deleted: u64,
+    /// The number of rows of family `key` deleted since the store was opened.
+    pub deleted_row_count: u64,
 }
 
 impl Compactions {
@@ -48,12 +48,12 @@ impl Compactions {
             scheduled,
             is_partly_swept: scheduled > finished,
             sweep: None,
-            deleted: 0,
+            deleted_row_count: 0,
         }
     }
 
-    /// Schedules a compaction. Returns the previous one if that is finished. Only then does the new hash cover every
-    /// revision in between, and only then does etcd keep it.
+    /// Schedules a compaction. Returns the revision of the previous one if that is finished. etcd keeps a hash of the
+    /// new compaction only in that case, because only then does the hash cover all revisions between the two.
     pub fn schedule(&mut self, revision: i64) -> Option<i64> {
         let previous = (!self.has_work()).then_some(self.finished);
         self.scheduled = revision;
@@ -67,7 +67,8 @@ impl Compactions {
 }
 
 impl<E: Engine> Store<E> {
-    /// Begins a sweep for all scheduled compactions, if there are any. Apply all its steps before the next one begins.
+    /// Begins a sweep for all scheduled compactions, if there are any. Apply all its steps before beginning another
+    /// sweep.
     pub fn begin_sweep(&self) -> Option<Sweep> {
         let Compactions {
             finished,
@@ -85,23 +86,26 @@ impl<E: Engine> Store<E> {
     /// # Errors
     /// An engine error.
     pub fn apply_sweep(&mut self, step: SweepStep) -> Result<CompactionProgress, Error> {
-        let to = step.to;
+        let compact_revision = step.compact_revision;
         self.compactions.is_partly_swept = true;
         let mut counters = self.view_ref().counters;
-        counters.count_row(-step.freed);
-        self.compactions.deleted += step.rows;
+        counters.add_to_size(-step.freed_bytes);
+        self.compactions.deleted_row_count += step.deleted_row_count;
 
         let mut batch = step.batch;
         if step.is_last {
-            let finished = Revision::start(to).encode();
-            let previous_row = self.engine().get(Family::Meta, rows::FINISHED_COMPACT)?;
+            let finished_row = Revision::start(compact_revision).encode();
+            // The first compaction creates the "finished" row, which adds to the size. Later ones only overwrite it.
+            let previous_row = self
+                .engine()
+                .get(Family::Meta, rows::FINISHED_COMPACT_KEY)?;
             if previous_row.is_none() {
-                counters.count_row(rows::row_bytes(
-                    rows::FINISHED_COMPACT.len(),
-                    finished.len(),
+                counters.add_to_size(rows::row_bytes(
+                    rows::FINISHED_COMPACT_KEY.len(),
+                    finished_row.len(),
                 ));
             }
-            batch.put(Family::Meta, rows::FINISHED_COMPACT, finished);
+            batch.put(Family::Meta, rows::FINISHED_COMPACT_KEY, finished_row);
             failpoint::COMPACT_BEFORE_SET_FINISHED.hit();
         } else if batch.is_empty() {
             return Ok(CompactionProgress::More);
@@ -114,18 +118,18 @@ impl<E: Engine> Store<E> {
 
         let progress = if step.is_last {
             failpoint::COMPACT_AFTER_SET_FINISHED.hit();
-            self.compactions.finished = to;
+            self.compactions.finished = compact_revision;
             self.compactions.is_partly_swept = false;
-            CompactionProgress::Finished(to)
+            CompactionProgress::Finished(compact_revision)
         } else {
             failpoint::COMPACT_AFTER_COMMIT_BATCH.hit();
             CompactionProgress::More
         };
-        self.republish(counters)?;
+        self.refresh_view(counters)?;
         Ok(progress)
     }
 
-    /// Reads and applies one step, for a caller without another thread.
+    /// Reads and applies one step, for a caller that does not read steps on a background thread.
     ///
     /// # Errors
     /// An engine error, or damage.
@@ -140,17 +144,18 @@ impl<E: Engine> Store<E> {
     }
 }
 
-/// The hash that etcd computes while it compacts: over the rows that remain and all rows since the previous compaction.
-/// It holds the state from before the first row was deleted, and any thread may compute it.
+/// A job that computes the hash that etcd takes while it compacts. The hash covers the older rows that this compaction
+/// keeps, and all rows since the previous compaction. The job holds a view from before any deletion, and runs on any
+/// thread.
 #[derive(Debug)]
 pub struct CompactionHash<S> {
     pub(crate) view: View<S>,
-    pub(crate) previous: i64,
+    pub(crate) previous_compaction: i64,
     pub(crate) revision: i64,
 }
 
 impl<S: Read> CompactionHash<S> {
-    /// The same hash over another handle of its snapshot, as [`View::map_snapshot`].
+    /// The same job with other read options for its snapshot; see [`View::map_snapshot`].
     #[must_use]
     pub fn map_snapshot(self, map: impl FnOnce(&S) -> S) -> Self
     where
@@ -165,7 +170,7 @@ impl<S: Read> CompactionHash<S> {
         self.revision
     }
 
-    /// Computes the hash and keeps it for [`View::hash_kv`]. `on_row` gets the bytes of each row that is read, and may
+    /// Computes the hash and keeps it for [`View::hash_kv`]. `on_row` gets the size of each row that is read, and may
     /// pause the thread.
     ///
     /// # Errors
@@ -173,18 +178,23 @@ impl<S: Read> CompactionHash<S> {
     pub fn compute(self, mut on_row: impl FnMut(usize)) -> Result<KeyValueHash, Error> {
         let rows = &self.view.snapshot;
         let upper = Revision::start(self.revision + 1).encode();
-        let superseded = find_superseded(rows, self.revision, self.previous, &mut on_row)?;
+        let superseded =
+            find_superseded(rows, self.revision, self.previous_compaction, &mut on_row)?;
         let has_surviving_rows = self.has_surviving_rows()?;
 
-        let mut hasher = Hasher::new(self.previous, self.revision);
+        let mut hasher = Hasher::new(self.previous_compaction, self.revision);
         let mut cursor = rows.scan(Family::Key, b"", Some(&upper))?;
         while cursor.is_valid() {
             let key = cursor.key();
             let value = cursor.value();
-            let row = decode_row_key(key)?;
-            let is_compacted = row.revision.main <= self.previous;
-            if !(is_compacted && has_surviving_rows && superseded.contains(&row.revision)) {
-                hasher.add(row, key, value);
+            let row_key = decode_row_key(key)?;
+            let predates_previous_compaction = row_key.revision.main <= self.previous_compaction;
+            // As in etcd, an old row is left out if this compaction deletes it, unless no row survives at all.
+            let is_filtered_out = predates_previous_compaction
+                && has_surviving_rows
+                && superseded.contains(&row_key.revision);
+            if !is_filtered_out {
+                hasher.add(row_key, key, value);
             }
             on_row(key.len() + value.len());
             cursor.next()?;
@@ -195,15 +205,11 @@ impl<S: Read> CompactionHash<S> {
         Ok(hash)
     }
 
-    /// etcd filters nothing when it has nothing to keep: no key alive, no tombstone at the
-    /// compacted revision itself.
+    /// Whether the compaction keeps any row: a live key, or a tombstone at the compacted revision itself. If it keeps
+    /// none, etcd filters no rows out of the hash, so Cairn does not either.
     fn has_surviving_rows(&self) -> Result<bool, Error> {
-        if self
-            .view
-            .reader()
-            .count(KeyRange::new(b"", &[0]), self.revision)?
-            > 0
-        {
+        let all_keys = KeyRange::new(b"", &[0]);
+        if self.view.reader().count(all_keys, self.revision)? > 0 {
             return Ok(true);
         }
 
@@ -221,7 +227,8 @@ impl<S: Read> CompactionHash<S> {
     }
 }
 
-/// The versions up to revision `compacted` that changes up to revision `until` have superseded.
+/// Finds the versions written by revision `compacted` and superseded by revision `until`. `on_row` gets the size of
+/// each row that is read, and may pause the thread.
 pub(crate) fn find_superseded<R: Read>(
     rows: &R,
     until: i64,
@@ -230,14 +237,14 @@ pub(crate) fn find_superseded<R: Read>(
 ) -> Result<FxHashSet<Revision>, Error> {
     let mut found = FxHashSet::default();
     if compacted < 0 {
-        // Before the first compaction, when the history is at its longest.
+        // Nothing is compacted yet. Skip the scan: the history is at its longest before the first compaction.
         return Ok(found);
     }
-    let mut cursor = rows.scan(Family::Hist, b"", None)?;
+    let mut cursor = rows.scan(Family::History, b"", None)?;
     while cursor.is_valid() {
         let key = cursor.key();
         let value = cursor.value();
-        let superseding = rows::superseding_of(key)?;
+        let superseding = rows::superseding_revision(key)?;
         let superseded = rows::decode_superseded(value)?.revision;
         if superseding.main <= until && superseded != Revision::NONE && superseded.main <= compacted
         {

@@ -1,9 +1,10 @@
-//! The suite that every [`Engine`] must pass, with a crash between any two calls of its script. The in-memory engine
-//! runs it here and RocksDB in crate `engine`, so the results of tests and the simulator hold for RocksDB too.
+//! The suite that every [`Engine`] must pass, including a crash after each write or flush of a fixed sequence. The
+//! in-memory engine runs it here and RocksDB in crate `engine`, so the results of tests and the simulator hold for
+//! RocksDB too.
 //!
 //! It panics with the guarantee that was broken. It is for tests only (feature `conformance`).
 
-// Every failure here is a failed test, and says which promise was broken.
+// Every failure here is a failed test, and says which guarantee was broken.
 #![allow(clippy::unwrap_used, clippy::missing_panics_doc)]
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -19,41 +20,41 @@ use crate::{
 };
 
 /// How the suite gets engines of the kind under test.
-pub trait Bench {
+pub trait EngineFactory {
     /// The kind under test.
     type Engine: Engine;
 
     /// A new, empty engine.
     fn open(&mut self) -> Self::Engine;
 
-    /// What is found after the process died with `engine` as it is now.
+    /// Simulates a crash of the process, and opens what it leaves of `engine`.
     fn crash(&mut self, engine: Self::Engine) -> Self::Engine;
 }
 
-/// Rows of all families: what an engine must look like.
+/// The rows of all families that an engine is expected to have.
 type Model = BTreeMap<(Family, Bytes), Bytes>;
 
 /// Batches that the crash script writes, and after which of them it flushes.
 const SCRIPT_BATCHES: u8 = 6;
 const FLUSH_AFTER: [u8; 2] = [2, 4];
-/// Random batches compared with the model, and a seed that makes every run the same.
+/// The number of random batches compared with the model.
 const RANDOM_BATCHES: usize = 200;
 const SEED: u64 = 0x00ca_1234;
-/// Changes of the store that is imported, and the rows of one batch of the import.
+/// The number of changes in the store that is imported.
 const IMPORTED_CHANGES: usize = 800;
-const IMPORT_BATCH: usize = 60;
+const ROWS_PER_IMPORT_BATCH: usize = 60;
 
 /// Runs the whole suite.
-pub fn check<B: Bench>(bench: &mut B) {
-    check_batches_apply_in_order(&bench.open());
-    check_scan_bounds(&bench.open());
-    check_random_batches(&bench.open());
-    check_snapshots_are_immutable(&bench.open());
-    check_flush_frees_memory(&bench.open());
-    for calls in 0..=script_calls() {
-        check_crash_leaves_a_prefix(bench, calls);
+pub fn check<B: EngineFactory>(factory: &mut B) {
+    check_batches_apply_in_order(&factory.open());
+    check_scan_bounds(&factory.open());
+    check_random_batches(&factory.open());
+    check_snapshots_are_immutable(&factory.open());
+    check_flush_frees_memory(&factory.open());
+    for calls in 0..=script_length() {
+        check_crash_leaves_a_prefix(factory, calls);
     }
-    check_import_equals_its_source(bench);
+    check_import_equals_its_source(factory);
 }
 
 /// A family, a key, and a value or a delete.
@@ -83,31 +84,31 @@ fn check_batches_apply_in_order<E: Engine>(engine: &E) {
     write(
         engine,
         vec![
-            put(Family::Cur, "a", "1"),
-            put(Family::Cur, "a", "2"),
+            put(Family::Current, "a", "1"),
+            put(Family::Current, "a", "2"),
             put(Family::Key, "a", "other family"),
-            put(Family::Cur, "b", "gone"),
-            delete(Family::Cur, "b"),
-            delete(Family::Cur, "never there"),
-            delete(Family::Cur, "c"),
-            put(Family::Cur, "c", ""),
+            put(Family::Current, "b", "gone"),
+            delete(Family::Current, "b"),
+            delete(Family::Current, "never there"),
+            delete(Family::Current, "c"),
+            put(Family::Current, "c", ""),
         ],
     );
     let expected = [Some(Bytes::from("2")), None, Some(Bytes::new())];
     let keys: [&[u8]; 3] = [b"a", b"b", b"c"];
-    assert_eq!(engine.multi_get(Family::Cur, &keys).unwrap(), expected);
+    assert_eq!(engine.multi_get(Family::Current, &keys).unwrap(), expected);
     for (key, expected) in keys.iter().zip(&expected) {
-        assert_eq!(&engine.get(Family::Cur, key).unwrap(), expected);
+        assert_eq!(&engine.get(Family::Current, key).unwrap(), expected);
     }
     let other = engine.get(Family::Key, b"a").unwrap();
     assert_eq!(other.as_deref(), Some(&b"other family"[..]));
-    assert_eq!(engine.multi_get(Family::Cur, &[]).unwrap(), []);
+    assert_eq!(engine.multi_get(Family::Current, &[]).unwrap(), []);
 }
 
 /// The keys of a scan.
 fn keys<R: Read>(read: &R, lower: &str, upper: Option<&str>) -> String {
     let upper = upper.map(str::as_bytes);
-    let rows = rows(read, Family::Cur, lower.as_bytes(), upper);
+    let rows = rows(read, Family::Current, lower.as_bytes(), upper);
     let keys: Vec<_> = rows
         .iter()
         .map(|(key, _)| String::from_utf8_lossy(key).into_owned())
@@ -136,10 +137,10 @@ fn rows<R: Read>(
 
 fn check_scan_bounds<E: Engine>(engine: &E) {
     assert_eq!(keys(engine, "", None), "");
-    let ops = ["a", "b", "bb", "c"].map(|key| put(Family::Cur, key, "v"));
+    let ops = ["a", "b", "bb", "c"].map(|key| put(Family::Current, key, "v"));
     write(engine, ops.to_vec());
     // A neighbour family must never be seen.
-    write(engine, vec![put(Family::Hist, "b", "v")]);
+    write(engine, vec![put(Family::History, "b", "v")]);
     for (lower, upper, expected) in [
         ("", None, "a b bb c"),
         ("b", None, "b bb c"),
@@ -180,9 +181,13 @@ fn apply(model: &mut Model, batch: &WriteBatch) {
 fn random_batch(rng: &mut StdRng) -> WriteBatch {
     let mut batch = WriteBatch::default();
     for _ in 0..rng.random_range(0..12) {
-        // Mostly one family, so that batches in a row change the same rows.
-        let any = Family::ALL[rng.random_range(0..Family::ALL.len())];
-        let family = if rng.random() { Family::Cur } else { any };
+        // Mostly one family, so that consecutive batches change the same rows.
+        let random_family = Family::ALL[rng.random_range(0..Family::ALL.len())];
+        let family = if rng.random() {
+            Family::Current
+        } else {
+            random_family
+        };
         // Few keys, so that rows are overwritten and deleted; zero and 0xff bytes among them.
         let bytes = [0, 1, 0x7f, 0xff];
         let length = rng.random_range(1..4);
@@ -219,49 +224,53 @@ fn check_random_batches<E: Engine>(engine: &E) {
     assert_eq!(contents(&engine.snapshot().unwrap()), model);
 }
 
-/// Compares each kind of read, in the family with the most changes.
-fn check_reads(read: &impl Read, model: &Model) {
-    let family = Family::Cur;
-    let all = model
+/// Compares each kind of read, in the family with the most changes. The bounds and keys use the bytes of the random
+/// keys. The looked-up keys are unsorted on purpose, and `[2]` never exists.
+fn check_reads(state: &impl Read, model: &Model) {
+    let family = Family::Current;
+    let family_rows = model
         .iter()
         .filter(|((row_family, _), _)| *row_family == family);
-    let all = all.map(|((_, key), value)| (key.clone(), value.clone()));
+    let family_rows = family_rows.map(|((_, key), value)| (key.clone(), value.clone()));
     for (lower, upper) in [(&[][..], None), (&[1], Some(&[0x7f, 1][..]))] {
         let is_within = |key: &Bytes| key >= lower && upper.is_none_or(|upper| key < upper);
-        let expected: Vec<_> = all.clone().filter(|(key, _)| is_within(key)).collect();
-        assert_eq!(rows(read, family, lower, upper), expected);
+        let expected: Vec<_> = family_rows
+            .clone()
+            .filter(|(key, _)| is_within(key))
+            .collect();
+        assert_eq!(rows(state, family, lower, upper), expected);
     }
     let keys: [&[u8]; 5] = [&[0xff], &[0], &[2], &[1], &[0x7f]];
     let expected = keys.map(|key| model.get(&(family, Bytes::copy_from_slice(key))).cloned());
-    assert_eq!(read.multi_get(family, &keys).unwrap(), expected);
-    assert_eq!(keys.map(|key| read.get(family, key).unwrap()), expected);
+    assert_eq!(state.multi_get(family, &keys).unwrap(), expected);
+    assert_eq!(keys.map(|key| state.get(family, key).unwrap()), expected);
 }
 
 fn check_snapshots_are_immutable<E: Engine>(engine: &E) {
-    write(engine, vec![put(Family::Cur, "a", "1")]);
+    write(engine, vec![put(Family::Current, "a", "1")]);
     let first = engine.snapshot().unwrap();
-    let seen = contents(&first);
+    let first_contents = contents(&first);
     write(
         engine,
         vec![
-            put(Family::Cur, "a", "2"),
-            put(Family::Cur, "b", "2"),
+            put(Family::Current, "a", "2"),
+            put(Family::Current, "b", "2"),
             put(Family::Meta, "applied", "2"),
         ],
     );
     let second = engine.snapshot().unwrap();
-    write(engine, vec![delete(Family::Cur, "a")]);
+    write(engine, vec![delete(Family::Current, "a")]);
     engine.flush_all(true).unwrap();
     engine.defragment().unwrap();
-    assert_eq!(contents(&first), seen, "a snapshot has moved");
+    assert_eq!(contents(&first), first_contents, "a snapshot has moved");
     assert_eq!(contents(&second).len(), 3, "a snapshot has moved");
-    assert_eq!(engine.get(Family::Cur, b"a").unwrap(), None);
+    assert_eq!(engine.get(Family::Current, b"a").unwrap(), None);
 
-    // Shared with another thread, and outliving the one it was cloned from.
+    // A clone works in another thread, and after the original is dropped.
     let shared = first.clone();
     drop(first);
     let reader = std::thread::spawn(move || contents(&shared));
-    assert_eq!(reader.join().unwrap(), seen);
+    assert_eq!(reader.join().unwrap(), first_contents);
 }
 
 fn check_flush_frees_memory<E: Engine>(engine: &E) {
@@ -294,6 +303,7 @@ fn store_to_import() -> Store<MemEngine> {
             };
             writer.delete_range(&request).unwrap();
         } else {
+            // One value in ten is too long to be inline in family `cur`, and one key in ten gets lease 1.
             let length = if rng.random_bool(0.1) { 2000 } else { 20 };
             let request = PutRequest {
                 key,
@@ -315,50 +325,51 @@ fn store_to_import() -> Store<MemEngine> {
     store
 }
 
-/// Imports a part of the rows of `key`; all of them for `None`.
-fn import<E: Engine>(engine: &E, view: &View<MemSnapshot>, part: Option<usize>) {
-    let all = |family| rows(view.snapshot(), family, b"", None);
-    let meta = all(Family::Meta)
+/// Imports a store. With `stop_after`, it stops after that many rows of family `key`, and does not finish the import.
+fn import<E: Engine>(engine: &E, view: &View<MemSnapshot>, stop_after: Option<usize>) {
+    let rows_of = |family| rows(view.snapshot(), family, b"", None);
+    let meta = rows_of(Family::Meta)
         .into_iter()
         .filter(|(key, _)| !is_internal_row(Family::Meta, key))
         .collect();
     let mut import = Import::begin(engine, meta).unwrap();
-    import.batch_rows = IMPORT_BATCH;
-    for (key, value) in all(Family::Lease) {
-        import.row(Family::Lease, key, value).unwrap();
+    import.batch_rows = ROWS_PER_IMPORT_BATCH;
+    for (key, value) in rows_of(Family::Lease) {
+        import.add_row(Family::Lease, key, value).unwrap();
     }
-    let versions = all(Family::Key).into_iter();
-    for (key, value) in versions.take(part.unwrap_or(usize::MAX)) {
-        import.version(key, value).unwrap();
+    let versions = rows_of(Family::Key).into_iter();
+    for (key, value) in versions.take(stop_after.unwrap_or(usize::MAX)) {
+        import.add_version(key, value).unwrap();
     }
-    if part.is_none() {
+    if stop_after.is_none() {
         import.finish().unwrap();
     }
 }
 
-fn check_import_equals_its_source<B: Bench>(bench: &mut B) {
+fn check_import_equals_its_source<B: EngineFactory>(factory: &mut B) {
     let store = store_to_import();
     let view = store.view();
 
-    let engine = bench.open();
-    import(&engine, &view, Some(3 * IMPORT_BATCH));
+    // A crash in the middle of an import leaves rows that do not open as a store.
+    let engine = factory.open();
+    import(&engine, &view, Some(3 * ROWS_PER_IMPORT_BATCH));
     engine.flush_all(true).unwrap();
-    let engine = bench.crash(engine);
+    let engine = factory.crash(engine);
     assert!(
         Store::open(Arc::new(engine)).is_err(),
         "a part of an import was taken for a store"
     );
 
-    let engine = bench.open();
+    let engine = factory.open();
     import(&engine, &view, None);
-    // All of it is durable by then.
-    let engine = bench.crash(engine);
+    // A finished import is durable, so the crash loses nothing.
+    let engine = factory.crash(engine);
     let imported = Store::open(Arc::new(engine)).unwrap().view();
 
-    let comparable_rows = |mut all: Model| {
+    let comparable_rows = |mut model: Model| {
         // The boundaries of the count buckets depend on the order in which keys were written.
-        all.retain(|(family, key), _| *family != Family::Count && !is_internal_row(*family, key));
-        all
+        model.retain(|(family, key), _| *family != Family::Count && !is_internal_row(*family, key));
+        model
     };
     assert_eq!(
         comparable_rows(contents(imported.snapshot())),
@@ -371,30 +382,32 @@ fn check_import_equals_its_source<B: Bench>(bench: &mut B) {
     }
 }
 
-/// The n-th batch of the script: a marker first, then rows of other families that say the same.
+/// The n-th batch of the script. It writes its number to the marker row "n" in family `meta`, and puts and deletes rows
+/// in other families, so that a torn batch shows.
 fn script_batch(n: u8) -> WriteBatch {
     let mut batch = WriteBatch::default();
     batch.put(Family::Meta, "n", vec![n]);
     batch.put(Family::Key, vec![n], "history");
-    batch.put(Family::Cur, "newest", vec![n]);
+    batch.put(Family::Current, "newest", vec![n]);
     batch.delete(Family::Key, vec![n.wrapping_sub(2)]);
     batch
 }
 
-fn script_calls() -> usize {
+fn script_length() -> usize {
     usize::from(SCRIPT_BATCHES) + FLUSH_AFTER.len()
 }
 
-/// Runs the first `calls` calls of the script, crashes, and looks at what is left; then goes on
-/// from there, since a restarted process does.
-fn check_crash_leaves_a_prefix<B: Bench>(bench: &mut B, calls: usize) {
-    let engine = bench.open();
+/// Runs the first `calls` writes and flushes of the script, crashes, and checks that a prefix of whole batches is left.
+/// Then it writes and crashes again, as a restarted process might.
+fn check_crash_leaves_a_prefix<B: EngineFactory>(factory: &mut B, calls: usize) {
+    let engine = factory.open();
+    // `states[n]` is the expected content after batch `n`.
     let mut states = vec![Model::new()];
-    let mut flushed = 0;
-    let mut done = 0;
+    let mut last_flushed_batch = 0;
+    let mut calls_made = 0;
 
-    'script: for n in 1..=SCRIPT_BATCHES {
-        if done == calls {
+    for n in 1..=SCRIPT_BATCHES {
+        if calls_made == calls {
             break;
         }
         let batch = script_batch(n);
@@ -402,46 +415,51 @@ fn check_crash_leaves_a_prefix<B: Bench>(bench: &mut B, calls: usize) {
         let mut state = states[usize::from(n) - 1].clone();
         apply(&mut state, &batch);
         states.push(state);
-        done += 1;
+        calls_made += 1;
         if FLUSH_AFTER.contains(&n) {
-            if done == calls {
-                break 'script;
+            if calls_made == calls {
+                break;
             }
             engine.flush_all(true).unwrap();
-            flushed = usize::from(n);
-            done += 1;
+            last_flushed_batch = usize::from(n);
+            calls_made += 1;
         }
     }
 
-    let persisted = engine
+    // The marker row "n" holds the number of the last batch.
+    let last_persisted_batch = engine
         .persisted(Family::Meta, b"n")
         .unwrap()
         .map_or(0, |n| usize::from(n[0]));
-    assert!(persisted >= flushed, "persisted() misses a flushed batch");
+    assert!(
+        last_persisted_batch >= last_flushed_batch,
+        "persisted() misses a flushed batch"
+    );
 
-    let engine = bench.crash(engine);
-    let surviving = engine
+    let engine = factory.crash(engine);
+    let last_surviving_batch = engine
         .get(Family::Meta, b"n")
         .unwrap()
         .map_or(0, |n| usize::from(n[0]));
     assert!(
-        surviving >= flushed,
+        last_surviving_batch >= last_flushed_batch,
         "after {calls} calls a crash lost a flushed batch"
     );
     assert!(
-        surviving >= persisted,
+        last_surviving_batch >= last_persisted_batch,
         "a crash lost what persisted() promised"
     );
     assert_eq!(
         contents(&engine),
-        states[surviving],
+        states[last_surviving_batch],
         "after {calls} calls a crash left a part of a batch"
     );
 
+    // The recovered engine must keep a further flushed batch. Its number, 9, is beyond those of the script.
     engine.write(script_batch(9)).unwrap();
     engine.flush_all(true).unwrap();
-    let again = bench.crash(engine);
-    let marker = again.get(Family::Meta, b"n").unwrap();
+    let recovered_again = factory.crash(engine);
+    let marker = recovered_again.get(Family::Meta, b"n").unwrap();
     assert_eq!(
         marker.as_deref(),
         Some(&[9][..]),

@@ -17,25 +17,28 @@ use crate::{
 };
 
 /// A bucket with more keys is split in two. Counting a range reads up to this many keys at either end.
-const BUCKET_KEYS: u32 = 128;
+const MAX_BUCKET_KEYS: u32 = 128;
 /// A bucket with fewer keys is merged with a neighbour, if the result is small enough.
-const SPARSE_KEYS: u32 = 16;
+const MERGE_THRESHOLD: u32 = 16;
 /// Two buckets may be merged if together they have at most this many keys.
-const JOINED_KEYS: u32 = 64;
+const MAX_MERGED_KEYS: u32 = 64;
 /// The initial number of keys in a bucket of an imported store: few buckets, each of which can still grow.
-pub(crate) const IMPORTED_KEYS: u32 = BUCKET_KEYS / 4 * 3;
+pub(crate) const KEYS_PER_IMPORTED_BUCKET: u32 = MAX_BUCKET_KEYS / 4 * 3;
 /// A chunk with more buckets is split in two.
-const CHUNK_BUCKETS: usize = 128;
+const MAX_CHUNK_BUCKETS: usize = 128;
 
-/// The first key of a bucket, up to the next bucket's, and how many keys it holds.
+/// A bucket's first key and its number of keys. The bucket ends where the next one begins.
 type Bucket = (Bytes, u32);
 
+/// Adjacent buckets.
 #[derive(Clone, Debug, Default)]
 struct Chunk {
-    /// The first key of each bucket. Most changes copy only the numbers.
+    /// The first key of each bucket. It is shared, because most changes of a chunk only need to copy `counts`.
     first_keys: Arc<FirstKeys>,
+    /// The number of keys in each bucket.
     counts: Vec<u32>,
-    keys: u64,
+    /// The sum of `counts`.
+    total: u64,
 }
 
 /// All buckets. The first one begins at the empty key, so every key has its bucket.
@@ -44,7 +47,7 @@ pub(crate) struct Counts {
     chunks: Arc<Vec<Arc<Chunk>>>,
 }
 
-/// The place of a bucket.
+/// The index of a bucket's chunk, and the bucket's index in that chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct BucketPosition {
     chunk: usize,
@@ -60,15 +63,17 @@ impl Counts {
             let count: [u8; 4] = cursor.value().try_into().map_err(|_| {
                 Error::Damaged(format!("a row of family count: {:02x?}", cursor.value()))
             })?;
-            let first = Bytes::copy_from_slice(cursor.key());
-            buckets.push((first, u32::from_be_bytes(count)));
+            let first_key = Bytes::copy_from_slice(cursor.key());
+            buckets.push((first_key, u32::from_be_bytes(count)));
             cursor.next()?;
         }
+        // A store without keys has no row for the first bucket yet.
         if buckets.first().is_none_or(|(first, _)| !first.is_empty()) {
             buckets.insert(0, (Bytes::new(), 0));
         }
+        // Chunks start half full, so that they can grow.
         let chunks = buckets
-            .chunks(CHUNK_BUCKETS / 2)
+            .chunks(MAX_CHUNK_BUCKETS / 2)
             .map(|buckets| Arc::new(Chunk::of(buckets.iter().cloned())));
         Ok(Self {
             chunks: Arc::new(chunks.collect()),
@@ -83,12 +88,12 @@ impl Counts {
         })
     }
 
-    /// All live keys.
+    /// The number of live keys.
     pub fn total(&self) -> u64 {
-        self.chunks.iter().map(|chunk| chunk.keys).sum()
+        self.chunks.iter().map(|chunk| chunk.total).sum()
     }
 
-    /// The live keys with `lower <= key < upper`. `rows` is the state that these counts are of.
+    /// The number of live keys with `lower <= key < upper`. `rows` is the state that these counts describe.
     pub fn count<R: Read>(
         &self,
         rows: &R,
@@ -98,39 +103,48 @@ impl Counts {
         if upper.is_some_and(|upper| upper <= lower) {
             return Ok(0);
         }
-        let first = self.find_bucket(lower);
+        let first_bucket = self.find_bucket(lower);
         let Some(upper) = upper else {
-            return Ok(self.total() - self.rank(rows, first, lower)?);
+            return Ok(self.total() - self.count_before_key(rows, first_bucket, lower)?);
         };
-        let last = self.find_bucket(upper);
-        if first == last {
-            return scan_count(rows, lower, upper);
+        let last_bucket = self.find_bucket(upper);
+        if first_bucket == last_bucket {
+            return count_by_scanning(rows, lower, upper);
         }
-        Ok(self.rank(rows, last, upper)? - self.rank(rows, first, lower)?)
+        Ok(self.count_before_key(rows, last_bucket, upper)?
+            - self.count_before_key(rows, first_bucket, lower)?)
     }
 
-    /// An upper bound of the live keys with `lower <= key < upper`, at most two buckets too high. Reads no rows.
-    pub fn at_most(&self, lower: &[u8], upper: Option<&[u8]>) -> u64 {
-        let end = match upper {
+    /// An upper bound of the number of live keys in `lower..upper`, at most two buckets too high. Reads no rows.
+    pub fn count_at_most(&self, lower: &[u8], upper: Option<&[u8]>) -> u64 {
+        let count_to_end = match upper {
             Some(upper) if upper <= lower => return 0,
             Some(upper) => {
-                let last = self.find_bucket(upper);
-                self.count_before(last) + u64::from(self.bucket(last).1)
+                let last_bucket = self.find_bucket(upper);
+                let (_, last_count) = self.bucket(last_bucket);
+                self.count_before_bucket(last_bucket) + u64::from(last_count)
             }
             None => self.total(),
         };
-        end - self.count_before(self.find_bucket(lower))
+        count_to_end - self.count_before_bucket(self.find_bucket(lower))
     }
 
-    /// The live keys before `key`, whose bucket is at `position`.
-    fn rank<R: Read>(&self, rows: &R, position: BucketPosition, key: &[u8]) -> Result<u64, Error> {
-        let first = self.bucket(position).0;
-        Ok(self.count_before(position) + scan_count(rows, first, key)?)
+    /// The number of live keys before `key`, whose bucket is at `position`.
+    fn count_before_key<R: Read>(
+        &self,
+        rows: &R,
+        position: BucketPosition,
+        key: &[u8],
+    ) -> Result<u64, Error> {
+        let first_key = self.first_key(position);
+        Ok(self.count_before_bucket(position) + count_by_scanning(rows, first_key, key)?)
     }
 
-    /// The live keys before the bucket at `position`.
-    fn count_before(&self, position: BucketPosition) -> u64 {
-        let chunks = self.chunks[..position.chunk].iter().map(|chunk| chunk.keys);
+    /// The number of live keys before the bucket at `position`.
+    fn count_before_bucket(&self, position: BucketPosition) -> u64 {
+        let chunks = self.chunks[..position.chunk]
+            .iter()
+            .map(|chunk| chunk.total);
         let buckets = self.chunks[position.chunk].counts[..position.bucket].iter();
         chunks.sum::<u64>() + buckets.map(|keys| u64::from(*keys)).sum::<u64>()
     }
@@ -141,14 +155,14 @@ impl Counts {
             .chunks
             .partition_point(starts_at_or_before)
             .saturating_sub(1);
-        let bucket = self.chunks[chunk].first_keys.count_until(key);
+        let started_buckets = self.chunks[chunk].first_keys.count_at_or_before(key);
         BucketPosition {
             chunk,
-            bucket: bucket.saturating_sub(1),
+            bucket: started_buckets.saturating_sub(1),
         }
     }
 
-    /// The place of the next bucket; `None` at the end.
+    /// The position of the next bucket; `None` at the end.
     fn next(&self, position: BucketPosition) -> Option<BucketPosition> {
         if position.bucket + 1 < self.chunks[position.chunk].counts.len() {
             return Some(BucketPosition {
@@ -162,6 +176,11 @@ impl Counts {
         })
     }
 
+    fn first_key(&self, position: BucketPosition) -> &[u8] {
+        self.chunks[position.chunk].first_keys.get(position.bucket)
+    }
+
+    /// The first key of a bucket, and its number of keys.
     fn bucket(&self, position: BucketPosition) -> (&[u8], u32) {
         let chunk = &self.chunks[position.chunk];
         (
@@ -170,23 +189,31 @@ impl Counts {
         )
     }
 
-    /// Whether `cached` shows that a key does not exist.
-    pub fn lacks(&self, cached: &BucketKeys, key: &[u8]) -> bool {
-        let list = || cached.get(self.bucket(self.find_bucket(key)).0);
-        !cached.is_empty() && list().is_some_and(|list| list.lacks(key))
+    /// Whether the cached `key_lists` prove that a key does not exist.
+    pub fn is_known_absent(&self, key_lists: &BucketKeys, key: &[u8]) -> bool {
+        let list = || key_lists.get(self.first_key(self.find_bucket(key)));
+        !key_lists.is_empty() && list().is_some_and(|list| list.lacks(key))
     }
 
-    /// Takes the `keys` for which [`Counts::lacks`] holds. Each step is done for all keys, so that their cache misses overlap.
-    pub fn take_absent<'a>(&self, cached: &BucketKeys, keys: &mut Vec<&'a [u8]>) -> Vec<&'a [u8]> {
-        if cached.is_empty() {
+    /// Removes from `keys` those for which [`Counts::is_known_absent`] holds, and returns them. Each step is done for
+    /// all keys, so that their CPU cache misses overlap.
+    pub fn take_absent<'a>(
+        &self,
+        key_lists: &BucketKeys,
+        keys: &mut Vec<&'a [u8]>,
+    ) -> Vec<&'a [u8]> {
+        if key_lists.is_empty() {
             return Vec::new();
         }
-        let places: Vec<_> = keys.iter().map(|key| self.find_bucket(key)).collect();
-        let buckets: Vec<_> = places
+        let positions: Vec<_> = keys.iter().map(|key| self.find_bucket(key)).collect();
+        let buckets: Vec<_> = positions
             .into_iter()
             .map(|position| self.bucket(position))
             .collect();
-        let lists: Vec<_> = buckets.iter().map(|(first, _)| cached.get(first)).collect();
+        let lists: Vec<_> = buckets
+            .iter()
+            .map(|(first_key, _)| key_lists.get(first_key))
+            .collect();
         lists
             .iter()
             .flatten()
@@ -197,65 +224,71 @@ impl Counts {
     }
 
     /// Accounts for a created key. The overlay must already have its row in `cur`.
-    pub fn count_created<R: Read>(
+    pub fn record_creation<R: Read>(
         &mut self,
         base: &R,
         overlay: &mut Overlay,
-        cached: &mut BucketKeys,
+        key_lists: &mut BucketKeys,
         key: &[u8],
     ) -> Result<(), Error> {
         let position = self.find_bucket(key);
-        let (first, before) = self.bucket(position);
-        cached.update(first, |list| list.add(key));
-        let keys = before + 1;
-        if keys <= BUCKET_KEYS {
-            self.set(position, keys, overlay);
+        let (first_key, old_count) = self.bucket(position);
+        key_lists.update(first_key, |list| list.add(key));
+        let key_count = old_count + 1;
+        if key_count <= MAX_BUCKET_KEYS {
+            self.set(position, key_count, overlay);
             return Ok(());
         }
 
-        let end = self.next(position).map(|next| self.bucket(next).0);
-        let half = keys / 2;
+        // The bucket is too large, so split it at its middle key.
+        let end = self.next(position).map(|next| self.first_key(next));
+        let half = key_count / 2;
         let rows = Overlaid { base, overlay };
-        let list = match cached.take(first) {
-            None if cached.admits(key) => read_list(&rows, first, end)?,
+        // A list of the bucket's keys gives the middle key, and is cached. Without a list, scan up to the middle.
+        let list = match key_lists.take(first_key) {
+            None if key_lists.admits(key) => read_list(&rows, first_key, end)?,
             list => list,
         };
         let middle = match list {
-            Some(list) => split_list(cached, first, &list, half)?,
-            None => nth_key(&rows, first, end, half)?,
+            Some(list) => split_list(key_lists, first_key, &list, half)?,
+            None => nth_key(&rows, first_key, end, half)?,
         };
 
         self.set(position, half, overlay);
-        self.insert(position, (middle, keys - half), overlay);
+        self.insert(position, (middle, key_count - half), overlay);
         Ok(())
     }
 
     /// Accounts for a deleted key.
-    pub fn count_deleted(
+    pub fn record_deletion(
         &mut self,
         overlay: &mut Overlay,
-        cached: &mut BucketKeys,
+        key_lists: &mut BucketKeys,
         key: &[u8],
     ) -> Result<(), Error> {
         let position = self.find_bucket(key);
-        cached.update(self.bucket(position).0, |list| list.remove(key));
-        let keys = self.bucket(position).1.checked_sub(1).ok_or_else(|| {
+        let (first_key, old_count) = self.bucket(position);
+        key_lists.update(first_key, |list| list.remove(key));
+        let key_count = old_count.checked_sub(1).ok_or_else(|| {
             Error::Damaged("a bucket of family count holds fewer keys than there are".to_owned())
         })?;
-        self.set(position, keys, overlay);
+        self.set(position, key_count, overlay);
 
-        if keys >= SPARSE_KEYS {
+        if key_count >= MERGE_THRESHOLD {
             return Ok(());
         }
+        // The bucket is sparse, so merge the next one into it if the result is small enough.
         if let Some(next) = self.next(position) {
-            let joined = keys + self.bucket(next).1;
-            if joined <= JOINED_KEYS {
-                let added = cached.take(self.bucket(next).0);
-                cached.update(self.bucket(position).0, |list| {
-                    added.is_some_and(|added| added.iter().all(|key| list.add(key)))
+            let (next_first_key, next_count) = self.bucket(next);
+            let merged_count = key_count + next_count;
+            if merged_count <= MAX_MERGED_KEYS {
+                // The merged bucket keeps a cached list only if both buckets had one: returning false drops the list.
+                let next_list = key_lists.take(next_first_key);
+                key_lists.update(self.first_key(position), |list| {
+                    next_list.is_some_and(|next_list| next_list.iter().all(|key| list.add(key)))
                 });
                 self.remove(next, overlay);
-                self.set(position, joined, overlay);
+                self.set(position, merged_count, overlay);
             }
         }
         Ok(())
@@ -265,22 +298,37 @@ impl Counts {
         Arc::make_mut(&mut Arc::make_mut(&mut self.chunks)[index])
     }
 
-    fn set(&mut self, position: BucketPosition, keys: u32, overlay: &mut Overlay) {
+    /// Sets a bucket's number of keys, in memory and in its row.
+    fn set(&mut self, position: BucketPosition, key_count: u32, overlay: &mut Overlay) {
         let chunk = self.chunk_mut(position.chunk);
-        let before = std::mem::replace(&mut chunk.counts[position.bucket], keys);
-        chunk.keys = chunk.keys - u64::from(before) + u64::from(keys);
-        let first = chunk.first_keys.get(position.bucket);
-        overlay.batch.put(Family::Count, first, encode(keys));
+        let old_count = std::mem::replace(&mut chunk.counts[position.bucket], key_count);
+        chunk.total = chunk.total - u64::from(old_count) + u64::from(key_count);
+        let first_key = chunk.first_keys.get(position.bucket);
+        overlay
+            .batch
+            .put(Family::Count, first_key, encode(key_count));
     }
 
-    fn insert(&mut self, previous: BucketPosition, (first, keys): Bucket, overlay: &mut Overlay) {
-        overlay.batch.put(Family::Count, &first, encode(keys));
+    /// Inserts a bucket after `previous`, and splits the chunk if it becomes too large.
+    fn insert(
+        &mut self,
+        previous: BucketPosition,
+        (first_key, key_count): Bucket,
+        overlay: &mut Overlay,
+    ) {
+        overlay
+            .batch
+            .put(Family::Count, &first_key, encode(key_count));
         let chunk = self.chunk_mut(previous.chunk);
-        chunk.keys += u64::from(keys);
-        chunk.first_keys = Arc::new(chunk.first_keys.with(previous.bucket + 1, &first));
-        chunk.counts.insert(previous.bucket + 1, keys);
-        if chunk.counts.len() > CHUNK_BUCKETS {
-            let half = CHUNK_BUCKETS / 2;
+        chunk.total += u64::from(key_count);
+        chunk.first_keys = Arc::new(
+            chunk
+                .first_keys
+                .with_inserted(previous.bucket + 1, &first_key),
+        );
+        chunk.counts.insert(previous.bucket + 1, key_count);
+        if chunk.counts.len() > MAX_CHUNK_BUCKETS {
+            let half = MAX_CHUNK_BUCKETS / 2;
             let buckets = || chunk.first_keys.iter().zip(chunk.counts.iter().copied());
             let tail = Chunk::of(buckets().skip(half));
             *chunk = Chunk::of(buckets().take(half));
@@ -290,10 +338,10 @@ impl Counts {
 
     fn remove(&mut self, position: BucketPosition, overlay: &mut Overlay) {
         let chunk = self.chunk_mut(position.chunk);
-        let first = chunk.first_keys.get(position.bucket);
-        overlay.batch.delete(Family::Count, first);
+        let first_key = chunk.first_keys.get(position.bucket);
+        overlay.batch.delete(Family::Count, first_key);
         chunk.first_keys = Arc::new(chunk.first_keys.without(position.bucket));
-        chunk.keys -= u64::from(chunk.counts.remove(position.bucket));
+        chunk.total -= u64::from(chunk.counts.remove(position.bucket));
         if chunk.counts.is_empty() {
             Arc::make_mut(&mut self.chunks).remove(position.chunk);
         }
@@ -304,40 +352,41 @@ impl Chunk {
     fn of<K: AsRef<[u8]>>(buckets: impl Iterator<Item = (K, u32)>) -> Self {
         let (first_keys, counts): (Vec<K>, Vec<u32>) = buckets.unzip();
         Self {
-            keys: counts.iter().map(|keys| u64::from(*keys)).sum(),
+            total: counts.iter().map(|count| u64::from(*count)).sum(),
             first_keys: Arc::new(first_keys.into_iter().collect()),
             counts,
         }
     }
 }
 
-/// The value of a row.
-pub(crate) fn encode(keys: u32) -> [u8; 4] {
-    keys.to_be_bytes()
+/// The value of a row of family `count`.
+pub(crate) fn encode(key_count: u32) -> [u8; 4] {
+    key_count.to_be_bytes()
 }
 
-fn scan_count<R: Read>(rows: &R, lower: &[u8], upper: &[u8]) -> Result<u64, Error> {
+fn count_by_scanning<R: Read>(rows: &R, lower: &[u8], upper: &[u8]) -> Result<u64, Error> {
     if lower == upper {
         return Ok(0);
     }
-    let mut keys = 0;
-    let mut cursor = rows.scan(Family::Cur, lower, Some(upper))?;
+    let mut key_count = 0;
+    let mut cursor = rows.scan(Family::Current, lower, Some(upper))?;
     while cursor.is_valid() {
-        keys += 1;
+        key_count += 1;
         cursor.next()?;
     }
-    Ok(keys)
+    Ok(key_count)
 }
 
-/// The keys of a bucket that splits; `None` if one is too long for a list, or if their number is not the counted one.
+/// The keys of a bucket that splits, which has exactly one key more than the maximum. Returns `None` if the scan finds
+/// fewer or more, or if a key is too long for a list.
 fn read_list<R: Read>(
     rows: &R,
-    first: &[u8],
+    first_key: &[u8],
     end: Option<&[u8]>,
 ) -> Result<Option<KeyList>, Error> {
     let mut list = KeyList::default();
-    let mut cursor = rows.scan(Family::Cur, first, end)?;
-    for _ in 0..=BUCKET_KEYS {
+    let mut cursor = rows.scan(Family::Current, first_key, end)?;
+    for _ in 0..=MAX_BUCKET_KEYS {
         if !cursor.is_valid() || !list.add(cursor.key()) {
             return Ok(None);
         }
@@ -346,10 +395,10 @@ fn read_list<R: Read>(
     Ok((!cursor.is_valid()).then_some(list))
 }
 
-/// Caches the lowest `n` keys of a bucket and its others as two buckets. Returns the first key of the second.
+/// Splits a bucket's list after its lowest `n` keys, and caches both parts. Returns the first key of the second part.
 fn split_list(
-    cached: &mut BucketKeys,
-    first: &[u8],
+    key_lists: &mut BucketKeys,
+    first_key: &[u8],
     list: &KeyList,
     n: u32,
 ) -> Result<Bytes, Error> {
@@ -358,10 +407,10 @@ fn split_list(
     if keys.len() <= n {
         return Err(missing_keys_error());
     }
-    let middle = *keys.select_nth_unstable(n).1;
-    for (first, keys) in [(first, &keys[..n]), (middle, &keys[n..])] {
+    let (_, &mut middle, _) = keys.select_nth_unstable(n);
+    for (first_key, keys) in [(first_key, &keys[..n]), (middle, &keys[n..])] {
         if let Some(list) = KeyList::of(keys) {
-            cached.insert(first, list);
+            key_lists.insert(first_key, list);
         }
     }
     Ok(Bytes::copy_from_slice(middle))
@@ -373,7 +422,7 @@ fn missing_keys_error() -> Error {
 
 /// The key that has `n` keys before it in the range.
 fn nth_key<R: Read>(rows: &R, lower: &[u8], upper: Option<&[u8]>, n: u32) -> Result<Bytes, Error> {
-    let mut cursor = rows.scan(Family::Cur, lower, upper)?;
+    let mut cursor = rows.scan(Family::Current, lower, upper)?;
     for _ in 0..n {
         cursor.next()?;
     }
@@ -392,6 +441,7 @@ mod tests {
     use super::*;
     use crate::{bucket_keys::MAX_KEY_BYTES, engine::Engine, mem::MemEngine};
 
+    /// The key with number `n`. Every 997th is too long for a cached list.
     fn key(n: u32) -> Vec<u8> {
         let padding = if n.is_multiple_of(997) {
             MAX_KEY_BYTES
@@ -405,54 +455,61 @@ mod tests {
     fn counts_match_a_set_across_restarts() {
         let engine = MemEngine::default();
         let mut counts = Counts::load(&engine).unwrap();
-        let mut cached = BucketKeys::default();
+        let mut key_lists = BucketKeys::default();
         let mut known_absent = 0;
         let mut set = BTreeSet::new();
         let mut rng = StdRng::seed_from_u64(7);
         // Grows to where buckets and chunks have split, then shrinks to where they have joined.
         for round in 0..180 {
-            let grow = if round < 60 { 0.9 } else { 0.02 };
+            let put_probability = if round < 60 { 0.9 } else { 0.02 };
             let mut overlay = Overlay::default();
             for _ in 0..4000 {
                 let key = key(rng.random_range(0..80_000));
-                if counts.lacks(&cached, &key) {
+                if counts.is_known_absent(&key_lists, &key) {
                     assert!(!set.contains(&key));
                     known_absent += 1;
                 }
-                if rng.random_bool(grow) {
+                if rng.random_bool(put_probability) {
                     if set.insert(key.clone()) {
-                        overlay.batch.put(Family::Cur, &key, "");
+                        overlay.batch.put(Family::Current, &key, "");
                         counts
-                            .count_created(&engine, &mut overlay, &mut cached, &key)
+                            .record_creation(&engine, &mut overlay, &mut key_lists, &key)
                             .unwrap();
                     }
                 } else if set.remove(&key) {
-                    overlay.batch.delete(Family::Cur, &key);
+                    overlay.batch.delete(Family::Current, &key);
                     counts
-                        .count_deleted(&mut overlay, &mut cached, &key)
+                        .record_deletion(&mut overlay, &mut key_lists, &key)
                         .unwrap();
                 }
             }
             engine.write(overlay.batch).unwrap();
 
+            // As after a restart, read the counts from their rows.
             if round % 7 == 0 {
                 counts = Counts::load(&engine).unwrap();
             }
             assert_eq!(counts.total(), set.len() as u64);
 
+            // Each cached list has exactly the keys of its bucket.
             let mut live = set.iter().map(Vec::as_slice);
-            for (first, keys) in counts.buckets() {
-                let keys: Vec<_> = live.by_ref().take(keys as usize).collect();
-                if let Some(list) = cached.get(&first) {
+            for (first_key, key_count) in counts.buckets() {
+                let keys: Vec<_> = live.by_ref().take(key_count as usize).collect();
+                if let Some(list) = key_lists.get(&first_key) {
                     itertools::assert_equal(itertools::sorted(list.iter()), keys);
                 }
             }
 
+            // The batched lookup agrees with the single one.
             let sought: Vec<_> = (0..100).map(|_| key(rng.random_range(0..80_000))).collect();
             let mut sought: Vec<_> = sought.iter().map(Vec::as_slice).collect();
-            let expected = sought.iter().partition(|key| counts.lacks(&cached, key));
-            assert_eq!((counts.take_absent(&cached, &mut sought), sought), expected);
+            let expected = sought
+                .iter()
+                .partition(|key| counts.is_known_absent(&key_lists, key));
+            let absent = counts.take_absent(&key_lists, &mut sought);
+            assert_eq!((absent, sought), expected);
 
+            // Random ranges are counted exactly, and the estimate is at most two buckets too high.
             for _ in 0..5 {
                 let a = rng.random_range(0..80_000);
                 let b = rng.random_range(0..80_000);
@@ -465,17 +522,18 @@ mod tests {
                 };
                 let counted = counts.count(&engine, &lower, Some(&upper)).unwrap();
                 assert_eq!(counted, expected as u64);
-                let upper_bound = counts.at_most(&lower, Some(&upper));
-                let surplus = 2 * u64::from(BUCKET_KEYS);
+                let estimate = counts.count_at_most(&lower, Some(&upper));
+                let surplus = 2 * u64::from(MAX_BUCKET_KEYS);
                 assert!(
-                    (counted..=counted + surplus).contains(&upper_bound),
-                    "{upper_bound}"
+                    (counted..=counted + surplus).contains(&estimate),
+                    "{estimate}"
                 );
                 let counted = counts.count(&engine, &lower, None).unwrap();
                 assert_eq!(counted, set.range(lower..).count() as u64);
             }
         }
 
+        // The cache was in use, most keys were deleted again, and their buckets were merged.
         assert!(known_absent > 10_000, "{known_absent}");
         assert!(set.len() < 8000);
         let buckets = counts.buckets().count();

@@ -14,13 +14,13 @@ use crate::batch::WriteBatch;
 pub enum Family {
     /// Revision → the encoded KeyValue, as in etcd's `key` bucket.
     Key,
-    /// User key → where its newest version is.
-    Cur,
-    /// User key · superseding revision → the revision that it superseded.
-    Hist,
-    /// First key of a bucket of adjacent keys → how many keys it holds.
+    /// User key → its newest version. Named `cur` on disk and in messages.
+    Current,
+    /// User key + revision of a change → the revision that it superseded. Named `hist` on disk and in messages.
+    History,
+    /// First key of a group of adjacent keys → how many keys the group has. See `counts.rs`.
     Count,
-    /// Lease · user key → nothing: the keys attached to a lease.
+    /// Lease ID + user key → nothing: the keys attached to a lease.
     LeaseKey,
     /// Counters, the applied index, and etcd's `meta` bucket.
     Meta,
@@ -44,13 +44,14 @@ pub enum Family {
 
 impl Family {
     /// The families that are derived from others and that etcd does not have.
-    pub(crate) const DERIVED: [Self; 4] = [Self::Cur, Self::Hist, Self::Count, Self::LeaseKey];
+    pub(crate) const DERIVED: [Self; 4] =
+        [Self::Current, Self::History, Self::Count, Self::LeaseKey];
 
-    /// Every family, in the order of their numbers.
+    /// Every family, in the order of declaration, so that `family as usize` is its index.
     pub const ALL: [Self; 14] = [
         Self::Key,
-        Self::Cur,
-        Self::Hist,
+        Self::Current,
+        Self::History,
         Self::Count,
         Self::LeaseKey,
         Self::Meta,
@@ -64,12 +65,12 @@ impl Family {
         Self::AuthRoles,
     ];
 
-    /// The name on disk. It never changes: a data directory is found by it.
+    /// The name on disk. It must never change, because existing data directories store the family under it.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Key => "key",
-            Self::Cur => "cur",
-            Self::Hist => "hist",
+            Self::Current => "cur",
+            Self::History => "hist",
             Self::Count => "count",
             Self::LeaseKey => "leasekey",
             Self::Meta => "meta",
@@ -89,15 +90,15 @@ impl Family {
 /// give correct responses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EngineError {
-    /// What was being done, as "read a row of family cur".
+    /// The action that failed, for example "read a row of family cur".
     pub action: String,
     /// The message of the engine or the operating system.
     pub cause: String,
-    /// What is at fault.
+    /// The kind of failure, which decides what can be done about it.
     pub fault: Fault,
 }
 
-/// The cause of a fatal error, classified by what can be done about it.
+/// The kind of a fatal error, classified by what can be done about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// The disk has lost data, or returns different data than was written.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::engine::EngineError;
 
-/// The first five variants are responses to the client, four of them in etcd's words. The others are fatal.
+/// An error of the store. The variants before `Engine` are responses to the client. The others are fatal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
     /// The revision is older than the compacted revision.
@@ -15,7 +15,7 @@ pub enum Error {
     FutureRevision,
     /// A put names a lease that does not exist.
     LeaseNotFound,
-    /// A put keeps the value or the lease of a key that does not exist.
+    /// A put has `ignore_value` or `ignore_lease`, but its key does not exist.
     KeyNotFound,
     /// More would be read than the caller allows.
     TooLong,

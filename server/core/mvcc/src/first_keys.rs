@@ -1,17 +1,17 @@
-//! The first keys of a chunk of buckets, in one buffer. Each created key is searched among them. With an allocation for
-//! each, every step of that search would miss the processor's caches.
+//! The first keys of a chunk of buckets, in one buffer. Creating a key searches them for its bucket. If each first key
+//! had its own allocation, every step of that search would miss the processor's caches.
 
-use crate::sort::{abbreviate, common_bytes};
+use crate::sort::{abbreviate, common_prefix_len};
 
 /// Keys in ascending order.
 #[derive(Debug, Default)]
 pub(crate) struct FirstKeys {
     bytes: Vec<u8>,
-    /// Where each key ends.
+    /// The offset in `bytes` at which each key ends.
     ends: Vec<usize>,
     /// The length of the prefix that all keys have.
     prefix_len: usize,
-    /// The abbreviation of what follows it in each key. Most searches read only these.
+    /// For each key, the first bytes after that prefix, as a number with the same order. Most searches read only these.
     abbreviations: Vec<u64>,
 }
 
@@ -26,12 +26,14 @@ impl FirstKeys {
     }
 
     /// The number of keys up to and including `key`.
-    pub fn count_until(&self, key: &[u8]) -> usize {
+    pub fn count_at_or_before(&self, key: &[u8]) -> usize {
         let prefix = &self.bytes[..self.prefix_len];
         let Some(rest) = key.strip_prefix(prefix) else {
+            // Without the common prefix, the key sorts before or after all keys.
             return if key < prefix { 0 } else { self.ends.len() };
         };
         let abbreviation = abbreviate(rest);
+        // A binary search that compares the keys' leading bytes as numbers, and whole keys only if those are equal.
         let mut low = 0;
         let mut high = self.ends.len();
         while low < high {
@@ -47,7 +49,7 @@ impl FirstKeys {
     }
 
     /// A copy with `key` at position `index`.
-    pub fn with(&self, index: usize, key: &[u8]) -> Self {
+    pub fn with_inserted(&self, index: usize, key: &[u8]) -> Self {
         let before = self.iter().take(index);
         let after = self.iter().skip(index);
         before.chain([key]).chain(after).collect()
@@ -70,8 +72,9 @@ impl<K: AsRef<[u8]>> FromIterator<K> for FirstKeys {
         }
         first_keys.bytes.shrink_to_fit();
         first_keys.ends.shrink_to_fit();
+        // The keys are sorted, so all of them have the prefix that the first and the last share.
         if let Some(last) = first_keys.ends.len().checked_sub(1) {
-            first_keys.prefix_len = common_bytes(first_keys.get(0), first_keys.get(last));
+            first_keys.prefix_len = common_prefix_len(first_keys.get(0), first_keys.get(last));
         }
         let suffixes = first_keys.iter().map(|key| &key[first_keys.prefix_len..]);
         first_keys.abbreviations = suffixes.map(abbreviate).collect();
@@ -95,7 +98,10 @@ mod tests {
             let set = BTreeSet::from_iter(similar_keys(&mut rng, count));
             let first_keys: FirstKeys = set.iter().collect();
             for key in set.iter().cloned().chain(similar_keys(&mut rng, 50)) {
-                assert_eq!(first_keys.count_until(&key), set.range(..=key).count());
+                assert_eq!(
+                    first_keys.count_at_or_before(&key),
+                    set.range(..=key).count()
+                );
             }
         }
     }

@@ -9,17 +9,17 @@ use crate::{
     store::View,
 };
 
-/// Hashes of compactions that are kept.
-pub(crate) const KEPT_HASHES: usize = 10;
+/// Maximum number of compaction hashes that are kept, as in etcd.
+pub(crate) const MAX_KEPT_HASHES: usize = 10;
 
 /// A hash, with the revisions that it covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyValueHash {
     /// CRC-32C.
     pub hash: u32,
-    /// The compacted revision that it counts from; -1 before the first compaction.
+    /// The compacted revision when the hash was taken; -1 before the first compaction.
     pub compact_revision: i64,
-    /// The revision up to which rows count.
+    /// The last revision whose rows are included.
     pub revision: i64,
 }
 
@@ -42,11 +42,11 @@ impl Hasher {
 
     /// Adds a row. A tombstone at the compacted revision does not count: versions of etcd differ
     /// in whether they still have it.
-    pub fn add(&mut self, row: RowKey, key: &[u8], value: &[u8]) {
-        if row.tombstone && row.revision.main == self.compact_revision {
+    pub fn add(&mut self, row_key: RowKey, encoded_key: &[u8], value: &[u8]) {
+        if row_key.tombstone && row_key.revision.main == self.compact_revision {
             return;
         }
-        self.crc = crc32c::crc32c_append(self.crc, key);
+        self.crc = crc32c::crc32c_append(self.crc, encoded_key);
         self.crc = crc32c::crc32c_append(self.crc, value);
     }
 
@@ -77,7 +77,7 @@ impl<S: Read> View<S> {
         }
         match revision {
             0 => self.hash_at(self.revision()),
-            // As in etcd: no row is that old.
+            // As in etcd, a negative revision gives the hash of no rows.
             ..0 => Ok(Hasher::new(self.compacted, revision).finish()),
             _ => self.hash_at(revision),
         }
@@ -85,11 +85,12 @@ impl<S: Read> View<S> {
 
     fn hash_at(&self, revision: i64) -> Result<KeyValueHash, Error> {
         let compacted = self.compacted;
-        // Up to the compacted revision, only rows that are alive at `revision` count. If no key is alive, all rows
-        // that a finished compaction leaves count.
-        let any_alive = self.reader().count(KeyRange::new(b"", &[0]), revision)? > 0;
-        let counts_until = if any_alive { revision } else { compacted };
-        let superseded = find_superseded(&self.snapshot, counts_until, compacted, drop)?;
+        // Of the rows up to the compacted revision, the hash includes only those alive at `revision`. If no key is
+        // alive, etcd filters nothing, so the hash includes every row that a finished compaction would keep.
+        let all_keys = KeyRange::new(b"", &[0]);
+        let any_alive = self.reader().count(all_keys, revision)? > 0;
+        let superseded_by = if any_alive { revision } else { compacted };
+        let superseded = find_superseded(&self.snapshot, superseded_by, compacted, |_row_size| {})?;
 
         let mut hasher = Hasher::new(compacted, revision);
         let upper = Revision::start(revision + 1).encode();
@@ -97,7 +98,8 @@ impl<S: Read> View<S> {
         while cursor.is_valid() {
             let row = decode_row_key(cursor.key())?;
             let is_compacted = row.revision.main <= compacted;
-            if !(is_compacted && (row.tombstone || superseded.contains(&row.revision))) {
+            let is_dead = || row.tombstone || superseded.contains(&row.revision);
+            if !(is_compacted && is_dead()) {
                 hasher.add(row, cursor.key(), cursor.value());
             }
             cursor.next()?;

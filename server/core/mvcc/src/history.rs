@@ -1,5 +1,5 @@
-//! Past events for watchers, in revision order. The recent changes show which rows of family `key` are wanted. Before
-//! they begin, all rows of that family are scanned.
+//! Past events for watchers, in revision order. For recent changes, the keys are in memory, so only the wanted rows of
+//! family `key` are read. For older changes, all rows of that family are scanned.
 
 use std::ops::Range;
 
@@ -18,29 +18,29 @@ use crate::{
     store::View,
 };
 
-/// What an event counts for in a piece besides its bytes. It bounds the number of small events.
+/// The bytes that each event adds to the size of a piece besides its own. This bounds the number of small events.
 const EVENT_OVERHEAD: usize = size_of::<(Revision, Event)>();
 
-/// What a recent change counts for in a piece if it is skipped. It bounds the time that one piece takes.
+/// The bytes that a skipped recent change adds to the size of a piece. This bounds the time that one piece takes.
 const SKIPPED_CHANGE_BYTES: usize = 32;
 
 /// What a reader of the history wants of one change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Selection {
-    /// Nothing.
+    /// The reader does not want the change.
     Skip,
-    /// Its event, without the previous version.
+    /// The reader wants the event, without the previous version.
     Event,
-    /// Its event with the previous version. A change up to the compacted revision has none.
+    /// The reader wants the event with the previous version, unless a compaction has deleted that version.
     EventWithPrevious,
 }
 
 /// The selected events of a part of the history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HistoryPiece {
-    /// The events with their places, in order.
+    /// The events with their revisions, in order.
     pub events: Vec<(Revision, Event)>,
-    /// The first place that was not read. If that is within a revision, its `sub` is not 0.
+    /// The first change that was not read. If the piece ends within a revision, `next.sub` is not 0.
     pub next: Revision,
 }
 
@@ -48,38 +48,42 @@ pub struct HistoryPiece {
 struct PieceBuilder {
     events: Vec<(Revision, Event)>,
     max_bytes: usize,
+    /// The size of the piece so far. Skipped changes count too.
     bytes: usize,
-    /// The revision of the last change, and the part of `bytes` that its changes have.
+    /// The main revision of the last change.
     last_revision: Option<i64>,
+    /// The part of `bytes` that belongs to `last_revision`.
     revision_bytes: usize,
 }
 
 impl PieceBuilder {
-    /// Begins the next change. If the piece is full, returns where the next piece starts instead.
+    /// Call this before each change. If the piece is full, returns where the next piece starts, and the change must not
+    /// be added. The first change always fits.
     fn begin_change(&mut self, change: Revision) -> Option<Revision> {
         let last_revision = self.last_revision.replace(change.main)?;
         if last_revision == change.main {
+            // A revision is split only if it exceeds the limit by itself.
             return (self.revision_bytes >= self.max_bytes).then_some(change);
         }
         self.revision_bytes = 0;
         (self.bytes >= self.max_bytes).then_some(Revision::start(change.main))
     }
 
-    fn count(&mut self, bytes: usize) {
+    fn add_bytes(&mut self, bytes: usize) {
         self.bytes += bytes;
         self.revision_bytes += bytes;
     }
 
     fn push(&mut self, change: Revision, event: Event) {
-        self.count(event.bytes() + EVENT_OVERHEAD);
+        self.add_bytes(event.bytes() + EVENT_OVERHEAD);
         self.events.push((change, event));
     }
 }
 
 impl<S: Read> View<S> {
-    /// The events from `from` on that `select` chooses by their revision and key. The piece passes at least one change if
-    /// there is one. It ends with the revision in which it has read `max_bytes`, or within a revision that has so many by
-    /// itself.
+    /// Reads a piece of history from `from` on, with the events that `select` chooses by their revision and key. The
+    /// piece covers at least one change if there is one. It ends after the revision in which it reaches `max_bytes`, or
+    /// within a revision that is so large by itself.
     ///
     /// # Errors
     /// [`Error::Compacted`] when `from` is older than the compacted revision, or an engine error.
@@ -101,20 +105,23 @@ impl<S: Read> View<S> {
             revision_bytes: 0,
         };
 
-        // Some rows of the compacted revision may be deleted already, which only a scan shows.
-        let first_complete = from.max(Revision::start(self.compacted + 1));
-        let window = self.recent.between(first_complete, self.revision());
-        let mut next = self.scan_changes(from..window.start, &mut select, &mut piece)?;
-        if next.is_none() {
-            next = self.look_up_changes(&window, &mut select, &mut piece)?;
+        // The recent changes are used only after the compacted revision. They still list that revision's changes, but a
+        // compaction may have deleted some of its rows. Everything before the window is scanned.
+        let first_uncompacted = from.max(Revision::start(self.compacted + 1));
+        let window = self.recent.between(first_uncompacted, self.revision());
+        let mut next_piece_start =
+            self.scan_changes(from..window.start, &mut select, &mut piece)?;
+        if next_piece_start.is_none() {
+            next_piece_start = self.look_up_changes(&window, &mut select, &mut piece)?;
         }
         Ok(HistoryPiece {
             events: piece.events,
-            next: next.unwrap_or(Revision::start(self.revision() + 1)),
+            next: next_piece_start.unwrap_or(Revision::start(self.revision() + 1)),
         })
     }
 
-    /// Adds the selected rows of a span of family `key` to `piece`. If that becomes full, returns where it ends.
+    /// Scans a span of family `key`, and adds the selected rows to `piece`. If the piece becomes full, returns where
+    /// the next piece starts.
     fn scan_changes(
         &self,
         span: Range<Revision>,
@@ -126,35 +133,40 @@ impl<S: Read> View<S> {
             .snapshot
             .scan(Family::Key, &span.start.to_bytes(), Some(&upper))?;
         while cursor.is_valid() {
-            let row = decode_row_key(cursor.key())?;
-            if let Some(next) = piece.begin_change(row.revision) {
+            let row_key = decode_row_key(cursor.key())?;
+            if let Some(next) = piece.begin_change(row_key.revision) {
                 return Ok(Some(next));
             }
             let value = cursor.value();
+            // Decode the whole KeyValue only if its key is not the first field.
             let selection = match leading_key(value) {
-                Some(key) => select(row.revision, key),
-                None => select(row.revision, &decode_kv(value)?.key),
+                Some(key) => select(row_key.revision, key),
+                None => select(row_key.revision, &decode_kv(value)?.key),
             };
             if selection == Selection::Skip {
-                piece.count(value.len());
+                piece.add_bytes(value.len());
             } else {
                 let value = Bytes::copy_from_slice(value);
-                piece.push(row.revision, self.read_event(row, value, selection)?);
+                piece.push(
+                    row_key.revision,
+                    self.read_event(row_key, value, selection)?,
+                );
             }
             cursor.next()?;
         }
         Ok(None)
     }
 
-    /// Adds the selected changes of `window` to `piece`, and reads no other rows. If the piece becomes full, returns where
-    /// it ends.
+    /// Adds the selected changes of `window` to `piece`, and reads only their rows. If the piece becomes full, returns
+    /// where the next piece starts.
     fn look_up_changes(
         &self,
         window: &ChangeWindow,
         select: &mut impl FnMut(Revision, &[u8]) -> Selection,
         piece: &mut PieceBuilder,
     ) -> Result<Option<Revision>, Error> {
-        // A lone row is cheaper to look up, and a run of rows cheaper to scan.
+        // Consecutive selected changes, a run, are adjacent rows. A lone row is cheaper to look up, and a run cheaper
+        // to scan.
         const LOOKUPS_BEFORE_SCAN: usize = 2;
         let mut run_length = 0;
         let mut run_cursor: Option<Box<dyn Cursor + '_>> = None;
@@ -165,31 +177,35 @@ impl<S: Read> View<S> {
             }
             let selection = select(change.revision, key);
             if selection == Selection::Skip {
-                piece.count(SKIPPED_CHANGE_BYTES);
+                piece.add_bytes(SKIPPED_CHANGE_BYTES);
                 run_length = 0;
                 run_cursor = None;
                 continue;
             }
 
-            let row = RowKey {
+            let row_key = RowKey {
                 revision: change.revision,
                 tombstone: change.is_deletion,
             };
-            let row_key = row.encode();
+            let encoded_key = row_key.encode();
             if let Some(cursor) = &mut run_cursor {
                 cursor.next()?;
             } else if run_length == LOOKUPS_BEFORE_SCAN {
-                run_cursor = Some(self.snapshot.scan(Family::Key, &row_key, None)?);
+                run_cursor = Some(self.snapshot.scan(Family::Key, &encoded_key, None)?);
             }
             run_length += 1;
+            // The cursor must be on the row of this change. Otherwise that row is missing.
             let value = match &run_cursor {
                 Some(cursor) => {
-                    (cursor.key() == row_key).then(|| Bytes::copy_from_slice(cursor.value()))
+                    (cursor.key() == encoded_key).then(|| Bytes::copy_from_slice(cursor.value()))
                 }
-                None => self.snapshot.get(Family::Key, &row_key)?,
+                None => self.snapshot.get(Family::Key, &encoded_key)?,
             };
-            let value = value.ok_or_else(|| missing_row_error(row.revision))?;
-            piece.push(row.revision, self.read_event(row, value, selection)?);
+            let value = value.ok_or_else(|| missing_row_error(row_key.revision))?;
+            piece.push(
+                row_key.revision,
+                self.read_event(row_key, value, selection)?,
+            );
         }
         Ok(None)
     }
@@ -207,23 +223,24 @@ impl<S: Read> View<S> {
     fn version_before(&self, key: &[u8], revision: Revision) -> Result<Option<Bytes>, Error> {
         let Some(row) = self
             .snapshot
-            .get(Family::Hist, &rows::hist_key(key, revision))?
+            .get(Family::History, &rows::history_key(key, revision))?
         else {
             return Ok(None);
         };
         let mut superseded = rows::decode_superseded(&row)?.revision;
         if superseded.main >= revision.main {
-            // The transaction changed the key before, and may have deleted and created it. Its first change counts.
-            let first = rows::hist_key(key, Revision::start(revision.main));
-            let first = self.snapshot.scan(Family::Hist, &first, None)?;
-            superseded = rows::decode_superseded(first.value())?.revision;
+            // The same transaction changed the key earlier. The event shows the version that its first change
+            // superseded. The scan always finds a row, at the latest the one just read.
+            let scan_start = rows::history_key(key, Revision::start(revision.main));
+            let first_change = self.snapshot.scan(Family::History, &scan_start, None)?;
+            superseded = rows::decode_superseded(first_change.value())?.revision;
         }
         match superseded {
             Revision::NONE => Ok(None),
             _ if superseded.main < revision.main => {
                 Ok(self.snapshot.get(Family::Key, &superseded.encode())?)
             }
-            // A compaction has deleted the row of the first change.
+            // A compaction has deleted the first change's row, so the scan found a later change of the transaction.
             _ if revision.main <= self.compacted => Ok(None),
             _ => Err(Error::Damaged(format!(
                 "family hist says that revision {} superseded revision {}",
@@ -237,6 +254,7 @@ impl<S: Read> View<S> {
 fn to_event(row: RowKey, value: Bytes) -> Result<Event, Error> {
     let mut kv = decode_shared_kv(&value)?;
     let (kind, encoded) = if row.tombstone {
+        // A stored tombstone has only its key. The event also needs the revision.
         kv.mod_revision = row.revision.main;
         (EventKind::Delete, kv.encode_to_vec().into())
     } else {

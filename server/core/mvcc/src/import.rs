@@ -2,8 +2,7 @@
 //! rest is derived: families `cur`, `hist`, `count` and `leasekey`, and the counters.
 //!
 //! The rows of `key` arrive in revision order, so user keys arrive in any order. The newest version of each is looked
-//! up in the engine itself, a batch at a time. Memory is bounded by one batch, and by the first keys of the buckets of
-//! family `count`.
+//! up in the engine itself, a batch at a time. Memory is bounded by one batch, and by the row keys of family `count`.
 //!
 //! The counters are written with the last batch, and [`crate::Store::open`] rejects rows without counters. So a partial
 //! import is never mistaken for a store.
@@ -14,7 +13,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::{
     batch::WriteBatch,
-    counts::{self, IMPORTED_KEYS},
+    counts::{self, KEYS_PER_IMPORTED_BUCKET},
     engine::{Engine, Family, Read},
     error::Error,
     key_value::KeyValueRef,
@@ -24,9 +23,9 @@ use crate::{
     store,
 };
 
-/// Rows of one batch.
+/// Maximum number of rows in one batch.
 const BATCH_ROWS: usize = 8192;
-/// Bytes of keys and values of one batch.
+/// Maximum bytes of keys and values in one batch.
 const BATCH_BYTES: usize = 8 << 20;
 
 /// An import in progress. If it is dropped before [`Import::finish`], the engine must be discarded.
@@ -35,24 +34,26 @@ pub struct Import<'a, E: Engine> {
     /// The rows of family `meta`, which are written last.
     meta: Vec<(Bytes, Bytes)>,
     /// The revision of the last finished compaction, whose rows are deleted. -1 if there is none.
-    finished: i64,
+    finished_compaction: i64,
     /// The revision of the last scheduled compaction: nothing older can be read. -1 if there is none.
-    compacted: i64,
+    scheduled_compaction: i64,
     counters: Counters,
-    /// The last row of a small bucket, whose keys must ascend.
-    last: Option<(Family, Bytes)>,
+    /// The last row key added to a family other than `key`. Keys must ascend within a family.
+    last_row_key: Option<(Family, Bytes)>,
     last_revision: Option<Revision>,
-    small_rows: WriteBatch,
+    /// The pending rows of all buckets but `key` and `meta`.
+    other_rows: WriteBatch,
     versions: Vec<Version>,
-    bytes: usize,
-    /// Rows of one batch.
+    /// The bytes of all pending rows.
+    pending_bytes: usize,
+    /// Maximum number of rows in one batch. Tests lower it.
     pub(crate) batch_rows: usize,
 }
 
 /// A row of family `key` that waits for its batch.
 struct Version {
     row_key: RowKey,
-    row: Bytes,
+    encoded_key: Bytes,
     value: Bytes,
     kv: KeyValue,
 }
@@ -74,123 +75,126 @@ impl<'a, E: Engine> Import<'a, E> {
         let mut import = Self {
             engine,
             meta: Vec::new(),
-            finished: -1,
-            compacted: -1,
+            finished_compaction: -1,
+            scheduled_compaction: -1,
             counters: Counters::EMPTY,
-            last: None,
+            last_row_key: None,
             last_revision: None,
-            small_rows: WriteBatch::default(),
+            other_rows: WriteBatch::default(),
             versions: Vec::new(),
-            bytes: 0,
+            pending_bytes: 0,
             batch_rows: BATCH_ROWS,
         };
         for (key, value) in meta {
-            import.meta_row(key, value)?;
+            import.add_meta_row(key, value)?;
         }
-        import.counters.revision = import.counters.revision.max(import.compacted);
+        // A compaction may have deleted the newest rows, but the store's revision must not fall below it.
+        import.counters.revision = import.counters.revision.max(import.scheduled_compaction);
         Ok(import)
     }
 
-    fn meta_row(&mut self, key: Bytes, value: Bytes) -> Result<(), Error> {
+    fn add_meta_row(&mut self, key: Bytes, value: Bytes) -> Result<(), Error> {
         self.check_ascending(Family::Meta, &key)?;
-        let compaction = [rows::SCHEDULED_COMPACT, rows::FINISHED_COMPACT].contains(&&key[..]);
-        if compaction {
+        let is_compaction_row =
+            [rows::SCHEDULED_COMPACT, rows::FINISHED_COMPACT_KEY].contains(&&key[..]);
+        if is_compaction_row {
             let revision = RowKey::decode(&value)
                 .filter(|row| row.revision.main >= 0)
                 .ok_or_else(|| foreign_row_error(Family::Meta, &key, "its value is no revision"))?
                 .revision;
-            self.compacted = self.compacted.max(revision.main);
-            if key == rows::FINISHED_COMPACT {
-                self.finished = revision.main;
+            self.scheduled_compaction = self.scheduled_compaction.max(revision.main);
+            if key == rows::FINISHED_COMPACT_KEY {
+                self.finished_compaction = revision.main;
             }
         }
         if is_internal_row(Family::Meta, &key) {
             let reason = "etcd has no such row; export writes none of Cairn's own";
             return Err(foreign_row_error(Family::Meta, &key, reason));
         }
-        self.count_row(&key, &value);
+        self.add_to_size(&key, &value);
         self.meta.push((key, value));
         Ok(())
     }
 
-    /// Takes a row of one of the other small buckets, in the order of keys. Those of family
-    /// `lease` must come before the first row of family `key`.
+    /// Adds a row of a bucket other than `key` and `meta`, in the order of keys. Those of family `lease` must come
+    /// before the first row of family `key`.
     ///
     /// # Errors
     /// A row out of order, or an engine error.
-    pub fn row(&mut self, family: Family, key: Bytes, value: Bytes) -> Result<(), Error> {
+    pub fn add_row(&mut self, family: Family, key: Bytes, value: Bytes) -> Result<(), Error> {
         self.check_ascending(family, &key)?;
-        if family == Family::Lease && self.last_revision.is_some() {
+        let has_versions = self.last_revision.is_some();
+        if family == Family::Lease && has_versions {
             return Err(foreign_row_error(
                 family,
                 &key,
                 "leases must come before keys",
             ));
         }
-        self.count_row(&key, &value);
-        self.bytes += key.len() + value.len();
-        self.small_rows.put(family, key, value);
-        if self.small_rows.len() >= self.batch_rows || self.bytes >= BATCH_BYTES {
-            self.write()?;
+        self.add_to_size(&key, &value);
+        self.pending_bytes += key.len() + value.len();
+        self.other_rows.put(family, key, value);
+        if self.other_rows.len() >= self.batch_rows || self.pending_bytes >= BATCH_BYTES {
+            self.write_pending()?;
         }
         Ok(())
     }
 
     fn check_ascending(&mut self, family: Family, key: &Bytes) -> Result<(), Error> {
-        if let Some((last_family, last)) = &self.last
+        if let Some((last_family, last)) = &self.last_row_key
             && *last_family == family
             && last >= key
         {
             return Err(foreign_row_error(family, key, "it is out of order"));
         }
-        self.last = Some((family, key.clone()));
+        self.last_row_key = Some((family, key.clone()));
         Ok(())
     }
 
-    fn count_row(&mut self, key: &Bytes, value: &Bytes) {
+    fn add_to_size(&mut self, key: &Bytes, value: &Bytes) {
         self.counters
-            .count_row(rows::row_bytes(key.len(), value.len()));
+            .add_to_size(rows::row_bytes(key.len(), value.len()));
     }
 
     /// Takes a row of family `key`, in the order of revisions.
     ///
     /// # Errors
     /// A row that etcd does not write, or an engine error.
-    pub fn version(&mut self, row: Bytes, value: Bytes) -> Result<(), Error> {
-        let (row_key, kv) = read_version(&row, &value, self.last_revision)?;
+    pub fn add_version(&mut self, encoded_key: Bytes, value: Bytes) -> Result<(), Error> {
+        let (row_key, kv) = read_version(&encoded_key, &value, self.last_revision)?;
         if self.last_revision.replace(row_key.revision).is_none() {
-            // Keys look for their leases in the engine.
-            self.write()?;
+            // Before the first version, write the pending leases: attaching a key looks its lease up in the engine.
+            self.write_pending()?;
         }
-        self.count_row(&row, &value);
+        self.add_to_size(&encoded_key, &value);
         self.counters.revision = self.counters.revision.max(row_key.revision.main);
-        self.bytes += row.len() + value.len();
+        self.pending_bytes += encoded_key.len() + value.len();
         self.versions.push(Version {
             row_key,
-            row,
+            encoded_key,
             value,
             kv,
         });
-        if self.versions.len() >= self.batch_rows || self.bytes >= BATCH_BYTES {
-            self.write()?;
+        if self.versions.len() >= self.batch_rows || self.pending_bytes >= BATCH_BYTES {
+            self.write_pending()?;
         }
         Ok(())
     }
 
-    /// Derives what is not in the buckets, writes `meta` and the counters, and makes all of it
-    /// durable. Until this returns the engine holds no store.
+    /// Derives family `count`, writes `meta` and the counters, and makes everything durable. Until this returns the
+    /// engine holds no store.
     ///
     /// # Errors
     /// An engine error.
     pub fn finish(mut self) -> Result<(), Error> {
-        self.write()?;
+        self.write_pending()?;
         self.write_counts()?;
         let mut batch = WriteBatch::default();
         for (key, value) in self.meta {
             batch.put(Family::Meta, key, value);
         }
         // Freed space is not imported: the size is as after a defragmentation.
-        self.counters.size = self.counters.in_use;
+        self.counters.size = self.counters.used_bytes;
         batch.put(Family::Meta, rows::COUNTERS_KEY, self.counters.encode());
         self.engine.write(batch)?;
         failpoint::IMPORT_BEFORE_FLUSH.hit();
@@ -199,19 +203,19 @@ impl<'a, E: Engine> Import<'a, E> {
     }
 
     /// Writes the pending rows.
-    fn write(&mut self) -> Result<(), Error> {
-        let small_rows = std::mem::take(&mut self.small_rows);
-        if !small_rows.is_empty() {
-            self.engine.write(small_rows)?;
+    fn write_pending(&mut self) -> Result<(), Error> {
+        let other_rows = std::mem::take(&mut self.other_rows);
+        if !other_rows.is_empty() {
+            self.engine.write(other_rows)?;
         }
         let versions = std::mem::take(&mut self.versions);
-        self.bytes = 0;
+        self.pending_bytes = 0;
         if versions.is_empty() {
             return Ok(());
         }
 
         let mut derived = DerivedRows {
-            newest: newest(self.engine, &versions)?,
+            newest: read_newest_versions(self.engine, &versions)?,
             leases: existing_leases(self.engine, &versions)?,
             ..DerivedRows::default()
         };
@@ -221,7 +225,7 @@ impl<'a, E: Engine> Import<'a, E> {
 
         let mut batch = WriteBatch::default();
         for version in versions {
-            batch.put(Family::Key, version.row, version.value);
+            batch.put(Family::Key, version.encoded_key, version.value);
         }
         derived.write(&mut batch);
         self.engine.write(batch)?;
@@ -229,62 +233,76 @@ impl<'a, E: Engine> Import<'a, E> {
         Ok(())
     }
 
+    /// Checks a version, and adds its rows of the families `hist`, `leasekey` and `cur` to `derived`.
     fn derive(&self, derived: &mut DerivedRows, version: &Version) -> Result<(), Error> {
         let Version {
             row_key,
-            row,
+            encoded_key,
             value,
             kv,
         } = version;
         let previous = derived.newest.get(&kv.key).copied().flatten();
         self.check(version, previous.as_ref())?;
 
-        // A tombstone without a predecessor is what an interrupted compaction has left of a key.
-        if row_key.revision.main > self.finished && (!row_key.tombstone || previous.is_some()) {
+        // Compacted changes get no history row. Neither does a tombstone without a previous version, which an
+        // interrupted compaction has left behind.
+        if row_key.revision.main > self.finished_compaction
+            && (!row_key.tombstone || previous.is_some())
+        {
             let superseded = match &previous {
                 Some(previous) => Superseded {
                     revision: previous.revision,
-                    row_bytes: u32::try_from(rows::row_bytes(row.len(), previous.length)).map_err(
-                        |_| foreign_row_error(Family::Key, row, "its predecessor is beyond 4 GiB"),
-                    )? - u32::from(row_key.tombstone),
+                    // The previous version's row key is as long as this one, minus the one byte that marks a tombstone.
+                    row_bytes: u32::try_from(rows::row_bytes(encoded_key.len(), previous.length))
+                        .map_err(|_| {
+                        foreign_row_error(
+                            Family::Key,
+                            encoded_key,
+                            "its predecessor is beyond 4 GiB",
+                        )
+                    })? - u32::from(row_key.tombstone),
                 },
                 None => Superseded {
                     revision: Revision::NONE,
                     row_bytes: 0,
                 },
             };
-            derived.hist.push((
-                rows::hist_key(&kv.key, row_key.revision),
+            derived.history.push((
+                rows::history_key(&kv.key, row_key.revision),
                 rows::encode_superseded(superseded),
             ));
         }
 
         if let Some(previous) = &previous {
-            derived.attach(previous.lease, &kv.key, false);
+            derived.detach(previous.lease, &kv.key);
         }
         if !row_key.tombstone {
-            derived.attach(kv.lease, &kv.key, true);
+            derived.attach(kv.lease, &kv.key);
         }
 
         let newest = (!row_key.tombstone)
             .then(|| VersionInfo::of(row_key.revision, &KeyValueRef::of(kv), value.len()));
         derived.newest.insert(kv.key.clone(), newest);
-        let cur = (!row_key.tombstone).then(|| rows::encode_cur(row_key.revision, kv, value));
-        derived.cur.insert(kv.key.clone(), cur);
+        let current_row =
+            (!row_key.tombstone).then(|| rows::encode_current(row_key.revision, kv, value));
+        derived.current.insert(kv.key.clone(), current_row);
         Ok(())
     }
 
     /// Checks a row against the previous version of its key.
     fn check(&self, version: &Version, previous: Option<&VersionInfo>) -> Result<(), Error> {
         let Version {
-            row_key, row, kv, ..
+            row_key,
+            encoded_key,
+            kv,
+            ..
         } = version;
-        let main = row_key.revision.main;
-        let refuse = |reason: &str| Err(foreign_row_error(Family::Key, row, reason));
+        let revision = row_key.revision.main;
+        let refuse = |reason: &str| Err(foreign_row_error(Family::Key, encoded_key, reason));
 
-        if main <= self.finished {
+        if revision <= self.finished_compaction {
             return match (row_key.tombstone, previous) {
-                (true, _) if main < self.finished => {
+                (true, _) if revision < self.finished_compaction => {
                     refuse("a compaction that is finished takes such a tombstone")
                 }
                 (_, Some(_)) => refuse("a compaction that is finished takes its predecessor"),
@@ -292,7 +310,7 @@ impl<'a, E: Engine> Import<'a, E> {
             };
         }
 
-        if main <= self.compacted {
+        if revision <= self.scheduled_compaction {
             // It is unknown which rows an interrupted compaction has deleted.
             return Ok(());
         }
@@ -300,6 +318,7 @@ impl<'a, E: Engine> Import<'a, E> {
         match (row_key.tombstone, previous) {
             (true, None) => refuse("it deletes a key that is not there"),
             (true, Some(_)) => Ok(()),
+            // An empty row is what `etcdutl snapshot restore --bump-revision` leaves.
             (false, _) if version.value.is_empty() => Ok(()),
             (false, previous)
                 if kv.version == previous.map_or(0, |previous| previous.version) + 1 =>
@@ -317,23 +336,23 @@ impl<'a, E: Engine> Import<'a, E> {
     /// Cuts the live keys into the buckets of family `count`.
     fn write_counts(&self) -> Result<(), Error> {
         let mut batch = WriteBatch::default();
-        let mut cur = self.engine.scan(Family::Cur, b"", None)?;
+        let mut cursor = self.engine.scan(Family::Current, b"", None)?;
         // The first bucket begins at the empty key.
-        let mut first = Bytes::new();
-        let mut keys = 0;
-        while cur.is_valid() {
-            if keys == IMPORTED_KEYS {
-                batch.put(Family::Count, first, counts::encode(keys));
-                first = Bytes::copy_from_slice(cur.key());
-                keys = 0;
+        let mut first_key = Bytes::new();
+        let mut key_count = 0;
+        while cursor.is_valid() {
+            if key_count == KEYS_PER_IMPORTED_BUCKET {
+                batch.put(Family::Count, first_key, counts::encode(key_count));
+                first_key = Bytes::copy_from_slice(cursor.key());
+                key_count = 0;
             }
-            keys += 1;
-            cur.next()?;
+            key_count += 1;
+            cursor.next()?;
             if batch.len() >= BATCH_ROWS {
                 self.engine.write(std::mem::take(&mut batch))?;
             }
         }
-        batch.put(Family::Count, first, counts::encode(keys));
+        batch.put(Family::Count, first_key, counts::encode(key_count));
         Ok(self.engine.write(batch)?)
     }
 }
@@ -341,36 +360,46 @@ impl<'a, E: Engine> Import<'a, E> {
 /// The rows of other families that are derived from a batch of family `key`.
 #[derive(Default)]
 struct DerivedRows {
-    /// The newest version of each key of the batch; `None` of one that is not there.
+    /// The newest version of each key of the batch; `None` if the key does not exist.
     newest: FxHashMap<Bytes, Option<VersionInfo>>,
-    /// Those of the batch's leases that exist.
+    /// The leases that the batch refers to and that exist.
     leases: FxHashSet<i64>,
-    cur: FxHashMap<Bytes, Option<Vec<u8>>>,
-    hist: Vec<(Vec<u8>, [u8; 20])>,
-    attached: FxHashMap<Bytes, bool>,
+    /// The rows of [`Family::Current`] by user key; `None` deletes the row.
+    current: FxHashMap<Bytes, Option<Vec<u8>>>,
+    /// The rows of [`Family::History`].
+    history: Vec<(Vec<u8>, [u8; 20])>,
+    /// The row keys of [`Family::LeaseKey`]: `true` puts the row, and `false` deletes it.
+    attachments: FxHashMap<Bytes, bool>,
 }
 
 impl DerivedRows {
-    /// As in etcd, a key is not attached to a lease that does not exist.
-    fn attach(&mut self, lease: i64, key: &[u8], attached: bool) {
-        if lease != 0 && (!attached || self.leases.contains(&lease)) {
-            self.attached
-                .insert(rows::lease_attachment_key(lease, key), attached);
+    /// Attaches a key to a lease. As in etcd, a key is not attached to a lease that does not exist.
+    fn attach(&mut self, lease: i64, key: &[u8]) {
+        if self.leases.contains(&lease) {
+            let row_key = rows::lease_attachment_key(lease, key);
+            self.attachments.insert(row_key, true);
+        }
+    }
+
+    fn detach(&mut self, lease: i64, key: &[u8]) {
+        if lease != 0 {
+            let row_key = rows::lease_attachment_key(lease, key);
+            self.attachments.insert(row_key, false);
         }
     }
 
     fn write(self, batch: &mut WriteBatch) {
-        for (key, row) in self.cur {
+        for (key, row) in self.current {
             match row {
-                Some(row) => batch.put(Family::Cur, key, row),
-                None => batch.delete(Family::Cur, key),
+                Some(row) => batch.put(Family::Current, key, row),
+                None => batch.delete(Family::Current, key),
             }
         }
-        for (key, row) in self.hist {
-            batch.put(Family::Hist, key, row);
+        for (key, row) in self.history {
+            batch.put(Family::History, key, row);
         }
-        for (key, attached) in self.attached {
-            if attached {
+        for (key, is_attached) in self.attachments {
+            if is_attached {
                 batch.put(Family::LeaseKey, key, Bytes::new())
             } else {
                 batch.delete(Family::LeaseKey, key)
@@ -380,7 +409,7 @@ impl DerivedRows {
 }
 
 /// For each key of a batch, its newest version before the batch.
-fn newest<R: Read>(
+fn read_newest_versions<R: Read>(
     rows: &R,
     versions: &[Version],
 ) -> Result<FxHashMap<Bytes, Option<VersionInfo>>, Error> {
@@ -392,47 +421,47 @@ fn newest<R: Read>(
     Ok(keys.into_iter().cloned().zip(found).collect())
 }
 
-/// Those leases of a batch that exist.
+/// The leases that a batch refers to and that exist.
 fn existing_leases<R: Read>(rows: &R, versions: &[Version]) -> Result<FxHashSet<i64>, Error> {
     let leases: FxHashSet<i64> = versions.iter().map(|version| version.kv.lease).collect();
     let leases: Vec<i64> = leases.into_iter().filter(|lease| *lease != 0).collect();
     let keys: Vec<Bytes> = leases.iter().map(|lease| rows::lease_key(*lease)).collect();
     let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
     let found = rows.multi_get(Family::Lease, &keys)?;
-    let exist = leases.into_iter().zip(found);
-    Ok(exist
+    let leases_with_rows = leases.into_iter().zip(found);
+    Ok(leases_with_rows
         .filter_map(|(lease, row)| row.map(|_| lease))
         .collect())
 }
 
-/// Whether a row of one of etcd's families is Cairn's own, which no etcd may see.
+/// Whether a row is Cairn's own although its family is one of etcd's buckets. Exports must leave it out.
 pub fn is_internal_row(family: Family, key: &[u8]) -> bool {
     family == Family::Meta && key == rows::COUNTERS_KEY
 }
 
-/// Validates a single row of family `key` that follows a row of revision `last`.
+/// Decodes and validates a single row of family `key` that follows a row of `last_revision`.
 ///
 /// # Errors
 /// Why etcd would not write this row.
 pub fn read_version(
-    row: &Bytes,
+    encoded_key: &Bytes,
     value: &Bytes,
-    last: Option<Revision>,
+    last_revision: Option<Revision>,
 ) -> Result<(RowKey, KeyValue), Error> {
-    let refuse = |reason: &str| Err(foreign_row_error(Family::Key, row, reason));
-    let Some(row_key) = RowKey::decode(row) else {
+    let refuse = |reason: &str| Err(foreign_row_error(Family::Key, encoded_key, reason));
+    let Some(row_key) = RowKey::decode(encoded_key) else {
         return refuse("it is no revision");
     };
     if row_key.revision.main < 1 || row_key.revision.sub < 0 {
         return refuse("no change has such a revision");
     }
-    if last.is_some_and(|last| last >= row_key.revision) {
+    if last_revision.is_some_and(|last_revision| last_revision >= row_key.revision) {
         return refuse("it is out of order");
     }
     let Ok(kv) = decode(value) else {
         return refuse("its value is no KeyValue");
     };
-    // An empty row is what `etcdutl snapshot restore --bump-revision` leaves.
+    // `etcdutl snapshot restore --bump-revision` leaves an empty row, so such a row is exempt from this check.
     if !row_key.tombstone && !value.is_empty() && kv.mod_revision != row_key.revision.main {
         return refuse(&format!("its KeyValue is of revision {}", kv.mod_revision));
     }
@@ -440,7 +469,7 @@ pub fn read_version(
 }
 
 fn decode(value: &Bytes) -> Result<KeyValue, prost::DecodeError> {
-    // From Bytes, so that the key shares the row.
+    // Decoding from `Bytes` lets the key share the memory of the row.
     prost::Message::decode(value.clone())
 }
 
@@ -468,9 +497,10 @@ mod tests {
         Revision::start(main).encode()
     }
 
+    /// The rows of bucket `meta` for a finished and a scheduled compaction. A revision below 1 means there is none.
     fn meta(finished: i64, scheduled: i64) -> Vec<(Bytes, Bytes)> {
         let rows = [
-            (rows::FINISHED_COMPACT, finished),
+            (rows::FINISHED_COMPACT_KEY, finished),
             (rows::SCHEDULED_COMPACT, scheduled),
         ];
         rows.into_iter()
@@ -479,6 +509,7 @@ mod tests {
             .collect()
     }
 
+    /// The row of a put of key "k" at revision `main`, which gives the key this `version`.
     fn put(main: i64, version: i64) -> (Bytes, Bytes) {
         let kv = KeyValue {
             key: "k".into(),
@@ -490,6 +521,7 @@ mod tests {
         (revision(main), kv.encode_to_vec().into())
     }
 
+    /// The row of a deletion of key "k" at revision `main`. Its value is a KeyValue with only field 1, the key.
     fn tombstone(main: i64) -> (Bytes, Bytes) {
         let key = [&revision(main)[..], b"t"].concat();
         (key.into(), Bytes::from_static(b"\n\x01k"))
@@ -502,7 +534,7 @@ mod tests {
         let engine = Arc::new(MemEngine::default());
         let mut import = Import::begin(&*engine, meta)?;
         for (key, value) in rows {
-            import.version(key, value)?;
+            import.add_version(key, value)?;
         }
         import.finish()?;
         Ok(engine)
@@ -512,10 +544,12 @@ mod tests {
     fn invalid_key_rows_are_refused_with_reason() {
         let raw = |key: &'static [u8], value: &'static [u8]| (key.into(), value.into());
 
-        // `compactions` are the finished and the scheduled revision. An empty `expected` means success.
-        let check = |compactions: (i64, i64), rows: Vec<(Bytes, Bytes)>, expected: &str| {
-            let imported = imported(meta(compactions.0, compactions.1), rows);
-            match (imported, expected) {
+        // Takes the finished and the scheduled compaction, the rows, and the expected error, which is empty for
+        // success.
+        let check = |(finished, scheduled): (i64, i64),
+                     rows: Vec<(Bytes, Bytes)>,
+                     expected: &str| {
+            match (imported(meta(finished, scheduled), rows), expected) {
                 (Ok(_), "") => {}
                 (Ok(_), expected) => panic!("imported in spite of {expected:?}"),
                 (Err(error), expected) => {
@@ -526,6 +560,7 @@ mod tests {
             }
         };
 
+        // The rows are put(revision, version) and tombstone(revision). An empty expected error means success.
         let uncompacted = (0, 0);
         check(
             uncompacted,
@@ -541,7 +576,8 @@ mod tests {
         check(uncompacted, vec![put(3, 1), put(2, 1)], "out of order");
         check(uncompacted, vec![put(3, 1), tombstone(3)], "out of order");
         check(uncompacted, vec![(revision(2), "k".into())], "no KeyValue");
-        let mismatched = vec![(revision(3), put(2, 1).1)];
+        let (_, value_of_revision_2) = put(2, 1);
+        let mismatched = vec![(revision(3), value_of_revision_2)];
         check(uncompacted, mismatched, "its KeyValue is of revision 2");
         check(uncompacted, vec![put(2, 3)], "version 3 of its key");
         check(
@@ -551,7 +587,8 @@ mod tests {
         );
         check(uncompacted, vec![tombstone(2)], "not there");
 
-        // What is compacted away need not be there; what is compacted must not.
+        // After a finished compaction, a key may begin at any version, but no row that the compaction deletes may
+        // remain. The pair is (finished compaction, scheduled compaction).
         let finished = (COMPACTED, COMPACTED);
         check(finished, vec![put(3, 7), put(7, 8)], "");
         check(finished, vec![tombstone(COMPACTED), put(7, 1)], "");
@@ -571,7 +608,8 @@ mod tests {
             "takes its predecessor",
         );
 
-        // What an interrupted compaction leaves may lack what was before.
+        // The compaction at `COMPACTED` is scheduled, and only the one at 1 is finished. So any row up to `COMPACTED`
+        // may lack its previous version. Later rows may not.
         let interrupted = (1, COMPACTED);
         check(interrupted, vec![put(3, 7), put(4, 8), put(7, 9)], "");
         check(interrupted, vec![tombstone(3), put(4, 1), put(7, 2)], "");
@@ -594,24 +632,26 @@ mod tests {
             let error = Import::begin(&engine, meta).err().unwrap().to_string();
             assert!(error.contains(expected), "{error}");
         }
+        // A repeated key is refused, and so is a lease after the first version.
         let mut import = Import::begin(&engine, vec![]).unwrap();
         let (key, value) = row("a");
         import
-            .row(Family::Auth, key.clone(), value.clone())
+            .add_row(Family::Auth, key.clone(), value.clone())
             .unwrap();
-        assert!(import.row(Family::Auth, key, value).is_err());
+        assert!(import.add_row(Family::Auth, key, value).is_err());
         let (key, value) = put(2, 1);
-        import.version(key, value).unwrap();
+        import.add_version(key, value).unwrap();
         let (key, value) = row("lease");
-        assert!(import.row(Family::Lease, key, value).is_err());
+        assert!(import.add_row(Family::Lease, key, value).is_err());
         import.finish().unwrap();
+        // The engine now has rows, so a second import is refused.
         let error = Import::begin(&engine, vec![]).err().unwrap().to_string();
         assert!(error.contains("an import needs an empty engine"), "{error}");
     }
 
     #[test]
     fn revision_follows_last_row_or_compaction() {
-        // The finished and the scheduled compaction, the rows, and the expected revision.
+        // (finished compaction, scheduled compaction, rows, expected revision); -1 means no compaction.
         let check = |finished, scheduled, rows, revision| {
             let engine = imported(meta(finished, scheduled), rows).unwrap();
             let view = Store::open(engine).unwrap().view();
@@ -632,6 +672,7 @@ mod tests {
         let rows = vec![put(2, 1), bumped, put(1001, 2)];
         let engine = imported(meta(-1, 1000), rows).unwrap();
         let mut store = Store::open(engine).unwrap();
+        // The empty row decodes as the empty key, so there are two keys. The range below starts above the empty key.
         assert_eq!(store.view().check().unwrap().keys, 2);
         while store.compaction_pending() {
             store.compaction_step().unwrap();
@@ -643,12 +684,13 @@ mod tests {
             range_end: Bytes::from_static(&[0]),
             ..RangeRequest::default()
         };
+        // (revision to read, where 0 is the current one; expected version of "k")
         for (revision, version) in [(0, 2), (1000, 1)] {
-            let r = RangeRequest {
+            let request = RangeRequest {
                 revision,
                 ..all.clone()
             };
-            let found = view.range(&r).unwrap();
+            let found = view.range(&request).unwrap();
             assert_eq!((found.count, found.kvs[0].version), (1, version));
         }
     }
@@ -658,7 +700,7 @@ mod tests {
         let engine = MemEngine::default();
         let mut import = Import::begin(&engine, vec![]).unwrap();
         let lease = rows::lease_key(7);
-        import.row(Family::Lease, lease, Bytes::new()).unwrap();
+        import.add_row(Family::Lease, lease, Bytes::new()).unwrap();
         import.batch_rows = 2;
 
         let put = |main: i64, key: &str, version, lease| {
@@ -672,7 +714,7 @@ mod tests {
             (revision(main), Bytes::from(kv.encode_to_vec()))
         };
 
-        // Revision, key, version and lease. Only lease 7 exists.
+        // put(revision, key, version, lease). Only lease 7 exists. The tombstone deletes "k" at revision 7.
         for (key, value) in [
             put(2, "a", 1, 7),
             put(3, "b", 1, 7),
@@ -683,7 +725,7 @@ mod tests {
             put(8, "d", 1, 0),
             put(9, "d", 2, 7),
         ] {
-            import.version(key, value).unwrap();
+            import.add_version(key, value).unwrap();
         }
         import.finish().unwrap();
 
@@ -696,29 +738,31 @@ mod tests {
     fn import_counts_many_keys() {
         let engine = Arc::new(MemEngine::default());
         let mut import = Import::begin(&*engine, vec![]).unwrap();
-        let keys = 3000;
-        for n in 0..keys {
+        let key_count = 3000;
+        for n in 0..key_count {
             let main = n + 2;
             let kv = KeyValue {
-                key: format!("{:05}", n * 7919 % keys).into(),
+                // The prime factor shuffles the keys.
+                key: format!("{:05}", n * 7919 % key_count).into(),
                 mod_revision: main,
                 version: 1,
                 ..KeyValue::default()
             };
             let value = kv.encode_to_vec().into();
-            import.version(revision(main), value).unwrap();
+            import.add_version(revision(main), value).unwrap();
         }
         import.finish().unwrap();
         let view = Store::open(engine).unwrap().view();
-        assert_eq!(view.key_count(), keys as u64);
+        assert_eq!(view.key_count(), key_count as u64);
+        // 384 and 768 are multiples of the keys per bucket, so those ranges lie on bucket boundaries.
         for (from, to) in [(0, 3000), (17, 1000), (383, 385), (768, 768), (2999, 3000)] {
-            let r = RangeRequest {
+            let request = RangeRequest {
                 key: format!("{from:05}").into(),
                 range_end: format!("{to:05}").into(),
                 count_only: true,
                 ..RangeRequest::default()
             };
-            assert_eq!(view.range(&r).unwrap().count, to - from);
+            assert_eq!(view.range(&request).unwrap().count, to - from);
         }
     }
 }

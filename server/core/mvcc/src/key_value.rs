@@ -1,5 +1,5 @@
-//! Encodes a KeyValue from borrowed parts. The generated type owns its key and value, which costs each put four atomic
-//! operations on memory that another thread wrote.
+//! Encodes a KeyValue from borrowed parts. The generated type owns its key and value, so every put would clone and drop
+//! two `Bytes`: four atomic operations on reference counts that another thread wrote.
 
 use prost::encoding::{decode_varint, encoded_len_varint};
 use proto::mvccpb::KeyValue;
@@ -38,40 +38,45 @@ impl<'a> KeyValueRef<'a> {
     pub fn encoded_len(&self) -> usize {
         let fields = self.fields();
         fields
-            .map(|(_, number, bytes)| 1 + encoded_len_varint(number) + bytes.len())
+            .map(|(tag, varint, bytes)| {
+                size_of_val(&tag) + encoded_len_varint(varint) + bytes.len()
+            })
             .sum()
     }
 
     /// Appends the bytes that etcd stores.
     pub fn write(&self, out: &mut Vec<u8>) {
-        for (tag, mut number, bytes) in self.fields() {
+        for (tag, mut varint, bytes) in self.fields() {
             out.push(tag);
-            while number >= 0x80 {
-                out.push(number as u8 | 0x80);
-                number >>= 7;
+            // A varint has seven bits in each byte. The high bit means that more bytes follow.
+            while varint >= 0x80 {
+                out.push(varint as u8 | 0x80);
+                varint >>= 7;
             }
-            out.push(number as u8);
+            out.push(varint as u8);
             out.extend_from_slice(bytes);
         }
     }
 
-    /// The tag of each field that is set, its number or length, and its bytes.
+    /// For each field that is set: its tag, its varint (the number itself, or the length of the bytes), and its bytes.
     fn fields(&self) -> impl Iterator<Item = (u8, u64, &'a [u8])> {
-        let number = |field: u8, number: i64| (field << 3 | VARINT, number as u64, &[][..]);
-        let bytes = |field: u8, bytes: &'a [u8]| (field << 3 | BYTES, bytes.len() as u64, bytes);
+        let integer_field = |field: u8, value: i64| (field << 3 | VARINT, value as u64, &[][..]);
+        let bytes_field =
+            |field: u8, value: &'a [u8]| (field << 3 | BYTES, value.len() as u64, value);
         let all = [
-            bytes(1, self.key),
-            number(2, self.create_revision),
-            number(3, self.mod_revision),
-            number(4, self.version),
-            bytes(5, self.value),
-            number(6, self.lease),
+            bytes_field(1, self.key),
+            integer_field(2, self.create_revision),
+            integer_field(3, self.mod_revision),
+            integer_field(4, self.version),
+            bytes_field(5, self.value),
+            integer_field(6, self.lease),
         ];
-        all.into_iter().filter(|(_, number, _)| *number != 0)
+        all.into_iter().filter(|(_, varint, _)| *varint != 0)
     }
 }
 
-/// The key of an encoded KeyValue, without a look at its value. `None` unless the key is the first field, as in etcd.
+/// The key of an encoded KeyValue, without decoding the rest. Returns `None` unless the key is the first field, which
+/// is where etcd writes it.
 pub(crate) fn leading_key(encoded: &[u8]) -> Option<&[u8]> {
     const KEY_TAG: u8 = 1 << 3 | BYTES;
     let mut rest = encoded.strip_prefix(&[KEY_TAG])?;
@@ -90,6 +95,7 @@ mod tests {
     fn encoding_matches_generated_type() {
         let mut rng = StdRng::seed_from_u64(1);
         for _ in 0..2000 {
+            // The boundaries at which a varint grows, the extremes, and one random number.
             let edges = [0, 1, 127, 128, 16_384, -1, i64::MIN, i64::MAX, rng.random()];
             let mut number = || *edges.choose(&mut rng).unwrap();
             let kv = KeyValue {

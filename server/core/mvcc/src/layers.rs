@@ -21,6 +21,7 @@ pub struct Layered<S> {
 }
 
 impl<S> Layered<S> {
+    /// The last change of a row in the batches: `None` if there is none, and `Some(None)` if the row is deleted.
     fn find(&self, family: Family, key: &[u8]) -> Option<Option<Bytes>> {
         let mut newest_first = self.batches.iter().rev();
         let lookup = Lookup::of(key);
@@ -36,17 +37,18 @@ impl<S: Read> Read for Layered<S> {
     }
 
     fn multi_get(&self, family: Family, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        let changed: Vec<_> = keys.iter().map(|key| self.find(family, key)).collect();
+        let batch_rows: Vec<_> = keys.iter().map(|key| self.find(family, key)).collect();
         let unchanged: Vec<&[u8]> = keys
             .iter()
-            .zip(&changed)
+            .zip(&batch_rows)
             .filter(|(_, row)| row.is_none())
             .map(|(key, _)| *key)
             .collect();
         let mut stored = self.base.multi_get(family, &unchanged)?.into_iter();
-        Ok(changed
+        // Each key that no batch has changed takes the next stored row.
+        Ok(batch_rows
             .into_iter()
-            .map(|row| row.or_else(|| stored.next())?)
+            .map(|row| row.unwrap_or_else(|| stored.next().flatten()))
             .collect())
     }
 
@@ -62,15 +64,16 @@ impl<S: Read> Read for Layered<S> {
     }
 }
 
-/// The last change of each row in `batches`, of which the oldest comes first. The result is in the order of keys.
+/// The last change of each row, in key order. `batches` must be ordered from oldest to newest.
 pub fn last_changes(batches: &[Arc<WriteBatch>], family: Family) -> Vec<RowChange<'_>> {
     let runs = || batches.iter().map(|batch| batch.changes(family));
     let mut changes = Vec::with_capacity(runs().map(|run| run.len()).sum());
     runs().for_each(|run| changes.extend(run));
-    sort::last_by_key(changes, |(key, _)| key)
+    sort::sort_keeping_last(changes, |(key, _)| key)
 }
 
-/// The same for the rows with `lower <= key < upper`. Each batch is sorted once for all its readers.
+/// The last change of each row with `lower <= key < upper`, in key order. Each batch is sorted once for all its
+/// readers.
 fn changes_in_range<'a>(
     batches: &'a [Arc<WriteBatch>],
     family: Family,
@@ -89,7 +92,9 @@ fn changes_in_range<'a>(
         .kmerge_by(|((key_a, _), batch_a), ((key_b, _), batch_b)| {
             key_a.cmp(key_b).then(batch_b.cmp(batch_a)).is_lt()
         });
-    merged.map(|(row, _)| row).dedup_by(|a, b| a.0 == b.0)
+    merged
+        .map(|(row, _)| row)
+        .dedup_by(|(key_a, _), (key_b, _)| key_a == key_b)
 }
 
 /// The rows of `base` with `changes`. Both are in the order of keys.
@@ -110,6 +115,7 @@ pub(crate) fn merge<'a>(
     Ok(Box::new(merged))
 }
 
+/// A cursor over the rows of `base` with `changes` applied.
 struct Merged<'a, C> {
     base: Box<dyn Cursor + 'a>,
     changes: C,
@@ -120,7 +126,7 @@ struct Merged<'a, C> {
 }
 
 impl<'a, C: Iterator<Item = RowChange<'a>>> Merged<'a, C> {
-    /// Finds the side that comes next, past deleted rows.
+    /// Moves to the next row, from either `base` or the changes. A change hides the base row of its key.
     fn find_next(&mut self) -> Result<(), EngineError> {
         while let Some((key, value)) = self.change {
             if self.base.is_valid() {

@@ -32,7 +32,7 @@ impl MemSnapshot {
         lower: &[u8],
         upper: Option<&[u8]>,
     ) -> Box<dyn Iterator<Item = Row> + 'a> {
-        // BTreeMap panics on bounds that cross; here they are an empty range.
+        // BTreeMap panics on crossed bounds, so those are replaced by the empty range `lower < key <= lower`.
         let crossed = upper.is_some_and(|upper| upper <= lower);
         let bounds = if crossed {
             (Bound::Excluded(lower), Bound::Included(lower))
@@ -59,7 +59,7 @@ impl MemSnapshot {
         }
     }
 
-    fn bytes(&self) -> u64 {
+    fn byte_len(&self) -> u64 {
         self.families
             .iter()
             .flat_map(|rows| rows.iter())
@@ -145,17 +145,17 @@ impl MemEngine {
     /// all others. Otherwise a crash between two steps could leave a batch in only some families.
     ///
     /// # Errors
-    /// None.
+    /// It never fails.
     pub fn rewrite_family(&self, family: Family) -> Result<(), EngineError> {
         self.flush_all(true)?;
         let mut state = self.state.write();
+        // Rows in memory have no space to reclaim, so the rewrite is a plain copy.
         let rows = Rows::clone(state.durable.rows(family));
         state.durable.families[family as usize] = Arc::new(rows);
         Ok(())
     }
 
-    /// The engine after a crash that the oldest `kept` unflushed batches survived. A number above their count keeps
-    /// all.
+    /// The engine after a crash in which the oldest `kept` unflushed batches survive. With `usize::MAX` all survive.
     #[must_use]
     pub fn crash(&self, kept: usize) -> Self {
         let state = self.state.read();
@@ -227,7 +227,7 @@ impl Engine for MemEngine {
     }
 
     fn disk_bytes(&self) -> u64 {
-        self.state.read().durable.bytes()
+        self.state.read().durable.byte_len()
     }
 
     fn defragment(&self) -> Result<(), EngineError> {
@@ -240,14 +240,14 @@ impl Engine for MemEngine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conformance::{self, Bench};
+    use crate::conformance::{self, EngineFactory};
 
     struct InMemory {
-        /// How many of the unflushed batches each crash leaves, in turn.
+        /// How many of the unflushed batches survive each crash.
         kept: usize,
     }
 
-    impl Bench for InMemory {
+    impl EngineFactory for InMemory {
         type Engine = MemEngine;
 
         fn open(&mut self) -> MemEngine {
@@ -271,7 +271,7 @@ mod tests {
     #[should_panic(expected = "lost a flushed batch")]
     fn suite_detects_a_lost_flush() {
         struct Forgetful;
-        impl Bench for Forgetful {
+        impl EngineFactory for Forgetful {
             type Engine = MemEngine;
             fn open(&mut self) -> MemEngine {
                 MemEngine::new()
@@ -283,12 +283,12 @@ mod tests {
         conformance::check(&mut Forgetful);
     }
 
-    /// It must notice a torn batch too.
+    /// The suite must notice an engine that keeps only a part of a batch.
     #[test]
     #[should_panic(expected = "a part of a batch")]
     fn suite_detects_a_torn_batch() {
         struct Tearing;
-        impl Bench for Tearing {
+        impl EngineFactory for Tearing {
             type Engine = MemEngine;
             fn open(&mut self) -> MemEngine {
                 MemEngine::new()
@@ -297,6 +297,7 @@ mod tests {
                 {
                     let mut state = engine.state.write();
                     if let Some(batch) = state.unflushed.last_mut() {
+                        // Of the last unflushed batch, keep only the first row of family `meta`.
                         let mut torn = WriteBatch::default();
                         if let Some((key, Some(value))) = batch.nth(Family::Meta, 0) {
                             torn.put(Family::Meta, key, value);
@@ -304,7 +305,8 @@ mod tests {
                         *batch = torn.into();
                     }
                 }
-                engine.crash(usize::MAX)
+                let keep_all_batches = usize::MAX;
+                engine.crash(keep_all_batches)
             }
         }
         conformance::check(&mut Tearing);

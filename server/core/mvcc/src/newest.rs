@@ -1,8 +1,8 @@
-//! The writer's cache of the keys that it changed, or is about to change. A put needs a few numbers of the version that
-//! it supersedes, and reading them from the engine costs as much as the rest of the put.
+//! The writer's cache of the keys that it changed, or is about to change. A put needs the revisions, lease and size of
+//! the version that it supersedes, and reading them from the engine costs as much as the rest of the put.
 //!
-//! The cache holds no values. Its records lie in one buffer, so a lookup touches two places in memory. When that buffer
-//! is full, its older half is dropped.
+//! The cache holds no values. Its records lie in one buffer, so a lookup touches only a hash table slot and a record.
+//! When that buffer is full, its older half is dropped.
 
 use std::{hash::BuildHasher, hint::black_box, ops::BitOr};
 
@@ -20,22 +20,23 @@ use crate::{
 
 /// The bits of a slot that hold the position of a record. The others hold a part of the key's hash.
 const POSITION_BITS: u32 = 24;
-/// Maximum bytes of all records: 230,000 keys of 20 bytes, or 110,000 of 100 bytes. The table adds up to a quarter.
+/// Maximum bytes of all records: 230,000 keys of 20 bytes, or 110,000 of 100. The slots take up to 25 % more.
 const MAX_BYTES: usize = if cfg!(test) { 2000 } else { 1 << POSITION_BITS };
 /// Longer keys are not cached.
 const MAX_KEY_BYTES: usize = if cfg!(test) { 3 } else { 512 };
 const MIN_SLOTS: usize = if cfg!(test) { 4 } else { 256 };
-/// A key is in one of this many slots in a row. So keys that are chosen to collide only evict each other.
-const PROBES: usize = if cfg!(test) { 2 } else { 16 };
+/// A lookup tries this many consecutive slots. Colliding keys evict each other, and cannot make lookups slow.
+const MAX_PROBES: usize = if cfg!(test) { 2 } else { 16 };
 /// Keys that are looked up in one read. RocksDB then overlaps their cache misses, and prepares the read only once.
 const KEYS_PER_READ: usize = if cfg!(test) { 3 } else { 256 };
-/// The same for long values, of which each can have megabytes.
+/// Long values that are fetched in one read. Each can have megabytes.
 const VALUES_PER_READ: usize = if cfg!(test) { 2 } else { 8 };
 
-/// A record has these numbers, two bytes with the length of its key, and the key.
-const NUMBER_FIELDS: usize = 6;
-const KEY_OFFSET: usize = NUMBER_FIELDS * 8 + 2;
-/// A slot without a record. No record begins at the last byte.
+/// A record has this many `i64` fields, then the length of its key as a `u16`, and then the key.
+const INTEGER_FIELDS: usize = 6;
+const LENGTH_OFFSET: usize = INTEGER_FIELDS * size_of::<i64>();
+const KEY_OFFSET: usize = LENGTH_OFFSET + size_of::<u16>();
+/// Marks a slot without a record. No used slot has this value, because no record begins at the buffer's last byte.
 const EMPTY: u32 = u32::MAX;
 
 /// The newest version of a key, without key and value.
@@ -63,21 +64,21 @@ impl VersionInfo {
     /// Reads the newest version of each key; `None` for a key that does not exist.
     pub fn read_all<R: Read>(rows: &R, keys: &[&[u8]]) -> Result<Vec<Option<Self>>, Error> {
         let mut versions = Vec::with_capacity(keys.len());
-        // Only family `key` has the length of a long value.
-        let mut long_values = Vec::new();
+        // Only family `key` has the length of a long value, so note each one's index and revision for a second read.
+        let mut unread_lengths = Vec::new();
         for keys in keys.chunks(KEYS_PER_READ) {
-            for row in rows.multi_get(Family::Cur, keys)? {
-                let current = row.map(rows::decode_cur).transpose()?;
+            for row in rows.multi_get(Family::Current, keys)? {
+                let current = row.map(rows::decode_current).transpose()?;
                 versions.push(current.map(|current| {
-                    if current.encoded.is_none() {
-                        long_values.push((versions.len(), current.revision));
+                    if current.inline_kv.is_none() {
+                        unread_lengths.push((versions.len(), current.revision));
                     }
-                    let length = current.encoded.map_or(0, |encoded| encoded.len());
+                    let length = current.inline_kv.map_or(0, |encoded| encoded.len());
                     Self::of(current.revision, &KeyValueRef::of(&current.kv), length)
                 }));
             }
         }
-        for chunk in long_values.chunks(VALUES_PER_READ) {
+        for chunk in unread_lengths.chunks(VALUES_PER_READ) {
             let keys: Vec<_> = chunk
                 .iter()
                 .map(|(_, revision)| revision.encode())
@@ -102,12 +103,13 @@ impl VersionInfo {
     }
 }
 
-/// Every change of a key must be passed to [`VersionCache::set`].
+/// A hash table from keys to their newest versions. Every change of a key must be passed to [`VersionCache::set`].
 #[derive(Debug, Default)]
 pub(crate) struct VersionCache {
+    /// All records, the oldest first.
     records: Vec<u8>,
-    count: usize,
-    /// Its length is a power of two, and at least twice `count`.
+    record_count: usize,
+    /// Each slot has a hash tag and the position of a record. The length is a power of two, >= 2 * `record_count`.
     slots: Vec<u32>,
 }
 
@@ -119,6 +121,7 @@ impl VersionCache {
         let [main, sub, create_revision, version, lease, length] =
             std::array::from_fn(|index| i64::from_ne_bytes(numbers[index]));
         let revision = Revision { main, sub };
+        // `Revision::NONE` marks a key that does not exist.
         Some((revision != Revision::NONE).then_some(VersionInfo {
             revision,
             create_revision,
@@ -132,15 +135,15 @@ impl VersionCache {
     pub fn set(&mut self, key: &[u8], newest: Option<VersionInfo>) {
         let position = match self.find(key) {
             Ok(position) => position,
-            // Most deleted keys do not come back.
+            // A deletion adds no record, because most deleted keys are not written again.
             Err(_) if newest.is_none() || key.len() > MAX_KEY_BYTES => return,
             Err(_) => self.add(key),
         };
         self.write(position, newest);
     }
 
-    /// Caches those of `keys` that it lacks. `rows` must have all changes that were passed to [`VersionCache::set`].
-    /// They are not read for the keys that `take_absent` takes.
+    /// Adds the `keys` that are not cached yet. `rows` must have all changes that were passed to [`VersionCache::set`].
+    /// `take_absent` removes and returns the keys that are known not to exist in the store, which saves their reads.
     pub fn fill<'a, R: Read>(
         &mut self,
         rows: &R,
@@ -148,7 +151,8 @@ impl VersionCache {
         take_absent: impl FnOnce(&mut Vec<&'a [u8]>) -> Vec<&'a [u8]>,
     ) -> Result<(), Error> {
         self.warm_cpu_cache(&keys);
-        keys.retain(|key| key.len() <= MAX_KEY_BYTES && self.find(key).is_err());
+        let is_cached = |key: &[u8]| self.find(key).is_ok();
+        keys.retain(|key| key.len() <= MAX_KEY_BYTES && !is_cached(key));
         let absent = take_absent(&mut keys);
         let read = keys.iter().zip(VersionInfo::read_all(rows, &keys)?);
         for (key, newest) in read.chain(absent.iter().map(|key| (key, None))) {
@@ -158,26 +162,29 @@ impl VersionCache {
         Ok(())
     }
 
-    /// Brings the slots of `keys` into the processor's caches, and then their records. The loads of each pass do not depend
-    /// on each other, so the processor waits for all of them at once.
+    /// Loads the slots of `keys` into the CPU caches, and then each record's start and key. The loads of a pass are
+    /// independent, so the processor waits for all at once. The ORs only keep the compiler from dropping the loads.
     fn warm_cpu_cache(&self, keys: &[&[u8]]) {
         let mask = self.slots.len().saturating_sub(1);
-        let hashes: Vec<_> = keys.iter().map(|key| hash_and_tag(key).0 & mask).collect();
+        let slot_indexes: Vec<_> = keys.iter().map(|key| hash_and_tag(key).0 & mask).collect();
         let slots = || {
-            hashes
+            slot_indexes
                 .iter()
                 .filter_map(|index| self.slots.get(*index).copied())
         };
         black_box(slots().fold(0, BitOr::bitor));
-        let ends = slots().flat_map(|slot| [0, KEY_OFFSET].map(|index| position_of(slot) + index));
+        let record_offsets =
+            slots().flat_map(|slot| [0, KEY_OFFSET].map(|offset| position_of(slot) + offset));
         black_box(
-            ends.filter_map(|index| self.records.get(index))
+            record_offsets
+                .filter_map(|offset| self.records.get(offset))
                 .fold(0, u8::bitor),
         );
     }
 
+    /// Writes the integer fields of the record at `position`. All zeros mean that the key does not exist.
     fn write(&mut self, position: usize, newest: Option<VersionInfo>) {
-        let numbers = newest.map_or([0; NUMBER_FIELDS], |info| {
+        let numbers = newest.map_or([0; INTEGER_FIELDS], |info| {
             let Revision { main, sub } = info.revision;
             let length = info.length as i64;
             [
@@ -190,17 +197,18 @@ impl VersionCache {
             ]
         });
         let bytes = numbers.map(i64::to_ne_bytes);
-        self.records[position..][..NUMBER_FIELDS * 8].copy_from_slice(bytes.as_flattened());
+        self.records[position..][..LENGTH_OFFSET].copy_from_slice(bytes.as_flattened());
     }
 
-    /// The position of a key's record, or else the slot for it.
+    /// Like a binary search, returns `Ok` with the position of a key's record, or `Err` with the slot to insert it in.
+    /// If all probed slots are in use, that is the first one, whose key is then evicted.
     fn find(&self, key: &[u8]) -> Result<usize, usize> {
         let (hash, tag) = hash_and_tag(key);
         let slot_at = |probe: usize| hash.wrapping_add(probe) & (self.slots.len() - 1);
         if self.slots.is_empty() {
             return Err(0);
         }
-        for index in (0..PROBES).map(slot_at) {
+        for index in (0..MAX_PROBES).map(slot_at) {
             let slot = self.slots[index];
             let position = position_of(slot);
             if slot == EMPTY {
@@ -214,50 +222,52 @@ impl VersionCache {
 
     fn key_at(&self, position: usize) -> &[u8] {
         let record = &self.records[position..];
-        let length = u16::from_ne_bytes([record[KEY_OFFSET - 2], record[KEY_OFFSET - 1]]);
+        let length = u16::from_ne_bytes([record[LENGTH_OFFSET], record[LENGTH_OFFSET + 1]]);
         &record[KEY_OFFSET..][..usize::from(length)]
     }
 
-    /// Adds a record, and returns its position.
+    /// Adds a record, and returns its position. First drops the older half of a full buffer, and doubles a half-full
+    /// table.
     fn add(&mut self, key: &[u8]) -> usize {
         if self.records.len() + KEY_OFFSET + key.len() > MAX_BYTES {
             self.rebuild(self.slots.len(), MAX_BYTES / 2);
         }
-        if self.count * 2 >= self.slots.len() {
+        if self.record_count * 2 >= self.slots.len() {
             self.rebuild((self.slots.len() * 2).max(MIN_SLOTS), 0);
         }
         let position = self.records.len();
-        self.records.extend_from_slice(&[0; NUMBER_FIELDS * 8]);
+        self.records.extend_from_slice(&[0; LENGTH_OFFSET]);
         let length = key.len() as u16;
         self.records.extend_from_slice(&length.to_ne_bytes());
         self.records.extend_from_slice(key);
-        self.link(position);
+        self.assign_slot(position);
         position
     }
 
-    /// Drops the first `dropped` bytes of the records, and builds a table of `slots` for the rest. Only linked records
-    /// move: the record of an evicted key misses its later changes.
-    fn rebuild(&mut self, slots: usize, dropped: usize) {
-        let before = std::mem::replace(&mut self.slots, vec![EMPTY; slots]);
-        self.records.drain(..dropped);
-        self.count = 0;
-        let linked = before.into_iter().filter(|slot| *slot != EMPTY);
-        let mut kept: Vec<_> = linked
-            .filter_map(|slot| position_of(slot).checked_sub(dropped))
+    /// Drops the first `dropped_bytes` of the records, and builds a table of `slot_count` slots for the rest. Only
+    /// records that have a slot are kept, because the record of an evicted key may be stale.
+    fn rebuild(&mut self, slot_count: usize, dropped_bytes: usize) {
+        let old_slots = std::mem::replace(&mut self.slots, vec![EMPTY; slot_count]);
+        self.records.drain(..dropped_bytes);
+        self.record_count = 0;
+        let used_slots = old_slots.into_iter().filter(|slot| *slot != EMPTY);
+        let mut kept: Vec<_> = used_slots
+            .filter_map(|slot| position_of(slot).checked_sub(dropped_bytes))
             .collect();
-        // Otherwise each record would miss the processor's caches.
+        // Visit the records in memory order, or each one would miss the processor's caches.
         kept.sort_unstable();
         for position in kept {
-            self.link(position);
+            self.assign_slot(position);
         }
     }
 
     /// Gives a slot to a record whose key has none.
-    fn link(&mut self, position: usize) {
-        self.count += 1;
+    fn assign_slot(&mut self, position: usize) {
+        self.record_count += 1;
         let key = self.key_at(position);
-        if let Err(index) = self.find(key) {
-            self.slots[index] = hash_and_tag(key).1 << POSITION_BITS | position as u32;
+        if let Err(free_slot) = self.find(key) {
+            let (_, tag) = hash_and_tag(key);
+            self.slots[free_slot] = tag << POSITION_BITS | position as u32;
         }
     }
 }
@@ -266,9 +276,11 @@ fn position_of(slot: u32) -> usize {
     slot as usize & ((1 << POSITION_BITS) - 1)
 }
 
+/// The hash that selects a key's slot, and its top bits, which are stored in the slot.
 fn hash_and_tag(key: &[u8]) -> (usize, u32) {
     let hash = FxBuildHasher.hash_one(key);
-    (hash as usize, (hash >> (32 + POSITION_BITS)) as u32)
+    let tag_bits = u32::BITS - POSITION_BITS;
+    (hash as usize, (hash >> (u64::BITS - tag_bits)) as u32)
 }
 
 #[cfg(test)]
@@ -285,7 +297,7 @@ mod tests {
         let newest = VersionInfo::of(Revision::start(2), &KeyValueRef::default(), 0);
         for last in 0..=u8::MAX {
             cache.set(&[last], Some(newest));
-            // Some are evicted by collisions.
+            // Collisions evict some keys. But once 20 keys were added, at least ten must always be cached.
             let cached = (0..=last).filter(|key| cache.get(&[*key]).is_some());
             assert!(last < 20 || cached.count() >= 10, "{last}");
         }

@@ -26,17 +26,18 @@ pub(crate) struct Overlay {
 struct Index {
     /// The position of the last change of each key.
     positions: BTreeMap<Box<[u8]>, usize>,
-    /// How many changes it knows.
-    known: usize,
+    /// How many of the family's changes are in `positions`.
+    indexed_changes: usize,
 }
 
 impl Overlay {
+    /// The index of a family, updated with the changes that were added since the last read.
     fn index(&self, family: Family) -> RefMut<'_, Index> {
         let mut index = self.indexes[family as usize].borrow_mut();
-        while let Some((key, _)) = self.batch.nth(family, index.known) {
-            let position = index.known;
+        while let Some((key, _)) = self.batch.nth(family, index.indexed_changes) {
+            let position = index.indexed_changes;
             index.positions.insert(key.into(), position);
-            index.known += 1;
+            index.indexed_changes += 1;
         }
         index
     }
@@ -71,17 +72,17 @@ impl<R: Read> Read for Overlaid<'_, R> {
 
         let lower = lower.to_vec();
         let upper = upper.map(<[u8]>::to_vec);
-        let mut passed = None;
+        let mut last_key = None;
         // Each step searches again, so that the index is not borrowed while the caller reads other rows.
         let changes = std::iter::from_fn(move || {
             let lower = Bound::Included(&lower[..]);
             let upper = upper.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
             let index = self.overlay.index(family);
-            let rest = (passed.map_or(lower, Bound::Excluded), upper);
+            let rest = (last_key.map_or(lower, Bound::Excluded), upper);
             let (_, position) = index.positions.range::<[u8], _>(rest).next()?;
-            let change = self.overlay.batch.nth(family, *position)?;
-            passed = Some(change.0);
-            Some(change)
+            let (key, value) = self.overlay.batch.nth(family, *position)?;
+            last_key = Some(key);
+            Some((key, value))
         });
         merge(base, changes)
     }
@@ -97,16 +98,16 @@ mod tests {
         let engine = MemEngine::default();
         let mut batch = WriteBatch::default();
         for key in ["b", "d", "f"] {
-            batch.put(Family::Cur, key, "old");
+            batch.put(Family::Current, key, "old");
         }
         engine.write(batch).unwrap();
 
         let mut overlay = Overlay::default();
-        overlay.batch.put(Family::Cur, "a", "new");
-        overlay.batch.put(Family::Cur, "d", "new");
-        overlay.batch.delete(Family::Cur, "f");
-        overlay.batch.delete(Family::Cur, "g");
-        overlay.batch.put(Family::Cur, "h", "new");
+        overlay.batch.put(Family::Current, "a", "new");
+        overlay.batch.put(Family::Current, "d", "new");
+        overlay.batch.delete(Family::Current, "f");
+        overlay.batch.delete(Family::Current, "g");
+        overlay.batch.put(Family::Current, "h", "new");
 
         let read = Overlaid {
             base: &engine,
@@ -117,7 +118,7 @@ mod tests {
             let upper = upper.map(str::as_bytes);
 
             let mut found = Vec::new();
-            let mut cursor = read.scan(Family::Cur, lower.as_bytes(), upper).unwrap();
+            let mut cursor = read.scan(Family::Current, lower.as_bytes(), upper).unwrap();
             while cursor.is_valid() {
                 found.push(format!(
                     "{}={}",
@@ -129,13 +130,14 @@ mod tests {
             assert_eq!(found.join(" "), expected, "{lower} {upper:?}");
         };
 
+        // (lower bound, upper bound, expected rows)
         check("", None, "a=new b=old d=new h=new");
         check("b", Some("d"), "b=old");
         check("c", Some("h"), "d=new");
         check("e", Some("h"), "");
         check("h", Some("b"), "");
-        assert_eq!(read.get(Family::Cur, b"f").unwrap(), None);
-        assert_eq!(read.get(Family::Cur, b"b").unwrap().unwrap(), "old");
-        assert_eq!(read.get(Family::Cur, b"d").unwrap().unwrap(), "new");
+        assert_eq!(read.get(Family::Current, b"f").unwrap(), None);
+        assert_eq!(read.get(Family::Current, b"b").unwrap().unwrap(), "old");
+        assert_eq!(read.get(Family::Current, b"d").unwrap().unwrap(), "new");
     }
 }

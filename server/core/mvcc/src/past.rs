@@ -14,22 +14,26 @@ use crate::{
     rows,
 };
 
-/// Reading one key's rows of family `hist` costs about as much as looking at this many recent changes.
-const CHANGES_PER_HIST_KEY: u64 = 32;
+/// Reading one key's rows of family `hist` costs about as much as checking this many recent changes in memory.
+const HISTORY_READ_COST_PER_KEY: u64 = 32;
 /// A cursor steps over at most this many versions of one key. Beyond that, opening a new cursor costs less.
-const MAX_STEPS: usize = if cfg!(test) { 2 } else { 32 };
+const MAX_CURSOR_STEPS: usize = if cfg!(test) { 2 } else { 32 };
 
 impl<R: Read> Reader<'_, R> {
-    /// The changes after `revision`, if all are in memory and reading them costs less than the history of `keys`.
+    /// The recent changes after `revision`. Returns `None` if some are no longer in memory, or if it is cheaper to read
+    /// family `hist` for `keys`.
     pub fn changes_after(&self, keys: KeyRange<'_>, revision: i64) -> Option<ChangeWindow> {
         let start = Revision::start(revision + 1);
         let window = self.recent?.between(start, self.revision);
-        let hist_cost = self.counts.at_most(keys.lower, keys.upper) * CHANGES_PER_HIST_KEY;
-        (window.start == start && window.max_len() as u64 <= hist_cost).then_some(window)
+        let history_cost =
+            self.counts.count_at_most(keys.lower, keys.upper) * HISTORY_READ_COST_PER_KEY;
+        let is_complete = window.start == start;
+        let is_cheaper = window.max_len() as u64 <= history_cost;
+        (is_complete && is_cheaper).then_some(window)
     }
 
-    /// The keys of a range that were created after `revision`, minus those that were deleted.
-    pub fn growth_after(&self, keys: KeyRange<'_>, revision: i64) -> Result<i64, Error> {
+    /// The number of keys that a range has now, minus the number that it had at `revision`.
+    pub fn keys_gained_since(&self, keys: KeyRange<'_>, revision: i64) -> Result<i64, Error> {
         let mut growth = 0;
         if let Some(window) = self.changes_after(keys, revision) {
             window.iter().for_each(|(change, key)| {
@@ -41,10 +45,12 @@ impl<R: Read> Reader<'_, R> {
             return Ok(growth);
         }
 
+        // Without the recent changes, compare the past and the present of each key that has changed.
         let mut changed_keys = ChangedKeys::open(self.rows, keys, revision)?;
         while let Some((key, superseded)) = changed_keys.next_until(None)? {
+            // `superseded` belongs to the key's first change after `revision`, so it is the version at `revision`.
             let existed = superseded != Revision::NONE;
-            let exists = self.rows.get(Family::Cur, &key)?.is_some();
+            let exists = self.rows.get(Family::Current, &key)?.is_some();
             growth += i64::from(exists) - i64::from(existed);
         }
         Ok(growth)
@@ -53,21 +59,22 @@ impl<R: Read> Reader<'_, R> {
 
 /// The versions that a range had at a past revision and that were superseded since, in the order of their keys.
 pub(crate) enum SupersededVersions<'a, R> {
-    /// From the recent changes, each with its key.
+    /// Taken from the recent changes: each key with the revision of its version.
     Listed(Peekable<vec::IntoIter<(&'a [u8], Revision)>>),
-    /// From family `hist`.
+    /// Read from family `hist` while the caller advances.
     Scanned(ChangedKeys<'a, R>),
 }
 
 impl<'a, R: Read> SupersededVersions<'a, R> {
-    /// Finds the first `limit` of them among the changes after `revision`.
+    /// Finds the superseded versions of the lowest `limit` keys in `window`, which has the changes after `revision`.
     pub fn from_recent(
         window: &'a ChangeWindow,
         keys: KeyRange<'_>,
         revision: i64,
         limit: usize,
     ) -> Self {
-        // Only the first change of a key after `revision` supersedes so old a version, so no key is listed twice.
+        // A key's later changes supersede versions newer than `revision`. So only its first change matches, and no key
+        // is listed twice.
         let mut versions = Vec::new();
         window.iter().for_each(|(change, key)| {
             let superseded = change.superseded;
@@ -76,6 +83,7 @@ impl<'a, R: Read> SupersededVersions<'a, R> {
             }
         });
         if versions.len() > limit {
+            // Keep the lowest keys without sorting the others.
             versions.select_nth_unstable(limit);
             versions.truncate(limit);
         }
@@ -83,7 +91,7 @@ impl<'a, R: Read> SupersededVersions<'a, R> {
         Self::Listed(versions.into_iter().peekable())
     }
 
-    /// The next version, unless its key is above `last_key`.
+    /// Returns the revision of the next version, unless there is a `last_key` and the version's key is above it.
     pub fn next_until(&mut self, last_key: Option<&[u8]>) -> Result<Option<Revision>, Error> {
         match self {
             Self::Listed(versions) => {
@@ -92,7 +100,7 @@ impl<'a, R: Read> SupersededVersions<'a, R> {
             }
             Self::Scanned(changed_keys) => {
                 while let Some((_, superseded)) = changed_keys.next_until(last_key)? {
-                    // A change that superseded nothing created its key, which the range did not have yet.
+                    // If the change superseded nothing, the key did not exist at the past revision, so it is skipped.
                     if superseded != Revision::NONE {
                         return Ok(Some(superseded));
                     }
@@ -109,44 +117,47 @@ pub(crate) struct ChangedKeys<'a, R> {
     cursor: Box<dyn Cursor + 'a>,
     /// The end of the range, as a row key of family `hist`.
     upper: Option<Vec<u8>>,
+    /// Only changes after this revision count.
     revision: i64,
 }
 
 impl<'a, R: Read> ChangedKeys<'a, R> {
     pub fn open(rows: &'a R, keys: KeyRange<'_>, revision: i64) -> Result<Self, Error> {
-        let lower = rows::hist_prefix(keys.lower);
-        let upper = keys.upper.map(rows::hist_prefix);
+        let lower = rows::history_prefix(keys.lower);
+        let upper = keys.upper.map(rows::history_prefix);
         Ok(Self {
             rows,
-            cursor: rows.scan(Family::Hist, &lower, upper.as_deref())?,
+            cursor: rows.scan(Family::History, &lower, upper.as_deref())?,
             upper,
             revision,
         })
     }
 
-    /// The next changed key, and the version that its first change superseded. It reads no further than `last_key`, so
-    /// that a short page does not pay for the history of the keys behind it.
+    /// Returns the next changed key, and the version that its first change after `self.revision` superseded. It reads
+    /// no further than `last_key`, so that a short page of a list does not pay for the history of later keys.
     fn next_until(
         &mut self,
         last_key: Option<&[u8]>,
     ) -> Result<Option<(Vec<u8>, Revision)>, Error> {
-        let end = last_key.map(rows::hist_end);
+        let end = last_key.map(rows::history_end);
         while self.cursor.is_valid() && end.as_deref().is_none_or(|end| self.cursor.key() < end) {
-            let (key, change) = rows::decode_hist_key(self.cursor.key())?;
+            let (key, change) = rows::decode_history_key(self.cursor.key())?;
             if change.main <= self.revision {
-                self.skip_to(&rows::hist_key(&key, Revision::start(self.revision + 1)))?;
+                // This change is too old. Go to the key's first later change, or to the next key if there is none.
+                self.skip_to(&rows::history_key(&key, Revision::start(self.revision + 1)))?;
                 continue;
             }
             let superseded = rows::decode_superseded(self.cursor.value())?.revision;
-            self.skip_to(&rows::hist_end(&key))?;
+            self.skip_to(&rows::history_end(&key))?;
             return Ok(Some((key, superseded)));
         }
         Ok(None)
     }
 
-    /// Moves the cursor to the first row at or after `target`. One key may have millions of versions before that.
+    /// Moves the cursor to the first row at or after `target`. It tries a few steps and then seeks, because one key may
+    /// have millions of versions.
     fn skip_to(&mut self, target: &[u8]) -> Result<(), Error> {
-        for _ in 0..MAX_STEPS {
+        for _ in 0..MAX_CURSOR_STEPS {
             self.cursor.next()?;
             if !self.cursor.is_valid() || self.cursor.key() >= target {
                 return Ok(());
@@ -154,7 +165,7 @@ impl<'a, R: Read> ChangedKeys<'a, R> {
         }
         self.cursor = self
             .rows
-            .scan(Family::Hist, target, self.upper.as_deref())?;
+            .scan(Family::History, target, self.upper.as_deref())?;
         Ok(())
     }
 }

@@ -1,10 +1,10 @@
 //! Ranges at the current revision and at older ones.
 //!
-//! The current versions are one scan of family `cur`. At an older revision the scan leaves out the rows that have changed
-//! since, and `past.rs` supplies the versions that those changes superseded.
+//! The current versions are one scan of family `cur`. At an older revision the scan leaves out the rows that have
+//! changed since, and `past.rs` supplies the versions that those changes superseded.
 //!
-//! [`Reader::walk`] finds the versions and passes them to a [`Sink`]: [`Decoded`] when the caller inspects them,
-//! [`Encoded`] when the stored bytes are sent as they are.
+//! [`Reader::walk`] finds the versions and passes them to a [`Sink`]: [`DecodedSink`] when the caller inspects them,
+//! [`EncodedSink`] when the stored bytes are sent as they are.
 
 use std::cell::Cell;
 
@@ -30,29 +30,29 @@ use crate::{
     rows::{self, Current},
 };
 
-/// Maximum number of rows of family `key` fetched in one call.
-const FETCH_ROWS: usize = 256;
-/// The same for the first call of a read. Later calls fetch more rows, as long as they stay within [`FETCH_BYTES`].
-const FIRST_FETCH_ROWS: usize = 16;
-/// The approximate number of bytes that one call should fetch.
+/// Maximum number of rows of family `key` that one `multi_get` fetches.
+const MAX_ROWS_PER_FETCH: usize = 256;
+/// The rows that a read fetches at first. The number then grows while fetches stay within [`FETCH_BYTES`].
+const INITIAL_ROWS_PER_FETCH: usize = 16;
+/// The approximate number of bytes that one `multi_get` should fetch.
 const FETCH_BYTES: usize = 1 << 20;
-/// The size of a list is estimated from this many of its rows.
+/// The size of a range response is estimated from this many of its rows.
 const SAMPLE_ROWS: usize = 16;
-/// Maximum number of bytes reserved for a list before its rows are read.
+/// Maximum number of bytes reserved for a range response before its rows are read.
 const MAX_RESERVE_BYTES: usize = 4 << 20;
 
 /// A range of keys as etcd's requests give it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KeyRange<'a> {
     pub lower: &'a [u8],
-    /// The end of the range; `None` for all keys from `lower` on.
+    /// The end of the range; `None` for all keys from `lower` on. It is meaningless if `single` is set.
     pub upper: Option<&'a [u8]>,
     /// Whether only `lower` itself is meant.
     pub single: bool,
 }
 
 impl<'a> KeyRange<'a> {
-    /// An empty end means the key alone, one zero byte all keys from it on.
+    /// As in etcd, an empty `range_end` means `key` alone, and "\0" means all keys from `key` on.
     pub fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
         Self {
             lower: key,
@@ -74,23 +74,23 @@ impl<'a> KeyRange<'a> {
 pub(crate) enum ScanOutput {
     /// Whole KeyValues.
     Values,
-    /// Key, revisions and version, and what `cur` has of the rest.
-    Index,
+    /// The key, its revisions and its version. The value may be missing if it is long.
+    Metadata,
 }
 
 /// How many bytes one read may return, and how many rows it fetches at once.
 #[derive(Debug)]
 pub(crate) struct ReadBudget {
     remaining: Cell<usize>,
-    fetch_rows: Cell<usize>,
+    rows_per_fetch: Cell<usize>,
 }
 
 impl ReadBudget {
-    /// An allowance of `bytes` bytes of rows.
+    /// A budget of `bytes` bytes of rows.
     pub fn new(bytes: usize) -> Self {
         Self {
             remaining: Cell::new(bytes),
-            fetch_rows: Cell::new(FIRST_FETCH_ROWS),
+            rows_per_fetch: Cell::new(INITIAL_ROWS_PER_FETCH),
         }
     }
 
@@ -105,12 +105,13 @@ impl ReadBudget {
         Ok(())
     }
 
-    /// Accounts for rows that were fetched in one call.
-    fn spend_on_rows(&self, rows: &[Option<Bytes>]) -> Result<(), Error> {
+    /// Spends the bytes of fetched rows. Doubles the rows per fetch if that should stay within [`FETCH_BYTES`], and
+    /// halves them otherwise.
+    fn spend_and_adapt_fetch_size(&self, rows: &[Option<Bytes>]) -> Result<(), Error> {
         let bytes = rows.iter().flatten().map(Bytes::len).sum();
-        let count = self.fetch_rows.get();
-        self.fetch_rows.set(if bytes < FETCH_BYTES / 2 {
-            (count * 2).min(FETCH_ROWS)
+        let count = self.rows_per_fetch.get();
+        self.rows_per_fetch.set(if bytes < FETCH_BYTES / 2 {
+            (count * 2).min(MAX_ROWS_PER_FETCH)
         } else {
             (count / 2).max(1)
         });
@@ -129,15 +130,15 @@ impl Default for ReadBudget {
 pub(crate) struct Reader<'a, R> {
     pub rows: &'a R,
     pub counts: &'a Counts,
-    /// The writer's cache.
-    pub newest: Option<&'a VersionCache>,
-    /// The newest changes, unless the state has some that are not committed yet.
+    /// The writer's cache of the newest versions. Views have none.
+    pub version_cache: Option<&'a VersionCache>,
+    /// The recent changes in memory. The writer has none, because they lack the changes of its uncommitted batch.
     pub recent: Option<&'a RecentChanges>,
     /// The newest revision in the state.
     pub revision: i64,
     /// The compacted revision; -1 before the first compaction.
     pub compacted: i64,
-    /// What may be read.
+    /// Limits the bytes of rows that this reader returns.
     pub budget: ReadBudget,
 }
 
@@ -145,27 +146,27 @@ impl<R: Read> Reader<'_, R> {
     /// The newest version of a key, as `cur` has it.
     pub fn current(&self, key: &[u8]) -> Result<Option<Current>, Error> {
         self.rows
-            .get(Family::Cur, key)?
-            .map(rows::decode_cur)
+            .get(Family::Current, key)?
+            .map(rows::decode_current)
             .transpose()
     }
 
     /// The encoded KeyValue of a version.
     pub fn encoded_key_value(&self, current: &Current) -> Result<Bytes, Error> {
-        match &current.encoded {
+        match &current.inline_kv {
             Some(encoded) => Ok(encoded.clone()),
-            None => self.version(current.revision),
+            None => self.read_version_row(current.revision),
         }
     }
 
-    /// A row of family `key` that must be there.
-    pub fn version(&self, revision: Revision) -> Result<Bytes, Error> {
+    /// Reads the row of family `key` at `revision`. A missing row is reported as damage.
+    pub fn read_version_row(&self, revision: Revision) -> Result<Bytes, Error> {
         let row = self.rows.get(Family::Key, &revision.encode())?;
         row.ok_or_else(|| missing_row_error(revision))
     }
 
-    /// Passes `visit` the newest version of each key in a range, in key order, until it returns false. It holds one row at
-    /// a time, and spends no allowance.
+    /// Passes `visit` the newest version of each key in a range, in key order, until `visit` returns false. Only one
+    /// row is in memory at a time, and the read budget is not spent.
     pub fn visit_current(
         &self,
         keys: KeyRange<'_>,
@@ -175,74 +176,80 @@ impl<R: Read> Reader<'_, R> {
             self.current(keys.lower)?.map(visit).transpose()?;
             return Ok(());
         }
-        let mut cur = self.rows.scan(Family::Cur, keys.lower, keys.upper)?;
-        while cur.is_valid() && visit(rows::decode_cur(Bytes::copy_from_slice(cur.value()))?)? {
-            cur.next()?;
+        let mut cursor = self.rows.scan(Family::Current, keys.lower, keys.upper)?;
+        while cursor.is_valid()
+            && visit(rows::decode_current(Bytes::copy_from_slice(
+                cursor.value(),
+            ))?)?
+        {
+            cursor.next()?;
         }
         Ok(())
     }
 
     /// Answers a range.
-    pub fn range(&self, r: &RangeRequest) -> Result<RangeResponse, Error> {
-        let revision = self.resolve_revision(r.revision)?;
-        let keys = KeyRange::new(&r.key, &r.range_end);
+    pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Error> {
+        let revision = self.resolve_revision(request.revision)?;
+        let keys = KeyRange::new(&request.key, &request.range_end);
         let mut response = RangeResponse {
             header: self.header(),
             ..RangeResponse::default()
         };
-        if r.count_only {
+        if request.count_only {
             response.count = self.count(keys, revision)? as i64;
             return Ok(response);
         }
 
-        let read = read_limit(r);
-        let mut found = Decoded::default();
-        self.walk(keys, revision, read, &mut found)?;
-        let mut versions = found.versions;
-        response.count = match read {
-            Some(read) if versions.len() >= read => self.count(keys, revision)? as i64,
+        let max_keys = max_keys_to_read(request);
+        let mut sink = DecodedSink::default();
+        self.walk(keys, revision, max_keys, &mut sink)?;
+        let mut versions = sink.versions;
+        // The count covers the whole range, so it takes extra work if the walk stopped at its limit.
+        response.count = match max_keys {
+            Some(max_keys) if versions.len() >= max_keys => self.count(keys, revision)? as i64,
             _ => versions.len() as i64,
         };
 
         // Filters and most orders need no values, so long values are read only for the keys that are returned.
-        let needed_to_sort = match r.sort_target() {
+        let output_for_sorting = match request.sort_target() {
             SortTarget::Value => ScanOutput::Values,
-            _ => ScanOutput::Index,
+            _ => ScanOutput::Metadata,
         };
-        self.fetch(&mut versions, needed_to_sort)?;
-        versions.retain(|version| passes_filters(r, &version.kv));
-        sort(r, &mut versions);
-        if r.limit > 0 && versions.len() as u64 > r.limit as u64 {
-            versions.truncate(r.limit as usize);
+        self.read_missing_parts(&mut versions, output_for_sorting)?;
+        versions.retain(|version| passes_filters(request, &version.kv));
+        sort(request, &mut versions);
+        if request.limit > 0 && versions.len() as u64 > request.limit as u64 {
+            versions.truncate(request.limit as usize);
             response.more = true;
         }
 
-        if r.keys_only {
+        if request.keys_only {
             // The lease is kept, although etcd 3.7.3 omits it: a client would otherwise conclude that the key has no
             // lease.
             for version in &mut versions {
                 version.kv.value = Bytes::new();
             }
         } else {
-            self.fetch(&mut versions, ScanOutput::Values)?;
+            self.read_missing_parts(&mut versions, ScanOutput::Values)?;
         }
         response.kvs = versions.into_iter().map(|version| version.kv).collect();
         Ok(response)
     }
 
-    /// Answers a range. Unless KeyValues must be inspected or changed, their bytes are copied from the rows into the
-    /// response.
-    pub fn range_framed(&self, r: &RangeRequest) -> Result<framed::RangeResponse, Error> {
-        let by_key = r.sort_target() == SortTarget::Key && r.sort_order() != SortOrder::Descend;
-        if r.count_only || r.keys_only || is_filtered(r) || !by_key {
-            return Ok(self.range(r)?.into());
+    /// Answers a range with its KeyValues already encoded. Unless they must be inspected or changed, their bytes are
+    /// copied from the rows into the response.
+    pub fn range_framed(&self, request: &RangeRequest) -> Result<framed::RangeResponse, Error> {
+        let is_ascending_by_key =
+            request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend;
+        if request.count_only || request.keys_only || is_filtered(request) || !is_ascending_by_key {
+            return Ok(self.range(request)?.into());
         }
-        let revision = self.resolve_revision(r.revision)?;
-        let keys = KeyRange::new(&r.key, &r.range_end);
-        let limit = limit(r);
-        let mut found = Encoded::new(self, keys, limit);
-        let more = self.walk(keys, revision, limit, &mut found)?;
-        let kvs = found.finish()?;
+        let revision = self.resolve_revision(request.revision)?;
+        let keys = KeyRange::new(&request.key, &request.range_end);
+        let limit = limit(request);
+        let mut sink = EncodedSink::new(self, keys, limit);
+        let more = self.walk(keys, revision, limit, &mut sink)?;
+        let kvs = sink.finish()?;
         Ok(framed::RangeResponse {
             header: self.header(),
             count: if more {
@@ -262,7 +269,7 @@ impl<R: Read> Reader<'_, R> {
         })
     }
 
-    /// The revision that a request means.
+    /// The revision at which a request reads. Zero or a negative number means the current one.
     fn resolve_revision(&self, requested: i64) -> Result<i64, Error> {
         if requested > self.revision {
             return Err(Error::FutureRevision);
@@ -286,10 +293,10 @@ impl<R: Read> Reader<'_, R> {
         limit: Option<usize>,
         output: ScanOutput,
     ) -> Result<Vec<KeyValue>, Error> {
-        let mut found = Decoded::default();
-        self.walk(keys, revision, limit, &mut found)?;
-        self.fetch(&mut found.versions, output)?;
-        Ok(found
+        let mut sink = DecodedSink::default();
+        self.walk(keys, revision, limit, &mut sink)?;
+        self.read_missing_parts(&mut sink.versions, output)?;
+        Ok(sink
             .versions
             .into_iter()
             .map(|version| version.kv)
@@ -313,58 +320,63 @@ impl<R: Read> Reader<'_, R> {
         if revision >= self.revision {
             self.walk_current(keys, limit, sink)
         } else {
-            self.walk_old(keys, revision, limit, sink)
+            self.walk_past(keys, revision, limit, sink)
         }
     }
 
     fn walk_one(&self, key: &[u8], revision: i64, sink: &mut impl Sink) -> Result<(), Error> {
         if revision < self.revision {
-            let start = rows::hist_key(key, Revision::start(revision + 1));
-            let end = rows::hist_end(key);
-            let hist = self.rows.scan(Family::Hist, &start, Some(&end))?;
-            if hist.is_valid() {
-                let superseded = rows::decode_superseded(hist.value())?.revision;
+            // If the key has changed since `revision`, its first later change names the version that it had then, or
+            // `Revision::NONE` if it did not exist.
+            let start = rows::history_key(key, Revision::start(revision + 1));
+            let end = rows::history_end(key);
+            let later_changes = self.rows.scan(Family::History, &start, Some(&end))?;
+            if later_changes.is_valid() {
+                let superseded = rows::decode_superseded(later_changes.value())?.revision;
                 if superseded != Revision::NONE {
                     sink.add_superseded(superseded)?;
                 }
                 return Ok(());
             }
         }
-        if let Some(row) = self.rows.get(Family::Cur, key)? {
-            sink.current(Row::Owned(row))?;
+        if let Some(row) = self.rows.get(Family::Current, key)? {
+            sink.add_current(Row::Owned(row))?;
         }
         Ok(())
     }
 
+    /// Walks a range at the current revision. Returns whether `limit` left keys out.
     fn walk_current(
         &self,
         keys: KeyRange<'_>,
         limit: usize,
         sink: &mut impl Sink,
     ) -> Result<bool, Error> {
-        let mut cur = self.rows.scan(Family::Cur, keys.lower, keys.upper)?;
+        let mut cursor = self.rows.scan(Family::Current, keys.lower, keys.upper)?;
         let mut found = 0;
-        while cur.is_valid() {
+        while cursor.is_valid() {
             if found == limit {
                 return Ok(true);
             }
-            self.emit_current(&*cur, sink)?;
+            self.emit_current(&*cursor, sink)?;
             found += 1;
-            cur.next()?;
+            cursor.next()?;
         }
         Ok(false)
     }
 
-    fn walk_old(
+    /// Walks a range at a past revision. It merges the rows that have not changed since with the superseded versions.
+    /// Returns whether `limit` left keys out.
+    fn walk_past(
         &self,
         keys: KeyRange<'_>,
         revision: i64,
         limit: usize,
         sink: &mut impl Sink,
     ) -> Result<bool, Error> {
-        let mut cur = self.rows.scan(Family::Cur, keys.lower, keys.upper)?;
-        let window = self.changes_after(keys, revision);
-        let mut superseded = match &window {
+        let mut cursor = self.rows.scan(Family::Current, keys.lower, keys.upper)?;
+        let changes_in_memory = self.changes_after(keys, revision);
+        let mut superseded = match &changes_in_memory {
             // One more than the limit shows whether there are more.
             Some(window) => {
                 SupersededVersions::from_recent(window, keys, revision, limit.saturating_add(1))
@@ -375,7 +387,7 @@ impl<R: Read> Reader<'_, R> {
         let mut found = 0;
         loop {
             // First the superseded versions up to the cursor's key, which include those of deleted keys.
-            let current_key = cur.is_valid().then(|| cur.key());
+            let current_key = cursor.is_valid().then(|| cursor.key());
             while let Some(version) = superseded.next_until(current_key)? {
                 if found == limit {
                     return Ok(true);
@@ -383,57 +395,62 @@ impl<R: Read> Reader<'_, R> {
                 found += 1;
                 sink.add_superseded(version)?;
             }
-            if !cur.is_valid() {
+            if !cursor.is_valid() {
                 return Ok(false);
             }
 
             // Then the cursor's row, if it has not changed since `revision`.
-            let (written_at, _) = rows::split_cur(cur.value())?;
+            let (written_at, _) = rows::split_current(cursor.value())?;
             if written_at.main <= revision {
                 if found == limit {
                     return Ok(true);
                 }
                 found += 1;
-                self.emit_current(&*cur, sink)?;
+                self.emit_current(&*cursor, sink)?;
             }
-            cur.next()?;
+            cursor.next()?;
         }
     }
 
-    /// Passes the cursor's current row of `cur` to a sink.
-    fn emit_current(&self, cur: &dyn Cursor, sink: &mut impl Sink) -> Result<(), Error> {
-        let row = cur.value();
+    /// Passes the row of family `cur` that `cursor` is on to a sink.
+    fn emit_current(&self, cursor: &dyn Cursor, sink: &mut impl Sink) -> Result<(), Error> {
+        let row = cursor.value();
         self.budget.spend(row.len())?;
-        sink.current(Row::Borrowed(row))
+        sink.add_current(Row::Borrowed(row))
     }
 
     /// How many keys of the range there are at a readable revision.
     pub fn count(&self, keys: KeyRange<'_>, revision: i64) -> Result<u64, Error> {
         if keys.single {
-            return Ok(self.collect(keys, revision, None, ScanOutput::Index)?.len() as u64);
+            return Ok(self
+                .collect(keys, revision, None, ScanOutput::Metadata)?
+                .len() as u64);
         }
         let current = self.counts.count(self.rows, keys.lower, keys.upper)?;
         if revision >= self.revision {
             return Ok(current);
         }
-        let growth = self.growth_after(keys, revision)?;
+        let growth = self.keys_gained_since(keys, revision)?;
         u64::try_from(current as i64 - growth)
             .map_err(|_| Error::Damaged("history has more creations than keys".to_owned()))
     }
 
     /// Reads from family `key` what the `versions` lack for `output`.
-    fn fetch(&self, versions: &mut [DecodedVersion], output: ScanOutput) -> Result<(), Error> {
+    fn read_missing_parts(
+        &self,
+        versions: &mut [DecodedVersion],
+        output: ScanOutput,
+    ) -> Result<(), Error> {
         let mut incomplete: Vec<(Revision, &mut DecodedVersion)> = versions
             .iter_mut()
             .filter_map(|version| match (version.unread, output) {
-                (Unread::Everything(row), _) | (Unread::Value(row), ScanOutput::Values) => {
-                    Some((row, version))
-                }
+                (Unread::Everything(revision), _)
+                | (Unread::Value(revision), ScanOutput::Values) => Some((revision, version)),
                 _ => None,
             })
             .collect();
-        for batch in incomplete.chunks_mut(FETCH_ROWS) {
-            let rows = self.versions(batch.iter().map(|(row, _)| *row))?;
+        for batch in incomplete.chunks_mut(MAX_ROWS_PER_FETCH) {
+            let rows = self.versions(batch.iter().map(|(revision, _)| *revision))?;
             for ((_, version), row) in batch.iter_mut().zip(rows) {
                 version.kv = decode_shared_kv(&row)?;
                 version.unread = Unread::Nothing;
@@ -442,18 +459,18 @@ impl<R: Read> Reader<'_, R> {
         Ok(())
     }
 
-    /// Rows of family `key` that must be there.
+    /// Reads the rows of family `key` at `revisions`, several at a time. A missing row is reported as damage.
     pub fn versions(&self, revisions: impl Iterator<Item = Revision>) -> Result<Vec<Bytes>, Error> {
         let revisions: Vec<Revision> = revisions.collect();
         let mut versions = Vec::with_capacity(revisions.len());
         let mut rest = &revisions[..];
         while !rest.is_empty() {
-            let (chunk, later) = rest.split_at(self.budget.fetch_rows.get().min(rest.len()));
+            let (chunk, later) = rest.split_at(self.budget.rows_per_fetch.get().min(rest.len()));
             rest = later;
             let keys: Vec<Bytes> = chunk.iter().map(|revision| revision.encode()).collect();
             let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
             let rows = self.rows.multi_get(Family::Key, &keys)?;
-            self.budget.spend_on_rows(&rows)?;
+            self.budget.spend_and_adapt_fetch_size(&rows)?;
             for (revision, row) in chunk.iter().zip(rows) {
                 versions.push(row.ok_or_else(|| missing_row_error(*revision))?);
             }
@@ -462,7 +479,7 @@ impl<R: Read> Reader<'_, R> {
     }
 }
 
-/// A row of family `cur`.
+/// A row of family `cur`: owned if it comes from a lookup, and borrowed if from a cursor.
 enum Row<'a> {
     Owned(Bytes),
     Borrowed(&'a [u8]),
@@ -470,15 +487,15 @@ enum Row<'a> {
 
 /// Takes the versions that [`Reader::walk`] finds.
 trait Sink {
-    /// The newest version of a key.
-    fn current(&mut self, row: Row<'_>) -> Result<(), Error>;
-    /// An older one, by its place in family `key`.
+    /// Adds the newest version of a key.
+    fn add_current(&mut self, row: Row<'_>) -> Result<(), Error>;
+    /// Adds a superseded version, given by its revision in family `key`.
     fn add_superseded(&mut self, revision: Revision) -> Result<(), Error>;
 }
 
 /// Collects decoded versions.
 #[derive(Default)]
-struct Decoded {
+struct DecodedSink {
     versions: Vec<DecodedVersion>,
 }
 
@@ -496,13 +513,13 @@ enum Unread {
     Everything(Revision),
 }
 
-impl Sink for Decoded {
-    fn current(&mut self, row: Row<'_>) -> Result<(), Error> {
-        let current = rows::decode_cur(match row {
+impl Sink for DecodedSink {
+    fn add_current(&mut self, row: Row<'_>) -> Result<(), Error> {
+        let current = rows::decode_current(match row {
             Row::Owned(row) => row,
             Row::Borrowed(row) => Bytes::copy_from_slice(row),
         })?;
-        let unread = match current.encoded {
+        let unread = match current.inline_kv {
             Some(_) => Unread::Nothing,
             None => Unread::Value(current.revision),
         };
@@ -523,43 +540,44 @@ impl Sink for Decoded {
 }
 
 /// Collects versions in their wire format.
-struct Encoded<'a, R> {
+struct EncodedSink<'a, R> {
     reader: &'a Reader<'a, R>,
     keys: KeyRange<'a>,
     limit: Option<usize>,
-    gather: framed::GatherKeyValues,
-    /// Versions that wait for a read from family `key`: the first needs one, and the others keep their order after it.
+    output: framed::KeyValuesBuilder,
+    /// Versions that wait for a read from family `key`. Loaded versions wait behind an unread one, to keep the key
+    /// order.
     pending: Vec<PendingVersion>,
 }
 
 /// A version that cannot be added to the response yet.
 enum PendingVersion {
-    /// Its KeyValue.
+    /// The encoded KeyValue.
     Loaded(Bytes),
-    /// Its place in family `key`.
+    /// The revision under which family `key` has the KeyValue.
     Unread(Revision),
 }
 
-impl<'a, R: Read> Encoded<'a, R> {
+impl<'a, R: Read> EncodedSink<'a, R> {
     fn new(reader: &'a Reader<'a, R>, keys: KeyRange<'a>, limit: Option<usize>) -> Self {
         Self {
             reader,
             keys,
             limit,
-            gather: framed::GatherKeyValues::default(),
+            output: framed::KeyValuesBuilder::default(),
             pending: Vec::new(),
         }
     }
 
     fn defer(&mut self, version: PendingVersion) -> Result<(), Error> {
         self.pending.push(version);
-        if self.pending.len() >= FETCH_ROWS {
+        if self.pending.len() >= MAX_ROWS_PER_FETCH {
             self.fetch()?;
         }
         Ok(())
     }
 
-    /// Reads the absent versions, and adds all waiting ones to the response.
+    /// Reads the unread versions, and adds all pending versions to the response.
     fn fetch(&mut self) -> Result<(), Error> {
         let unread = self.pending.iter().filter_map(|version| match version {
             PendingVersion::Loaded(_) => None,
@@ -579,34 +597,39 @@ impl<'a, R: Read> Encoded<'a, R> {
     }
 
     fn push(&mut self, encoded: &[u8]) {
-        self.gather.push(encoded);
-        // Estimates the size of a list from its first rows. Growing in steps would copy it again.
-        if self.gather.count() == SAMPLE_ROWS {
-            let keys = self.reader.counts.at_most(self.keys.lower, self.keys.upper);
-            let keys = usize::try_from(keys)
+        self.output.push(encoded);
+        // Estimate the response's size from its first rows and reserve it once, because growing would copy it.
+        if self.output.count() == SAMPLE_ROWS {
+            let max_keys = self
+                .reader
+                .counts
+                .count_at_most(self.keys.lower, self.keys.upper);
+            let max_keys = usize::try_from(max_keys)
                 .unwrap_or(usize::MAX)
                 .min(self.limit.unwrap_or(usize::MAX));
-            // Later rows may be a little longer.
-            let row = self.gather.byte_len().div_ceil(SAMPLE_ROWS - 1);
-            let estimate = row.saturating_mul(keys);
-            let more = estimate.saturating_sub(self.gather.byte_len());
-            self.gather.reserve(more.min(MAX_RESERVE_BYTES));
+            // Dividing by one row less leaves a margin, because later rows may be a little longer.
+            let row_bytes = self.output.byte_len().div_ceil(SAMPLE_ROWS - 1);
+            let estimated_bytes = row_bytes.saturating_mul(max_keys);
+            let missing_bytes = estimated_bytes.saturating_sub(self.output.byte_len());
+            self.output.reserve(missing_bytes.min(MAX_RESERVE_BYTES));
         }
     }
 
     fn finish(mut self) -> Result<framed::KeyValues, Error> {
         self.fetch()?;
-        Ok(self.gather.finish())
+        Ok(self.output.finish())
     }
 }
 
-impl<R: Read> Sink for Encoded<'_, R> {
-    fn current(&mut self, row: Row<'_>) -> Result<(), Error> {
+impl<R: Read> Sink for EncodedSink<'_, R> {
+    fn add_current(&mut self, row: Row<'_>) -> Result<(), Error> {
         let row = match &row {
             Row::Owned(row) => &row[..],
             Row::Borrowed(row) => row,
         };
-        match rows::split_cur(row)? {
+        // A row holds its whole KeyValue only if that is short. A long one must be read from family `key`, and later
+        // versions wait behind it to keep the key order.
+        match rows::split_current(row)? {
             (_, Some(encoded)) if self.pending.is_empty() => {
                 self.push(encoded);
                 Ok(())
@@ -624,53 +647,58 @@ impl<R: Read> Sink for Encoded<'_, R> {
 }
 
 /// The limit of a request, if it has one.
-fn limit(r: &RangeRequest) -> Option<usize> {
-    usize::try_from(r.limit).ok().filter(|limit| *limit > 0)
+fn limit(request: &RangeRequest) -> Option<usize> {
+    usize::try_from(request.limit)
+        .ok()
+        .filter(|limit| *limit > 0)
 }
 
-/// How many keys must be read before filtering and sorting. One more than the limit shows whether there are more, and
-/// takes part in the sort, as in etcd. With a filter, or an explicit order other than ascending keys, all keys must be
-/// read.
-pub(crate) fn read_limit(r: &RangeRequest) -> Option<usize> {
-    let in_key_order = r.sort_order() == SortOrder::None
-        || (r.sort_target() == SortTarget::Key && r.sort_order() == SortOrder::Ascend);
-    let read = limit(r)?.saturating_add(1);
-    (in_key_order && !is_filtered(r)).then_some(read)
+/// How many keys must be read before filtering and sorting. As in etcd, that is one more than the limit, to learn
+/// whether there are more, and a sort target without an order sorts only these keys. With a filter, or an explicit
+/// order other than ascending keys, all keys must be read.
+pub(crate) fn max_keys_to_read(request: &RangeRequest) -> Option<usize> {
+    let in_key_order = request.sort_order() == SortOrder::None
+        || (request.sort_target() == SortTarget::Key && request.sort_order() == SortOrder::Ascend);
+    let key_count = limit(request)?.saturating_add(1);
+    (in_key_order && !is_filtered(request)).then_some(key_count)
 }
 
-fn is_filtered(r: &RangeRequest) -> bool {
-    r.min_mod_revision != 0
-        || r.max_mod_revision != 0
-        || r.min_create_revision != 0
-        || r.max_create_revision != 0
+fn is_filtered(request: &RangeRequest) -> bool {
+    request.min_mod_revision != 0
+        || request.max_mod_revision != 0
+        || request.min_create_revision != 0
+        || request.max_create_revision != 0
 }
 
 /// Whether a version is within the request's bounds of revisions. A bound of 0 is not set.
-fn passes_filters(r: &RangeRequest, kv: &KeyValue) -> bool {
+fn passes_filters(request: &RangeRequest, kv: &KeyValue) -> bool {
     let within =
         |value: i64, min: i64, max: i64| (max == 0 || value <= max) && (min == 0 || value >= min);
 
-    within(kv.mod_revision, r.min_mod_revision, r.max_mod_revision)
-        && within(
-            kv.create_revision,
-            r.min_create_revision,
-            r.max_create_revision,
-        )
+    within(
+        kv.mod_revision,
+        request.min_mod_revision,
+        request.max_mod_revision,
+    ) && within(
+        kv.create_revision,
+        request.min_create_revision,
+        request.max_create_revision,
+    )
 }
 
 /// Sorts as requested. A target without an order means ascending, as in etcd. Equal items stay in key order, also in a
-/// descending sort, as Go's sort leaves short lists.
-fn sort(r: &RangeRequest, versions: &mut [DecodedVersion]) {
-    let compare = |a: &KeyValue, b: &KeyValue| match r.sort_target() {
+/// descending sort, because etcd's sort in Go is stable on short lists.
+fn sort(request: &RangeRequest, versions: &mut [DecodedVersion]) {
+    let compare = |a: &KeyValue, b: &KeyValue| match request.sort_target() {
         SortTarget::Key => a.key.cmp(&b.key),
         SortTarget::Version => a.version.cmp(&b.version),
         SortTarget::Create => a.create_revision.cmp(&b.create_revision),
         SortTarget::Mod => a.mod_revision.cmp(&b.mod_revision),
         SortTarget::Value => a.value.cmp(&b.value),
     };
-    match (r.sort_target(), r.sort_order()) {
+    match (request.sort_target(), request.sort_order()) {
         (_, SortOrder::Descend) => versions.sort_by(|a, b| compare(&b.kv, &a.kv)),
-        // They come in the order of keys.
+        // The versions are already in ascending key order.
         (SortTarget::Key, _) => {}
         _ => versions.sort_by(|a, b| compare(&a.kv, &b.kv)),
     }
@@ -684,9 +712,9 @@ pub(crate) fn missing_row_error(revision: Revision) -> Error {
 }
 
 /// Reads the key of a row of family `key`.
-pub(crate) fn decode_row_key(row: &[u8]) -> Result<RowKey, Error> {
-    let damaged = || Error::Damaged(format!("a row key of family key: {row:02x?}"));
-    RowKey::decode(row).ok_or_else(damaged)
+pub(crate) fn decode_row_key(encoded_key: &[u8]) -> Result<RowKey, Error> {
+    let damaged = || Error::Damaged(format!("a row key of family key: {encoded_key:02x?}"));
+    RowKey::decode(encoded_key).ok_or_else(damaged)
 }
 
 /// Reads the value of a row of family `key`.

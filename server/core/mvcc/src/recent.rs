@@ -12,7 +12,8 @@ use crate::revision::Revision;
 
 /// Maximum memory of all changes: 70,000 changes of keys of 20 bytes, or 30,000 of 100 bytes.
 const MAX_BYTES: usize = if cfg!(test) { 2000 } else { 4 << 20 };
-/// A chunk of this size is complete. The writer copies the last chunk if a reader holds it.
+/// A chunk of this size takes no more changes. Chunks are small, because the writer copies the last one if a reader
+/// holds it.
 const CHUNK_BYTES: usize = if cfg!(test) { 200 } else { 32 << 10 };
 
 /// One put or delete of a key.
@@ -22,7 +23,7 @@ pub(crate) struct RecentChange {
     /// The version that the change replaced or deleted; [`Revision::NONE`] if it created the key.
     pub superseded: Revision,
     pub is_deletion: bool,
-    /// The length of the key. It follows the keys of the earlier changes in [`Chunk::keys`].
+    /// The length of the key. Its bytes are in [`Chunk::keys`], after the keys of the earlier changes.
     pub key_length: u32,
 }
 
@@ -30,6 +31,7 @@ pub(crate) struct RecentChange {
 #[derive(Clone, Debug, Default)]
 struct Chunk {
     changes: Vec<RecentChange>,
+    /// The keys of `changes`, concatenated in the same order.
     keys: Vec<u8>,
 }
 
@@ -42,11 +44,12 @@ impl Chunk {
         self.changes.last().map_or(0, |change| change.revision.main)
     }
 
+    /// Each change with its key.
     fn iter(&self) -> impl Iterator<Item = (&RecentChange, &[u8])> {
-        let mut keys = &self.keys[..];
+        let mut remaining_keys = &self.keys[..];
         self.changes.iter().map(move |change| {
-            let key;
-            (key, keys) = keys.split_at(change.key_length as usize);
+            let (key, later_keys) = remaining_keys.split_at(change.key_length as usize);
+            remaining_keys = later_keys;
             (change, key)
         })
     }
@@ -66,7 +69,7 @@ struct Chunks {
 }
 
 impl RecentChanges {
-    /// For a store that is opened at `revision`.
+    /// An empty list for a store that is opened at `revision`. It will have the changes of all later revisions.
     pub fn after(revision: i64) -> Self {
         Self(Arc::new(Mutex::new(Chunks {
             first_revision: revision + 1,
@@ -109,16 +112,17 @@ impl RecentChanges {
 }
 
 impl Chunks {
-    /// Takes changes until the last chunk is complete. Begins a new chunk if it is complete already.
+    /// Moves changes into the last chunk until it is full. Begins a new chunk if the last one is already full.
     fn fill_last_chunk<'a>(
         &mut self,
         changes: &mut impl Iterator<Item = (RecentChange, &'a [u8])>,
     ) {
-        let mut shared = match self.chunks.back() {
+        let mut last_chunk = match self.chunks.back() {
             Some(last) if last.bytes() < CHUNK_BYTES => self.chunks.pop_back().unwrap_or_default(),
             _ => Arc::default(),
         };
-        let chunk = Arc::make_mut(&mut shared);
+        // This copies the chunk if a reader holds it.
+        let chunk = Arc::make_mut(&mut last_chunk);
         self.bytes -= chunk.bytes();
         for (change, key) in changes {
             chunk.changes.push(change);
@@ -130,14 +134,16 @@ impl Chunks {
             }
         }
         self.bytes += chunk.bytes();
-        self.chunks.push_back(shared);
+        self.chunks.push_back(last_chunk);
     }
 
+    /// Drops the oldest chunks while the memory limit is exceeded, or while all their changes are compacted.
     fn drop_oldest(&mut self, compacted: i64) {
         while let Some(oldest) = self.chunks.front()
             && (self.bytes > MAX_BYTES || oldest.last_revision() <= compacted)
         {
-            // The next chunk may begin within the same revision, which is then incomplete.
+            // The next chunk may begin with the rest of this chunk's last revision. Readers must not use that partial
+            // revision.
             self.first_revision = oldest.last_revision() + 1;
             self.bytes -= oldest.bytes();
             self.chunks.pop_front();
@@ -145,11 +151,12 @@ impl Chunks {
     }
 }
 
-/// All changes of a span of revisions. It holds them without a lock.
+/// All changes of a span of revisions. The window shares their chunks, so it is read without a lock.
 #[derive(Debug)]
 pub(crate) struct ChangeWindow {
     /// Where the window begins. That is later than requested if earlier changes are not in memory.
     pub start: Revision,
+    /// The last revision of the window. The chunks may also have changes before `start` and after `until`.
     until: i64,
     chunks: Vec<Arc<Chunk>>,
 }
@@ -177,6 +184,7 @@ mod tests {
     const CHANGES_PER_REVISION: i64 = 3;
     const NOT_COMPACTED: i64 = -1;
 
+    /// Appends one revision that has `CHANGES_PER_REVISION` changes.
     fn append_revision(recent: &RecentChanges, main: i64, compacted: i64) {
         let changes = (0..CHANGES_PER_REVISION).map(|sub| {
             let change = RecentChange {
@@ -201,6 +209,7 @@ mod tests {
                 window.iter().count() as i64,
                 revisions * CHANGES_PER_REVISION
             );
+            // The memory limit of tests has room for at least ten revisions.
             assert!(revisions >= (newest - 1).min(10), "dropped too much");
             assert!(recent.0.lock().bytes <= MAX_BYTES);
         }

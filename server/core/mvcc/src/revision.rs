@@ -1,10 +1,10 @@
-//! A revision and its bytes, as they are the keys of etcd's `key` bucket.
+//! Revisions, and their encoding as the keys of etcd's `key` bucket.
 
 use bytes::Bytes;
 
-/// Bytes of a row key without the mark of a tombstone.
-const ENCODED: usize = 17;
-/// What ends the row key of a tombstone.
+/// The length of a row key without a tombstone mark: 8 bytes of `main`, an underscore, and 8 bytes of `sub`.
+const ENCODED_BYTES: usize = 17;
+/// The last byte of the row key of a tombstone.
 const TOMBSTONE: u8 = b't';
 
 /// One change: `main` counts the transactions, `sub` the changes within one.
@@ -26,7 +26,7 @@ pub struct RowKey {
 }
 
 impl Revision {
-    /// Stands for "the key did not exist": no change has it.
+    /// Stands for "the key did not exist". No change has this revision.
     pub const NONE: Self = Self { main: 0, sub: 0 };
 
     /// The first change of a transaction.
@@ -40,24 +40,24 @@ impl Revision {
         Bytes::copy_from_slice(&self.to_bytes())
     }
 
-    /// The same without an allocation.
-    pub(crate) fn to_bytes(self) -> [u8; ENCODED] {
-        let mut bytes = [b'_'; ENCODED];
+    /// Like [`Revision::encode`], but without an allocation.
+    pub(crate) fn to_bytes(self) -> [u8; ENCODED_BYTES] {
+        let mut bytes = [b'_'; ENCODED_BYTES];
         bytes[..8].copy_from_slice(&self.main.to_be_bytes());
         bytes[9..].copy_from_slice(&self.sub.to_be_bytes());
         bytes
     }
 
-    /// Reads 16 bytes without the underscore, as the rows of our own families have them.
-    pub(crate) fn from_pair(bytes: &[u8]) -> Option<Self> {
+    /// Reads the first 16 bytes as `main` and `sub`. Families `cur` and `hist` omit etcd's underscore between them.
+    pub(crate) fn from_packed_bytes(bytes: &[u8]) -> Option<Self> {
         Some(Self {
             main: i64::from_be_bytes(bytes.get(..8)?.try_into().ok()?),
             sub: i64::from_be_bytes(bytes.get(8..16)?.try_into().ok()?),
         })
     }
 
-    /// What [`Revision::from_pair`] reads.
-    pub(crate) fn to_pair(self) -> [u8; 16] {
+    /// Encodes `main` and `sub` as 16 bytes, the inverse of [`Revision::from_packed_bytes`].
+    pub(crate) fn to_packed_bytes(self) -> [u8; 16] {
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&self.main.to_be_bytes());
         bytes[8..].copy_from_slice(&self.sub.to_be_bytes());
@@ -66,9 +66,9 @@ impl Revision {
 }
 
 impl RowKey {
-    /// A tombstone has one byte more.
+    /// The bytes of the revision, followed by `t` for a tombstone.
     pub fn encode(self) -> Bytes {
-        let mut bytes = Vec::with_capacity(ENCODED + 1);
+        let mut bytes = Vec::with_capacity(ENCODED_BYTES + 1);
         self.write(&mut bytes);
         bytes.into()
     }
@@ -82,14 +82,14 @@ impl RowKey {
 
     /// `None` when the bytes are no row key.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let tombstone = match bytes.get(ENCODED..)? {
+        let tombstone = match bytes.get(ENCODED_BYTES..)? {
             [] => false,
             [TOMBSTONE] => true,
             _ => return None,
         };
         let revision = Revision {
             main: i64::from_be_bytes(bytes.get(..8)?.try_into().ok()?),
-            sub: i64::from_be_bytes(bytes.get(9..ENCODED)?.try_into().ok()?),
+            sub: i64::from_be_bytes(bytes.get(9..ENCODED_BYTES)?.try_into().ok()?),
         };
         (bytes[8] == b'_').then_some(Self {
             revision,
@@ -112,12 +112,14 @@ mod tests {
             assert_eq!(key.encode(), expected);
             assert_eq!(RowKey::decode(expected), Some(key));
         };
+        // (main, sub, is a tombstone, expected bytes)
         check(2, 0, false, b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0");
         check(258, 3, true, b"\0\0\0\0\0\0\x01\x02_\0\0\0\0\0\0\0\x03t");
     }
 
     #[test]
     fn malformed_row_keys_are_refused() {
+        // Empty, too short, a wrong separator, a wrong tombstone mark, and two marks.
         for bytes in [
             &b""[..],
             b"\0\0\0\0\0\0\0\x02",

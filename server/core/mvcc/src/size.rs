@@ -9,8 +9,8 @@ use crate::{
 };
 
 impl<S: Read> View<S> {
-    /// An upper bound of the bytes that the rows of family `key` take in etcd's database, 20 KiB above the exact figure.
-    /// It reads only the other families, which are small.
+    /// An upper bound of the total bytes that the rows of family `key` take in etcd's database. It is too high by the
+    /// 20 KiB of an empty database. Only the other families are read, which are small.
     ///
     /// # Errors
     /// An engine error.
@@ -19,17 +19,17 @@ impl<S: Read> View<S> {
         Ok(u64::try_from(self.size_in_use() - others).unwrap_or_default())
     }
 
-    /// The bytes of the encoded KeyValues from `lower` up to `upper`. History does not count. It reads all of them.
+    /// The total size of the current encoded KeyValues from `lower` up to `upper`. This reads every key of the range.
     ///
     /// # Errors
     /// An engine error, or damage.
     pub fn stored_bytes(&self, lower: &[u8], upper: Option<&[u8]>) -> Result<u64, Error> {
         let reader = self.reader();
-        let length = |row: &[u8]| match rows::split_cur(row)? {
+        let length = |row: &[u8]| match rows::split_current(row)? {
             (_, Some(encoded)) => Ok(encoded.len() as u64),
-            (revision, None) => reader.version(revision).map(|kv| kv.len() as u64),
+            (revision, None) => reader.read_version_row(revision).map(|kv| kv.len() as u64),
         };
-        let mut cursor = self.snapshot.scan(Family::Cur, lower, upper)?;
+        let mut cursor = self.snapshot.scan(Family::Current, lower, upper)?;
         let mut bytes = 0;
         while cursor.is_valid() {
             bytes += length(cursor.value())?;
@@ -39,7 +39,7 @@ impl<S: Read> View<S> {
     }
 }
 
-/// Reads those of etcd's families that are `wanted`, and adds up their rows as [`View::size_in_use`] counts them.
+/// Adds up the rows of the `wanted` etcd buckets, as [`View::size_in_use`] counts them. Derived families never count.
 pub(crate) fn sum_row_bytes(
     snapshot: &impl Read,
     wanted: impl Fn(Family) -> bool,

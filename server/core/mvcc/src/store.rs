@@ -16,9 +16,9 @@ use crate::{
     counts::Counts,
     engine::{Engine, Family, Read},
     error::Error,
-    hash::{KEPT_HASHES, KeyValueHash},
+    hash::{KeyValueHash, MAX_KEPT_HASHES},
     newest::VersionCache,
-    reader::{KeyRange, ReadBudget, Reader, decode_row_key, read_limit},
+    reader::{KeyRange, ReadBudget, Reader, decode_row_key, max_keys_to_read},
     recent::RecentChanges,
     revision::Revision,
     rows::{self, Counters},
@@ -26,10 +26,10 @@ use crate::{
     write::{Writer, first_lease_keys, lease_keys},
 };
 
-/// Fewer keys are looked up as fast one by one.
+/// Minimum number of keys for a prefetch. Fewer keys are looked up just as fast one by one.
 const MIN_PREFETCHED: usize = 4;
 
-/// See [`View::visits_few_rows`].
+/// Up to this many keys, and this many recent changes, count as few for [`View::visits_few_rows`].
 const FEW_KEYS: u64 = 512;
 const FEW_CHANGES: usize = 8192;
 
@@ -39,9 +39,10 @@ pub struct Store<E: Engine> {
     engine: Arc<E>,
     view: View<E::Snapshot>,
     pub(crate) compactions: Compactions,
-    /// A batch takes it, and returns it with its commit. So it never has the changes of a batch that was dropped.
-    pub(crate) newest: VersionCache,
-    /// Taken and returned in the same way.
+    /// The newest versions of recently written keys. A [`Writer`] takes this cache and returns it on commit, so the
+    /// changes of a dropped batch never stay in it.
+    pub(crate) version_cache: VersionCache,
+    /// Like `version_cache`, this cache is taken by a [`Writer`] and returned on commit.
     pub(crate) bucket_keys: BucketKeys,
 }
 
@@ -49,7 +50,9 @@ pub struct Store<E: Engine> {
 #[derive(Clone, Debug)]
 pub struct View<S> {
     pub(crate) snapshot: S,
+    /// The number of keys in any range.
     pub(crate) counts: Counts,
+    /// The revision and the size of the store.
     pub(crate) counters: Counters,
     pub(crate) compacted: i64,
     pub(crate) recent: RecentChanges,
@@ -58,7 +61,7 @@ pub struct View<S> {
 }
 
 impl<E: Engine> Store<E> {
-    /// Opens what the engine holds. It reads the counters and the counts of keys, and no keys.
+    /// Opens the store in an engine. It reads only the families `meta` and `count`, and no user keys.
     ///
     /// # Errors
     /// An engine error, or damage.
@@ -79,7 +82,7 @@ impl<E: Engine> Store<E> {
         };
 
         let scheduled = read_compact_revision(&snapshot, rows::SCHEDULED_COMPACT)?;
-        let finished = read_compact_revision(&snapshot, rows::FINISHED_COMPACT)?;
+        let finished = read_compact_revision(&snapshot, rows::FINISHED_COMPACT_KEY)?;
         let view = View {
             counts: Counts::load(&snapshot)?,
             snapshot,
@@ -93,15 +96,15 @@ impl<E: Engine> Store<E> {
             engine,
             view,
             compactions: Compactions::resume(finished, scheduled),
-            newest: VersionCache::default(),
+            version_cache: VersionCache::default(),
             bucket_keys: BucketKeys::default(),
         })
     }
 
-    /// Replaces this store with one that holds a later state of the same history. Keeps the hashes of compactions.
+    /// Replaces this store with a later state of the same history. Keeps the compaction hashes and the deletion metric.
     pub fn replace(&mut self, mut next: Self) {
         next.view.hashes = Arc::clone(&self.view.hashes);
-        next.compactions.deleted = self.compactions.deleted;
+        next.compactions.deleted_row_count = self.compactions.deleted_row_count;
         *self = next;
     }
 
@@ -114,12 +117,13 @@ impl<E: Engine> Store<E> {
         &self.view
     }
 
-    /// The engine below.
+    /// The storage engine.
     pub fn engine(&self) -> &E {
         &self.engine
     }
 
-    /// Looks up the keys that the next batch will probably write. That costs less than a lookup for each put.
+    /// Caches the keys that the next batch will probably write. Reading them together costs less than a read for each
+    /// put.
     ///
     /// # Errors
     /// An engine error.
@@ -127,7 +131,7 @@ impl<E: Engine> Store<E> {
         if keys.len() < MIN_PREFETCHED {
             return Ok(());
         }
-        self.newest.fill(self.view.snapshot(), keys, |keys| {
+        self.version_cache.fill(self.view.snapshot(), keys, |keys| {
             self.view.counts.take_absent(&self.bucket_keys, keys)
         })
     }
@@ -137,9 +141,9 @@ impl<E: Engine> Store<E> {
         Writer::new(self)
     }
 
-    /// Rows of keys that compactions have deleted since the store was opened.
+    /// The number of rows of family `key` that compactions have deleted since the store was opened.
     pub fn compacted_rows(&self) -> u64 {
-        self.compactions.deleted
+        self.compactions.deleted_row_count
     }
 
     /// Whether [`Store::compaction_step`] has anything to do.
@@ -153,11 +157,11 @@ impl<E: Engine> Store<E> {
     /// An engine error.
     pub fn record_defragmentation(&mut self) -> Result<(), Error> {
         let mut counters = self.view.counters;
-        counters.size = counters.in_use;
+        counters.size = counters.used_bytes;
         let mut batch = WriteBatch::default();
         batch.put(Family::Meta, rows::COUNTERS_KEY, counters.encode());
         self.engine.write(batch)?;
-        self.republish(counters)
+        self.refresh_view(counters)
     }
 
     /// Takes a new snapshot of the same state, so that the engine can release what only the old one holds.
@@ -165,35 +169,37 @@ impl<E: Engine> Store<E> {
     /// # Errors
     /// An engine error.
     pub fn renew_snapshot(&mut self) -> Result<(), Error> {
-        self.republish(self.view.counters)
+        self.refresh_view(self.view.counters)
     }
 
-    /// Takes over the state after a batch of [`Writer`]'s.
+    /// Updates the view after a [`Writer`] has committed, and schedules the batch's compactions. Returns the hash to
+    /// compute for them, if any.
     pub(crate) fn publish(
         &mut self,
         counts: Counts,
         counters: Counters,
         compacted: i64,
-        compactions: &[i64],
+        compact_revisions: &[i64],
     ) -> Result<Option<CompactionHash<E::Snapshot>>, Error> {
         self.view.counts = counts;
         self.view.compacted = compacted;
-        self.republish(counters)?;
-        let mut hash = None;
-        for &revision in compactions {
+        self.refresh_view(counters)?;
+        let mut hash_job = None;
+        for &revision in compact_revisions {
+            // Only a compaction whose predecessor is finished gets a hash, so at most the batch's first one does.
             if let Some(previous) = self.compactions.schedule(revision) {
-                hash = Some(CompactionHash {
+                hash_job = Some(CompactionHash {
                     view: self.view(),
-                    previous,
+                    previous_compaction: previous,
                     revision,
                 });
             }
         }
-        Ok(hash)
+        Ok(hash_job)
     }
 
-    /// Takes over the engine's state after a batch that changed no key.
-    pub(crate) fn republish(&mut self, counters: Counters) -> Result<(), Error> {
+    /// Updates the view with `counters` and a new snapshot of the engine.
+    pub(crate) fn refresh_view(&mut self, counters: Counters) -> Result<(), Error> {
         self.view.counters = counters;
         self.view.snapshot = self.engine.snapshot()?;
         Ok(())
@@ -216,9 +222,9 @@ impl<S: Read> View<S> {
         self.counters.size
     }
 
-    /// The size of the rows in etcd's database file.
+    /// The bytes that the rows would take in etcd's database file.
     pub fn size_in_use(&self) -> i64 {
-        self.counters.in_use
+        self.counters.used_bytes
     }
 
     /// The rows themselves.
@@ -226,7 +232,8 @@ impl<S: Read> View<S> {
         &self.snapshot
     }
 
-    /// The same state, read through other options. `map` must return the same rows.
+    /// The same view on a snapshot with other read options, such as bypassing a cache. `map` must keep the rows the
+    /// same.
     pub fn map_snapshot(&self, map: impl FnOnce(&S) -> S) -> Self
     where
         S: Clone,
@@ -249,39 +256,45 @@ impl<S: Read> View<S> {
         if keys.single {
             1
         } else {
-            self.counts.at_most(keys.lower, keys.upper)
+            self.counts.count_at_most(keys.lower, keys.upper)
         }
     }
 
-    /// Whether a range visits few rows besides those that it returns. A filter or a sort visits all keys of the range. A
-    /// past revision needs the changes since then, or the history of the range.
-    pub fn visits_few_rows(&self, r: &RangeRequest) -> bool {
-        let visits_all_keys = !r.count_only && read_limit(r).is_none();
-        let is_current = r.revision <= 0 || r.revision >= self.revision();
+    /// Whether a range visits few rows besides those that it returns. A filter or a sort visits all keys of the range.
+    /// A past revision needs the changes since then, or the history of the range.
+    pub fn visits_few_rows(&self, request: &RangeRequest) -> bool {
+        let visits_all_keys = !request.count_only && max_keys_to_read(request).is_none();
+        let is_current = request.revision <= 0 || request.revision >= self.revision();
         let has_few_changes = || {
-            let start = Revision::start(r.revision + 1);
+            let start = Revision::start(request.revision + 1);
             let window = self.recent.between(start, self.revision());
-            window.start == start && window.max_len() <= FEW_CHANGES
+            let is_in_memory = window.start == start;
+            is_in_memory && window.max_len() <= FEW_CHANGES
         };
-        r.range_end.is_empty()
+        let is_single_key = request.range_end.is_empty();
+        is_single_key
             || (!visits_all_keys && (is_current || has_few_changes()))
-            || self.key_count_at_most(&r.key, &r.range_end) <= FEW_KEYS
+            || self.key_count_at_most(&request.key, &request.range_end) <= FEW_KEYS
     }
 
     /// Answers a range.
     ///
     /// # Errors
     /// [`Error::Compacted`] and [`Error::FutureRevision`], or an engine error.
-    pub fn range(&self, r: &RangeRequest) -> Result<RangeResponse, Error> {
-        self.reader().range(r)
+    pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Error> {
+        self.reader().range(request)
     }
 
     /// Answers a range. Reads at most about `max_bytes`.
     ///
     /// # Errors
     /// As [`View::range`], and [`Error::TooLong`].
-    pub fn range_within(&self, r: &RangeRequest, max_bytes: usize) -> Result<RangeResponse, Error> {
-        self.bounded_reader(max_bytes).range(r)
+    pub fn range_within(
+        &self,
+        request: &RangeRequest,
+        max_bytes: usize,
+    ) -> Result<RangeResponse, Error> {
+        self.bounded_reader(max_bytes).range(request)
     }
 
     /// Answers a range with its KeyValues in their wire format, for a server to send. Reads at most about `max_bytes`.
@@ -290,21 +303,21 @@ impl<S: Read> View<S> {
     /// As [`View::range`], and [`Error::TooLong`].
     pub fn range_framed(
         &self,
-        r: &RangeRequest,
+        request: &RangeRequest,
         max_bytes: usize,
     ) -> Result<framed::RangeResponse, Error> {
-        self.bounded_reader(max_bytes).range_framed(r)
+        self.bounded_reader(max_bytes).range_framed(request)
     }
 
     /// Answers a transaction that only reads ([`crate::is_read_only`]). Reads at most about `max_bytes`.
     ///
     /// # Errors
     /// The error of a range in the chosen branch, [`Error::TooLong`], or an engine error.
-    pub fn txn(&self, r: &TxnRequest, max_bytes: usize) -> Result<TxnResponse, Error> {
+    pub fn txn(&self, request: &TxnRequest, max_bytes: usize) -> Result<TxnResponse, Error> {
         let reader = self.bounded_reader(max_bytes);
-        let path = BranchPath::evaluate(&reader, r)?;
-        path.check(&reader, r)?;
-        path.read(&reader, r)
+        let path = BranchPath::evaluate(&reader, request)?;
+        path.check(&reader, request)?;
+        path.read(&reader, request)
     }
 
     /// The keys attached to a lease, in order.
@@ -332,7 +345,7 @@ impl<S: Read> View<S> {
         Reader {
             rows: &self.snapshot,
             counts: &self.counts,
-            newest: None,
+            version_cache: None,
             recent: Some(&self.recent),
             revision: self.counters.revision,
             compacted: self.compacted,
@@ -348,12 +361,12 @@ impl<S: Read> View<S> {
             .copied()
     }
 
-    /// Keeps the hash of a compaction; the oldest goes when there are too many.
+    /// Keeps the hash of a compaction. Drops the oldest hash when there are too many.
     pub(crate) fn keep_hash(&self, hash: KeyValueHash) {
         let mut hashes = self.hashes.lock();
         hashes.push(hash);
         hashes.sort_by_key(|hash| hash.revision);
-        let surplus = hashes.len().saturating_sub(KEPT_HASHES);
+        let surplus = hashes.len().saturating_sub(MAX_KEPT_HASHES);
         hashes.drain(..surplus);
     }
 

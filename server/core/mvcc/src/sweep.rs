@@ -1,12 +1,12 @@
 //! Finds the rows that a compaction deletes. It only reads, so any thread may do it.
 //!
-//! Both of its passes are sequential. The first reads the history, in the order of keys: each change up to the compacted
-//! revision names the version that it superseded. The second reads the versions since the last compaction, for their
-//! tombstones. Looking each version up in the history instead would read at random, which costs ten times as much. It
-//! skips the versions among which the first pass has ruled tombstones out (`tombstone_windows.rs`).
+//! Both of its passes are sequential, because random reads cost ten times as much. The first reads family `hist` in key
+//! order: each change up to the compacted revision names the version that it superseded. The second reads family `key`
+//! since the last compaction, to find tombstones. It skips the revisions that the first pass has shown to have none
+//! (`tombstone_windows.rs`).
 //!
-//! The order survives a crash after any step, and an export in between. The versions of a key go oldest first, each
-//! with the row of the history that names it. A tombstone goes only after all versions before it, so no key comes back.
+//! The store is valid after every step, so a crash or an export may come between any two. A key's versions are deleted
+//! oldest first, each with the `hist` row that names it. Its tombstone is deleted last, so no key comes back.
 
 use std::collections::VecDeque;
 
@@ -27,7 +27,7 @@ use crate::{
 const STEP_DELETIONS: usize = if cfg!(test) { 7 } else { 4096 };
 /// Bytes of rows that one step reads.
 const STEP_BYTES: usize = if cfg!(test) { 1000 } else { 4 << 20 };
-/// What opening a cursor counts for, of those bytes.
+/// Opening a cursor counts as reading this many bytes.
 const CURSOR_BYTES: usize = STEP_BYTES / 64;
 
 /// The progress of one compaction.
@@ -35,10 +35,11 @@ const CURSOR_BYTES: usize = STEP_BYTES / 64;
 pub struct Sweep {
     /// The revision of the last finished compaction; -1 before the first.
     from: i64,
+    /// The revision up to which this sweep compacts.
     to: i64,
-    /// What the first pass learns for the second.
+    /// The revisions that may have tombstones. The first pass collects them, and the second reads only those.
     tombstone_windows: Option<TombstoneWindows>,
-    /// What is left of the current pass.
+    /// The remaining scans of the current pass.
     scans: VecDeque<Scan>,
 }
 
@@ -53,12 +54,12 @@ struct Scan {
 /// What one step deletes. Pass the steps to [`crate::Store::apply_sweep`] in their order.
 #[derive(Debug)]
 pub struct SweepStep {
-    /// The compacted revision.
-    pub(crate) to: i64,
+    pub(crate) compact_revision: i64,
     pub(crate) batch: WriteBatch,
-    /// The bytes and the number of the deleted rows of family `key`.
-    pub(crate) freed: i64,
-    pub(crate) rows: u64,
+    /// The size of the deleted rows of family `key`.
+    pub(crate) freed_bytes: i64,
+    /// The number of deleted rows of family `key`.
+    pub(crate) deleted_row_count: u64,
     pub(crate) is_last: bool,
     read_bytes: usize,
 }
@@ -75,15 +76,15 @@ impl SweepStep {
 }
 
 impl Sweep {
-    /// An interrupted sweep is repeated, and then finds only the rows that are left. It may have deleted the history
-    /// that leads to a tombstone, so it reads all versions.
+    /// A sweep of the revisions between the compactions at `from` and `to`. If it repeats an interrupted sweep, the
+    /// history that reveals a tombstone may be gone, so all versions are read.
     pub(crate) fn new(from: i64, to: i64, is_repeated: bool) -> Self {
         Self {
             from,
             to,
             tombstone_windows: (!is_repeated).then(|| TombstoneWindows::since(from)),
             scans: VecDeque::from([Scan {
-                family: Family::Hist,
+                family: Family::History,
                 next: Bytes::new(),
                 end: None,
             }]),
@@ -97,10 +98,10 @@ impl Sweep {
     /// An engine error, or damage.
     pub fn read_step(&mut self, rows: &impl Read) -> Result<SweepStep, Error> {
         let mut step = SweepStep {
-            to: self.to,
+            compact_revision: self.to,
             batch: WriteBatch::default(),
-            freed: 0,
-            rows: 0,
+            freed_bytes: 0,
+            deleted_row_count: 0,
             is_last: false,
             read_bytes: 0,
         };
@@ -109,7 +110,7 @@ impl Sweep {
         {
             match self.read_scan(rows, &scan, &mut step)? {
                 Some(next) => self.scans.push_front(Scan { next, ..scan }),
-                None if scan.family == Family::Hist => self.plan_versions(),
+                None if scan.family == Family::History => self.plan_tombstone_scans(),
                 None => {}
             }
         }
@@ -117,7 +118,8 @@ impl Sweep {
         Ok(step)
     }
 
-    /// Reads as much of a scan as the step has room for. Returns the first row that is left.
+    /// Reads rows of a scan until the step is full. Returns the key at which the scan must resume, or `None` if it is
+    /// done.
     fn read_scan(
         &mut self,
         rows: &impl Read,
@@ -134,7 +136,7 @@ impl Sweep {
             let value = cursor.value();
             step.read_bytes += key.len() + value.len();
             match scan.family {
-                Family::Hist => self.sweep_change(key, value, step)?,
+                Family::History => self.sweep_change(key, value, step)?,
                 _ => sweep_tombstone(key, value, step)?,
             }
             cursor.next()?;
@@ -144,11 +146,13 @@ impl Sweep {
     }
 
     /// Plans the second pass. Tombstones at the compacted revision itself stay until the next compaction.
-    fn plan_versions(&mut self) {
+    fn plan_tombstone_scans(&mut self) {
+        // `from` is -1 before the first compaction.
         let from = self.from.max(0);
         let to = self.to;
         let ranges = match self.tombstone_windows.take() {
             Some(tombstone_windows) => Either::Left(tombstone_windows.into_ranges()),
+            // A repeated sweep has no windows, and reads all revisions.
             None => Either::Right(std::iter::once(from..to)),
         };
         let scans = ranges
@@ -162,25 +166,25 @@ impl Sweep {
         self.scans = scans.collect();
     }
 
-    /// Deletes a row of the history if it is compacted, and the version that it superseded.
+    /// If a change is compacted, deletes its row of family `hist` and the version that the change superseded.
     fn sweep_change(
         &mut self,
         key: &[u8],
         value: &[u8],
         step: &mut SweepStep,
     ) -> Result<(), Error> {
-        let change = rows::superseding_of(key)?;
+        let change = rows::superseding_revision(key)?;
         if change.main > self.to {
             return Ok(());
         }
-        step.batch.delete(Family::Hist, key);
+        step.batch.delete(Family::History, key);
         let superseded = rows::decode_superseded(value)?;
         if let Some(tombstone_windows) = &mut self.tombstone_windows {
             tombstone_windows.add(change, superseded.revision);
         }
         if superseded.revision != Revision::NONE {
-            step.freed += i64::from(superseded.row_bytes);
-            step.rows += 1;
+            step.freed_bytes += i64::from(superseded.row_bytes);
+            step.deleted_row_count += 1;
             step.batch
                 .delete(Family::Key, superseded.revision.to_bytes());
         }
@@ -188,10 +192,11 @@ impl Sweep {
     }
 }
 
+/// Deletes a row of family `key` if it is a tombstone.
 fn sweep_tombstone(key: &[u8], value: &[u8], step: &mut SweepStep) -> Result<(), Error> {
     if decode_row_key(key)?.tombstone {
-        step.freed += rows::row_bytes(key.len(), value.len());
-        step.rows += 1;
+        step.freed_bytes += rows::row_bytes(key.len(), value.len());
+        step.deleted_row_count += 1;
         step.batch.delete(Family::Key, key);
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! The store against a naive model of etcd's: every version in one list, every rule taken word by
-//! word. Random requests go to both, through compactions in pieces, crashes and restarts.
+//! Compares the store with a naive model of etcd, which keeps every version in a list and follows etcd's rules
+//! literally. Random requests go to both, between partial compactions, imports and restarts.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,6 +28,7 @@ use crate::{
     rows,
 };
 
+/// The revision of a change, and the KeyValue that it wrote; `None` for a tombstone.
 type Version = (Revision, Option<KeyValue>);
 
 /// What etcd would hold.
@@ -40,10 +41,12 @@ struct Model {
     /// The rows of bucket `key`, as bytes.
     rows: BTreeMap<Vec<u8>, Vec<u8>>,
     leases: BTreeSet<i64>,
+    /// The number of changes of the current request, which is the sub revision of the next one.
     changes: i64,
     hashes: Vec<KeyValueHash>,
 }
 
+/// Whether `key` is in a range as etcd's requests give it: an empty end is one key, a zero byte is no upper bound.
 fn is_in_range(key: &[u8], lower: &[u8], end: &[u8]) -> bool {
     match end {
         [] => key == lower,
@@ -70,7 +73,12 @@ impl Model {
         version.and_then(|(_, kv)| kv.as_ref())
     }
 
-    fn live(&self, lower: &[u8], end: &[u8], revision: i64) -> Vec<KeyValue> {
+    /// All KeyValues that exist now.
+    fn all_key_values(&self) -> Vec<KeyValue> {
+        self.live_key_values(b"", &[0], i64::MAX)
+    }
+
+    fn live_key_values(&self, lower: &[u8], end: &[u8], revision: i64) -> Vec<KeyValue> {
         let kvs = self
             .keys
             .keys()
@@ -79,60 +87,76 @@ impl Model {
         kvs.cloned().collect()
     }
 
+    /// The revision that the current request sees: one higher once the request has changed something.
     fn visible_revision(&self) -> i64 {
         self.revision + i64::from(self.changes > 0)
     }
 
-    fn range(&self, r: &RangeRequest) -> Result<(Vec<KeyValue>, i64, bool), Error> {
+    /// The KeyValues, the count and the flag `more` that etcd would return.
+    fn range(&self, request: &RangeRequest) -> Result<(Vec<KeyValue>, i64, bool), Error> {
         let current = self.visible_revision();
-        if r.revision > current {
+        if request.revision > current {
             return Err(Error::FutureRevision);
         }
-        let revision = if r.revision <= 0 { current } else { r.revision };
+        let revision = if request.revision <= 0 {
+            current
+        } else {
+            request.revision
+        };
         if revision < self.compacted {
             return Err(Error::Compacted);
         }
 
-        let mut kvs = self.live(&r.key, &r.range_end, revision);
+        let mut kvs = self.live_key_values(&request.key, &request.range_end, revision);
         let count = kvs.len() as i64;
-        if r.count_only {
+        if request.count_only {
             return Ok((vec![], count, false));
         }
 
-        let plain = r.sort_order() == SortOrder::None
-            || (r.sort_order() == SortOrder::Ascend && r.sort_target() == SortTarget::Key);
-        let filtered = [
-            r.min_mod_revision,
-            r.max_mod_revision,
-            r.min_create_revision,
-            r.max_create_revision,
+        let in_key_order = request.sort_order() == SortOrder::None
+            || (request.sort_order() == SortOrder::Ascend
+                && request.sort_target() == SortTarget::Key);
+        let filter_bounds = [
+            request.min_mod_revision,
+            request.max_mod_revision,
+            request.min_create_revision,
+            request.max_create_revision,
         ];
-        if plain && filtered == [0; 4] && r.limit > 0 {
-            kvs.truncate(r.limit as usize + 1);
+        // Without a sort or a filter, etcd reads only one key beyond the limit.
+        if in_key_order && filter_bounds == [0; 4] && request.limit > 0 {
+            kvs.truncate(request.limit as usize + 1);
         }
 
-        kvs.retain(|kv| r.max_mod_revision == 0 || kv.mod_revision <= r.max_mod_revision);
-        kvs.retain(|kv| r.min_mod_revision == 0 || kv.mod_revision >= r.min_mod_revision);
-        kvs.retain(|kv| r.max_create_revision == 0 || kv.create_revision <= r.max_create_revision);
-        kvs.retain(|kv| r.min_create_revision == 0 || kv.create_revision >= r.min_create_revision);
+        kvs.retain(|kv| {
+            request.max_mod_revision == 0 || kv.mod_revision <= request.max_mod_revision
+        });
+        kvs.retain(|kv| {
+            request.min_mod_revision == 0 || kv.mod_revision >= request.min_mod_revision
+        });
+        kvs.retain(|kv| {
+            request.max_create_revision == 0 || kv.create_revision <= request.max_create_revision
+        });
+        kvs.retain(|kv| {
+            request.min_create_revision == 0 || kv.create_revision >= request.min_create_revision
+        });
 
-        let rank = |kv: &KeyValue| match r.sort_target() {
+        let rank = |kv: &KeyValue| match request.sort_target() {
             SortTarget::Key => (0, kv.key.clone()),
             SortTarget::Version => (kv.version, Bytes::new()),
             SortTarget::Create => (kv.create_revision, Bytes::new()),
             SortTarget::Mod => (kv.mod_revision, Bytes::new()),
             SortTarget::Value => (0, kv.value.clone()),
         };
-        match r.sort_order() {
+        match request.sort_order() {
             SortOrder::Descend => kvs.sort_by_key(|kv| std::cmp::Reverse(rank(kv))),
             _ => kvs.sort_by_key(rank),
         }
 
-        let more = r.limit > 0 && kvs.len() as i64 > r.limit;
+        let more = request.limit > 0 && kvs.len() as i64 > request.limit;
         if more {
-            kvs.truncate(r.limit as usize);
+            kvs.truncate(request.limit as usize);
         }
-        if r.keys_only {
+        if request.keys_only {
             for kv in &mut kvs {
                 kv.value = Bytes::new();
             }
@@ -140,6 +164,7 @@ impl Model {
         Ok((kvs, count, more))
     }
 
+    /// Adds a version of a key, or a tombstone if `kv` is `None`.
     fn write(&mut self, key: &[u8], kv: Option<KeyValue>) {
         let revision = Revision {
             main: self.revision + 1,
@@ -162,50 +187,53 @@ impl Model {
         self.changes += 1;
     }
 
-    fn put(&mut self, r: &PutRequest) -> Result<(), Error> {
-        let old = self.version_at(&r.key, i64::MAX).cloned();
-        if (r.ignore_value || r.ignore_lease) && old.is_none() {
+    fn put(&mut self, request: &PutRequest) -> Result<(), Error> {
+        let old = self.version_at(&request.key, i64::MAX).cloned();
+        if (request.ignore_value || request.ignore_lease) && old.is_none() {
             return Err(Error::KeyNotFound);
         }
         let main = self.revision + 1;
         let kv = KeyValue {
-            key: r.key.clone(),
+            key: request.key.clone(),
             create_revision: old.as_ref().map_or(main, |old| old.create_revision),
             mod_revision: main,
             version: old.as_ref().map_or(1, |old| old.version + 1),
-            value: match (&old, r.ignore_value) {
+            value: match (&old, request.ignore_value) {
                 (Some(old), true) => old.value.clone(),
-                _ => r.value.clone(),
+                _ => request.value.clone(),
             },
-            lease: match (&old, r.ignore_lease) {
+            lease: match (&old, request.ignore_lease) {
                 (Some(old), true) => old.lease,
-                _ => r.lease,
+                _ => request.lease,
             },
         };
-        self.write(&r.key, Some(kv));
+        self.write(&request.key, Some(kv));
         Ok(())
     }
 
     fn delete(&mut self, lower: &[u8], end: &[u8]) -> Vec<KeyValue> {
-        let found = self.live(lower, end, i64::MAX);
+        let found = self.live_key_values(lower, end, i64::MAX);
         for kv in &found {
             self.write(&kv.key, None);
         }
         found
     }
 
-    fn finish(&mut self) {
+    fn finish_request(&mut self) {
         self.revision = self.visible_revision();
         self.changes = 0;
     }
 
-    /// The versions that etcd's index names as available at a revision.
-    fn available(&self, read_revision: i64, tombstone_at: bool) -> BTreeSet<Revision> {
+    /// The newest version of each live key at a revision, which etcd's index calls available. `with_tombstones` adds
+    /// the tombstones of that very revision.
+    fn newest_revisions(&self, read_revision: i64, with_tombstones: bool) -> BTreeSet<Revision> {
         let mut found = BTreeSet::new();
         for versions in self.keys.values() {
-            if let Some((revision, kv)) =
-                versions.iter().rev().find(|(r, _)| r.main <= read_revision)
-                && (kv.is_some() || (tombstone_at && revision.main == read_revision))
+            if let Some((revision, kv)) = versions
+                .iter()
+                .rev()
+                .find(|(written, _)| written.main <= read_revision)
+                && (kv.is_some() || (with_tombstones && revision.main == read_revision))
             {
                 found.insert(*revision);
             }
@@ -213,17 +241,20 @@ impl Model {
         found
     }
 
+    /// etcd's hash of the bucket name and the rows up to `read_revision`. Of the rows up to `compacted`, it includes
+    /// only the `surviving` ones, or all if none survive. It never includes a tombstone at `compacted` itself.
     fn hash_rows(
         &self,
         compacted: i64,
         read_revision: i64,
-        keep: &BTreeSet<Revision>,
+        surviving: &BTreeSet<Revision>,
     ) -> KeyValueHash {
         let mut bytes = b"key".to_vec();
         for (key, value) in &self.rows {
             let row = RowKey::decode(key).unwrap();
             let main = row.revision.main;
-            let dropped = main <= compacted && !keep.is_empty() && !keep.contains(&row.revision);
+            let dropped =
+                main <= compacted && !surviving.is_empty() && !surviving.contains(&row.revision);
             if main > read_revision || dropped || (main == compacted && row.tombstone) {
                 continue;
             }
@@ -252,11 +283,9 @@ impl Model {
         } else {
             revision
         };
-        Ok(self.hash_rows(
-            self.compacted,
-            read_revision,
-            &self.available(read_revision, false),
-        ))
+        let with_tombstones = false;
+        let surviving = self.newest_revisions(read_revision, with_tombstones);
+        Ok(self.hash_rows(self.compacted, read_revision, &surviving))
     }
 
     fn compact(&mut self, revision: i64, keep_hash: bool) -> Result<(), Error> {
@@ -267,22 +296,26 @@ impl Model {
             return Err(Error::FutureRevision);
         }
 
-        let keep = self.available(revision, true);
+        let with_tombstones = true;
+        let surviving = self.newest_revisions(revision, with_tombstones);
         if keep_hash {
             self.hashes
-                .push(self.hash_rows(self.compacted, revision, &keep));
+                .push(self.hash_rows(self.compacted, revision, &surviving));
             self.hashes.sort_by_key(|hash| hash.revision);
+            // etcd keeps the hashes of the last ten compactions.
             if self.hashes.len() > 10 {
                 self.hashes.remove(0);
             }
         }
 
         self.compacted = revision;
-        // A tombstone at the revision stays also when a put follows in the same transaction, which
-        // the static check does not see of a range that ends in one zero byte.
+        // A tombstone at the compacted revision stays, even if the same transaction puts the key again. etcd's check
+        // for duplicate keys allows such a transaction if the delete's range end is "\0".
         let stays = |row: RowKey| {
             let main = row.revision.main;
-            main > revision || (row.tombstone && main == revision) || keep.contains(&row.revision)
+            main > revision
+                || (row.tombstone && main == revision)
+                || surviving.contains(&row.revision)
         };
         self.rows
             .retain(|key, _| stays(RowKey::decode(key).unwrap()));
@@ -321,9 +354,9 @@ impl Harness {
     }
 
     fn random_key(&mut self) -> Bytes {
-        const ODD: [&[u8]; 6] = [b"\0", b"\0\0", b"\xff", b"a\0", b"a\0\xff", b"\xff\xff"];
+        const SPECIAL_KEYS: [&[u8]; 6] = [b"\0", b"\0\0", b"\xff", b"a\0", b"a\0\xff", b"\xff\xff"];
         if self.rng.random_bool(0.2) {
-            return Bytes::from_static(ODD[self.rng.random_range(0..ODD.len())]);
+            return Bytes::from_static(SPECIAL_KEYS[self.rng.random_range(0..SPECIAL_KEYS.len())]);
         }
         Bytes::from(format!("k{}", self.rng.random_range(0..12)))
     }
@@ -336,6 +369,7 @@ impl Harness {
         }
     }
 
+    /// Mostly no lease. Otherwise one of the leases 1 to 3, which may exist, or lease -7, which never does.
     fn random_lease(&mut self) -> i64 {
         match self.rng.random_range(0..5) {
             0 => self.rng.random_range(1..4),
@@ -344,6 +378,8 @@ impl Harness {
         }
     }
 
+    /// A revision for a request: a future one, one at or below the compaction, a negative one, a past one, or 0 for
+    /// now.
     fn random_revision(&mut self) -> i64 {
         match self.rng.random_range(0..8) {
             0 => self.model.revision + 1,
@@ -378,15 +414,19 @@ impl Harness {
     }
 
     fn range_request(&mut self) -> RangeRequest {
-        let mut bound = |p: f64| {
-            if self.rng.random_bool(p) {
+        let mut random_bound = |probability: f64| {
+            if self.rng.random_bool(probability) {
                 self.rng.random_range(0..self.model.revision + 1)
             } else {
                 0
             }
         };
-        let (max_mod, min_mod, max_create, min_create) =
-            (bound(0.1), bound(0.1), bound(0.1), bound(0.1));
+        let (max_mod, min_mod, max_create, min_create) = (
+            random_bound(0.1),
+            random_bound(0.1),
+            random_bound(0.1),
+            random_bound(0.1),
+        );
         RangeRequest {
             key: self.random_key(),
             range_end: self.random_range_end(),
@@ -404,29 +444,36 @@ impl Harness {
         }
     }
 
+    /// Compares random ranges, the key count, the keys of each lease and a hash with the model.
     fn check_view(&mut self, view: &View<MemSnapshot>) {
         for _ in 0..12 {
-            let r = self.range_request();
-            let expected = self.model.range(&r);
-            let answer = view.range(&r);
-            let framed = answer.clone().map(framed::RangeResponse::from);
-            assert_eq!(view.range_framed(&r, usize::MAX), framed, "{r:?}");
-            match (expected, answer) {
-                (Ok((kvs, count, more)), Ok(answer)) => {
-                    assert_eq!(answer.header.unwrap().revision, self.model.revision);
-                    assert_eq!(answer.kvs, kvs, "{r:?}");
-                    assert_eq!((answer.count, answer.more), (count, more), "{r:?}");
+            let request = self.range_request();
+            let expected = self.model.range(&request);
+            let response = view.range(&request);
+            let framed = response.clone().map(framed::RangeResponse::from);
+            assert_eq!(
+                view.range_framed(&request, usize::MAX),
+                framed,
+                "{request:?}"
+            );
+            match (expected, response) {
+                (Ok((kvs, count, more)), Ok(response)) => {
+                    assert_eq!(response.header.unwrap().revision, self.model.revision);
+                    assert_eq!(response.kvs, kvs, "{request:?}");
+                    assert_eq!(
+                        (response.count, response.more),
+                        (count, more),
+                        "{request:?}"
+                    );
                 }
-                (expected, answer) => assert_eq!(answer.err(), expected.err(), "{r:?}"),
+                (expected, response) => assert_eq!(response.err(), expected.err(), "{request:?}"),
             }
         }
 
-        assert_eq!(
-            view.key_count(),
-            self.model.live(b"", &[0], i64::MAX).len() as u64
-        );
+        assert_eq!(view.key_count(), self.model.all_key_values().len() as u64);
+        // All lease IDs that `random_lease` returns.
         for lease in [1, 2, 3, -7] {
-            let live = self.model.live(b"", &[0], i64::MAX);
+            let live = self.model.all_key_values();
             let keys: Vec<Bytes> = live
                 .iter()
                 .filter(|kv| kv.lease == lease)
@@ -443,6 +490,7 @@ impl Harness {
         );
     }
 
+    /// Reads the history from a random revision, in pieces of random size, and compares it with the published events.
     fn check_history(&mut self, view: &View<MemSnapshot>) {
         let from = self.rng.random_range(0..self.model.revision + 2);
         if from < self.model.compacted {
@@ -461,11 +509,11 @@ impl Harness {
                 .history(next, max_bytes, |_, _| crate::Selection::EventWithPrevious)
                 .unwrap();
             next = piece.next;
-            for (place, event) in piece.events {
+            for (change, event) in piece.events {
                 match found.last_mut() {
-                    Some(last) if last.revision == place.main => last.events.push(event),
+                    Some(last) if last.revision == change.main => last.events.push(event),
                     _ => found.push(RevisionEvents {
-                        revision: place.main,
+                        revision: change.main,
                         events: vec![event],
                     }),
                 }
@@ -477,14 +525,16 @@ impl Harness {
             if found.revision > self.model.compacted {
                 assert_eq!(found, expected);
             } else {
-                let kinds = |events: &RevisionEvents| -> Vec<(Bytes, EventKind, Bytes)> {
+                // A compaction may have deleted the `prev_kv` of the events at its own revision, so that is not
+                // compared.
+                let without_previous = |events: &RevisionEvents| -> Vec<(Bytes, EventKind, Bytes)> {
                     events
                         .events
                         .iter()
-                        .map(|e| (e.key.clone(), e.kind, e.kv.clone()))
+                        .map(|event| (event.key.clone(), event.kind, event.kv.clone()))
                         .collect()
                 };
-                assert_eq!(kinds(found), kinds(expected));
+                assert_eq!(without_previous(found), without_previous(expected));
             }
         }
         assert_eq!(found.len(), expected.count());
@@ -516,14 +566,16 @@ impl Harness {
         assert_eq!(found, expected);
     }
 
-    /// One batch of several requests.
-    fn batch(&mut self) {
+    /// Applies a batch of random requests to the store and the model, and checks the state after it.
+    fn apply_random_batch(&mut self) {
+        // The writer borrows the store while the checks borrow `self`, so the store is moved out for the batch.
         let mut store = std::mem::replace(
             &mut self.store,
             Store::open(Arc::new(MemEngine::default())).unwrap(),
         );
-        let before = store.view().stored_bytes(b"", None).unwrap() as i64;
+        let bytes_before = store.view().stored_bytes(b"", None).unwrap() as i64;
 
+        // A prefetch must do no harm, whether or not the batch then writes these keys.
         let guessed: Vec<_> = (0..self.rng.random_range(0..10))
             .map(|_| self.random_key())
             .collect();
@@ -547,52 +599,56 @@ impl Harness {
         self.events
             .extend(committed.changes.events(&committed.view).unwrap());
 
-        let live = self.model.live(b"", &[0], i64::MAX);
-        let stored: usize = live.iter().map(Message::encoded_len).sum();
+        let live = self.model.all_key_values();
+        let bytes_after: usize = live.iter().map(Message::encoded_len).sum();
         let growth: i64 = committed.changes.growth().map(|(.., bytes)| bytes).sum();
-        assert_eq!(committed.view.stored_bytes(b"", None), Ok(stored as u64));
-        assert_eq!(before + growth, stored as i64);
+        assert_eq!(
+            committed.view.stored_bytes(b"", None),
+            Ok(bytes_after as u64)
+        );
+        assert_eq!(bytes_before + growth, bytes_after as i64);
         self.check_view(&committed.view);
         self.check_history(&committed.view);
         self.check_selected_history(&committed.view);
     }
 
     fn check_put(&mut self, writer: &mut Writer<'_, MemEngine>) {
-        let r = self.put_request();
-        let prev = self.model.version_at(&r.key, i64::MAX).cloned();
-        let expected = if r.lease != 0 && !self.model.leases.contains(&r.lease) {
+        let request = self.put_request();
+        let prev = self.model.version_at(&request.key, i64::MAX).cloned();
+        let expected = if request.lease != 0 && !self.model.leases.contains(&request.lease) {
             Err(Error::LeaseNotFound)
         } else {
-            self.model.put(&r)
+            self.model.put(&request)
         };
-        self.model.finish();
+        self.model.finish_request();
 
-        match (writer.put(&r), expected) {
-            (Ok(answer), Ok(())) => {
-                assert_eq!(answer.header.unwrap().revision, self.model.revision);
-                assert_eq!(answer.prev_kv, prev.filter(|_| r.prev_kv));
+        match (writer.put(&request), expected) {
+            (Ok(response), Ok(())) => {
+                assert_eq!(response.header.unwrap().revision, self.model.revision);
+                assert_eq!(response.prev_kv, prev.filter(|_| request.prev_kv));
             }
-            (answer, expected) => assert_eq!(answer.err(), expected.err()),
+            (response, expected) => assert_eq!(response.err(), expected.err()),
         }
     }
 
     fn check_delete(&mut self, writer: &mut Writer<'_, MemEngine>) {
-        let r = DeleteRangeRequest {
+        let request = DeleteRangeRequest {
             key: self.random_key(),
             range_end: self.random_range_end(),
             prev_kv: self.rng.random(),
         };
-        let deleted = self.model.delete(&r.key, &r.range_end);
-        self.model.finish();
+        let deleted = self.model.delete(&request.key, &request.range_end);
+        self.model.finish_request();
 
-        let answer = writer.delete_range(&r).unwrap();
-        assert_eq!(answer.deleted, deleted.len() as i64);
-        assert_eq!(answer.header.unwrap().revision, self.model.revision);
-        if r.prev_kv {
-            assert_eq!(answer.prev_kvs, deleted);
+        let response = writer.delete_range(&request).unwrap();
+        assert_eq!(response.deleted, deleted.len() as i64);
+        assert_eq!(response.header.unwrap().revision, self.model.revision);
+        if request.prev_kv {
+            assert_eq!(response.prev_kvs, deleted);
         }
     }
 
+    /// Grants a random lease, or revokes it with its keys if it exists.
     fn grant_or_revoke_lease(&mut self, writer: &mut Writer<'_, MemEngine>) {
         let lease = self.rng.random_range(1..4);
         let key = rows::lease_key(lease);
@@ -601,12 +657,12 @@ impl Harness {
             return;
         }
 
-        let mut attached = self.model.live(b"", &[0], i64::MAX);
+        let mut attached = self.model.all_key_values();
         attached.retain(|kv| kv.lease == lease);
         for kv in &attached {
             self.model.write(&kv.key, None);
         }
-        self.model.finish();
+        self.model.finish_request();
         self.model.leases.remove(&lease);
 
         assert_eq!(
@@ -617,20 +673,24 @@ impl Harness {
     }
 
     fn check_txn(&mut self, writer: &mut Writer<'_, MemEngine>) {
-        let r = self.txn_request(0);
+        let request = self.txn_request(0);
         let before = self.model.clone();
-        let expected = self.model_txn(&r, &before);
+        let expected = self.model_txn(&request, &before);
         match &expected {
-            Ok(_) => self.model.finish(),
+            Ok(_) => self.model.finish_request(),
             Err(_) => self.model = before,
         }
 
-        match (writer.txn(&r), expected) {
-            (Ok(answer), Ok(outcome)) => {
-                assert_eq!(answer.header.unwrap().revision, self.model.revision);
-                assert_eq!(outline(&answer.responses), outcome, "{r:?}");
+        match (writer.txn(&request), expected) {
+            (Ok(response), Ok(expected_outline)) => {
+                assert_eq!(response.header.unwrap().revision, self.model.revision);
+                assert_eq!(
+                    outline(&response.responses),
+                    expected_outline,
+                    "{request:?}"
+                );
             }
-            (answer, expected) => assert_eq!(answer.err(), expected.err(), "{r:?}"),
+            (response, expected) => assert_eq!(response.err(), expected.err(), "{request:?}"),
         }
     }
 
@@ -643,18 +703,18 @@ impl Harness {
                 CompareTarget::Value,
                 CompareTarget::Lease,
             ][self.rng.random_range(0..5)];
-            let n = self.rng.random_range(0..4);
+            let operand = self.rng.random_range(0..4);
             Compare {
                 result: self.rng.random_range(0..4),
                 target: target as i32,
                 key: self.random_key(),
                 range_end: self.random_range_end(),
                 target_union: Some(match target {
-                    CompareTarget::Version => TargetUnion::Version(n),
-                    CompareTarget::Create => TargetUnion::CreateRevision(n),
-                    CompareTarget::Mod => TargetUnion::ModRevision(n),
-                    CompareTarget::Value => TargetUnion::Value(vec![n as u8].into()),
-                    CompareTarget::Lease => TargetUnion::Lease(n),
+                    CompareTarget::Version => TargetUnion::Version(operand),
+                    CompareTarget::Create => TargetUnion::CreateRevision(operand),
+                    CompareTarget::Mod => TargetUnion::ModRevision(operand),
+                    CompareTarget::Value => TargetUnion::Value(vec![operand as u8].into()),
+                    CompareTarget::Lease => TargetUnion::Lease(operand),
                 }),
             }
         });
@@ -669,12 +729,12 @@ impl Harness {
         }
     }
 
-    /// Operations that pass etcd's static check, which rejects two puts of one key. The store need not know the events
-    /// of such a transaction.
+    /// Random operations that pass etcd's static check, which rejects two puts of one key. The store never gets a
+    /// transaction that fails this check.
     fn valid_ops(&mut self, depth: u32) -> Vec<RequestOp> {
         loop {
             let ops = self.ops(depth);
-            if puts(&ops).is_some() {
+            if distinct_put_keys(&ops).is_some() {
                 return ops;
             }
         }
@@ -701,14 +761,19 @@ impl Harness {
         ops
     }
 
-    fn model_txn(&mut self, r: &TxnRequest, before: &Model) -> Result<Vec<String>, Error> {
+    /// Runs a transaction on the model, and returns one line for each response. Compares see the state `before` it.
+    fn model_txn(&mut self, request: &TxnRequest, before: &Model) -> Result<Vec<String>, Error> {
         let mut deleted = Vec::new();
-        validate_txn(before, r, &mut deleted)?;
-        let holds = r
+        validate_txn(before, request, &mut deleted)?;
+        let succeeded = request
             .compare
             .iter()
             .all(|compare| is_compare_true(before, compare));
-        let ops = if holds { &r.success } else { &r.failure };
+        let ops = if succeeded {
+            &request.success
+        } else {
+            &request.failure
+        };
         let mut outcome = Vec::new();
         for op in ops {
             match op.request.as_ref().unwrap() {
@@ -738,9 +803,9 @@ impl Harness {
 
     fn compact(&mut self) {
         let revision = self.random_revision();
-        // A hash is kept only when the compaction before is finished.
+        // As in etcd, a compaction gets a hash only if the previous one is finished.
         let keep_hash = !self.store.compaction_pending();
-        let compacted = self.model.compacted;
+        let previous_compaction = self.model.compacted;
         let expected = self.model.compact(revision, keep_hash);
 
         let mut writer = self.store.begin();
@@ -751,19 +816,23 @@ impl Harness {
             expected.is_ok() && keep_hash
         );
 
-        if let Some(hash) = committed.compaction_hash {
-            let computed = hash.compute(drop).unwrap();
-            let model = self
+        if let Some(hash_job) = committed.compaction_hash {
+            let computed = hash_job.compute(|_row_size| {}).unwrap();
+            let expected_hash = self
                 .model
                 .hashes
                 .iter()
                 .find(|hash| hash.revision == revision);
-            assert_eq!(Some(&computed), model, "{compacted} to {revision}");
+            assert_eq!(
+                Some(&computed),
+                expected_hash,
+                "{previous_compaction} to {revision}"
+            );
         }
 
         if expected.is_ok() {
             self.events.retain(|events| events.revision >= revision);
-            // Of the compacted revision itself only what is still the newest remains.
+            // Of the compacted revision itself, only the events whose rows the compaction keeps can still be read.
             let rows = &self.model.rows;
             for events in &mut self.events {
                 if events.revision == revision {
@@ -797,24 +866,25 @@ impl Harness {
         let view = self.store.view();
         let snapshot = view.snapshot();
         let rows = all_rows(snapshot, Family::Key);
-        let model = self.model.rows.clone().into_iter().collect::<Vec<_>>();
+        let expected_rows = self.model.rows.clone().into_iter().collect::<Vec<_>>();
         let keys = |rows: &[(Vec<u8>, Vec<u8>)]| -> Vec<RowKey> {
             rows.iter()
                 .map(|(key, _)| RowKey::decode(key))
                 .map(Option::unwrap)
                 .collect()
         };
-        assert_eq!(keys(&rows), keys(&model), "the rows of family key");
-        assert_eq!(rows, model, "the rows of family key");
+        // Compare the keys first, for a readable failure.
+        assert_eq!(keys(&rows), keys(&expected_rows), "the rows of family key");
+        assert_eq!(rows, expected_rows, "the rows of family key");
 
-        // Nothing that compaction should have taken is left in the history.
-        for (key, _) in all_rows(snapshot, Family::Hist) {
-            let (_, superseding) = rows::decode_hist_key(&key).unwrap();
+        // No compacted change is left in the history.
+        for (key, _) in all_rows(snapshot, Family::History) {
+            let (_, superseding) = rows::decode_history_key(&key).unwrap();
             assert!(superseding.main > self.model.compacted);
         }
 
-        // The counter says what a walk over all rows would.
-        let mut bytes = rows::Counters::EMPTY.in_use;
+        // The counted size equals the pages of an empty etcd database plus the sum over all rows.
+        let mut bytes = rows::Counters::EMPTY.used_bytes;
         for family in [Family::Key, Family::Lease, Family::Meta] {
             for (key, value) in all_rows(snapshot, family) {
                 if key != rows::COUNTERS_KEY {
@@ -831,7 +901,8 @@ impl Harness {
         self.check_selected_history(&view);
     }
 
-    /// Goes on with an import of what etcd has of the store.
+    /// Imports the store's etcd buckets into a new engine, checks that the result is the same store, and continues with
+    /// it.
     fn import(&mut self) {
         let old = Store::open(self.engine.clone()).unwrap().view();
         let engine = import(old.snapshot(), |_| true);
@@ -839,10 +910,11 @@ impl Harness {
         let new = store.view();
         for family in Family::ALL {
             let filter = |(key, value): (Vec<u8>, Vec<u8>)| match family {
+                // Bucket boundaries depend on the order in which keys were written.
                 Family::Count => None,
-                // An interrupted compaction processes these rows again.
-                Family::Hist if store.compaction_pending() => {
-                    let (_, superseding) = rows::decode_hist_key(&key).unwrap();
+                // An unfinished compaction has deleted some of these rows, and the import derives them again.
+                Family::History if store.compaction_pending() => {
+                    let (_, superseding) = rows::decode_history_key(&key).unwrap();
                     (superseding.main > old.compacted).then_some((key, value))
                 }
                 Family::Meta if is_internal_row(family, &key) => None,
@@ -869,21 +941,22 @@ impl Harness {
         self.continue_with(engine, store);
     }
 
-    /// The same of a store whose compaction an etcd has begun: it takes all that is superseded,
-    /// in the order of revisions.
+    /// Imports the store as an etcd would leave it in the middle of a compaction, and continues with that. etcd deletes
+    /// the superseded rows in revision order, so here they are missing up to a random revision.
     fn import_interrupted(&mut self) {
         let until = Revision {
             main: self.rng.random_range(0..=self.model.revision),
             sub: self.rng.random_range(0..3),
         };
         let model = &self.model;
-        let stays = |row: RowKey| {
+        // The model has only the rows that survive the whole compaction.
+        let is_still_stored = |row: RowKey| {
             row.revision >= until
                 || row.revision.main > model.compacted
                 || model.rows.contains_key(&row.encode()[..])
         };
         let old = self.store.view();
-        let engine = import(old.snapshot(), stays);
+        let engine = import(old.snapshot(), is_still_stored);
         let store = Store::open(engine.clone()).unwrap();
         self.continue_with(engine, store);
         self.finish_compaction();
@@ -901,34 +974,36 @@ impl Harness {
 
     fn restart(&mut self) {
         self.store = Store::open(self.engine.clone()).unwrap();
+        // Compaction hashes are kept only in memory.
         self.model.hashes.clear();
         let view = self.store.view();
-        // Also within a compaction.
+        // The check must pass even if the restart interrupted a compaction.
         view.check().unwrap();
         assert_eq!(view.compact_revision(), self.model.compacted);
         self.check_view(&view);
     }
 }
 
-/// All that etcd has of a store, imported in small batches.
+/// Imports the etcd buckets of a store into a new engine, in small batches. Of bucket `key`, only `wanted` rows are
+/// used.
 fn import(rows: &MemSnapshot, wanted: impl Fn(RowKey) -> bool) -> Arc<MemEngine> {
     let engine = Arc::new(MemEngine::default());
-    let bytes = |family| {
+    let rows_of = |family| {
         all_rows(rows, family)
             .into_iter()
             .map(|(key, value)| (Bytes::from(key), Bytes::from(value)))
     };
-    let meta = bytes(Family::Meta).filter(|(key, _)| !is_internal_row(Family::Meta, key));
+    let meta = rows_of(Family::Meta).filter(|(key, _)| !is_internal_row(Family::Meta, key));
     let mut import = Import::begin(&*engine, meta.collect()).unwrap();
     import.batch_rows = 5;
-    for (key, value) in bytes(Family::Lease) {
-        import.row(Family::Lease, key, value).unwrap();
+    for (key, value) in rows_of(Family::Lease) {
+        import.add_row(Family::Lease, key, value).unwrap();
     }
-    for (key, value) in bytes(Family::Key) {
+    for (key, value) in rows_of(Family::Key) {
         if wanted(RowKey::decode(&key).unwrap()) {
-            import.version(key, value).unwrap();
+            import.add_version(key, value).unwrap();
         }
-        // An unfinished import cannot be opened as a store.
+        // An unfinished import cannot be opened as a store, unless it has written nothing yet.
         let opened = Store::open(engine.clone());
         let written = engine.unflushed_batches() > 0;
         assert_eq!(opened.is_err(), written);
@@ -949,26 +1024,30 @@ fn all_rows(rows: &MemSnapshot, family: Family) -> Vec<(Vec<u8>, Vec<u8>)> {
     found
 }
 
-/// The keys that a branch puts; `None` when it may put one twice. Of a nested transaction only one
-/// branch runs.
-fn puts(ops: &[RequestOp]) -> Option<BTreeSet<&Bytes>> {
+/// The keys that a branch puts; `None` when it may put one twice. The two branches of a nested transaction may put the
+/// same key, because only one of them runs.
+fn distinct_put_keys(ops: &[RequestOp]) -> Option<BTreeSet<&Bytes>> {
     let mut keys = BTreeSet::new();
     for op in ops {
-        let put = match op.request.as_ref().unwrap() {
+        let op_keys = match op.request.as_ref().unwrap() {
             Request::RequestPut(put) => BTreeSet::from([&put.key]),
-            Request::RequestTxn(txn) => &puts(&txn.success)? | &puts(&txn.failure)?,
+            Request::RequestTxn(txn) => {
+                &distinct_put_keys(&txn.success)? | &distinct_put_keys(&txn.failure)?
+            }
             _ => continue,
         };
-        if !keys.is_disjoint(&put) {
+        if !keys.is_disjoint(&op_keys) {
             return None;
         }
-        keys.extend(put);
+        keys.extend(op_keys);
     }
     Some(keys)
 }
 
+/// Evaluates a compare on the model. It must hold for all keys of its range. For a missing key, the revisions, version
+/// and lease are 0, and a compare of values is false.
 fn is_compare_true(model: &Model, compare: &Compare) -> bool {
-    let kvs = model.live(&compare.key, &compare.range_end, i64::MAX);
+    let kvs = model.live_key_values(&compare.key, &compare.range_end, i64::MAX);
     let is_true_for = |kv: &KeyValue| {
         let order = match compare.target_union.as_ref().unwrap() {
             TargetUnion::Version(n) => kv.version.cmp(n),
@@ -990,16 +1069,21 @@ fn is_compare_true(model: &Model, compare: &Compare) -> bool {
     kvs.iter().all(is_true_for)
 }
 
+/// The checks that etcd runs before a transaction writes anything. `deleted` collects the ranges deleted so far.
 fn validate_txn(
     before: &Model,
-    r: &TxnRequest,
+    request: &TxnRequest,
     deleted: &mut Vec<(Bytes, Bytes)>,
 ) -> Result<(), Error> {
-    let holds = r
+    let succeeded = request
         .compare
         .iter()
         .all(|compare| is_compare_true(before, compare));
-    for op in if holds { &r.success } else { &r.failure } {
+    for op in if succeeded {
+        &request.success
+    } else {
+        &request.failure
+    } {
         match op.request.as_ref().unwrap() {
             Request::RequestRange(range) if range.revision != 0 => {
                 if range.revision > before.revision {
@@ -1032,33 +1116,37 @@ fn validate_txn(
     Ok(())
 }
 
-/// The responses in the words of [`Harness::model_txn`].
+/// One line for each response, in the format of [`Harness::model_txn`].
 fn outline(responses: &[proto::etcdserverpb::ResponseOp]) -> Vec<String> {
     let mut lines = Vec::new();
     for response in responses {
         match response.response.as_ref().unwrap() {
-            Response::ResponseRange(r) => {
-                lines.push(format!("range {:?} {} {}", r.kvs, r.count, r.more));
+            Response::ResponseRange(inner) => {
+                lines.push(format!(
+                    "range {:?} {} {}",
+                    inner.kvs, inner.count, inner.more
+                ));
             }
-            Response::ResponsePut(r) => {
-                let revision = r.header.as_ref().unwrap().revision;
-                lines.push(format!("put {:?} {revision}", r.prev_kv));
+            Response::ResponsePut(inner) => {
+                let revision = inner.header.as_ref().unwrap().revision;
+                lines.push(format!("put {:?} {revision}", inner.prev_kv));
             }
-            Response::ResponseDeleteRange(r) => {
-                let revision = r.header.as_ref().unwrap().revision;
-                lines.push(format!("delete {} {revision}", r.deleted));
+            Response::ResponseDeleteRange(inner) => {
+                let revision = inner.header.as_ref().unwrap().revision;
+                lines.push(format!("delete {} {revision}", inner.deleted));
             }
-            Response::ResponseTxn(r) => lines.extend(outline(&r.responses)),
+            Response::ResponseTxn(inner) => lines.extend(outline(&inner.responses)),
         }
     }
     lines
 }
 
-/// etcd's own suite looks at this.
+/// etcd's own test suite relies on this order.
 #[test]
 fn sort_ties_stay_in_key_order() {
     let mut store = Store::open(Arc::new(MemEngine::default())).unwrap();
     let mut writer = store.begin();
+    // "b" gets version 2. "a" and "c" tie at version 1.
     for key in ["a", "b", "c", "b"] {
         let request = PutRequest {
             key: key.into(),
@@ -1081,7 +1169,8 @@ fn sort_ties_stay_in_key_order() {
     }
 }
 
-/// A row that leads back to itself, as damage may: it must not be followed for ever.
+/// A damaged history row may name its own revision as the superseded one. A read must report that, and not loop
+/// forever.
 #[test]
 fn self_superseding_change_is_damage() {
     let engine = Arc::new(MemEngine::default());
@@ -1095,6 +1184,7 @@ fn self_superseding_change_is_damage() {
         writer.put(&request).unwrap();
         writer.commit().unwrap();
     }
+    // The puts have the revisions 2 and 3. Make the history row of the second say that it superseded itself.
     let change = Revision { main: 3, sub: 0 };
     let superseded = rows::Superseded {
         revision: change,
@@ -1102,7 +1192,7 @@ fn self_superseding_change_is_damage() {
     };
     let mut batch = WriteBatch::default();
     let row = rows::encode_superseded(superseded);
-    batch.put(Family::Hist, rows::hist_key(b"a", change), row);
+    batch.put(Family::History, rows::history_key(b"a", change), row);
     engine.write(batch).unwrap();
     let view = Store::open(engine).unwrap().view();
     let read = view.history(Revision::start(2), usize::MAX, |_, _| {
@@ -1111,14 +1201,15 @@ fn self_superseding_change_is_damage() {
     assert!(matches!(read, Err(Error::Damaged(_))), "{read:?}");
 }
 
-/// Longer than what is read in one piece, with values that stand in `cur` and such that do not.
+/// The pre-encoded response equals the plain one. The range needs several reads of family `key`, and mixes values that
+/// are inline in family `cur` with values that are not.
 #[test]
 fn framed_range_matches_plain_range() {
     let mut store = Store::open(Arc::new(MemEngine::default())).unwrap();
-    let put = |store: &mut Store<MemEngine>, key: usize, value: usize| {
+    let put = |store: &mut Store<MemEngine>, key: usize, value_bytes: usize| {
         let request = PutRequest {
             key: format!("{key:04}").into(),
-            value: vec![7; value].into(),
+            value: vec![7; value_bytes].into(),
             ..PutRequest::default()
         };
         let mut writer = store.begin();
@@ -1126,6 +1217,7 @@ fn framed_range_matches_plain_range() {
         writer.commit().unwrap();
     };
 
+    // Two keys in five get a value that is too long to be inline. Then every third key is overwritten.
     for key in 0..1500 {
         put(&mut store, key, if key % 5 < 2 { 1200 } else { 10 });
     }
@@ -1135,6 +1227,7 @@ fn framed_range_matches_plain_range() {
     }
 
     let view = store.view();
+    // (revision, limit): 0 means the current revision, and no limit.
     for (revision, limit) in [
         (0, 0),
         (old, 0),
@@ -1152,26 +1245,29 @@ fn framed_range_matches_plain_range() {
         };
         let plain = view.range(&request).unwrap();
         let framed = view.range_framed(&request, usize::MAX).unwrap();
-        let listed = if limit == 0 { 1500 } else { limit };
-        assert_eq!((framed.kvs.count() as i64, framed.count), (listed, 1500));
-        assert_eq!(framed.more, listed < 1500);
+        let returned_count = if limit == 0 { 1500 } else { limit };
+        assert_eq!(
+            (framed.kvs.count() as i64, framed.count),
+            (returned_count, 1500)
+        );
+        assert_eq!(framed.more, returned_count < 1500);
         assert_eq!(framed, plain.into(), "{revision} {limit}");
     }
 }
 
-/// As the server compacts: the steps are read from one snapshot, and requests are applied between them.
+/// Compacts as the server does: all steps are read from one snapshot, and requests are applied between them.
 #[test]
 fn sweep_may_read_its_starting_snapshot() {
     for seed in 0..20 {
         let mut harness = Harness::new(seed);
         for _ in 0..4 {
-            (0..10).for_each(|_| harness.batch());
+            (0..10).for_each(|_| harness.apply_random_batch());
             harness.compact();
             while let Some(mut sweep) = harness.store.begin_sweep() {
                 let view = harness.store.view();
                 loop {
                     let step = sweep.read_step(view.snapshot()).unwrap();
-                    harness.batch();
+                    harness.apply_random_batch();
                     let progress = harness.store.apply_sweep(step).unwrap();
                     harness.store.view().check().unwrap();
                     if progress != CompactionProgress::More {
@@ -1184,15 +1280,17 @@ fn sweep_may_read_its_starting_snapshot() {
     }
 }
 
+/// A sweep reads only the versions near a tombstone. After a restart the tombstones' positions are lost, so the
+/// repeated sweep reads all versions.
 #[test]
 fn sweep_skips_versions_unless_repeated() {
     const KEYS: usize = 100;
-    let steps = [false, true].map(|restarts| {
+    let [steps_without_restart, steps_with_restart] = [false, true].map(|is_restarted| {
         let engine = Arc::new(MemEngine::default());
         let mut store = Store::open(engine.clone()).unwrap();
         let mut writer = store.begin();
         for key in 0..KEYS {
-            // Each value fills a step.
+            // In tests a sweep step reads 1000 bytes, so reading each value takes one step.
             let request = PutRequest {
                 key: key.to_string().into(),
                 value: vec![0; 1000].into(),
@@ -1210,9 +1308,9 @@ fn sweep_skips_versions_unless_repeated() {
 
         writer.compact(KEYS as i64).unwrap();
         writer.commit().unwrap();
-        // This step deletes the history of the deleted key.
+        // This step deletes the history of key "0", which is the only hint at its tombstone.
         store.compaction_step().unwrap();
-        if restarts {
+        if is_restarted {
             store = Store::open(engine).unwrap();
         }
 
@@ -1226,17 +1324,19 @@ fn sweep_skips_versions_unless_repeated() {
         steps
     });
 
-    assert!(steps[0] < KEYS / 4 && steps[1] > KEYS, "{steps:?}");
+    // Without a restart most values are skipped. With one, each value takes a step.
+    assert!(steps_without_restart < KEYS / 4, "{steps_without_restart}");
+    assert!(steps_with_restart > KEYS, "{steps_with_restart}");
 }
 
 #[test]
 fn store_matches_the_model() {
-    // One that once found a key that a transaction put twice.
+    // Seed 533 is a regression case, in which a transaction put one key twice.
     for seed in (0..60).chain([533]) {
         let mut harness = Harness::new(seed);
         for _ in 0..60 {
             match harness.rng.random_range(0..24) {
-                0..14 => harness.batch(),
+                0..14 => harness.apply_random_batch(),
                 14..16 => harness.compact(),
                 16 => {
                     harness.store.compaction_step().unwrap();
@@ -1251,7 +1351,7 @@ fn store_matches_the_model() {
     }
 }
 
-fn put_short(writer: &mut Writer<'_, MemEngine>, value: &'static str) {
+fn put_key_k(writer: &mut Writer<'_, MemEngine>, value: &'static str) {
     let request = PutRequest {
         key: "k".into(),
         value: value.into(),
@@ -1265,7 +1365,7 @@ fn dropped_batch_leaves_no_cached_version() {
     let mut store = Store::open(Arc::new(MemEngine::default())).unwrap();
     for (value, is_committed) in [("1", true), ("dropped", false), ("2", true)] {
         let mut writer = store.begin();
-        put_short(&mut writer, value);
+        put_key_k(&mut writer, value);
         if is_committed {
             writer.commit().unwrap();
         }
@@ -1275,15 +1375,17 @@ fn dropped_batch_leaves_no_cached_version() {
     view.check().unwrap();
 }
 
+/// The events of a batch have their previous values, even if the same batch compacts those versions away.
 #[test]
 fn previous_values_survive_compaction_in_same_batch() {
     let mut store = Store::open(Arc::new(MemEngine::default())).unwrap();
     let mut writer = store.begin();
-    put_short(&mut writer, "1");
+    put_key_k(&mut writer, "1");
     writer.commit().unwrap();
     let mut writer = store.begin();
-    put_short(&mut writer, "2");
-    put_short(&mut writer, "3");
+    put_key_k(&mut writer, "2");
+    put_key_k(&mut writer, "3");
+    // Revision 4 is the put of "3".
     writer.compact(4).unwrap();
     let committed = writer.commit().unwrap();
     while store.compaction_pending() {
@@ -1294,20 +1396,24 @@ fn previous_values_survive_compaction_in_same_batch() {
         let value = |kv: Bytes| crate::reader::decode_kv(&kv).unwrap().value;
         events.map(|event| event.prev.map(value)).collect()
     };
-    let complete = committed.changes.events(&committed.view).unwrap();
-    assert_eq!(previous(complete), [Some("1".into()), Some("2".into())]);
+    let with_previous = committed.changes.events(&committed.view).unwrap();
+    assert_eq!(
+        previous(with_previous),
+        [Some("1".into()), Some("2".into())]
+    );
     assert_eq!(
         previous(committed.changes.events_without_previous()),
         [None, None]
     );
 }
 
-/// With enough keys that buckets split and merge, so that their cached lists decide whether a put creates its key.
+/// Uses so many keys that the buckets of family `count` split and merge. Puts then learn from the buckets' cached key
+/// lists whether their key is new.
 #[test]
 fn puts_find_keys_after_splits_and_merges() {
     let mut rng = StdRng::seed_from_u64(3);
     let mut store = Store::open(Arc::new(MemEngine::default())).unwrap();
-    let mut versions = BTreeMap::<Bytes, i64>::new();
+    let mut committed_versions = BTreeMap::<Bytes, i64>::new();
     let key_of = |n: u16| Bytes::copy_from_slice(&n.to_be_bytes());
     let mut cached_lists = 0;
     for round in 1..400 {
@@ -1317,11 +1423,11 @@ fn puts_find_keys_after_splits_and_merges() {
             .unwrap();
 
         let mut writer = store.begin();
-        let mut next = versions.clone();
+        let mut expected_versions = committed_versions.clone();
         if round % 5 == 0 {
             let from = rng.random_range(0..3000);
             let deleted = key_of(from)..key_of(from + 400);
-            next.retain(|key, _| !deleted.contains(key));
+            expected_versions.retain(|key, _| !deleted.contains(key));
             let delete = DeleteRangeRequest {
                 key: deleted.start,
                 range_end: deleted.end,
@@ -1331,7 +1437,7 @@ fn puts_find_keys_after_splits_and_merges() {
         }
 
         for key in keys {
-            *next.entry(key.clone()).or_default() += 1;
+            *expected_versions.entry(key.clone()).or_default() += 1;
             writer
                 .put(&PutRequest {
                     key,
@@ -1340,6 +1446,7 @@ fn puts_find_keys_after_splits_and_merges() {
                 .unwrap();
         }
         if round % 75 == 0 {
+            // Drop the batch without a commit. The caches must not keep its changes.
             continue;
         }
 
@@ -1349,16 +1456,17 @@ fn puts_find_keys_after_splits_and_merges() {
             ..RangeRequest::default()
         };
         let found = writer.range(&all).unwrap().kvs;
-        versions = found.into_iter().map(|kv| (kv.key, kv.version)).collect();
-        assert_eq!(versions, next);
+        committed_versions = found.into_iter().map(|kv| (kv.key, kv.version)).collect();
+        assert_eq!(committed_versions, expected_versions);
 
         let counts = writer.commit().unwrap().view.counts;
-        assert_eq!(counts.total(), versions.len() as u64);
+        assert_eq!(counts.total(), committed_versions.len() as u64);
         cached_lists += counts
             .buckets()
             .filter(|(first, _)| store.bucket_keys.get(first).is_some())
             .count();
     }
 
+    // The test proves nothing unless the cache was in use.
     assert!(cached_lists > 1000, "{cached_lists}");
 }

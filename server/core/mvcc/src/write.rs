@@ -1,4 +1,4 @@
-//! One apply batch: any number of requests, each atomic, and one write to the engine.
+//! Applies a batch of requests, each atomically, with one write to the engine.
 
 use std::sync::Arc;
 
@@ -29,9 +29,9 @@ use crate::{
 };
 
 /// The bytes that a put adds to a batch besides its request, if its key is short.
-const PUT_BYTES: usize = 160;
-/// The same for the rows that each batch has.
-const BATCH_BYTES: usize = 128;
+const PUT_OVERHEAD_BYTES: usize = 160;
+/// The bytes of the rows that every batch has, such as the counters.
+const BATCH_OVERHEAD_BYTES: usize = 128;
 /// Maximum bytes of superseded versions that a batch keeps for watchers. Others are read again if a watcher needs them.
 const MAX_PREVIOUS_BYTES: usize = if cfg!(test) { 100 } else { 4 << 20 };
 
@@ -44,14 +44,14 @@ pub struct Writer<'a, E: Engine> {
     counters: Counters,
     compacted: i64,
     /// Compactions of this batch, in order.
-    compactions: Vec<i64>,
-    newest: VersionCache,
+    compact_revisions: Vec<i64>,
+    version_cache: VersionCache,
     bucket_keys: BucketKeys,
     changes: Vec<Change>,
-    /// Where the changes of the request under way begin. They share one revision.
+    /// The index in `changes` of the current request's first change. The changes of a request share one main revision.
     request_start: usize,
-    /// See [`Writer::limit_response`].
-    response_limit: Option<usize>,
+    /// The bytes that responses may still hold. `None` means that the budget is used up, and nothing is read for them.
+    response_budget: Option<usize>,
     /// Bytes of rows that all responses hold.
     response_bytes: usize,
     /// Bytes of superseded versions that `changes` holds.
@@ -65,14 +65,14 @@ pub struct Committed<S> {
     pub view: View<S>,
     /// What it changed, for watchers.
     pub changes: Changes,
-    /// The hash to be computed beside a compaction that the batch scheduled, if etcd would keep
-    /// it.
+    /// The job that hashes the compaction that the batch scheduled, if etcd would keep such a hash.
     pub compaction_hash: Option<CompactionHash<S>>,
 }
 
 impl<'a, E: Engine> Writer<'a, E> {
     pub(crate) fn new(store: &'a mut Store<E>) -> Self {
-        let newest = std::mem::take(&mut store.newest);
+        // The caches return to the store on commit, so a dropped batch leaves nothing in them.
+        let version_cache = std::mem::take(&mut store.version_cache);
         let bucket_keys = std::mem::take(&mut store.bucket_keys);
         let view = store.view_ref();
         Self {
@@ -80,34 +80,35 @@ impl<'a, E: Engine> Writer<'a, E> {
             counters: view.counters,
             compacted: view.compacted,
             overlay: Overlay::default(),
-            compactions: Vec::new(),
-            newest,
+            compact_revisions: Vec::new(),
+            version_cache,
             bucket_keys,
             changes: Vec::new(),
             request_start: 0,
-            response_limit: Some(usize::MAX),
+            response_budget: Some(usize::MAX),
             response_bytes: 0,
             previous_bytes: 0,
             store,
         }
     }
 
-    /// Reserves memory for this many requests, of `bytes` together. Growing in steps would copy the batch again.
+    /// Reserves memory for this many requests with a total size of `bytes`. Growing in steps would copy the batch
+    /// again.
     pub fn reserve(&mut self, requests: usize, bytes: usize) {
-        let bytes = bytes + requests * PUT_BYTES + BATCH_BYTES;
+        let bytes = bytes + requests * PUT_OVERHEAD_BYTES + BATCH_OVERHEAD_BYTES;
         self.overlay.batch.reserve(bytes, requests);
         self.changes.reserve(requests);
     }
 
-    /// Limits the bytes of rows that the following responses may hold together. With `None` no row is read for them. The
-    /// limit never affects what a request changes, or whether it fails.
+    /// Limits the bytes of rows that the following responses may hold together. With `None` no row is read for them.
+    /// The limit never affects what a request changes, or whether it fails.
     pub fn limit_response(&mut self, bytes: Option<usize>) {
-        self.response_limit = bytes;
+        self.response_budget = bytes;
     }
 
-    /// Whether the responses since [`Writer::limit_response`] have all their KeyValues.
+    /// Whether the responses since [`Writer::limit_response`] have all their KeyValues, because the budget has lasted.
     pub fn is_response_complete(&self) -> bool {
-        self.response_limit.is_some()
+        self.response_budget.is_some()
     }
 
     /// The bytes of the rows that the batch and its responses have so far.
@@ -137,7 +138,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         }
     }
 
-    /// The revision that the current request sees: its own once it has changed something.
+    /// The revision that the current request sees. After its first change, that is the revision that it creates.
     fn visible_revision(&self) -> i64 {
         self.counters.revision + i64::from(!self.request_changes().is_empty())
     }
@@ -150,7 +151,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         Reader {
             rows,
             counts: &self.counts,
-            newest: Some(&self.newest),
+            version_cache: Some(&self.version_cache),
             recent: None,
             revision: self.visible_revision(),
             compacted: self.compacted,
@@ -158,12 +159,12 @@ impl<'a, E: Engine> Writer<'a, E> {
         }
     }
 
-    /// Reads a part of a response within its limit. Beyond that limit, the part is empty.
-    fn read_response<T: Default>(
+    /// Runs `read`, and charges its rows to the response budget. If that is used up, returns an empty result instead.
+    fn within_response_budget<T: Default>(
         &mut self,
         read: impl FnOnce(&Reader<'_, Overlaid<'_, E::Snapshot>>) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let Some(limit) = self.response_limit else {
+        let Some(limit) = self.response_budget else {
             return Ok(T::default());
         };
         let rows = self.rows();
@@ -174,10 +175,10 @@ impl<'a, E: Engine> Writer<'a, E> {
         let part = read(&reader);
         let remaining = reader.budget.remaining();
         if matches!(part, Err(Error::TooLong)) {
-            self.response_limit = None;
+            self.response_budget = None;
             return Ok(T::default());
         }
-        self.response_limit = Some(remaining);
+        self.response_budget = Some(remaining);
         self.response_bytes += limit - remaining;
         part
     }
@@ -186,19 +187,19 @@ impl<'a, E: Engine> Writer<'a, E> {
     ///
     /// # Errors
     /// [`Error::Compacted`] and [`Error::FutureRevision`], or an engine error.
-    pub fn range(&mut self, r: &RangeRequest) -> Result<RangeResponse, Error> {
-        self.read_response(|reader| reader.range(r))
+    pub fn range(&mut self, request: &RangeRequest) -> Result<RangeResponse, Error> {
+        self.within_response_budget(|reader| reader.range(request))
     }
 
     /// Writes a key.
     ///
     /// # Errors
     /// [`Error::LeaseNotFound`] and [`Error::KeyNotFound`], or an engine error.
-    pub fn put(&mut self, r: &PutRequest) -> Result<PutResponse, Error> {
-        if r.lease != 0 && !txn::lease_exists(&self.rows(), r.lease)? {
+    pub fn put(&mut self, request: &PutRequest) -> Result<PutResponse, Error> {
+        if request.lease != 0 && !txn::lease_exists(&self.rows(), request.lease)? {
             return Err(Error::LeaseNotFound);
         }
-        let response = self.put_one(r)?;
+        let response = self.put_within_request(request)?;
         self.finish_request();
         Ok(response)
     }
@@ -207,8 +208,11 @@ impl<'a, E: Engine> Writer<'a, E> {
     ///
     /// # Errors
     /// An engine error.
-    pub fn delete_range(&mut self, r: &DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
-        let response = self.delete_keys(r)?;
+    pub fn delete_range(
+        &mut self,
+        request: &DeleteRangeRequest,
+    ) -> Result<DeleteRangeResponse, Error> {
+        let response = self.delete_within_request(request)?;
         self.finish_request();
         Ok(response)
     }
@@ -217,15 +221,15 @@ impl<'a, E: Engine> Writer<'a, E> {
     ///
     /// # Errors
     /// The error of a range or a put in the chosen branch, before anything is written; or an engine error.
-    pub fn txn(&mut self, r: &TxnRequest) -> Result<TxnResponse, Error> {
+    pub fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, Error> {
         let path = {
             let rows = self.rows();
             let reader = self.reader(&rows);
-            let path = BranchPath::evaluate(&reader, r)?;
-            path.check(&reader, r)?;
+            let path = BranchPath::evaluate(&reader, request)?;
+            path.check(&reader, request)?;
             path
         };
-        let mut response = path.run(self, r)?;
+        let mut response = path.run(self, request)?;
         txn::set_revision(&mut response, self.visible_revision());
         self.finish_request();
         Ok(response)
@@ -244,25 +248,25 @@ impl<'a, E: Engine> Writer<'a, E> {
             return Err(Error::FutureRevision);
         }
         self.compacted = revision;
-        self.compactions.push(revision);
+        self.compact_revisions.push(revision);
         let scheduled = Revision::start(revision).to_bytes();
         self.put_row(Family::Meta, rows::SCHEDULED_COMPACT, &scheduled)
     }
 
-    /// Deletes all keys attached to a lease, in key order and in one revision, and returns their number. The caller
-    /// gets each key in `deleted`, and deletes the lease's own row.
+    /// Deletes all keys attached to a lease, in key order and in one revision, and returns their number. Calls
+    /// `on_deleted` with each key. The caller must delete the lease's own row.
     ///
     /// # Errors
     /// An engine error.
     pub fn delete_lease_keys(
         &mut self,
         lease: i64,
-        mut deleted: impl FnMut(&[u8]),
+        mut on_deleted: impl FnMut(&[u8]),
     ) -> Result<usize, Error> {
         let keys = lease_keys(&self.rows(), lease)?;
         for key in &keys {
-            self.delete_one(key)?;
-            deleted(key);
+            self.delete_single_key(key)?;
+            on_deleted(key);
         }
         self.finish_request();
         Ok(keys.len())
@@ -276,7 +280,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         lease_keys(&self.rows(), lease)
     }
 
-    /// A row of one of etcd's small buckets.
+    /// Reads a row of an etcd bucket other than `key`, such as `lease` or `meta`.
     ///
     /// # Errors
     /// An engine error.
@@ -284,36 +288,36 @@ impl<'a, E: Engine> Writer<'a, E> {
         Ok(self.rows().get(family, key)?)
     }
 
-    /// Writes a row of one of etcd's small buckets.
+    /// Writes a row of an etcd bucket other than `key`.
     ///
     /// # Errors
     /// An engine error.
     pub fn put_row(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), Error> {
-        self.uncount_row(family, key)?;
+        self.subtract_size_if_exists(family, key)?;
         self.counters
-            .count_row(rows::row_bytes(key.len(), value.len()));
+            .add_to_size(rows::row_bytes(key.len(), value.len()));
         self.overlay.batch.put(family, key, value);
         Ok(())
     }
 
-    /// Deletes a row of one of etcd's small buckets; one that is not there is no error.
+    /// Deletes a row of an etcd bucket other than `key`. A missing row is not an error.
     ///
     /// # Errors
     /// An engine error.
     pub fn delete_row(&mut self, family: Family, key: &[u8]) -> Result<(), Error> {
-        if self.uncount_row(family, key)? {
+        if self.subtract_size_if_exists(family, key)? {
             self.overlay.batch.delete(family, key);
         }
         Ok(())
     }
 
     /// Subtracts a row from the size of the store. Returns whether the row exists.
-    fn uncount_row(&mut self, family: Family, key: &[u8]) -> Result<bool, Error> {
+    fn subtract_size_if_exists(&mut self, family: Family, key: &[u8]) -> Result<bool, Error> {
         let Some(old) = self.row(family, key)? else {
             return Ok(false);
         };
         self.counters
-            .count_row(-rows::row_bytes(key.len(), old.len()));
+            .add_to_size(-rows::row_bytes(key.len(), old.len()));
         Ok(true)
     }
 
@@ -324,17 +328,17 @@ impl<'a, E: Engine> Writer<'a, E> {
     pub fn commit(self) -> Result<Committed<E::Snapshot>, Error> {
         let mut batch = self.overlay.batch;
         batch.put(Family::Meta, rows::COUNTERS_KEY, self.counters.encode());
-        batch.prepare_large_families();
+        batch.presort_large_families();
         let batch = Arc::new(batch);
 
-        let compacts = !self.compactions.is_empty();
-        if compacts {
+        let has_compaction = !self.compact_revisions.is_empty();
+        if has_compaction {
             failpoint::COMPACT_BEFORE_COMMIT_SCHEDULED.hit();
         }
         self.store.engine().write(Arc::clone(&batch))?;
-        self.store.newest = self.newest;
+        self.store.version_cache = self.version_cache;
         self.store.bucket_keys = self.bucket_keys;
-        if compacts {
+        if has_compaction {
             failpoint::COMPACT_AFTER_COMMIT_SCHEDULED.hit();
         }
 
@@ -347,7 +351,7 @@ impl<'a, E: Engine> Writer<'a, E> {
             self.counts,
             self.counters,
             self.compacted,
-            &self.compactions,
+            &self.compact_revisions,
         )?;
         Ok(Committed {
             view: self.store.view(),
@@ -362,11 +366,15 @@ impl<'a, E: Engine> Writer<'a, E> {
         self.request_start = self.changes.len();
     }
 
-    /// A put that is part of a larger request.
-    pub(crate) fn put_one(&mut self, r: &PutRequest) -> Result<PutResponse, Error> {
-        let returns_previous = r.prev_kv && self.is_response_complete();
-        let (old, prev) = if r.ignore_value || r.ignore_lease || returns_previous {
-            let old = self.read_old_version(&r.key)?;
+    /// Applies a put without finishing the request, so that a transaction can go on in the same revision.
+    pub(crate) fn put_within_request(
+        &mut self,
+        request: &PutRequest,
+    ) -> Result<PutResponse, Error> {
+        let returns_previous = request.prev_kv && self.is_response_complete();
+        // The old KeyValue is read only if the request or the response needs its contents.
+        let (old, prev) = if request.ignore_value || request.ignore_lease || returns_previous {
+            let old = self.read_old_version(&request.key)?;
             let prev = old
                 .as_ref()
                 .and_then(|old| old.encoded.as_ref())
@@ -374,25 +382,28 @@ impl<'a, E: Engine> Writer<'a, E> {
                 .transpose()?;
             (old, prev)
         } else {
-            let is_absent = || self.counts.lacks(&self.bucket_keys, &r.key);
-            (self.old_version(&r.key, is_absent)?, None)
+            let is_known_absent = || self.counts.is_known_absent(&self.bucket_keys, &request.key);
+            (
+                self.cached_or_read_old_version(&request.key, is_known_absent)?,
+                None,
+            )
         };
 
         let existing = || prev.as_ref().ok_or(Error::KeyNotFound);
-        let value = if r.ignore_value {
+        let value = if request.ignore_value {
             &existing()?.value
         } else {
-            &r.value
+            &request.value
         };
-        let lease = if r.ignore_lease {
+        let lease = if request.ignore_lease {
             existing()?.lease
         } else {
-            r.lease
+            request.lease
         };
 
-        self.write_version(&r.key, value, lease, old)?;
+        self.write_version(&request.key, value, lease, old)?;
         let prev_kv = match prev.filter(|_| returns_previous) {
-            Some(kv) => self.read_response(|reader| {
+            Some(kv) => self.within_response_budget(|reader| {
                 reader.budget.spend(kv.encoded_len())?;
                 Ok(Some(kv))
             })?,
@@ -404,32 +415,32 @@ impl<'a, E: Engine> Writer<'a, E> {
         })
     }
 
-    /// A delete that is part of a larger request.
-    pub(crate) fn delete_keys(
+    /// Applies a delete without finishing the request, so that a transaction can go on in the same revision.
+    pub(crate) fn delete_within_request(
         &mut self,
-        r: &DeleteRangeRequest,
+        request: &DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Error> {
-        let keys = KeyRange::new(&r.key, &r.range_end);
-        let prev_kvs = if r.prev_kv {
-            self.read_response(|reader| {
+        let keys = KeyRange::new(&request.key, &request.range_end);
+        let prev_kvs = if request.prev_kv {
+            self.within_response_budget(|reader| {
                 reader.collect(keys, reader.revision, None, ScanOutput::Values)
             })?
         } else {
             Vec::new()
         };
 
-        let before = self.changes.len();
+        let changes_before = self.changes.len();
         if keys.single {
-            self.delete_one(&r.key)?;
+            self.delete_single_key(&request.key)?;
         } else {
-            for (key, newest) in self.newest_versions(keys)? {
+            for (key, info) in self.newest_versions(keys)? {
                 let encoded = None;
-                self.write_tombstone(&key, OldVersion { newest, encoded })?;
+                self.write_tombstone(&key, OldVersion { info, encoded })?;
             }
         }
         Ok(DeleteRangeResponse {
             header: Some(header(self.visible_revision())),
-            deleted: (self.changes.len() - before) as i64,
+            deleted: (self.changes.len() - changes_before) as i64,
             prev_kvs,
         })
     }
@@ -441,7 +452,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         let mut found = Vec::new();
         reader.visit_current(keys, |current| {
             let key = &current.kv.key[..];
-            let length = match self.newest.get(key).flatten() {
+            let length = match self.version_cache.get(key).flatten() {
                 Some(cached) => cached.length,
                 None => reader.encoded_key_value(&current)?.len(),
             };
@@ -452,23 +463,24 @@ impl<'a, E: Engine> Writer<'a, E> {
         Ok(found)
     }
 
-    /// The version that a change of `key` supersedes. It is not read if it is cached, or if the key `is_absent`.
-    fn old_version(
+    /// The version that a change of `key` supersedes. The rows are read only if the cache lacks the key, and the cheap
+    /// hint `is_known_absent` returns false.
+    fn cached_or_read_old_version(
         &self,
         key: &[u8],
-        is_absent: impl FnOnce() -> bool,
+        is_known_absent: impl FnOnce() -> bool,
     ) -> Result<Option<OldVersion>, Error> {
-        match self.newest.get(key) {
-            Some(known) => Ok(known.map(|newest| OldVersion {
-                newest,
+        match self.version_cache.get(key) {
+            Some(known) => Ok(known.map(|info| OldVersion {
+                info,
                 encoded: None,
             })),
-            None if is_absent() => Ok(None),
+            None if is_known_absent() => Ok(None),
             None => self.read_old_version(key),
         }
     }
 
-    /// The same from the rows, with its KeyValue.
+    /// Reads the current version of `key` from the rows, with its KeyValue.
     fn read_old_version(&self, key: &[u8]) -> Result<Option<OldVersion>, Error> {
         let rows = self.rows();
         let reader = self.reader(&rows);
@@ -478,11 +490,12 @@ impl<'a, E: Engine> Writer<'a, E> {
         let encoded = reader.encoded_key_value(&current)?;
         let kv = KeyValueRef::of(&current.kv);
         Ok(Some(OldVersion {
-            newest: VersionInfo::of(current.revision, &kv, encoded.len()),
+            info: VersionInfo::of(current.revision, &kv, encoded.len()),
             encoded: Some(encoded),
         }))
     }
 
+    /// The revision of the next change of the current request.
     fn next_revision(&self) -> Revision {
         Revision {
             main: self.counters.revision + 1,
@@ -490,6 +503,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         }
     }
 
+    /// Writes all rows of a put. `old` is the version that the key has so far.
     fn write_version(
         &mut self,
         key: &[u8],
@@ -498,12 +512,12 @@ impl<'a, E: Engine> Writer<'a, E> {
         old: Option<OldVersion>,
     ) -> Result<(), Error> {
         let revision = self.next_revision();
-        let before = old.as_ref().map(|old| old.newest);
+        let old_info = old.as_ref().map(|old| old.info);
         let kv = KeyValueRef {
             key,
-            create_revision: before.map_or(revision.main, |old| old.create_revision),
+            create_revision: old_info.map_or(revision.main, |old| old.create_revision),
             mod_revision: revision.main,
-            version: before.map_or(1, |old| old.version + 1),
+            version: old_info.map_or(1, |old| old.version + 1),
             value,
             lease,
         };
@@ -511,43 +525,47 @@ impl<'a, E: Engine> Writer<'a, E> {
 
         // The row of family `cur`.
         let batch = &mut self.overlay.batch;
-        let stored_key = batch.copy(key);
-        // A short KeyValue is stored once, for the rows of both `cur` and `key`.
-        let head = batch.append(|out| {
-            rows::write_cur_head(out, revision, length);
+        let key_span = batch.store_bytes(key);
+        // A short KeyValue is in the batch's buffer only once: the row of `cur` extends from its head through the bytes
+        // of the row of `key`. For a long one, `head` is the whole row of `cur`.
+        let head = batch.store_with(|out| {
+            rows::write_current_head(out, revision, length);
             if length > rows::MAX_INLINE_BYTES {
                 kv.without_value().write(out);
             }
         });
-        let encoded = batch.append(|out| kv.write(out));
+        let encoded = batch.store_with(|out| kv.write(out));
         let is_inline = length <= rows::MAX_INLINE_BYTES;
         let row = if is_inline {
             head.through(encoded)
         } else {
             head
         };
-        batch.push(Family::Cur, stored_key, Some(row));
-        self.newest
+        batch.add_change(Family::Current, key_span, Some(row));
+        self.version_cache
             .set(key, Some(VersionInfo::of(revision, &kv, length)));
 
         // The rows of families `key` and `hist`, the count of keys, and the lease.
-        self.write_change(revision, false, key, encoded, before)?;
-        let create = before.is_none();
+        let is_tombstone = false;
+        self.write_change(revision, is_tombstone, key, encoded, old_info)?;
+        let create = old_info.is_none();
         if create {
             let base = self.store.view_ref().snapshot();
             self.counts
-                .count_created(base, &mut self.overlay, &mut self.bucket_keys, key)?;
+                .record_creation(base, &mut self.overlay, &mut self.bucket_keys, key)?;
         }
-        self.move_lease(key, before.map_or(0, |old| old.lease), lease);
-        self.record_change(EventKind::Put { create }, stored_key, encoded, old);
+        self.move_lease(key, old_info.map_or(0, |old| old.lease), lease);
+        self.record_change(EventKind::Put { create }, key_span, encoded, old);
         Ok(())
     }
 
-    fn delete_one(&mut self, key: &[u8]) -> Result<(), Error> {
-        let old = self.old_version(key, || false)?;
+    fn delete_single_key(&mut self, key: &[u8]) -> Result<(), Error> {
+        let is_known_absent = || false;
+        let old = self.cached_or_read_old_version(key, is_known_absent)?;
         old.map_or(Ok(()), |old| self.write_tombstone(key, old))
     }
 
+    /// Writes all rows of the deletion of a key, whose last version is `old`.
     fn write_tombstone(&mut self, key: &[u8], old: OldVersion) -> Result<(), Error> {
         let revision = self.next_revision();
         let mut tombstone = KeyValueRef {
@@ -555,22 +573,23 @@ impl<'a, E: Engine> Writer<'a, E> {
             ..KeyValueRef::default()
         };
         let batch = &mut self.overlay.batch;
-        let stored_key = batch.copy(key);
-        let encoded = batch.append(|out| tombstone.write(out));
+        let key_span = batch.store_bytes(key);
+        let encoded = batch.store_with(|out| tombstone.write(out));
         // The event needs the revision. The stored tombstone has it only in its row key.
         tombstone.mod_revision = revision.main;
-        let for_event = batch.append(|out| tombstone.write(out));
-        batch.push(Family::Cur, stored_key, None);
-        self.newest.set(key, None);
-        self.write_change(revision, true, key, encoded, Some(old.newest))?;
+        let event_kv = batch.store_with(|out| tombstone.write(out));
+        batch.add_change(Family::Current, key_span, None);
+        self.version_cache.set(key, None);
+        let is_tombstone = true;
+        self.write_change(revision, is_tombstone, key, encoded, Some(old.info))?;
         self.counts
-            .count_deleted(&mut self.overlay, &mut self.bucket_keys, key)?;
-        self.move_lease(key, old.newest.lease, 0);
-        self.record_change(EventKind::Delete, stored_key, for_event, Some(old));
+            .record_deletion(&mut self.overlay, &mut self.bucket_keys, key)?;
+        self.move_lease(key, old.info.lease, 0);
+        self.record_change(EventKind::Delete, key_span, event_kv, Some(old));
         Ok(())
     }
 
-    /// Writes the row of a change, and what it superseded.
+    /// Writes the row of a change to family `key`, and the revision that it superseded to family `hist`.
     fn write_change(
         &mut self,
         revision: Revision,
@@ -581,7 +600,7 @@ impl<'a, E: Engine> Writer<'a, E> {
     ) -> Result<(), Error> {
         let superseded = match old {
             Some(old) => {
-                // The superseded row is never a tombstone.
+                // The superseded row is never a tombstone, so its row key is only the revision.
                 let bytes = rows::row_bytes(old.revision.to_bytes().len(), old.length);
                 Superseded {
                     revision: old.revision,
@@ -595,21 +614,22 @@ impl<'a, E: Engine> Writer<'a, E> {
             },
         };
 
-        let row = RowKey {
+        let row_key = RowKey {
             revision,
             tombstone,
         };
         let batch = &mut self.overlay.batch;
-        let row = batch.append(|out| row.write(out));
-        batch.push(Family::Key, row, Some(encoded));
-        let hist_key = batch.append(|out| rows::write_hist_key(out, key, revision));
-        let superseded = batch.copy(&rows::encode_superseded(superseded));
-        batch.push(Family::Hist, hist_key, Some(superseded));
+        let row_key = batch.store_with(|out| row_key.write(out));
+        batch.add_change(Family::Key, row_key, Some(encoded));
+        let history_key = batch.store_with(|out| rows::write_history_key(out, key, revision));
+        let superseded = batch.store_bytes(&rows::encode_superseded(superseded));
+        batch.add_change(Family::History, history_key, Some(superseded));
         self.counters
-            .count_row(rows::row_bytes(row.len(), encoded.len()));
+            .add_to_size(rows::row_bytes(row_key.len(), encoded.len()));
         Ok(())
     }
 
+    /// Detaches a key from lease `from`, and attaches it to lease `to`. The ID 0 means no lease.
     fn move_lease(&mut self, key: &[u8], from: i64, to: i64) {
         if from == to {
             return;
@@ -623,30 +643,30 @@ impl<'a, E: Engine> Writer<'a, E> {
         }
     }
 
-    /// Records a change for watchers. Its event shows the version before the whole request.
+    /// Records a change for watchers. The event's `prev_kv` is the version from before the whole request.
     fn record_change(&mut self, kind: EventKind, key: Span, kv: Span, old: Option<OldVersion>) {
         let length = match kind {
             EventKind::Put { .. } => kv.range().len(),
             EventKind::Delete => 0,
         };
-        let growth = length as i64 - old.as_ref().map_or(0, |old| old.newest.length as i64);
+        let growth = length as i64 - old.as_ref().map_or(0, |old| old.info.length as i64);
 
-        let superseded = old
-            .as_ref()
-            .map_or(Revision::NONE, |old| old.newest.revision);
-        let previous = old.and_then(|OldVersion { newest, encoded }| {
-            if newest.revision.main <= self.counters.revision {
+        let superseded = old.as_ref().map_or(Revision::NONE, |old| old.info.revision);
+        let previous = old.and_then(|OldVersion { info, encoded }| {
+            if info.revision.main <= self.counters.revision {
+                // The old version is from an earlier request. Keep its KeyValue until `MAX_PREVIOUS_BYTES` is reached.
                 let kept = encoded.filter(|encoded| {
                     self.previous_bytes += encoded.len();
                     self.previous_bytes <= MAX_PREVIOUS_BYTES
                 });
-                return Some(kept.map_or(Previous::Unread(newest.revision), Previous::Read));
+                return Some(kept.map_or(Previous::Unread(info.revision), Previous::Read));
             }
+            // This request has changed the key before, so reuse the previous version of its first change.
             let batch = &self.overlay.batch;
             let earlier = self
                 .request_changes()
                 .iter()
-                .find(|change| batch.read(change.key) == batch.read(key));
+                .find(|change| batch.bytes_at(change.key) == batch.bytes_at(key));
             earlier?.previous.clone()
         });
 
@@ -664,7 +684,7 @@ impl<'a, E: Engine> Writer<'a, E> {
 
 /// The version that a change supersedes.
 struct OldVersion {
-    newest: VersionInfo,
+    info: VersionInfo,
     /// Its KeyValue, if that was read.
     encoded: Option<Bytes>,
 }
@@ -681,7 +701,7 @@ pub(crate) fn first_lease_keys<R: Read>(
     limit: usize,
 ) -> Result<Vec<Bytes>, Error> {
     let lower = rows::lease_key(lease);
-    // The rows of the next lease begin with its ID. The highest ID has no next one.
+    // The scan ends at the next lease ID. Row keys sort as unsigned numbers, so the ID -1 has no next one.
     let next_lease = u64::from_be_bytes(lease.to_be_bytes())
         .checked_add(1)
         .map(u64::to_be_bytes);

@@ -29,17 +29,17 @@ use proto::{
 
 pub use check::LeaseKeys;
 use permissions::{Access, Grants};
-pub(crate) use requests::{TokenChange, apply, has_clear_password, is_auth};
+pub(crate) use requests::{TokenChange, apply, has_plaintext_password, is_auth_request};
 pub use tokens::{TOKEN_TTL, Tokens, token_index};
 
 use crate::error::Error;
 
-/// etcd's rows in bucket `auth`.
-pub(crate) const ENABLED: &[u8] = b"authEnabled";
-pub(crate) const REVISION: &[u8] = b"authRevision";
-/// The revision of a store without users; its row is there from the start.
+/// The keys of the two rows in etcd's bucket `auth`.
+pub(crate) const ENABLED_KEY: &[u8] = b"authEnabled";
+pub(crate) const REVISION_KEY: &[u8] = b"authRevision";
+/// The auth revision of a new store. Its row is written before there are any users.
 pub(crate) const FIRST_REVISION: u64 = 1;
-/// The values of the row [`ENABLED`].
+/// The values of the row [`ENABLED_KEY`].
 const ON: &[u8] = &[1];
 const OFF: &[u8] = &[0];
 /// The user that must exist before authentication can be enabled, and the role that may do everything.
@@ -57,7 +57,7 @@ pub struct AuthInfo {
 /// The reply to an auth request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum AuthReply {
-    /// It is done.
+    /// The request succeeded, and its response has only a header.
     Done(Option<ResponseHeader>),
     /// Whether authentication is on.
     Status(AuthStatusResponse),
@@ -73,7 +73,7 @@ pub enum AuthReply {
     Roles(AuthRoleListResponse),
 }
 
-/// A row to be written, or without a value to be deleted.
+/// A change of a row: family, key, and the new value or `None` to delete it.
 pub(crate) type RowChange = (Family, Bytes, Option<Bytes>);
 
 /// Users, roles, and whether authentication is enabled.
@@ -88,7 +88,7 @@ pub struct Auth {
 }
 
 impl Auth {
-    /// From the rows of the three buckets.
+    /// Loads the auth store from the (key, value) rows of the buckets `auth`, `authUsers` and `authRoles`.
     ///
     /// # Errors
     /// Which row is damaged.
@@ -101,21 +101,23 @@ impl Auth {
             revision: FIRST_REVISION,
             ..Self::default()
         };
-        for (key, row) in auth {
-            check_row(Family::Auth, &key, &row)?;
-            if key == ENABLED {
-                loaded.enabled = row == ON;
-            } else if let (true, Ok(row)) = (key == REVISION, row[..].try_into()) {
-                loaded.revision = u64::from_be_bytes(row);
+        for (key, value) in auth {
+            check_row(Family::Auth, &key, &value)?;
+            if key == ENABLED_KEY {
+                loaded.enabled = value == ON;
+            } else if key == REVISION_KEY
+                && let Ok(bytes) = value[..].try_into()
+            {
+                loaded.revision = u64::from_be_bytes(bytes);
             }
         }
-        for (key, row) in users {
-            loaded.users.insert(key, decode("authUsers", row)?);
+        for (key, value) in users {
+            loaded.users.insert(key, decode("authUsers", value)?);
         }
-        for (key, row) in roles {
-            loaded.roles.insert(key, decode("authRoles", row)?);
+        for (key, value) in roles {
+            loaded.roles.insert(key, decode("authRoles", value)?);
         }
-        loaded.refresh();
+        loaded.rebuild_grants();
         Ok(loaded)
     }
 
@@ -124,7 +126,7 @@ impl Auth {
         self.enabled
     }
 
-    /// Rises with each change of users and roles; not when authentication is switched on.
+    /// The auth revision. Each change of users or roles increments it; enabling authentication does not.
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -145,22 +147,23 @@ impl Auth {
         }
     }
 
-    /// Some user's password hash, to check against for a name that has none, so that the response takes equally long.
-    /// `None` when no user has a password. A name always gets the same hash: if hashes differ in cost, unknown names
-    /// vary in timing just as real ones do.
-    pub fn decoy_of(&self, name: &str) -> Option<Bytes> {
-        let with_password = || self.users.values().filter(|user| !user.password.is_empty());
+    /// The password hash of an arbitrary user. A login with an unknown name is checked against it, so that the response
+    /// time does not reveal which names exist. `None` when no user has a password. A name always selects the same user,
+    /// so its timing is stable even if users differ in bcrypt cost.
+    pub fn decoy_password_hash(&self, name: &str) -> Option<Bytes> {
+        let users_with_password = || self.users.values().filter(|user| !user.password.is_empty());
         let mut hasher = DefaultHasher::new();
         name.hash(&mut hasher);
-        let index = hasher
+        // `checked_rem` is `None` when there are no such users.
+        let position = hasher
             .finish()
-            .checked_rem(with_password().count() as u64)?;
-        let user = with_password().nth(index as usize)?;
+            .checked_rem(users_with_password().count() as u64)?;
+        let user = users_with_password().nth(position as usize)?;
         Some(user.password.clone())
     }
 
     /// Recomputes each user's permissions from the user's roles.
-    fn refresh(&mut self) {
+    fn rebuild_grants(&mut self) {
         let grants_of = |user: &User| {
             let roles = user
                 .roles
@@ -179,22 +182,22 @@ impl Auth {
 ///
 /// # Errors
 /// What is wrong with it.
-pub(crate) fn check_row(family: Family, key: &[u8], row: &Bytes) -> Result<(), String> {
+pub(crate) fn check_row(family: Family, key: &[u8], value: &Bytes) -> Result<(), String> {
     match family {
-        Family::Auth if key == REVISION && row.len() != 8 => {
+        Family::Auth if key == REVISION_KEY && value.len() != 8 => {
             Err("the row authRevision of bucket auth has no 8 bytes".to_owned())
         }
-        Family::AuthUsers => decode::<User>("authUsers", row.clone()).map(|_| ()),
-        Family::AuthRoles => decode::<Role>("authRoles", row.clone()).map(|_| ()),
+        Family::AuthUsers => decode::<User>("authUsers", value.clone()).map(|_| ()),
+        Family::AuthRoles => decode::<Role>("authRoles", value.clone()).map(|_| ()),
         _ => Ok(()),
     }
 }
 
-fn decode<M: Message + Default>(bucket: &str, row: Bytes) -> Result<M, String> {
-    M::decode(row).map_err(|error| format!("a row of bucket {bucket}: {error}"))
+fn decode<M: Message + Default>(bucket: &str, value: Bytes) -> Result<M, String> {
+    M::decode(value).map_err(|error| format!("a row of bucket {bucket}: {error}"))
 }
 
-/// Roles are sorted, and found by binary search as in etcd.
+/// A user's roles are sorted by name, so this is a binary search, as in etcd.
 fn has_root_role(user: &User) -> bool {
     let by_name = |role: &String| role.as_str().cmp(ROOT);
     user.roles.binary_search_by(by_name).is_ok()

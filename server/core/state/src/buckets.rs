@@ -1,4 +1,4 @@
-//! The whole state as etcd stores it: the rows of its buckets, byte for byte. [`export`] reads them for an etcd
+//! The whole state as etcd stores it: the rows of its buckets, byte for byte. [`export`] produces the rows of an etcd
 //! database, and [`import`] loads them from one.
 
 use std::fmt;
@@ -10,12 +10,15 @@ use proto::{etcdserverpb::AlarmMember, leasepb};
 
 use crate::{
     auth,
-    machine::{CLUSTER_VERSION, CONF_STATE, CONSISTENT_INDEX, DOWNGRADE, STORAGE_VERSION, TERM},
+    machine::{
+        CLUSTER_VERSION_KEY, CONF_STATE_KEY, CONSISTENT_INDEX_KEY, DOWNGRADE_KEY,
+        STORAGE_VERSION_KEY, TERM_KEY,
+    },
     members::{Member, Members, member_key},
     version::{self, Downgrade, Version},
 };
 
-/// etcd's buckets, in the order of their names. An etcd makes all of them when it first starts.
+/// etcd's buckets, sorted by name. etcd creates all of them at its first start.
 const BUCKETS: [Family; 10] = [
     Family::Alarm,
     Family::Auth,
@@ -45,13 +48,13 @@ pub trait BucketSink {
     ///
     /// # Errors
     /// An error of the sink.
-    fn bucket(&mut self, name: &str) -> Result<(), Self::Error>;
+    fn begin_bucket(&mut self, name: &str) -> Result<(), Self::Error>;
 
     /// Adds the next row of the bucket. Keys ascend.
     ///
     /// # Errors
     /// An error of the sink.
-    fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Self::Error>;
+    fn add_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Self::Error>;
 
     /// Whether the sink needs the rows of a bucket. If not, [`export`] does not read them.
     fn needs_rows(&self, _bucket: &str) -> bool {
@@ -87,16 +90,16 @@ pub trait BucketSource {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CopyError<E> {
     /// The sink or the source failed.
-    Outside(E),
+    SinkOrSource(E),
     /// The store failed, or a row of the source is not one that etcd writes.
     Store(mvcc::Error),
     /// A bucket that this version does not know.
     Bucket(String),
     /// Written by a newer server.
     Newer {
-        /// The row that says so.
+        /// The name of the row that holds the version.
         row: &'static str,
-        /// The version that it names.
+        /// The version in that row.
         version: Version,
     },
 }
@@ -104,7 +107,7 @@ pub enum CopyError<E> {
 impl<E: fmt::Display> fmt::Display for CopyError<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Outside(error) => error.fmt(f),
+            Self::SinkOrSource(error) => error.fmt(f),
             Self::Store(error) => error.fmt(f),
             Self::Bucket(name) => write!(
                 f,
@@ -126,7 +129,7 @@ impl<E> CopyError<CopyError<E>> {
     /// Flattens the error of a sink that forwards its rows to another sink.
     pub fn flatten(self) -> CopyError<E> {
         match self {
-            Self::Outside(error) => error,
+            Self::SinkOrSource(error) => error,
             Self::Store(error) => CopyError::Store(error),
             Self::Bucket(name) => CopyError::Bucket(name),
             Self::Newer { row, version } => CopyError::Newer { row, version },
@@ -140,8 +143,8 @@ impl<E> From<mvcc::Error> for CopyError<E> {
     }
 }
 
-/// Passes all of etcd's buckets with their rows to `sink`, exactly as etcd would store them. Families that Cairn
-/// derives, and its counters, are left out. Two exports of one snapshot are equal.
+/// Passes all of etcd's buckets with their rows to `sink`, exactly as etcd would store them. Cairn's own indexes and
+/// counters are left out. Two exports of one snapshot are equal.
 ///
 /// # Errors
 /// An error of the sink or of the engine.
@@ -150,26 +153,28 @@ pub fn export<S: Read, K: BucketSink>(
     sink: &mut K,
 ) -> Result<(), CopyError<K::Error>> {
     for family in BUCKETS {
-        sink.bucket(family.name()).map_err(CopyError::Outside)?;
+        sink.begin_bucket(family.name())
+            .map_err(CopyError::SinkOrSource)?;
         if !sink.needs_rows(family.name()) {
             continue;
         }
-        let mut from = Vec::new();
-        while let Some(next) = export_chunk(snapshot, sink, family, &from, MAX_CURSOR_BYTES)? {
-            from = next;
+        let mut start_key = Vec::new();
+        while let Some(next_key) =
+            export_chunk(snapshot, sink, family, &start_key, MAX_CURSOR_BYTES)?
+        {
+            start_key = next_key;
         }
     }
     Ok(())
 }
 
-/// The hash that `Maintenance.Hash` returns: CRC-32C over each bucket's name and rows, in order. It omits the storage
-/// version, and the rows of `meta` that even entries without a request change. It equals etcd's for the same history.
-/// Memory use is bounded.
+/// The hash that `Maintenance.Hash` returns: CRC-32C over each bucket's name and rows, in order. It equals etcd's hash
+/// for the same history. Memory use is bounded.
 ///
 /// # Errors
 /// An engine error.
 pub fn hash<S: Read>(snapshot: &S) -> Result<u32, mvcc::Error> {
-    let mut sink = Hashing {
+    let mut sink = HashingSink {
         crc: 0,
         in_meta: false,
     };
@@ -182,25 +187,25 @@ pub fn hash<S: Read>(snapshot: &S) -> Result<u32, mvcc::Error> {
         })
 }
 
-/// Rows of `meta` that are no part of the hash.
-const UNHASHED: [&[u8]; 3] = [CONSISTENT_INDEX, TERM, STORAGE_VERSION];
+/// The rows of `meta` that etcd leaves out of the hash. The index and the term change even with an empty entry.
+const UNHASHED_META_KEYS: [&[u8]; 3] = [CONSISTENT_INDEX_KEY, TERM_KEY, STORAGE_VERSION_KEY];
 
-struct Hashing {
+struct HashingSink {
     crc: u32,
     in_meta: bool,
 }
 
-impl BucketSink for Hashing {
+impl BucketSink for HashingSink {
     type Error = std::convert::Infallible;
 
-    fn bucket(&mut self, name: &str) -> Result<(), Self::Error> {
+    fn begin_bucket(&mut self, name: &str) -> Result<(), Self::Error> {
         self.crc = crc32c::crc32c_append(self.crc, name.as_bytes());
         self.in_meta = name == Family::Meta.name();
         Ok(())
     }
 
-    fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Self::Error> {
-        if !(self.in_meta && UNHASHED.contains(&key)) {
+    fn add_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Self::Error> {
+        if !(self.in_meta && UNHASHED_META_KEYS.contains(&key)) {
             self.crc = crc32c::crc32c_append(self.crc, key);
             self.crc = crc32c::crc32c_append(self.crc, value);
         }
@@ -208,60 +213,59 @@ impl BucketSink for Hashing {
     }
 }
 
-/// Exports the rows of one cursor. Returns the key at which the next cursor begins.
+/// Exports rows with one cursor, until it has read `max_bytes`. Returns the first key of the next chunk, or `None`
+/// at the end of the family.
 fn export_chunk<S: Read, K: BucketSink>(
     snapshot: &S,
     sink: &mut K,
     family: Family,
     from: &[u8],
-    limit: usize,
+    max_bytes: usize,
 ) -> Result<Option<Vec<u8>>, CopyError<K::Error>> {
     let mut cursor = snapshot
         .scan(family, from, None)
         .map_err(mvcc::Error::from)?;
-    let mut bytes = 0;
+    let mut bytes_read = 0;
     while cursor.is_valid() {
         let key = cursor.key();
         let value = cursor.value();
-        if bytes >= limit {
+        if bytes_read >= max_bytes {
             return Ok(Some(key.to_vec()));
         }
-        bytes += key.len() + value.len();
+        bytes_read += key.len() + value.len();
         if !mvcc::is_internal_row(family, key) {
-            sink.row(key, value).map_err(CopyError::Outside)?;
+            sink.add_row(key, value).map_err(CopyError::SinkOrSource)?;
         }
         cursor.next().map_err(mvcc::Error::from)?;
     }
     Ok(None)
 }
 
-/// Fills an empty engine with the rows of etcd's buckets, derives Cairn's own families, and makes it durable. The
-/// revision is that of the last row or compaction. The size is that of the rows, as after a defragmentation.
+/// Fills an empty engine with the rows of etcd's buckets, derives Cairn's own indexes, and makes it durable. The
+/// store's revision is that of the last row or compaction. Its size is that of the rows, as after a defragmentation.
 ///
-/// `meta` and `lease` are read before `key`. Memory use is bounded. After an error, or a crash before the end, the
-/// engine cannot be opened as a state: discard it.
+/// Memory use is bounded. After an error, or a crash before the end, the engine cannot be opened: discard it.
 ///
 /// # Errors
-/// An error of the source or of the engine, or a row that etcd does not write, with what to do.
+/// The source or the engine fails, or a row is malformed.
 pub fn import<E: Engine, B: BucketSource>(
     engine: &E,
     source: &B,
 ) -> Result<(), CopyError<B::Error>> {
-    check_names(source)?;
+    check_bucket_names(source)?;
     let meta = read_meta(source)?;
     let mut import = Import::begin(engine, meta)?;
-    let small = BUCKETS.into_iter();
-    for family in small.filter(|family| !matches!(family, Family::Meta | Family::Key)) {
+    for family in buckets_without_meta_and_key() {
         let rows = source.rows(family.name().as_bytes());
-        for row in rows.map_err(CopyError::Outside)? {
-            let (key, value) = row.map_err(CopyError::Outside)?;
-            check_small_row(family, &key, &value)?;
-            import.row(family, key, value)?;
+        for row in rows.map_err(CopyError::SinkOrSource)? {
+            let (key, value) = row.map_err(CopyError::SinkOrSource)?;
+            check_non_key_row(family, &key, &value)?;
+            import.add_row(family, key, value)?;
         }
     }
-    for row in source.rows(b"key").map_err(CopyError::Outside)? {
-        let (key, value) = row.map_err(CopyError::Outside)?;
-        import.version(key, value)?;
+    for row in source.rows(b"key").map_err(CopyError::SinkOrSource)? {
+        let (key, value) = row.map_err(CopyError::SinkOrSource)?;
+        import.add_version(key, value)?;
     }
     Ok(import.finish()?)
 }
@@ -269,39 +273,44 @@ pub fn import<E: Engine, B: BucketSource>(
 /// Reads all rows and validates each on its own, as [`import`] does. Returns their number.
 ///
 /// # Errors
-/// An error of the source, or a row that etcd does not write, with what to do.
+/// The source fails, or a row is malformed.
 pub fn check_rows<B: BucketSource>(source: &B) -> Result<u64, CopyError<B::Error>> {
-    check_names(source)?;
+    check_bucket_names(source)?;
     let mut count = read_meta(source)?.len() as u64;
-    let small = BUCKETS.into_iter();
-    for family in small.filter(|family| !matches!(family, Family::Meta | Family::Key)) {
+    for family in buckets_without_meta_and_key() {
         let rows = source.rows(family.name().as_bytes());
-        for row in rows.map_err(CopyError::Outside)? {
-            let (key, value) = row.map_err(CopyError::Outside)?;
-            check_small_row(family, &key, &value)?;
+        for row in rows.map_err(CopyError::SinkOrSource)? {
+            let (key, value) = row.map_err(CopyError::SinkOrSource)?;
+            check_non_key_row(family, &key, &value)?;
             count += 1;
         }
     }
-    let mut last = None;
-    for row in source.rows(b"key").map_err(CopyError::Outside)? {
-        let (key, value) = row.map_err(CopyError::Outside)?;
-        let (row_key, _) = mvcc::read_version(&key, &value, last)?;
-        last = Some(row_key.revision);
+    let mut previous_revision = None;
+    for row in source.rows(b"key").map_err(CopyError::SinkOrSource)? {
+        let (key, value) = row.map_err(CopyError::SinkOrSource)?;
+        let (row_key, _) = mvcc::read_version(&key, &value, previous_revision)?;
+        previous_revision = Some(row_key.revision);
         count += 1;
     }
     Ok(count)
 }
 
+/// All buckets except `meta` and `key`, which are read separately.
+fn buckets_without_meta_and_key() -> impl Iterator<Item = Family> {
+    BUCKETS
+        .into_iter()
+        .filter(|family| !matches!(family, Family::Meta | Family::Key))
+}
 /// Refuses rows in buckets that this server does not know.
-fn check_names<B: BucketSource>(source: &B) -> Result<(), CopyError<B::Error>> {
-    for name in source.buckets().map_err(CopyError::Outside)? {
+fn check_bucket_names<B: BucketSource>(source: &B) -> Result<(), CopyError<B::Error>> {
+    for name in source.buckets().map_err(CopyError::SinkOrSource)? {
         let known = BUCKETS
             .iter()
             .any(|family| family.name().as_bytes() == name);
         if known || name == TEST_BUCKET {
             continue;
         }
-        let mut rows = source.rows(&name).map_err(CopyError::Outside)?;
+        let mut rows = source.rows(&name).map_err(CopyError::SinkOrSource)?;
         if rows.next().is_some() {
             let name = String::from_utf8_lossy(&name).into_owned();
             return Err(CopyError::Bucket(name));
@@ -313,13 +322,14 @@ fn check_names<B: BucketSource>(source: &B) -> Result<(), CopyError<B::Error>> {
 /// All rows of the bucket `meta`.
 fn read_meta<B: BucketSource>(source: &B) -> Result<Vec<(Bytes, Bytes)>, CopyError<B::Error>> {
     let mut meta = Vec::new();
-    for row in source.rows(b"meta").map_err(CopyError::Outside)? {
-        let (key, value) = row.map_err(CopyError::Outside)?;
-        check_small_row(Family::Meta, &key, &value)?;
+    for row in source.rows(b"meta").map_err(CopyError::SinkOrSource)? {
+        let (key, value) = row.map_err(CopyError::SinkOrSource)?;
+        check_non_key_row(Family::Meta, &key, &value)?;
         meta.push((key, value));
         if meta.len() > MAX_META_ROWS {
+            // The error must name some row, so it names the first.
             let (key, _) = meta.swap_remove(0);
-            return Err(foreign_row_error(
+            return Err(malformed_row_error(
                 Family::Meta,
                 &key,
                 "its bucket has too many rows",
@@ -329,32 +339,33 @@ fn read_meta<B: BucketSource>(source: &B) -> Result<Vec<(Bytes, Bytes)>, CopyErr
     Ok(meta)
 }
 
-/// Checks that the server could read a row of a small bucket at startup.
-fn check_small_row<E>(family: Family, key: &Bytes, value: &Bytes) -> Result<(), CopyError<E>> {
-    let refuse = |reason: &str| Err(foreign_row_error(family, key, reason));
+/// Checks that the server could read a row at startup. It applies to all buckets except `key`.
+fn check_non_key_row<E>(family: Family, key: &Bytes, value: &Bytes) -> Result<(), CopyError<E>> {
+    let refuse = |reason: &str| Err(malformed_row_error(family, key, reason));
     match family {
-        Family::Meta if [CONSISTENT_INDEX, TERM].contains(&&key[..]) => match value.len() {
+        Family::Meta if [CONSISTENT_INDEX_KEY, TERM_KEY].contains(&&key[..]) => match value.len() {
             8 => Ok(()),
             _ => refuse("its value is no number of 8 bytes"),
         },
-        Family::Meta if key == CONF_STATE => {
+        Family::Meta if key == CONF_STATE_KEY => {
             if is_json(value) {
                 Ok(())
             } else {
                 refuse("its value is no JSON")
             }
         }
-        Family::Meta if key == STORAGE_VERSION => check_version(
+        Family::Meta if key == STORAGE_VERSION_KEY => check_version(
             family,
             key,
             value,
             "storageVersion",
             version::SERVER.release(),
         ),
-        Family::Cluster if key == CLUSTER_VERSION => {
+        Family::Cluster if key == CLUSTER_VERSION_KEY => {
             check_version(family, key, value, "clusterVersion", version::SERVER)
         }
-        Family::Cluster if key == DOWNGRADE => match serde_json::from_slice::<Downgrade>(value) {
+        Family::Cluster if key == DOWNGRADE_KEY => match serde_json::from_slice::<Downgrade>(value)
+        {
             Ok(_) => Ok(()),
             Err(error) => refuse(&error.to_string()),
         },
@@ -363,6 +374,7 @@ fn check_small_row<E>(family: Family, key: &Bytes, value: &Bytes) -> Result<(), 
             Ok(_) => refuse("its value is of another lease"),
             Err(error) => refuse(&error.to_string()),
         },
+        // An alarm is encoded in its key.
         Family::Alarm => match AlarmMember::decode(key.clone()) {
             Ok(_) => Ok(()),
             Err(error) => refuse(&error.to_string()),
@@ -372,6 +384,7 @@ fn check_small_row<E>(family: Family, key: &Bytes, value: &Bytes) -> Result<(), 
             Ok(_) => refuse("its value is of another member"),
             Err(error) => refuse(&error.to_string()),
         },
+        // The key must be a member ID, which is checked by loading it as the only removed member.
         Family::MembersRemoved => Members::load([].into_iter(), [key.clone()].into_iter())
             .map(|_| ())
             .or_else(|reason| refuse(&reason)),
@@ -386,6 +399,7 @@ fn is_json(value: &[u8]) -> bool {
     serde_json::from_slice::<serde::de::IgnoredAny>(value).is_ok()
 }
 
+/// Checks that the value of a row is a version, and no newer than `newest`. `row` names the row in the error.
 fn check_version<E>(
     family: Family,
     key: &[u8],
@@ -397,11 +411,12 @@ fn check_version<E>(
     match text.parse::<Version>() {
         Ok(version) if version > newest => Err(CopyError::Newer { row, version }),
         Ok(_) => Ok(()),
-        Err(reason) => Err(foreign_row_error(family, key, &reason)),
+        Err(reason) => Err(malformed_row_error(family, key, &reason)),
     }
 }
 
-fn foreign_row_error<E>(family: Family, key: &[u8], reason: &str) -> CopyError<E> {
+/// The error for a row that etcd would not have written.
+fn malformed_row_error<E>(family: Family, key: &[u8], reason: &str) -> CopyError<E> {
     CopyError::Store(mvcc::Error::Foreign {
         bucket: family.name(),
         key: Bytes::copy_from_slice(key),

@@ -2,14 +2,14 @@
 
 use proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request};
 
-/// What is charged for a key besides its bytes.
+/// The bytes that a put is charged in addition to its key and value.
 const KEY_OVERHEAD: i64 = 256;
-/// What is charged for a lease.
+/// The bytes that a lease grant is charged.
 pub const LEASE: i64 = 64;
-/// The quota when none is set.
+/// etcd's default quota, 2 GiB.
 const DEFAULT_QUOTA: i64 = 2 << 30;
 
-/// The quota that a setting means: 0 is etcd's default, and less than 0 none.
+/// The quota in bytes for a configured value: 0 selects etcd's default, and a negative value disables the quota.
 pub fn quota(setting: i64) -> Option<i64> {
     match setting {
         0 => Some(DEFAULT_QUOTA),
@@ -24,7 +24,7 @@ pub fn put(r: &PutRequest) -> i64 {
 
 /// The cost of a transaction: that of its more expensive branch.
 pub fn txn(r: &TxnRequest) -> i64 {
-    let branch = |ops: &[RequestOp]| -> i64 {
+    let branch_cost = |ops: &[RequestOp]| -> i64 {
         let costs = ops.iter().map(|op| match &op.request {
             Some(Request::RequestPut(r)) => put(r),
             Some(Request::RequestTxn(r)) => txn(r),
@@ -32,5 +32,5 @@ pub fn txn(r: &TxnRequest) -> i64 {
         });
         costs.sum()
     };
-    branch(&r.success).max(branch(&r.failure))
+    branch_cost(&r.success).max(branch_cost(&r.failure))
 }

@@ -14,26 +14,26 @@ pub struct Counts {
     pub deletes: u64,
     /// Ranges read by requests that went through the log.
     pub ranges: u64,
-    /// Transactions of more than one operation.
+    /// Transactions of more than one operation. etcd's metric counts only those.
     pub txns: u64,
     /// Bytes of the keys and values that were put.
     pub put_bytes: u64,
     /// The time to live of each lease granted, in seconds.
-    pub granted: Vec<i64>,
+    pub granted_ttls: Vec<i64>,
     /// Leases revoked.
     pub revoked: u64,
     /// How many requests of each kind succeeded or failed, by etcd's names.
-    pub requests: Vec<Applied>,
+    pub requests: Vec<RequestCount>,
 }
 
-/// Requests of one kind.
+/// The number of applied requests with the same operation and outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Applied {
+pub struct RequestCount {
     /// etcd's name for the operation.
     pub op: &'static str,
     /// Whether they succeeded. As in etcd, the error `Compacted` counts as success.
     pub succeeded: bool,
-    /// How many.
+    /// The number of such requests.
     pub count: u64,
 }
 
@@ -76,8 +76,8 @@ pub fn operation_name(r: &InternalRaftRequest) -> &'static str {
     }
 }
 
-/// etcd's name for a request in the metric of the time from proposal to response. It differs in one case from
-/// [`operation_name`], the name of the same request when it is applied.
+/// etcd's label for a request in the metric of the time from proposal to response. It equals [`operation_name`] except
+/// for `AuthStatus`, which that function reports as "unknown".
 pub fn request_type(r: &InternalRaftRequest) -> &'static str {
     if r.auth_status.is_some() {
         "AuthStatus"
@@ -87,12 +87,12 @@ pub fn request_type(r: &InternalRaftRequest) -> &'static str {
 }
 
 impl Counts {
-    /// A request that was applied.
+    /// Counts one applied request under its operation name and outcome.
     pub(crate) fn count_request(&mut self, op: &'static str, succeeded: bool) {
-        let mut counted = self.requests.iter_mut();
-        match counted.find(|counted| (counted.op, counted.succeeded) == (op, succeeded)) {
-            Some(counted) => counted.count += 1,
-            None => self.requests.push(Applied {
+        let mut counters = self.requests.iter_mut();
+        match counters.find(|counter| counter.op == op && counter.succeeded == succeeded) {
+            Some(counter) => counter.count += 1,
+            None => self.requests.push(RequestCount {
                 op,
                 succeeded,
                 count: 1,
@@ -100,16 +100,16 @@ impl Counts {
         }
     }
 
-    pub(crate) fn put(&mut self, r: &PutRequest) {
+    pub(crate) fn count_put(&mut self, r: &PutRequest) {
         self.puts += 1;
         self.put_bytes += (r.key.len() + r.value.len()) as u64;
     }
 
-    /// The branch that was taken.
-    pub(crate) fn txn(&mut self, r: &TxnRequest, response: &TxnResponse) {
-        let before = self.operations();
+    /// Counts the operations of the branch that a transaction took, and the transaction itself if it had several.
+    pub(crate) fn count_txn(&mut self, r: &TxnRequest, response: &TxnResponse) {
+        let operations_before = self.operations();
         self.count_branch(r, response);
-        if self.operations() - before > 1 {
+        if self.operations() - operations_before > 1 {
             self.txns += 1;
         }
     }
@@ -131,7 +131,7 @@ impl Counts {
 
     fn count_operation(&mut self, request: &RequestOp, response: &ResponseOp) {
         match (&request.request, &response.response) {
-            (Some(Request::RequestPut(r)), _) => self.put(r),
+            (Some(Request::RequestPut(r)), _) => self.count_put(r),
             (Some(Request::RequestDeleteRange(_)), _) => self.deletes += 1,
             (Some(Request::RequestRange(_)), _) => self.ranges += 1,
             (Some(Request::RequestTxn(r)), Some(Response::ResponseTxn(response))) => {
@@ -142,7 +142,7 @@ impl Counts {
     }
 }
 
-/// How many ranges a transaction that only reads has read.
+/// The number of ranges that a read-only transaction has read.
 pub fn ranges_of(r: &TxnRequest, response: &TxnResponse) -> u64 {
     let mut counts = Counts::default();
     counts.count_branch(r, response);
@@ -166,7 +166,7 @@ mod tests {
             failure: vec![put("b"), put("c")],
             ..TxnRequest::default()
         };
-        let r = TxnRequest {
+        let request = TxnRequest {
             success: vec![
                 put("a"),
                 RequestOp {
@@ -177,22 +177,26 @@ mod tests {
             ..TxnRequest::default()
         };
 
-        let nothing = ResponseOp::default();
+        // The outer transaction takes its `success` branch, and the inner one its `failure` branch.
+        let empty_response = ResponseOp::default();
         let nested = ResponseOp {
             response: Some(Response::ResponseTxn(TxnResponse {
-                responses: vec![nothing.clone(), nothing.clone()],
+                responses: vec![empty_response.clone(), empty_response.clone()],
                 ..TxnResponse::default()
             })),
         };
         let response = TxnResponse {
             succeeded: true,
-            responses: vec![nothing, nested],
+            responses: vec![empty_response, nested],
             ..TxnResponse::default()
         };
 
-        // Three puts of six bytes each.
+        // "a", "b" and "c" are put, each with 1 byte of key and 5 bytes of value.
         let mut counts = Counts::default();
-        counts.txn(&r, &response);
-        assert_eq!((counts.puts, counts.txns, counts.put_bytes), (3, 1, 18));
+        counts.count_txn(&request, &response);
+        assert_eq!(counts.puts, 3);
+        // A nested transaction is not counted separately.
+        assert_eq!(counts.txns, 1);
+        assert_eq!(counts.put_bytes, 18);
     }
 }

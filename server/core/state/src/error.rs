@@ -65,6 +65,7 @@ macro_rules! errors {
     };
 }
 
+// Columns: variant, gRPC code, text on the wire.
 errors! {
     EmptyKey, InvalidArgument, "etcdserver: key is not provided";
     KeyNotFound, InvalidArgument, "etcdserver: key not found";
@@ -129,14 +130,14 @@ errors! {
     DeadlineExceeded, DeadlineExceeded, "etcdserver: context deadline exceeded";
     MemberNotEnoughStarted, Unknown, "etcdserver: re-configuration failed due to not enough started members";
     TooManyRequests, Unknown, "etcdserver: too many requests";
-    // Not in the table: etcd's server sends these internal errors unchanged.
+    // These are not in etcd's public table: its server sends these internal errors unchanged.
     NoPasswordUser, Unknown, "auth: authentication failed, password was given for no password user";
     VerifyOnly, Unknown, "auth: token signing attempted with verify-only key";
     PasswordTooLong, Unknown, "bcrypt: password length exceeds 72 bytes";
     NotPrimary, Unknown, "not a primary lessor";
     // A write that raft did not accept in time, usually because there was no leader.
     NotProposed, DeadlineExceeded, "context deadline exceeded";
-    // Cairn's own. The code is that of a message which is too large for gRPC, so clients do not retry.
+    // Only Cairn sends these. They have gRPC's code for an oversized message, so clients do not retry.
     ResponseTooLarge, ResourceExhausted, "cairn: the response is larger than the server's memory for clients; read the keys in pages, or raise --cairn-client-memory-bytes";
     KeptValuesTooLarge, ResourceExhausted, "cairn: the values that the transaction keeps (ignore_value) are larger than a quarter of the server's memory for clients; split it, or raise --cairn-client-memory-bytes";
     AppliedWithoutResponse, ResourceExhausted, "cairn: the request was applied, but its response is larger than the server's memory for clients; return fewer keys, or raise --cairn-client-memory-bytes";
@@ -175,13 +176,15 @@ mod tests {
         let texts: HashSet<&str> = Error::ALL.iter().map(|error| error.text()).collect();
         assert_eq!(texts.len(), Error::ALL.len());
         let public = texts.iter().filter(|text| text.starts_with("etcdserver: "));
+        // The size of etcd 3.7's public table of errors.
         assert_eq!(public.count(), 63);
         for error in Error::ALL {
-            let public = error.text().starts_with("etcdserver: ");
-            let is_cairns = error.text().starts_with("cairn: ");
-            let others = [Code::Unknown, Code::DeadlineExceeded];
+            let is_public = error.text().starts_with("etcdserver: ");
+            let is_cairn_specific = error.text().starts_with("cairn: ");
+            // All other errors are internal ones, for which etcd sets no code of its own.
+            let internal_error_codes = [Code::Unknown, Code::DeadlineExceeded];
             assert!(
-                public || is_cairns || others.contains(&error.code()),
+                is_public || is_cairn_specific || internal_error_codes.contains(&error.code()),
                 "{error:?}"
             );
         }
@@ -217,6 +220,7 @@ mod tests {
             16,
             "etcdserver: invalid auth token",
         );
+        // etcd sends this error without a status, so clients see 2 (`Unknown`).
         check(Error::TooManyRequests, 2, "etcdserver: too many requests");
     }
 }

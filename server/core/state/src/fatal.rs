@@ -7,16 +7,16 @@ use std::fmt;
 pub enum Fatal {
     /// A committed entry cannot be decoded, or holds something that no leader proposes.
     Entry {
-        /// Its place in the log.
+        /// The raft index of the entry.
         index: u64,
         /// What is wrong with it.
         reason: String,
     },
     /// A committed entry asks for something that this version cannot do yet.
     Unsupported {
-        /// Its place in the log.
+        /// The raft index of the entry.
         index: u64,
-        /// What it asks for.
+        /// The unsupported request, for the error message.
         request: &'static str,
     },
     /// The engine failed.

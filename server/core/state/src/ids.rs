@@ -53,23 +53,23 @@ fn first_eight_bytes(hash: Sha1) -> u64 {
 }
 
 /// Generates request IDs that no other member of the cluster generates: the low 16 bits of the member ID, then 40 bits
-/// of milliseconds, then an 8-bit count. The last 48 bits are incremented as one number. etcd wakes local waiters by
-/// the bare ID, so a collision would answer another client's request.
+/// of milliseconds, then an 8-bit count. The last 48 bits are incremented as one number. Each member finds the waiting
+/// client by this ID alone, so a collision would answer another client's request.
 #[derive(Debug)]
 pub struct RequestIds {
     prefix: u64,
     suffix: u64,
 }
 
-/// Bits of a request ID that count; the rest name the member.
+/// The low bits of a request ID, which are incremented. The 16 bits above them identify the member.
 const SUFFIX_BITS: u32 = 48;
-/// Bits of the suffix that lie below the start time, so that a restart within the same
-/// millisecond needs 256 requests before it could repeat an ID.
+/// The bits below the start time. A restart repeats no ID unless the member averaged more than 256 requests per
+/// millisecond.
 const COUNT_BITS: u32 = 8;
 const SUFFIX_MASK: u64 = (1 << SUFFIX_BITS) - 1;
 
 impl RequestIds {
-    /// Starts the series of one run of a member. `now_unix_ms` is the wall clock in milliseconds.
+    /// Creates the generator when a member starts. `now_unix_ms` is the wall clock in milliseconds.
     pub fn new(member_id: u64, now_unix_ms: u64) -> Self {
         Self {
             prefix: (member_id & 0xffff) << SUFFIX_BITS,
@@ -108,11 +108,14 @@ mod tests {
 
     #[test]
     fn token_and_join_time_change_member_id() {
+        // "t" and "u" are cluster tokens. Only a member that joins later has a time.
         let url = ["http://10.0.0.1:2380"];
         let initial = member_id(&url, "t", None);
-        assert_ne!(initial, member_id(&url, "u", None));
-        assert_ne!(initial, member_id(&url, "t", Some(1)));
-        assert_ne!(member_id(&url, "t", Some(1)), member_id(&url, "t", Some(2)));
+        let other_token = member_id(&url, "u", None);
+        let added_at = |unix_s| member_id(&url, "t", Some(unix_s));
+        assert_ne!(initial, other_token);
+        assert_ne!(initial, added_at(1));
+        assert_ne!(added_at(1), added_at(2));
     }
 
     #[test]
@@ -120,7 +123,7 @@ mod tests {
         assert_eq!(to_text(0x0e65_f1f9), "e65f1f9");
     }
 
-    // The vector of the request ID's documented layout: member 0x1234, time 0x456789 ms.
+    // An ID is the member (0x1234), then the start time in milliseconds (0x456789), then a count of 8 bits.
     #[test]
     fn request_id_has_etcds_layout() {
         let mut ids = RequestIds::new(0x1234, 0x45_6789);
@@ -131,8 +134,10 @@ mod tests {
     proptest! {
         #[test]
         fn request_ids_rise_and_keep_the_member(member: u64, now in 0u64..1 << 39) {
+            // `now` is below 2^39, so the 40 bits of milliseconds cannot overflow.
             let mut ids = RequestIds::new(member, now);
             let mut last = ids.next_id();
+            // 600 IDs overflow the 8-bit count twice.
             for _ in 0..600 {
                 let id = ids.next_id();
                 prop_assert!(id > last);

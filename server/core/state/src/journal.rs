@@ -1,5 +1,5 @@
-//! Log entries outside their cluster: what the journal shows of them, how they are identified, and what another cluster
-//! must not apply.
+//! Prepares log entries for the journal, the stream of entries that backups read. It removes secrets, computes
+//! checksums, and empties the membership changes that a restored cluster must not apply.
 
 use bytes::Bytes;
 use prost::Message;
@@ -11,15 +11,16 @@ use proto::{
 
 use crate::{request, v2request};
 
-/// The only request that holds secrets: together with its index, the token is a valid one.
+/// Decodes only the `authenticate` field of an `InternalRaftRequest`. A login must be redacted, because its simple
+/// token and the entry's index together make a valid token.
 #[derive(Clone, PartialEq, Message)]
 struct Login {
     #[prost(message, optional, tag = "1012")]
     authenticate: Option<InternalAuthenticateRequest>,
 }
 
-/// The entry as the journal streams it: a login keeps only its header and the user name. Applying it changes the state
-/// in the same way.
+/// Removes the secrets from a login, which keeps only its header and the user name. The result has the same effect on
+/// the stored state as the original. Other entries are unchanged.
 pub fn redact_login(entry: Entry) -> Entry {
     let data = entry.data.clone().unwrap_or_default();
     // Data that does not decode is not a request, and is rejected when it is applied.
@@ -31,7 +32,7 @@ pub fn redact_login(entry: Entry) -> Entry {
     let Some(login) = login.and_then(|login| login.authenticate) else {
         return entry;
     };
-    let blank = InternalRaftRequest {
+    let redacted = InternalRaftRequest {
         header: request::decode(data)
             .ok()
             .and_then(|request| request.header),
@@ -42,13 +43,13 @@ pub fn redact_login(entry: Entry) -> Entry {
         ..InternalRaftRequest::default()
     };
     Entry {
-        data: Some(blank.encode_to_vec().into()),
+        data: Some(redacted.encode_to_vec().into()),
         ..entry
     }
 }
 
-/// Identifies an entry, in its [`redact_login`] form, and distinguishes it from the entry at the same index in another
-/// history.
+/// The index, term and checksum of an entry, which must have passed [`redact_login`]. The checksum distinguishes it
+/// from an entry with the same index in another cluster's log.
 pub fn position(entry: &Entry) -> Position {
     let data = entry.data.as_deref().unwrap_or_default();
     Position {
@@ -58,7 +59,8 @@ pub fn position(entry: &Entry) -> Position {
     }
 }
 
-/// The entry as a cluster with other members applies it: anything about members is left out, and its index is kept.
+/// Prepares an entry for a cluster with different members: a conf change or an update of member attributes becomes an
+/// empty entry with the same index.
 pub fn without_members(entry: Entry) -> Entry {
     let concerns_members = if is_normal(&entry) {
         let data = entry.data.clone().unwrap_or_default();
@@ -67,6 +69,7 @@ pub fn without_members(entry: Entry) -> Entry {
             .or_else(|| v2request::translate(data));
         request.is_some_and(|request| request.cluster_member_attr_set.is_some())
     } else {
+        // Any other type of entry is a conf change.
         true
     };
     if concerns_members {
@@ -122,13 +125,14 @@ mod tests {
         });
         let redacted = redact_login(login.clone());
         let data = redacted.data.clone().unwrap();
-        let found = InternalRaftRequest::decode(data.clone()).unwrap();
-        assert_eq!(found.header, header());
-        assert_eq!(found.authenticate.unwrap().name, "ann");
+        let decoded = InternalRaftRequest::decode(data.clone()).unwrap();
+        assert_eq!(decoded.header, header());
+        assert_eq!(decoded.authenticate.unwrap().name, "ann");
         for secret in [&b"secret"[..], b"letters"] {
             assert!(!data.windows(secret.len()).any(|part| part == secret));
         }
         assert_eq!((redacted.index, redacted.term), (login.index, login.term));
+        // The position includes a checksum of the data, which has changed.
         assert_ne!(position(&redacted), position(&login));
     }
 
@@ -164,7 +168,7 @@ mod tests {
             let stripped = without_members(membership_entry);
             assert_eq!(stripped.data, Some(Bytes::new()));
             assert_eq!((stripped.index, stripped.term), (Some(7), Some(2)));
-            assert_eq!(stripped.r#type, Some(0));
+            assert_eq!(stripped.r#type, Some(EntryType::EntryNormal as i32));
         }
     }
 }

@@ -1,8 +1,9 @@
 //! The replicated state machine: what committed entries do.
 //!
 //! Owns: applying entries to the store ([`Machine`]), leases ([`Lessor`]), users and roles with their tokens ([`Auth`],
-//! [`Tokens`]), members, alarms, versions, the quota, and the check before a proposal ([`validate`]). Also etcd's table
-//! of errors ([`Error`]), its identifiers ([`ids`]), and the whole state as etcd's buckets ([`export`], [`import`]).
+//! [`Tokens`]), members, alarms, versions, the quota, and validating proposals ([`validate`]). It also has etcd's
+//! errors ([`Error`]) and identifiers ([`ids`]), and converts the state to and from etcd's buckets ([`export`],
+//! [`import`]).
 //!
 //! Must never know: tokio, tonic, RocksDB, sockets, a clock or a source of randomness. Time is passed as an argument,
 //! and affects only deadlines in memory, never the data.
@@ -42,7 +43,7 @@ pub use auth::{Auth, AuthInfo, AuthReply, Tokens};
 pub use buckets::{
     BucketRow, BucketSink, BucketSource, CopyError, check_rows, export, hash, import,
 };
-pub use counts::{Applied as AppliedRequests, Counts, RANGE, ranges_of, request_type};
+pub use counts::{Counts, RANGE, RequestCount, ranges_of, request_type};
 pub use error::{Code, Error};
 pub use fatal::Fatal;
 pub use lessor::{CHECKPOINTS_PER_ENTRY, Lessor, MAX_TTL, REVOKES_PER_SCAN, TimeToLive};

@@ -35,26 +35,26 @@ use crate::{
     version::{Downgrade, Version},
 };
 
-/// etcd's rows in family `meta`.
-pub(crate) const CONSISTENT_INDEX: &[u8] = b"consistent_index";
-pub(crate) const TERM: &[u8] = b"term";
-pub(crate) const CONF_STATE: &[u8] = b"confState";
-pub(crate) const STORAGE_VERSION: &[u8] = b"storageVersion";
-/// etcd's rows in family `cluster`.
-pub(crate) const CLUSTER_VERSION: &[u8] = b"clusterVersion";
-pub(crate) const DOWNGRADE: &[u8] = b"downgrade";
+/// The keys of etcd's rows in family `meta`.
+pub(crate) const CONSISTENT_INDEX_KEY: &[u8] = b"consistent_index";
+pub(crate) const TERM_KEY: &[u8] = b"term";
+pub(crate) const CONF_STATE_KEY: &[u8] = b"confState";
+pub(crate) const STORAGE_VERSION_KEY: &[u8] = b"storageVersion";
+/// The keys of etcd's rows in family `cluster`.
+pub(crate) const CLUSTER_VERSION_KEY: &[u8] = b"clusterVersion";
+pub(crate) const DOWNGRADE_KEY: &[u8] = b"downgrade";
 
-/// A batch ends with the entry at which its rows and responses have this many bytes. A short entry can delete many keys,
-/// copy a long value, or have a long response.
+/// A batch ends early once its rows and responses reach this size. Limiting the entries' size would not suffice: a
+/// small entry can delete many keys, copy a long value, or have a long response.
 const MAX_BATCH_BYTES: usize = 16 << 20;
-/// It also ends with the entry at which it has this many puts. The store's cache holds that many keys, so those that were
-/// prefetched for a batch that ends early are not read again for the next one.
+/// A batch also ends early once it has this many puts. That is the capacity of the store's cache, so prefetched keys
+/// are not evicted before they are used.
 pub(crate) const MAX_BATCH_PUTS: usize = 32_768;
 
-/// Settings that apply depends on. Members of one cluster must agree on all but the member ID.
+/// The settings that affect how entries are applied. Members of one cluster must agree on all but the member ID.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// This member.
+    /// The ID of this member.
     pub member_id: u64,
     /// `--quota-backend-bytes`: 0 is etcd's default, less than 0 no quota.
     pub quota_bytes: i64,
@@ -64,40 +64,40 @@ pub struct Options {
     pub min_lease_ttl: i64,
 }
 
-/// The last entry in the state.
+/// The log position of the last applied entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
-    /// Its place in the log.
+    /// The raft index of the entry.
     pub index: u64,
-    /// Its term.
+    /// The raft term of the entry.
     pub term: u64,
 }
 
 /// The reply to a waiting caller.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
-    /// To a range that went through the log.
+    /// The response to a range request that went through the log.
     Range(RangeResponse),
-    /// To a put.
+    /// The response to a put.
     Put(PutResponse),
-    /// To a delete.
+    /// The response to a delete.
     DeleteRange(DeleteRangeResponse),
-    /// To a transaction.
+    /// The response to a transaction.
     Txn(TxnResponse),
-    /// To a compaction, which is logically done.
+    /// The response to a compaction. The old revisions are no longer readable; their rows are deleted later.
     Compaction(CompactionResponse),
-    /// To a lease grant.
+    /// The response to a lease grant.
     LeaseGrant(LeaseGrantResponse),
-    /// To a lease revocation.
+    /// The response to a lease revocation, and the keys that it deleted.
     LeaseRevoke(LeaseRevokeResponse, Box<crate::Revoked>),
-    /// To a lease checkpoint, or a change of a version or of a member's attributes. Also in place of a response with
-    /// KeyValues that no caller waits for.
+    /// Success without a response: for a lease checkpoint, or a change of a version or of a member's attributes. It
+    /// also replaces a response with KeyValues that no caller waits for.
     Done,
-    /// To an alarm request.
+    /// The response to an alarm request.
     Alarm(AlarmResponse),
-    /// To a conf change: the members after it.
+    /// The members after a conf change.
     Members(Arc<Members>),
-    /// To a request about users and roles.
+    /// The response to a request about users and roles.
     Auth(AuthReply),
 }
 
@@ -106,25 +106,25 @@ pub enum Reply {
 pub struct ConfChangeOutcome {
     /// The change for raft, or `None` when it was rejected and nothing changed.
     pub change: Option<ConfChange>,
-    /// The change for the transport; also `None` when it was rejected.
+    /// The change for the transport, or `None` when the conf change was rejected.
     pub member: Option<MemberChange>,
 }
 
 /// What a batch of entries did.
 #[derive(Debug)]
 pub struct Outcome<S> {
-    /// The state after it.
+    /// The state after the batch.
     pub published: Arc<Published<S>>,
     /// The replies to callers, by request ID.
     pub replies: Vec<(u64, Result<Reply, Error>)>,
     /// Requests that were applied and left the store beyond its quota. The member raises the alarm, then returns
     /// `NoSpace` to these callers.
-    pub beyond_quota: Vec<u64>,
+    pub over_quota_request_ids: Vec<u64>,
     /// The changes of keys, for watchers.
     pub changes: Changes,
     /// Conf changes, in order.
     pub conf_changes: Vec<ConfChangeOutcome>,
-    /// A hash to be computed beside the compaction that the batch scheduled.
+    /// If the batch scheduled a compaction, the hash to compute while that compaction runs.
     pub compaction_hash: Option<CompactionHash<S>>,
     /// Counts for metrics.
     pub counts: Counts,
@@ -135,7 +135,7 @@ pub struct Outcome<S> {
 }
 
 impl<S> Outcome<S> {
-    /// Those of `entries` that are still to be applied.
+    /// The tail of `entries` that this batch did not apply because it ended early.
     pub fn rest_of<'a>(&self, entries: &'a [Entry]) -> &'a [Entry] {
         let is_applied = |entry: &Entry| entry.index() <= self.published.applied.index;
         &entries[entries.partition_point(is_applied)..]
@@ -145,7 +145,7 @@ impl<S> Outcome<S> {
 /// What [`Machine::replace`] changed.
 #[derive(Debug)]
 pub struct Replaced<S> {
-    /// The state now.
+    /// The state after the replacement.
     pub published: Arc<Published<S>>,
     /// The changes for the transport: how the members differ from the previous ones.
     pub members: Vec<MemberChange>,
@@ -156,17 +156,17 @@ pub struct Replaced<S> {
 /// The state as readers see it.
 #[derive(Clone, Debug)]
 pub struct Published<S> {
-    /// Keys.
+    /// A snapshot of the key-value store.
     pub view: View<S>,
-    /// The last entry in it.
+    /// The last entry that this state includes.
     pub applied: Applied,
-    /// Members.
+    /// The members of the cluster.
     pub members: Arc<Members>,
-    /// Alarms.
+    /// The raised alarms.
     pub alarms: Arc<Alarms>,
     /// The cluster's version; `None` until it is decided.
     pub cluster_version: Option<Version>,
-    /// The storage's version; `None` before it is kept.
+    /// etcd's storage version; `None` until the cluster version reaches 3.6.
     pub storage_version: Option<Version>,
     /// The downgrade job.
     pub downgrade: Arc<Downgrade>,
@@ -191,10 +191,10 @@ impl<E: Engine> Machine<E> {
     /// entry.
     ///
     /// # Errors
-    /// An engine error, or damage.
+    /// The engine fails, or a stored row is damaged.
     pub fn open(engine: Arc<E>, options: Options) -> Result<Self, Fatal> {
         let store = Store::open(engine)?;
-        let published = load(store.view())?;
+        let published = load_published(store.view())?;
         let mut lessor = Lessor::new(options.min_lease_ttl);
         for row in lease_rows(published.view.snapshot())? {
             lessor.load(&row).map_err(Fatal::Store)?;
@@ -210,52 +210,52 @@ impl<E: Engine> Machine<E> {
         })
     }
 
-    /// Continues with the state in another engine: a later state of the same cluster, from a snapshot of the leader.
-    /// The leases are replaced inside the existing lessor, so its holders need no new one.
+    /// Replaces the state by a later one of the same cluster: a snapshot from the leader, loaded into `engine`. The
+    /// lessor is updated in place, so existing references to it stay valid.
     ///
-    /// `now` is when the deadlines of leases start if this member is the leader. It is not while it installs a
-    /// snapshot.
+    /// If this member is the leader, the TTLs of the leases restart at `now`. A member that installs a snapshot is
+    /// never the leader.
     ///
     /// # Errors
-    /// An engine error, damage, or a state that is older than this one. This one is then unchanged.
+    /// The engine fails, a row is damaged, or the new state is older than the current one, which then stays in place.
     pub fn replace(
         &mut self,
         engine: Arc<E>,
         now: Duration,
     ) -> Result<Replaced<E::Snapshot>, Fatal> {
         let store = Store::open(engine)?;
-        let next = load(store.view())?;
-        let old = Arc::clone(&self.published);
-        if next.applied.index < old.applied.index {
+        let new_state = load_published(store.view())?;
+        let old_state = Arc::clone(&self.published);
+        if new_state.applied.index < old_state.applied.index {
             return Err(Fatal::Store(format!(
                 "the state that is to replace this one ends at entry {}, and this one at {}",
-                next.applied.index, old.applied.index
+                new_state.applied.index, old_state.applied.index
             )));
         }
 
-        let rows = next.view.snapshot();
-        let has_auth_revision = has_auth_revision(rows)?;
-        let leases = lease_rows(rows)?;
+        let snapshot = new_state.view.snapshot();
+        let has_auth_revision = has_auth_revision(snapshot)?;
+        let leases = lease_rows(snapshot)?;
         let mut lessor = lock(&self.lessor);
         lessor.replace(&leases, now).map_err(Fatal::Store)?;
         self.store.replace(store);
         drop(lessor);
 
         // As in etcd, tokens survive a snapshot, even though it may have deleted their users.
-        lock(&self.tokens).set_enabled(next.auth.is_enabled());
+        lock(&self.tokens).set_enabled(new_state.auth.is_enabled());
         self.has_auth_revision = has_auth_revision;
-        self.published = Arc::new(next);
+        self.published = Arc::new(new_state);
         self.republish();
         let members = &self.published.members;
         Ok(Replaced {
-            members: old.members.changes_to(members),
+            members: old_state.members.changes_to(members),
             removed_self: members.is_removed(self.options.member_id),
             published: Arc::clone(&self.published),
         })
     }
 
-    /// Limits the KeyValues in the reply to one request. A request beyond that is applied all the same, as on the other
-    /// members, and its caller gets [`Error::AppliedWithoutResponse`].
+    /// Limits the bytes of KeyValues in the reply to one request. A request that exceeds the limit is still applied, as
+    /// on the other members, but its caller gets [`Error::AppliedWithoutResponse`].
     pub fn limit_responses(&mut self, bytes: usize) {
         self.max_response_bytes = bytes;
     }
@@ -270,7 +270,7 @@ impl<E: Engine> Machine<E> {
         self.published.members.conf_state()
     }
 
-    /// The leases. Others besides apply also read and set their deadlines.
+    /// The lessor. Other threads lock it too, because keepalives and leader changes update the deadlines of leases.
     pub fn lessor(&self) -> Arc<Mutex<Lessor>> {
         Arc::clone(&self.lessor)
     }
@@ -280,7 +280,7 @@ impl<E: Engine> Machine<E> {
         Arc::clone(&self.tokens)
     }
 
-    /// The engine below.
+    /// The storage engine that holds the state.
     pub fn engine(&self) -> &E {
         self.store.engine()
     }
@@ -288,10 +288,11 @@ impl<E: Engine> Machine<E> {
     /// Applies a batch of committed entries that follows the last batch. Entries that are already in the state are
     /// skipped: after a crash, the replay may start before the applied index.
     ///
-    /// The batch ends early if it takes much memory, or has very many puts. Pass [`Outcome::rest_of`] the entries to the next call.
+    /// The batch ends early if it takes much memory, or has very many puts. [`Outcome::rest_of`] then returns the
+    /// entries for the next call.
     ///
     /// `now` affects the deadlines of leases and never the data. `is_awaited` returns whether a caller waits for the
-    /// reply to a request; if not, no rows are read for it.
+    /// reply to a request; if not, no key-values are read for its response.
     ///
     /// # Errors
     /// A client's mistake is never an error here. Any error is fatal.
@@ -312,18 +313,19 @@ impl<E: Engine> Machine<E> {
             options: &self.options,
             tokens: &self.tokens,
             quota: cost::quota(self.options.quota_bytes),
-            next: Published::clone(&self.published),
+            next_state: Published::clone(&self.published),
             now,
             is_awaited,
             max_response_bytes: self.max_response_bytes,
             replies: Vec::with_capacity(entries.len()),
-            beyond_quota: Vec::new(),
+            over_quota_request_ids: Vec::new(),
             conf_changes: Vec::new(),
             counts: Counts::default(),
             term_began: false,
             removed_self: false,
         };
 
+        // Like etcd, the first batch stores the auth revision, even though there are no users yet.
         if !self.has_auth_revision {
             batch.write_auth_revision()?;
         }
@@ -333,17 +335,18 @@ impl<E: Engine> Machine<E> {
                 index: entry.index.unwrap_or_default(),
                 term: entry.term.unwrap_or_default(),
             };
-            if position.index <= batch.next.applied.index {
+            // A replay after a crash may repeat applied entries, but a gap in the log is fatal.
+            if position.index <= batch.next_state.applied.index {
                 continue;
             }
-            if position.index != batch.next.applied.index + 1 {
+            if position.index != batch.next_state.applied.index + 1 {
                 return Err(Fatal::Entry {
                     index: position.index,
-                    reason: format!("entry {} was applied last", batch.next.applied.index),
+                    reason: format!("entry {} was applied last", batch.next_state.applied.index),
                 });
             }
             apply_entry(&mut batch, entry, position.index)?;
-            batch.next.applied = position;
+            batch.next_state.applied = position;
             if batch.writer.row_bytes() >= MAX_BATCH_BYTES {
                 break;
             }
@@ -352,9 +355,9 @@ impl<E: Engine> Machine<E> {
         batch.write_applied()?;
         let Batch {
             writer,
-            mut next,
+            mut next_state,
             replies,
-            beyond_quota,
+            over_quota_request_ids,
             conf_changes,
             counts,
             term_began,
@@ -363,13 +366,14 @@ impl<E: Engine> Machine<E> {
         } = batch;
 
         let committed = writer.commit()?;
-        next.view = committed.view;
-        self.published = Arc::new(next);
+        next_state.view = committed.view;
+        self.published = Arc::new(next_state);
+        // The batch has written the row if it was missing.
         self.has_auth_revision = true;
         Ok(Outcome {
             published: Arc::clone(&self.published),
             replies,
-            beyond_quota,
+            over_quota_request_ids,
             changes: committed.changes,
             conf_changes,
             compaction_hash: committed.compaction_hash,
@@ -379,12 +383,12 @@ impl<E: Engine> Machine<E> {
         })
     }
 
-    /// See [`Store::begin_sweep`].
+    /// Begins a sweep for the rows that a compaction deletes; see [`Store::begin_sweep`].
     pub fn begin_sweep(&self) -> Option<Sweep> {
         self.store.begin_sweep()
     }
 
-    /// See [`Store::apply_sweep`].
+    /// Applies one step of a sweep and publishes the result; see [`Store::apply_sweep`].
     ///
     /// # Errors
     /// An engine error.
@@ -406,7 +410,7 @@ impl<E: Engine> Machine<E> {
         Ok(progress)
     }
 
-    /// Rows of keys that compactions have deleted since the start.
+    /// The number of key versions that compactions have deleted since startup.
     pub fn compacted_rows(&self) -> u64 {
         self.store.compacted_rows()
     }
@@ -416,7 +420,7 @@ impl<E: Engine> Machine<E> {
         self.store.compaction_pending()
     }
 
-    /// Accounts for a defragmentation of the engine.
+    /// Updates the store's size after a defragmentation of the engine, and makes that visible to readers.
     ///
     /// # Errors
     /// An engine error.
@@ -426,7 +430,7 @@ impl<E: Engine> Machine<E> {
         Ok(())
     }
 
-    /// See [`Store::renew_snapshot`].
+    /// Gives readers a new read view of the engine; see [`Store::renew_snapshot`].
     ///
     /// # Errors
     /// An engine error.
@@ -436,6 +440,7 @@ impl<E: Engine> Machine<E> {
         Ok(())
     }
 
+    /// Publishes the same state with the store's current view.
     fn republish(&mut self) {
         let mut next = Published::clone(&self.published);
         next.view = self.store.view();
@@ -443,7 +448,8 @@ impl<E: Engine> Machine<E> {
     }
 }
 
-/// The first entries, up to [`MAX_BATCH_PUTS`], and the keys that they put.
+/// Returns the prefix of `entries` that fits into one batch, and the keys that it puts. The prefix ends with the entry
+/// that reaches [`MAX_BATCH_PUTS`] puts.
 fn limit_puts(entries: &[Entry]) -> (&[Entry], Vec<&[u8]>) {
     let mut keys = Vec::with_capacity(entries.len().min(MAX_BATCH_PUTS));
     for (position, entry) in entries.iter().enumerate() {
@@ -456,48 +462,48 @@ fn limit_puts(entries: &[Entry]) -> (&[Entry], Vec<&[u8]>) {
 }
 
 /// Loads everything except leases from the rows.
-fn load<S: Read>(view: View<S>) -> Result<Published<S>, Fatal> {
-    let rows = view.snapshot();
-    let members = all_rows(rows, Family::Members)?.into_iter();
-    let removed = all_rows(rows, Family::MembersRemoved)?.into_iter();
-    let alarms = all_rows(rows, Family::Alarm)?.into_iter();
-    let downgrade = match rows.get(Family::Cluster, DOWNGRADE)? {
+fn load_published<S: Read>(view: View<S>) -> Result<Published<S>, Fatal> {
+    let snapshot = view.snapshot();
+    let members = all_rows(snapshot, Family::Members)?.into_iter();
+    let removed_keys = all_rows(snapshot, Family::MembersRemoved)?.into_iter();
+    let alarms = all_rows(snapshot, Family::Alarm)?.into_iter();
+    let downgrade = match snapshot.get(Family::Cluster, DOWNGRADE_KEY)? {
         Some(row) => serde_json::from_slice(&row)
             .map_err(|error| Fatal::Store(format!("the row of the downgrade: {error}")))?,
         None => Downgrade::default(),
     };
-    let removed = removed.map(|(key, _)| key);
+    let removed_keys = removed_keys.map(|(key, _)| key);
 
     let auth = Auth::load(
-        all_rows(rows, Family::Auth)?.into_iter(),
-        all_rows(rows, Family::AuthUsers)?.into_iter(),
-        all_rows(rows, Family::AuthRoles)?.into_iter(),
+        all_rows(snapshot, Family::Auth)?.into_iter(),
+        all_rows(snapshot, Family::AuthUsers)?.into_iter(),
+        all_rows(snapshot, Family::AuthRoles)?.into_iter(),
     );
 
     Ok(Published {
         auth: Arc::new(auth.map_err(Fatal::Store)?),
         applied: Applied {
-            index: number_row(rows, CONSISTENT_INDEX)?,
-            term: number_row(rows, TERM)?,
+            index: read_meta_number(snapshot, CONSISTENT_INDEX_KEY)?,
+            term: read_meta_number(snapshot, TERM_KEY)?,
         },
-        members: Arc::new(Members::load(members, removed).map_err(Fatal::Store)?),
+        members: Arc::new(Members::load(members, removed_keys).map_err(Fatal::Store)?),
         alarms: Arc::new(Alarms::load(alarms.map(|(key, _)| key)).map_err(Fatal::Store)?),
-        cluster_version: version_row(rows, Family::Cluster, CLUSTER_VERSION)?,
-        storage_version: version_row(rows, Family::Meta, STORAGE_VERSION)?,
+        cluster_version: read_version(snapshot, Family::Cluster, CLUSTER_VERSION_KEY)?,
+        storage_version: read_version(snapshot, Family::Meta, STORAGE_VERSION_KEY)?,
         downgrade: Arc::new(downgrade),
         view,
     })
 }
 
-fn lease_rows<R: Read>(rows: &R) -> Result<Vec<Bytes>, Fatal> {
-    Ok(all_rows(rows, Family::Lease)?
+fn lease_rows<R: Read>(snapshot: &R) -> Result<Vec<Bytes>, Fatal> {
+    Ok(all_rows(snapshot, Family::Lease)?
         .into_iter()
         .map(|(_, row)| row)
         .collect())
 }
 
-fn has_auth_revision<R: Read>(rows: &R) -> Result<bool, Fatal> {
-    Ok(rows.get(Family::Auth, auth::REVISION)?.is_some())
+fn has_auth_revision<R: Read>(snapshot: &R) -> Result<bool, Fatal> {
+    Ok(snapshot.get(Family::Auth, auth::REVISION_KEY)?.is_some())
 }
 
 fn apply_entry<E: Engine>(
@@ -507,6 +513,7 @@ fn apply_entry<E: Engine>(
 ) -> Result<(), Fatal> {
     let data = entry.data.clone().unwrap_or_default();
     match EntryType::try_from(entry.r#type.unwrap_or_default()) {
+        // A new leader begins its term with an empty entry.
         Ok(EntryType::EntryNormal) if data.is_empty() => {
             batch.term_began = true;
             Ok(())
@@ -544,27 +551,32 @@ pub(crate) fn header(revision: i64) -> Option<ResponseHeader> {
     })
 }
 
-pub(crate) fn all_rows<R: Read>(rows: &R, family: Family) -> Result<Vec<(Bytes, Bytes)>, Fatal> {
-    let mut found = Vec::new();
-    let mut cursor = rows.scan(family, b"", None)?;
+/// Reads all rows of a family into memory, as (key, value).
+pub(crate) fn all_rows<R: Read>(
+    snapshot: &R,
+    family: Family,
+) -> Result<Vec<(Bytes, Bytes)>, Fatal> {
+    let mut pairs = Vec::new();
+    let mut cursor = snapshot.scan(family, b"", None)?;
     while cursor.is_valid() {
-        found.push((
+        pairs.push((
             Bytes::copy_from_slice(cursor.key()),
             Bytes::copy_from_slice(cursor.value()),
         ));
         cursor.next()?;
     }
-    Ok(found)
+    Ok(pairs)
 }
 
-fn number_row<R: Read>(rows: &R, key: &[u8]) -> Result<u64, Fatal> {
-    let Some(row) = rows.get(Family::Meta, key)? else {
+/// Reads a number from family `meta`. A missing row counts as 0.
+fn read_meta_number<R: Read>(snapshot: &R, key: &[u8]) -> Result<u64, Fatal> {
+    let Some(row) = snapshot.get(Family::Meta, key)? else {
         return Ok(0);
     };
     parse_meta_number(key, &row)
 }
 
-/// The number in a row of family `meta`.
+/// Parses the big-endian number in a row of family `meta`. `key` is only for the error message.
 pub(crate) fn parse_meta_number(key: &[u8], row: &[u8]) -> Result<u64, Fatal> {
     let bytes: [u8; 8] = row.try_into().map_err(|_| {
         let key = String::from_utf8_lossy(key);
@@ -573,8 +585,12 @@ pub(crate) fn parse_meta_number(key: &[u8], row: &[u8]) -> Result<u64, Fatal> {
     Ok(u64::from_be_bytes(bytes))
 }
 
-fn version_row<R: Read>(rows: &R, family: Family, key: &[u8]) -> Result<Option<Version>, Fatal> {
-    let Some(row) = rows.get(family, key)? else {
+fn read_version<R: Read>(
+    snapshot: &R,
+    family: Family,
+    key: &[u8],
+) -> Result<Option<Version>, Fatal> {
+    let Some(row) = snapshot.get(family, key)? else {
         return Ok(None);
     };
     let text = String::from_utf8_lossy(&row);

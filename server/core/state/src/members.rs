@@ -1,4 +1,4 @@
-//! The cluster's members, as conf changes make them and as etcd's `members` bucket keeps them.
+//! The cluster's members: how conf changes modify them, and how etcd's `members` bucket stores them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,21 +11,21 @@ use crate::{error::Error, ids};
 /// The value that etcd stores under the ID of a removed member.
 pub(crate) const REMOVED: &[u8] = b"removed";
 
-/// One member. Its JSON is etcd's, in the log and in the store.
+/// One member. It is serialized to the same JSON as in etcd, both in the log and in the store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// The member's ID.
     pub id: u64,
-    /// Where other members reach it.
+    /// The URLs at which other members reach this one.
     #[serde(rename = "peerURLs", default, deserialize_with = "null_is_empty")]
     pub peer_urls: Vec<String>,
-    /// Whether it has no vote yet.
+    /// Whether the member is a learner, which has no vote.
     #[serde(rename = "isLearner", default, skip_serializing_if = "is_false")]
     pub is_learner: bool,
-    /// Its name; empty until it has started for the first time.
+    /// The member's name; empty until its first start.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// Where clients reach it; empty until it has started for the first time.
+    /// The URLs at which clients reach the member; empty until its first start.
     #[serde(
         rename = "clientURLs",
         default,
@@ -48,13 +48,14 @@ fn is_false(value: &bool) -> bool {
     !value
 }
 
+/// Go writes a nil slice as `null`, which is read as an empty list.
 fn null_is_empty<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or_default())
 }
 
 /// JSON as Go writes it: Go escapes five characters that JSON does not require escaping.
 pub(crate) fn go_json<T: Serialize>(value: &T) -> Bytes {
-    // These types have string keys only, and so always have a JSON form.
+    // Serialization cannot fail: the types passed here have only string keys.
     let text = serde_json::to_string(value)
         .unwrap_or_default()
         .replace('&', "\\u0026")
@@ -65,7 +66,7 @@ pub(crate) fn go_json<T: Serialize>(value: &T) -> Bytes {
 }
 
 impl Member {
-    /// Its row in the `members` bucket.
+    /// The member's row in the `members` bucket, as (key, value).
     pub(crate) fn row(&self) -> (Bytes, Bytes) {
         (member_key(self.id), go_json(self))
     }
@@ -81,7 +82,7 @@ impl Member {
         }
     }
 
-    /// Whether it has ever started.
+    /// Whether the member has ever started. It publishes its name only then.
     pub fn is_started(&self) -> bool {
         !self.name.is_empty()
     }
@@ -94,23 +95,23 @@ pub(crate) fn member_key(id: u64) -> Bytes {
 
 /// The row `confState` of the bucket `meta`, in etcd's JSON.
 pub(crate) fn conf_state_json(state: &ConfState) -> Bytes {
-    let list = |ids: &[u64]| {
+    let json_array = |ids: &[u64]| {
         let ids: Vec<String> = ids.iter().map(u64::to_string).collect();
         format!("[{}]", ids.join(","))
     };
     let mut json = String::from("{");
     if !state.voters.is_empty() {
-        json += &format!("\"voters\":{},", list(&state.voters));
+        json += &format!("\"voters\":{},", json_array(&state.voters));
     }
     if !state.learners.is_empty() {
-        json += &format!("\"learners\":{},", list(&state.learners));
+        json += &format!("\"learners\":{},", json_array(&state.learners));
     }
     json += "\"auto_leave\":false}";
     json.into()
 }
 
-/// The conf change that adds a member, as a voter or as a learner. `id` is the request's.
-pub fn add(id: u64, member: &Member) -> ConfChange {
+/// The conf change that adds a member, as a voter or as a learner.
+pub fn add(request_id: u64, member: &Member) -> ConfChange {
     let kind = if member.is_learner {
         ConfChangeType::ConfChangeAddLearnerNode
     } else {
@@ -120,34 +121,34 @@ pub fn add(id: u64, member: &Member) -> ConfChange {
         member: member.clone(),
         is_promote: false,
     });
-    conf_change(id, kind, member.id, context)
+    conf_change(request_id, kind, member.id, context)
 }
 
 /// The conf change that makes a learner a voter.
-pub fn promote(id: u64, member: u64) -> ConfChange {
+pub fn promote(request_id: u64, member_id: u64) -> ConfChange {
     let context = go_json(&Change {
         member: Member {
-            id: member,
+            id: member_id,
             ..Member::default()
         },
         is_promote: true,
     });
-    // etcd's context has no URLs here, which in its JSON is null.
+    // etcd's promotion has a nil slice of URLs, which Go writes as `null` and not as `[]`.
     let context = String::from_utf8_lossy(&context).replace("\"peerURLs\":[]", "\"peerURLs\":null");
     let kind = ConfChangeType::ConfChangeAddNode;
-    conf_change(id, kind, member, context.into())
+    conf_change(request_id, kind, member_id, context.into())
 }
 
 /// The conf change that removes a member.
-pub fn remove(id: u64, member: u64) -> ConfChange {
+pub fn remove(request_id: u64, member_id: u64) -> ConfChange {
     let kind = ConfChangeType::ConfChangeRemoveNode;
-    conf_change(id, kind, member, Bytes::new())
+    conf_change(request_id, kind, member_id, Bytes::new())
 }
 
 /// The conf change that gives a member other peer URLs.
-pub fn update(id: u64, member: &Member) -> ConfChange {
+pub fn update(request_id: u64, member: &Member) -> ConfChange {
     let kind = ConfChangeType::ConfChangeUpdateNode;
-    conf_change(id, kind, member.id, go_json(member))
+    conf_change(request_id, kind, member.id, go_json(member))
 }
 
 /// The conf changes that bootstrap a cluster, in ID order, as at the start of etcd's log.
@@ -164,11 +165,16 @@ pub fn bootstrap_changes(members: &[Member]) -> Vec<ConfChange> {
     changes.collect()
 }
 
-fn conf_change(id: u64, kind: ConfChangeType, node: u64, context: Bytes) -> ConfChange {
+fn conf_change(
+    request_id: u64,
+    kind: ConfChangeType,
+    member_id: u64,
+    context: Bytes,
+) -> ConfChange {
     ConfChange {
-        id: Some(id),
+        id: Some(request_id),
         r#type: Some(kind as i32),
-        node_id: Some(node),
+        node_id: Some(member_id),
         context: (!context.is_empty()).then_some(context),
     }
 }
@@ -182,23 +188,26 @@ pub enum MemberChange {
     Promote(u64),
     /// A member is removed permanently.
     Remove(u64),
-    /// A member has other peer URLs.
+    /// A member gets new peer URLs.
     Update(Member),
 }
 
 /// Decodes a conf change.
 ///
 /// # Errors
-/// What is wrong with it: such a change must neither be proposed nor be skipped.
+/// The reason why the change is malformed. It must not be proposed; if it is already committed, the error is fatal.
 pub fn decode(change: &ConfChange) -> Result<MemberChange, String> {
-    let node = change.node_id();
+    let node_id = change.node_id();
     let context = change.context.as_deref().unwrap_or_default();
     let json_error = |error: serde_json::Error| format!("the member of a conf change: {error}");
+    // The member in the JSON context must be the one that raft is changing.
     let check_id = |id: u64| {
-        if id == node {
+        if id == node_id {
             Ok(())
         } else {
-            Err(format!("a conf change of member {node:x} describes {id:x}"))
+            Err(format!(
+                "a conf change of member {node_id:x} describes {id:x}"
+            ))
         }
     };
 
@@ -208,12 +217,12 @@ pub fn decode(change: &ConfChange) -> Result<MemberChange, String> {
                 serde_json::from_slice(context).map_err(json_error)?;
             check_id(member.id)?;
             Ok(if is_promote {
-                MemberChange::Promote(node)
+                MemberChange::Promote(node_id)
             } else {
                 MemberChange::Add(member)
             })
         }
-        Ok(ConfChangeType::ConfChangeRemoveNode) => Ok(MemberChange::Remove(node)),
+        Ok(ConfChangeType::ConfChangeRemoveNode) => Ok(MemberChange::Remove(node_id)),
         Ok(ConfChangeType::ConfChangeUpdateNode) => {
             let member: Member = serde_json::from_slice(context).map_err(json_error)?;
             check_id(member.id)?;
@@ -244,7 +253,7 @@ impl FromIterator<Member> for Members {
 }
 
 impl Members {
-    /// From the rows of the buckets `members` and `members_removed`.
+    /// Loads the members from the rows of the bucket `members` and the keys of the bucket `members_removed`.
     ///
     /// # Errors
     /// Which row is damaged.
@@ -252,11 +261,11 @@ impl Members {
         members: impl Iterator<Item = (Bytes, Bytes)>,
         removed: impl Iterator<Item = Bytes>,
     ) -> Result<Self, String> {
-        let mut found = Self::default();
+        let mut loaded = Self::default();
         for (key, row) in members {
             let member: Member = serde_json::from_slice(&row)
                 .map_err(|error| format!("the row of member {}: {error}", key.escape_ascii()))?;
-            found.members.insert(member.id, member);
+            loaded.members.insert(member.id, member);
         }
         for key in removed {
             let id = std::str::from_utf8(&key)
@@ -264,12 +273,12 @@ impl Members {
                 .and_then(|text| u64::from_str_radix(text, 16).ok());
             let id =
                 id.ok_or_else(|| format!("the row of removed member {}", key.escape_ascii()))?;
-            found.removed.insert(id);
+            loaded.removed.insert(id);
         }
-        Ok(found)
+        Ok(loaded)
     }
 
-    /// The member of an ID.
+    /// The member with this ID.
     pub fn get(&self, id: u64) -> Option<&Member> {
         self.members.get(&id)
     }
@@ -316,7 +325,7 @@ impl Members {
         self.members.len()
     }
 
-    /// Whether there are none.
+    /// Whether there are no members.
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
@@ -336,8 +345,9 @@ impl Members {
         self.iter().map(Member::to_proto).collect()
     }
 
-    /// Validates a change by etcd's rules at apply. All members decide alike, as long as they agree on `max_learners`.
-    /// One difference: removing the last voter is rejected here. It makes etcd members crash and never start again.
+    /// Validates a change by the rules that etcd uses when it applies one. All members decide alike, as long as they
+    /// agree on `max_learners`. Cairn also rejects removing the last voter; etcd allows that, and then crashes at every
+    /// start.
     ///
     /// # Errors
     /// Why the change is rejected.
@@ -350,9 +360,9 @@ impl Members {
             return Err(Error::MemberNotFound);
         }
 
-        let known = self.get(id);
+        let existing = self.get(id);
         match change {
-            MemberChange::Add(_) if known.is_some() => Err(Error::MemberExist),
+            MemberChange::Add(_) if existing.is_some() => Err(Error::MemberExist),
             MemberChange::Add(member) => {
                 self.check_urls_are_free(member)?;
                 if member.is_learner && self.learners().count() >= max_learners {
@@ -360,14 +370,15 @@ impl Members {
                 }
                 Ok(())
             }
-            MemberChange::Promote(_) => match known {
+            MemberChange::Promote(_) => match existing {
                 None => Err(Error::MemberNotFound),
                 Some(member) if !member.is_learner => Err(Error::MemberNotLearner),
                 Some(_) => Ok(()),
             },
-            MemberChange::Remove(_) | MemberChange::Update(_) if known.is_none() => {
+            MemberChange::Remove(_) | MemberChange::Update(_) if existing.is_none() => {
                 Err(Error::MemberNotFound)
             }
+            // The last voter must stay. etcd has no error for this, so the one for a lost quorum is used.
             MemberChange::Remove(_) if self.voters().all(|voter| voter.id == id) => {
                 Err(Error::MemberNotEnoughStarted)
             }
@@ -377,18 +388,18 @@ impl Members {
     }
 
     fn check_urls_are_free(&self, member: &Member) -> Result<(), Error> {
-        let mut taken = self
+        let mut urls_in_use = self
             .iter()
             .filter(|other| other.id != member.id)
             .flat_map(|other| &other.peer_urls);
-        if taken.any(|url| member.peer_urls.contains(url)) {
+        if urls_in_use.any(|url| member.peer_urls.contains(url)) {
             Err(Error::PeerUrlExist)
         } else {
             Ok(())
         }
     }
 
-    /// Makes a validated change. Returns the member as it is now, or `None` when it is gone.
+    /// Applies a validated change. Returns the added or updated member, or `None` if it was removed.
     pub(crate) fn apply(&mut self, change: &MemberChange) -> Option<Member> {
         match change {
             MemberChange::Add(member) => {
@@ -435,31 +446,34 @@ impl Members {
         Ok(Some(member.clone()))
     }
 
-    /// Whether a voter may be added so that started voters still make a quorum (strict
-    /// reconfiguration).
+    /// etcd's strict reconfiguration check: whether the started voters are still a quorum after a voter is added.
     pub fn may_add_voter(&self) -> bool {
-        let (started, voters) = self.started_voters(None);
-        // A second member may always be added to a single started one: that is how data is restored.
+        let (started, voters) = self.count_voters(None);
+        // A second member may always be added to a single started one, because a restored cluster grows that way.
+        // Otherwise the quorum of `voters + 1` must be started.
         (started == 1 && voters == 1) || started > voters.div_ceil(2)
     }
 
-    /// Whether a voter may be removed so that started voters still make a quorum.
+    /// Whether the started voters are still a quorum after this voter is removed.
     pub fn may_remove_voter(&self, id: u64) -> bool {
-        let (started, voters) = self.started_voters(Some(id));
+        let (started, voters) = self.count_voters(Some(id));
         started > voters / 2
     }
 
-    /// Whether a learner may be promoted so that started voters still make a quorum.
+    /// Whether the started voters are still a quorum after a learner is promoted. The learner counts as started.
     pub fn may_promote(&self) -> bool {
-        let (started, voters) = self.started_voters(None);
+        let (started, voters) = self.count_voters(None);
         started + 1 > voters.div_ceil(2)
     }
 
-    fn started_voters(&self, without: Option<u64>) -> (usize, usize) {
-        let voters = self.voters().filter(|member| Some(member.id) != without);
-        voters.fold((0, 0), |(started, all), member| {
-            (started + usize::from(member.is_started()), all + 1)
-        })
+    /// Returns (started voters, all voters), leaving out the member `excluded_id`.
+    fn count_voters(&self, excluded_id: Option<u64>) -> (usize, usize) {
+        let voters = || {
+            self.voters()
+                .filter(|member| Some(member.id) != excluded_id)
+        };
+        let started = voters().filter(|member| member.is_started()).count();
+        (started, voters().count())
     }
 
     /// The membership as raft needs it.
@@ -477,16 +491,22 @@ impl Members {
 mod tests {
     use super::*;
 
-    fn member(id: u64, learner: bool) -> Member {
+    fn voter(id: u64) -> Member {
         Member {
             id,
             peer_urls: vec![format!("http://10.0.0.{id}:2380")],
-            is_learner: learner,
+            is_learner: false,
             name: format!("m{id}"),
             client_urls: vec![],
         }
     }
 
+    fn learner(id: u64) -> Member {
+        Member {
+            is_learner: true,
+            ..voter(id)
+        }
+    }
     fn members(list: &[Member]) -> Members {
         let mut members = Members::default();
         for member in list {
@@ -498,15 +518,16 @@ mod tests {
     #[test]
     fn member_json_matches_etcd() {
         let check = |member: &Member, expected: &str| {
-            let (key, row) = member.row();
+            let (key, value) = member.row();
             assert_eq!(key, format!("{:x}", member.id));
-            assert_eq!(row, expected);
-            assert_eq!(serde_json::from_slice::<Member>(&row).unwrap(), *member);
+            assert_eq!(value, expected);
+            assert_eq!(serde_json::from_slice::<Member>(&value).unwrap(), *member);
         };
         check(
-            &member(1, false),
+            &voter(1),
             r#"{"id":1,"peerURLs":["http://10.0.0.1:2380"],"name":"m1"}"#,
         );
+        // All fields are set, with characters that Go escapes.
         let full = Member {
             id: u64::MAX,
             peer_urls: vec!["http://a?b&c".to_owned()],
@@ -519,7 +540,9 @@ mod tests {
             "{\"id\":18446744073709551615,\"peerURLs\":[\"http://a?b\\u0026c\"],\
              \"isLearner\":true,\"name\":\"\\u003cn\\u003e\",\"clientURLs\":[\"http://c\"]}",
         );
-        let change = promote(7, 5);
+
+        let (request_id, member_id) = (7, 5);
+        let change = promote(request_id, member_id);
         let context = change.context.as_deref().unwrap();
         assert_eq!(context, br#"{"id":5,"peerURLs":null,"isPromote":true}"#);
         assert_eq!(decode(&change), Ok(MemberChange::Promote(5)));
@@ -527,74 +550,80 @@ mod tests {
 
     #[test]
     fn changes_are_validated_as_in_etcd() {
-        let mut cluster = members(&[member(1, false), member(2, false), member(3, true)]);
-        cluster.apply(&MemberChange::Add(member(9, false)));
+        // Members 1 and 2 vote, 3 is a learner, and 9 was removed. Members 4 and 8 have never existed.
+        let mut cluster = members(&[voter(1), voter(2), learner(3)]);
+        cluster.apply(&MemberChange::Add(voter(9)));
         cluster.apply(&MemberChange::Remove(9));
-        let with_url = |id, url: u64| Member {
-            peer_urls: vec![format!("http://10.0.0.{url}:2380")],
-            ..member(id, false)
+        let max_learners = 1;
+        let with_url_of = |id, url_owner: u64| Member {
+            peer_urls: vec![format!("http://10.0.0.{url_owner}:2380")],
+            ..voter(id)
         };
 
         let check = |change: MemberChange, expected| {
-            assert_eq!(cluster.validate(&change, 1), expected, "{change:?}");
+            assert_eq!(
+                cluster.validate(&change, max_learners),
+                expected,
+                "{change:?}"
+            );
         };
-        check(MemberChange::Add(member(4, false)), Ok(()));
-        check(MemberChange::Add(member(1, false)), Err(Error::MemberExist));
+        check(MemberChange::Add(voter(4)), Ok(()));
+        check(MemberChange::Add(voter(1)), Err(Error::MemberExist));
+        // The ID of a removed member is never reused.
+        check(MemberChange::Add(voter(9)), Err(Error::MemberNotFound));
         check(
-            MemberChange::Add(member(9, false)),
-            Err(Error::MemberNotFound),
+            MemberChange::Add(with_url_of(4, 2)),
+            Err(Error::PeerUrlExist),
         );
-        check(MemberChange::Add(with_url(4, 2)), Err(Error::PeerUrlExist));
-        check(
-            MemberChange::Add(member(4, true)),
-            Err(Error::TooManyLearners),
-        );
+        check(MemberChange::Add(learner(4)), Err(Error::TooManyLearners));
         check(MemberChange::Promote(3), Ok(()));
         check(MemberChange::Promote(1), Err(Error::MemberNotLearner));
         check(MemberChange::Promote(8), Err(Error::MemberNotFound));
         check(MemberChange::Remove(1), Ok(()));
         check(MemberChange::Remove(8), Err(Error::MemberNotFound));
 
-        let last = members(&[member(1, false), member(3, true)]);
+        // The last voter cannot be removed, but a learner next to it can.
+        let single_voter = members(&[voter(1), learner(3)]);
         assert_eq!(
-            last.validate(&MemberChange::Remove(1), 1),
+            single_voter.validate(&MemberChange::Remove(1), max_learners),
             Err(Error::MemberNotEnoughStarted)
         );
-        assert_eq!(last.validate(&MemberChange::Remove(3), 1), Ok(()));
+        assert_eq!(
+            single_voter.validate(&MemberChange::Remove(3), max_learners),
+            Ok(())
+        );
 
-        check(MemberChange::Update(with_url(1, 1)), Ok(()));
-        check(MemberChange::Update(with_url(1, 7)), Ok(()));
+        // Member 1 may keep its URL or take an unused one, but not that of member 2.
+        check(MemberChange::Update(with_url_of(1, 1)), Ok(()));
+        check(MemberChange::Update(with_url_of(1, 7)), Ok(()));
         check(
-            MemberChange::Update(with_url(1, 2)),
+            MemberChange::Update(with_url_of(1, 2)),
             Err(Error::PeerUrlExist),
         );
-        check(
-            MemberChange::Update(member(8, false)),
-            Err(Error::MemberNotFound),
-        );
+        check(MemberChange::Update(voter(8)), Err(Error::MemberNotFound));
     }
 
     #[test]
     fn strict_reconfiguration_counts_started_voters() {
         let unstarted = |id| Member {
             name: String::new(),
-            ..member(id, false)
+            ..voter(id)
         };
 
-        // The members, and whether a voter may be added, member 1 removed, and a learner promoted.
-        let check = |list: &[Member], add, remove_1, promote| {
+        let check = |list: &[Member], may_add, may_remove_first, may_promote| {
             let cluster = members(list);
-            assert_eq!(cluster.may_add_voter(), add, "add to {list:?}");
+            assert_eq!(cluster.may_add_voter(), may_add, "add to {list:?}");
             assert_eq!(
                 cluster.may_remove_voter(1),
-                remove_1,
+                may_remove_first,
                 "remove from {list:?}"
             );
-            assert_eq!(cluster.may_promote(), promote, "promote in {list:?}");
+            assert_eq!(cluster.may_promote(), may_promote, "promote in {list:?}");
         };
-        let a = member(1, false);
-        let b = member(2, false);
-        let c = member(3, false);
+        let a = voter(1);
+        let b = voter(2);
+        let c = voter(3);
+        // (members, may add a voter, may remove member 1, may promote a learner)
         check(std::slice::from_ref(&a), true, false, true);
         check(&[a.clone(), b.clone()], true, true, true);
         check(&[a.clone(), unstarted(2)], false, false, true);
@@ -605,25 +634,27 @@ mod tests {
 
     #[test]
     fn conf_changes_round_trip() {
-        let learner = member(4, true);
+        let request_id = 1;
         let check = |change: ConfChange, expected| assert_eq!(decode(&change), Ok(expected));
-        check(add(1, &learner), MemberChange::Add(learner.clone()));
+        check(add(request_id, &learner(4)), MemberChange::Add(learner(4)));
+        check(add(request_id, &voter(4)), MemberChange::Add(voter(4)));
+        check(remove(request_id, 4), MemberChange::Remove(4));
         check(
-            add(1, &member(4, false)),
-            MemberChange::Add(member(4, false)),
+            update(request_id, &learner(4)),
+            MemberChange::Update(learner(4)),
         );
-        check(remove(1, 4), MemberChange::Remove(4));
-        check(update(1, &learner), MemberChange::Update(learner.clone()));
         check(
-            bootstrap_changes(std::slice::from_ref(&learner)).remove(0),
-            MemberChange::Add(learner.clone()),
+            bootstrap_changes(&[learner(4)]).remove(0),
+            MemberChange::Add(learner(4)),
         );
-        let mut other = add(1, &learner);
-        other.node_id = Some(5);
-        assert!(decode(&other).is_err());
-        other.context = Some(Bytes::from_static(b"{"));
-        assert!(decode(&other).is_err());
-        other.r#type = Some(9);
-        assert!(decode(&other).is_err());
+
+        // Decoding fails for a node ID that differs from the context's, for invalid JSON, and for an unknown type.
+        let mut malformed = add(request_id, &learner(4));
+        malformed.node_id = Some(5);
+        assert!(decode(&malformed).is_err());
+        malformed.context = Some(Bytes::from_static(b"{"));
+        assert!(decode(&malformed).is_err());
+        malformed.r#type = Some(9);
+        assert!(decode(&malformed).is_err());
     }
 }

@@ -1,5 +1,5 @@
-//! Rewrites a state for a new cluster: the rows of etcd's buckets with new members, as `etcdutl snapshot restore`
-//! changes them.
+//! Rewrites etcd's buckets for a new cluster, as `etcdutl snapshot restore` does: it replaces the members and the log
+//! position.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use mvcc::{Revision, RowKey, SCHEDULED_COMPACT};
 
 use crate::{
     BucketSink, CopyError,
-    machine::{Applied, CONF_STATE, CONSISTENT_INDEX, TERM},
+    machine::{Applied, CONF_STATE_KEY, CONSISTENT_INDEX_KEY, TERM_KEY},
     members::{Members, conf_state_json},
 };
 
@@ -20,10 +20,10 @@ const MAX_META_ROWS: usize = 1000;
 pub struct NewCluster {
     /// The new members. Those of the old cluster, and its removed ones, are forgotten.
     pub members: Members,
-    /// The entry that the state stands for in the log of the new cluster.
+    /// The log position at which the state begins in the new cluster.
     pub applied: Applied,
-    /// By how much the newest revision rises, so that clients never see a revision again that the
-    /// old cluster may have given out.
+    /// How much to add to the newest revision, so that clients never see a revision again that the old cluster may have
+    /// issued after the snapshot.
     pub bump: u64,
     /// Whether all history up to the newest revision is compacted: a watcher that continues at an
     /// old revision then fails instead of missing events.
@@ -31,7 +31,7 @@ pub struct NewCluster {
 }
 
 /// Buckets that are written even if the source has none, in the order of their names.
-const REWRITTEN: [Bucket; 4] = [
+const REQUIRED_BUCKETS: [Bucket; 4] = [
     Bucket::Key,
     Bucket::Members,
     Bucket::MembersRemoved,
@@ -44,7 +44,7 @@ enum Bucket {
     Members,
     MembersRemoved,
     Meta,
-    /// Copied as it is.
+    /// Any other bucket. It is copied unchanged.
     Other,
 }
 
@@ -61,57 +61,64 @@ impl Bucket {
 }
 
 impl NewCluster {
-    /// Takes all buckets of the old state and gives `sink` those of the new one. Call
+    /// Returns a sink that receives the buckets of the old state, and writes those of the new state to `sink`. Call
     /// [`RestorePass::finish`] after the last row.
-    pub fn into_sink<'a, K: BucketSink>(&'a self, sink: &'a mut K) -> RestorePass<'a, K> {
+    pub fn rewriting_sink<'a, K: BucketSink>(&'a self, sink: &'a mut K) -> RestorePass<'a, K> {
         RestorePass {
             new_cluster: self,
             sink,
             bucket: Bucket::Other,
-            missing: &REWRITTEN,
-            newest: 0,
+            pending_buckets: &REQUIRED_BUCKETS,
+            newest_revision: 0,
             meta: BTreeMap::new(),
         }
     }
 }
 
-/// A pass over the rows. Two passes over the same rows give the same rows.
+/// One pass that rewrites the rows for a new cluster. It is deterministic: the same input gives the same output.
 pub struct RestorePass<'a, K> {
     new_cluster: &'a NewCluster,
     sink: &'a mut K,
+    /// The bucket whose rows are being received.
     bucket: Bucket,
-    /// Buckets that the sink has not got yet.
-    missing: &'static [Bucket],
+    /// The buckets of `REQUIRED_BUCKETS` that have not been written to `sink` yet.
+    pending_buckets: &'static [Bucket],
     /// The newest revision so far; 0 without keys.
-    newest: i64,
+    newest_revision: i64,
+    /// The rows of `meta`, held back until the bucket ends so that some can be replaced.
     meta: BTreeMap<Bytes, Bytes>,
 }
 
 impl<K: BucketSink> BucketSink for RestorePass<'_, K> {
     type Error = CopyError<K::Error>;
 
-    fn bucket(&mut self, name: &str) -> Result<(), Self::Error> {
+    fn begin_bucket(&mut self, name: &str) -> Result<(), Self::Error> {
         self.end_bucket()?;
-        while let Some((next, rest)) = self.missing.split_first()
+        // Buckets must be written in order. So first write the required ones that sort before `name`, which the source
+        // lacks. If `name` itself is required, begin it and return.
+        while let Some((next, rest)) = self.pending_buckets.split_first()
             && next.name() <= name
         {
-            self.missing = rest;
-            self.begin_bucket(*next)?;
+            self.pending_buckets = rest;
+            self.begin_required_bucket(*next)?;
             if next.name() == name {
                 return Ok(());
             }
             self.end_bucket()?;
         }
         self.bucket = Bucket::Other;
-        self.sink.bucket(name).map_err(CopyError::Outside)
+        self.sink
+            .begin_bucket(name)
+            .map_err(CopyError::SinkOrSource)
     }
 
-    fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Self::Error> {
+    fn add_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Self::Error> {
         match self.bucket {
+            // The old members are dropped. `end_bucket` writes the new ones.
             Bucket::Members | Bucket::MembersRemoved => return Ok(()),
             Bucket::Meta => {
                 if self.meta.len() == MAX_META_ROWS {
-                    return Err(foreign_row_error(
+                    return Err(invalid_row_error(
                         "meta",
                         key,
                         "its bucket has too many rows",
@@ -123,12 +130,14 @@ impl<K: BucketSink> BucketSink for RestorePass<'_, K> {
                 return Ok(());
             }
             Bucket::Key => match RowKey::decode(key) {
-                Some(row) => self.newest = row.revision.main,
-                None => return Err(foreign_row_error("key", key, "it is no revision")),
+                Some(row) => self.newest_revision = row.revision.main,
+                None => return Err(invalid_row_error("key", key, "it is no revision")),
             },
             Bucket::Other => {}
         }
-        self.sink.row(key, value).map_err(CopyError::Outside)
+        self.sink
+            .add_row(key, value)
+            .map_err(CopyError::SinkOrSource)
     }
 }
 
@@ -139,26 +148,28 @@ impl<K: BucketSink> RestorePass<'_, K> {
     /// An error of the sink, or a revision that is too large.
     pub fn finish(mut self) -> Result<i64, CopyError<K::Error>> {
         self.end_bucket()?;
-        while let Some((next, rest)) = self.missing.split_first() {
-            self.missing = rest;
-            self.begin_bucket(*next)?;
+        while let Some((next, rest)) = self.pending_buckets.split_first() {
+            self.pending_buckets = rest;
+            self.begin_required_bucket(*next)?;
             self.end_bucket()?;
         }
-        Ok(self.newest)
+        Ok(self.newest_revision)
     }
 
-    fn begin_bucket(&mut self, bucket: Bucket) -> Result<(), CopyError<K::Error>> {
+    fn begin_required_bucket(&mut self, bucket: Bucket) -> Result<(), CopyError<K::Error>> {
         self.bucket = bucket;
-        self.sink.bucket(bucket.name()).map_err(CopyError::Outside)
+        self.sink
+            .begin_bucket(bucket.name())
+            .map_err(CopyError::SinkOrSource)
     }
 
-    /// Writes the rows that are new.
+    /// Ends the current bucket by writing the rows that the new cluster adds to it or replaces in it.
     fn end_bucket(&mut self) -> Result<(), CopyError<K::Error>> {
         let rows = match self.bucket {
             Bucket::Key => self.revision_bump_row()?,
             Bucket::Members => {
                 let members = self.new_cluster.members.iter();
-                // IDs are hexadecimal without padding, so their order is not that of the keys.
+                // The keys are unpadded hexadecimal IDs. Collecting into a `BTreeMap` sorts them as bytes.
                 members.map(|member| member.row()).collect()
             }
             Bucket::Meta => self.changed_meta(),
@@ -166,48 +177,56 @@ impl<K: BucketSink> RestorePass<'_, K> {
         };
         self.bucket = Bucket::Other;
         for (key, value) in rows {
-            self.sink.row(&key, &value).map_err(CopyError::Outside)?;
+            self.sink
+                .add_row(&key, &value)
+                .map_err(CopyError::SinkOrSource)?;
         }
         Ok(())
     }
 
-    /// The row without a value that raises the newest revision.
+    /// A row with an empty value at the bumped revision, which makes that the newest one. No row if `bump` is 0.
     fn revision_bump_row(&mut self) -> Result<BTreeMap<Bytes, Bytes>, CopyError<K::Error>> {
         if self.new_cluster.bump == 0 {
             return Ok(BTreeMap::new());
         }
-        let newest = self.newest.checked_add_unsigned(self.new_cluster.bump);
-        let Some(newest) = newest.filter(|newest| *newest < i64::MAX) else {
-            let key = Revision::start(self.newest).encode();
-            return Err(foreign_row_error(
+        let bumped = self
+            .newest_revision
+            .checked_add_unsigned(self.new_cluster.bump);
+        let Some(bumped) = bumped.filter(|revision| *revision < i64::MAX) else {
+            let key = Revision::start(self.newest_revision).encode();
+            return Err(invalid_row_error(
                 "key",
                 &key,
                 "the newest revision cannot rise by so much",
             ));
         };
-        self.newest = newest;
-        let row = (Revision::start(newest).encode(), Bytes::new());
+        self.newest_revision = bumped;
+        let row = (Revision::start(bumped).encode(), Bytes::new());
         Ok(BTreeMap::from([row]))
     }
 
+    /// The rows of `meta` with the new cluster's log position and membership, and its compaction if one is requested.
     fn changed_meta(&mut self) -> BTreeMap<Bytes, Bytes> {
         let mut meta = std::mem::take(&mut self.meta);
         let mut put = |key: &'static [u8], value| meta.insert(Bytes::from_static(key), value);
-        let number = |number: u64| Bytes::copy_from_slice(&number.to_be_bytes());
+        let encode_number = |number: u64| Bytes::copy_from_slice(&number.to_be_bytes());
         let NewCluster {
             members, applied, ..
         } = self.new_cluster;
-        put(CONSISTENT_INDEX, number(applied.index));
-        put(TERM, number(applied.term));
-        put(CONF_STATE, conf_state_json(&members.conf_state()));
-        if self.new_cluster.mark_compacted && self.newest > 0 {
-            put(SCHEDULED_COMPACT, Revision::start(self.newest).encode());
+        put(CONSISTENT_INDEX_KEY, encode_number(applied.index));
+        put(TERM_KEY, encode_number(applied.term));
+        put(CONF_STATE_KEY, conf_state_json(&members.conf_state()));
+        if self.new_cluster.mark_compacted && self.newest_revision > 0 {
+            put(
+                SCHEDULED_COMPACT,
+                Revision::start(self.newest_revision).encode(),
+            );
         }
         meta
     }
 }
 
-fn foreign_row_error<E>(bucket: &'static str, key: &[u8], reason: &str) -> CopyError<E> {
+fn invalid_row_error<E>(bucket: &'static str, key: &[u8], reason: &str) -> CopyError<E> {
     CopyError::Store(mvcc::Error::Foreign {
         bucket,
         key: Bytes::copy_from_slice(key),
@@ -222,22 +241,25 @@ mod tests {
     use super::*;
     use crate::Member;
 
-    type Rows = Vec<(String, Vec<(Vec<u8>, Vec<u8>)>)>;
+    /// Buckets as (name, rows), and each row as (key, value).
+    type BucketList = Vec<(String, Vec<(Vec<u8>, Vec<u8>)>)>;
     type SourceBuckets<'a> = [(&'a str, Vec<(Vec<u8>, &'a [u8])>)];
 
     #[derive(Default)]
-    struct RecordingSink(Rows);
+    struct RecordingSink {
+        buckets: BucketList,
+    }
 
     impl BucketSink for RecordingSink {
         type Error = Infallible;
 
-        fn bucket(&mut self, name: &str) -> Result<(), Infallible> {
-            self.0.push((name.to_owned(), Vec::new()));
+        fn begin_bucket(&mut self, name: &str) -> Result<(), Infallible> {
+            self.buckets.push((name.to_owned(), Vec::new()));
             Ok(())
         }
 
-        fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Infallible> {
-            let (_, rows) = self.0.last_mut().unwrap();
+        fn add_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Infallible> {
+            let (_, rows) = self.buckets.last_mut().unwrap();
             rows.push((key.to_vec(), value.to_vec()));
             Ok(())
         }
@@ -249,7 +271,7 @@ mod tests {
             ..Member::default()
         };
         NewCluster {
-            // As text the larger one comes first.
+            // As a key, "1f" sorts before "f", although it is the larger ID.
             members: [member(0xf), member(0x1f)].into_iter().collect(),
             applied: Applied { index: 2, term: 1 },
             bump,
@@ -257,31 +279,37 @@ mod tests {
         }
     }
 
+    /// Returns the rewritten buckets and their newest revision.
     fn restore(
         new_cluster: &NewCluster,
         buckets: &SourceBuckets<'_>,
-    ) -> Result<(Rows, i64), CopyError<Infallible>> {
-        let mut recorded = RecordingSink::default();
-        let mut sink = new_cluster.into_sink(&mut recorded);
+    ) -> Result<(BucketList, i64), CopyError<Infallible>> {
+        let mut recording_sink = RecordingSink::default();
+        let mut sink = new_cluster.rewriting_sink(&mut recording_sink);
         for (name, rows) in buckets {
-            sink.bucket(name)?;
+            sink.begin_bucket(name)?;
             for (key, value) in rows {
-                sink.row(key, value)?;
+                sink.add_row(key, value)?;
             }
         }
-        let newest = sink.finish()?;
-        Ok((recorded.0, newest))
+        let newest_revision = sink.finish()?;
+        Ok((recording_sink.buckets, newest_revision))
     }
 
-    fn revision(main: i64) -> Vec<u8> {
+    fn revision_key(main: i64) -> Vec<u8> {
         Revision::start(main).encode().to_vec()
     }
 
+    /// The rows of one bucket, as (key, value).
+    fn rows_in<'a>(buckets: &'a BucketList, name: &str) -> &'a [(Vec<u8>, Vec<u8>)] {
+        let (_, rows) = buckets.iter().find(|(bucket, _)| bucket == name).unwrap();
+        rows
+    }
     #[test]
     fn restore_replaces_members_and_log_position() {
         let old = [
             ("auth", vec![(b"a".to_vec(), &b"1"[..])]),
-            ("key", vec![(revision(7), b"kv")]),
+            ("key", vec![(revision_key(7), b"kv")]),
             ("members", vec![(b"9".to_vec(), b"old")]),
             ("members_removed", vec![(b"8".to_vec(), b"removed")]),
             (
@@ -291,48 +319,64 @@ mod tests {
             ("test", vec![]),
         ];
 
-        let (rows, newest) = restore(&new_cluster(0, false), &old).unwrap();
-        assert_eq!(newest, 7);
-        let names: Vec<&str> = rows.iter().map(|(name, _)| &name[..]).collect();
+        let (bump, mark_compacted) = (0, false);
+        let (buckets, newest_revision) = restore(&new_cluster(bump, mark_compacted), &old).unwrap();
+        assert_eq!(newest_revision, 7);
+        let names: Vec<&str> = buckets.iter().map(|(name, _)| &name[..]).collect();
         assert_eq!(
             names,
             ["auth", "key", "members", "members_removed", "meta", "test"]
         );
 
-        assert_eq!(rows[0].1, [(b"a".to_vec(), b"1".to_vec())]);
-        assert_eq!(rows[1].1, [(revision(7), b"kv".to_vec())]);
-        let keys = |bucket: usize| -> Vec<&[u8]> {
-            rows[bucket].1.iter().map(|(key, _)| &key[..]).collect()
-        };
-        assert_eq!(keys(2), [&b"1f"[..], b"f"]);
-        assert!(keys(3).is_empty());
+        assert_eq!(rows_in(&buckets, "auth"), [(b"a".to_vec(), b"1".to_vec())]);
         assert_eq!(
-            keys(4),
+            rows_in(&buckets, "key"),
+            [(revision_key(7), b"kv".to_vec())]
+        );
+        let keys = |bucket: &str| -> Vec<&[u8]> {
+            rows_in(&buckets, bucket)
+                .iter()
+                .map(|(key, _)| &key[..])
+                .collect()
+        };
+        // Only the new members 0x1f and 0xf remain.
+        assert_eq!(keys("members"), [&b"1f"[..], b"f"]);
+        assert!(keys("members_removed").is_empty());
+        assert_eq!(
+            keys("meta"),
             [&b"confState"[..], b"consistent_index", b"term", b"x"]
         );
-        let conf_state = br#"{"voters":[15,31],"auto_leave":false}"#;
-        assert_eq!(rows[4].1[0].1, conf_state);
+        let (_, conf_state) = &rows_in(&buckets, "meta")[0];
+        assert_eq!(*conf_state, br#"{"voters":[15,31],"auto_leave":false}"#);
     }
 
     #[test]
     fn bump_raises_and_compacts_revision() {
-        let old = [("key", vec![(revision(7), &b"kv"[..])])];
-        let (rows, newest) = restore(&new_cluster(100, true), &old).unwrap();
-        assert_eq!(newest, 107);
-        assert_eq!(rows[0].1[1], (revision(107), Vec::new()));
-        let scheduled = rows[3].1.iter().find(|(key, _)| key == SCHEDULED_COMPACT);
-        assert_eq!(scheduled.unwrap().1, revision(107));
+        let old = [("key", vec![(revision_key(7), &b"kv"[..])])];
+        let (bump, mark_compacted) = (100, true);
+        let (buckets, newest_revision) = restore(&new_cluster(bump, mark_compacted), &old).unwrap();
+        assert_eq!(newest_revision, 107);
+        // An empty row at the bumped revision makes it the newest one.
+        assert_eq!(rows_in(&buckets, "key")[1], (revision_key(107), Vec::new()));
+        let (_, compacted) = rows_in(&buckets, "meta")
+            .iter()
+            .find(|(key, _)| key == SCHEDULED_COMPACT)
+            .unwrap();
+        assert_eq!(*compacted, revision_key(107));
+
+        // These bumps would raise revision 7 to `i64::MAX` or beyond.
         for bump in [i64::MAX as u64 - 7, u64::MAX] {
-            let refused = restore(&new_cluster(bump, true), &old).unwrap_err();
+            let refused = restore(&new_cluster(bump, mark_compacted), &old).unwrap_err();
             assert!(refused.to_string().contains("cannot rise"), "{refused}");
         }
     }
 
     #[test]
     fn empty_state_gets_required_buckets() {
-        let (rows, newest) = restore(&new_cluster(0, true), &[]).unwrap();
-        assert_eq!(newest, 0);
-        let names: Vec<&str> = rows.iter().map(|(name, _)| &name[..]).collect();
+        let (bump, mark_compacted) = (0, true);
+        let (buckets, newest_revision) = restore(&new_cluster(bump, mark_compacted), &[]).unwrap();
+        assert_eq!(newest_revision, 0);
+        let names: Vec<&str> = buckets.iter().map(|(name, _)| &name[..]).collect();
         assert_eq!(names, ["key", "members", "members_removed", "meta"]);
     }
 }

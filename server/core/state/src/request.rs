@@ -12,41 +12,42 @@ use proto::etcdserverpb::{InternalRaftRequest, RequestOp, TxnRequest, request_op
 /// default.
 const MAX_DEPTH: usize = 256;
 
-/// Numbers of fields that lead to transactions.
-const REQUEST_TXN: u32 = 6;
-const SUCCESS: u32 = 2;
-const FAILURE: u32 = 3;
-const OP_TXN: u32 = 4;
-/// Numbers of fields that lead to the key of a put.
-const REQUEST_PUT: u32 = 4;
-const OP_PUT: u32 = 2;
-const PUT_KEY: u32 = 1;
+/// Protobuf field numbers on the way to a transaction, in `InternalRaftRequest`, `TxnRequest` and `RequestOp`.
+const REQUEST_TXN_FIELD: u32 = 6;
+const SUCCESS_FIELD: u32 = 2;
+const FAILURE_FIELD: u32 = 3;
+const OP_TXN_FIELD: u32 = 4;
+/// Protobuf field numbers on the way to the key of a put, in `InternalRaftRequest`, `RequestOp` and `PutRequest`.
+const REQUEST_PUT_FIELD: u32 = 4;
+const OP_PUT_FIELD: u32 = 2;
+const PUT_KEY_FIELD: u32 = 1;
 
-/// Reads a request.
+/// Decodes the data of a normal log entry.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The data is not a valid request.
 pub fn decode(data: Bytes) -> Result<InternalRaftRequest, DecodeError> {
     match InternalRaftRequest::decode(data.clone()) {
         Ok(request) => Ok(request),
-        // Retries after any error: one that is not about the depth occurs again.
+        // The slow path is tried after any error. If the depth was not the cause, it fails too.
         Err(_) => decode_deep_request(data),
     }
 }
 
-/// Adds the keys that a request puts, if it passes its comparisons. It is only a hint, so it reads no more than it must,
-/// and skips nested transactions and what is malformed.
+/// Appends the keys that a request puts, assuming that a transaction takes its `success` branch. They are only a hint
+/// for prefetching, so this does not decode the request, and skips nested transactions and malformed data.
 pub fn add_put_keys<'a>(data: &'a [u8], keys: &mut Vec<&'a [u8]>) {
     let fields_numbered = |wanted, data| {
-        fields(data).filter_map(move |(number, field)| (number == wanted).then_some(field))
+        length_delimited_fields(data)
+            .filter_map(move |(number, field)| (number == wanted).then_some(field))
     };
-    let key_of = |put| fields_numbered(PUT_KEY, put).next();
-    for (number, request) in fields(data) {
+    let key_of = |put| fields_numbered(PUT_KEY_FIELD, put).next();
+    for (number, request) in length_delimited_fields(data) {
         match number {
-            REQUEST_PUT => keys.extend(key_of(request)),
-            REQUEST_TXN => {
-                let puts =
-                    fields_numbered(SUCCESS, request).flat_map(|op| fields_numbered(OP_PUT, op));
+            REQUEST_PUT_FIELD => keys.extend(key_of(request)),
+            REQUEST_TXN_FIELD => {
+                let puts = fields_numbered(SUCCESS_FIELD, request)
+                    .flat_map(|op| fields_numbered(OP_PUT_FIELD, op));
                 keys.extend(puts.filter_map(key_of));
             }
             _ => {}
@@ -54,25 +55,27 @@ pub fn add_put_keys<'a>(data: &'a [u8], keys: &mut Vec<&'a [u8]>) {
     }
 }
 
-/// The fields of a message that are bytes or messages, with their numbers, up to the first error.
-fn fields(mut data: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+/// The fields of a protobuf message that hold bytes or messages, as (field number, content), up to the first error.
+fn length_delimited_fields(mut data: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         while !data.is_empty() {
-            let (number, kind) = decode_key(&mut data).ok()?;
-            if kind == WireType::LengthDelimited {
+            let (number, wire_type) = decode_key(&mut data).ok()?;
+            if wire_type == WireType::LengthDelimited {
                 let length = usize::try_from(decode_varint(&mut data).ok()?).ok()?;
                 return Some((number, data.split_off(..length)?));
             }
-            skip_field(kind, number, &mut data, DecodeContext::default()).ok()?;
+            skip_field(wire_type, number, &mut data, DecodeContext::default()).ok()?;
         }
         None
     })
 }
 
+/// Decodes a request one transaction at a time, so that the library never sees the whole depth.
 fn decode_deep_request(data: Bytes) -> Result<InternalRaftRequest, DecodeError> {
-    let (rest, parts) = split_fields(data, &[REQUEST_TXN])?;
-    let mut request = InternalRaftRequest::decode(rest)?;
-    for (_, txn) in parts {
+    let (other_fields, txn_fields) = split_fields(data, &[REQUEST_TXN_FIELD])?;
+    let mut request = InternalRaftRequest::decode(other_fields)?;
+    // If the field occurs more than once, the last one wins.
+    for (_, txn) in txn_fields {
         request.txn = Some(decode_deep_txn(txn, 1)?);
     }
     Ok(request)
@@ -80,46 +83,48 @@ fn decode_deep_request(data: Bytes) -> Result<InternalRaftRequest, DecodeError> 
 
 fn decode_deep_txn(data: Bytes, depth: usize) -> Result<TxnRequest, DecodeError> {
     if depth > MAX_DEPTH {
-        // The library decodes a few more levels, or returns an error.
+        // End this recursion, and leave the rest to the library. It fails if its own limit is exceeded too.
         return TxnRequest::decode(data);
     }
-    let (rest, parts) = split_fields(data, &[SUCCESS, FAILURE])?;
-    let mut txn = TxnRequest::decode(rest)?;
-    for (branch, op) in parts {
-        let (rest, nested) = split_fields(op, &[OP_TXN])?;
-        let mut op = RequestOp::decode(rest)?;
-        for (_, nested) in nested {
-            op.request = Some(Request::RequestTxn(decode_deep_txn(nested, depth + 1)?));
+    let (other_fields, op_fields) = split_fields(data, &[SUCCESS_FIELD, FAILURE_FIELD])?;
+    let mut txn = TxnRequest::decode(other_fields)?;
+    for (branch, op) in op_fields {
+        let (other_fields, nested_txns) = split_fields(op, &[OP_TXN_FIELD])?;
+        let mut op = RequestOp::decode(other_fields)?;
+        for (_, nested_txn) in nested_txns {
+            op.request = Some(Request::RequestTxn(decode_deep_txn(nested_txn, depth + 1)?));
         }
         match branch {
-            SUCCESS => txn.success.push(op),
+            SUCCESS_FIELD => txn.success.push(op),
             _ => txn.failure.push(op),
         }
     }
     Ok(txn)
 }
 
-/// Splits a message into the rest and the fields with these `numbers`, which are messages, in order.
+/// Extracts the fields with these `numbers`, which must be messages, from an encoded message. Returns the encoding of
+/// all other fields, and the extracted ones in order as (field number, content).
 fn split_fields(
     mut data: Bytes,
     numbers: &[u32],
 ) -> Result<(BytesMut, Vec<(u32, Bytes)>), DecodeError> {
-    let mut rest = BytesMut::new();
-    let mut parts = Vec::new();
+    let mut other_fields = BytesMut::new();
+    let mut extracted = Vec::new();
     while !data.is_empty() {
         let mut field = data.clone();
-        let (number, kind) = decode_key(&mut data)?;
-        skip_field(kind, number, &mut data, DecodeContext::default())?;
+        let (number, wire_type) = decode_key(&mut data)?;
+        skip_field(wire_type, number, &mut data, DecodeContext::default())?;
         field.truncate(field.len() - data.len());
         if numbers.contains(&number) {
+            // Skip the field's key and length, which leaves its content.
             decode_key(&mut field)?;
             decode_varint(&mut field)?;
-            parts.push((number, field));
+            extracted.push((number, field));
         } else {
-            rest.extend_from_slice(&field);
+            other_fields.extend_from_slice(&field);
         }
     }
-    Ok((rest, parts))
+    Ok((other_fields, extracted))
 }
 
 #[cfg(test)]
@@ -128,7 +133,8 @@ mod tests {
 
     use super::*;
 
-    fn nested(depth: usize) -> InternalRaftRequest {
+    /// `depth` nested transactions. Each puts "a" and "b" on success and "c" on failure.
+    fn nested_request(depth: usize) -> InternalRaftRequest {
         let put = |key: &'static str| RequestOp {
             request: Some(Request::RequestPut(PutRequest {
                 key: key.into(),
@@ -159,15 +165,16 @@ mod tests {
     #[test]
     fn nested_transactions_decode_to_etcds_depth() {
         for depth in [0, 1, 40, 60, 128, MAX_DEPTH] {
-            let request = nested(depth);
+            let request = nested_request(depth);
             let data = Bytes::from(request.encode_to_vec());
+            // The library alone stops at 100 nested messages, which is 50 transactions.
             assert_eq!(
                 InternalRaftRequest::decode(data.clone()).is_ok(),
                 depth < 50
             );
             assert_eq!(decode(data).unwrap(), request, "{depth}");
         }
-        assert!(decode(nested(2 * MAX_DEPTH).encode_to_vec().into()).is_err());
+        assert!(decode(nested_request(2 * MAX_DEPTH).encode_to_vec().into()).is_err());
     }
 
     #[test]
@@ -183,9 +190,11 @@ mod tests {
             ..InternalRaftRequest::default()
         };
         let put = put.encode_to_vec();
-        let txn = nested(2).encode_to_vec();
+        let txn = nested_request(2).encode_to_vec();
         let mut keys = Vec::new();
-        for data in [&put[..], &txn, &put[..put.len() - 1], &[0xff; 9], &[]] {
+        // Truncated, invalid and empty inputs add no keys. The transaction adds "a" and "b"; its nested one is skipped.
+        let truncated_put = &put[..put.len() - 1];
+        for data in [&put[..], &txn, truncated_put, &[0xff; 9], &[]] {
             add_put_keys(data, &mut keys);
         }
         assert_eq!(keys, [b"k", b"a", b"b"]);
@@ -193,8 +202,9 @@ mod tests {
 
     #[test]
     fn malformed_request_fails_to_decode() {
-        let cut = |data: Vec<u8>| Bytes::from(data[..data.len() - 1].to_vec());
-        assert!(decode(cut(nested(60).encode_to_vec())).is_err());
+        let drop_last_byte = |data: Vec<u8>| Bytes::from(data[..data.len() - 1].to_vec());
+        // 60 levels are too deep for the library alone.
+        assert!(decode(drop_last_byte(nested_request(60).encode_to_vec())).is_err());
         assert!(decode(Bytes::from_static(&[0xff; 9])).is_err());
     }
 }

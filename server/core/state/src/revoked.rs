@@ -10,10 +10,11 @@ const MAX_BYTES: usize = 16 << 10;
 /// The keys that a revocation has deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Revoked {
-    /// The number of all keys.
+    /// The number of deleted keys, including those that are not listed.
     pub count: usize,
-    /// The first of them, in order.
+    /// The first deleted keys, in order, up to `MAX_KEYS` and `MAX_BYTES`.
     pub first_keys: Vec<Bytes>,
+    /// The total length of all deleted keys.
     bytes: usize,
 }
 

@@ -1,4 +1,5 @@
-//! Recognizes requests that touch only a few rows, whatever the store holds. They need no thread of their own.
+//! Recognizes short requests: those that are quick to execute, because they touch only a few rows however large the
+//! store is. They can run on the caller's thread without blocking it for long.
 
 use proto::{
     etcdserverpb::{RequestOp, TxnRequest, request_op::Request},
@@ -8,7 +9,7 @@ use proto::{
 use crate::request;
 
 /// Maximum number of comparisons and operations of a short transaction.
-const MAX_PARTS: usize = 8;
+const MAX_COMPARES_AND_OPS: usize = 8;
 /// Maximum size of a short entry.
 const MAX_BYTES: usize = 64 << 10;
 
@@ -19,26 +20,35 @@ pub fn is_short(entry: &Entry) -> bool {
         .data
         .clone()
         .filter(|data| is_normal && data.len() <= MAX_BYTES);
-    data.and_then(|data| request::decode(data).ok())
-        .is_some_and(|r| {
-            r.put.is_some()
-                || r.lease_grant.is_some()
-                || r.delete_range.is_some_and(|r| r.range_end.is_empty())
-                || r.txn.is_some_and(|r| is_short_txn(&r))
-        })
+    let Some(Ok(request)) = data.map(request::decode) else {
+        return false;
+    };
+    request.put.is_some()
+        || request.lease_grant.is_some()
+        || request
+            .delete_range
+            .is_some_and(|delete| delete.range_end.is_empty())
+        || request.txn.is_some_and(|txn| is_short_txn(&txn))
 }
 
 /// Whether a transaction names only a few single keys.
-pub fn is_short_txn(r: &TxnRequest) -> bool {
-    let is_single = |op: &RequestOp| match &op.request {
+pub fn is_short_txn(txn: &TxnRequest) -> bool {
+    let touches_single_key = |op: &RequestOp| match &op.request {
         Some(Request::RequestPut(_)) | None => true,
         Some(Request::RequestRange(r)) => r.range_end.is_empty(),
         Some(Request::RequestDeleteRange(r)) => r.range_end.is_empty(),
         Some(Request::RequestTxn(_)) => false,
     };
-    r.compare.len() + r.success.len() + r.failure.len() <= MAX_PARTS
-        && r.compare.iter().all(|compare| compare.range_end.is_empty())
-        && r.success.iter().chain(&r.failure).all(is_single)
+    txn.compare.len() + txn.success.len() + txn.failure.len() <= MAX_COMPARES_AND_OPS
+        && txn
+            .compare
+            .iter()
+            .all(|compare| compare.range_end.is_empty())
+        && txn
+            .success
+            .iter()
+            .chain(&txn.failure)
+            .all(touches_single_key)
 }
 
 #[cfg(test)]
@@ -50,9 +60,9 @@ mod tests {
 
     use super::*;
 
-    fn is_short_request(change: impl FnOnce(&mut InternalRaftRequest)) -> bool {
+    fn is_short_request(fill_request: impl FnOnce(&mut InternalRaftRequest)) -> bool {
         let mut request = InternalRaftRequest::default();
-        change(&mut request);
+        fill_request(&mut request);
         is_short(&Entry {
             data: Some(request.encode_to_vec().into()),
             ..Entry::default()
@@ -75,6 +85,7 @@ mod tests {
             }],
             ..TxnRequest::default()
         };
+        // An empty range end means a single key; "z" makes it a range. `txn` takes the compared and the deleted end.
         assert!(is_short_request(|r| r.put = Some(PutRequest::default())));
         assert!(is_short_request(|r| r.delete_range = Some(delete(""))));
         assert!(is_short_request(|r| r.txn = Some(txn("", ""))));
@@ -83,6 +94,7 @@ mod tests {
         assert!(!is_short_request(|r| r.txn = Some(txn("", "z"))));
         let revoke = Some(LeaseRevokeRequest::default());
         assert!(!is_short_request(|r| r.lease_revoke = revoke));
+        // An empty request is of no known type.
         assert!(!is_short_request(|_| {}));
     }
 }

@@ -1,7 +1,8 @@
-//! What a takeover must know about an etcd's log, and how the state of etcd 3.4 and 3.5 becomes complete.
+//! Support for taking over an etcd's data directory: scans its log, and brings a database of 3.4 or 3.5 up to date.
 //!
-//! Those releases keep their members in the v2 store. The database may list members of another cluster, or miss
-//! promotions, and that of 3.4 has no term. Their logs hold v2 requests, and those of 3.4 passwords in clear.
+//! Those releases keep their members in the v2 store, and their database may list members of another cluster or miss
+//! promotions. So the members are recomputed. The term, which 3.4 does not store, is added. When the log is replayed,
+//! v2 requests are skipped and the plaintext passwords of 3.4 are hashed.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -13,20 +14,20 @@ use crate::{
     auth,
     error::Error,
     fatal::Fatal,
-    machine::{CONF_STATE, Machine, TERM},
+    machine::{CONF_STATE_KEY, Machine, TERM_KEY},
     members::{self, MemberChange, Members},
     request, v2request, v2store,
     version::Version,
 };
 
-/// What the entries after a raft snapshot say about the cluster.
+/// Facts about the cluster, collected from the log entries after a raft snapshot.
 #[derive(Debug, Default)]
 pub struct LogSurvey {
-    /// The last entry in the state that the log is compared with.
+    /// The index of the last entry that etcd's database includes.
     applied: u64,
     /// Membership changes with their indexes, including those that were rejected when they were applied.
     changes: Vec<(u64, MemberChange)>,
-    /// The last cluster version that an entry after the state sets.
+    /// The last cluster version set by an entry that the database does not include yet.
     pub cluster_version: Option<Version>,
     /// Whether there is a v2 request. etcd proposes none since 3.6.
     pub has_v2_request: bool,
@@ -34,17 +35,17 @@ pub struct LogSurvey {
     v2_key: Option<String>,
 }
 
-/// The cluster of an etcd 3.4 or 3.5 at the end of its log.
+/// The members of an etcd 3.4 or 3.5 cluster, after all changes in its log.
 #[derive(Debug)]
 pub struct OldCluster {
     /// The members by raft's configuration, with their peer URLs.
     pub members: Members,
-    /// One of the keys of the v2 API, if there may be any.
+    /// A key written through the v2 API, as an example; `None` if there are none.
     pub v2_key: Option<String>,
 }
 
 impl LogSurvey {
-    /// Begins a survey, for a state that ends with entry `applied`.
+    /// Begins a survey. `applied` is the index of the last entry that etcd's database includes.
     pub fn new(applied: u64) -> Self {
         Self {
             applied,
@@ -72,9 +73,11 @@ impl LogSurvey {
             }
             None => request::decode(data).ok(),
         };
-        let set = request.and_then(|request| request.cluster_version_set);
-        if let Some(set) = set.filter(|_| entry.index() > self.applied) {
-            self.cluster_version = set.ver.parse().ok();
+        let version_request = request.and_then(|request| request.cluster_version_set);
+        if let Some(version_request) = version_request
+            && entry.index() > self.applied
+        {
+            self.cluster_version = version_request.ver.parse().ok();
         }
     }
 
@@ -91,7 +94,8 @@ impl LogSurvey {
         let store = snapshot.data.as_deref().unwrap_or_default();
         let (mut members, v2_key) = v2store::read(store, &conf_state_of(snapshot))?;
         for (_, change) in &self.changes {
-            // Without a limit of learners, a doubt counts as one more member.
+            // etcd's `--max-learners` is unknown here, so no limit is applied. That may keep a learner that etcd
+            // rejected.
             if members.validate(change, usize::MAX).is_ok() {
                 members.apply(change);
             }
@@ -102,34 +106,40 @@ impl LogSurvey {
         })
     }
 
-    /// A member for which the state's list certainly differs from raft's configuration. Raft starts from that list here,
-    /// so it would count another quorum than the other members.
+    /// Finds a member that the database (`listed`) and raft's configuration definitely disagree on: whether it is a
+    /// voter, a learner or absent. Cairn starts raft from the database's list, so it would compute a different quorum
+    /// than the other members.
     pub fn misfiled_member(&self, snapshot: &Snapshot, listed: &Members) -> Option<u64> {
-        // For each member with a change, whether its last one is a promotion that the state must have.
-        let mut is_promoted = BTreeMap::new();
+        // For each member that the log changes: whether its last change is a promotion that the database must include.
+        let mut must_be_voter = BTreeMap::new();
         for (index, change) in &self.changes {
             match change {
-                MemberChange::Promote(id) => is_promoted.insert(*id, *index <= self.applied),
-                MemberChange::Add(member) => is_promoted.insert(member.id, false),
-                MemberChange::Remove(id) => is_promoted.insert(*id, false),
+                MemberChange::Promote(id) => must_be_voter.insert(*id, *index <= self.applied),
+                MemberChange::Add(member) => must_be_voter.insert(member.id, false),
+                MemberChange::Remove(id) => must_be_voter.insert(*id, false),
                 MemberChange::Update(_) => None,
             };
         }
 
-        let raft = conf_state_of(snapshot);
-        let state = listed.conf_state();
-        let role = |conf_state: &ConfState, id| {
-            (
-                conf_state.voters.contains(&id),
-                conf_state.learners.contains(&id),
-            )
-        };
-        let all = [&raft.voters, &raft.learners, &state.voters, &state.learners];
-        let mut all = all.into_iter().flatten().copied();
-        all.find(|id| match is_promoted.get(id) {
-            // Other changes may have been rejected, so they prove nothing.
-            Some(is_promoted) => *is_promoted && state.learners.contains(id),
-            None => role(&raft, *id) != role(&state, *id),
+        let in_raft = conf_state_of(snapshot);
+        let in_database = listed.conf_state();
+        let mut all_ids = [
+            &in_raft.voters,
+            &in_raft.learners,
+            &in_database.voters,
+            &in_database.learners,
+        ]
+        .into_iter()
+        .flatten()
+        .copied();
+        all_ids.find(|id| match must_be_voter.get(id) {
+            // A promoted member must not be a learner. Other changes may have been rejected, so they prove nothing.
+            Some(is_promoted_in_log) => *is_promoted_in_log && in_database.learners.contains(id),
+            // The log does not change this member, so both lists must agree.
+            None => {
+                in_raft.voters.contains(id) != in_database.voters.contains(id)
+                    || in_raft.learners.contains(id) != in_database.learners.contains(id)
+            }
         })
     }
 }
@@ -153,15 +163,15 @@ pub fn set_term_and_members<E: Engine>(
     term: u64,
     members: &Members,
 ) -> Result<(), Fatal> {
-    let mut stale = Vec::new();
+    let mut old_member_rows = Vec::new();
     for family in [Family::Members, Family::MembersRemoved] {
         let rows = crate::machine::all_rows(&*engine, family)?;
-        stale.extend(rows.into_iter().map(|(key, _)| (family, key)));
+        old_member_rows.extend(rows.into_iter().map(|(key, _)| (family, key)));
     }
 
     let mut store = Store::open(engine)?;
     let mut writer = store.begin();
-    for (family, key) in stale {
+    for (family, key) in old_member_rows {
         writer.delete_row(family, &key)?;
     }
     for (key, row) in members.iter().map(members::Member::row) {
@@ -171,17 +181,17 @@ pub fn set_term_and_members<E: Engine>(
         writer.put_row(Family::MembersRemoved, &key, members::REMOVED)?;
     }
     let conf_state = members::conf_state_json(&members.conf_state());
-    writer.put_row(Family::Meta, CONF_STATE, &conf_state)?;
-    writer.put_row(Family::Meta, TERM, &term.to_be_bytes())?;
+    writer.put_row(Family::Meta, CONF_STATE_KEY, &conf_state)?;
+    writer.put_row(Family::Meta, TERM_KEY, &term.to_be_bytes())?;
     writer.commit()?;
     Ok(())
 }
 
-/// Applies entries that etcd 3.4 or 3.5 wrote, to a state that has its final members. Membership changes and v2
-/// requests have no effect. `hash` hashes a password as log entries have it since 3.5.
+/// Applies entries that etcd 3.4 or 3.5 wrote. Call [`set_term_and_members`] first, because membership changes and v2
+/// requests are skipped here. `hash` converts a plaintext password to the form that log entries carry since 3.5.
 ///
-/// Returns whether a request was denied for its user's permissions. Their rules differ between releases, so that etcd
-/// may have acknowledged it.
+/// Returns whether any request was denied for lack of permissions. The permission rules differ between releases, so
+/// the old etcd may have applied and acknowledged such a request.
 ///
 /// # Errors
 /// An entry cannot be applied.
@@ -196,17 +206,21 @@ pub fn replay<E: Engine>(
     }
 
     let mut rest = &entries[..];
-    let mut is_denied = false;
+    let mut was_any_denied = false;
     while !rest.is_empty() {
-        let outcome = machine.apply(rest, Duration::ZERO, &|_| false)?;
-        is_denied |= outcome.replies.iter().any(|(_, reply)| {
+        // No client waits, but errors are reported anyway. The time affects only lease deadlines and tokens.
+        let is_awaited = |_: u64| false;
+        let outcome = machine.apply(rest, Duration::ZERO, &is_awaited)?;
+        was_any_denied |= outcome.replies.iter().any(|(_, reply)| {
             matches!(reply, Err(Error::PermissionDenied | Error::AuthOldRevision))
         });
         rest = outcome.rest_of(rest);
     }
-    Ok(is_denied)
+    Ok(was_any_denied)
 }
 
+/// Rewrites an entry of etcd 3.4 or 3.5 so that Cairn can apply it. A conf change or a v2 request becomes an empty
+/// entry, since the members are already final. A request with a plaintext password gets its hash added.
 fn modernize(
     entry: &mut Entry,
     hash: &dyn Fn(&str) -> Result<String, String>,
@@ -217,7 +231,10 @@ fn modernize(
         return Ok(());
     }
 
-    let Some(mut request) = request::decode(data).ok().filter(auth::has_clear_password) else {
+    let Some(mut request) = request::decode(data)
+        .ok()
+        .filter(auth::has_plaintext_password)
+    else {
         return Ok(());
     };
     if let Some(add) = &mut request.auth_user_add {
@@ -235,25 +252,28 @@ mod tests {
     use super::*;
     use crate::{Applied, Member, bootstrap_snapshot};
 
-    fn member(id: u64, is_learner: bool) -> Member {
+    fn voter(id: u64) -> Member {
         Member {
             id,
             peer_urls: vec![format!("http://10.0.0.{id}:2380")],
-            is_learner,
             ..Member::default()
         }
     }
 
-    fn listed(members: &[(u64, bool)]) -> Members {
-        members
-            .iter()
-            .map(|&(id, learner)| member(id, learner))
-            .collect()
+    fn learner(id: u64) -> Member {
+        Member {
+            is_learner: true,
+            ..voter(id)
+        }
     }
 
-    /// A snapshot at entry 10, and a survey of the changes after it.
-    fn log(
-        at_start: &[(u64, bool)],
+    fn members_of(members: &[Member]) -> Members {
+        members.iter().cloned().collect()
+    }
+
+    /// A snapshot at index 10, and a survey of `changes` as the entries from index 11 on.
+    fn snapshot_and_survey(
+        initial_members: &[Member],
         changes: &[ConfChange],
         applied: u64,
     ) -> (Snapshot, LogSurvey) {
@@ -267,55 +287,63 @@ mod tests {
             });
         }
         let start = Applied { index: 10, term: 2 };
-        (bootstrap_snapshot(&listed(at_start), start), survey)
+        (
+            bootstrap_snapshot(&members_of(initial_members), start),
+            survey,
+        )
     }
 
     #[test]
     fn old_cluster_applies_valid_changes_to_snapshot() {
-        let same_url = Member {
-            id: 9,
-            ..member(1, false)
-        };
+        // Member 3 joins and is promoted, and 2 leaves. Adding member 9 is rejected: it has the URL of member 1.
+        let same_url = Member { id: 9, ..voter(1) };
+        // The first argument of each change is its request ID.
         let changes = [
-            members::add(1, &member(3, true)),
+            members::add(1, &learner(3)),
             members::promote(2, 3),
             members::remove(3, 2),
             members::add(4, &same_url),
         ];
-        let (snapshot, survey) = log(&[(1, false), (2, true)], &changes, 10);
-        let found = survey.old_cluster(&snapshot).unwrap();
-        let expected = listed(&[(1, false), (3, false)]);
-        assert!(found.members.iter().eq(expected.iter()), "{found:?}");
-        assert!(found.members.is_removed(2));
-        assert_eq!((found.v2_key, survey.last_change()), (None, 14));
+        let applied = 10;
+        let (snapshot, survey) = snapshot_and_survey(&[voter(1), learner(2)], &changes, applied);
+        let cluster = survey.old_cluster(&snapshot).unwrap();
+        let expected = members_of(&[voter(1), voter(3)]);
+        assert!(cluster.members.iter().eq(expected.iter()), "{cluster:?}");
+        assert!(cluster.members.is_removed(2));
+        assert_eq!(cluster.v2_key, None);
+        // The four changes are the entries 11 to 14.
+        assert_eq!(survey.last_change(), 14);
 
-        let no_store = Snapshot {
+        let without_v2_store = Snapshot {
             data: None,
             ..snapshot
         };
-        assert!(survey.old_cluster(&no_store).is_err());
+        assert!(survey.old_cluster(&without_v2_store).is_err());
     }
 
     #[test]
     fn only_certain_membership_differences_are_reported() {
-        let check = |changes: &[ConfChange], applied, state: &[(u64, bool)], expected| {
-            let (snapshot, survey) = log(&[(1, false), (2, true)], changes, applied);
-            let found = survey.misfiled_member(&snapshot, &listed(state));
-            assert_eq!(found, expected, "{changes:?} {applied} {state:?}");
+        // Raft's snapshot at index 10 has voter 1 and learner 2.
+        let check = |changes: &[ConfChange], applied, in_database: &[Member], expected| {
+            let (snapshot, survey) = snapshot_and_survey(&[voter(1), learner(2)], changes, applied);
+            let found = survey.misfiled_member(&snapshot, &members_of(in_database));
+            assert_eq!(found, expected, "{changes:?} {applied} {in_database:?}");
         };
 
-        // The members of the state as (ID, is learner), and the member that is reported.
-        let unchanged = [(1, false), (2, true)];
+        // (changes in the log, applied index, members in the database, ID of the member that is reported)
+        let unchanged = [voter(1), learner(2)];
         check(&[], 10, &unchanged, None);
-        check(&[], 10, &[(1, false)], Some(2));
-        check(&[], 10, &[(1, true), (2, true)], Some(1));
-        check(&[], 10, &[(1, false), (2, true), (7, false)], Some(7));
+        check(&[], 10, &[voter(1)], Some(2));
+        check(&[], 10, &[learner(1), learner(2)], Some(1));
+        check(&[], 10, &[voter(1), learner(2), voter(7)], Some(7));
 
-        let promotion = [members::promote(1, 2), members::update(2, &member(2, true))];
+        // Entry 11 promotes member 2, and a later update does not undo that. The database must list a voter only if it
+        // has applied the entry. (changes, applied index, members in the database, reported member)
+        let promotion = [members::promote(1, 2), members::update(2, &learner(2))];
         check(&promotion, 12, &unchanged, Some(2));
-        check(&promotion, 12, &[(1, false), (2, false)], None);
+        check(&promotion, 12, &[voter(1), voter(2)], None);
         check(&promotion, 10, &unchanged, None);
-        // A second learner, which `--max-learners` rejected.
-        check(&[members::add(1, &member(3, true))], 11, &unchanged, None);
+        // The database may lack a second learner, because `--max-learners` may have rejected it.
+        check(&[members::add(1, &learner(3))], 11, &unchanged, None);
     }
 }

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Maximum depth of nested transactions in a proposal. The protobuf library, which decodes client requests, stops at
-/// 100 nested messages, and each transaction takes two.
+/// 100 nested messages. Each transaction takes two, and the enclosing and innermost messages need some as well.
 pub const MAX_TXN_DEPTH: usize = 48;
 
 /// Checks that a request may go into the log.
@@ -24,7 +24,7 @@ pub const MAX_TXN_DEPTH: usize = 48;
 /// [`Error::TooManyOps`] for a transaction nested too deep.
 ///
 /// # Panics
-/// In debug builds, when the message holds no request or several: no caller builds such a message.
+/// In debug builds, when the request has no header with a non-zero ID.
 pub fn check_request(request: &InternalRaftRequest) -> Result<(), Error> {
     debug_assert!(request.header.as_ref().is_some_and(|header| header.id != 0));
     match &request.txn {
@@ -38,7 +38,7 @@ pub fn check_request(request: &InternalRaftRequest) -> Result<(), Error> {
 /// member.
 ///
 /// # Errors
-/// What is wrong with it. The proposal is dropped, and its client gets no response.
+/// The reason for the rejection. The proposal is dropped, and its client gets no response.
 pub fn admit_message(message: &Message) -> Result<(), String> {
     if message.r#type != Some(MessageType::MsgProp as i32) {
         return Ok(());
@@ -69,29 +69,30 @@ pub fn admit_message(message: &Message) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether apply knows what to do with a request.
-fn is_supported(r: &InternalRaftRequest) -> bool {
-    let has_id = r.id != 0 || r.header.as_ref().is_some_and(|header| header.id != 0);
+/// Whether this version can apply a request. A plaintext password is not supported: each member would salt it
+/// differently.
+fn is_supported(request: &InternalRaftRequest) -> bool {
+    let has_id = request.id != 0 || request.header.as_ref().is_some_and(|header| header.id != 0);
     has_id
-        && (r.range.is_some()
-            || r.put.is_some()
-            || r.delete_range.is_some()
-            || r.txn.is_some()
-            || r.compaction.is_some()
-            || r.lease_grant.is_some()
-            || r.lease_revoke.is_some()
-            || r.lease_checkpoint.is_some()
-            || r.alarm.is_some()
-            || r.cluster_version_set.is_some()
-            || r.cluster_member_attr_set.is_some()
-            || r.downgrade_info_set.is_some()
-            || (auth::is_auth(r) && !auth::has_clear_password(r)))
+        && (request.range.is_some()
+            || request.put.is_some()
+            || request.delete_range.is_some()
+            || request.txn.is_some()
+            || request.compaction.is_some()
+            || request.lease_grant.is_some()
+            || request.lease_revoke.is_some()
+            || request.lease_checkpoint.is_some()
+            || request.alarm.is_some()
+            || request.cluster_version_set.is_some()
+            || request.cluster_member_attr_set.is_some()
+            || request.downgrade_info_set.is_some()
+            || (auth::is_auth_request(request) && !auth::has_plaintext_password(request)))
 }
 
-/// Whether a conf change may go into the log: its context must be the member that it names.
+/// Checks that a conf change may go into the log: it needs both IDs, and a context that describes the same member.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The reason why the change is malformed.
 pub fn admit_conf_change(change: &ConfChange) -> Result<(), String> {
     if change.id.unwrap_or_default() == 0 {
         return Err("a conf change without an ID".to_owned());
@@ -99,26 +100,24 @@ pub fn admit_conf_change(change: &ConfChange) -> Result<(), String> {
     if change.node_id.unwrap_or_default() == 0 {
         return Err("a conf change without a member".to_owned());
     }
-    let learner = ConfChangeType::ConfChangeAddLearnerNode as i32;
+    let type_adds_learner = change.r#type == Some(ConfChangeType::ConfChangeAddLearnerNode as i32);
     match members::decode(change)? {
         // Raft uses the type and the member list uses the context, so they must agree.
-        MemberChange::Add(member) if member.is_learner != (change.r#type == Some(learner)) => {
-            Err(format!(
-                "a conf change adds {:x} as a learner and as a voter",
-                member.id
-            ))
-        }
+        MemberChange::Add(member) if member.is_learner != type_adds_learner => Err(format!(
+            "a conf change adds {:x} as a learner and as a voter",
+            member.id
+        )),
         _ => Ok(()),
     }
 }
 
 fn nesting_depth(txn: &TxnRequest) -> usize {
-    let nested = |op: &RequestOp| match &op.request {
+    let depth_of = |op: &RequestOp| match &op.request {
         Some(Request::RequestTxn(txn)) => nesting_depth(txn),
         _ => 0,
     };
     let ops = txn.success.iter().chain(&txn.failure);
-    1 + ops.map(nested).max().unwrap_or_default()
+    1 + ops.map(depth_of).max().unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -155,7 +154,7 @@ mod tests {
 
     #[test]
     fn inapplicable_forwarded_proposal_is_refused() {
-        let check = |kind: MessageType, entry: EntryType, data: Vec<u8>, admitted: bool| {
+        let is_admitted = |kind: MessageType, entry: EntryType, data: Vec<u8>| {
             let message = Message {
                 r#type: Some(kind as i32),
                 entries: vec![proto::raftpb::Entry {
@@ -165,14 +164,14 @@ mod tests {
                 }],
                 ..Message::default()
             };
-            let found = admit_message(&message);
-            assert_eq!(found.is_ok(), admitted, "{message:?}: {found:?}");
+            admit_message(&message).is_ok()
         };
 
         let header = Some(proto::etcdserverpb::RequestHeader {
             id: 1,
             ..Default::default()
         });
+        // A valid put, encoded after `modify` has changed it.
         let request = |modify: fn(&mut InternalRaftRequest)| {
             let mut request = InternalRaftRequest {
                 header: header.clone(),
@@ -183,19 +182,31 @@ mod tests {
             request.encode_to_vec()
         };
 
-        let normal = EntryType::EntryNormal;
-        let change = EntryType::EntryConfChange;
-        let prop = MessageType::MsgProp;
-        check(prop, normal, request(|_| {}), true);
-        check(prop, normal, request(|r| r.header = None), false);
-        check(prop, normal, request(|r| r.put = None), false);
+        let normal_entry = EntryType::EntryNormal;
+        let conf_change = EntryType::EntryConfChange;
+        let proposal_message = MessageType::MsgProp;
+        assert!(is_admitted(proposal_message, normal_entry, request(|_| {})));
+        assert!(!is_admitted(
+            proposal_message,
+            normal_entry,
+            request(|r| r.header = None)
+        ));
+        assert!(!is_admitted(
+            proposal_message,
+            normal_entry,
+            request(|r| r.put = None)
+        ));
 
-        let auth = |r: &mut InternalRaftRequest| {
+        let enable_auth = |r: &mut InternalRaftRequest| {
             r.put = None;
             r.auth_enable = Some(Default::default());
         };
-        check(prop, normal, request(auth), true);
-        let clear = |r: &mut InternalRaftRequest| {
+        assert!(is_admitted(
+            proposal_message,
+            normal_entry,
+            request(enable_auth)
+        ));
+        let unhashed_password = |r: &mut InternalRaftRequest| {
             r.put = None;
             r.auth_user_add = Some(proto::etcdserverpb::AuthUserAddRequest {
                 name: "ann".to_owned(),
@@ -203,12 +214,37 @@ mod tests {
                 ..Default::default()
             });
         };
-        check(prop, normal, request(clear), false);
-        check(prop, normal, vec![0xff], false);
-        check(prop, change, vec![0xff], false);
-        check(prop, change, members::remove(7, 3).encode_to_vec(), true);
-        check(prop, EntryType::EntryConfChangeV2, vec![], false);
-        check(MessageType::MsgApp, normal, vec![0xff], true);
+        assert!(!is_admitted(
+            proposal_message,
+            normal_entry,
+            request(unhashed_password)
+        ));
+
+        let invalid_protobuf = || vec![0xff_u8];
+        assert!(!is_admitted(
+            proposal_message,
+            normal_entry,
+            invalid_protobuf()
+        ));
+        assert!(!is_admitted(
+            proposal_message,
+            conf_change,
+            invalid_protobuf()
+        ));
+        let (request_id, member_id) = (7, 3);
+        let removal = members::remove(request_id, member_id).encode_to_vec();
+        assert!(is_admitted(proposal_message, conf_change, removal));
+        assert!(!is_admitted(
+            proposal_message,
+            EntryType::EntryConfChangeV2,
+            vec![]
+        ));
+        // Only proposals are checked, not the entries that the leader replicates.
+        assert!(is_admitted(
+            MessageType::MsgApp,
+            normal_entry,
+            invalid_protobuf()
+        ));
     }
 
     #[test]
@@ -217,19 +253,23 @@ mod tests {
             id: 3,
             ..Default::default()
         };
-        let good = members::add(9, &member);
-        assert_eq!(admit_conf_change(&good), Ok(()));
-        let check = |modify: fn(&mut ConfChange)| {
-            let mut change = good.clone();
+        let request_id = 9;
+        let valid = members::add(request_id, &member);
+        assert_eq!(admit_conf_change(&valid), Ok(()));
+        let assert_refused = |modify: fn(&mut ConfChange)| {
+            let mut change = valid.clone();
             modify(&mut change);
             assert!(admit_conf_change(&change).is_err(), "{change:?}");
         };
-        check(|change| change.id = None);
-        check(|change| change.node_id = None);
-        check(|change| change.node_id = Some(4));
-        check(|change| change.context = None);
-        check(|change| change.context = Some("{}".into()));
-        check(|change| change.r#type = Some(7));
-        check(|change| change.r#type = Some(ConfChangeType::ConfChangeAddLearnerNode as i32));
+        assert_refused(|change| change.id = None);
+        assert_refused(|change| change.node_id = None);
+        assert_refused(|change| change.node_id = Some(4));
+        assert_refused(|change| change.context = None);
+        assert_refused(|change| change.context = Some("{}".into()));
+        // An unknown type, then a type that adds a learner although the context describes a voter.
+        assert_refused(|change| change.r#type = Some(7));
+        assert_refused(|change| {
+            change.r#type = Some(ConfChangeType::ConfChangeAddLearnerNode as i32)
+        });
     }
 }

@@ -1,4 +1,4 @@
-//! What can go wrong, in words an operator can act on.
+//! The log's errors. Their messages say what an administrator can do.
 
 use std::{io, path::PathBuf};
 
@@ -11,9 +11,9 @@ pub enum Error {
     /// An operating system call failed.
     #[error("wal: cannot {action} {}: {source}", path.display())]
     Io {
-        /// What was tried.
+        /// The operation that failed, as a verb.
         action: &'static str,
-        /// On which file or directory.
+        /// The file or directory.
         path: PathBuf,
         /// The operating system's error.
         source: io::Error,
@@ -50,9 +50,9 @@ pub enum Error {
         /// What is missing.
         problem: String,
     },
-    /// The log does not continue the state that it is opened for: it begins later.
+    /// The log begins after the last entry of the caller's state, so the entries in between are missing.
     #[error(
-        "wal: snapshot not found: the state on this disk reaches to entry {at_most}, and the log in \
+        "wal: snapshot not found: the state on this disk reaches to entry {state_index}, and the log in \
          {} cannot be read from there on: it begins with entry {first}. Put the state or the \
          snapshot file back that belongs to this log, or remove the member from the cluster, \
          delete its data directory and add it again", path.display()
@@ -60,18 +60,18 @@ pub enum Error {
     SnapshotNotFound {
         /// The directory.
         path: PathBuf,
-        /// The last index of that state.
-        at_most: u64,
-        /// The oldest entry from which on the log has no gap.
+        /// The last index of the state that the log was opened for.
+        state_index: u64,
+        /// The first entry after the log's last gap.
         first: u64,
     },
-    /// The caller asked for something that would break the log.
+    /// The caller requested a write that would make the log invalid. The log is unchanged.
     #[error("wal: refused: {0}")]
     Refused(String),
-    /// Entries that the log does not hold yet.
+    /// The requested entries are beyond the end of the log.
     #[error("wal: entries above {last_index} are not in the log")]
     Unavailable {
-        /// Last index held.
+        /// The last index in the log.
         last_index: u64,
     },
     /// An earlier write failed.

@@ -1,67 +1,67 @@
-//! Where each entry of the log is stored, in little memory: one checkpoint for many entries, and terms as runs.
+//! Locates the log's entries with little memory: it keeps the position of only every few entries (a seek point), and
+//! the terms run-length encoded.
 
 use std::sync::Arc;
 
 use crate::segment::Segment;
 
-/// Maximum number of entries between two checkpoints.
-const CHECKPOINT_ENTRIES: u64 = 64;
-/// Maximum number of bytes between two checkpoints, plus one entry.
-const CHECKPOINT_BYTES: u64 = 64 << 10;
+/// Maximum number of entries between two seek points.
+const SEEK_POINT_ENTRIES: u64 = 64;
+/// A seek point is also added once an entry starts this many bytes after the previous seek point.
+const SEEK_POINT_BYTES: u64 = 64 << 10;
 
-/// A place from which entries `index`, `index + 1`, … lie in one segment in order, up to the
-/// next checkpoint's index.
-pub(crate) struct Checkpoint<F> {
+/// The position of the entry `index` in a segment. The following entries, up to the next seek point's index, come after
+/// it in the same segment and in order.
+pub(crate) struct SeekPoint<F> {
     pub index: u64,
     pub segment: Arc<Segment<F>>,
     pub offset: u64,
-    /// The CRC chain before the frame at `offset`.
-    pub chain: u32,
+    /// The running CRC before the frame at `offset`.
+    pub running_crc: u32,
 }
 
-impl<F> Clone for Checkpoint<F> {
+impl<F> Clone for SeekPoint<F> {
     fn clone(&self) -> Self {
         Self {
             index: self.index,
             segment: Arc::clone(&self.segment),
             offset: self.offset,
-            chain: self.chain,
+            running_crc: self.running_crc,
         }
     }
 }
 
-/// The entries that the log holds: `first..=last`, preceded by an entry of which only the term is
-/// known, or not even that.
-pub(crate) struct Index<F> {
+/// Locates the entries `first..=last` of the log. It may also know the term of the entry before `first`.
+pub(crate) struct EntryLocator<F> {
     first: u64,
     last: u64,
-    /// The newest one that is known to be durable.
-    synced: u64,
-    checkpoints: Vec<Checkpoint<F>>,
-    /// (first index of the run, term), ascending; begins with the entry before `first` when its
-    /// term is known.
+    /// The index of the newest entry that is known to be durable.
+    synced_index: u64,
+    seek_points: Vec<SeekPoint<F>>,
+    /// Runs of entries with the same term, as `(first index, term)` in ascending order. The first run includes the
+    /// entry before `first` if its term is known.
     terms: Vec<(u64, u64)>,
 }
 
-impl<F> Index<F> {
+impl<F> EntryLocator<F> {
     /// An empty log after the entry (`index`, `term`).
     pub(crate) fn starting_after(index: u64, term: u64) -> Self {
         Self {
             first: index + 1,
             last: index,
-            synced: index,
-            checkpoints: Vec::new(),
+            synced_index: index,
+            seek_points: Vec::new(),
             terms: vec![(index, term)],
         }
     }
 
-    /// An empty log whose next entry is `index`, of which nothing is known before that.
-    pub(crate) fn from(index: u64) -> Self {
+    /// An empty log whose next entry is `index`. The term of the entry before it is unknown.
+    pub(crate) fn starting_at(index: u64) -> Self {
         Self {
             first: index,
             last: index - 1,
-            synced: index - 1,
-            checkpoints: Vec::new(),
+            synced_index: index - 1,
+            seek_points: Vec::new(),
             terms: Vec::new(),
         }
     }
@@ -75,13 +75,13 @@ impl<F> Index<F> {
     }
 
     /// Notes that all entries are durable by now.
-    pub(crate) fn note_synced(&mut self) {
-        self.synced = self.last;
+    pub(crate) fn mark_all_synced(&mut self) {
+        self.synced_index = self.last;
     }
 
     /// Term and index of the newest entry that is known to be durable.
     pub(crate) fn last_synced(&self) -> Option<(u64, u64)> {
-        Some((self.term(self.synced)?, self.synced))
+        Some((self.term(self.synced_index)?, self.synced_index))
     }
 
     /// Term of the entry at `index`, known for `first - 1 ..= last`.
@@ -89,26 +89,29 @@ impl<F> Index<F> {
         if index + 1 < self.first || index > self.last {
             return None;
         }
-        let run = self.terms.partition_point(|(start, _)| *start <= index);
-        self.terms.get(run.checked_sub(1)?).map(|(_, term)| *term)
+        let started_runs = self.terms.partition_point(|(start, _)| *start <= index);
+        self.terms
+            .get(started_runs.checked_sub(1)?)
+            .map(|(_, term)| *term)
     }
 
-    /// Adds the entry whose frame is at `place`, and replaces the entries from its index on. The caller must ensure
+    /// Adds the entry stored at `position`, and replaces the entries from its index on. The caller must ensure
     /// that there is no gap.
-    pub(crate) fn push(&mut self, term: u64, place: Checkpoint<F>) {
-        let index = place.index;
+    pub(crate) fn push(&mut self, term: u64, position: SeekPoint<F>) {
+        let index = position.index;
         let replaces = index <= self.last;
         if replaces {
             self.truncate_after(index - 1);
         }
-        let needs_checkpoint = replaces
-            || self.checkpoints.last().is_none_or(|checkpoint| {
-                !Arc::ptr_eq(&checkpoint.segment, &place.segment)
-                    || index - checkpoint.index >= CHECKPOINT_ENTRIES
-                    || place.offset - checkpoint.offset >= CHECKPOINT_BYTES
+        // A replacement needs its own seek point: a read from an earlier one would find the replaced entry first.
+        let needs_seek_point = replaces
+            || self.seek_points.last().is_none_or(|seek_point| {
+                !Arc::ptr_eq(&seek_point.segment, &position.segment)
+                    || index - seek_point.index >= SEEK_POINT_ENTRIES
+                    || position.offset - seek_point.offset >= SEEK_POINT_BYTES
             });
-        if needs_checkpoint {
-            self.checkpoints.push(place);
+        if needs_seek_point {
+            self.seek_points.push(position);
         }
         if self
             .terms
@@ -126,11 +129,11 @@ impl<F> Index<F> {
             return;
         }
         self.last = index;
-        self.synced = self.synced.min(index);
+        self.synced_index = self.synced_index.min(index);
         let keep = self
-            .checkpoints
-            .partition_point(|checkpoint| checkpoint.index <= index);
-        self.checkpoints.truncate(keep);
+            .seek_points
+            .partition_point(|seek_point| seek_point.index <= index);
+        self.seek_points.truncate(keep);
         let keep = self.terms.partition_point(|(start, _)| *start <= index);
         self.terms.truncate(keep);
         if self.first > index + 1 {
@@ -138,75 +141,76 @@ impl<F> Index<F> {
         }
     }
 
-    /// The term of the entry before the first one, now that it is known.
-    pub(crate) fn set_base(&mut self, term: u64) {
+    /// Records the term of the entry before the first one, unless it is already known.
+    pub(crate) fn set_term_before_first(&mut self, term: u64) {
         if self.term(self.first - 1).is_none() {
             self.terms.insert(0, (self.first - 1, term));
         }
     }
 
-    /// Forgets the entries below `index`, which is at most one past the last. The term of the one
-    /// before it is kept.
+    /// Forgets the entries below `index`, which is at most one past the last. The term of entry `index - 1` is kept.
     pub(crate) fn drop_before(&mut self, index: u64) {
         if index <= self.first {
             return;
         }
         self.first = index;
-        // Keeps the checkpoint below `index`: that entry may be read from there.
-        let covering = self
-            .checkpoints
-            .partition_point(|checkpoint| checkpoint.index <= index);
+        // Keep the last seek point at or below `index`, from which that entry is read, unless no entry remains.
+        let started_seek_points = self
+            .seek_points
+            .partition_point(|seek_point| seek_point.index <= index);
         let keep_from = if index > self.last {
-            covering
+            started_seek_points
         } else {
-            covering.saturating_sub(1)
+            started_seek_points.saturating_sub(1)
         };
-        self.checkpoints.drain(..keep_from);
-        let run = self.terms.partition_point(|(start, _)| *start < index);
-        if let Some(run) = run.checked_sub(1) {
-            self.terms.drain(..run);
-            self.terms[0].0 = index - 1;
+        self.seek_points.drain(..keep_from);
+        // Keep the run that holds the entry `index - 1`, and make it start there.
+        let earlier_runs = self.terms.partition_point(|(start, _)| *start < index);
+        if let Some(first_kept_run) = earlier_runs.checked_sub(1) {
+            self.terms.drain(..first_kept_run);
+            let (run_start, _) = &mut self.terms[0];
+            *run_start = index - 1;
         }
     }
 
-    /// Makes the entry (`index`, `term`) the one before the first, whatever was held up to it.
-    pub(crate) fn rebase(&mut self, index: u64, term: u64) {
+    /// Drops the entries up to `index`, and records `term` for that index. Later entries keep their terms.
+    pub(crate) fn rebase_on_snapshot(&mut self, index: u64, term: u64) {
         self.drop_before(index + 1);
-        let next = self.term(index + 1);
+        let next_term = self.term(index + 1);
         self.terms.retain(|(start, _)| *start > index + 1);
-        let next = next.map(|next| (index + 1, next));
+        let next_run = next_term.map(|next_term| (index + 1, next_term));
         self.terms
-            .splice(0..0, [(index, term)].into_iter().chain(next));
+            .splice(0..0, [(index, term)].into_iter().chain(next_run));
     }
 
-    /// The lowest index from which all entries are within the last `bytes` of a log that ends at `end`, rounded up to a
-    /// checkpoint.
+    /// Returns the lowest seek point's index that lies within the last `bytes` of the log. `end` is the log's end
+    /// offset.
     pub(crate) fn first_within_bytes(&self, end: u64, bytes: u64) -> u64 {
-        let fits = |checkpoint: &Checkpoint<F>| {
-            end - (checkpoint.segment.begin + checkpoint.offset) <= bytes
+        let fits = |seek_point: &SeekPoint<F>| {
+            end - (seek_point.segment.start_offset + seek_point.offset) <= bytes
         };
         let position = self
-            .checkpoints
-            .partition_point(|checkpoint| !fits(checkpoint));
-        self.checkpoints
+            .seek_points
+            .partition_point(|seek_point| !fits(seek_point));
+        self.seek_points
             .get(position)
-            .map_or(self.last + 1, |checkpoint| checkpoint.index.max(self.first))
+            .map_or(self.last + 1, |seek_point| seek_point.index.max(self.first))
     }
 
-    /// The checkpoint to start from for `index`, and the index at which it ends.
-    pub(crate) fn locate(&self, index: u64) -> Option<(Checkpoint<F>, u64)> {
+    /// Returns the seek point from which to read the entry `index`, and the first index that it no longer covers.
+    pub(crate) fn locate(&self, index: u64) -> Option<(SeekPoint<F>, u64)> {
         if index < self.first || index > self.last {
             return None;
         }
         let next = self
-            .checkpoints
-            .partition_point(|checkpoint| checkpoint.index <= index);
-        let from = self.checkpoints.get(next.checked_sub(1)?)?.clone();
+            .seek_points
+            .partition_point(|seek_point| seek_point.index <= index);
+        let start = self.seek_points.get(next.checked_sub(1)?)?.clone();
         let end = self
-            .checkpoints
+            .seek_points
             .get(next)
-            .map_or(self.last + 1, |checkpoint| checkpoint.index);
-        Some((from, end))
+            .map_or(self.last + 1, |seek_point| seek_point.index);
+        Some((start, end))
     }
 }
 
@@ -215,109 +219,127 @@ mod tests {
     use std::path::PathBuf;
 
     use super::*;
-    use crate::segment::Name;
+    use crate::segment::SegmentName;
 
     fn segment(seq: u64) -> Arc<Segment<()>> {
         Arc::new(Segment {
-            name: Name { seq, index: 0 },
+            name: SegmentName { seq, index: 0 },
             path: PathBuf::new(),
             file: (),
-            begin: seq * 1_000_000,
+            start_offset: seq * 1_000_000,
         })
     }
 
-    fn place(index: u64, segment: &Arc<Segment<()>>, offset: u64) -> Checkpoint<()> {
-        Checkpoint {
+    fn seek_point(index: u64, segment: &Arc<Segment<()>>, offset: u64) -> SeekPoint<()> {
+        SeekPoint {
             index,
             segment: Arc::clone(segment),
             offset,
-            chain: 0,
+            running_crc: 0,
         }
     }
 
     #[test]
-    fn replacement_updates_terms_and_checkpoints() {
-        let a = segment(0);
-        let b = segment(1);
-        let mut index = Index::starting_after(10, 3);
-        assert_eq!((index.first(), index.last()), (11, 10));
-        assert_eq!(index.term(10), Some(3));
-        assert_eq!(index.term(9), None);
+    fn replacement_updates_terms_and_seek_points() {
+        let first_segment = segment(0);
+        let second_segment = segment(1);
+        let mut locator = EntryLocator::starting_after(10, 3);
+        assert_eq!((locator.first(), locator.last()), (11, 10));
+        assert_eq!(locator.term(10), Some(3));
+        assert_eq!(locator.term(9), None);
         for i in 11..=300 {
-            index.push(if i < 200 { 3 } else { 4 }, place(i, &a, i * 8));
+            locator.push(
+                if i < 200 { 3 } else { 4 },
+                seek_point(i, &first_segment, i * 8),
+            );
         }
         assert_eq!(
-            (index.term(199), index.term(200), index.term(301)),
+            (locator.term(199), locator.term(200), locator.term(301)),
             (Some(3), Some(4), None)
         );
-        let (from, end) = index.locate(100).unwrap();
+        // There is a seek point every 64 entries: at 11, 75, 139 and so on. Entry 75 is at offset 75 * 8.
+        let (from, end) = locator.locate(100).unwrap();
         assert_eq!((from.index, from.offset, end), (75, 600, 139));
-        // Replaced from 150 on, in the next segment.
+        // Replace the entries from 150 on, in the next segment.
         for i in 150..=160 {
-            index.push(5, place(i, &b, i));
+            locator.push(5, seek_point(i, &second_segment, i));
         }
         assert_eq!(
-            (index.last(), index.term(149), index.term(150)),
+            (locator.last(), locator.term(149), locator.term(150)),
             (160, Some(3), Some(5))
         );
-        assert_eq!(index.locate(149).unwrap().1, 150);
-        assert_eq!(index.locate(150).unwrap().0.offset, 150);
-        assert!(index.locate(161).is_none());
+        let (_, end_of_old_entries) = locator.locate(149).unwrap();
+        assert_eq!(end_of_old_entries, 150);
+        let (replacement, _) = locator.locate(150).unwrap();
+        assert_eq!(replacement.offset, 150);
+        assert!(locator.locate(161).is_none());
     }
 
     #[test]
     fn drop_before_forgets_oldest_entries() {
-        let a = segment(0);
-        let b = segment(1);
-        let mut index = Index::starting_after(10, 3);
+        let first_segment = segment(0);
+        let second_segment = segment(1);
+        let mut locator = EntryLocator::starting_after(10, 3);
+        // Each entry takes one byte. The second segment starts at entry 200, and the term rises from 3 to 4 at 250.
         for i in 11..=300 {
-            let (segment, offset) = if i < 200 { (&a, i) } else { (&b, i - 200) };
-            index.push(3 + i / 250, place(i, segment, offset));
+            let (segment, offset) = if i < 200 {
+                (&first_segment, i)
+            } else {
+                (&second_segment, i - 200)
+            };
+            locator.push(3 + i / 250, seek_point(i, segment, offset));
         }
-        index.drop_before(5);
-        assert_eq!((index.first(), index.term(10)), (11, Some(3)));
-        index.drop_before(210);
-        assert_eq!((index.first(), index.last()), (210, 300));
-        assert_eq!((index.term(208), index.term(209)), (None, Some(3)));
-        assert_eq!((index.term(249), index.term(250)), (Some(3), Some(4)));
-        assert!(index.locate(209).is_none());
-        // Checkpoints: 200 and 264 in the second segment, the first of which still serves 210.
-        assert_eq!(index.locate(210).unwrap().0.index, 200);
-        assert_eq!(index.first_within_bytes(1_000_101, u64::MAX), 210);
-        assert_eq!(index.first_within_bytes(1_000_101, 101), 210);
-        assert_eq!(index.first_within_bytes(1_000_101, 100), 264);
-        assert_eq!(index.first_within_bytes(1_000_101, 36), 301);
-        index.drop_before(301);
+        locator.drop_before(5);
+        assert_eq!((locator.first(), locator.term(10)), (11, Some(3)));
+        locator.drop_before(210);
+        assert_eq!((locator.first(), locator.last()), (210, 300));
+        assert_eq!((locator.term(208), locator.term(209)), (None, Some(3)));
+        assert_eq!((locator.term(249), locator.term(250)), (Some(3), Some(4)));
+        assert!(locator.locate(209).is_none());
+        // The second segment has seek points at 200 and 264. Entry 210 is still read from the first of them.
+        assert_eq!(locator.locate(210).unwrap().0.index, 200);
+        // Those seek points are 101 and 37 bytes before the end of the log.
+        let log_end = 1_000_101;
+        assert_eq!(locator.first_within_bytes(log_end, u64::MAX), 210);
+        assert_eq!(locator.first_within_bytes(log_end, 101), 210);
+        assert_eq!(locator.first_within_bytes(log_end, 100), 264);
+        assert_eq!(locator.first_within_bytes(log_end, 36), 301);
+        // Dropping all entries keeps only the last term, and the log can be continued.
+        locator.drop_before(301);
         assert_eq!(
-            (index.first(), index.last(), index.term(300)),
+            (locator.first(), locator.last(), locator.term(300)),
             (301, 300, Some(4))
         );
-        assert!(index.checkpoints.is_empty());
-        index.push(4, place(301, &b, 101));
-        assert_eq!(index.locate(301).unwrap().0.index, 301);
-        assert_eq!(index.term(300), Some(4));
+        assert!(locator.seek_points.is_empty());
+        locator.push(4, seek_point(301, &second_segment, 101));
+        assert_eq!(locator.locate(301).unwrap().0.index, 301);
+        assert_eq!(locator.term(300), Some(4));
 
-        index.rebase(300, 2);
-        assert_eq!((index.term(300), index.term(301)), (Some(2), Some(4)));
+        locator.rebase_on_snapshot(300, 2);
+        assert_eq!((locator.term(300), locator.term(301)), (Some(2), Some(4)));
 
-        // Nothing is known of what comes before.
-        let mut index = Index::from(7);
-        assert_eq!((index.first(), index.last(), index.term(6)), (7, 6, None));
-        index.push(2, place(7, &a, 0));
-        index.push(3, place(8, &a, 1));
-        assert_eq!((index.term(6), index.term(7)), (None, Some(2)));
-        index.drop_before(8);
-        assert_eq!((index.term(7), index.term(8)), (Some(2), Some(3)));
+        // A locator that starts at 7 does not know the term of entry 6.
+        let mut locator = EntryLocator::starting_at(7);
+        assert_eq!(
+            (locator.first(), locator.last(), locator.term(6)),
+            (7, 6, None)
+        );
+        locator.push(2, seek_point(7, &first_segment, 0));
+        locator.push(3, seek_point(8, &first_segment, 1));
+        assert_eq!((locator.term(6), locator.term(7)), (None, Some(2)));
+        locator.drop_before(8);
+        assert_eq!((locator.term(7), locator.term(8)), (Some(2), Some(3)));
     }
 
     #[test]
-    fn many_small_entries_take_few_checkpoints() {
-        let a = segment(0);
-        let mut index = Index::starting_after(0, 0);
+    fn many_small_entries_take_few_seek_points() {
+        let first_segment = segment(0);
+        let mut locator = EntryLocator::starting_after(0, 0);
         for i in 1..=64_000 {
-            index.push(1, place(i, &a, i * 8));
+            locator.push(1, seek_point(i, &first_segment, i * 8));
         }
-        assert_eq!(index.checkpoints.len(), 1000);
-        assert_eq!(index.terms.len(), 2);
+        // One seek point for every 64 entries, and one run each for the terms 0 and 1.
+        assert_eq!(locator.seek_points.len(), 1000);
+        assert_eq!(locator.terms.len(), 2);
     }
 }

@@ -1,12 +1,12 @@
 //! The write-ahead log, in etcd's format, on a [`Vfs`].
 //!
-//! Owns: the bytes of `member/wal`: segment names, frames, the CRC chain, the order of writes and syncs, what counts as
-//! a torn tail and what as corruption, and which segments may be deleted.
+//! Owns: the bytes of `member/wal`, that is segment names, frames, the CRC chain, the order of writes and syncs, what
+//! counts as a torn tail and what as corruption, and which segments may be deleted.
 //!
 //! Must never know: what an entry means, raft's rules, the store, snapshot files, clocks, async runtimes.
 //!
 //! Start reading in `log.rs` (appending), then `recover.rs` (opening), then `frame.rs` (the bytes). `vfs.rs` and
-//! `mem.rs` are the file systems below, the second with power cuts.
+//! `mem.rs` hold the real file system and one in memory that simulates power cuts.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -27,7 +27,8 @@ mod tests;
 pub use error::Error;
 pub use held::HeldSegments;
 pub use log::{
-    Metadata, Options, RELEASE_AT_ONCE, ReleasedSegments, SEGMENT_BYTES, SnapshotMark, Start, Wal,
+    MAX_SEGMENTS_PER_RELEASE, Metadata, Options, ReleasedSegments, SEGMENT_BYTES, SnapshotMark,
+    Start, Wal,
 };
 pub use mem::{MemFile, MemVfs};
 pub use reader::Reader;

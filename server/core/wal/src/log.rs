@@ -1,4 +1,4 @@
-//! The log as it is written: creation, appending, cutting segments, dropping them.
+//! Writing the log: creating it, appending to it, starting a new segment (a "cut", as in etcd), and deleting old ones.
 
 use std::{
     collections::VecDeque,
@@ -18,18 +18,18 @@ use proto::{
 use crate::{
     Error, HeldSegments, Reader, Vfs, VfsFile,
     frame::{self, encode},
-    index::{Checkpoint, Index},
-    segment::{Name, Segment, SegmentSource, extend},
+    index::{EntryLocator, SeekPoint},
+    segment::{Segment, SegmentName, SegmentSource, extend},
 };
 
 /// Length at which a segment is closed and the next one begun, in bytes. etcd's are 64,000,000 long;
 /// its reader takes any length.
 pub const SEGMENT_BYTES: u64 = 64 << 20;
 /// Maximum number of segments that one call of [`Wal::release`] deletes, since appends wait for it.
-pub const RELEASE_AT_ONCE: usize = 8;
-/// The most that a frame adds to the data of an entry, and the most that a hard state takes.
-const FRAME_BYTES: usize = 64;
-/// The unit in which the system caches a file.
+pub const MAX_SEGMENTS_PER_RELEASE: usize = 8;
+/// An upper bound, in bytes, for what a frame adds to an entry's data, and for a whole hard state frame.
+const MAX_FRAME_OVERHEAD_BYTES: usize = 64;
+/// The size of a page in the operating system's page cache.
 pub(crate) const PAGE_BYTES: u64 = 4096;
 
 /// How the log is written.
@@ -38,8 +38,8 @@ pub struct Options {
     /// Length at which a segment is closed, in bytes. A record is never split, so a segment may exceed this by its last
     /// append.
     pub segment_bytes: u64,
-    /// Whether a thread fills the next segment with zeros, in step with appends. Without it the next
-    /// segment is allocated at the cut, which keeps a simulation in one thread.
+    /// Whether a background thread fills the next segment with zeros, which makes later syncs faster. If false, each
+    /// segment is allocated when it is needed, so that the deterministic simulator runs in one thread.
     pub prepare_ahead: bool,
 }
 
@@ -55,9 +55,9 @@ impl Default for Options {
 /// The member and cluster that own the log. Every segment records them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Metadata {
-    /// The member.
+    /// The member's ID.
     pub node_id: u64,
-    /// Its cluster.
+    /// The cluster's ID.
     pub cluster_id: u64,
 }
 
@@ -80,44 +80,45 @@ impl Metadata {
     }
 }
 
-/// The entry that a snapshot stands for; (0, 0) is the beginning of the log.
+/// The last entry that a snapshot includes. Index 0 with term 0 is the beginning of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotMark {
-    /// Its index.
+    /// The entry's index.
     pub index: u64,
-    /// Its term.
+    /// The entry's term.
     pub term: u64,
 }
 
 /// Where a reader starts in the log: the content of a snapshot record.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Start {
-    /// The entry before the first one.
+    /// The snapshot's last entry. The log continues after it.
     pub mark: SnapshotMark,
-    /// The members as of it; empty when the record does not say, as at the beginning of a log.
+    /// The membership at that entry. It is empty when the record has none, as at the beginning of a log.
     pub conf_state: ConfState,
 }
 
 /// What [`Wal::release`] dropped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReleasedSegments {
-    /// Segments.
+    /// The number of deleted segments.
     pub segments: usize,
     /// Bytes that their records took.
     pub bytes: u64,
-    /// Whether [`RELEASE_AT_ONCE`] was reached and there is more to drop.
+    /// Whether [`MAX_SEGMENTS_PER_RELEASE`] was reached and there is more to drop.
     pub more: bool,
 }
 
-/// The newest snapshot record that is known to be durable and whose state is on disk.
+/// The newest durable snapshot record that the state machine's durable state covers. Recovery may start there, so its
+/// segment is kept.
 #[derive(Clone, Copy)]
-pub(crate) struct Anchor {
+pub(crate) struct RecoveryPoint {
     pub index: u64,
     /// Sequence number of the segment that holds the record.
     pub seq: u64,
 }
 
-fn mark_record(mark: SnapshotMark, conf_state: Option<ConfState>) -> Vec<u8> {
+fn encode_snapshot_record(mark: SnapshotMark, conf_state: Option<ConfState>) -> Vec<u8> {
     walpb::Snapshot {
         index: Some(mark.index),
         term: Some(mark.term),
@@ -126,7 +127,7 @@ fn mark_record(mark: SnapshotMark, conf_state: Option<ConfState>) -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// An open log. One at a time has a directory open; [`Reader`]s share it.
+/// An open log. Only one `Wal` at a time can have a directory open. Its [`Reader`]s share its files.
 pub struct Wal<V: Vfs> {
     pub(crate) vfs: Arc<V>,
     pub(crate) dir: PathBuf,
@@ -134,29 +135,29 @@ pub struct Wal<V: Vfs> {
     pub(crate) metadata: Metadata,
     pub(crate) hard_state: HardState,
     /// The segments before the one that is written, oldest first.
-    pub(crate) closed: VecDeque<Arc<Segment<V::File>>>,
+    pub(crate) closed_segments: VecDeque<Arc<Segment<V::File>>>,
     pub(crate) segment: Arc<Segment<V::File>>,
-    pub(crate) anchor: Anchor,
-    /// Where the next frame goes.
+    pub(crate) recovery_point: RecoveryPoint,
+    /// The offset in `segment` at which the next frame is written.
     pub(crate) offset: u64,
-    /// Length of the segment's file. From `offset` to here it reads as zeros, durably.
-    pub(crate) length: u64,
-    /// Whether these zeros were written and not only allocated: syncs then change no metadata.
-    pub(crate) is_filled: bool,
+    /// Length of the segment's file. The bytes between `offset` and this length are zeros, even after a crash.
+    pub(crate) file_len: u64,
+    /// Whether the segment's zeros were written and not only allocated. Syncs then change no file metadata.
+    pub(crate) is_zero_filled: bool,
     /// The CRC of everything before `offset`.
-    pub(crate) chain: u32,
-    pub(crate) index: Arc<RwLock<Index<V::File>>>,
-    pub(crate) source: SegmentSource<V>,
-    /// Set while a write is under way, so that it stays set when the write fails.
+    pub(crate) running_crc: u32,
+    pub(crate) locator: Arc<RwLock<EntryLocator<V::File>>>,
+    pub(crate) segment_source: SegmentSource<V>,
+    /// Refuses all further writes. It is set before each write and cleared after it, so a failed write leaves it set.
     pub(crate) poisoned: bool,
     /// Bytes of frames appended since it was opened.
-    pub(crate) appended: u64,
+    pub(crate) appended_bytes: u64,
 }
 
 impl<V: Vfs> Wal<V> {
     /// Creates a log in `dir`, which must be missing or empty.
     ///
-    /// It is created under another name and renamed when it is complete: a crash leaves no log or this one.
+    /// The log is built under a temporary name and then renamed, so a crash leaves either no log or a complete one.
     ///
     /// # Errors
     /// [`Error::Exists`] when there is a log, and I/O errors. A directory that holds anything else is not replaced.
@@ -168,11 +169,11 @@ impl<V: Vfs> Wal<V> {
     ) -> Result<Self, Error> {
         // The rename replaces an empty directory, which may have been created for the log.
         let names = vfs.list(dir).unwrap_or_default();
-        if names.iter().any(|name| Name::parse(name).is_some()) {
+        if names.iter().any(|name| SegmentName::parse(name).is_some()) {
             return Err(Error::Exists(dir.to_owned()));
         }
 
-        // Appends to the whole name: two logs side by side may differ only in what looks like an extension.
+        // Append the suffix: `with_extension` would map both "a.1" and "a.2" to "a.tmp".
         let mut temp_dir = dir.as_os_str().to_owned();
         temp_dir.push(".tmp");
         let temp_dir = PathBuf::from(temp_dir);
@@ -180,14 +181,19 @@ impl<V: Vfs> Wal<V> {
         vfs.create_dir(&temp_dir)
             .map_err(Error::io("create", &temp_dir))?;
         let prepared = SegmentSource::inline().next(&*vfs, &temp_dir, options.segment_bytes)?;
-        let name = Name { seq: 0, index: 0 };
+        let name = SegmentName { seq: 0, index: 0 };
 
         let mut head = Vec::new();
-        let chain = encode(&mut head, 0, frame::CRC, None);
-        let chain = encode(&mut head, chain, frame::METADATA, Some(&metadata.encode()));
-        let mark = mark_record(SnapshotMark::default(), None);
-        let chain = encode(&mut head, chain, frame::SNAPSHOT, Some(&mark));
-        let mut segment = prepared.begin(&*vfs, &temp_dir, name, 0, &head)?;
+        let running_crc = encode(&mut head, 0, frame::CRC, None);
+        let running_crc = encode(
+            &mut head,
+            running_crc,
+            frame::METADATA,
+            Some(&metadata.encode()),
+        );
+        let mark = encode_snapshot_record(SnapshotMark::default(), None);
+        let running_crc = encode(&mut head, running_crc, frame::SNAPSHOT, Some(&mark));
+        let mut segment = prepared.into_segment(&*vfs, &temp_dir, name, 0, &head)?;
 
         failpoint::WAL_BEFORE_CREATE_RENAME.hit();
         let renamed = vfs.rename(&temp_dir, dir);
@@ -199,22 +205,22 @@ impl<V: Vfs> Wal<V> {
         segment.path = name.path(dir);
 
         Ok(Self {
-            source: source(&vfs, dir, options)?,
+            segment_source: segment_source(&vfs, dir, options)?,
             vfs,
             dir: dir.to_owned(),
             options,
             metadata,
             hard_state: HardState::default(),
-            closed: VecDeque::new(),
+            closed_segments: VecDeque::new(),
             segment: Arc::new(segment),
-            anchor: Anchor { index: 0, seq: 0 },
+            recovery_point: RecoveryPoint { index: 0, seq: 0 },
             offset: head.len() as u64,
-            length: options.segment_bytes,
-            is_filled: false,
-            chain,
-            index: Arc::new(RwLock::new(Index::starting_after(0, 0))),
+            file_len: options.segment_bytes,
+            is_zero_filled: false,
+            running_crc,
+            locator: Arc::new(RwLock::new(EntryLocator::starting_after(0, 0))),
             poisoned: false,
-            appended: 0,
+            appended_bytes: 0,
         })
     }
 
@@ -223,49 +229,50 @@ impl<V: Vfs> Wal<V> {
         self.metadata
     }
 
-    /// Index of the oldest entry held; one past [`Self::last_index`] when there is none.
+    /// The index of the oldest entry, or one past [`Self::last_index`] when the log is empty.
     pub fn first_index(&self) -> u64 {
-        self.index.read().first()
+        self.locator.read().first()
     }
 
     /// Index of the newest entry.
     pub fn last_index(&self) -> u64 {
-        self.index.read().last()
+        self.locator.read().last()
     }
 
     /// Bytes of the log on the disk: all segments, the newest one up to its last record.
     pub fn retained_bytes(&self) -> u64 {
-        let oldest = self.closed.front().unwrap_or(&self.segment);
-        self.end_offset() - oldest.begin
+        let oldest = self.closed_segments.front().unwrap_or(&self.segment);
+        self.end_offset() - oldest.start_offset
     }
 
     /// The lowest index from which all entries are within the newest `bytes` of the log, give or take 64 KiB. One past
     /// [`Self::last_index`] when none fits. Use it to limit how much is retained.
-    pub fn index_within(&self, bytes: u64) -> u64 {
-        self.index
+    pub fn first_index_within(&self, bytes: u64) -> u64 {
+        self.locator
             .read()
             .first_within_bytes(self.end_offset(), bytes)
     }
 
+    /// The end of the last record, counted in bytes across all segments.
     fn end_offset(&self) -> u64 {
-        self.segment.begin + self.offset
+        self.segment.start_offset + self.offset
     }
 
     /// Bytes that were appended since the log was opened.
     pub fn appended_bytes(&self) -> u64 {
-        self.appended
+        self.appended_bytes
     }
 
     /// For reading entries from other threads.
     pub fn reader(&self) -> Reader<V> {
-        Reader::new(Arc::clone(&self.index))
+        Reader::new(Arc::clone(&self.locator))
     }
 
     /// Appends entries and then the hard state, in one write. Entries from the index of the first one on are replaced.
     /// With `sync` they are durable on return, together with all before them.
     ///
-    /// A commit index below one that was written before is raised to it: a snapshot record may depend on that one, and
-    /// readers ignore uncommitted records.
+    /// The stored commit index never decreases. Recovery ignores snapshot records above it, so lowering it could
+    /// invalidate one.
     ///
     /// # Errors
     /// [`Error::Refused`] for entries that leave a gap or replace what a snapshot covers; the log is unchanged. Any
@@ -278,45 +285,45 @@ impl<V: Vfs> Wal<V> {
     ) -> Result<(), Error> {
         self.check_order(entries)?;
 
-        // Growing in steps would copy the frames again.
-        let bytes = data_bytes(entries) + (entries.len() + 1) * FRAME_BYTES;
+        // Allocate once, with space for the padding of a page: growing the buffer would copy the frames.
+        let bytes = data_bytes(entries) + (entries.len() + 1) * MAX_FRAME_OVERHEAD_BYTES;
         let mut frames = Vec::with_capacity(bytes + PAGE_BYTES as usize);
         let mut positions = Vec::with_capacity(entries.len());
-        let mut chain = self.chain;
+        let mut running_crc = self.running_crc;
         let mut record = Vec::new();
         for entry in entries {
             let offset = self.offset + frames.len() as u64;
-            positions.push((entry, offset, chain));
+            positions.push((entry, offset, running_crc));
             record.clear();
-            // A vector always has room.
+            // Encoding into a `Vec` cannot fail.
             let _ = entry.encode(&mut record);
-            chain = encode(&mut frames, chain, frame::ENTRY, Some(&record));
+            running_crc = encode(&mut frames, running_crc, frame::ENTRY, Some(&record));
         }
 
-        let hard_state = hard_state.map(|state| with_commit_at_least(*state, self.commit()));
+        let hard_state = hard_state.map(|state| with_commit_at_least(*state, self.commit_index()));
         if let Some(state) = &hard_state {
-            chain = encode(
+            running_crc = encode(
                 &mut frames,
-                chain,
+                running_crc,
                 frame::STATE,
                 Some(&state.encode_to_vec()),
             );
         }
 
-        self.write(frames, chain, sync)?;
+        self.write(frames, running_crc, sync)?;
         {
-            let mut index = self.index.write();
-            for (entry, offset, chain) in positions {
-                let place = Checkpoint {
+            let mut locator = self.locator.write();
+            for (entry, offset, running_crc) in positions {
+                let position = SeekPoint {
                     index: entry.index.unwrap_or_default(),
                     segment: Arc::clone(&self.segment),
                     offset,
-                    chain,
+                    running_crc,
                 };
-                index.push(entry.term.unwrap_or_default(), place);
+                locator.push(entry.term.unwrap_or_default(), position);
             }
             if sync {
-                index.note_synced();
+                locator.mark_all_synced();
             }
         }
 
@@ -324,8 +331,9 @@ impl<V: Vfs> Wal<V> {
             self.hard_state = state;
         }
 
-        // Under load, the log cuts early from a segment that was only allocated: syncs are faster in a filled one.
-        let has_filled_successor = !self.is_filled && self.source.is_filled();
+        // Syncs are faster in a zero-filled segment. If the current one is not, switch as soon as the next one is
+        // ready.
+        let has_filled_successor = !self.is_zero_filled && self.segment_source.is_zero_filled();
         if self.offset >= self.options.segment_bytes || has_filled_successor {
             self.cut()?;
         }
@@ -345,7 +353,7 @@ impl<V: Vfs> Wal<V> {
     ) -> Result<(), Error> {
         let oldest = self.first_index();
         let last = self.last_index();
-        match self.index.read().term(mark.index) {
+        match self.locator.read().term(mark.index) {
             Some(term) if term == mark.term => {}
             Some(term) => {
                 let SnapshotMark { index, term: found } = mark;
@@ -362,26 +370,26 @@ impl<V: Vfs> Wal<V> {
         }
 
         let mut frames = Vec::new();
-        let mut chain = self.chain;
+        let mut running_crc = self.running_crc;
         let state = with_commit_at_least(self.hard_state, mark.index);
         if state != self.hard_state {
             let data = state.encode_to_vec();
-            chain = encode(&mut frames, chain, frame::STATE, Some(&data));
+            running_crc = encode(&mut frames, running_crc, frame::STATE, Some(&data));
         }
 
         failpoint::RAFT_BEFORE_WAL_SAVE_SNAPSHOT.hit();
-        let data = mark_record(mark, Some(conf_state));
-        let chain = encode(&mut frames, chain, frame::SNAPSHOT, Some(&data));
-        self.write(frames, chain, true)?;
+        let data = encode_snapshot_record(mark, Some(conf_state));
+        let running_crc = encode(&mut frames, running_crc, frame::SNAPSHOT, Some(&data));
+        self.write(frames, running_crc, true)?;
         self.hard_state = state;
-        self.anchor_at(mark.index);
+        self.advance_recovery_point(mark.index);
         Ok(())
     }
 
     /// Deletes the oldest segments whose entries are all below `index`. Keeps those that the newest snapshot record
     /// needs (the last one saved, or the one that the log was opened at). So after a crash at any point, both Cairn and
     /// etcd find a log without a gap from that record on. [`Self::first_index`] rises to the oldest remaining entry.
-    /// One call deletes at most [`RELEASE_AT_ONCE`] segments.
+    /// One call deletes at most [`MAX_SEGMENTS_PER_RELEASE`] segments.
     ///
     /// # Errors
     /// Any error is fatal.
@@ -389,19 +397,23 @@ impl<V: Vfs> Wal<V> {
         if self.poisoned {
             return Err(Error::Poisoned);
         }
-        let droppable = self.count_droppable(index, self.anchor);
-        let count = droppable.min(RELEASE_AT_ONCE);
+        let deletable = self.count_deletable(index, self.recovery_point);
+        let count = deletable.min(MAX_SEGMENTS_PER_RELEASE);
         if count == 0 {
             return Ok(ReleasedSegments::default());
         }
-        let oldest = self.closed.get(count).unwrap_or(&self.segment);
-        let first = oldest.name.index;
-        let begin = oldest.begin;
-        let old_begin = self.closed.front().map_or(begin, |segment| segment.begin);
-        self.index.write().drop_before(first);
+        let oldest_kept = self.closed_segments.get(count).unwrap_or(&self.segment);
+        let first = oldest_kept.name.index;
+        let new_start = oldest_kept.start_offset;
+        let old_start = self
+            .closed_segments
+            .front()
+            .map_or(new_start, |segment| segment.start_offset);
+        self.locator.write().drop_before(first);
 
+        // The log stays poisoned if a removal fails.
         self.poisoned = true;
-        for segment in self.closed.drain(..count) {
+        for segment in self.closed_segments.drain(..count) {
             // Oldest first, and each removal is durable before the next: a crash always leaves a sequence without a
             // gap.
             failpoint::WAL_BEFORE_REMOVE_SEGMENT.hit();
@@ -414,15 +426,15 @@ impl<V: Vfs> Wal<V> {
         self.poisoned = false;
         Ok(ReleasedSegments {
             segments: count,
-            bytes: begin - old_begin,
-            more: count < droppable,
+            bytes: new_start - old_start,
+            more: count < deletable,
         })
     }
 
-    /// Keeps the segments that [`Self::release`] may delete open, so that appends need not wait while their blocks and
-    /// cached pages are freed.
+    /// Holds the oldest segments open across [`Self::release`]. Their blocks and cached pages are then freed later, and
+    /// appends need not wait for that.
     pub fn hold_oldest(&self) -> HeldSegments<V::File> {
-        let oldest = self.closed.iter().take(RELEASE_AT_ONCE);
+        let oldest = self.closed_segments.iter().take(MAX_SEGMENTS_PER_RELEASE);
         HeldSegments(oldest.cloned().collect())
     }
 
@@ -430,18 +442,23 @@ impl<V: Vfs> Wal<V> {
     /// saved.
     pub fn is_releasable(&self, index: u64) -> bool {
         let seq = self.segment.name.seq;
-        self.count_droppable(index, Anchor { index, seq }) > 0
+        self.count_deletable(index, RecoveryPoint { index, seq }) > 0
     }
 
-    /// How many of the oldest segments hold nothing but entries below `index` and are not needed to
-    /// begin at `anchor`.
-    fn count_droppable(&self, index: u64, anchor: Anchor) -> usize {
-        // A segment's name holds the log's next index at the time it was begun, so live entries in earlier segments are
-        // lower. etcd finds a record's segment by name, so the index in the oldest name must not be above the record's.
-        let limit = index.min(anchor.index);
-        let next = self.closed.iter().skip(1).chain([&self.segment]);
-        next.zip(1..=self.closed.len())
-            .filter(|(next, _)| next.name.index <= limit && next.name.seq <= anchor.seq)
+    /// Counts the oldest segments that hold only entries below `index`, and that recovery from `recovery_point` does
+    /// not need.
+    fn count_deletable(&self, index: u64, recovery_point: RecoveryPoint) -> usize {
+        // A segment's name holds the log's next index at the time it was begun, so earlier segments hold only lower
+        // entries. etcd finds a snapshot record's segment by name, so the oldest name must not exceed that record's
+        // index.
+        let limit = index.min(recovery_point.index);
+        // A segment can be deleted, together with all older ones, if the log can start at its successor.
+        let successors = self.closed_segments.iter().skip(1).chain([&self.segment]);
+        successors
+            .zip(1..=self.closed_segments.len())
+            .filter(|(successor, _)| {
+                successor.name.index <= limit && successor.name.seq <= recovery_point.seq
+            })
             .last()
             .map_or(0, |(_, count)| count)
     }
@@ -463,8 +480,8 @@ impl<V: Vfs> Wal<V> {
         conf_state: ConfState,
         hard_state: &HardState,
     ) -> Result<(), Error> {
-        let is_in_log = self.index.read().term(mark.index) == Some(mark.term);
-        let commit = self.commit();
+        let is_in_log = self.locator.read().term(mark.index) == Some(mark.term);
+        let commit = self.commit_index();
         if is_in_log || mark.index <= commit {
             return Err(Error::Refused(format!(
                 "a snapshot at {} in place of a log that is committed up to {commit} and ends at {}",
@@ -477,25 +494,27 @@ impl<V: Vfs> Wal<V> {
             ..*hard_state
         };
         failpoint::RAFT_BEFORE_WAL_SAVE_SNAPSHOT.hit();
-        let record = mark_record(mark, Some(conf_state));
+        let record = encode_snapshot_record(mark, Some(conf_state));
         self.begin_segment(mark.index, Some(&record))?;
-        *self.index.write() = Index::starting_after(mark.index, mark.term);
-        self.anchor_at(mark.index);
+        *self.locator.write() = EntryLocator::starting_after(mark.index, mark.term);
+        self.advance_recovery_point(mark.index);
         Ok(())
     }
 
-    fn anchor_at(&mut self, index: u64) {
-        // An older record is of no use as an anchor.
-        if index >= self.anchor.index {
+    /// Notes that recovery may start at the snapshot record for `index`, which was just written to the current segment.
+    fn advance_recovery_point(&mut self, index: u64) {
+        // The recovery point never moves back to an older snapshot.
+        if index >= self.recovery_point.index {
             let seq = self.segment.name.seq;
-            self.anchor = Anchor { index, seq };
+            self.recovery_point = RecoveryPoint { index, seq };
         }
     }
 
-    fn commit(&self) -> u64 {
+    fn commit_index(&self) -> u64 {
         self.hard_state.commit.unwrap_or_default()
     }
 
+    /// Checks that `entries` are consecutive, leave no gap, and replace nothing that a snapshot covers.
     fn check_order(&self, entries: &[Entry]) -> Result<(), Error> {
         let Some(first) = entries.first() else {
             return Ok(());
@@ -503,7 +522,7 @@ impl<V: Vfs> Wal<V> {
         let first = first.index.unwrap_or_default();
         let oldest = self.first_index();
         let last = self.last_index();
-        let oldest = oldest.max(self.anchor.index + 1);
+        let oldest = oldest.max(self.recovery_point.index + 1);
         if first < oldest || first > last + 1 {
             let text = format!("entry {first} does not continue a log of {oldest} to {last}");
             return Err(Error::Refused(text));
@@ -519,7 +538,9 @@ impl<V: Vfs> Wal<V> {
         Ok(())
     }
 
-    fn write(&mut self, mut frames: Vec<u8>, chain: u32, sync: bool) -> Result<(), Error> {
+    /// Writes encoded frames at the end of the log. `running_crc` is the CRC after the last of them.
+    fn write(&mut self, mut frames: Vec<u8>, running_crc: u32, sync: bool) -> Result<(), Error> {
+        // The log stays poisoned unless this write succeeds.
         if std::mem::replace(&mut self.poisoned, true) {
             return Err(Error::Poisoned);
         }
@@ -527,17 +548,17 @@ impl<V: Vfs> Wal<V> {
         let Segment { file, path, .. } = &*self.segment;
         let bytes = frames.len() as u64;
         let end = self.offset + bytes;
-        if end > self.length {
-            // Otherwise a power cut could keep a frame's first sector but lose the file's new length, and recovery
-            // reports such an end as damage.
+        if end > self.file_len {
+            // Extend the file durably first. Otherwise a power cut could keep a frame's first sector but lose the
+            // file's new length, and recovery reports such an end as damage.
             extend(file, end).map_err(Error::io("extend", path))?;
-            self.length = end;
+            self.file_len = end;
         }
 
-        // Before the system writes a part of a page that has left its cache, it reads the page, and the append would wait
-        // for the disk twice. So a new page is written whole. Its rest was zeros already.
+        // A partial write to an uncached page makes the kernel read that page first, so the append would wait for the
+        // disk twice. Pad a write that enters a new page to the end of that page, which holds only zeros anyway.
         if end > self.offset.next_multiple_of(PAGE_BYTES) {
-            let page_end = end.next_multiple_of(PAGE_BYTES).min(self.length);
+            let page_end = end.next_multiple_of(PAGE_BYTES).min(self.file_len);
             frames.resize((page_end - self.offset) as usize, 0);
         }
 
@@ -550,68 +571,74 @@ impl<V: Vfs> Wal<V> {
         }
 
         self.offset = end;
-        self.appended += bytes;
-        self.source.count_appended(bytes);
-        self.chain = chain;
+        self.appended_bytes += bytes;
+        self.segment_source.count_appended(bytes);
+        self.running_crc = running_crc;
         self.poisoned = false;
         Ok(())
     }
 
+    /// Closes the current segment and starts the next one.
     fn cut(&mut self) -> Result<(), Error> {
         self.begin_segment(self.last_index() + 1, None)
     }
 
-    /// Closes the segment and begins the next, which is named after `index` and begins with `mark`
-    /// if there is one. A crash at any step leaves either the old one as the last, or the new one
-    /// whole: it gets its name only after its head is durable.
-    fn begin_segment(&mut self, index: u64, mark: Option<&[u8]>) -> Result<(), Error> {
+    /// Closes the current segment and starts one with `index` in its name, and with `snapshot_record` in its head if
+    /// given. The new segment gets its name only after its head is durable, so a crash leaves it complete or absent.
+    fn begin_segment(&mut self, index: u64, snapshot_record: Option<&[u8]>) -> Result<(), Error> {
+        // The log stays poisoned unless every step succeeds.
         if std::mem::replace(&mut self.poisoned, true) {
             return Err(Error::Poisoned);
         }
-        let old = &self.segment;
+        let old_segment = &self.segment;
         failpoint::WAL_BEFORE_CLOSE_SEGMENT.hit();
-        let closed = old.file.set_len(self.offset);
-        closed
-            .and_then(|()| old.file.sync_data())
-            .map_err(Error::io("close", &old.path))?;
+        let truncated = old_segment.file.set_len(self.offset);
+        truncated
+            .and_then(|()| old_segment.file.sync_data())
+            .map_err(Error::io("close", &old_segment.path))?;
         failpoint::WAL_AFTER_CLOSE_SEGMENT.hit();
 
         let next = self
-            .source
+            .segment_source
             .next(&*self.vfs, &self.dir, self.options.segment_bytes)?;
-        let is_filled = next.is_filled(self.options.segment_bytes);
-        let name = Name {
-            seq: old.name.seq + 1,
+        let is_zero_filled = next.is_zero_filled(self.options.segment_bytes);
+        let name = SegmentName {
+            seq: old_segment.name.seq + 1,
             index,
         };
 
         let mut head = Vec::new();
-        let chain = encode(&mut head, self.chain, frame::CRC, None);
+        let running_crc = encode(&mut head, self.running_crc, frame::CRC, None);
         let metadata = self.metadata.encode();
-        let mut chain = encode(&mut head, chain, frame::METADATA, Some(&metadata));
+        let mut running_crc = encode(&mut head, running_crc, frame::METADATA, Some(&metadata));
         if self.hard_state != HardState::default() {
             let state = self.hard_state.encode_to_vec();
-            chain = encode(&mut head, chain, frame::STATE, Some(&state));
+            running_crc = encode(&mut head, running_crc, frame::STATE, Some(&state));
         }
-        if let Some(mark) = mark {
-            chain = encode(&mut head, chain, frame::SNAPSHOT, Some(mark));
+        if let Some(snapshot_record) = snapshot_record {
+            running_crc = encode(
+                &mut head,
+                running_crc,
+                frame::SNAPSHOT,
+                Some(snapshot_record),
+            );
         }
 
-        let begin = self.end_offset();
-        let next = Arc::new(next.begin(&*self.vfs, &self.dir, name, begin, &head)?);
+        let start_offset = self.end_offset();
+        let next = Arc::new(next.into_segment(&*self.vfs, &self.dir, name, start_offset, &head)?);
         failpoint::WAL_AFTER_CUT.hit();
-        self.closed
+        self.closed_segments
             .push_back(std::mem::replace(&mut self.segment, next));
         self.offset = head.len() as u64;
-        self.length = self.options.segment_bytes;
-        self.is_filled = is_filled;
-        self.chain = chain;
+        self.file_len = self.options.segment_bytes;
+        self.is_zero_filled = is_zero_filled;
+        self.running_crc = running_crc;
         self.poisoned = false;
         Ok(())
     }
 }
 
-/// The same with a commit index of at least `index`.
+/// Returns `state` with its commit index raised to `index` if it is lower.
 fn with_commit_at_least(state: HardState, index: u64) -> HardState {
     let commit = state.commit.unwrap_or_default();
     if commit < index {
@@ -624,7 +651,8 @@ fn with_commit_at_least(state: HardState, index: u64) -> HardState {
     }
 }
 
-pub(crate) fn source<V: Vfs>(
+/// The source of new segments that `options` selects.
+pub(crate) fn segment_source<V: Vfs>(
     vfs: &Arc<V>,
     dir: &Path,
     options: Options,
@@ -636,7 +664,7 @@ pub(crate) fn source<V: Vfs>(
     }
 }
 
-/// Removes what a crash left of an earlier creation.
+/// Removes the temporary directory that a crash during an earlier [`Wal::create`] left behind.
 fn remove_temp_dir<V: Vfs>(vfs: &V, temp_dir: &Path) -> Result<(), Error> {
     let Ok(names) = vfs.list(temp_dir) else {
         return Ok(());

@@ -1,7 +1,7 @@
 //! An in-memory file system with power cuts, for tests and the simulator.
 //!
-//! A seed decides which unsynced changes survive a cut. Data survives by sectors of 512 bytes. A length may be any that
-//! the file had since its last sync. Changes of names survive in the order in which they were made.
+//! A seed decides which unsynced changes survive a cut. Data survives by sectors of 512 bytes. A file ends up with one
+//! of the lengths that it had since its last sync. Directory changes survive in the order in which they were made.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,73 +13,86 @@ use std::{
 
 use parking_lot::Mutex;
 
-use crate::{Vfs, VfsFile, frame::SECTOR};
+use crate::{Vfs, VfsFile, frame::SECTOR_BYTES};
 
-type Names = BTreeMap<PathBuf, Arc<Node>>;
+type FilesByPath = BTreeMap<PathBuf, Arc<Inode>>;
 
+/// The content of a file.
 #[derive(Default)]
 struct Content {
+    /// What reads return.
     data: Vec<u8>,
+    /// The content at the last sync.
     durable: Vec<u8>,
-    dirty: BTreeSet<u64>,
-    /// Lengths since the last sync, but not the newest.
-    lengths: Vec<usize>,
+    /// The numbers of the sectors that changed since the last sync.
+    dirty_sectors: BTreeSet<u64>,
+    /// The lengths that the file had since the last sync, except for the current one.
+    unsynced_lengths: Vec<usize>,
 }
 
 impl Content {
-    /// A length that it had, or one on the way to the next longer one.
+    /// Picks a length that the file had since its last sync. If the file grew from there, part of that growth may
+    /// survive.
     fn length_after_power_cut(&self, rng: &mut Rng) -> usize {
         let newest = self.data.len();
-        let index = rng.below(self.lengths.len() as u64 + 1) as usize;
-        let length = self.lengths.get(index).copied().unwrap_or(newest);
-        let next = self.lengths.get(index + 1).copied().unwrap_or(newest);
-        let sectors = next.saturating_sub(length) as u64 / SECTOR;
-        length + (rng.below(sectors + 1) * SECTOR) as usize
+        let index = rng.below(self.unsynced_lengths.len() as u64 + 1) as usize;
+        let length = self.unsynced_lengths.get(index).copied().unwrap_or(newest);
+        let next = self
+            .unsynced_lengths
+            .get(index + 1)
+            .copied()
+            .unwrap_or(newest);
+        let sectors = next.saturating_sub(length) as u64 / SECTOR_BYTES;
+        length + (rng.below(sectors + 1) * SECTOR_BYTES) as usize
     }
 
     fn resize(&mut self, len: usize) {
         if self.data.len() != len {
-            self.lengths.push(self.data.len());
+            self.unsynced_lengths.push(self.data.len());
             self.data.resize(len, 0);
         }
     }
 }
 
+/// A file, independent of its names, like an inode.
 #[derive(Default)]
-struct Node(Mutex<Content>);
+struct Inode(Mutex<Content>);
 
-enum NameOp {
-    Create(PathBuf, Arc<Node>),
+enum DirChange {
+    Create(PathBuf, Arc<Inode>),
     Rename(PathBuf, PathBuf),
     Remove(PathBuf),
 }
 
 #[derive(Default)]
 struct Tree {
-    names: Names,
-    durable: Names,
-    pending: Vec<NameOp>,
+    names: FilesByPath,
+    /// The names that every power cut keeps.
+    durable: FilesByPath,
+    /// Changes of names that no directory sync has covered yet, in order.
+    pending: Vec<DirChange>,
     dirs: BTreeSet<PathBuf>,
 }
 
 /// How many more mutating calls succeed, and by how many bytes files may still grow. `u64::MAX` means no limit.
-struct Budget {
-    calls: AtomicU64,
+struct FaultBudget {
+    remaining_calls: AtomicU64,
     free_bytes: AtomicU64,
 }
 
-impl Budget {
-    fn spend(&self) -> io::Result<()> {
-        Self::take(&self.calls, 1).map_err(|()| io::Error::other("the disk is gone"))
+impl FaultBudget {
+    fn count_call_or_fail(&self) -> io::Result<()> {
+        Self::take(&self.remaining_calls, 1).map_err(|()| io::Error::other("the disk is gone"))
     }
 
-    fn grow(&self, bytes: u64) -> io::Result<()> {
+    fn spend_bytes(&self, bytes: u64) -> io::Result<()> {
         Self::take(&self.free_bytes, bytes).map_err(|()| io::ErrorKind::StorageFull.into())
     }
 
-    fn take(from: &AtomicU64, amount: u64) -> Result<(), ()> {
+    /// Subtracts `amount` from `budget`, or fails if too little is left. An unlimited budget stays unlimited.
+    fn take(budget: &AtomicU64, amount: u64) -> Result<(), ()> {
         let taken =
-            from.fetch_update(
+            budget.fetch_update(
                 Ordering::SeqCst,
                 Ordering::SeqCst,
                 |remaining| match remaining {
@@ -95,22 +108,22 @@ impl Budget {
 #[derive(Clone)]
 pub struct MemVfs {
     tree: Arc<Mutex<Tree>>,
-    budget: Arc<Budget>,
+    budget: Arc<FaultBudget>,
 }
 
 impl Default for MemVfs {
     fn default() -> Self {
         Self {
             tree: Arc::default(),
-            budget: Arc::new(Budget {
-                calls: AtomicU64::new(u64::MAX),
+            budget: Arc::new(FaultBudget {
+                remaining_calls: AtomicU64::new(u64::MAX),
                 free_bytes: AtomicU64::new(u64::MAX),
             }),
         }
     }
 }
 
-/// splitmix64: enough to choose what a cut takes, and what a test does.
+/// A splitmix64 generator. It decides what a power cut loses, and drives the random tests.
 pub(crate) struct Rng(pub u64);
 
 impl Rng {
@@ -128,38 +141,39 @@ impl Rng {
     }
 }
 
-fn apply(names: &mut Names, op: &NameOp) {
+fn apply_dir_change(names: &mut FilesByPath, op: &DirChange) {
     match op {
-        NameOp::Create(path, node) => {
-            names.insert(path.clone(), Arc::clone(node));
+        DirChange::Create(path, inode) => {
+            names.insert(path.clone(), Arc::clone(inode));
         }
-        NameOp::Remove(path) => {
+        DirChange::Remove(path) => {
             names.remove(path);
         }
-        NameOp::Rename(from, to) => {
-            if let Some(node) = names.remove(from) {
-                names.insert(to.clone(), node);
+        DirChange::Rename(from, to) => {
+            if let Some(inode) = names.remove(from) {
+                names.insert(to.clone(), inode);
             }
+            // If `from` is a directory, the files in it move too.
             let inside: Vec<PathBuf> = names
                 .keys()
                 .filter(|p| p.starts_with(from))
                 .cloned()
                 .collect();
             for path in inside {
-                if let (Some(node), Ok(rest)) = (names.remove(&path), path.strip_prefix(from)) {
-                    names.insert(to.join(rest), node);
+                if let (Some(inode), Ok(rest)) = (names.remove(&path), path.strip_prefix(from)) {
+                    names.insert(to.join(rest), inode);
                 }
             }
         }
     }
 }
 
-impl NameOp {
-    fn affects_folder(&self, dir: &Path) -> bool {
-        let within = |path: &Path| path.parent() == Some(dir);
+impl DirChange {
+    fn affects_dir(&self, dir: &Path) -> bool {
+        let is_in_dir = |path: &Path| path.parent() == Some(dir);
         match self {
-            NameOp::Create(path, _) | NameOp::Remove(path) => within(path),
-            NameOp::Rename(from, to) => within(from) || within(to),
+            DirChange::Create(path, _) | DirChange::Remove(path) => is_in_dir(path),
+            DirChange::Rename(from, to) => is_in_dir(from) || is_in_dir(to),
         }
     }
 }
@@ -170,31 +184,30 @@ impl MemVfs {
         Self::default()
     }
 
-    /// After `calls` further changing calls (create, write, sync, rename, remove) every one fails.
+    /// Lets `calls` more mutating calls (create, write, sync, rename, remove) succeed. All later ones fail.
     pub fn fail_after(&self, calls: u64) {
-        self.budget.calls.store(calls, Ordering::SeqCst);
+        self.budget.remaining_calls.store(calls, Ordering::SeqCst);
     }
 
     /// Files may grow by `bytes` in all from now on; then the disk is full. `u64::MAX` is no limit.
-    pub fn fill_after(&self, bytes: u64) {
+    pub fn set_free_bytes(&self, bytes: u64) {
         self.budget.free_bytes.store(bytes, Ordering::SeqCst);
     }
 
-    /// The file system after a power cut now. Files that are open in `self` keep working there, and never affect the
-    /// new file system.
+    /// Returns a copy of the file system as a power cut would leave it. `self` and its open files are not affected.
     pub fn crash(&self, seed: u64) -> MemVfs {
         let mut rng = Rng(seed);
         let tree = self.tree.lock();
         let mut names = tree.durable.clone();
-        let kept = rng.below(tree.pending.len() as u64 + 1);
-        for op in tree.pending.iter().take(kept as usize) {
-            apply(&mut names, op);
+        let kept_ops = rng.below(tree.pending.len() as u64 + 1);
+        for op in tree.pending.iter().take(kept_ops as usize) {
+            apply_dir_change(&mut names, op);
         }
-        // Of 8 sectors the cut keeps `odds`, so that some seeds lose all and some nothing.
-        let odds = rng.below(9);
-        let names: Names = names
+        // The chance, in eighths, that an unsynced change survives. With some seeds all are lost, and with some none.
+        let kept_eighths = rng.below(9);
+        let names: FilesByPath = names
             .iter()
-            .map(|(path, node)| (path.clone(), node.after_power_cut(&mut rng, odds)))
+            .map(|(path, inode)| (path.clone(), inode.after_power_cut(&mut rng, kept_eighths)))
             .collect();
         let after = MemVfs::new();
         *after.tree.lock() = Tree {
@@ -206,7 +219,7 @@ impl MemVfs {
         after
     }
 
-    fn find(&self, path: &Path) -> io::Result<Arc<Node>> {
+    fn find(&self, path: &Path) -> io::Result<Arc<Inode>> {
         self.tree
             .lock()
             .names
@@ -215,42 +228,43 @@ impl MemVfs {
             .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "no such file"))
     }
 
-    fn file(&self, node: Arc<Node>) -> MemFile {
+    fn open_inode(&self, inode: Arc<Inode>) -> MemFile {
         MemFile {
-            node,
+            inode,
             budget: Arc::clone(&self.budget),
         }
     }
 
-    fn change_names(&self, op: NameOp) -> io::Result<()> {
-        self.budget.spend()?;
+    fn change_directory(&self, op: DirChange) -> io::Result<()> {
+        self.budget.count_call_or_fail()?;
         let mut tree = self.tree.lock();
-        apply(&mut tree.names, &op);
+        apply_dir_change(&mut tree.names, &op);
         tree.pending.push(op);
         Ok(())
     }
 }
 
-impl Node {
-    fn after_power_cut(&self, rng: &mut Rng, odds: u64) -> Arc<Node> {
+impl Inode {
+    /// The file after a power cut. Each unsynced change survives with a chance of `kept_eighths` in 8.
+    fn after_power_cut(&self, rng: &mut Rng, kept_eighths: u64) -> Arc<Inode> {
         let content = self.0.lock();
         let mut data = content.durable.clone();
-        if !content.lengths.is_empty() && rng.below(8) < odds {
+        if !content.unsynced_lengths.is_empty() && rng.below(8) < kept_eighths {
             data.resize(content.length_after_power_cut(rng), 0);
         }
-        for sector in &content.dirty {
-            if rng.below(8) >= odds {
+        for sector in &content.dirty_sectors {
+            if rng.below(8) >= kept_eighths {
                 continue;
             }
-            let from = (sector * SECTOR) as usize;
-            let to = (from + SECTOR as usize)
+            let from = (sector * SECTOR_BYTES) as usize;
+            let to = (from + SECTOR_BYTES as usize)
                 .min(data.len())
                 .min(content.data.len());
             if from < to {
                 data[from..to].copy_from_slice(&content.data[from..to]);
             }
         }
-        Arc::new(Node(Mutex::new(Content {
+        Arc::new(Inode(Mutex::new(Content {
             durable: data.clone(),
             data,
             ..Content::default()
@@ -262,14 +276,14 @@ impl Vfs for MemVfs {
     type File = MemFile;
 
     fn create(&self, path: &Path) -> io::Result<MemFile> {
-        if let Ok(node) = self.find(path) {
-            let file = self.file(node);
+        if let Ok(inode) = self.find(path) {
+            let file = self.open_inode(inode);
             file.set_len(0)?;
             return Ok(file);
         }
-        let node = Arc::new(Node::default());
-        self.change_names(NameOp::Create(path.to_path_buf(), Arc::clone(&node)))?;
-        Ok(self.file(node))
+        let inode = Arc::new(Inode::default());
+        self.change_directory(DirChange::Create(path.to_path_buf(), Arc::clone(&inode)))?;
+        Ok(self.open_inode(inode))
     }
 
     fn open_to_read(&self, path: &Path) -> io::Result<MemFile> {
@@ -277,13 +291,14 @@ impl Vfs for MemVfs {
     }
 
     fn open(&self, path: &Path) -> io::Result<MemFile> {
-        Ok(self.file(self.find(path)?))
+        Ok(self.open_inode(self.find(path)?))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         {
             let mut tree = self.tree.lock();
             if tree.dirs.contains(from) {
+                // Move the directory and its subdirectories. `change_directory` moves the files.
                 let inside: Vec<PathBuf> = tree
                     .dirs
                     .iter()
@@ -293,6 +308,7 @@ impl Vfs for MemVfs {
                 for dir in inside {
                     tree.dirs.remove(&dir);
                     if let Ok(rest) = dir.strip_prefix(from) {
+                        // Collecting the components drops the trailing slash that joining an empty `rest` adds.
                         tree.dirs.insert(to.join(rest).components().collect());
                     }
                 }
@@ -300,12 +316,12 @@ impl Vfs for MemVfs {
                 return Err(io::ErrorKind::NotFound.into());
             }
         }
-        self.change_names(NameOp::Rename(from.to_path_buf(), to.to_path_buf()))
+        self.change_directory(DirChange::Rename(from.to_path_buf(), to.to_path_buf()))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         self.find(path)?;
-        self.change_names(NameOp::Remove(path.to_path_buf()))
+        self.change_directory(DirChange::Remove(path.to_path_buf()))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
@@ -323,20 +339,20 @@ impl Vfs for MemVfs {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.budget.spend()?;
+        self.budget.count_call_or_fail()?;
         let mut tree = self.tree.lock();
-        let (durable_ops, other_ops): (Vec<NameOp>, _) = std::mem::take(&mut tree.pending)
+        let (durable_ops, other_ops): (Vec<DirChange>, _) = std::mem::take(&mut tree.pending)
             .into_iter()
-            .partition(|op| op.affects_folder(dir));
+            .partition(|op| op.affects_dir(dir));
         tree.pending = other_ops;
         for op in &durable_ops {
-            apply(&mut tree.durable, op);
+            apply_dir_change(&mut tree.durable, op);
         }
         Ok(())
     }
 
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        self.budget.spend()?;
+        self.budget.count_call_or_fail()?;
         let mut tree = self.tree.lock();
         for dir in dir.ancestors() {
             tree.dirs.insert(dir.to_path_buf());
@@ -345,7 +361,7 @@ impl Vfs for MemVfs {
     }
 
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
-        self.budget.spend()?;
+        self.budget.count_call_or_fail()?;
         if !self.list(dir)?.is_empty() {
             return Err(io::ErrorKind::DirectoryNotEmpty.into());
         }
@@ -360,13 +376,13 @@ impl Vfs for MemVfs {
 
 /// A file of [`MemVfs`].
 pub struct MemFile {
-    node: Arc<Node>,
-    budget: Arc<Budget>,
+    inode: Arc<Inode>,
+    budget: Arc<FaultBudget>,
 }
 
 impl VfsFile for MemFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        let content = self.node.0.lock();
+        let content = self.inode.0.lock();
         let rest = content.data.get(offset as usize..).unwrap_or_default();
         let n = rest.len().min(buf.len());
         buf[..n].copy_from_slice(&rest[..n]);
@@ -374,36 +390,36 @@ impl VfsFile for MemFile {
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        self.budget.spend()?;
-        let mut content = self.node.0.lock();
+        self.budget.count_call_or_fail()?;
+        let mut content = self.inode.0.lock();
         let end = offset as usize + data.len();
         if content.data.len() < end {
-            self.budget.grow((end - content.data.len()) as u64)?;
+            self.budget.spend_bytes((end - content.data.len()) as u64)?;
             content.resize(end);
         }
         content.data[offset as usize..end].copy_from_slice(data);
         if !data.is_empty() {
             content
-                .dirty
-                .extend(offset / SECTOR..=(end as u64 - 1) / SECTOR);
+                .dirty_sectors
+                .extend(offset / SECTOR_BYTES..=(end as u64 - 1) / SECTOR_BYTES);
         }
         Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.budget.spend()?;
-        let mut content = self.node.0.lock();
+        self.budget.count_call_or_fail()?;
+        let mut content = self.inode.0.lock();
         let Content {
             data,
             durable,
-            dirty,
-            lengths,
+            dirty_sectors,
+            unsynced_lengths,
         } = &mut *content;
-        lengths.clear();
+        unsynced_lengths.clear();
         durable.resize(data.len(), 0);
-        for sector in std::mem::take(dirty) {
-            let from = (sector * SECTOR) as usize;
-            let to = (from + SECTOR as usize).min(data.len());
+        for sector in std::mem::take(dirty_sectors) {
+            let from = (sector * SECTOR_BYTES) as usize;
+            let to = (from + SECTOR_BYTES as usize).min(data.len());
             if from < to {
                 durable[from..to].copy_from_slice(&data[from..to]);
             }
@@ -412,20 +428,22 @@ impl VfsFile for MemFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.budget.spend()?;
-        let mut content = self.node.0.lock();
+        self.budget.count_call_or_fail()?;
+        let mut content = self.inode.0.lock();
         let old = content.data.len() as u64;
-        self.budget.grow(len.saturating_sub(old))?;
+        self.budget.spend_bytes(len.saturating_sub(old))?;
         content.resize(len as usize);
-        // What a cut-off part held before must not come back when the file grows again.
+        // Mark the changed range dirty, so that truncated data does not reappear when the file grows again.
         let from = old.min(len);
         let to = old.max(len);
-        content.dirty.extend(from / SECTOR..to.div_ceil(SECTOR));
+        content
+            .dirty_sectors
+            .extend(from / SECTOR_BYTES..to.div_ceil(SECTOR_BYTES));
         Ok(())
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(self.node.0.lock().data.len() as u64)
+        Ok(self.inode.0.lock().data.len() as u64)
     }
 }
 
@@ -448,19 +466,21 @@ mod tests {
         file.write_at(&[1; 1024], 0).unwrap();
         file.sync_data().unwrap();
         vfs.sync_dir(Path::new("/d")).unwrap();
+        // Neither the overwrite of both 512-byte sectors nor the rename is synced.
         file.write_at(&[2; 1024], 0).unwrap();
         vfs.rename(Path::new("/d/a"), Path::new("/d/b")).unwrap();
-        let mut seen = BTreeSet::new();
+        let mut outcomes = BTreeSet::new();
         for seed in 0..200 {
             let after = vfs.crash(seed);
-            let a = read(&after, "/d/a");
-            let b = read(&after, "/d/b");
-            assert!(a.is_some() != b.is_some());
-            let data = a.clone().or(b).unwrap();
+            let at_old_name = read(&after, "/d/a");
+            let at_new_name = read(&after, "/d/b");
+            assert!(at_old_name.is_some() != at_new_name.is_some());
+            let data = at_old_name.clone().or(at_new_name).unwrap();
             assert_eq!(data.len(), 1024);
-            seen.insert((a.is_some(), data[0], data[512]));
+            outcomes.insert((at_old_name.is_some(), data[0], data[512]));
         }
-        assert_eq!(seen.len(), 8, "{seen:?}");
+        // The name and each of the two sectors are independently old or new: 2 * 2 * 2 outcomes.
+        assert_eq!(outcomes.len(), 8, "{outcomes:?}");
     }
 
     #[test]
@@ -472,6 +492,7 @@ mod tests {
         let kept = (0..100)
             .filter(|seed| read(&vfs.crash(*seed), "/d/a").is_some())
             .count();
+        // The directory was not synced, so about half of the 100 power cuts lose the name.
         assert!(kept > 20 && kept < 80, "{kept}");
     }
 
@@ -479,12 +500,12 @@ mod tests {
     fn full_disk_allows_overwrites() {
         let vfs = MemVfs::new();
         let file = vfs.create(Path::new("/a")).unwrap();
-        vfs.fill_after(4);
+        vfs.set_free_bytes(4);
         file.write_at(b"abcd", 0).unwrap();
         file.write_at(b"xy", 1).unwrap();
         let full = file.write_at(b"z", 4).unwrap_err();
         assert_eq!(full.kind(), io::ErrorKind::StorageFull);
-        vfs.fill_after(u64::MAX);
+        vfs.set_free_bytes(u64::MAX);
         file.set_len(9).unwrap();
         assert_eq!(read(&vfs, "/a").unwrap(), b"axyd\0\0\0\0\0");
     }

@@ -18,16 +18,16 @@ use proto::{
 use crate::{
     Error, Metadata, Options, Reader, SnapshotMark, Start, Vfs, VfsFile, Wal,
     frame::{self, Frame, FrameReader},
-    index::{Checkpoint, Index},
-    log::{Anchor, source},
+    index::{EntryLocator, SeekPoint},
+    log::{RecoveryPoint, segment_source},
     reader::decode,
-    segment::{Name, Segment, clear_end},
+    segment::{Segment, SegmentName, clear_end},
 };
 
-/// Entries that are handed over in memory: the newest, up to this many bytes of data.
+/// [`Wal::open`] returns the newest entries in memory, up to this many bytes of data.
 pub const TAIL_BYTES: usize = 32 << 20;
-/// A torn segment is copied in pieces of this many bytes.
-const COPY_CHUNK: usize = 1 << 20;
+/// A backup copy of a torn segment is written in pieces of this many bytes.
+const COPY_CHUNK_BYTES: usize = 1 << 20;
 
 /// What a log held when it was opened.
 #[derive(Clone, Debug, PartialEq)]
@@ -40,11 +40,11 @@ pub struct Recovered {
     pub start: Start,
     /// The newest entries after it, without a gap up to the last; older ones come from [`crate::Reader`].
     pub entries: Vec<Entry>,
-    /// Every committed snapshot record from that one on, in the log's order; also those above what
-    /// the log was opened for.
+    /// Every committed snapshot record from `start` on, in the log's order. This includes records that are newer than
+    /// the caller's state.
     pub marks: Vec<SnapshotMark>,
-    /// The last index of the oldest state that the log continues. It cannot be opened for an older state.
-    pub continues: u64,
+    /// The index of the oldest snapshot record from which the log has no gap. An older state cannot use this log.
+    pub oldest_start_index: u64,
     /// The torn tail that was removed, if there was one.
     pub repair: Option<Repair>,
 }
@@ -56,7 +56,7 @@ pub struct Repair {
     pub segment: PathBuf,
     /// Where the torn record began: the segment's new end.
     pub offset: u64,
-    /// The segment as it was found.
+    /// The path of a copy of the segment from before the repair.
     pub copy: PathBuf,
 }
 
@@ -75,32 +75,31 @@ pub struct LogSummary {
     pub commit: u64,
     /// The last entry.
     pub last: u64,
-    /// The segment whose end a power cut tore, and where it did.
+    /// If a power cut tore the tail: the segment, and the offset of the torn record.
     pub torn: Option<(PathBuf, u64)>,
 }
 
 impl<V: Vfs> Wal<V> {
-    /// Opens the log in `dir` for appending, for a state that is durable up to `at_most`. It is read from the newest
-    /// committed snapshot record that is not above `at_most`. As in etcd, records above the last commit index are
-    /// ignored. Entries up to that record are not returned, and [`Reader`](crate::Reader)s do not see them.
+    /// Opens the log in `dir` for appending. `state_index` is the last index of the caller's durable state. Recovery
+    /// starts at the newest snapshot record that is committed and not above `state_index`, as in etcd. Entries up to
+    /// that record are not returned, and [`Reader`](crate::Reader)s do not see them.
     ///
     /// A torn tail is removed only by etcd's rule: it is in the last segment, and a whole sector of the record never
-    /// reached the disk. One case that etcd treats as torn is rejected: a record that is complete although its length
-    /// word says otherwise.
+    /// reached the disk. Unlike etcd, Cairn reports damage if the record is intact and only its length word is wrong.
     ///
     /// # Errors
-    /// [`Error::SnapshotNotFound`] when the log begins after `at_most`, and any damage; nothing is changed then.
+    /// [`Error::SnapshotNotFound`] when the log begins after `state_index`, and any damage; nothing is changed then.
     pub fn open(
         vfs: Arc<V>,
         dir: &Path,
-        at_most: u64,
+        state_index: u64,
         options: Options,
     ) -> Result<(Self, Recovered), Error> {
-        let files = open_files(dir, names(&*vfs, dir)?, |path| vfs.open(path))?;
-        let mut scan = Scan::new(dir, at_most);
-        let mut closed = scan.read_segments(files)?;
-        let (metadata, found) = scan.finish()?;
-        let Some(segment) = closed.pop_back() else {
+        let files = open_files(dir, list_segments(&*vfs, dir)?, |path| vfs.open(path))?;
+        let mut scan = Scan::new(dir, state_index);
+        let mut closed_segments = scan.read_segments(files)?;
+        let (metadata, start_record) = scan.finish()?;
+        let Some(segment) = closed_segments.pop_back() else {
             return Err(Error::NotFound(dir.to_owned()));
         };
 
@@ -110,48 +109,48 @@ impl<V: Vfs> Wal<V> {
             None
         };
 
-        // Zeroes everything after the last record before anything is appended: a stale byte there would be mistaken for
+        // Zero everything after the last record before anything is appended: a stale byte there would be mistaken for
         // a record after the next crash.
         let length = clear_end(&segment.file, scan.offset, options.segment_bytes)
             .map_err(Error::io("clear the end of", &segment.path))?;
-        // The process that named the segments may have crashed before the names were durable.
+        // An earlier process may have crashed after it renamed a segment, but before it synced the directory.
         vfs.sync_dir(dir).map_err(Error::io("sync", dir))?;
         // Everything that was read is durable: the last segment was synced just now, and the others when they were
         // closed.
-        scan.index.note_synced();
+        scan.locator.mark_all_synced();
 
         let recovered = Recovered {
             metadata,
             hard_state: scan.hard_state,
             start: Start {
-                mark: found.mark,
-                conf_state: found.conf_state.unwrap_or_default(),
+                mark: start_record.mark,
+                conf_state: start_record.conf_state.unwrap_or_default(),
             },
             entries: scan.tail.into(),
             marks: scan.marks,
-            continues: scan.continues,
+            oldest_start_index: scan.oldest_start_index,
             repair,
         };
         let wal = Self {
-            source: source(&vfs, dir, options)?,
+            segment_source: segment_source(&vfs, dir, options)?,
             vfs,
             dir: dir.to_owned(),
             options,
             metadata,
             hard_state: scan.hard_state,
-            closed,
+            closed_segments,
             segment,
-            anchor: Anchor {
-                index: found.mark.index,
-                seq: found.seq,
+            recovery_point: RecoveryPoint {
+                index: start_record.mark.index,
+                seq: start_record.seq,
             },
             offset: scan.offset,
-            length,
-            is_filled: false,
-            chain: scan.chain.unwrap_or_default(),
-            index: Arc::new(RwLock::new(scan.index)),
+            file_len: length,
+            is_zero_filled: false,
+            running_crc: scan.running_crc.unwrap_or_default(),
+            locator: Arc::new(RwLock::new(scan.locator)),
             poisoned: false,
-            appended: 0,
+            appended_bytes: 0,
         };
         Ok((wal, recovered))
     }
@@ -161,47 +160,50 @@ impl<V: Vfs> Wal<V> {
     ///
     /// # Errors
     /// As [`Wal::open`]; also when another process has the log open.
-    pub fn verify(vfs: &V, dir: &Path, at_most: u64) -> Result<LogSummary, Error> {
-        Self::read(vfs, dir, at_most).map(|(summary, _)| summary)
+    pub fn verify(vfs: &V, dir: &Path, state_index: u64) -> Result<LogSummary, Error> {
+        Self::read(vfs, dir, state_index).map(|(summary, _)| summary)
     }
 
-    /// The same, with a reader for the entries. The log cannot be opened for appending until the reader is dropped.
+    /// Like [`Wal::verify`], and also returns a reader. While the reader exists, the log cannot be opened for
+    /// appending.
     ///
     /// # Errors
     /// As [`Wal::verify`].
-    pub fn read(vfs: &V, dir: &Path, at_most: u64) -> Result<(LogSummary, Reader<V>), Error> {
-        let files = open_files(dir, names(vfs, dir)?, |path| vfs.open_to_read(path))?;
-        let mut scan = Scan::new(dir, at_most);
+    pub fn read(vfs: &V, dir: &Path, state_index: u64) -> Result<(LogSummary, Reader<V>), Error> {
+        let files = open_files(dir, list_segments(vfs, dir)?, |path| vfs.open_to_read(path))?;
+        let mut scan = Scan::new(dir, state_index);
         let segments = scan.read_segments(files)?;
-        let (metadata, found) = scan.finish()?;
+        let (metadata, start_record) = scan.finish()?;
         let newest = segments.back();
+        let torn = match newest {
+            Some(newest) if scan.torn => Some((newest.path.clone(), scan.offset)),
+            _ => None,
+        };
         let summary = LogSummary {
             metadata,
             segments: segments.len(),
-            bytes: newest.map_or(0, |newest| newest.begin) + scan.offset,
-            start: found.mark,
+            bytes: newest.map_or(0, |newest| newest.start_offset) + scan.offset,
+            start: start_record.mark,
             commit: scan.hard_state.commit.unwrap_or_default(),
-            last: scan.index.last(),
-            torn: newest
-                .filter(|_| scan.torn)
-                .map(|newest| (newest.path.clone(), scan.offset)),
+            last: scan.locator.last(),
+            torn,
         };
-        Ok((summary, Reader::new(Arc::new(RwLock::new(scan.index)))))
+        Ok((summary, Reader::new(Arc::new(RwLock::new(scan.locator)))))
     }
 
-    /// Reads the owner of the log in `dir` from the head of its oldest segment. The log must not be open.
+    /// Reads the member and cluster IDs from the oldest segment in `dir`. Fails while the log is open, and so locked.
     ///
     /// # Errors
     /// [`Error::NotFound`] when there is no log, [`Error::Corrupt`] when the head is invalid, and I/O errors.
     pub fn metadata_of(vfs: &V, dir: &Path) -> Result<Metadata, Error> {
-        let Some(path) = names(vfs, dir)?.first().map(|name| name.path(dir)) else {
+        let Some(path) = list_segments(vfs, dir)?.first().map(|name| name.path(dir)) else {
             return Err(Error::NotFound(dir.to_owned()));
         };
         let file = vfs.open(&path).map_err(Error::io("open", &path))?;
         let read_error = |cause| Error::io("read", &path)(cause);
         let mut frames = FrameReader::new(&file, 0).map_err(read_error)?;
 
-        let mut chain = None;
+        let mut running_crc = None;
         loop {
             let offset = frames.offset();
             let damaged = |problem: String| Error::Corrupt {
@@ -215,14 +217,14 @@ impl<V: Vfs> Wal<V> {
             let Frame::Record { record, .. } = frames.next().map_err(read_error)? else {
                 return Err(missing());
             };
-            chain = Some(chain_after(chain, &record).map_err(damaged)?);
+            running_crc = Some(next_running_crc(running_crc, &record).map_err(damaged)?);
             match record.r#type.unwrap_or_default() {
                 frame::CRC => {}
                 frame::METADATA => {
                     let data = record.data.unwrap_or_default();
                     return Metadata::decode(&data).map_err(|cause| damaged(cause.to_string()));
                 }
-                // Every segment begins with these two.
+                // Every segment begins with a CRC record and a metadata record.
                 _ => return Err(missing()),
             }
         }
@@ -230,12 +232,12 @@ impl<V: Vfs> Wal<V> {
 }
 
 /// The names of the segments in `dir`, at least one, in order and without a gap.
-fn names<V: Vfs>(vfs: &V, dir: &Path) -> Result<Vec<Name>, Error> {
+fn list_segments<V: Vfs>(vfs: &V, dir: &Path) -> Result<Vec<SegmentName>, Error> {
     let mut names: Vec<_> = vfs
         .list(dir)
         .map_err(Error::io("list", dir))?
         .iter()
-        .filter_map(|name| Name::parse(name))
+        .filter_map(|name| SegmentName::parse(name))
         .collect();
     names.sort();
     if names.is_empty() {
@@ -252,19 +254,19 @@ fn names<V: Vfs>(vfs: &V, dir: &Path) -> Result<Vec<Name>, Error> {
     Ok(names)
 }
 
-type Files<F> = Vec<(Name, PathBuf, F)>;
+type Files<F> = Vec<(SegmentName, PathBuf, F)>;
 
 fn open_files<F>(
     dir: &Path,
-    names: Vec<Name>,
+    names: Vec<SegmentName>,
     open: impl Fn(&Path) -> io::Result<F>,
 ) -> Result<Files<F>, Error> {
-    let open = |name: Name| {
+    let open_segment = |name: SegmentName| {
         let path = name.path(dir);
         let file = open(&path).map_err(Error::io("open", &path))?;
         Ok((name, path, file))
     };
-    names.into_iter().map(open).collect()
+    names.into_iter().map(open_segment).collect()
 }
 
 /// Keeps a copy of a torn segment beside it, as etcd does, before its end is cut away.
@@ -279,20 +281,20 @@ fn copy_torn_segment<V: Vfs>(
     let copy = PathBuf::from(copy);
     let file = vfs.create(&copy).map_err(Error::io("create", &copy))?;
 
-    let mut chunk = vec![0; COPY_CHUNK];
+    let mut chunk = vec![0; COPY_CHUNK_BYTES];
     let mut position = 0;
     loop {
         let read = segment.file.read_at(&mut chunk, position);
-        let n = read.map_err(Error::io("read", &segment.path))?;
-        if n == 0 {
+        let read_len = read.map_err(Error::io("read", &segment.path))?;
+        if read_len == 0 {
             break;
         }
-        // Zeros after the log's end need no copy.
-        if chunk[..n].iter().any(|byte| *byte != 0) {
-            file.write_at(&chunk[..n], position)
+        // Chunks of zeros are skipped: the copy reads as zeros there anyway.
+        if chunk[..read_len].iter().any(|byte| *byte != 0) {
+            file.write_at(&chunk[..read_len], position)
                 .map_err(Error::io("write", &copy))?;
         }
-        position += n as u64;
+        position += read_len as u64;
     }
 
     let synced = file
@@ -312,54 +314,57 @@ struct SnapshotRecord {
     mark: SnapshotMark,
     conf_state: Option<ConfState>,
     seq: u64,
-    /// Whether the entry after the snapshot, and all later ones, were written after this record. etcd writes them
-    /// before the hard state that commits the record.
-    is_followed: bool,
+    /// Whether the entries that continue the snapshot were written after this record. etcd writes them before the hard
+    /// state that commits the record, so they must be kept when that commit is read.
+    has_following_entries: bool,
 }
 
-/// What the records read so far add up to.
+/// The state of recovery, built from the records read so far.
 struct Scan<F> {
     dir: PathBuf,
-    at_most: u64,
-    /// The newest record to begin at so far.
+    /// The last index of the caller's state. Recovery must start at a snapshot record that is not above it.
+    state_index: u64,
+    /// The newest committed snapshot record so far that is not above `state_index`.
     start: Option<SnapshotRecord>,
-    /// Records above the commit index so far, which the next state may commit.
-    uncommitted: Vec<SnapshotRecord>,
+    /// Snapshot records above the current commit index, which a later hard state may commit.
+    uncommitted_snapshots: Vec<SnapshotRecord>,
     metadata: Option<Metadata>,
     hard_state: HardState,
     /// The committed snapshot records.
     marks: Vec<SnapshotMark>,
-    /// The lowest of them from which on there is no gap, once all is read.
-    continues: u64,
-    /// The entries without a gap up to the newest.
-    index: Index<F>,
-    /// The last gap before them that no record explains.
+    /// The index of the oldest of `marks` from which the log has no gap. `finish` sets it.
+    oldest_start_index: u64,
+    /// The newest run of entries without a gap.
+    locator: EntryLocator<F>,
+    /// Describes the last gap before that run, unless a snapshot record explains it.
     last_gap: Option<String>,
+    /// The newest entries, up to [`TAIL_BYTES`] of data.
     tail: VecDeque<Entry>,
     tail_bytes: usize,
     /// `None` until the first segment's CRC record.
-    chain: Option<u32>,
+    running_crc: Option<u32>,
     /// End of the last valid record of the newest segment.
     offset: u64,
+    /// Whether the newest segment ends in a torn record.
     torn: bool,
 }
 
 impl<F: VfsFile> Scan<F> {
-    fn new(dir: &Path, at_most: u64) -> Self {
+    fn new(dir: &Path, state_index: u64) -> Self {
         Self {
             dir: dir.to_owned(),
-            at_most,
+            state_index,
             start: None,
-            uncommitted: Vec::new(),
+            uncommitted_snapshots: Vec::new(),
             metadata: None,
             hard_state: HardState::default(),
             marks: Vec::new(),
-            continues: 0,
-            index: Index::from(1),
+            oldest_start_index: 0,
+            locator: EntryLocator::starting_at(1),
             last_gap: None,
             tail: VecDeque::new(),
             tail_bytes: 0,
-            chain: None,
+            running_crc: None,
             offset: 0,
             torn: false,
         }
@@ -367,72 +372,79 @@ impl<F: VfsFile> Scan<F> {
 
     /// Reads all segments, the oldest first.
     fn read_segments(&mut self, files: Files<F>) -> Result<VecDeque<Arc<Segment<F>>>, Error> {
-        let newest = files.len().saturating_sub(1);
+        let newest_position = files.len().saturating_sub(1);
         let mut segments = VecDeque::with_capacity(files.len());
-        let mut begin = 0;
+        let mut start_offset = 0;
         for (position, (name, path, file)) in files.into_iter().enumerate() {
             let segment = Arc::new(Segment {
                 name,
                 path,
                 file,
-                begin,
+                start_offset,
             });
-            self.read_segment(&segment, position == newest)?;
-            begin += self.offset;
+            self.read_segment(&segment, position == newest_position)?;
+            start_offset += self.offset;
             segments.push_back(segment);
         }
         Ok(segments)
     }
 
     fn read_segment(&mut self, segment: &Arc<Segment<F>>, is_newest: bool) -> Result<(), Error> {
-        self.truncate_before_segment(segment.name.index);
+        self.drop_entries_superseded_by_segment(segment.name.index);
         let read_error = |cause| Error::io("read", &segment.path)(cause);
         let mut frames = FrameReader::new(&segment.file, 0).map_err(read_error)?;
 
+        // A bad record counts as a torn tail only in the newest segment. Anywhere else it is damage.
         loop {
             let offset = frames.offset();
             self.offset = offset;
             let problem = match frames.next().map_err(read_error)? {
                 Frame::End => return Ok(()),
-                Frame::Record { record, raw } => match chain_after(self.chain, &record) {
-                    Ok(chain) => {
-                        self.apply_record(record, segment, offset)
-                            .map_err(|problem| problem.into_error(segment, offset))?;
-                        self.chain = Some(chain);
-                        continue;
+                Frame::Record { record, raw } => {
+                    match next_running_crc(self.running_crc, &record) {
+                        Ok(running_crc) => {
+                            self.scan_record(record, segment, offset)
+                                .map_err(|problem| problem.into_error(segment, offset))?;
+                            self.running_crc = Some(running_crc);
+                            continue;
+                        }
+                        Err(_) if is_newest && self.is_torn(&raw, offset) => {
+                            self.torn = true;
+                            return Ok(());
+                        }
+                        Err(problem) => problem,
                     }
-                    Err(_) if is_newest && self.is_torn(&raw, offset) => {
-                        self.torn = true;
-                        return Ok(());
-                    }
-                    Err(problem) => problem,
-                },
+                }
                 Frame::Garbled { raw, .. } if is_newest && self.is_torn(&raw, offset) => {
                     self.torn = true;
                     return Ok(());
                 }
-                // Not even a length word: etcd also treats this as a torn end.
-                Frame::Short if is_newest && frames.remaining_bytes() < frame::WORD => {
+                // The file ends inside a length word. etcd also treats this as a torn tail.
+                Frame::Truncated
+                    if is_newest && frames.remaining_bytes() < frame::LENGTH_WORD_BYTES =>
+                {
                     self.torn = true;
                     return Ok(());
                 }
                 Frame::Garbled { problem, .. } => problem,
-                Frame::Short => "the file ends inside of a record".to_owned(),
-                Frame::BadWord(word) => format!("{word:#x} is not a valid record length"),
+                Frame::Truncated => "the file ends inside of a record".to_owned(),
+                Frame::InvalidLength(word) => format!("{word:#x} is not a valid record length"),
             };
             return Err(Problem(problem).into_error(segment, offset));
         }
     }
 
-    /// etcd's rule, plus one more. A length word with a flipped bit can reach into the zeros after the log and look
-    /// torn. But then its record is complete, and acknowledged records may follow it.
+    /// Whether a bad record is torn: it has a sector of zeros (etcd's rule), and does not parse with a valid CRC. The
+    /// second test keeps a flipped bit in the length word from passing as a torn tail, which would drop acknowledged
+    /// records.
     fn is_torn(&self, raw: &[u8], offset: u64) -> bool {
         frame::is_torn(raw, offset)
             && frame::parse_complete_record(raw)
-                .is_none_or(|record| chain_after(self.chain, &record).is_err())
+                .is_none_or(|record| next_running_crc(self.running_crc, &record).is_err())
     }
 
-    fn apply_record(
+    /// Adds a record whose CRC is valid to the state of the scan.
+    fn scan_record(
         &mut self,
         record: walpb::Record,
         segment: &Arc<Segment<F>>,
@@ -455,6 +467,8 @@ impl<F: VfsFile> Scan<F> {
             frame::STATE => {
                 let length = data.len();
                 let state = HardState::decode(data).map_err(garbled)?;
+                // The CRC does not cover a record's type. Another kind of record may decode as a hard state, but then
+                // it has extra fields or an implausible term.
                 if state.encoded_len() != length || state.term() < self.hard_state.term() {
                     return Err(Problem(format!(
                         "a state of term {} after one of term {}, or another record's type is \
@@ -464,29 +478,29 @@ impl<F: VfsFile> Scan<F> {
                     )));
                 }
                 self.hard_state = state;
-                self.take_committed_records();
+                self.process_committed_snapshots();
             }
-            frame::ENTRY => self.apply_entry(data, segment, offset)?,
+            frame::ENTRY => self.scan_entry(data, segment, offset)?,
             frame::SNAPSHOT => {
                 let record = walpb::Snapshot::decode(data).map_err(garbled)?;
                 let mark = SnapshotMark {
                     index: check_index(record.index)?,
                     term: record.term.unwrap_or_default(),
                 };
-                self.uncommitted.push(SnapshotRecord {
+                self.uncommitted_snapshots.push(SnapshotRecord {
                     mark,
                     conf_state: record.conf_state,
                     seq: segment.name.seq,
-                    is_followed: false,
+                    has_following_entries: false,
                 });
-                self.take_committed_records();
+                self.process_committed_snapshots();
             }
             other => return Err(Problem(format!("{other} is not a valid record type"))),
         }
         Ok(())
     }
 
-    fn apply_entry(
+    fn scan_entry(
         &mut self,
         data: Bytes,
         segment: &Arc<Segment<F>>,
@@ -495,17 +509,20 @@ impl<F: VfsFile> Scan<F> {
         let size = data.len();
         let entry = decode(data).map_err(Problem)?;
         let index = check_index(entry.index)?;
-        let first = self.index.first();
-        let last = self.index.last();
+        let first = self.locator.first();
+        let last = self.locator.last();
         if index == 0 {
-            // No log begins below it.
+            // Entries start at index 1, so this one belongs to no log.
             return Ok(());
         }
         self.check_plausible(&entry, index).map_err(Problem)?;
 
-        for record in &mut self.uncommitted {
-            let after = record.mark.index;
-            record.is_followed = index > after && (record.is_followed || index == after + 1);
+        // The entry right after a snapshot continues that snapshot. An entry at or below it abandons the snapshot
+        // again.
+        for record in &mut self.uncommitted_snapshots {
+            let snapshot_index = record.mark.index;
+            record.has_following_entries = index > snapshot_index
+                && (record.has_following_entries || index == snapshot_index + 1);
         }
 
         if index < first || index > last + 1 {
@@ -513,22 +530,23 @@ impl<F: VfsFile> Scan<F> {
             if first <= last {
                 self.last_gap = Some(format!("entry {index} follows entry {last}"));
             }
-            self.begin(Index::from(index));
+            self.reset_entries(EntryLocator::starting_at(index));
         }
 
-        // It replaces what an earlier leader wrote from its index on.
+        // The entry replaces any that an earlier leader wrote from its index on.
         self.drop_tail_from(index);
-        let place = Checkpoint {
+        let position = SeekPoint {
             index,
             segment: Arc::clone(segment),
             offset,
-            chain: self.chain.unwrap_or_default(),
+            running_crc: self.running_crc.unwrap_or_default(),
         };
-        self.index.push(entry.term.unwrap_or_default(), place);
+        self.locator.push(entry.term.unwrap_or_default(), position);
 
         // Only the newest entries stay in memory.
         self.tail_bytes += data_len(&entry);
         self.tail.push_back(entry);
+        // The newest entry is kept even if it alone exceeds the limit.
         while self.tail_bytes > TAIL_BYTES.max(size) {
             let Some(old) = self.tail.pop_front() else {
                 break;
@@ -548,9 +566,10 @@ impl<F: VfsFile> Scan<F> {
             // etcd never proposes a ConfChangeV2, and crashes if one is committed.
             Ok(EntryType::EntryConfChangeV2) | Err(_) => false,
         };
-        // Entries of another history may lie before a snapshot that is not committed yet.
-        let previous_term = if self.uncommitted.is_empty() {
-            self.index.term(index - 1).unwrap_or_default()
+        // Skip the term check while a snapshot is uncommitted: the previous entry may belong to the log that it
+        // replaces.
+        let previous_term = if self.uncommitted_snapshots.is_empty() {
+            self.locator.term(index - 1).unwrap_or_default()
         } else {
             0
         };
@@ -566,58 +585,62 @@ impl<F: VfsFile> Scan<F> {
         }
     }
 
-    /// Takes the snapshot records that are committed by now.
-    fn take_committed_records(&mut self) {
+    /// Processes the snapshot records that the current commit index covers.
+    fn process_committed_snapshots(&mut self) {
         let commit = self.hard_state.commit.unwrap_or_default();
-        let (committed, uncommitted): (Vec<SnapshotRecord>, _) =
-            std::mem::take(&mut self.uncommitted)
+        let (committed, uncommitted_snapshots): (Vec<SnapshotRecord>, _) =
+            std::mem::take(&mut self.uncommitted_snapshots)
                 .into_iter()
                 .partition(|record| record.mark.index <= commit);
-        self.uncommitted = uncommitted;
+        self.uncommitted_snapshots = uncommitted_snapshots;
         for record in committed {
             self.process_snapshot_record(record);
         }
     }
 
-    /// Processes a committed record. If the log has the entry that it stands for, later entries continue it. Otherwise
-    /// the snapshot came from another member, and the entries belong to another history.
+    /// Processes a committed snapshot record. If the log has the snapshot's last entry, the log stays valid. Otherwise
+    /// the snapshot was received from another member, and replaces the entries read so far.
     fn process_snapshot_record(&mut self, record: SnapshotRecord) {
         let SnapshotMark { index, term } = record.mark;
-        match self.index.term(index) {
+        match self.locator.term(index) {
+            // The log has the snapshot's last entry.
             Some(found) if found == term => {}
             // Entries that begin right after the snapshot belong to it, wherever the record is.
-            None if index + 1 == self.index.first() => self.index.set_base(term),
-            None if index < self.index.first() => {}
-            Some(_) if record.is_followed => {
-                self.index.rebase(index, term);
+            None if index + 1 == self.locator.first() => self.locator.set_term_before_first(term),
+            // The snapshot is older than the entries that are still in the log.
+            None if index < self.locator.first() => {}
+            // A received snapshot, whose following entries are already read. Drop only the old history before them.
+            Some(_) if record.has_following_entries => {
+                self.locator.rebase_on_snapshot(index, term);
                 self.drop_tail_through(index);
             }
+            // A received snapshot without following entries: the log restarts after it.
             _ => {
                 self.last_gap = None;
-                self.begin(Index::starting_after(index, term));
+                self.reset_entries(EntryLocator::starting_after(index, term));
             }
         }
         self.marks.push(record.mark);
-        let newest = self.start.as_ref().map_or(0, |start| start.mark.index);
-        if index <= self.at_most && index >= newest {
+        let start_index = self.start.as_ref().map_or(0, |start| start.mark.index);
+        if index <= self.state_index && index >= start_index {
             self.start = Some(record);
         }
     }
 
-    /// Called at the start of a segment named after `index`: entries from there on in earlier segments were dead by
-    /// then. This is how a restart at a snapshot ends the history before it, even if only some of that history's
-    /// segments are left.
-    fn truncate_before_segment(&mut self, index: u64) {
+    /// Drops the entries from `index` on, on reaching a segment with `index` in its name. They were already obsolete
+    /// when that segment was created. This discards the log that a received snapshot replaced, even if it is partly
+    /// deleted.
+    fn drop_entries_superseded_by_segment(&mut self, index: u64) {
         let index = index.max(1);
-        if index < self.index.first() {
-            self.begin(Index::from(index));
-        } else if index <= self.index.last() {
-            self.index.truncate_after(index - 1);
+        if index < self.locator.first() {
+            self.reset_entries(EntryLocator::starting_at(index));
+        } else if index <= self.locator.last() {
+            self.locator.truncate_after(index - 1);
             self.drop_tail_from(index);
         }
     }
 
-    /// Removes the entries from `index` on.
+    /// Removes the entries from `index` on from the in-memory tail.
     fn drop_tail_from(&mut self, index: u64) {
         while self.tail.back().is_some_and(|old| old.index >= Some(index)) {
             let old = self.tail.pop_back();
@@ -625,7 +648,7 @@ impl<F: VfsFile> Scan<F> {
         }
     }
 
-    /// Removes the entries up to `index`.
+    /// Removes the entries up to `index` from the in-memory tail.
     fn drop_tail_through(&mut self, index: u64) {
         while self
             .tail
@@ -637,30 +660,32 @@ impl<F: VfsFile> Scan<F> {
         }
     }
 
-    fn begin(&mut self, index: Index<F>) {
-        self.index = index;
+    /// Forgets all entries read so far, and continues with the empty `locator`.
+    fn reset_entries(&mut self, locator: EntryLocator<F>) {
+        self.locator = locator;
         self.tail.clear();
         self.tail_bytes = 0;
     }
 
     /// Checks that the log has no gap from its start on, and forgets what comes before.
     fn finish(&mut self) -> Result<(Metadata, SnapshotRecord), Error> {
-        let (commit, first, last) = (
-            self.hard_state.commit.unwrap_or_default(),
-            self.index.first(),
-            self.index.last(),
-        );
+        let commit = self.hard_state.commit.unwrap_or_default();
+        let first = self.locator.first();
+        let last = self.locator.last();
         let gap = |problem: String| Error::Gap {
             path: self.dir.clone(),
             problem,
         };
 
-        // Refusing to start is better than mistaking these entries for part of the old history.
+        // Refuse to start if entries continue a received snapshot that no hard state commits. They could be mistaken
+        // for part of the log that the snapshot replaces.
         let lacks_commit = |record: &&SnapshotRecord| {
             let SnapshotMark { index, term } = record.mark;
-            record.is_followed && self.index.term(index) != Some(term)
+            record.has_following_entries && self.locator.term(index) != Some(term)
         };
-        if let Some(SnapshotRecord { mark, .. }) = self.uncommitted.iter().find(lacks_commit) {
+        if let Some(SnapshotRecord { mark, .. }) =
+            self.uncommitted_snapshots.iter().find(lacks_commit)
+        {
             return Err(gap(format!(
                 "entries follow the snapshot at {}, and the state that commits it is missing",
                 mark.index
@@ -670,19 +695,20 @@ impl<F: VfsFile> Scan<F> {
         let start = match (self.start.take(), self.last_gap.take()) {
             (Some(start), _) if start.mark.index + 1 >= first => start,
             (Some(_), Some(last_gap)) => return Err(gap(last_gap)),
-            _ if self.at_most == u64::MAX => {
+            // The caller accepts any starting point, so the fault is in the log and not in the caller's state.
+            _ if self.state_index == u64::MAX => {
                 return Err(gap("no record says where it begins".to_owned()));
             }
             _ => {
                 return Err(Error::SnapshotNotFound {
                     path: self.dir.clone(),
-                    at_most: self.at_most,
+                    state_index: self.state_index,
                     first,
                 });
             }
         };
 
-        // A snapshot record that was taken stands for a committed entry, whatever a later state says.
+        // The snapshot's last entry is committed, even if a later hard state has a lower commit index.
         let commit = commit.max(start.mark.index);
         if commit > last {
             let problem = format!("entry {commit} is committed and the log ends at {last}");
@@ -691,27 +717,27 @@ impl<F: VfsFile> Scan<F> {
         let no_metadata = || gap("the metadata record is missing".to_owned());
         let metadata = self.metadata.ok_or_else(no_metadata)?;
 
-        let oldest = start.mark.index;
-        let continued = self
+        let start_index = start.mark.index;
+        let possible_starts = self
             .marks
             .iter()
             .map(|mark| mark.index)
             .filter(|index| index + 1 >= first);
-        self.continues = continued.min().unwrap_or(oldest);
-        self.index.drop_before(oldest + 1);
-        self.drop_tail_through(oldest);
-        self.marks.retain(|mark| mark.index >= oldest);
+        self.oldest_start_index = possible_starts.min().unwrap_or(start_index);
+        self.locator.drop_before(start_index + 1);
+        self.drop_tail_through(start_index);
+        self.marks.retain(|mark| mark.index >= start_index);
         Ok((metadata, start))
     }
 }
 
-/// The CRC chain after a record, if the record matches it. The first segment's CRC record sets the initial value.
-fn chain_after(chain: Option<u32>, record: &walpb::Record) -> Result<u32, String> {
+/// Checks a record's CRC and returns the running CRC after it. The first segment's CRC record sets the initial value.
+fn next_running_crc(running_crc: Option<u32>, record: &walpb::Record) -> Result<u32, String> {
     let found = record.crc.unwrap_or_default();
-    let before = match (chain, record.r#type) {
+    let before = match (running_crc, record.r#type) {
         (None, Some(frame::CRC)) => return Ok(found),
         (None, _) => return Err("the segment does not begin with a CRC record".to_owned()),
-        (Some(chain), _) => chain,
+        (Some(running_crc), _) => running_crc,
     };
     let data = record.data.as_deref().unwrap_or_default();
     let expected = crc32c::crc32c_append(before, data);
@@ -722,7 +748,7 @@ fn chain_after(chain: Option<u32>, record: &walpb::Record) -> Result<u32, String
     }
 }
 
-/// Rejects an index so large that the next one would overflow.
+/// Rejects the two largest indices, so that adding 1 or 2 to an index cannot overflow.
 fn check_index(index: Option<u64>) -> Result<u64, Problem> {
     let index = index.unwrap_or_default();
     if index < u64::MAX - 1 {

@@ -1,9 +1,9 @@
 //! Segment files: their names, how a new one is allocated, and the thread that fills the next one with zeros.
 //!
-//! A new segment reads as zeros, durably, before it is used: etcd's reader takes a zero length word for the end of the
-//! log. Allocated blocks read as zeros and cost nothing. But the first write to such a block changes the file's
-//! metadata, and each fdatasync then waits for a commit of the file system's journal. So under load a thread writes
-//! real zeros to the next segment before its use.
+//! A new segment must read as zeros, even after a crash: etcd's reader takes a zero length word for the end of the log.
+//! Allocated blocks read as zeros and cost nothing. But the first write to such a block changes the file's metadata,
+//! and each fdatasync then waits for a commit of the file system's journal. So under load a thread writes real zeros to
+//! the next segment before its use.
 
 use std::{
     io,
@@ -20,34 +20,38 @@ use std::{
 use crate::{Error, Vfs, VfsFile};
 
 /// Zeros are written and synced in pieces of this many bytes. It bounds how long a sync of the log waits behind them.
-const PIECE_BYTES: u64 = 1 << 20;
-/// Bytes of zeros in one write. Linux may cache a write as one large folio, and each later append and sync then walks all
-/// blocks of that folio.
-const WRITE_BYTES: usize = 64 << 10;
-/// Zeros written to the next segment for each byte appended to the current one. The next segment is filled when a
-/// quarter of the current one is used. An idle member fills nothing.
+const ZEROS_PER_SYNC: u64 = 1 << 20;
+/// Bytes of zeros in one write call. It is small because Linux may cache a write as one folio, and a large folio slows
+/// down every later append and sync in it.
+const ZEROS_PER_WRITE: usize = 64 << 10;
+/// Zeros written to the next segment for each byte appended to the current one. The next segment is thus complete once
+/// a quarter of the current one is used. An idle member fills nothing.
 const FILL_RATE: u64 = 4;
 /// Name of the segment that is filled ahead of its use.
 const NEXT_SEGMENT_NAME: &str = "0.tmp";
-/// Name of a segment that is allocated at the cut.
-const CUT_SEGMENT_NAME: &str = "cut.tmp";
+/// Name of a segment that is allocated only when it is needed.
+const ON_DEMAND_SEGMENT_NAME: &str = "cut.tmp";
 /// Names that an earlier process may have left: of this version, an earlier version, or etcd.
-const LEFTOVERS: [&str; 4] = [NEXT_SEGMENT_NAME, "1.tmp", "2.tmp", CUT_SEGMENT_NAME];
+const LEFTOVER_FILE_NAMES: [&str; 4] =
+    [NEXT_SEGMENT_NAME, "1.tmp", "2.tmp", ON_DEMAND_SEGMENT_NAME];
 /// No segment is prepared unless this many more would still fit on the disk. The last space of a nearly full disk is
 /// for the engine, which cannot wait.
 const RESERVED_SEGMENTS: u64 = 6;
 
 /// Name of a segment: its number in the sequence and the index of the first entry it may hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Name {
+pub(crate) struct SegmentName {
     pub seq: u64,
     pub index: u64,
 }
 
-impl Name {
+impl SegmentName {
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (seq, index) = text.strip_suffix(".wal")?.split_once('-')?;
-        let hex = |s: &str| (s.len() == 16).then(|| u64::from_str_radix(s, 16).ok())?;
+        let hex = |digits: &str| match digits.len() {
+            16 => u64::from_str_radix(digits, 16).ok(),
+            _ => None,
+        };
         Some(Self {
             seq: hex(seq)?,
             index: hex(index)?,
@@ -61,26 +65,26 @@ impl Name {
 
 /// An open segment. The log, its index and its readers share it.
 pub(crate) struct Segment<F> {
-    pub name: Name,
+    pub name: SegmentName,
     pub path: PathBuf,
     pub file: F,
-    /// Bytes of records in the segments before it, counted from the oldest one that was there when
-    /// the log was opened.
-    pub begin: u64,
+    /// The segment's position in the whole log: the bytes of records in earlier segments, counted from the oldest one
+    /// that existed when the log was opened.
+    pub start_offset: u64,
 }
 
 /// Extends a file with zeros, durably. Where the file system can allocate blocks, no data is written.
 pub(crate) fn extend<F: VfsFile>(file: &F, length: u64) -> io::Result<()> {
     file.allocate(length)?;
-    // Survives a power cut after the next write: without this sync the record could be kept and the length lost.
+    // Without this sync, a power cut after the next write could keep the record and lose the new length.
     file.sync_data()
 }
 
 fn write_zeros<F: VfsFile>(file: &F, range: Range<u64>) -> io::Result<()> {
-    let zeros = vec![0; WRITE_BYTES];
+    let zeros = vec![0; ZEROS_PER_WRITE];
     let end = range.end;
-    range.step_by(WRITE_BYTES).try_for_each(|offset| {
-        let length = (end - offset).min(WRITE_BYTES as u64);
+    range.step_by(ZEROS_PER_WRITE).try_for_each(|offset| {
+        let length = (end - offset).min(ZEROS_PER_WRITE as u64);
         file.write_at(&zeros[..length as usize], offset)
     })
 }
@@ -88,15 +92,15 @@ fn write_zeros<F: VfsFile>(file: &F, range: Range<u64>) -> io::Result<()> {
 /// Clears a file from `from` to its end and extends it to at least `length` bytes, durably. Returns the new length.
 /// Only pieces that hold other bytes than zeros are written: usually none.
 ///
-/// The file is not truncated first. After a power cut the shorter length could be there without the zeros. The file
-/// would then end inside a torn record, which the next start reports as damage.
+/// The file must not be truncated and regrown instead. A power cut could keep only the truncation, and the file would
+/// end inside a torn record, which the next start reports as damage.
 pub(crate) fn clear_end<F: VfsFile>(file: &F, from: u64, length: u64) -> io::Result<u64> {
     let file_len = file.len()?;
-    let zeros = vec![0; PIECE_BYTES as usize];
+    let zeros = vec![0; ZEROS_PER_SYNC as usize];
     let mut piece = zeros.clone();
     let mut offset = from;
     while offset < file_len {
-        let piece_len = (file_len - offset).min(PIECE_BYTES) as usize;
+        let piece_len = (file_len - offset).min(ZEROS_PER_SYNC) as usize;
         let read = file.read_at(&mut piece[..piece_len], offset)?;
         if read == 0 {
             break;
@@ -110,33 +114,33 @@ pub(crate) fn clear_end<F: VfsFile>(file: &F, from: u64, length: u64) -> io::Res
     if length > file_len {
         file.allocate(length)?;
     }
-    // Needed even if nothing was written: a process killed here may have left its zeros in the page cache only.
+    // Sync even if nothing was written: an earlier start may have been killed with its zeros still in the page cache.
     file.sync_data()?;
     Ok(length)
 }
 
-/// A file with a temporary name that reads as zeros, durably, and is to become a segment.
-pub(crate) struct Prepared<F> {
+/// A synced file of zeros with a temporary name, which will become a segment.
+pub(crate) struct PreparedSegment<F> {
     path: PathBuf,
     file: F,
     /// Zeros were written up to here. Later blocks are only allocated.
-    filled: u64,
+    zero_bytes: u64,
 }
 
-impl<F: VfsFile> Prepared<F> {
-    /// Whether zeros were written up to `bytes`.
-    pub(crate) fn is_filled(&self, bytes: u64) -> bool {
-        self.filled >= bytes
+impl<F: VfsFile> PreparedSegment<F> {
+    /// Whether zeros were written up to `segment_bytes`.
+    pub(crate) fn is_zero_filled(&self, segment_bytes: u64) -> bool {
+        self.zero_bytes >= segment_bytes
     }
 
-    /// Turns it into the segment `name` of `dir`, after `begin` bytes of earlier segments. It is renamed only after its
-    /// head is durable: a crash leaves a whole segment or none.
-    pub(crate) fn begin<V: Vfs<File = F>>(
+    /// Turns the file into the segment `name` of `dir`, which starts with the frames in `head`. The file is renamed
+    /// only after its head is durable, so a crash leaves a complete segment or none.
+    pub(crate) fn into_segment<V: Vfs<File = F>>(
         self,
         vfs: &V,
         dir: &Path,
-        name: Name,
-        begin: u64,
+        name: SegmentName,
+        start_offset: u64,
         head: &[u8],
     ) -> Result<Segment<F>, Error> {
         let written = self.file.write_at(head, 0);
@@ -154,38 +158,38 @@ impl<F: VfsFile> Prepared<F> {
             name,
             path,
             file: self.file,
-            begin,
+            start_offset,
         })
     }
 }
 
-/// Allocates a file that reads as `bytes` zeros, durably.
+/// Allocates and syncs a file that reads as `segment_bytes` zeros.
 fn prepare<V: Vfs>(
     vfs: &V,
     dir: &Path,
     name: &str,
-    bytes: u64,
-) -> Result<Prepared<V::File>, Error> {
+    segment_bytes: u64,
+) -> Result<PreparedSegment<V::File>, Error> {
     let path = dir.join(name);
     let file = vfs.create(&path).map_err(Error::io("create", &path))?;
     failpoint::WAL_BEFORE_FILL.hit();
-    let extended = extend(&file, bytes);
+    let extended = extend(&file, segment_bytes);
     if extended.is_err() {
         // Frees the blocks. The error from the allocation is the one to report.
         let _ = vfs.remove(&path);
     }
     extended.map_err(Error::io("allocate", &path))?;
     failpoint::WAL_AFTER_FILL.hit();
-    Ok(Prepared {
+    Ok(PreparedSegment {
         path,
         file,
-        filled: 0,
+        zero_bytes: 0,
     })
 }
 
 /// Where new segments come from.
 pub(crate) enum SegmentSource<V: Vfs> {
-    /// Allocated at the cut, without a thread: a simulation stays deterministic.
+    /// Allocated on demand, without a thread, so that the simulator stays deterministic.
     Inline,
     /// Filled with zeros by a thread, in step with appends.
     Background(FillerHandle<V>),
@@ -193,14 +197,14 @@ pub(crate) enum SegmentSource<V: Vfs> {
 
 /// The log's side of the thread that fills the next segment.
 pub(crate) struct FillerHandle<V: Vfs> {
-    /// `None` only while it is dropped.
+    /// The channel to the thread. It is `None` only during `drop`.
     commands: Option<Sender<FillerCommand<V>>>,
-    /// `None` only while it is dropped.
+    /// The thread. It is `None` only during `drop`.
     thread: Option<thread::JoinHandle<()>>,
     /// Whether the next segment is filled to its end.
-    is_filled: Arc<AtomicBool>,
-    /// Length of a piece of zeros, in bytes.
-    piece: u64,
+    is_zero_filled: Arc<AtomicBool>,
+    /// How many zeros the thread writes between two syncs.
+    piece_bytes: u64,
     /// Bytes appended since the last command to the thread.
     appended: u64,
 }
@@ -209,12 +213,12 @@ pub(crate) struct FillerHandle<V: Vfs> {
 enum FillerCommand<V: Vfs> {
     /// Write this many more zeros to the next segment.
     Fill(u64),
-    /// Hand the next segment over as it is.
+    /// Reply with the next segment, even if it is only partly filled.
     Take(SyncSender<TakeResult<V>>),
 }
 
-/// The thread's answer at a cut: the next segment if there is one, or an error that ends the log.
-type TakeResult<V> = Result<Option<Prepared<<V as Vfs>::File>>, Error>;
+/// The filler thread's reply to `Take`: the next segment if there is one, or a fatal error.
+type TakeResult<V> = Result<Option<PreparedSegment<<V as Vfs>::File>>, Error>;
 
 impl<V: Vfs> Drop for FillerHandle<V> {
     /// Waits for the thread: it must not still be writing when the log is opened again.
@@ -222,7 +226,7 @@ impl<V: Vfs> Drop for FillerHandle<V> {
         // The thread ends when its channel is closed.
         drop(self.commands.take());
         if let Some(thread) = self.thread.take() {
-            // It can only have panicked, and the log is closed either way.
+            // `join` fails only if the thread panicked, and the log is closed either way.
             let _ = thread.join();
         }
     }
@@ -234,22 +238,26 @@ impl<V: Vfs> SegmentSource<V> {
     }
 
     /// Starts the thread. It ends when the returned value is dropped.
-    pub(crate) fn in_background(vfs: &Arc<V>, dir: &Path, bytes: u64) -> Result<Self, Error> {
-        for name in LEFTOVERS {
-            // Usually there is none. One that cannot be removed is overwritten later.
+    pub(crate) fn in_background(
+        vfs: &Arc<V>,
+        dir: &Path,
+        segment_bytes: u64,
+    ) -> Result<Self, Error> {
+        for name in LEFTOVER_FILE_NAMES {
+            // Usually the file does not exist. If it cannot be removed, it is overwritten later.
             let _ = vfs.remove(&dir.join(name));
         }
         let (commands, inbox) = channel();
-        let is_filled = Arc::new(AtomicBool::new(false));
-        let piece = PIECE_BYTES.min(bytes);
+        let is_zero_filled = Arc::new(AtomicBool::new(false));
+        let piece_bytes = ZEROS_PER_SYNC.min(segment_bytes);
         let filler = Filler {
             vfs: Arc::clone(vfs),
             dir: dir.to_path_buf(),
-            bytes,
-            piece,
-            next: None,
-            target_filled: 0,
-            is_filled: Arc::clone(&is_filled),
+            segment_bytes,
+            piece_bytes,
+            next_segment: None,
+            target_zero_bytes: 0,
+            is_zero_filled: Arc::clone(&is_zero_filled),
         };
         let thread = thread::Builder::new()
             .name("wal-prepare".into())
@@ -258,8 +266,8 @@ impl<V: Vfs> SegmentSource<V> {
         Ok(SegmentSource::Background(FillerHandle {
             commands: Some(commands),
             thread: Some(thread),
-            is_filled,
-            piece,
+            is_zero_filled,
+            piece_bytes,
             appended: 0,
         }))
     }
@@ -271,7 +279,7 @@ impl<V: Vfs> SegmentSource<V> {
         };
         filler.appended += bytes;
         let zeros = filler.appended.saturating_mul(FILL_RATE);
-        if zeros >= filler.piece
+        if zeros >= filler.piece_bytes
             && let Some(commands) = &filler.commands
         {
             filler.appended = 0;
@@ -281,57 +289,62 @@ impl<V: Vfs> SegmentSource<V> {
     }
 
     /// Whether the next segment is ready and filled with zeros.
-    pub(crate) fn is_filled(&self) -> bool {
+    pub(crate) fn is_zero_filled(&self) -> bool {
         match self {
             SegmentSource::Inline => false,
-            SegmentSource::Background(filler) => filler.is_filled.load(Ordering::Relaxed),
+            SegmentSource::Background(filler) => filler.is_zero_filled.load(Ordering::Relaxed),
         }
     }
 
+    /// Returns the file for the next segment: the one that the thread prepared, or else a newly allocated one.
     pub(crate) fn next(
         &mut self,
         vfs: &V,
         dir: &Path,
-        bytes: u64,
-    ) -> Result<Prepared<V::File>, Error> {
+        segment_bytes: u64,
+    ) -> Result<PreparedSegment<V::File>, Error> {
         let prepared = match self {
             SegmentSource::Inline => Ok(None),
             SegmentSource::Background(filler) => {
                 filler.appended = 0;
-                let (reply, ready) = sync_channel(1);
+                let (reply_sender, reply) = sync_channel(1);
                 let sent = filler
                     .commands
                     .as_ref()
-                    .and_then(|commands| commands.send(FillerCommand::Take(reply)).ok());
-                sent.and_then(|()| ready.recv().ok())
+                    .and_then(|commands| commands.send(FillerCommand::Take(reply_sender)).ok());
+                // Without a reply the thread has ended, after an earlier error or a panic.
+                sent.and_then(|()| reply.recv().ok())
                     .unwrap_or(Err(Error::Poisoned))
             }
         };
-        // The disk may have been full earlier and have space now.
-        prepared?.map_or_else(|| prepare(vfs, dir, CUT_SEGMENT_NAME, bytes), Ok)
+        match prepared? {
+            Some(prepared) => Ok(prepared),
+            // No segment is prepared, for example because the disk was nearly full. It may have space now.
+            None => prepare(vfs, dir, ON_DEMAND_SEGMENT_NAME, segment_bytes),
+        }
     }
 }
 
-/// The thread that fills the next segment.
+/// The thread that writes zeros to the next segment, so that later syncs of it change no file metadata.
 struct Filler<V: Vfs> {
     vfs: Arc<V>,
     dir: PathBuf,
-    /// Length of a segment.
-    bytes: u64,
-    piece: u64,
-    next: Option<Prepared<V::File>>,
+    segment_bytes: u64,
+    piece_bytes: u64,
+    next_segment: Option<PreparedSegment<V::File>>,
     /// How many zeros the next segment should have by now.
-    target_filled: u64,
-    is_filled: Arc<AtomicBool>,
+    target_zero_bytes: u64,
+    is_zero_filled: Arc<AtomicBool>,
 }
 
 impl<V: Vfs> Filler<V> {
     fn run(mut self, commands: &Receiver<FillerCommand<V>>) {
         let mut error_to_report = None;
         loop {
-            let filled = self.next.as_ref().map_or(0, |next| next.filled);
-            let is_behind =
-                error_to_report.is_none() && filled < self.target_filled.min(self.bytes);
+            let filled = self.next_segment.as_ref().map_or(0, |next| next.zero_bytes);
+            let is_behind = error_to_report.is_none()
+                && filled < self.target_zero_bytes.min(self.segment_bytes);
+            // With zeros left to write, only check for a command. Otherwise sleep until one arrives.
             let command = if is_behind {
                 commands.try_recv()
             } else {
@@ -342,22 +355,23 @@ impl<V: Vfs> Filler<V> {
 
             match command {
                 Ok(FillerCommand::Fill(zeros)) => {
-                    self.target_filled = self.target_filled.saturating_add(zeros)
+                    self.target_zero_bytes = self.target_zero_bytes.saturating_add(zeros)
                 }
                 Ok(FillerCommand::Take(reply)) => {
-                    self.is_filled.store(false, Ordering::Relaxed);
-                    self.target_filled = 0;
-                    let ready = error_to_report
-                        .take()
-                        .map_or_else(|| Ok(self.next.take()), Err);
-                    let is_last = ready.is_err();
+                    self.is_zero_filled.store(false, Ordering::Relaxed);
+                    self.target_zero_bytes = 0;
+                    let result = match error_to_report.take() {
+                        Some(error) => Err(error),
+                        None => Ok(self.next_segment.take()),
+                    };
+                    let has_failed = result.is_err();
                     // The receiver is gone if the log was dropped.
-                    if reply.send(ready).is_err() || is_last {
+                    if reply.send(result).is_err() || has_failed {
                         return;
                     }
                 }
                 Err(TryRecvError::Empty) => match self.fill() {
-                    // The disk filled up after the check. Retried after more appends.
+                    // The disk filled up after the check for free space. Filling is retried after more appends.
                     Err(error) if error.is_full_disk() => self.discard(),
                     filled => error_to_report = filled.err(),
                 },
@@ -368,44 +382,46 @@ impl<V: Vfs> Filler<V> {
 
     /// Writes one more piece of zeros. A crash leaves a temporary file, which the next start removes.
     fn fill(&mut self) -> Result<(), Error> {
-        let next = match self.next.take() {
-            Some(next) => self.next.insert(next),
-            None if has_free_space(&*self.vfs, &self.dir, self.bytes)? => {
-                let next = prepare(&*self.vfs, &self.dir, NEXT_SEGMENT_NAME, self.bytes)?;
-                self.next.insert(next)
+        let next = match self.next_segment.take() {
+            Some(next) => self.next_segment.insert(next),
+            None if has_free_space(&*self.vfs, &self.dir, self.segment_bytes)? => {
+                let next = prepare(&*self.vfs, &self.dir, NEXT_SEGMENT_NAME, self.segment_bytes)?;
+                self.next_segment.insert(next)
             }
             None => {
-                self.target_filled = 0;
+                // The disk is nearly full. Do nothing until more appends raise the target again.
+                self.target_zero_bytes = 0;
                 return Ok(());
             }
         };
-        let piece = self.piece.min(self.bytes - next.filled);
-        let written = write_zeros(&next.file, next.filled..next.filled + piece);
+        let piece = self.piece_bytes.min(self.segment_bytes - next.zero_bytes);
+        let written = write_zeros(&next.file, next.zero_bytes..next.zero_bytes + piece);
         // Each piece is synced: one long writeback would delay the log's own syncs.
         written
             .and_then(|()| next.file.sync_data())
             .map_err(Error::io("fill", &next.path))?;
-        next.filled += piece;
-        let is_filled = next.filled == self.bytes;
-        self.is_filled.store(is_filled, Ordering::Relaxed);
+        next.zero_bytes += piece;
+        let is_zero_filled = next.zero_bytes == self.segment_bytes;
+        self.is_zero_filled.store(is_zero_filled, Ordering::Relaxed);
         Ok(())
     }
 
     /// Removes the next segment and frees its space.
     fn discard(&mut self) {
-        self.target_filled = 0;
-        if let Some(next) = self.next.take() {
+        self.target_zero_bytes = 0;
+        if let Some(next) = self.next_segment.take() {
             // If this fails, the next start removes it.
             let _ = self.vfs.remove(&next.path);
         }
     }
 }
 
-fn has_free_space<V: Vfs>(vfs: &V, dir: &Path, bytes: u64) -> Result<bool, Error> {
+/// Whether the disk has space for one more segment in addition to [`RESERVED_SEGMENTS`].
+fn has_free_space<V: Vfs>(vfs: &V, dir: &Path, segment_bytes: u64) -> Result<bool, Error> {
     let free = vfs
         .free_bytes(dir)
         .map_err(Error::io("check the free space in", dir))?;
-    Ok(free >= bytes.saturating_mul(RESERVED_SEGMENTS + 1))
+    Ok(free >= segment_bytes.saturating_mul(RESERVED_SEGMENTS + 1))
 }
 
 #[cfg(test)]
@@ -414,13 +430,13 @@ mod tests {
 
     #[test]
     fn segment_names_match_etcd() {
-        let name = Name {
+        let name = SegmentName {
             seq: 3,
             index: 0xab_cdef,
         };
         let text = "0000000000000003-0000000000abcdef.wal";
         assert_eq!(name.path(Path::new("")), Path::new(text));
-        assert_eq!(Name::parse(text), Some(name));
+        assert_eq!(SegmentName::parse(text), Some(name));
         for bad in [
             "0.tmp",
             "0000000000000003-0000000000abcdef.wal.broken",
@@ -428,7 +444,7 @@ mod tests {
             "000000000000000g-0000000000abcdef.wal",
             "00000000000000030000000000abcdef.wal",
         ] {
-            assert_eq!(Name::parse(bad), None, "{bad}");
+            assert_eq!(SegmentName::parse(bad), None, "{bad}");
         }
     }
 }

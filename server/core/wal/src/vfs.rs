@@ -1,4 +1,4 @@
-//! The file system below the log.
+//! The file system that the log uses: its traits, and their implementation on the operating system.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -19,8 +19,8 @@ const FILE_MODE: u32 = 0o600;
 /// Mode of the log's directory, as etcd's.
 const DIR_MODE: u32 = 0o700;
 
-/// A file system as far as the log needs one. Every change is only durable after the matching
-/// sync: data and length by [`VfsFile::sync_data`], names by [`Vfs::sync_dir`] of their directory.
+/// The file system operations that the log needs. A change is durable only after the matching sync: data and length by
+/// [`VfsFile::sync_data`], and names by [`Vfs::sync_dir`] of their directory.
 pub trait Vfs: Send + Sync + 'static {
     /// An open file.
     type File: VfsFile;
@@ -56,7 +56,7 @@ pub trait VfsFile: Send + Sync + 'static {
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()>;
     /// Makes content and length durable.
     fn sync_data(&self) -> io::Result<()>;
-    /// Cuts the file, or grows it with zeros.
+    /// Truncates the file, or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
     /// Extends the file to `len` bytes that read as zeros. Allocates their blocks if the file system can.
     fn allocate(&self, len: u64) -> io::Result<()> {
@@ -68,7 +68,7 @@ pub trait VfsFile: Send + Sync + 'static {
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// Whether the file is known to have no name any more.
+    /// Whether the file is known to be deleted, with no hard link left.
     fn is_deleted(&self) -> bool {
         false
     }
@@ -81,7 +81,7 @@ pub struct OsVfs {
 }
 
 impl OsVfs {
-    /// The normal one.
+    /// A file system that really syncs.
     pub fn new() -> Self {
         Self::default()
     }
@@ -122,13 +122,14 @@ enum Lock {
 impl Lock {
     fn take(self, file: &File) -> Result<(), fs::TryLockError> {
         self.flock(file)?;
-        if self.ofd(file).is_ok() {
+        if self.ofd_lock(file).is_ok() {
             return Ok(());
         }
-        // Either an etcd holds the lock, or the file system treats the first lock as another process's, as SMB does.
-        // Only in the second case the OFD lock succeeds once the first one is released, and it is enough there.
+        // The OFD lock failed. Either an etcd holds it, or the file system treats our own `flock` as another process's
+        // lock, as SMB does. In that second case the OFD lock succeeds once the `flock` is released, and is enough.
+        // Retaking the `flock` is only a best effort.
         file.unlock().map_err(fs::TryLockError::Error)?;
-        self.ofd(file)?;
+        self.ofd_lock(file)?;
         let _ = self.flock(file);
         Ok(())
     }
@@ -140,7 +141,7 @@ impl Lock {
         }
     }
 
-    fn ofd(self, file: &File) -> Result<(), fs::TryLockError> {
+    fn ofd_lock(self, file: &File) -> Result<(), fs::TryLockError> {
         let kind = match self {
             Self::Shared => libc::F_RDLCK,
             Self::Exclusive => libc::F_WRLCK,
@@ -200,7 +201,7 @@ impl Vfs for OsVfs {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(dir)? {
-            // A name that is not UTF-8 is none of ours.
+            // The log creates only UTF-8 names, so others are skipped.
             if let Ok(name) = entry?.file_name().into_string() {
                 names.push(name);
             }
@@ -220,6 +221,7 @@ impl Vfs for OsVfs {
         let parent = match dir.parent() {
             Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
             Some(parent) => parent,
+            // The root directory always exists.
             None => return Ok(()),
         };
         let exists = dir.is_dir();
@@ -232,11 +234,11 @@ impl Vfs for OsVfs {
         if self.no_sync || (exists && is_mount(dir, parent)?) {
             return Ok(());
         }
-        // Also when it already existed: its creator may have crashed before this step.
+        // Sync the parent even if the directory existed: its creator may have crashed before this step.
         match File::open(parent) {
             Ok(parent) => parent.sync_all(),
-            // The parent is not readable. Most file systems make a new directory's name durable together with the
-            // directory.
+            // The parent is not readable, so sync the directory itself. On most file systems that also makes its entry
+            // in the parent durable.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 File::open(dir)?.sync_all()
             }
@@ -250,12 +252,12 @@ impl Vfs for OsVfs {
 
     fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
         let disk = statvfs(dir)?;
-        // Some file systems keep a part for root.
+        // `f_bavail` excludes the blocks that some file systems reserve for root.
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
     }
 }
 
-/// Whether `dir` is a mount point. Its name in `parent` was then not created by us.
+/// Whether `dir` is a mount point. Cairn did not create such a directory, so its parent needs no sync.
 fn is_mount(dir: &Path, parent: &Path) -> io::Result<bool> {
     Ok(fs::metadata(dir)?.dev() != fs::metadata(parent)?.dev())
 }
@@ -268,8 +270,8 @@ pub struct OsFile {
 }
 
 impl Drop for OsFile {
-    /// Releases the locks explicitly, because a start opens the log more than once. Closing the file can release them
-    /// late: FUSE does it in the background, and a child process holds a copy of the descriptor until its exec.
+    /// Releases the `flock` and the OFD lock at once, so that the log can be reopened. Closing the file can release
+    /// them late: FUSE does it in the background, and a child process holds a copy of the descriptor until its exec.
     fn drop(&mut self) {
         let _ = self.file.unlock();
         let _ = set_ofd_lock(&self.file, libc::F_UNLCK);
@@ -278,16 +280,19 @@ impl Drop for OsFile {
 
 impl VfsFile for OsFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        let mut done = 0;
-        while done < buf.len() {
-            match self.file.read_at(&mut buf[done..], offset + done as u64) {
+        let mut filled = 0;
+        while filled < buf.len() {
+            match self
+                .file
+                .read_at(&mut buf[filled..], offset + filled as u64)
+            {
                 Ok(0) => break,
-                Ok(n) => done += n,
+                Ok(n) => filled += n,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(done)
+        Ok(filled)
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
@@ -307,7 +312,7 @@ impl VfsFile for OsFile {
 
     fn allocate(&self, len: u64) -> io::Result<()> {
         match fallocate(&self.file, FallocateFlags::empty(), 0, len) {
-            // Falls back as etcd does: some file systems cannot allocate, and some are interrupted often. A later write
+            // Falls back as etcd does, if the file system lacks `fallocate` or a signal interrupts it. A later write
             // may then find the disk full. That ends the process, and no acknowledged write is lost.
             Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::INTR) => self.file.set_len(len),
             reserved => Ok(reserved?),

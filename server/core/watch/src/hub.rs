@@ -1,4 +1,4 @@
-//! The hub itself. Its methods are short and never block; the server holds a lock around it.
+//! The hub, which routes events to watchers. Its methods are short and never block; the server holds a lock around it.
 
 mod catch_up;
 
@@ -14,32 +14,32 @@ use rustc_hash::FxHashMap;
 
 pub use self::catch_up::History;
 use crate::{
-    index::{Demand, Index, InterestKey},
+    index::{Demand, Index, InterestId},
     memory::MemoryBudget,
     stream::{Stream, event_bytes},
-    watcher::{Interest, KeyReservations, Keys, Watcher, WatcherKey},
+    watcher::{Interest, KeyReservations, Keys, Watcher, WatcherHandle},
 };
 
 /// Maximum size of the events queued in a stream, in bytes. Beyond it the stream's watchers fall back to history. So a
 /// slow watcher holds at most this much memory, plus one batch.
-const STREAM_BYTES: usize = 4 << 20;
+const MAX_STREAM_BYTES: usize = 4 << 20;
 /// The default memory budget of all streams together, in bytes. Beyond it any stream with queued events counts as full,
 /// so each slow client adds at most one batch.
-const HUB_BYTES: usize = 128 << 20;
+const DEFAULT_BUDGET_BYTES: usize = 128 << 20;
 /// A watcher's keys count toward the memory budget if they have at least this many bytes.
 const MIN_LONG_KEY_BYTES: usize = 1 << 10;
 /// Long keys may use the memory budget divided by this number. Events need the rest.
 const LONG_KEYS_DIVISOR: usize = 2;
-/// Maximum number of changes, and bytes of their events, that pass through the hub at once. A client decides how large a
-/// batch is, and all streams wait for the hub's lock.
+/// Maximum number of changes, and bytes of their events, that pass through the hub at once. All streams wait for the
+/// hub's lock meanwhile, so watchers read a larger batch from history instead.
 const MAX_BATCH_CHANGES: usize = 32 << 10;
 const MAX_BATCH_BYTES: usize = 32 << 20;
-/// A watch ID that means no watcher, or all of the stream.
+/// The watch ID of a rejected create request, and of a progress response for all watchers of a stream.
 const NO_WATCHER: i64 = -1;
 
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
-const TOO_MANY: &str = "etcdserver: too many requests";
+const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
 /// Identifies a stream in the hub; never reused.
@@ -65,18 +65,18 @@ pub struct Gauges {
 pub struct PublishOutcome {
     /// The streams that have something to send.
     pub wake: Vec<StreamId>,
-    /// Whether watchers must now read the batch from history, although their streams are not full.
+    /// Whether the caller must start a catch-up: watchers became unsynced although their streams are not full.
     pub behind: bool,
 }
 
 /// Events for the watchers of one interest, encoded on first use.
-struct Batch<'a> {
+struct FilteredEvents<'a> {
     interest: Arc<Interest>,
     events: Vec<&'a Event>,
     encoded: Option<Events>,
 }
 
-impl<'a> Batch<'a> {
+impl<'a> FilteredEvents<'a> {
     fn new(interest: Arc<Interest>, events: Vec<&'a Event>) -> Self {
         Self {
             interest,
@@ -87,7 +87,7 @@ impl<'a> Batch<'a> {
 
     fn encoded(&mut self, budget: &MemoryBudget) -> Events {
         let encoded = &mut self.encoded;
-        let encode = || budget.count_events(self.interest.encode(&self.events));
+        let encode = || budget.reserve_events(self.interest.encode(&self.events));
         encoded.get_or_insert_with(encode).clone()
     }
 }
@@ -100,73 +100,76 @@ pub struct Hub {
     /// The approximate fragment size in bytes, for watchers that requested fragments.
     fragment_bytes: usize,
     /// Maximum size of the events queued in a stream, in bytes.
-    stream_bytes: usize,
-    /// Maximum number of changes in a batch that watchers do not read from history.
-    batch_changes: usize,
+    max_stream_bytes: usize,
+    /// Watchers read a batch with more changes than this from history.
+    max_batch_changes: usize,
     budget: MemoryBudget,
     /// The memory that watchers' long keys hold.
     long_key_budget: MemoryBudget,
     streams: FxHashMap<StreamId, Stream>,
-    watchers: FxHashMap<WatcherKey, Watcher>,
+    watchers: FxHashMap<WatcherHandle, Watcher>,
     /// Synced watchers.
     index: Index,
-    /// Unsynced watchers, by the place that they read next.
-    unsynced: BTreeSet<(Revision, WatcherKey)>,
-    next_key: u64,
-    events: u64,
+    /// Unsynced watchers, by the revision that they read next.
+    unsynced: BTreeSet<(Revision, WatcherHandle)>,
+    /// The last ID that was given to a stream or a watcher.
+    last_id: u64,
+    /// The number of events sent since the start.
+    sent_event_count: u64,
     /// Whether a compacted watcher's ID stays in use until its client cancels it.
-    holds_ids: bool,
+    holds_compacted_ids: bool,
 }
 
 impl Hub {
-    /// A hub at a revision.
+    /// A hub at a revision. Watchers that ask for fragments get responses of about `fragment_bytes` at most.
     pub fn new(revision: i64, fragment_bytes: usize) -> Self {
         Self {
             revision,
             fragment_bytes,
-            stream_bytes: STREAM_BYTES,
-            batch_changes: MAX_BATCH_CHANGES,
-            budget: MemoryBudget::new(HUB_BYTES),
-            long_key_budget: MemoryBudget::new(HUB_BYTES / LONG_KEYS_DIVISOR),
+            max_stream_bytes: MAX_STREAM_BYTES,
+            max_batch_changes: MAX_BATCH_CHANGES,
+            budget: MemoryBudget::new(DEFAULT_BUDGET_BYTES),
+            long_key_budget: MemoryBudget::new(DEFAULT_BUDGET_BYTES / LONG_KEYS_DIVISOR),
             streams: FxHashMap::default(),
             watchers: FxHashMap::default(),
             index: Index::default(),
             unsynced: BTreeSet::new(),
-            next_key: 0,
-            events: 0,
-            holds_ids: false,
+            last_id: 0,
+            sent_event_count: 0,
+            holds_compacted_ids: false,
         }
     }
 
-    /// Sets the bytes of events that a stream queues before its watchers read history. For the simulator, which has few
-    /// events.
-    pub fn limit_streams(&mut self, bytes: usize) {
-        self.stream_bytes = bytes;
+    /// Sets the bytes of events that a stream queues before its watchers become unsynced. The simulator lowers it,
+    /// because it has few events.
+    pub fn set_max_stream_bytes(&mut self, bytes: usize) {
+        self.max_stream_bytes = bytes;
     }
 
-    /// Sets the number of changes beyond which watchers read a batch from history. For the simulator too.
-    pub fn limit_batches(&mut self, changes: usize) {
-        self.batch_changes = changes;
+    /// Sets the number of changes beyond which watchers read a batch from history. For the simulator, whose batches are
+    /// small.
+    pub fn set_max_batch_changes(&mut self, changes: usize) {
+        self.max_batch_changes = changes;
     }
 
-    /// Keeps a compacted watcher's ID in use until its client cancels it, as in etcd. The simulator's clients reuse it
-    /// at once.
-    pub fn hold_ids(&mut self) {
-        self.holds_ids = true;
+    /// Keeps a compacted watcher's ID in use until its client cancels it, as in etcd. This is not the default, because
+    /// the simulator's clients reuse the ID at once.
+    pub fn hold_compacted_ids(&mut self) {
+        self.holds_compacted_ids = true;
     }
 
-    /// Sets the memory budget of all streams, in bytes. Beyond it only streams without queued events get more.
-    pub fn limit_total(&mut self, bytes: usize) {
+    /// Sets the memory budget of all streams, in bytes. Beyond it, only streams without queued events get new events.
+    pub fn set_memory_budget(&mut self, bytes: usize) {
         self.budget.limit = bytes;
         self.long_key_budget.limit = bytes / LONG_KEYS_DIVISOR;
     }
 
     /// Opens a stream.
     pub fn open_stream(&mut self) -> StreamId {
-        self.next_key += 1;
+        self.last_id += 1;
         let stream = Stream::new(&self.budget);
-        self.streams.insert(self.next_key, stream);
-        self.next_key
+        self.streams.insert(self.last_id, stream);
+        self.last_id
     }
 
     /// Closes a stream with all its watchers.
@@ -174,8 +177,8 @@ impl Hub {
         let Some(stream) = self.streams.remove(&id) else {
             return;
         };
-        for key in stream.watchers.into_values() {
-            self.remove_watcher(key);
+        for handle in stream.watchers.into_values() {
+            self.remove_watcher(handle);
         }
     }
 
@@ -196,14 +199,16 @@ impl Hub {
 
     /// Creates a watcher and returns its ID, or `None` if it is rejected. Either way the response is queued in the
     /// stream.
-    pub fn create(&mut self, stream_id: StreamId, r: &WatchCreateRequest) -> Option<i64> {
+    pub fn create(&mut self, stream_id: StreamId, request: &WatchCreateRequest) -> Option<i64> {
         let header = header(self.revision);
         let stream = self.streams.get_mut(&stream_id)?;
-        let same_id = stream.watchers.get(&r.watch_id);
-        let is_taken = same_id.is_some_and(|key| self.holds_ids || self.watchers.contains_key(key));
-        let validated = validate_create(r, is_taken).and_then(|keys| {
+        // A compacted watcher is still listed in its stream, but no longer in the hub. Its ID is free by default.
+        let existing_watcher = stream.watchers.get(&request.watch_id);
+        let is_taken = existing_watcher
+            .is_some_and(|handle| self.holds_compacted_ids || self.watchers.contains_key(handle));
+        let validated = validate_create(request, is_taken).and_then(|keys| {
             Ok((
-                reserve_keys(&keys, &self.budget, &self.long_key_budget)?,
+                reserve_key_memory(&keys, &self.budget, &self.long_key_budget)?,
                 keys,
             ))
         });
@@ -215,7 +220,8 @@ impl Hub {
             }
         };
 
-        let id = match r.watch_id {
+        // The ID 0 asks the server to choose one: the next that is free in the stream.
+        let id = match request.watch_id {
             0 => {
                 while stream.watchers.contains_key(&stream.next_id) {
                     stream.next_id += 1;
@@ -226,10 +232,10 @@ impl Hub {
             id => id,
         };
 
-        let mut watcher = Watcher::new(stream_id, id, keys, r);
-        watcher.held = reservations;
-        watcher.is_synced = r.start_revision == 0 || r.start_revision > self.revision;
-        watcher.next = Revision::start(match r.start_revision {
+        let mut watcher = Watcher::new(stream_id, id, keys, request);
+        watcher.key_reservations = reservations;
+        watcher.is_synced = request.start_revision == 0 || request.start_revision > self.revision;
+        watcher.next = Revision::start(match request.start_revision {
             0 => self.revision + 1,
             start => start,
         });
@@ -240,25 +246,25 @@ impl Hub {
             ..WatchResponse::default()
         });
 
-        self.next_key += 1;
-        let key = self.next_key;
-        stream.watchers.insert(id, key);
+        self.last_id += 1;
+        let handle = self.last_id;
+        stream.watchers.insert(id, handle);
         if watcher.is_synced {
-            self.index.insert(key, &watcher.interest)
+            self.index.insert(handle, &watcher.interest)
         } else {
-            self.unsynced.insert((watcher.next, key));
+            self.unsynced.insert((watcher.next, handle));
         }
-        self.watchers.insert(key, watcher);
+        self.watchers.insert(handle, watcher);
         Some(id)
     }
 
-    /// Cancels a watcher; an unknown one is ignored, as in etcd.
+    /// Cancels a watcher for its client, so without a reason. An unknown one is ignored, as in etcd.
     pub fn cancel(&mut self, stream: StreamId, watch_id: i64) {
         self.end_watcher(stream, watch_id, "");
     }
 
-    /// Cancels a watcher with a reason, and drops its queued events. Its ID is freed at once: a second cancel response
-    /// would end Go's client.
+    /// Cancels a watcher on the server's behalf, and drops its queued events. Its ID is freed at once, so that the
+    /// client's own cancel request is ignored: Go's client fails on a second cancel response.
     pub fn revoke(&mut self, stream_id: StreamId, watch_id: i64, reason: &str) {
         if let Some(stream) = self.streams.get_mut(&stream_id) {
             stream.drop_events(watch_id);
@@ -271,7 +277,7 @@ impl Hub {
         let Some(stream) = self.streams.get_mut(&stream) else {
             return;
         };
-        let Some(key) = stream.watchers.remove(&watch_id) else {
+        let Some(handle) = stream.watchers.remove(&watch_id) else {
             return;
         };
         let canceled = WatchResponse {
@@ -281,19 +287,19 @@ impl Hub {
             cancel_reason: reason.to_owned(),
             ..WatchResponse::default()
         };
-        stream.push_last(key, canceled);
-        self.remove_watcher(key);
+        stream.push_cancellation(handle, canceled);
+        self.remove_watcher(handle);
     }
 
     /// Whether a stream has an active watcher with this ID.
     pub fn has_watcher(&self, stream: StreamId, watch_id: i64) -> bool {
         let stream = self.streams.get(&stream);
-        let key = stream.and_then(|stream| stream.watchers.get(&watch_id));
-        key.is_some_and(|key| self.watchers.contains_key(key))
+        let handle = stream.and_then(|stream| stream.watchers.get(&watch_id));
+        handle.is_some_and(|handle| self.watchers.contains_key(handle))
     }
 
     /// Queues one progress response for the whole stream, if all its watchers have every event so far. A compacted
-    /// watcher never has.
+    /// watcher prevents the response until its client cancels it.
     pub fn request_progress(&mut self, stream: StreamId) {
         let revision = self.revision;
         let Some(stream) = self.streams.get_mut(&stream) else {
@@ -301,7 +307,11 @@ impl Hub {
         };
         let mut keys = stream.watchers.values();
         let watchers = &self.watchers;
-        let is_up_to_date = |key| watchers.get(key).is_some_and(|w| w.is_up_to_date(revision));
+        let is_up_to_date = |handle| {
+            watchers
+                .get(handle)
+                .is_some_and(|watcher| watcher.is_up_to_date(revision))
+        };
         if !stream.watchers.is_empty() && keys.all(is_up_to_date) {
             stream.push(WatchResponse {
                 header: header(revision),
@@ -318,10 +328,11 @@ impl Hub {
             return;
         };
         let mut idle = Vec::new();
-        for key in stream.watchers.values() {
-            let Some(watcher) = self.watchers.get_mut(key) else {
+        for handle in stream.watchers.values() {
+            let Some(watcher) = self.watchers.get_mut(handle) else {
                 continue;
             };
+            // The watcher counts as idle again until its next event.
             let was_idle = std::mem::replace(&mut watcher.is_idle, true);
             if watcher.progress_notify && was_idle && watcher.is_up_to_date(self.revision) {
                 idle.push(watcher.id);
@@ -336,7 +347,8 @@ impl Hub {
         }
     }
 
-    /// Queues progress notifications for all streams. For the simulator, where they share one clock.
+    /// Queues progress notifications for all streams. The simulator uses this in place of the server's timer per
+    /// stream.
     pub fn progress_tick(&mut self) {
         let streams: Vec<StreamId> = self.streams.keys().copied().collect();
         for stream in streams {
@@ -344,12 +356,12 @@ impl Hub {
         }
     }
 
-    /// What the next call of [`Hub::publish`] needs of a batch, unless the hub changes before it. For
+    /// Which events of a batch the next [`Hub::publish`] needs. The result holds only until the hub changes. For
     /// [`Demand::History`], call [`Hub::publish_in_history`] instead.
     pub fn demand(&self, changes: &Changes) -> Demand {
         let demand = self.index.demand();
         let is_large = || {
-            changes.len() > self.batch_changes
+            changes.len() > self.max_batch_changes
                 || changes.event_bytes(demand == Demand::EventsWithPrevious) > MAX_BATCH_BYTES
         };
         if demand != Demand::Nothing && is_large() {
@@ -359,8 +371,8 @@ impl Hub {
         }
     }
 
-    /// Publishes a batch without its events. The watchers of keys that it changed read them from history, and all others
-    /// stay synced. `revision` is the revision after the batch.
+    /// Publishes a batch without its events. The watchers of keys that it changed read them from history, and all
+    /// others stay synced. `revision` is the revision after the batch.
     pub fn publish_in_history(&mut self, changes: &Changes, revision: i64) {
         let affected = self
             .index
@@ -368,109 +380,119 @@ impl Hub {
             .filter(|group| group.interest.keys.are_changed_by(changes))
             .flat_map(|group| &group.watchers)
             .copied();
-        self.skip_to(revision, affected.collect());
+        self.advance_and_unsync(revision, affected.collect());
     }
 
     /// Publishes the events of an applied batch, which must directly follow the last one. `revision` is the revision
     /// after the batch.
     pub fn publish(&mut self, events: &[RevisionEvents], revision: i64) -> PublishOutcome {
         // Each watcher gets one response, however many events the batch has for it.
-        let mut matched: FxHashMap<InterestKey, Vec<(i64, &Event)>> = FxHashMap::default();
-        for batch in events {
-            for event in &batch.events {
+        let mut matched: FxHashMap<InterestId, Vec<(i64, &Event)>> = FxHashMap::default();
+        for revision_events in events {
+            for event in &revision_events.events {
                 self.index.find(&event.key, |interest| {
-                    let found = matched.entry(interest).or_default();
-                    found.push((batch.revision, event));
+                    let matching_events = matched.entry(interest).or_default();
+                    matching_events.push((revision_events.revision, event));
                 });
             }
         }
 
-        let first = events.first().map_or(revision, |events| events.revision);
+        let first_revision = events.first().map_or(revision, |events| events.revision);
         self.revision = self.revision.max(revision);
         let mut outcome = PublishOutcome::default();
-        for (interest, found) in matched {
-            self.publish_to(interest, &found, first, &mut outcome);
+        for (interest, matching_events) in matched {
+            self.publish_to(interest, &matching_events, first_revision, &mut outcome);
         }
         outcome.wake.sort_unstable();
         outcome.wake.dedup();
         outcome
     }
 
-    /// Reports that the store was replaced by a later state of the same history, at `revision`. Synced watchers read
+    /// Call this after the store was replaced by a later state of the same history, at `revision`. Synced watchers read
     /// the missed events from history, or learn that these are compacted.
     pub fn resync_after_snapshot(&mut self, revision: i64) {
         let synced = self.index.groups().flat_map(|group| &group.watchers);
-        self.skip_to(revision, synced.copied().collect());
+        self.advance_and_unsync(revision, synced.copied().collect());
     }
 
-    /// Moves on to a revision without sending events. Synced watchers that may have `missed` some read history.
-    fn skip_to(&mut self, revision: i64, missed: Vec<WatcherKey>) {
-        let published = self.revision;
-        if revision <= published {
+    /// Moves on to a revision without sending events. The `affected` watchers become unsynced, to read them from
+    /// history.
+    fn advance_and_unsync(&mut self, revision: i64, affected: Vec<WatcherHandle>) {
+        let last_published_revision = self.revision;
+        if revision <= last_published_revision {
             return;
         }
         self.revision = revision;
-        for key in missed {
+        for handle in affected {
             // A watcher that waits for a later revision has missed nothing.
             if self
                 .watchers
-                .get(&key)
+                .get(&handle)
                 .is_some_and(|watcher| watcher.next.main <= revision)
             {
-                self.fall_behind(key, published + 1);
+                self.fall_behind(handle, last_published_revision + 1);
             }
         }
     }
 
-    /// Sends the watchers of an interest their events from a batch that began at revision `first`.
+    /// Sends the watchers of an interest their events from a batch that began at `first_revision`. Each of the
+    /// `matching_events` comes with its revision.
     fn publish_to(
         &mut self,
-        interest: InterestKey,
-        found: &[(i64, &Event)],
-        first: i64,
+        interest_id: InterestId,
+        matching_events: &[(i64, &Event)],
+        first_revision: i64,
         outcome: &mut PublishOutcome,
     ) {
-        let Some(group) = self.index.group(interest) else {
+        let Some(group) = self.index.group(interest_id) else {
             return;
         };
         let interest = Arc::clone(&group.interest);
-        let watchers: Vec<WatcherKey> = group.watchers.iter().copied().collect();
+        let watchers: Vec<WatcherHandle> = group.watchers.iter().copied().collect();
 
-        let batch_since = |next: i64| {
-            let wanted = found.iter().filter(|(revision, event)| {
-                // A watcher of a future revision is already synced, so skip earlier events.
+        let events_since = |next: i64| {
+            let wanted = matching_events.iter().filter(|(revision, event)| {
+                // A watcher that starts in the future counts as synced, but must not get events before its start.
                 *revision >= next && interest.wants_kind(event)
             });
             let wanted = wanted.map(|(_, event)| *event).collect();
-            Batch::new(Arc::clone(&interest), wanted)
+            FilteredEvents::new(Arc::clone(&interest), wanted)
         };
 
-        let mut shared = batch_since(first);
-        for key in watchers {
-            let Some(watcher) = self.watchers.get(&key) else {
+        // Watchers share one encoding of the batch. Only a watcher that starts within the batch needs its own.
+        let mut shared = events_since(first_revision);
+        for handle in watchers {
+            let Some(watcher) = self.watchers.get(&handle) else {
                 continue;
             };
             let mut own;
-            let batch = if watcher.next.main <= first {
+            let filtered = if watcher.next.main <= first_revision {
                 &mut shared
             } else {
-                own = batch_since(watcher.next.main);
+                own = events_since(watcher.next.main);
                 &mut own
             };
-            if batch.events.is_empty() {
+            if filtered.events.is_empty() {
                 continue;
             }
 
             let stream = watcher.stream;
-            // While the memory budget is exceeded, a whole batch may be far too large for a stream. History is read in
-            // smaller pieces.
-            let is_small_enough = batch.events.len() == 1 || !self.budget.is_full();
-            let has_capacity = self.has_capacity(stream, key);
+            // While the memory budget is exceeded, several events together may be far too large for a stream. The
+            // watcher then falls behind, and reads them from history in smaller pieces.
+            let is_small_enough = filtered.events.len() == 1 || !self.budget.is_full();
+            let has_capacity = self.has_capacity(stream, handle);
             if is_small_enough && has_capacity {
-                self.deliver(key, batch.encoded(&self.budget), self.revision, false);
+                let is_fragment = false;
+                self.deliver(
+                    handle,
+                    filtered.encoded(&self.budget),
+                    self.revision,
+                    is_fragment,
+                );
                 outcome.wake.push(stream);
             } else {
-                self.fall_behind(key, first);
+                self.fall_behind(handle, first_revision);
+                // A full stream resumes its catch-up when it is read. For any other, the caller must start it.
                 outcome.behind |= has_capacity;
             }
         }
@@ -487,7 +509,7 @@ impl Hub {
         let mut bytes = 0;
         while let Some(response) = stream.pop() {
             bytes += event_bytes(&response);
-            self.events += response.events.count() as u64;
+            self.sent_event_count += response.events.count() as u64;
             taken.push(response);
             if bytes >= max_bytes {
                 break;
@@ -514,7 +536,7 @@ impl Hub {
         self.budget.is_full()
     }
 
-    /// Bytes that all streams hold together, until they are encoded for their connections.
+    /// The bytes of all responses that are not yet encoded for their connections.
     pub fn held_bytes(&self) -> usize {
         self.budget.held_bytes()
     }
@@ -530,25 +552,27 @@ impl Hub {
                 .map(|stream| stream.watchers.len())
                 .sum(),
             slow_watchers: self.unsynced.len(),
-            events: self.events,
+            events: self.sent_event_count,
             pending_events: queued.map(|response| response.events.count()).sum(),
         }
     }
 
     /// Whether a stream can queue more events for one of its watchers.
-    fn has_capacity(&self, stream: StreamId, key: WatcherKey) -> bool {
-        let limit = if self.budget.is_full() {
-            1
-        } else {
-            self.stream_bytes
+    fn has_capacity(&self, stream: StreamId, handle: WatcherHandle) -> bool {
+        let Some(stream) = self.streams.get(&stream) else {
+            return false;
         };
-        let stream = self.streams.get(&stream);
-        stream.is_some_and(|stream| stream.event_bytes() < limit && stream.is_open_to(key))
+        let has_room = if self.budget.is_full() {
+            stream.event_bytes() == 0
+        } else {
+            stream.event_bytes() < self.max_stream_bytes
+        };
+        has_room && !stream.is_blocked_for(handle)
     }
 
     /// Queues events for a watcher. With `is_fragment`, more events of their last revision follow.
-    fn deliver(&mut self, key: WatcherKey, events: Events, revision: i64, is_fragment: bool) {
-        let Some(watcher) = self.watchers.get_mut(&key) else {
+    fn deliver(&mut self, handle: WatcherHandle, events: Events, revision: i64, is_fragment: bool) {
+        let Some(watcher) = self.watchers.get_mut(&handle) else {
             return;
         };
         watcher.is_idle = false;
@@ -565,63 +589,64 @@ impl Hub {
         while watcher.fragment
             && let Some(fragment) = split_fragment(&mut response, self.fragment_bytes)
         {
-            stream.push_ahead(fragment);
+            stream.push_before_deferred(fragment);
         }
-        stream.push_ahead(response);
+        stream.push_before_deferred(response);
     }
 
     /// Marks a watcher as unsynced, so that it reads history from a revision on.
-    fn fall_behind(&mut self, key: WatcherKey, from: i64) {
-        if let Some(watcher) = self.watchers.get_mut(&key) {
+    fn fall_behind(&mut self, handle: WatcherHandle, from: i64) {
+        if let Some(watcher) = self.watchers.get_mut(&handle) {
             watcher.is_synced = false;
             watcher.next = watcher.next.max(Revision::start(from));
-            self.index.remove(key, &watcher.interest);
-            self.unsynced.insert((watcher.next, key));
+            self.index.remove(handle, &watcher.interest);
+            self.unsynced.insert((watcher.next, handle));
         }
     }
 
     /// Drops a watcher.
-    fn remove_watcher(&mut self, key: WatcherKey) {
-        if let Some(watcher) = self.watchers.remove(&key) {
+    fn remove_watcher(&mut self, handle: WatcherHandle) {
+        if let Some(watcher) = self.watchers.remove(&handle) {
             if watcher.is_synced {
-                self.index.remove(key, &watcher.interest)
+                self.index.remove(handle, &watcher.interest)
             } else {
-                self.unsynced.remove(&(watcher.next, key));
+                self.unsynced.remove(&(watcher.next, handle));
             }
         }
     }
 }
 
 impl Watcher {
-    /// Whether it has every event up to `revision`, and does not start after it.
+    /// Whether it has every event up to `revision`, and does not wait for a future start revision.
     fn is_up_to_date(&self, revision: i64) -> bool {
         self.is_synced && self.start <= revision && self.next.main <= revision + 1
     }
 }
 
 /// The keys that a request watches, or why it is rejected. `is_taken` is whether its watch ID is in use.
-fn validate_create(r: &WatchCreateRequest, is_taken: bool) -> Result<Keys, &'static str> {
-    if r.start_revision < 0 {
+fn validate_create(request: &WatchCreateRequest, is_taken: bool) -> Result<Keys, &'static str> {
+    // etcd reports a negative start revision as compacted, so Cairn does too.
+    if request.start_revision < 0 {
         return Err(COMPACTED);
     }
-    let keys = Keys::of(r).ok_or(EMPTY_RANGE)?;
-    if r.watch_id != 0 && is_taken {
+    let keys = Keys::of(request).ok_or(EMPTY_RANGE)?;
+    if request.watch_id != 0 && is_taken {
         return Err(DUPLICATE_ID);
     }
     Ok(keys)
 }
 
-/// Counts a watcher's keys if they are long, or fails if they exceed the memory budget.
-fn reserve_keys(
+/// Reserves memory for a watcher's keys if they are long. Fails if the budget for long keys is already used up.
+fn reserve_key_memory(
     keys: &Keys,
     budget: &MemoryBudget,
     long_key_budget: &MemoryBudget,
 ) -> Result<Option<KeyReservations>, &'static str> {
     match keys.byte_len() {
         ..MIN_LONG_KEY_BYTES => Ok(None),
-        _ if long_key_budget.is_full() => Err(TOO_MANY),
+        _ if long_key_budget.is_full() => Err(TOO_MANY_REQUESTS),
         bytes => Ok(Some(
-            [budget, long_key_budget].map(|budget| budget.count(bytes)),
+            [budget, long_key_budget].map(|budget| budget.reserve(bytes)),
         )),
     }
 }
@@ -645,7 +670,7 @@ fn split_fragment(response: &mut WatchResponse, max_bytes: usize) -> Option<Watc
         fragment: true,
         ..WatchResponse::default()
     };
-    let max_bytes = max_bytes.saturating_sub(fragment.encoded_len());
-    fragment.events = response.events.split_first(max_bytes);
+    let room_for_events = max_bytes.saturating_sub(fragment.encoded_len());
+    fragment.events = response.events.split_first(room_for_events);
     Some(fragment)
 }

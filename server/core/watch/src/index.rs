@@ -6,79 +6,86 @@ use bytes::Bytes;
 use mvcc::Selection;
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use crate::watcher::{Interest, Keys, WatcherKey};
+use crate::watcher::{Interest, Keys, WatcherHandle};
 
 /// Identifies an interest of synced watchers; never reused.
-pub(crate) type InterestKey = u64;
+pub(crate) type InterestId = u64;
 
 /// What the synced watchers need of the next batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Demand {
-    /// There are none.
+    /// There are no synced watchers.
     Nothing,
-    /// Its events, but no previous values.
+    /// The batch's events, but no previous values.
     Events,
-    /// Its events with their previous values.
+    /// The batch's events with their previous values.
     EventsWithPrevious,
-    /// The batch is too large to pass through the hub at once. They read it from history, a piece at a time.
+    /// The batch is too large to pass through the hub at once. The watchers read it from history, a piece at a time.
     History,
 }
 
-/// Ranges that have the same common prefix, each as its interest and its keys.
-type RangesByPrefix = FxHashMap<Bytes, Vec<(InterestKey, Keys)>>;
+/// Watched ranges, each with its interest, grouped by the prefix that all keys of the range share.
+type RangesByPrefix = FxHashMap<Bytes, Vec<(InterestId, Keys)>>;
 
 /// Watchers by interest. Any number of watchers with equal interest form one entry.
 ///
-/// A range is filed under the prefix that all its keys have in common. So finding the watchers of a key takes one lookup
-/// for each length that those prefixes have, however many other ranges are watched.
+/// A range is filed under the prefix that all its keys have in common. So finding the watchers of a key takes one
+/// lookup for each length that those prefixes have, and checks only the ranges that are filed under a prefix of the
+/// key.
 #[derive(Debug, Default)]
 pub(crate) struct Index {
-    next_key: InterestKey,
-    interests: FxHashMap<Arc<Interest>, InterestKey>,
-    groups: FxHashMap<InterestKey, Group>,
-    keys: FxHashMap<Bytes, Vec<InterestKey>>,
-    /// By the length of their common prefix.
+    last_interest_id: InterestId,
+    interests: FxHashMap<Arc<Interest>, InterestId>,
+    groups: FxHashMap<InterestId, Group>,
+    /// The interests in single keys.
+    keys: FxHashMap<Bytes, Vec<InterestId>>,
+    /// The interests in ranges, by the length of their common prefix.
     ranges: BTreeMap<usize, RangesByPrefix>,
     /// How many interests ask for previous values.
-    with_previous: usize,
+    prev_kv_interest_count: usize,
 }
 
 /// The watchers of one interest; never empty.
 #[derive(Debug)]
 pub(crate) struct Group {
     pub interest: Arc<Interest>,
-    pub watchers: FxHashSet<WatcherKey>,
+    pub watchers: FxHashSet<WatcherHandle>,
 }
 
 impl Index {
-    pub fn insert(&mut self, watcher: WatcherKey, interest: &Arc<Interest>) {
+    /// Adds a watcher to the group of its interest, and creates that group if the interest is new.
+    pub fn insert(&mut self, watcher: WatcherHandle, interest: &Arc<Interest>) {
         if let Some(group) = self.group_of(interest) {
             group.watchers.insert(watcher);
             return;
         }
-        self.next_key += 1;
-        self.with_previous += usize::from(interest.prev_kv);
-        let key = self.next_key;
-        self.interests.insert(Arc::clone(interest), key);
+        self.last_interest_id += 1;
+        self.prev_kv_interest_count += usize::from(interest.prev_kv);
+        let interest_id = self.last_interest_id;
+        self.interests.insert(Arc::clone(interest), interest_id);
         let group = Group {
             interest: Arc::clone(interest),
             watchers: std::iter::once(watcher).collect(),
         };
-        self.groups.insert(key, group);
+        self.groups.insert(interest_id, group);
         match &interest.keys {
-            Keys::One(single) => self.keys.entry(single.clone()).or_default().push(key),
+            Keys::One(single) => self
+                .keys
+                .entry(single.clone())
+                .or_default()
+                .push(interest_id),
             range @ Keys::Range { .. } => {
                 let prefix = range.common_prefix();
-                let same_length = self.ranges.entry(prefix.len()).or_default();
-                same_length
+                let by_prefix = self.ranges.entry(prefix.len()).or_default();
+                by_prefix
                     .entry(prefix)
                     .or_default()
-                    .push((key, range.clone()));
+                    .push((interest_id, range.clone()));
             }
         }
     }
 
-    pub fn remove(&mut self, watcher: WatcherKey, interest: &Interest) {
+    pub fn remove(&mut self, watcher: WatcherHandle, interest: &Interest) {
         let Some(group) = self.group_of(interest) else {
             return;
         };
@@ -91,7 +98,7 @@ impl Index {
     pub fn demand(&self) -> Demand {
         if self.groups.is_empty() {
             Demand::Nothing
-        } else if self.with_previous == 0 {
+        } else if self.prev_kv_interest_count == 0 {
             Demand::Events
         } else {
             Demand::EventsWithPrevious
@@ -104,32 +111,30 @@ impl Index {
     }
 
     /// The watchers of an interest.
-    pub fn group(&self, key: InterestKey) -> Option<&Group> {
-        self.groups.get(&key)
+    pub fn group(&self, interest_id: InterestId) -> Option<&Group> {
+        self.groups.get(&interest_id)
     }
 
-    /// Calls `found` with every interest that contains the key.
-    pub fn find(&self, key: &[u8], mut found: impl FnMut(InterestKey)) {
-        for interest in self.keys.get(key).into_iter().flatten() {
-            found(*interest);
+    /// Calls `on_match` with every interest that contains the key.
+    pub fn find(&self, key: &[u8], mut on_match: impl FnMut(InterestId)) {
+        for interest_id in self.keys.get(key).into_iter().flatten() {
+            on_match(*interest_id);
         }
         for (length, by_prefix) in self.ranges.range(..=key.len()) {
-            for (interest, range) in by_prefix.get(&key[..*length]).into_iter().flatten() {
+            for (interest_id, range) in by_prefix.get(&key[..*length]).into_iter().flatten() {
                 if range.contains(key) {
-                    found(*interest);
+                    on_match(*interest_id);
                 }
             }
         }
     }
 
-    /// What the watchers of a key need of its change.
+    /// What the watchers of a key need of its change. The previous value is selected if any of them wants it.
     pub fn selection(&self, key: &[u8]) -> Selection {
         let mut selection = Selection::Skip;
-        self.find(key, |interest| {
-            if self
-                .group(interest)
-                .is_some_and(|group| group.interest.prev_kv)
-            {
+        self.find(key, |interest_id| {
+            let group = self.group(interest_id);
+            if group.is_some_and(|group| group.interest.prev_kv) {
                 selection = Selection::EventWithPrevious;
             } else if selection == Selection::Skip {
                 selection = Selection::Event;
@@ -139,41 +144,42 @@ impl Index {
     }
 
     fn group_of(&mut self, interest: &Interest) -> Option<&mut Group> {
-        let key = self.interests.get(interest)?;
-        self.groups.get_mut(key)
+        let interest_id = self.interests.get(interest)?;
+        self.groups.get_mut(interest_id)
     }
 
     /// Drops an interest that has no watchers left.
     fn remove_interest(&mut self, interest: &Interest) {
-        let Some(key) = self.interests.remove(interest) else {
+        let Some(interest_id) = self.interests.remove(interest) else {
             return;
         };
-        self.groups.remove(&key);
-        self.with_previous -= usize::from(interest.prev_kv);
+        self.groups.remove(&interest_id);
+        self.prev_kv_interest_count -= usize::from(interest.prev_kv);
         match &interest.keys {
             Keys::One(single) => {
                 if let Some(interests) = self.keys.get_mut(single) {
-                    interests.retain(|other| *other != key);
+                    interests.retain(|other| *other != interest_id);
                     if interests.is_empty() {
                         self.keys.remove(single);
                     }
                 }
             }
-            range @ Keys::Range { .. } => self.remove_range(key, &range.common_prefix()),
+            range @ Keys::Range { .. } => self.remove_range(interest_id, &range.common_prefix()),
         }
     }
 
-    fn remove_range(&mut self, key: InterestKey, prefix: &[u8]) {
-        let Some(same_length) = self.ranges.get_mut(&prefix.len()) else {
+    /// Removes the range of an interest, and the maps that become empty by that.
+    fn remove_range(&mut self, interest_id: InterestId, prefix: &[u8]) {
+        let Some(by_prefix) = self.ranges.get_mut(&prefix.len()) else {
             return;
         };
-        if let Some(ranges) = same_length.get_mut(prefix) {
-            ranges.retain(|(other, _)| *other != key);
+        if let Some(ranges) = by_prefix.get_mut(prefix) {
+            ranges.retain(|(other, _)| *other != interest_id);
             if ranges.is_empty() {
-                same_length.remove(prefix);
+                by_prefix.remove(prefix);
             }
         }
-        if same_length.is_empty() {
+        if by_prefix.is_empty() {
             self.ranges.remove(&prefix.len());
         }
     }
@@ -186,7 +192,7 @@ mod tests {
 
     use super::*;
 
-    /// A short key of few different bytes, so that keys often begin with each other.
+    /// A short key of few different bytes, so that one key is often a prefix of another.
     fn random_key(rng: &mut StdRng) -> Bytes {
         let length = rng.random_range(0..5);
         (0..length)
@@ -198,8 +204,9 @@ mod tests {
     fn index_finds_the_same_watchers_as_a_scan() {
         let mut rng = StdRng::seed_from_u64(1);
         let mut index = Index::default();
-        let mut watchers: Vec<(WatcherKey, Arc<Interest>)> = Vec::new();
+        let mut watchers: Vec<(WatcherHandle, Arc<Interest>)> = Vec::new();
         for new_watcher in 0..2000 {
+            // Add a random watcher, and remove a random one if there are more than 50.
             let request = WatchCreateRequest {
                 key: random_key(&mut rng),
                 range_end: random_key(&mut rng),
@@ -215,8 +222,9 @@ mod tests {
                 index.remove(watcher, &interest);
             }
 
+            // The index must find exactly the watchers whose keys contain a random key.
             let key = random_key(&mut rng);
-            let mut found: Vec<WatcherKey> = Vec::new();
+            let mut found: Vec<WatcherHandle> = Vec::new();
             index.find(&key, |interest| {
                 found.extend(&index.group(interest).unwrap().watchers)
             });

@@ -2,13 +2,13 @@
 //!
 //! Owns: watchers and their streams, matching of events, the bounded queue of each stream, catch-up from history,
 //! progress notifications, fragments. It does no I/O and has no clock. The server calls [`Hub::publish`] after each
-//! applied batch, [`Hub::catch_up`] while [`Hub::is_behind`], and [`Hub::notify_progress`] periodically for each
+//! applied batch, [`Hub::catch_up`] while [`Hub::can_catch_up`], and [`Hub::notify_progress`] periodically for each
 //! stream.
 //!
 //! Must never know: tokio, tonic, sockets, RocksDB, threads or clocks.
 //!
-//! Start reading in `hub.rs`. `hub/catch_up.rs` reads history, `stream.rs` is the queue of a stream, and `index.rs` finds
-//! the watchers of a key.
+//! Start reading in `hub.rs`. `hub/catch_up.rs` reads history, `stream.rs` is the queue of a stream, and `index.rs`
+//! finds the watchers of a key.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

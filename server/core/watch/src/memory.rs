@@ -7,7 +7,7 @@ use std::sync::{
 
 use proto::framed::Events;
 
-/// The memory that all streams hold together.
+/// The limit on the memory of all streams together, and its current use.
 #[derive(Clone, Debug)]
 pub(crate) struct MemoryBudget {
     /// Bytes in use. Bytes that streams share count once.
@@ -30,24 +30,24 @@ impl MemoryBudget {
         self.held_bytes() >= self.limit
     }
 
-    /// Counts bytes until the result is dropped.
-    pub fn count(&self, bytes: usize) -> Reservation {
-        let mut counted = Reservation {
+    /// Reserves bytes until the result is dropped.
+    pub fn reserve(&self, bytes: usize) -> Reservation {
+        let mut reservation = Reservation {
             budget: self.clone(),
             bytes: 0,
         };
-        counted.add(bytes);
-        counted
+        reservation.add(bytes);
+        reservation
     }
 
-    /// Counts events until the last stream drops them.
-    pub fn count_events(&self, events: Events) -> Events {
-        let counted = self.count(events.byte_len());
-        events.with_guard(counted)
+    /// Reserves the memory of `events` until the last stream drops them.
+    pub fn reserve_events(&self, events: Events) -> Events {
+        let reservation = self.reserve(events.byte_len());
+        events.with_guard(reservation)
     }
 }
 
-/// Bytes that count until it is dropped.
+/// Bytes that count against a budget until the reservation is dropped.
 #[derive(Debug)]
 pub(crate) struct Reservation {
     pub budget: MemoryBudget,

@@ -1,8 +1,9 @@
 //! The responses that wait in one stream.
 //!
-//! A watcher that reads a large revision from history collects its events here, because a client gets a revision in one
-//! response. If they grow, the watcher becomes the *owner* of the stream until that revision ends, and all other
-//! responses wait. So only one watcher collects much, and nothing comes between its fragments: Go's client would drop it.
+//! A watcher that reads a large revision from history collects its events here, because a client expects a revision in
+//! one response. Beyond a size limit, the watcher becomes the *owner* of the stream until that revision ends, and all
+//! other responses wait. So only one watcher collects much. If the revision must be fragmented after all, no other
+//! response comes between the fragments, where Go's client would drop that response.
 
 use std::collections::VecDeque;
 
@@ -11,37 +12,39 @@ use rustc_hash::FxHashMap;
 
 use crate::{
     memory::{MemoryBudget, Reservation},
-    watcher::WatcherKey,
+    watcher::WatcherHandle,
 };
 
 /// Maximum number of queued responses without events in a stream. A slow client that keeps sending requests and reads
 /// nothing is disconnected.
-const MAX_RESPONSES: usize = 100_000;
-/// The same limit while the memory budget is exceeded.
-const MAX_RESPONSES_OVER_BUDGET: usize = 1000;
+const MAX_CONTROL_RESPONSES: usize = 100_000;
+/// Maximum number of queued responses without events while the memory budget is exceeded.
+const MAX_CONTROL_RESPONSES_OVER_BUDGET: usize = 1000;
 
 #[derive(Debug)]
 pub(crate) struct Stream {
     /// Watchers by watch ID. A compacted watcher is removed from the hub, but stays here until its client cancels it
-    /// too. It takes less memory than an active one.
-    pub watchers: FxHashMap<i64, WatcherKey>,
+    /// too.
+    pub watchers: FxHashMap<i64, WatcherHandle>,
+    /// The next watch ID to try when a client lets the server choose one.
     pub next_id: i64,
     pub is_disconnected: bool,
     queue: VecDeque<WatchResponse>,
     /// Bytes of the events in the queue.
     bytes: usize,
-    /// Responses without events in the queue.
+    /// The number of queued responses that have no events.
     control_responses: usize,
     /// The queue's memory besides the events.
-    overhead: Reservation,
-    /// The events that watchers have read of revisions that they have not finished.
-    collected: FxHashMap<WatcherKey, Vec<Events>>,
+    overhead_reservation: Reservation,
+    /// Each watcher's buffered events of a revision that it has read only in part.
+    collected: FxHashMap<WatcherHandle, Vec<Events>>,
     collected_bytes: usize,
-    owner: Option<WatcherKey>,
-    /// Whether the owner has sent a part of its revision.
-    is_owner_sending: bool,
-    /// So many responses at the end of the queue wait for the owner. They have no events.
-    deferred: usize,
+    /// The watcher that has the stream to itself until its large revision ends.
+    owner: Option<WatcherHandle>,
+    /// Whether the owner has sent a fragment of its revision. It then sends the rest in fragments too.
+    is_sending_fragments: bool,
+    /// The number of responses at the end of the queue that wait until the owner's revision ends. They have no events.
+    deferred_count: usize,
 }
 
 impl Stream {
@@ -53,12 +56,12 @@ impl Stream {
             queue: VecDeque::new(),
             bytes: 0,
             control_responses: 0,
-            overhead: budget.count(0),
+            overhead_reservation: budget.reserve(0),
             collected: FxHashMap::default(),
             collected_bytes: 0,
             owner: None,
-            is_owner_sending: false,
-            deferred: 0,
+            is_sending_fragments: false,
+            deferred_count: 0,
         }
     }
 
@@ -71,28 +74,28 @@ impl Stream {
         self.queue.iter()
     }
 
-    /// Whether no other watcher owns the stream.
-    pub fn is_open_to(&self, watcher: WatcherKey) -> bool {
-        self.owner.is_none_or(|owner| owner == watcher)
+    /// Whether another watcher has the stream to itself, to send a large revision without interruption.
+    pub fn is_blocked_for(&self, watcher: WatcherHandle) -> bool {
+        self.owner.is_some_and(|owner| owner != watcher)
     }
 
-    /// Queues a response without events.
+    /// Queues a response without events. While a watcher has the stream to itself, the response is deferred.
     pub fn push(&mut self, response: WatchResponse) {
         self.insert(self.queue.len(), response);
-        self.deferred += usize::from(self.owner.is_some());
+        self.deferred_count += usize::from(self.owner.is_some());
     }
 
-    /// Queues a response for a watcher to which the stream is open.
-    pub fn push_ahead(&mut self, response: WatchResponse) {
-        self.insert(self.queue.len() - self.deferred, response);
+    /// Queues a response ahead of the deferred ones. The stream must not be blocked for its watcher.
+    pub fn push_before_deferred(&mut self, response: WatchResponse) {
+        self.insert(self.queue.len() - self.deferred_count, response);
     }
 
-    /// Queues the response that cancels a watcher. It also ends the fragments of an owner.
-    pub fn push_last(&mut self, watcher: WatcherKey, response: WatchResponse) {
-        if self.is_open_to(watcher) {
-            self.push_ahead(response);
-        } else {
+    /// Queues the response that cancels a watcher, drops its buffered events, and unblocks the stream if it owned that.
+    pub fn push_cancellation(&mut self, watcher: WatcherHandle, response: WatchResponse) {
+        if self.is_blocked_for(watcher) {
             self.push(response);
+        } else {
+            self.push_before_deferred(response);
         }
         self.take_collected(watcher);
         self.release(watcher);
@@ -101,12 +104,12 @@ impl Stream {
     fn insert(&mut self, position: usize, response: WatchResponse) {
         self.bytes += event_bytes(&response);
         self.control_responses += usize::from(response.events.is_empty());
-        self.overhead.add(overhead_bytes(&response));
+        self.overhead_reservation.add(overhead_bytes(&response));
         self.queue.insert(position, response);
-        let limit = if self.overhead.budget.is_full() {
-            MAX_RESPONSES_OVER_BUDGET
+        let limit = if self.overhead_reservation.budget.is_full() {
+            MAX_CONTROL_RESPONSES_OVER_BUDGET
         } else {
-            MAX_RESPONSES
+            MAX_CONTROL_RESPONSES
         };
         self.is_disconnected |= self.control_responses > limit;
     }
@@ -117,26 +120,27 @@ impl Stream {
             let is_dropped = response.watch_id == watch_id && !response.events.is_empty();
             if is_dropped {
                 self.bytes -= event_bytes(response);
-                self.overhead.remove(overhead_bytes(response));
+                self.overhead_reservation.remove(overhead_bytes(response));
             }
             !is_dropped
         });
     }
 
-    /// The next response that may be sent.
+    /// The next response that may be sent; `None` if only deferred ones are queued.
     pub fn pop(&mut self) -> Option<WatchResponse> {
-        if self.queue.len() == self.deferred {
+        if self.queue.len() == self.deferred_count {
             return None;
         }
         let response = self.queue.pop_front()?;
         self.bytes -= event_bytes(&response);
         self.control_responses -= usize::from(response.events.is_empty());
-        self.overhead.remove(overhead_bytes(&response));
+        self.overhead_reservation.remove(overhead_bytes(&response));
         Some(response)
     }
 
-    /// Keeps events of an unfinished revision. The watcher becomes the owner if all watchers have collected `max_bytes`.
-    pub fn collect(&mut self, watcher: WatcherKey, events: Events, max_bytes: usize) {
+    /// Buffers events of an unfinished revision. Once the stream's watchers together have buffered `max_bytes`, this
+    /// watcher becomes the owner, and blocks the stream for the others.
+    pub fn collect(&mut self, watcher: WatcherHandle, events: Events, max_bytes: usize) {
         self.collected_bytes += events.byte_len();
         self.collected.entry(watcher).or_default().push(events);
         if self.collected_bytes >= max_bytes {
@@ -145,35 +149,38 @@ impl Stream {
     }
 
     /// Removes the events that a watcher has collected.
-    pub fn take_collected(&mut self, watcher: WatcherKey) -> Vec<Events> {
+    pub fn take_collected(&mut self, watcher: WatcherHandle) -> Vec<Events> {
         let collected = self.collected.remove(&watcher).unwrap_or_default();
         self.collected_bytes -= collected.iter().map(Events::byte_len).sum::<usize>();
         collected
     }
 
-    /// Removes the events that must be sent as fragments: those of the owner, once it has collected `max_bytes`.
-    pub fn take_overflow(&mut self, watcher: WatcherKey, max_bytes: usize) -> Vec<Events> {
+    /// Removes the owner's buffered events, to send them as fragments. This begins once they reach `max_bytes`, and
+    /// goes on until the revision ends.
+    pub fn take_fragments(&mut self, watcher: WatcherHandle, max_bytes: usize) -> Vec<Events> {
         if self.owner != Some(watcher) {
             return Vec::new();
         }
         let collected = self.collected.get(&watcher).into_iter().flatten();
-        self.is_owner_sending |= collected.map(Events::byte_len).sum::<usize>() >= max_bytes;
-        if self.is_owner_sending {
+        self.is_sending_fragments |= collected.map(Events::byte_len).sum::<usize>() >= max_bytes;
+        if self.is_sending_fragments {
             self.take_collected(watcher)
         } else {
             Vec::new()
         }
     }
 
-    /// Ends the ownership of a watcher, if it has it.
-    pub fn release(&mut self, watcher: WatcherKey) {
+    /// If `watcher` owns the stream, unblocks it for the other watchers and releases the deferred responses.
+    pub fn release(&mut self, watcher: WatcherHandle) {
         if self.owner == Some(watcher) {
-            (self.owner, self.is_owner_sending, self.deferred) = (None, false, 0);
+            self.owner = None;
+            self.is_sending_fragments = false;
+            self.deferred_count = 0;
         }
     }
 }
 
-/// The size of a response's events. Watchers may share the bytes, but each counts them.
+/// The size of a response with events, for its stream's queue limit. Shared bytes count in full in each stream.
 pub(crate) fn event_bytes(response: &WatchResponse) -> usize {
     if response.events.is_empty() {
         0

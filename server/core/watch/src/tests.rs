@@ -1,5 +1,5 @@
-//! The hub by etcd's rules, and against a model: every watcher sees exactly its events, in
-//! order and once, however slowly its stream is read.
+//! Tests the hub against etcd's rules, and against a model: every watcher gets exactly its events, in order and once,
+//! however slowly its stream is read. [`outline`] explains the short form of the expected responses.
 
 mod large;
 
@@ -19,11 +19,17 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use crate::{Demand, Hub, PublishOutcome, StreamId};
 
+/// The revision of an empty store.
+const FIRST_REVISION: i64 = 1;
+const FRAGMENT_BYTES: usize = 1 << 20;
+
+/// A store with its hub.
 struct World {
     store: Store<MemEngine>,
     hub: Hub,
     /// The result of publishing the last batch.
     outcome: PublishOutcome,
+    /// All events so far, from which tests derive what a watcher must get.
     events: Vec<RevisionEvents>,
 }
 
@@ -31,7 +37,7 @@ impl World {
     fn new() -> Self {
         Self {
             store: Store::open(Arc::new(MemEngine::default())).unwrap(),
-            hub: Hub::new(1, 1 << 20),
+            hub: Hub::new(FIRST_REVISION, FRAGMENT_BYTES),
             outcome: PublishOutcome::default(),
             events: Vec::new(),
         }
@@ -41,6 +47,7 @@ impl World {
         self.store.view()
     }
 
+    /// Puts `keys` in one batch, each at its own revision, and publishes it. Returns the streams to wake.
     fn put(&mut self, keys: &[&str], value: &[u8]) -> Vec<StreamId> {
         let mut writer = self.store.begin();
         for key in keys {
@@ -56,13 +63,13 @@ impl World {
         self.outcome.wake.clone()
     }
 
-    /// Gives the hub no more than it demands, as the server does.
+    /// Publishes a batch with only the event data that the hub demands, as the server does.
     fn publish(
         &mut self,
         Committed { changes, view, .. }: &Committed<MemSnapshot>,
     ) -> PublishOutcome {
-        let complete = changes.events(view).unwrap();
-        self.events.extend(complete.clone());
+        let events_with_previous = changes.events(view).unwrap();
+        self.events.extend(events_with_previous.clone());
         let events = match self.hub.demand(changes) {
             Demand::History => {
                 self.hub.publish_in_history(changes, view.revision());
@@ -70,7 +77,7 @@ impl World {
             }
             Demand::Nothing => Vec::new(),
             Demand::Events => changes.events_without_previous(),
-            Demand::EventsWithPrevious => complete,
+            Demand::EventsWithPrevious => events_with_previous,
         };
         self.hub.publish(&events, view.revision())
     }
@@ -102,7 +109,7 @@ impl World {
 
     fn catch_up(&mut self) {
         let view = self.view();
-        while self.hub.is_behind() {
+        while self.hub.can_catch_up() {
             // Four small events at a time.
             self.hub.catch_up(&view, 450).unwrap();
         }
@@ -110,7 +117,7 @@ impl World {
 
     fn take(&mut self, stream: StreamId) -> Vec<WatchResponse> {
         let taken = self.hub.take(stream, usize::MAX).unwrap();
-        // As the client reads it.
+        // Encode and decode each response, so that the tests see what a client sees.
         taken
             .iter()
             .map(Message::encode_to_vec)
@@ -118,7 +125,7 @@ impl World {
             .collect()
     }
 
-    /// Responses in a short form.
+    /// Takes a stream's responses in the short form of [`outline`].
     fn take_outlines(&mut self, stream: StreamId) -> Vec<String> {
         self.take(stream).iter().map(outline).collect()
     }
@@ -126,27 +133,31 @@ impl World {
 
 /// A response as `ID@REVISION`, its flags, and its events. `+a5<2` is a put of key `a` at revision 5 with the previous
 /// version of revision 2, and `-a6` a delete.
-fn outline(r: &WatchResponse) -> String {
-    let mut text = format!("{}@{}", r.watch_id, r.header.as_ref().unwrap().revision);
+fn outline(response: &WatchResponse) -> String {
+    let mut text = format!(
+        "{}@{}",
+        response.watch_id,
+        response.header.as_ref().unwrap().revision
+    );
     let flags = [
-        (r.created, " created"),
-        (r.canceled, " canceled"),
-        (r.fragment, " fragment"),
+        (response.created, " created"),
+        (response.canceled, " canceled"),
+        (response.fragment, " fragment"),
     ];
-    for (set, name) in flags {
-        if set {
+    for (is_set, name) in flags {
+        if is_set {
             text += name;
         }
     }
 
-    if r.compact_revision != 0 {
-        text += &format!(" compacted {}", r.compact_revision);
+    if response.compact_revision != 0 {
+        text += &format!(" compacted {}", response.compact_revision);
     }
-    if !r.cancel_reason.is_empty() {
-        text += &format!(" ({})", r.cancel_reason);
+    if !response.cancel_reason.is_empty() {
+        text += &format!(" ({})", response.cancel_reason);
     }
 
-    for event in &r.events {
+    for event in &response.events {
         let kv = event.kv.as_ref().unwrap();
         let kind = if event.r#type == EventType::Put as i32 {
             '+'
@@ -192,6 +203,8 @@ fn revoked_watcher_is_canceled_once() {
     // Go's client also cancels a watcher that the server has canceled.
     world.hub.cancel(stream, 0);
     let taken = world.take_outlines(stream);
+    // Each response is "ID@revision", with "+b3" for a put of "b" at revision 3. The queued event of watcher 0 is
+    // dropped.
     assert_eq!(
         taken,
         [
@@ -217,6 +230,7 @@ fn create_is_validated_as_in_etcd() {
         assert_eq!(world.take_outlines(stream), [expected]);
     };
 
+    // Each response is "ID@revision" and its flags. A rejected request gets the ID -1.
     check(watch("a", ""), "0@1 created");
     check(watch("", ""), "1@1 created");
     check(
@@ -227,17 +241,18 @@ fn create_is_validated_as_in_etcd() {
         starting_at(-1, watch("a", "")),
         "-1@1 created canceled (etcdserver: mvcc: required revision has been compacted)",
     );
-    let seven = WatchCreateRequest {
+    let with_id_7 = WatchCreateRequest {
         watch_id: 7,
         ..watch("a", "")
     };
-    check(seven.clone(), "7@1 created");
+    check(with_id_7.clone(), "7@1 created");
     check(
-        seven,
+        with_id_7,
         "-1@1 created canceled (mvcc: duplicate watch ID provided on the WatchStream)",
     );
     check(watch("a", "\0"), "2@1 created");
 
+    // Only the first cancel gets a response.
     world.hub.cancel(stream, 7);
     world.hub.cancel(stream, 7);
     assert_eq!(world.take_outlines(stream), ["7@1 canceled"]);
@@ -246,8 +261,10 @@ fn create_is_validated_as_in_etcd() {
 #[test]
 fn long_keys_use_half_the_budget() {
     let mut world = World::new();
-    world.hub.limit_total(10_000);
+    world.hub.set_memory_budget(10_000);
     let stream = world.hub.open_stream();
+    // Long keys may use 5,000 bytes, which is checked before each is added. So two keys of 3,000 are accepted and a
+    // third is refused. A short key is still accepted.
     let long = watch(&"k".repeat(3000), "");
     for expected in ["0@1 created", "1@1 created"] {
         world.hub.create(stream, &long);
@@ -270,21 +287,26 @@ fn long_keys_use_half_the_budget() {
 #[test]
 fn falling_behind_over_budget_is_reported() {
     let mut world = World::new();
-    world.hub.limit_total(1000);
-    let [stuck, read] = ["z", "a"].map(|key| {
+    world.hub.set_memory_budget(1000);
+    let [unread_stream, drained_stream] = ["z", "a"].map(|key| {
         let stream = world.hub.open_stream();
         world.hub.create(stream, &watch(key, "zz"));
         world.take_outlines(stream);
         stream
     });
-    assert_eq!(world.put(&["z"], &[0; 2000]), [stuck, read]);
+    // One event exceeds the budget, and stays queued in the stream that is not read.
+    assert_eq!(
+        world.put(&["z"], &[0; 2000]),
+        [unread_stream, drained_stream]
+    );
     assert!(world.hub.is_full());
-    world.take_outlines(read);
-    // It must be reported now: the stream is not woken, so no later `take` would notice that it is behind.
+    world.take_outlines(drained_stream);
+    // Over budget, only single events are published directly, so the watcher must read these two from history. No
+    // stream is woken, so the outcome must tell the caller to start the catch-up.
     assert!(world.put(&["a", "b"], b"v").is_empty());
     assert!(world.outcome.behind);
     world.catch_up();
-    assert_eq!(world.take_outlines(read), ["0@4 +a3 +b4"]);
+    assert_eq!(world.take_outlines(drained_stream), ["0@4 +a3 +b4"]);
 }
 
 #[test]
@@ -295,6 +317,7 @@ fn events_reach_matching_watchers() {
         filters: vec![kind as i32],
         ..watch("a", "")
     };
+    // The watchers get the IDs 0 to 6.
     let requests = [
         watch("a", ""),
         watch("a", "c"),
@@ -318,6 +341,8 @@ fn events_reach_matching_watchers() {
     world.delete("a");
     let mut taken = world.take_outlines(stream);
     taken.sort();
+    // Each response is "ID@revision". "+a5<2" is a put of "a" at revision 5 whose `prev_kv` is from revision 2; "-" is
+    // a delete.
     assert_eq!(
         taken,
         [
@@ -348,6 +373,8 @@ fn watchers_catch_up_unless_compacted() {
         world.put(&["a"], value);
     }
 
+    // Two watchers start in the past. A progress request is ignored until they have caught up, so only the second one
+    // gets a response ("-1@5").
     world.hub.create(stream, &starting_at(3, watch("a", "")));
     world.hub.create(stream, &starting_at(1, watch("x", "")));
     world.hub.request_progress(stream);
@@ -358,6 +385,7 @@ fn watchers_catch_up_unless_compacted() {
     assert_eq!(taken[..2], ["0@5 created", "1@5 created"]);
     assert_eq!(taken[taken.len() - 2..], ["-1@5", "0@6 +a6"]);
 
+    // A watcher may start at the compacted revision. A watcher with an earlier start is canceled.
     world.compact(5);
     world.hub.create(stream, &starting_at(5, watch("a", "")));
     world.hub.create(stream, &starting_at(4, watch("a", "")));
@@ -374,6 +402,7 @@ fn watchers_catch_up_unless_compacted() {
         ]
     );
 
+    // The canceled watcher counts until its client cancels it too.
     assert_eq!(world.hub.gauges().watchers, 4);
     world.hub.close_stream(stream);
     assert_eq!(world.hub.gauges().watchers, 0);
@@ -384,6 +413,7 @@ fn watchers_read_history_after_snapshot() {
     let mut world = World::new();
     let stream = world.hub.open_stream();
     world.put(&["a"], b"1");
+    // Watchers 2 to 4 start at the snapshot's revision, far after it, and in the past.
     for request in [
         watch("a", ""),
         watch("b", ""),
@@ -394,21 +424,22 @@ fn watchers_read_history_after_snapshot() {
         world.hub.create(stream, &request);
     }
     world.take_outlines(stream);
-    // What another member applied.
-    let other_hub = Hub::new(1, 1 << 20);
+    // The store moves to revision 6 without this hub, as when a snapshot is installed.
+    let other_hub = Hub::new(FIRST_REVISION, FRAGMENT_BYTES);
     let hub = std::mem::replace(&mut world.hub, other_hub);
     world.put(&["a", "x", "a", "a"], b"2");
     world.hub = hub;
     world.hub.resync_after_snapshot(6);
-    assert!(world.hub.is_behind());
+    assert!(world.hub.can_catch_up());
     world.hub.request_progress(stream);
     assert!(
         world.take_outlines(stream).is_empty(),
         "progress overtook events"
     );
+    // The watchers read the missed events from history. A second resync to the same revision changes nothing.
     world.catch_up();
     world.hub.resync_after_snapshot(6);
-    assert!(!world.hub.is_behind());
+    assert!(!world.hub.can_catch_up());
     world.put(&["a"], b"3");
     let mut taken = world.take_outlines(stream);
     taken.sort();
@@ -424,7 +455,9 @@ fn watchers_read_history_after_snapshot() {
         ]
     );
 
-    let hub = std::mem::replace(&mut world.hub, Hub::new(1, 1 << 20));
+    // Another hub gets the revisions 8 to 10, and this time the missed events are compacted. Only watcher 3, which
+    // starts at revision 90, is not canceled.
+    let hub = std::mem::replace(&mut world.hub, Hub::new(FIRST_REVISION, FRAGMENT_BYTES));
     world.put(&["a", "a", "a"], b"4");
     world.compact(9);
     world.hub = hub;
@@ -449,6 +482,7 @@ fn idle_watchers_get_requested_progress() {
     );
     world.hub.create(stream, &starting_at(9, watch("b", "")));
     world.take(stream);
+    // An idle watcher gets a notification ("ID@revision" without events), except in a tick in which it got an event.
     world.hub.notify_progress(stream);
     assert_eq!(world.take_outlines(stream), ["0@1"]);
     world.put(&["a"], b"1");
@@ -474,6 +508,7 @@ fn progress_waits_for_start_revision() {
     };
     world.hub.create(stream, &next);
     world.take(stream);
+    // The store is at revision 1, before the watcher's start, so there is no progress to report until the next put.
     world.hub.notify_progress(stream);
     world.hub.request_progress(stream);
     assert!(world.take_outlines(stream).is_empty());
@@ -493,17 +528,18 @@ fn compacted_watcher_stays_until_canceled() {
         watch_id: 7,
         ..starting_at(start, watch("a", ""))
     };
-    let compacted = ["7@4 created", "7@0 canceled compacted 3"];
+    let created_and_canceled = ["7@4 created", "7@0 canceled compacted 3"];
 
     world.hub.create(stream, &watcher_7(2));
     world.catch_up();
-    assert_eq!(world.take_outlines(stream), compacted);
-    // As the simulator's clients do.
+    assert_eq!(world.take_outlines(stream), created_and_canceled);
+    // By default the ID of a compacted watcher can be reused at once, as the simulator's clients do.
     world.hub.create(stream, &watcher_7(2));
     world.catch_up();
-    assert_eq!(world.take_outlines(stream), compacted);
+    assert_eq!(world.take_outlines(stream), created_and_canceled);
 
-    world.hub.hold_ids();
+    // With `hold_compacted_ids`, the already compacted watcher keeps its ID and blocks progress responses.
+    world.hub.hold_compacted_ids();
     world.hub.create(stream, &watcher_7(4));
     let duplicate = "-1@4 created canceled (mvcc: duplicate watch ID provided on the WatchStream)";
     assert_eq!(world.take_outlines(stream), [duplicate]);
@@ -511,6 +547,7 @@ fn compacted_watcher_stays_until_canceled() {
     assert!(world.take_outlines(stream).is_empty());
     assert_eq!(world.hub.gauges().watchers, 1);
 
+    // The client's cancel frees the ID. A second cancel is ignored.
     world.hub.cancel(stream, 7);
     world.hub.cancel(stream, 7);
     assert_eq!(world.take_outlines(stream), ["7@4 canceled"]);
@@ -522,7 +559,8 @@ fn compacted_watcher_stays_until_canceled() {
 #[test]
 fn large_responses_are_fragmented_on_request() {
     let mut world = World::new();
-    world.hub = Hub::new(1, 3000);
+    // Two values of 1,000 bytes fit in a fragment of 3,000, and three do not.
+    world.hub = Hub::new(FIRST_REVISION, 3000);
     let stream = world.hub.open_stream();
     world.hub.create(
         stream,
@@ -540,7 +578,7 @@ fn large_responses_are_fragmented_on_request() {
     );
 }
 
-/// A watcher of a random range, start revision and filters.
+/// A watcher with random filters, of a single key, an open range or a bounded one. It may start in the future.
 fn random_watch(rng: &mut StdRng, watch_id: i64, revision: i64) -> WatchCreateRequest {
     let start = rng.random_range(0..revision + 5);
     let key = format!("k{}", rng.random_range(0..5));
@@ -596,14 +634,16 @@ fn watchers_get_events_once_and_in_order() {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut world = World::new();
         let streams: Vec<StreamId> = (0..4).map(|_| world.hub.open_stream()).collect();
-        let mut wanted: HashMap<(StreamId, i64), (WatchCreateRequest, i64)> = HashMap::new();
-        let mut seen: HashMap<(StreamId, i64), Vec<mvccpb::Event>> = HashMap::new();
-        let collect = |world: &mut World, stream: StreamId, seen: &mut HashMap<_, Vec<_>>| {
+        // By stream and watch ID: each watcher's request with its first revision, and the events that it received.
+        let mut watchers: HashMap<(StreamId, i64), (WatchCreateRequest, i64)> = HashMap::new();
+        let mut received: HashMap<(StreamId, i64), Vec<mvccpb::Event>> = HashMap::new();
+        let collect = |world: &mut World, stream: StreamId, received: &mut HashMap<_, Vec<_>>| {
             for response in world.take(stream) {
                 let revision = response.header.as_ref().unwrap().revision;
                 for event in response.events {
                     assert!(event.kv.as_ref().unwrap().mod_revision <= revision);
-                    seen.entry((stream, response.watch_id))
+                    received
+                        .entry((stream, response.watch_id))
                         .or_default()
                         .push(event);
                 }
@@ -613,7 +653,7 @@ fn watchers_get_events_once_and_in_order() {
         for step in 0..300 {
             let stream = streams[rng.random_range(0..streams.len())];
             match rng.random_range(0..10) {
-                0 if wanted.len() < 30 => {
+                0 if watchers.len() < 30 => {
                     let revision = world.view().revision();
                     let request = random_watch(&mut rng, step + 1, revision);
                     world.hub.create(stream, &request);
@@ -621,9 +661,9 @@ fn watchers_get_events_once_and_in_order() {
                         0 => revision + 1,
                         start => start,
                     };
-                    wanted.insert((stream, request.watch_id), (request, start));
+                    watchers.insert((stream, request.watch_id), (request, start));
                 }
-                1 | 2 => collect(&mut world, stream, &mut seen),
+                1 | 2 => collect(&mut world, stream, &mut received),
                 3 => {
                     let view = world.view();
                     world.hub.catch_up(&view, 3000).unwrap();
@@ -635,9 +675,9 @@ fn watchers_get_events_once_and_in_order() {
                         .collect();
                     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
                     // Large enough that unread streams fill up.
-                    let slow = world.hub.gauges().slow_watchers;
+                    let slow_watchers_before = world.hub.gauges().slow_watchers;
                     world.put(&keys, &vec![1; 150 << 10]);
-                    fell_behind += world.hub.gauges().slow_watchers - slow;
+                    fell_behind += world.hub.gauges().slow_watchers - slow_watchers_before;
                 }
             }
         }
@@ -645,23 +685,23 @@ fn watchers_get_events_once_and_in_order() {
         // Let every watcher catch up.
         loop {
             for stream in &streams {
-                collect(&mut world, *stream, &mut seen);
+                collect(&mut world, *stream, &mut received);
             }
-            if !world.hub.is_behind() {
+            if !world.hub.can_catch_up() {
                 break;
             }
             let view = world.view();
             world.hub.catch_up(&view, 1 << 20).unwrap();
         }
 
-        for (watcher, (request, start)) in wanted {
+        for (watcher, (request, start)) in watchers {
             let expected = expected_events(&world.events, &request, start);
-            let seen = seen.remove(&watcher).unwrap_or_default();
-            // Not assert_eq: values are long.
+            let received = received.remove(&watcher).unwrap_or_default();
+            // `assert_eq!` would print the long values.
             assert!(
-                seen == expected,
+                received == expected,
                 "seed {seed} watcher {watcher:?} {request:?}: {} events, not {}",
-                seen.len(),
+                received.len(),
                 expected.len()
             );
         }
@@ -677,11 +717,14 @@ fn unread_stream_memory_is_bounded() {
     for _ in 0..100 {
         world.put(&["a"], &vec![1; 1 << 20]);
     }
+    // The stream is full, so its watcher is unsynced. It can catch up only after the client has read.
     assert!(world.hub.gauges().pending_events < 10);
     assert_eq!(world.hub.gauges().slow_watchers, 1);
-    assert!(!world.hub.is_behind());
+    assert!(!world.hub.can_catch_up());
     world.take(stream);
-    assert!(world.hub.is_behind());
+    assert!(world.hub.can_catch_up());
+    // A client that causes responses, here rejections of a negative start revision, without reading them is
+    // disconnected. `take` then returns `None`.
     for _ in 0..200_000 {
         world.hub.cancel(stream, 5);
         world.hub.create(stream, &starting_at(-1, watch("a", "")));
@@ -692,34 +735,44 @@ fn unread_stream_memory_is_bounded() {
 #[test]
 fn memory_of_many_unread_streams_is_bounded() {
     const LIMIT: usize = 10 << 20;
-    const VALUE: usize = 1 << 20;
+    const VALUE_BYTES: usize = 1 << 20;
     let mut world = World::new();
-    world.hub.limit_total(LIMIT);
-    let watched = |world: &mut World, end: &str| {
+    world.hub.set_memory_budget(LIMIT);
+    let open_watching_stream = |world: &mut World, end: &str| {
         let stream = world.hub.open_stream();
         world.hub.create(stream, &watch("k", end));
         world.take_outlines(stream);
         stream
     };
 
-    // Watchers of the same keys share the bytes.
-    let sharing: Vec<StreamId> = (0..100).map(|_| watched(&mut world, "")).collect();
-    let separate: Vec<StreamId> = (0..5)
-        .map(|n| watched(&mut world, &format!("l{n}")))
+    // Watchers of the same keys share the bytes. Each different range end needs a copy of its own.
+    let sharing: Vec<StreamId> = (0..100)
+        .map(|_| open_watching_stream(&mut world, ""))
         .collect();
-    let read = watched(&mut world, "");
+    let separate: Vec<StreamId> = (0..5)
+        .map(|n| open_watching_stream(&mut world, &format!("l{n}")))
+        .collect();
+    let drained_stream = open_watching_stream(&mut world, "");
 
     for revision in 2..20 {
-        world.put(&["k"], &vec![0; VALUE]);
+        world.put(&["k"], &vec![0; VALUE_BYTES]);
         world.catch_up();
         // A client that reads misses nothing.
         let expected = format!("0@{revision} +k{revision}");
-        assert_eq!(world.take_outlines(read), [expected], "{revision}");
+        assert_eq!(
+            world.take_outlines(drained_stream),
+            [expected],
+            "{revision}"
+        );
         let held = world.hub.held_bytes();
-        assert!(held < LIMIT + 6 * (VALUE + 1000), "{held} at {revision}");
+        // Beyond the budget, each of the six distinct interests may hold one more event.
+        assert!(
+            held < LIMIT + 6 * (VALUE_BYTES + 1000),
+            "{held} at {revision}"
+        );
     }
 
-    // Responses without events are limited too.
+    // Responses without events are limited too: after many unread rejections, the stream is disconnected.
     for _ in 0..2000 {
         world
             .hub
@@ -731,7 +784,8 @@ fn memory_of_many_unread_streams_is_bounded() {
         world.hub.close_stream(stream);
     }
     assert_eq!(world.hub.held_bytes(), 0);
+    // With the budget free again, a stream queues more than one response.
     world.put(&["k"], b"");
     world.put(&["k"], b"");
-    assert_eq!(world.take_outlines(read).len(), 2);
+    assert_eq!(world.take_outlines(drained_stream).len(), 2);
 }

@@ -6,16 +6,16 @@ use bytes::Bytes;
 use mvcc::{Changes, EventKind, Revision};
 use proto::{
     etcdserverpb::{WatchCreateRequest, watch_create_request::FilterType},
-    framed::{self, Events, GatherEvents},
+    framed::{self, Events, EventsBuilder},
     mvccpb::event::EventType,
 };
 
 use crate::{hub::StreamId, memory::Reservation};
 
 /// Identifies a watcher in the hub; never reused.
-pub(crate) type WatcherKey = u64;
+pub(crate) type WatcherHandle = u64;
 
-/// Counts a watcher's long keys until it is dropped, toward both the total budget and the budget for long keys.
+/// The memory of a watcher's long keys, reserved in both the total budget and the budget for long keys.
 pub(crate) type KeyReservations = [Reservation; 2];
 
 /// The keys that a watcher watches.
@@ -45,16 +45,16 @@ pub(crate) struct Watcher {
     pub interest: Arc<Interest>,
     pub progress_notify: bool,
     pub fragment: bool,
-    /// The requested start revision; 0 means the next one.
+    /// The requested start revision; 0 means the revision after the watcher's creation.
     pub start: i64,
-    /// Its stream has every wanted event before this place. Only an unsynced watcher can be within a revision.
+    /// The position of the next change to send. Only an unsynced watcher can be in the middle of a revision.
     pub next: Revision,
     /// Whether it gets events as they are published. Otherwise it reads history.
     pub is_synced: bool,
     /// Whether it got no event since the last progress tick.
     pub is_idle: bool,
-    /// Counts its keys toward the memory budget, if they are long.
-    pub held: Option<KeyReservations>,
+    /// Reserves the memory of the watched keys, if they are long enough to matter.
+    pub key_reservations: Option<KeyReservations>,
 }
 
 impl Keys {
@@ -66,6 +66,7 @@ impl Keys {
         } else {
             request.key.clone()
         };
+        // As in etcd, an empty end means a single key, and a zero byte means all keys from `lower` on.
         match &request.range_end[..] {
             [] => Some(Self::One(lower)),
             [0] => Some(Self::Range { lower, upper: None }),
@@ -85,15 +86,16 @@ impl Keys {
         }
     }
 
-    /// Whether a batch changed any of them.
+    /// Whether a batch changed any of these keys.
     pub fn are_changed_by(&self, changes: &Changes) -> bool {
         match self {
+            // The range from a key up to that key with a zero byte contains only the key itself.
             Self::One(key) => changes.touches(key, Some(&[key, &[0][..]].concat())),
             Self::Range { lower, upper } => changes.touches(lower, upper.as_deref()),
         }
     }
 
-    /// The first of them.
+    /// The lowest watched key.
     pub fn lower(&self) -> &Bytes {
         let (Self::One(lower) | Self::Range { lower, .. }) = self;
         lower
@@ -104,6 +106,7 @@ impl Keys {
         match self {
             Self::One(key) => key.clone(),
             Self::Range { lower, upper } => {
+                // A range without an end gets the empty prefix.
                 let upper = upper.as_deref().unwrap_or_default();
                 let length = lower.iter().zip(upper).take_while(|(a, b)| a == b).count();
                 lower.slice(..length)
@@ -122,13 +125,13 @@ impl Keys {
 }
 
 impl Interest {
-    pub fn new(keys: Keys, r: &WatchCreateRequest) -> Self {
-        let filters = |kind: FilterType| r.filters.contains(&(kind as i32));
+    pub fn new(keys: Keys, request: &WatchCreateRequest) -> Self {
+        let has_filter = |kind: FilterType| request.filters.contains(&(kind as i32));
         Self {
             keys,
-            prev_kv: r.prev_kv,
-            no_put: filters(FilterType::Noput),
-            no_delete: filters(FilterType::Nodelete),
+            prev_kv: request.prev_kv,
+            no_put: has_filter(FilterType::Noput),
+            no_delete: has_filter(FilterType::Nodelete),
         }
     }
 
@@ -142,20 +145,20 @@ impl Interest {
 
     /// Encodes events for sending.
     pub fn encode(&self, events: &[&mvcc::Event]) -> Events {
-        let mut gather = GatherEvents::default();
-        gather.reserve(events.iter().map(|event| self.event_bytes(event)).sum());
+        let mut builder = EventsBuilder::default();
+        builder.reserve(events.iter().map(|event| self.event_bytes(event)).sum());
         for event in events {
-            gather.push_event(event_type(event), &event.kv, self.previous_value(event));
+            builder.push_event(event_type(event), &event.kv, self.previous_kv(event));
         }
-        gather.finish()
+        builder.finish()
     }
 
     /// The encoded size of an event.
     fn event_bytes(&self, event: &mvcc::Event) -> usize {
-        framed::event_bytes(event_type(event), &event.kv, self.previous_value(event))
+        framed::event_bytes(event_type(event), &event.kv, self.previous_kv(event))
     }
 
-    fn previous_value<'a>(&self, event: &'a mvcc::Event) -> Option<&'a [u8]> {
+    fn previous_kv<'a>(&self, event: &'a mvcc::Event) -> Option<&'a [u8]> {
         event.prev.as_deref().filter(|_| self.prev_kv)
     }
 }
@@ -168,18 +171,18 @@ fn event_type(event: &mvcc::Event) -> EventType {
 }
 
 impl Watcher {
-    pub fn new(stream: StreamId, id: i64, keys: Keys, r: &WatchCreateRequest) -> Self {
+    pub fn new(stream: StreamId, id: i64, keys: Keys, request: &WatchCreateRequest) -> Self {
         Self {
             stream,
             id,
-            interest: Arc::new(Interest::new(keys, r)),
-            progress_notify: r.progress_notify,
-            fragment: r.fragment,
-            start: r.start_revision,
+            interest: Arc::new(Interest::new(keys, request)),
+            progress_notify: request.progress_notify,
+            fragment: request.fragment,
+            start: request.start_revision,
             next: Revision::NONE,
             is_synced: true,
             is_idle: true,
-            held: None,
+            key_reservations: None,
         }
     }
 }

@@ -15,28 +15,30 @@ use proto::etcdserverpb::{
 use state::{AuthReply, Error};
 use tonic::{Request, Response, Status};
 
-use crate::{Permissions, backend::AuthRequest, caller::Caller, gate, status};
+use crate::{AuthBackend, backend::AuthRequest, caller::Caller, gate, status};
 
-pub(crate) struct AuthService<B>(pub B);
+pub(crate) struct AuthService<B> {
+    pub backend: B,
+}
 
 /// Defines RPCs that convert the request for the backend, and the backend's reply for the client.
-macro_rules! calls {
-    ($($method:ident, $request:ident, $response:ident, $convert_request:expr, $reply:expr;)*) => {
+macro_rules! auth_rpcs {
+    ($($method:ident, $request:ident, $response:ident, $convert_request:expr, $convert_reply:expr;)*) => {
         #[tonic::async_trait]
-        impl<B: Permissions> Auth for AuthService<B> {
+        impl<B: AuthBackend> Auth for AuthService<B> {
             $(async fn $method(
                 &self,
                 request: Request<$request>,
             ) -> Result<Response<$response>, Status> {
-                gate::admit_on_voter(&self.0, request.metadata()).await?;
-                let caller = Caller::for_unary(&self.0, &request);
+                gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+                let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
                 let convert_request: fn($request) -> AuthRequest = $convert_request;
-                let convert_reply: fn(AuthReply) -> Option<$response> = $reply;
-                let reply = self.0.auth(&caller, convert_request(request.into_inner())).await;
-                // A reply of the wrong type would be a bug in the backend.
-                let response = convert_reply(reply.map_err(status::from)?);
-                let mut response = response.ok_or_else(|| status::from(Error::Stopped))?;
-                status::fill_header(&self.0, &mut response.header);
+                let convert_reply: fn(AuthReply) -> Option<$response> = $convert_reply;
+                let reply = self.backend.auth(&caller, convert_request(request.into_inner())).await;
+                // A reply of the wrong type would be a backend bug. The client then gets `Stopped` instead of a panic.
+                let response = convert_reply(reply.map_err(status::from_error)?);
+                let mut response = response.ok_or_else(|| status::from_error(Error::Stopped))?;
+                status::fill_header(&self.backend, &mut response.header);
                 Ok(Response::new(response))
             })*
         }
@@ -54,7 +56,7 @@ macro_rules! header_only {
 }
 
 /// Extracts the response from one variant of the reply.
-macro_rules! variant {
+macro_rules! from_reply_variant {
     ($kind:ident) => {
         |reply| match reply {
             AuthReply::$kind(response, ..) => Some(response),
@@ -63,26 +65,27 @@ macro_rules! variant {
     };
 }
 
-// Each row: the method, its request and response, and how to convert the request and the reply.
-calls! {
+// Each row: method, request type, response type, then the conversions of the request and of the backend's reply.
+auth_rpcs! {
     auth_enable, AuthEnableRequest, AuthEnableResponse,
         |_| AuthRequest::Enable, header_only!(AuthEnableResponse);
     auth_disable, AuthDisableRequest, AuthDisableResponse,
         |_| AuthRequest::Disable, header_only!(AuthDisableResponse);
     auth_status, AuthStatusRequest, AuthStatusResponse,
-        |_| AuthRequest::Status, variant!(Status);
+        |_| AuthRequest::Status, from_reply_variant!(Status);
     authenticate, AuthenticateRequest, AuthenticateResponse,
-        AuthRequest::Authenticate, variant!(Authenticated);
+        AuthRequest::Authenticate, from_reply_variant!(Authenticated);
     user_add, AuthUserAddRequest, AuthUserAddResponse,
         AuthRequest::UserAdd, header_only!(AuthUserAddResponse);
     user_get, AuthUserGetRequest, AuthUserGetResponse,
-        AuthRequest::UserGet, variant!(User);
+        AuthRequest::UserGet, from_reply_variant!(User);
     user_list, AuthUserListRequest, AuthUserListResponse,
-        |_| AuthRequest::UserList, variant!(Users);
+        |_| AuthRequest::UserList, from_reply_variant!(Users);
     user_delete, AuthUserDeleteRequest, AuthUserDeleteResponse,
         AuthRequest::UserDelete, header_only!(AuthUserDeleteResponse);
     user_change_password, AuthUserChangePasswordRequest, AuthUserChangePasswordResponse,
         AuthRequest::UserChangePassword, header_only!(AuthUserChangePasswordResponse);
+    // All rows: method, request type, response type, request conversion, reply conversion.
     user_grant_role, AuthUserGrantRoleRequest, AuthUserGrantRoleResponse,
         AuthRequest::UserGrantRole, header_only!(AuthUserGrantRoleResponse);
     user_revoke_role, AuthUserRevokeRoleRequest, AuthUserRevokeRoleResponse,
@@ -90,9 +93,9 @@ calls! {
     role_add, AuthRoleAddRequest, AuthRoleAddResponse,
         AuthRequest::RoleAdd, header_only!(AuthRoleAddResponse);
     role_get, AuthRoleGetRequest, AuthRoleGetResponse,
-        AuthRequest::RoleGet, variant!(Role);
+        AuthRequest::RoleGet, from_reply_variant!(Role);
     role_list, AuthRoleListRequest, AuthRoleListResponse,
-        |_| AuthRequest::RoleList, variant!(Roles);
+        |_| AuthRequest::RoleList, from_reply_variant!(Roles);
     role_delete, AuthRoleDeleteRequest, AuthRoleDeleteResponse,
         AuthRequest::RoleDelete, header_only!(AuthRoleDeleteResponse);
     role_grant_permission, AuthRoleGrantPermissionRequest, AuthRoleGrantPermissionResponse,

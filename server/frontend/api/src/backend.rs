@@ -44,7 +44,7 @@ pub struct Identity {
 /// This member's current raft state and revision. Reading it takes no lock and does no I/O.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemberState {
-    /// The revision of the last published commit; an empty store has 1.
+    /// The latest revision that reads can see; an empty store has 1.
     pub revision: i64,
     /// The raft term.
     pub term: u64,
@@ -68,9 +68,9 @@ pub struct SnapshotRoom {
 /// The position of an entry in the raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Its term.
+    /// The entry's raft term.
     pub term: u64,
-    /// Its index.
+    /// The entry's raft index.
     pub index: u64,
 }
 
@@ -104,8 +104,8 @@ pub struct Versions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadPermit(pub Option<u64>);
 
-/// The user whose permissions allowed a watch; `None` if authentication was disabled. As in etcd, such a watch
-/// continues when authentication is enabled: its client may have credentials, but could not present them.
+/// The user whose permissions allowed a watch; `None` if authentication was disabled then. As in etcd, a watch without
+/// a user continues after authentication is enabled, because its client had no way to present credentials.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WatchPermit(pub Option<Arc<str>>);
 
@@ -165,31 +165,31 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn member_state(&self) -> MemberState;
     /// The configured limits.
     fn limits(&self) -> Limits;
-    /// The versions to show.
+    /// The versions that `/version` reports.
     fn versions(&self) -> Versions;
     /// The alarms that are raised, from local state.
     fn alarms(&self) -> Vec<AlarmMember>;
-    /// The API layer's counters, for this server's metrics.
+    /// The counters that the API layer updates for each call.
     fn meter(&self) -> &Arc<Meter>;
     /// The memory budget for clients.
     fn budget(&self) -> &Budget;
-    /// The metrics in Prometheus' text format.
+    /// Renders all of the server's metrics in Prometheus' text format.
     fn metrics(&self) -> String;
     /// Whether load balancers should send clients to this member.
     fn is_serving(&self) -> bool;
     /// Whether calls must identify their user, because authentication is enabled. Cheap to read.
     fn needs_credentials(&self) -> bool;
-    /// Waits until this member has applied all that was committed when the call began.
+    /// Waits until this member has applied every entry that was committed when the call began.
     fn wait_linearizable(&self) -> impl Future<Output = Result<(), Error>> + Send;
 }
 
-/// What limits and the audit stream need.
-pub trait Interception: Backend {
+/// The queries that the rate limiter and the audit stream make about callers and keys.
+pub trait InterceptorBackend: Backend {
     /// The limits and the audit stream; `None` if neither is configured. Constant for the life of the process.
     fn interceptor(&self) -> Option<&Interceptor>;
     /// The name of a caller; `None` if authentication is disabled, or the caller has no valid credentials.
     fn user_name(&self, caller: &Caller) -> impl Future<Output = Option<String>> + Send;
-    /// Whether a user may read, or write, `[key, range_end)` now.
+    /// Whether a user currently may write (if `is_write`) or read the keys in `[key, range_end)`.
     fn is_permitted(
         &self,
         user: Option<&str>,
@@ -201,14 +201,14 @@ pub trait Interception: Backend {
     fn key_count_at_most(&self, key: &[u8], range_end: &[u8]) -> u64;
     /// The length of a key's value in this member's state; `None` if the key does not exist.
     fn value_length(&self, key: &[u8]) -> Option<usize>;
-    /// Whether a lease has at most `limit` keys in this member's state. It reads no more than that.
+    /// Whether a lease has at most `limit` keys in this member's state. The cost is bounded by `limit`.
     fn has_few_keys(&self, lease: i64, limit: usize) -> bool;
 }
 
 /// Users and their permissions.
-pub trait Permissions: Interception {
+pub trait AuthBackend: InterceptorBackend {
     /// Checks that a caller may read `[key, range_end)` now. An empty end means the single key. Pass the result to
-    /// [`Permissions::recheck_permit`].
+    /// [`AuthBackend::recheck_permit`].
     fn permit_read(
         &self,
         caller: &Caller,
@@ -240,7 +240,7 @@ pub trait Permissions: Interception {
 }
 
 /// Reads, writes and watches.
-pub trait Keys: Permissions {
+pub trait KvBackend: AuthBackend {
     /// One client's watch stream.
     type Watch: WatchHandle;
     /// Reads a range: linearizable, unless the request is serializable.
@@ -254,7 +254,7 @@ pub trait Keys: Permissions {
         &self,
         request: RangeRequest,
     ) -> impl Future<Output = Result<RangeResponse, Error>> + Send;
-    /// Counts a read that took longer than [`Limits::slow`] allows.
+    /// Counts a read that took longer than the threshold in [`Limits::slow`], for the metrics.
     fn count_slow_read(&self);
     /// Writes one key.
     fn put(
@@ -285,7 +285,7 @@ pub trait Keys: Permissions {
 }
 
 /// Leases. The leader manages their deadlines, and other members forward to it.
-pub trait Leases: Permissions {
+pub trait LeaseBackend: AuthBackend {
     /// Grants a lease; ID 0 lets the server choose.
     fn lease_grant(
         &self,
@@ -298,7 +298,7 @@ pub trait Leases: Permissions {
         caller: &Caller,
         request: LeaseRevokeRequest,
     ) -> impl Future<Output = Result<(LeaseRevokeResponse, state::Revoked), Error>> + Send;
-    /// Renews a lease and returns its TTL in seconds; `LeaseNotFound` when there is none.
+    /// Renews a lease and returns its TTL in seconds; `LeaseNotFound` if the lease does not exist.
     fn lease_keep_alive(
         &self,
         caller: &Caller,
@@ -318,7 +318,7 @@ pub trait Leases: Permissions {
 }
 
 /// The members of the cluster.
-pub trait Membership: Permissions {
+pub trait ClusterBackend: AuthBackend {
     /// Adds a member; returns it and all members after the change.
     fn member_add(
         &self,
@@ -331,7 +331,7 @@ pub trait Membership: Permissions {
         &self,
         request: MemberUpdateRequest,
     ) -> impl Future<Output = Result<Vec<Member>, Error>> + Send;
-    /// Promotes a learner to a voter; returns all members. Another member may need the caller's credentials.
+    /// Promotes a learner to a voter; returns all members. A follower forwards `caller`'s credentials to the leader.
     fn member_promote(
         &self,
         caller: &Caller,
@@ -346,7 +346,7 @@ pub trait Membership: Permissions {
 }
 
 /// The backend of the Maintenance and Journal services.
-pub trait Administration: Permissions {
+pub trait MaintenanceBackend: AuthBackend {
     /// Lists, raises or clears alarms.
     fn alarm(
         &self,
@@ -368,8 +368,8 @@ pub trait Administration: Permissions {
     ) -> impl Future<Output = Result<HashKvResponse, Error>> + Send;
     /// The state as an etcd database file.
     fn snapshot(&self) -> impl Future<Output = Result<SnapshotFile, Error>> + Send;
-    /// Streams the applied entries that follow `after`, or else those that follow the last applied entry. The reader
-    /// sets the pace.
+    /// Streams the applied log entries that follow `after`. Without `after`, the stream starts after the last applied
+    /// entry. Entries are produced only as fast as the receiver takes them.
     fn journal(
         &self,
         after: Option<Position>,
@@ -387,16 +387,16 @@ pub trait Administration: Permissions {
     fn move_leader(&self, target: u64) -> impl Future<Output = Result<(), Error>> + Send;
 }
 
-/// All that a client port needs.
-pub trait Services: Keys + Leases + Membership + Administration {}
+/// All backend traits that the services of a client port need.
+pub trait FullBackend: KvBackend + LeaseBackend + ClusterBackend + MaintenanceBackend {}
 
-impl<B: Keys + Leases + Membership + Administration> Services for B {}
+impl<B: KvBackend + LeaseBackend + ClusterBackend + MaintenanceBackend> FullBackend for B {}
 
-/// One watch stream. Responses need no cluster ID, member ID or term in their headers.
+/// One watch stream. The API layer adds the cluster ID, member ID and term to the headers of its responses.
 pub trait WatchHandle: Send + 'static {
-    /// Creates a watcher. The response, or the rejection, comes through [`WatchHandle::next`]. The watcher is canceled
-    /// with [`PERMISSION_DENIED`] when the permit's user may no longer read its keys. Returns its ID, unless it is
-    /// rejected.
+    /// Creates a watcher and returns its ID, or `None` if the request is rejected. In both cases the response comes
+    /// through [`WatchHandle::next`]. The watcher is canceled with [`PERMISSION_DENIED`] when the permit's user may no
+    /// longer read its keys.
     fn create(&mut self, request: WatchCreateRequest, permit: WatchPermit) -> Option<i64>;
     /// Whether the stream has a watcher with this ID.
     fn has_watcher(&self, watch_id: i64) -> bool;

@@ -8,9 +8,9 @@ use crate::Backend;
 
 /// The metadata keys that can hold a token, in order of precedence.
 const TOKEN_KEYS: [&str; 2] = ["token", "authorization"];
-/// What some clients write before a token.
+/// The optional prefix of a token.
 const BEARER: &str = "Bearer ";
-/// Marks calls from a JSON gateway. Its certificate is the server's own and identifies no user.
+/// The metadata key that marks calls from a JSON gateway. Their certificate is the server's, so its name is ignored.
 const GATEWAY_MARKER: &str = "grpcgateway-accept";
 
 /// The common name of a verified client certificate. The listener puts it into the request's extensions, if
@@ -23,15 +23,15 @@ pub struct CommonName(pub Arc<str>);
 pub struct Caller {
     token: Option<Arc<str>>,
     common_name: Option<Arc<str>>,
-    /// The server itself.
-    internal: bool,
+    /// Whether the caller is the server itself, which has root permissions.
+    is_server: bool,
 }
 
 impl Caller {
     /// The server itself, with root permissions.
     pub fn server() -> Self {
         Self {
-            internal: true,
+            is_server: true,
             ..Self::default()
         }
     }
@@ -45,31 +45,35 @@ impl Caller {
         }
     }
 
-    /// The caller of a call that is answered immediately.
-    pub(crate) fn for_unary<B: Backend, T>(backend: &B, request: &Request<T>) -> Self {
+    /// Like [`Self::from_request`], but skips reading the credentials while authentication is disabled.
+    pub(crate) fn from_request_if_auth_enabled<B: Backend, T>(
+        backend: &B,
+        request: &Request<T>,
+    ) -> Self {
         if backend.needs_credentials() {
-            Self::for_stream(request)
+            Self::from_request(request)
         } else {
             Self::default()
         }
     }
 
-    /// The caller of a stream. Credentials are always read, because authentication may be enabled while it is open.
-    pub(crate) fn for_stream<T>(request: &Request<T>) -> Self {
-        let value = |key: &str| request.metadata().get(key).map(|value| value.as_bytes());
-        Self::from_metadata(value, request.extensions().get())
+    /// Reads a request's credentials. Streams always need them: authentication may be enabled while a stream is open.
+    pub(crate) fn from_request<T>(request: &Request<T>) -> Self {
+        let metadata_value = |key: &str| request.metadata().get(key).map(|value| value.as_bytes());
+        Self::from_metadata(metadata_value, request.extensions().get())
     }
 
-    /// The caller of a call whose metadata `value` looks up, on a connection with this certificate.
+    /// Reads the token through `metadata_value`. `common_name` is from the connection's client certificate.
     pub(crate) fn from_metadata<'a>(
-        value: impl Fn(&str) -> Option<&'a [u8]>,
+        metadata_value: impl Fn(&str) -> Option<&'a [u8]>,
         common_name: Option<&CommonName>,
     ) -> Self {
-        let mut caller = match TOKEN_KEYS.into_iter().find_map(&value) {
+        let mut caller = match TOKEN_KEYS.into_iter().find_map(&metadata_value) {
             Some(token) => Self::with_token(&String::from_utf8_lossy(token)),
             None => Self::default(),
         };
-        let common_name = common_name.filter(|_| value(GATEWAY_MARKER).is_none());
+        let is_from_gateway = common_name.is_some() && metadata_value(GATEWAY_MARKER).is_some();
+        let common_name = common_name.filter(|_| !is_from_gateway);
         caller.common_name = common_name.map(|CommonName(name)| Arc::clone(name));
         caller
     }
@@ -86,7 +90,7 @@ impl Caller {
 
     /// Whether the caller is the server itself.
     pub fn is_server(&self) -> bool {
-        self.internal
+        self.is_server
     }
 }
 
@@ -96,7 +100,7 @@ impl fmt::Debug for Caller {
         f.debug_struct("Caller")
             .field("token", &self.token.as_ref().map(|_| "..."))
             .field("common_name", &self.common_name)
-            .field("internal", &self.internal)
+            .field("internal", &self.is_server)
             .finish()
     }
 }
@@ -108,20 +112,24 @@ mod tests {
     #[test]
     fn credentials_are_read_from_metadata_and_certificate() {
         let mut request = Request::new(());
-        assert_eq!(Caller::for_stream(&request), Caller::default());
+        assert_eq!(Caller::from_request(&request), Caller::default());
+        // The certificate provides the common name.
         let name = CommonName("ann".into());
         request.extensions_mut().insert(name);
-        assert_eq!(Caller::for_stream(&request).common_name(), Some("ann"));
+        assert_eq!(Caller::from_request(&request).common_name(), Some("ann"));
+        // The `Bearer ` prefix is not part of the token.
         let metadata = request.metadata_mut();
         metadata.insert("authorization", "Bearer a.1".parse().unwrap());
-        assert_eq!(Caller::for_stream(&request).token(), Some("a.1"));
+        assert_eq!(Caller::from_request(&request).token(), Some("a.1"));
+        // `token` takes precedence over `authorization`, and the token never appears in debug output.
         let metadata = request.metadata_mut();
         metadata.insert("token", "b.2".parse().unwrap());
-        let caller = Caller::for_stream(&request);
+        let caller = Caller::from_request(&request);
         assert_eq!(caller.token(), Some("b.2"));
         assert!(!format!("{caller:?}").contains("b.2"));
+        // The certificate of a call from the JSON gateway is ignored.
         let metadata = request.metadata_mut();
         metadata.insert("grpcgateway-accept", "x".parse().unwrap());
-        assert_eq!(Caller::for_stream(&request).common_name(), None);
+        assert_eq!(Caller::from_request(&request).common_name(), None);
     }
 }

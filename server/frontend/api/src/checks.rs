@@ -13,12 +13,12 @@ use state::Error;
 ///
 /// # Errors
 /// The first check that fails.
-pub fn range(r: &RangeRequest) -> Result<(), Error> {
-    if r.key.is_empty() {
+pub fn validate_range(request: &RangeRequest) -> Result<(), Error> {
+    if request.key.is_empty() {
         return Err(Error::EmptyKey);
     }
-    let is_order_valid = SortOrder::try_from(r.sort_order).is_ok();
-    if is_order_valid && SortTarget::try_from(r.sort_target).is_ok() {
+    let is_order_valid = SortOrder::try_from(request.sort_order).is_ok();
+    if is_order_valid && SortTarget::try_from(request.sort_target).is_ok() {
         Ok(())
     } else {
         Err(Error::InvalidSortOption)
@@ -29,14 +29,14 @@ pub fn range(r: &RangeRequest) -> Result<(), Error> {
 ///
 /// # Errors
 /// The first check that fails.
-pub fn put(r: &PutRequest) -> Result<(), Error> {
-    if r.key.is_empty() {
+pub fn validate_put(request: &PutRequest) -> Result<(), Error> {
+    if request.key.is_empty() {
         return Err(Error::EmptyKey);
     }
-    if r.ignore_value && !r.value.is_empty() {
+    if request.ignore_value && !request.value.is_empty() {
         return Err(Error::ValueProvided);
     }
-    if r.ignore_lease && r.lease != 0 {
+    if request.ignore_lease && request.lease != 0 {
         return Err(Error::LeaseProvided);
     }
     Ok(())
@@ -46,38 +46,41 @@ pub fn put(r: &PutRequest) -> Result<(), Error> {
 ///
 /// # Errors
 /// The first check that fails.
-pub fn delete_range(r: &DeleteRangeRequest) -> Result<(), Error> {
-    if r.key.is_empty() {
+pub fn validate_delete_range(request: &DeleteRangeRequest) -> Result<(), Error> {
+    if request.key.is_empty() {
         Err(Error::EmptyKey)
     } else {
         Ok(())
     }
 }
 
-/// Validates a transaction. The operations of each level and of the levels around it may add up to `max_ops`.
+/// Validates a transaction. `max_ops` limits its operations, and nested transactions share that limit.
 ///
 /// # Errors
 /// The first check that fails.
-pub fn txn(r: &TxnRequest, max_ops: usize) -> Result<(), Error> {
-    check_txn_operations(r, max_ops)?;
-    Writes::collect(&r.success)?;
-    Writes::collect(&r.failure)?;
+pub fn validate_txn(request: &TxnRequest, max_ops: usize) -> Result<(), Error> {
+    check_txn_operations(request, max_ops)?;
+    // Collecting the writes of a branch fails if they conflict.
+    Writes::from_branch(&request.success)?;
+    Writes::from_branch(&request.failure)?;
     Ok(())
 }
 
-/// A nested transaction may have as many operations as its parent left over.
-fn check_txn_operations(r: &TxnRequest, max_ops: usize) -> Result<(), Error> {
-    let ops = r.compare.len().max(r.success.len()).max(r.failure.len());
-    let remaining_ops = max_ops.checked_sub(ops).ok_or(Error::TooManyOps)?;
-    if r.compare.iter().any(|compare| compare.key.is_empty()) {
+/// Validates the number of operations and each single operation, also in nested transactions.
+fn check_txn_operations(request: &TxnRequest, max_ops: usize) -> Result<(), Error> {
+    // Only the longest of `compare`, `success` and `failure` counts. Nested transactions may use the rest of the limit.
+    let longest_branch = request.success.len().max(request.failure.len());
+    let longest_list = request.compare.len().max(longest_branch);
+    let remaining_ops = max_ops.checked_sub(longest_list).ok_or(Error::TooManyOps)?;
+    if request.compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(Error::EmptyKey);
     }
-    for op in r.success.iter().chain(&r.failure) {
+    for op in request.success.iter().chain(&request.failure) {
         match &op.request {
-            Some(Request::RequestRange(r)) => range(r)?,
-            Some(Request::RequestPut(r)) => put(r)?,
-            Some(Request::RequestDeleteRange(r)) => delete_range(r)?,
-            Some(Request::RequestTxn(r)) => check_txn_operations(r, remaining_ops)?,
+            Some(Request::RequestRange(range_op)) => validate_range(range_op)?,
+            Some(Request::RequestPut(put_op)) => validate_put(put_op)?,
+            Some(Request::RequestDeleteRange(delete_op)) => validate_delete_range(delete_op)?,
+            Some(Request::RequestTxn(nested)) => check_txn_operations(nested, remaining_ops)?,
             // etcd returns this odd error for an empty operation.
             None => return Err(Error::KeyNotFound),
         }
@@ -95,43 +98,47 @@ struct Writes<'a> {
 }
 
 impl<'a> Writes<'a> {
-    fn collect(branch: &'a [RequestOp]) -> Result<Self, Error> {
+    /// Collects the writes of a branch, or fails with `DuplicateKey`. Deletes come first, to check puts against them.
+    fn from_branch(branch: &'a [RequestOp]) -> Result<Self, Error> {
         let mut writes = Self::default();
         for op in branch {
-            if let Some(Request::RequestDeleteRange(r)) = &op.request {
-                writes.deletes.push((&r.key, &r.range_end));
+            if let Some(Request::RequestDeleteRange(delete)) = &op.request {
+                writes.deletes.push((&delete.key, &delete.range_end));
             }
         }
         for op in branch {
-            if let Some(Request::RequestTxn(r)) = &op.request {
-                writes.add_nested(r)?;
+            if let Some(Request::RequestTxn(nested)) = &op.request {
+                writes.add_nested(nested)?;
             }
         }
         for op in branch {
-            if let Some(Request::RequestPut(r)) = &op.request {
-                writes.add_put(&r.key, false)?;
+            if let Some(Request::RequestPut(put)) = &op.request {
+                writes.add_put(&put.key)?;
             }
         }
         Ok(writes)
     }
 
-    /// Only one branch of a nested transaction runs, so the two may put the same keys.
-    fn add_nested(&mut self, r: &'a TxnRequest) -> Result<(), Error> {
-        let then = Self::collect(&r.success)?;
-        let otherwise = Self::collect(&r.failure)?;
-        for key in &then.puts {
-            self.add_put(key, false)?;
+    /// Adds the writes of a nested transaction. Only one of its branches runs, so both may put the same key.
+    fn add_nested(&mut self, nested: &'a TxnRequest) -> Result<(), Error> {
+        let on_success = Self::from_branch(&nested.success)?;
+        let on_failure = Self::from_branch(&nested.failure)?;
+        for key in &on_success.puts {
+            self.add_put(key)?;
         }
-        for key in &otherwise.puts {
-            self.add_put(key, then.puts.contains(key))?;
+        for key in &on_failure.puts {
+            if !on_success.puts.contains(key) {
+                self.add_put(key)?;
+            }
         }
-        self.deletes.extend(then.deletes);
-        self.deletes.extend(otherwise.deletes);
+        self.deletes.extend(on_success.deletes);
+        self.deletes.extend(on_failure.deletes);
         Ok(())
     }
 
-    fn add_put(&mut self, key: &'a [u8], may_repeat: bool) -> Result<(), Error> {
-        let is_duplicate = self.puts.contains(key) && !may_repeat;
+    /// Adds a put, or fails with `DuplicateKey` if the branch already puts or deletes its key.
+    fn add_put(&mut self, key: &'a [u8]) -> Result<(), Error> {
+        let is_duplicate = self.puts.contains(key);
         let covers_key = |(start, end): &(&[u8], &[u8])| {
             if end.is_empty() {
                 *start == key
@@ -174,7 +181,7 @@ mod tests {
         }
     }
 
-    fn nested(success: Vec<RequestOp>, failure: Vec<RequestOp>) -> RequestOp {
+    fn nested_txn_op(success: Vec<RequestOp>, failure: Vec<RequestOp>) -> RequestOp {
         RequestOp {
             request: Some(Request::RequestTxn(TxnRequest {
                 success,
@@ -187,27 +194,31 @@ mod tests {
     #[test]
     fn invalid_single_requests_are_rejected() {
         let key = Bytes::from_static(b"k");
-        let checks = [
-            (range(&RangeRequest::default()), Err(Error::EmptyKey)),
+        // (result of the check, expected result)
+        let cases = [
             (
-                range(&RangeRequest {
+                validate_range(&RangeRequest::default()),
+                Err(Error::EmptyKey),
+            ),
+            (
+                validate_range(&RangeRequest {
                     key: key.clone(),
-                    sort_order: 3,
+                    sort_order: 3, // The highest valid value is 2.
                     ..RangeRequest::default()
                 }),
                 Err(Error::InvalidSortOption),
             ),
             (
-                range(&RangeRequest {
+                validate_range(&RangeRequest {
                     key: key.clone(),
-                    sort_target: 5,
+                    sort_target: 5, // The highest valid value is 4.
                     ..RangeRequest::default()
                 }),
                 Err(Error::InvalidSortOption),
             ),
-            (put(&PutRequest::default()), Err(Error::EmptyKey)),
+            (validate_put(&PutRequest::default()), Err(Error::EmptyKey)),
             (
-                put(&PutRequest {
+                validate_put(&PutRequest {
                     key: key.clone(),
                     value: key.clone(),
                     ignore_value: true,
@@ -216,7 +227,7 @@ mod tests {
                 Err(Error::ValueProvided),
             ),
             (
-                put(&PutRequest {
+                validate_put(&PutRequest {
                     key: key.clone(),
                     lease: 1,
                     ignore_lease: true,
@@ -225,7 +236,7 @@ mod tests {
                 Err(Error::LeaseProvided),
             ),
             (
-                put(&PutRequest {
+                validate_put(&PutRequest {
                     key,
                     ignore_value: true,
                     ignore_lease: true,
@@ -234,27 +245,28 @@ mod tests {
                 Ok(()),
             ),
             (
-                delete_range(&DeleteRangeRequest::default()),
+                validate_delete_range(&DeleteRangeRequest::default()),
                 Err(Error::EmptyKey),
             ),
         ];
-        for (actual, expected) in checks {
+        for (actual, expected) in cases {
             assert_eq!(actual, expected);
         }
     }
 
     #[test]
     fn invalid_transactions_are_rejected() {
-        // The columns of `check`: the success branch, the failure branch, and the result.
+        // The arguments of `check` are the success branch, the failure branch, and the expected result.
         let check = |success: Vec<RequestOp>, failure: Vec<RequestOp>, expected| {
-            let r = TxnRequest {
+            let request = TxnRequest {
                 success,
                 failure,
                 ..TxnRequest::default()
             };
-            assert_eq!(txn(&r, MAX_OPS), expected, "{r:?}");
+            assert_eq!(validate_txn(&request, MAX_OPS), expected, "{request:?}");
         };
 
+        // An empty transaction is valid. Four operations exceed `MAX_OPS`. Operations and keys must not be empty.
         let four_times = |op: fn() -> RequestOp| vec![op(), op(), op(), op()];
         check(vec![], vec![], Ok(()));
         check(
@@ -265,15 +277,27 @@ mod tests {
         check(vec![RequestOp::default()], vec![], Err(Error::KeyNotFound));
         check(vec![put_op("")], vec![], Err(Error::EmptyKey));
 
+        // A key may be put in both branches, but not twice in one.
         check(vec![put_op("a")], vec![put_op("a")], Ok(()));
-        let twice = vec![put_op("a"), put_op("a")];
-        check(twice.clone(), vec![], Err(Error::DuplicateKey));
-        check(vec![], twice, Err(Error::DuplicateKey));
+        let two_puts_of_one_key = vec![put_op("a"), put_op("a")];
+        check(
+            two_puts_of_one_key.clone(),
+            vec![],
+            Err(Error::DuplicateKey),
+        );
+        check(vec![], two_puts_of_one_key, Err(Error::DuplicateKey));
 
-        let deleted = |end| vec![put_op("b"), delete_op("a", end)];
-        check(deleted("c"), vec![], Err(Error::DuplicateKey));
-        check(deleted("b"), vec![], Ok(()));
-        check(deleted("\0"), vec![], Ok(()));
+        // A put conflicts with a delete that covers its key. The end is exclusive. As in etcd, the open end "\0" is
+        // compared literally here, so it never conflicts.
+        let put_b_and_delete_until = |end| vec![put_op("b"), delete_op("a", end)];
+        check(
+            put_b_and_delete_until("c"),
+            vec![],
+            Err(Error::DuplicateKey),
+        );
+        check(put_b_and_delete_until("b"), vec![], Ok(()));
+        check(put_b_and_delete_until("\0"), vec![], Ok(()));
+        // Deletes may overlap each other.
         check(
             vec![delete_op("a", "c"), delete_op("b", "")],
             vec![],
@@ -281,7 +305,7 @@ mod tests {
         );
 
         // A nested transaction counts toward the limit of its parent.
-        let two_puts = || nested(vec![put_op("x"), put_op("y")], vec![]);
+        let two_puts = || nested_txn_op(vec![put_op("x"), put_op("y")], vec![]);
         check(vec![two_puts()], vec![], Ok(()));
         check(
             vec![two_puts(), delete_op("a", "")],
@@ -289,14 +313,15 @@ mod tests {
             Err(Error::TooManyOps),
         );
 
-        let branches = nested(vec![put_op("a")], vec![put_op("a")]);
+        // Both branches of a nested transaction may put a key. Its writes still conflict with those of its parent.
+        let branches = nested_txn_op(vec![put_op("a")], vec![put_op("a")]);
         check(vec![branches.clone()], vec![], Ok(()));
         check(
             vec![branches, put_op("a")],
             vec![],
             Err(Error::DuplicateKey),
         );
-        let inner_delete = nested(vec![delete_op("a", "")], vec![]);
+        let inner_delete = nested_txn_op(vec![delete_op("a", "")], vec![]);
         check(
             vec![inner_delete, put_op("a")],
             vec![],

@@ -10,29 +10,39 @@ use proto::etcdserverpb::{
 use state::Error;
 use tonic::{Request, Response, Status};
 
-use crate::{Membership, caller::Caller, gate, status};
+use crate::{ClusterBackend, caller::Caller, gate, status};
 
 /// Characters allowed in the host of a URL besides letters and digits.
 const HOST_PUNCTUATION: &str = "-_.~!$&'()*+,;=<>\"";
 /// Characters allowed in the user info of a URL besides letters and digits.
 const USER_PUNCTUATION: &str = "-_.~!$&'()*+,;=:%@";
 
-pub(crate) struct ClusterService<B>(pub B);
+pub(crate) struct ClusterService<B> {
+    pub backend: B,
+}
 
 #[tonic::async_trait]
-impl<B: Membership> Cluster for ClusterService<B> {
+impl<B: ClusterBackend> Cluster for ClusterService<B> {
     async fn member_add(
         &self,
         request: Request<MemberAddRequest>,
     ) -> Result<Response<MemberAddResponse>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
-        let caller = Caller::for_unary(&self.0, &request);
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
         let mut request = request.into_inner();
-        request.peer_ur_ls = normalize_peer_urls(&request.peer_ur_ls).map_err(status::from)?;
-        self.0.require_root(&caller).await.map_err(status::from)?;
-        let (member, members) = self.0.member_add(request).await.map_err(status::from)?;
+        request.peer_ur_ls =
+            normalize_peer_urls(&request.peer_ur_ls).map_err(status::from_error)?;
+        self.backend
+            .require_root(&caller)
+            .await
+            .map_err(status::from_error)?;
+        let (member, members) = self
+            .backend
+            .member_add(request)
+            .await
+            .map_err(status::from_error)?;
         Ok(Response::new(MemberAddResponse {
-            header: status::header(&self.0),
+            header: status::header(&self.backend),
             member: Some(member),
             members,
         }))
@@ -42,13 +52,16 @@ impl<B: Membership> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
-        let caller = Caller::for_unary(&self.0, &request);
-        self.0.require_root(&caller).await.map_err(status::from)?;
-        let members = self.0.member_remove(request.into_inner().id).await;
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
+        self.backend
+            .require_root(&caller)
+            .await
+            .map_err(status::from_error)?;
+        let members = self.backend.member_remove(request.into_inner().id).await;
         Ok(Response::new(MemberRemoveResponse {
-            header: status::header(&self.0),
-            members: members.map_err(status::from)?,
+            header: status::header(&self.backend),
+            members: members.map_err(status::from_error)?,
         }))
     }
 
@@ -56,23 +69,28 @@ impl<B: Membership> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
-        let caller = Caller::for_unary(&self.0, &request);
-        self.0.require_root(&caller).await.map_err(status::from)?;
-        let request = request.into_inner();
-        let known = self
-            .0
-            .member_list(&caller, false)
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
+        self.backend
+            .require_root(&caller)
             .await
-            .map_err(status::from)?;
-        if known.iter().any(|member| member.id == request.id) {
-            // etcd stores these URLs unchecked, but invalid ones stopped its members permanently.
-            normalize_peer_urls(&request.peer_ur_ls).map_err(status::from)?;
+            .map_err(status::from_error)?;
+        let request = request.into_inner();
+        let linearizable = false;
+        let known_members = self
+            .backend
+            .member_list(&caller, linearizable)
+            .await
+            .map_err(status::from_error)?;
+        if known_members.iter().any(|member| member.id == request.id) {
+            // Unlike etcd, check the URLs: invalid ones can stop etcd members permanently. An unknown member skips
+            // this, so that the backend reports it as not found.
+            normalize_peer_urls(&request.peer_ur_ls).map_err(status::from_error)?;
         }
-        let members = self.0.member_update(request).await;
+        let members = self.backend.member_update(request).await;
         Ok(Response::new(MemberUpdateResponse {
-            header: status::header(&self.0),
-            members: members.map_err(status::from)?,
+            header: status::header(&self.backend),
+            members: members.map_err(status::from_error)?,
         }))
     }
 
@@ -80,13 +98,13 @@ impl<B: Membership> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberListRequest>,
     ) -> Result<Response<MemberListResponse>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
-        let caller = Caller::for_unary(&self.0, &request);
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
         let linearizable = request.into_inner().linearizable;
-        let members = self.0.member_list(&caller, linearizable).await;
+        let members = self.backend.member_list(&caller, linearizable).await;
         Ok(Response::new(MemberListResponse {
-            header: status::header(&self.0),
-            members: members.map_err(status::from)?,
+            header: status::header(&self.backend),
+            members: members.map_err(status::from_error)?,
         }))
     }
 
@@ -94,16 +112,19 @@ impl<B: Membership> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
-        let caller = Caller::for_unary(&self.0, &request);
-        self.0.require_root(&caller).await.map_err(status::from)?;
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
+        self.backend
+            .require_root(&caller)
+            .await
+            .map_err(status::from_error)?;
         let members = self
-            .0
+            .backend
             .member_promote(&caller, request.into_inner().id)
             .await;
         Ok(Response::new(MemberPromoteResponse {
-            header: status::header(&self.0),
-            members: members.map_err(status::from)?,
+            header: status::header(&self.backend),
+            members: members.map_err(status::from_error)?,
         }))
     }
 }
@@ -121,33 +142,40 @@ fn normalize_peer_urls(urls: &[String]) -> Result<Vec<String>, Error> {
     Ok(urls)
 }
 
-/// Validates a peer URL by the rules of Go's parser, which etcd uses. It needs a host and a port, either of which may
-/// be empty, and no path. A query may follow.
+/// Validates a peer URL by the rules of Go's parser, which etcd uses. An HTTP URL must have no path, and needs the
+/// colon of `host:port`, even if host or port is empty. The result has a lowercase scheme and no trailing `#`.
 fn normalize_peer_url(url: &str) -> Option<String> {
     let (without_fragment, fragment) = url.split_once('#').unwrap_or((url, ""));
-    let (scheme, rest) = without_fragment.split_once(':')?;
+    let (scheme, after_scheme) = without_fragment.split_once(':')?;
     let scheme = scheme.to_ascii_lowercase();
-    let (without_query, _) = rest.split_once('?').unwrap_or((rest, ""));
+    let (without_query, _) = after_scheme.split_once('?').unwrap_or((after_scheme, ""));
     let is_valid = match &scheme[..] {
-        "http" | "https" => without_query.strip_prefix("//").and_then(port).is_some(),
+        "http" | "https" => without_query
+            .strip_prefix("//")
+            .and_then(parse_port)
+            .is_some(),
         "unix" | "unixs" => true,
         _ => false,
     };
     let hash_sign = if fragment.is_empty() { "" } else { "#" };
     let is_printable = !url.contains(|c: char| c.is_ascii_control());
-    (is_valid && is_printable).then(|| format!("{scheme}:{rest}{hash_sign}{fragment}"))
+    (is_valid && is_printable).then(|| format!("{scheme}:{after_scheme}{hash_sign}{fragment}"))
 }
 
 /// The port of a URL's authority, if that is a valid host with a port.
-fn port(authority: &str) -> Option<&str> {
+fn parse_port(authority: &str) -> Option<&str> {
     let (user, host_and_port) = authority.rsplit_once('@').unwrap_or(("", authority));
     let (host, port) = match host_and_port.strip_prefix('[') {
         Some(rest) => {
             let (address, port) = rest.split_once("]:")?;
-            // An IPv6 zone may follow.
+            // An escaped `%` may add a zone to the address. Without a zone, the dummy "any" passes the checks below.
             let (address, zone) = address.split_once("%25").unwrap_or((address, "any"));
             address.parse::<Ipv6Addr>().ok()?;
-            (!zone.is_empty()).then_some((zone, port))?
+            if zone.is_empty() {
+                return None;
+            }
+            // The address is valid, so only the zone still needs the check of host characters.
+            (zone, port)
         }
         None => host_and_port.split_once(':')?,
     };
@@ -165,6 +193,7 @@ mod tests {
 
     #[test]
     fn peer_urls_are_checked_and_sorted() {
+        // `expected` is the normalized list, or `None` if the URLs must be rejected.
         let check = |urls: &[&str], expected: Option<&[&str]>| {
             let urls: Vec<String> = urls.iter().map(|&url| url.to_owned()).collect();
             let actual = normalize_peer_urls(&urls).ok();
@@ -177,6 +206,7 @@ mod tests {
             Some(&["http://a:80", "http://b:2380"]),
         );
 
+        // These URLs are valid and stay unchanged.
         for valid in [
             "https://[::1]:2380",
             "http://[fe80::1%25eth0]:1",
@@ -191,8 +221,10 @@ mod tests {
         ] {
             check(&[valid], Some(&[valid]));
         }
+        // Spaces and an empty fragment are removed. Only the scheme becomes lowercase.
         check(&[" HTTP://A:1# "], Some(&["http://A:1"]));
 
+        // One invalid URL makes the whole list invalid.
         for invalid in [
             "",
             "a:1",

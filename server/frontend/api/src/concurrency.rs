@@ -20,10 +20,10 @@ use state::Error;
 use tonic::{Request, Status};
 
 use crate::{
-    Caller, Keys, Leases,
+    Caller, KvBackend, LeaseBackend,
     backend::{PERMISSION_DENIED, WatchHandle},
     checks,
-    interceptor::Source,
+    interceptor::ClientInfo,
     status,
 };
 
@@ -32,20 +32,20 @@ const LEASE_TTL: i64 = 60;
 
 /// A backend with the permissions of one caller.
 #[derive(Clone)]
-pub(crate) struct Client<B> {
+pub(crate) struct CallerBackend<B> {
     backend: B,
     caller: Caller,
-    /// Set if calls are intercepted.
-    source: Option<Box<Source>>,
+    /// The client's connection details; `None` unless limits or the audit stream are enabled.
+    client_info: Option<Box<ClientInfo>>,
 }
 
 /// Converts an error to the code `Unknown`. etcd's server calls itself through its own client, which drops error codes.
-pub(crate) fn unknown_status(error: Error) -> Status {
+pub(crate) fn with_code_unknown(error: Error) -> Status {
     Status::unknown(error.text())
 }
 
 /// A comparison that holds if the key was created at `revision`; 0 means that the key does not exist.
-fn created_at(key: &Bytes, revision: i64) -> Compare {
+fn compare_create_revision(key: &Bytes, revision: i64) -> Compare {
     Compare {
         result: CompareResult::Equal as i32,
         target: CompareTarget::Create as i32,
@@ -55,6 +55,7 @@ fn created_at(key: &Bytes, revision: i64) -> Compare {
     }
 }
 
+/// A transaction operation that puts a key attached to `lease`.
 pub(crate) fn put_op(key: &Bytes, value: &Bytes, lease: i64) -> RequestOp {
     RequestOp {
         request: Some(request_op::Request::RequestPut(PutRequest {
@@ -83,25 +84,26 @@ fn delete_op(key: &Bytes) -> RequestOp {
     }
 }
 
-pub(crate) fn get(key: &Bytes) -> RangeRequest {
+/// A request that reads a single key.
+pub(crate) fn get_request(key: &Bytes) -> RangeRequest {
     RangeRequest {
         key: key.clone(),
         ..RangeRequest::default()
     }
 }
 
-/// Reads the first key in the queue.
+/// A request that reads the first key in the queue, which is the lock's owner or the election's leader.
 pub(crate) fn first_in_queue(prefix: &Bytes) -> RangeRequest {
     RangeRequest {
         range_end: proto::keys::range_end(prefix).into(),
         limit: 1,
         sort_order: SortOrder::Ascend as i32,
         sort_target: SortTarget::Create as i32,
-        ..get(prefix)
+        ..get_request(prefix)
     }
 }
 
-/// Reads the last key in the queue that was created at or before `revision`.
+/// A request that reads the last key in the queue that was created at or before `revision`.
 fn last_in_queue_until(prefix: &Bytes, revision: i64) -> RangeRequest {
     RangeRequest {
         sort_order: SortOrder::Descend as i32,
@@ -110,19 +112,19 @@ fn last_in_queue_until(prefix: &Bytes, revision: i64) -> RangeRequest {
     }
 }
 
-/// The key prefix of a name's queue.
+/// The key prefix of the queue for the lock or election with this name.
 pub(crate) fn queue_prefix(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }
 
-/// The queue key for a lease. The lease ID is formatted as in Go.
+/// The queue key for a lease. The lease ID is formatted like Go's `%x`, so a negative ID has a minus sign.
 pub(crate) fn queue_key(prefix: &[u8], lease: i64) -> Bytes {
     let sign = if lease < 0 { "-" } else { "" };
-    let lease = format!("{sign}{:x}", lease.unsigned_abs());
-    [prefix, lease.as_bytes()].concat().into()
+    let lease_hex = format!("{sign}{:x}", lease.unsigned_abs());
+    [prefix, lease_hex.as_bytes()].concat().into()
 }
 
-/// The keys that one range of a transaction returned; empty if there is no such range.
+/// The keys that the transaction's operation at `index` returned; empty if that operation is not a range.
 pub(crate) fn range_kvs(response: &TxnResponse, index: usize) -> &[KeyValue] {
     match response.responses.get(index).map(|op| &op.response) {
         Some(Some(response_op::Response::ResponseRange(range))) => &range.kvs,
@@ -135,46 +137,51 @@ pub(crate) fn header_revision(header: Option<&ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
 
-impl<B: Keys + Leases> Client<B> {
+impl<B: KvBackend + LeaseBackend> CallerBackend<B> {
     pub fn from_request<T>(backend: &B, request: &Request<T>) -> Self {
         Self {
             backend: backend.clone(),
-            // The call may wait for a long time.
-            caller: Caller::for_stream(request),
-            source: Source::from_request(backend, request),
+            // Always read the credentials: authentication may be enabled while a lock or campaign waits.
+            caller: Caller::from_request(request),
+            client_info: ClientInfo::from_request(backend, request),
         }
     }
 
-    /// The caller's lease, or a new one. Only the limit of leases fails with `ResourceExhausted`.
-    pub async fn lease(&self, requested: i64) -> Result<i64, Status> {
+    /// Returns the `requested` lease, or grants a new one if it is 0. The error is `ResourceExhausted` only if the
+    /// caller has reached its limit of leases.
+    pub async fn lease_or_grant(&self, requested: i64) -> Result<i64, Status> {
         if requested != 0 {
             return Ok(requested);
         }
         let request = LeaseGrantRequest {
             ttl: LEASE_TTL,
-            id: 0,
+            id: 0, // The server chooses the ID.
         };
         let grant = async {
             let granted = self.backend.lease_grant(&self.caller, request).await;
-            Ok(granted.map_err(unknown_status)?.id)
+            Ok(granted.map_err(with_code_unknown)?.id)
         };
-        match &self.source {
-            Some(source) => source.count_grant(&self.backend, grant).await,
+        match &self.client_info {
+            Some(client_info) => {
+                client_info
+                    .grant_within_lease_limit(&self.backend, grant)
+                    .await
+            }
             None => grant.await,
         }
     }
 
-    /// Reads what is committed.
-    pub async fn range(&self, r: RangeRequest) -> Result<RangeResponse, Error> {
-        checks::range(&r)?;
-        let mut response = self.backend.range(&self.caller, r).await?;
+    /// Reads a range with the caller's permissions, and decodes its keys.
+    pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Error> {
+        checks::validate_range(&request)?;
+        let mut response = self.backend.range(&self.caller, request).await?;
         status::fill_header(&self.backend, &mut response.header);
-        // Decoding cannot fail: this process encoded the message.
+        // The backend returns the keys still encoded, so re-parse the response to get at them. This cannot fail.
         RangeResponse::decode(&response.encode_to_vec()[..]).map_err(|_| Error::Stopped)
     }
 
-    /// Runs `then` if the key was created at the given revision, and `otherwise` if not.
-    pub async fn txn(
+    /// Runs `then` if the key's create revision is `create_revision`, and `otherwise` if not. A missing key has 0.
+    pub async fn txn_if_created_at(
         &self,
         key: &Bytes,
         create_revision: i64,
@@ -182,11 +189,11 @@ impl<B: Keys + Leases> Client<B> {
         otherwise: Vec<RequestOp>,
     ) -> Result<TxnResponse, Error> {
         let request = TxnRequest {
-            compare: vec![created_at(key, create_revision)],
+            compare: vec![compare_create_revision(key, create_revision)],
             success: then,
             failure: otherwise,
         };
-        checks::txn(&request, self.backend.limits().max_txn_ops)?;
+        checks::validate_txn(&request, self.backend.limits().max_txn_ops)?;
         let mut response = self.backend.txn(&self.caller, request).await?;
         status::fill_header(&self.backend, &mut response.header);
         Ok(response)
@@ -199,7 +206,8 @@ impl<B: Keys + Leases> Client<B> {
         create_revision: i64,
     ) -> Result<TxnResponse, Error> {
         let then = vec![delete_op(key)];
-        self.txn(key, create_revision, then, Vec::new()).await
+        self.txn_if_created_at(key, create_revision, then, Vec::new())
+            .await
     }
 
     /// Watches a key or a range, starting at a revision.
@@ -240,12 +248,16 @@ impl<B: Keys + Leases> Client<B> {
     /// Waits until all keys of the queue that were created at or before `revision` are deleted.
     async fn wait_turn(&self, prefix: &Bytes, revision: i64) -> Result<(), Error> {
         loop {
+            // Wait for the deletion of the nearest predecessor, then check whether an earlier one remains.
             let predecessors = self.range(last_in_queue_until(prefix, revision)).await?;
-            let Some(last) = predecessors.kvs.first() else {
+            let Some(predecessor) = predecessors.kvs.first() else {
                 return Ok(());
             };
             let start_revision = header_revision(predecessors.header.as_ref());
-            let mut events = self.watch(&last.key, Bytes::new(), start_revision).await?;
+            let mut events = self
+                .watch(&predecessor.key, Bytes::new(), start_revision)
+                .await?;
+            // Skip all events until the predecessor's key is deleted.
             while !events.next().await?.iter().any(is_delete) {}
         }
     }
@@ -259,17 +271,17 @@ fn is_delete(event: &Event) -> bool {
 pub(crate) struct Event {
     pub kind: EventType,
     pub kv: KeyValue,
-    /// The header of its watch response.
+    /// The header of the watch response that contained the event.
     pub header: Option<ResponseHeader>,
 }
 
 /// A watch of one caller.
-pub(crate) struct EventStream<B: Keys + Leases> {
+pub(crate) struct EventStream<B: KvBackend + LeaseBackend> {
     backend: B,
     watch: B::Watch,
 }
 
-impl<B: Keys + Leases> EventStream<B> {
+impl<B: KvBackend + LeaseBackend> EventStream<B> {
     /// The next events; the list may be empty.
     ///
     /// # Errors
@@ -280,14 +292,18 @@ impl<B: Keys + Leases> EventStream<B> {
         for mut response in self.watch.next().await.ok_or(Error::Stopped)? {
             status::set_ids_and_term(&self.backend, response.header.get_or_insert_default());
             if response.canceled {
-                let exhausted = Error::TooManyRequests;
-                return Err(match response.compact_revision {
-                    0 if response.cancel_reason == exhausted.to_string() => exhausted,
-                    0 if response.cancel_reason == PERMISSION_DENIED => Error::PermissionDenied,
-                    0 => Error::WatchCanceled,
-                    _ => Error::Compacted,
+                let reason = &response.cancel_reason;
+                return Err(if response.compact_revision != 0 {
+                    Error::Compacted
+                } else if *reason == Error::TooManyRequests.to_string() {
+                    Error::TooManyRequests
+                } else if *reason == PERMISSION_DENIED {
+                    Error::PermissionDenied
+                } else {
+                    Error::WatchCanceled
                 });
             }
+            // The backend returns the events still encoded, so re-parse the response to get at them. This cannot fail.
             let response =
                 WatchResponse::decode(&response.encode_to_vec()[..]).map_err(|_| Error::Stopped)?;
             let header = response.header;
@@ -301,61 +317,69 @@ impl<B: Keys + Leases> EventStream<B> {
     }
 }
 
-/// A place in a queue. Dropping it while it waits deletes its key, so a disconnected client never gets the lock.
-pub(crate) struct QueueEntry<B: Keys + Leases> {
-    client: Client<B>,
+/// A place in the queue of a lock or election. Dropping it while it waits deletes its key, so a disconnected client
+/// never gets the lock.
+pub(crate) struct QueueEntry<B: KvBackend + LeaseBackend> {
+    caller_backend: CallerBackend<B>,
     prefix: Bytes,
     key: Bytes,
     create_revision: i64,
-    is_waiting: bool,
+    delete_key_on_drop: bool,
 }
 
-impl<B: Keys + Leases> QueueEntry<B> {
-    pub fn new(client: Client<B>, prefix: Bytes, key: Bytes, create_revision: i64) -> Self {
+impl<B: KvBackend + LeaseBackend> QueueEntry<B> {
+    pub fn new(
+        caller_backend: CallerBackend<B>,
+        prefix: Bytes,
+        key: Bytes,
+        create_revision: i64,
+    ) -> Self {
         Self {
-            client,
+            caller_backend,
             prefix,
             key,
             create_revision,
-            is_waiting: false,
+            delete_key_on_drop: false,
         }
     }
 
     /// Waits until all earlier keys are deleted. After this call, dropping the entry deletes its key, unless
-    /// [`QueueEntry::keep_key`] was called.
+    /// [`QueueEntry::keep_key_on_drop`] was called.
     ///
     /// # Errors
     /// The backend's errors, and `TooManyRequests` if waiting callers have used up their memory budget.
     pub async fn wait_turn(&mut self) -> Result<(), Error> {
-        self.is_waiting = true;
+        self.delete_key_on_drop = true;
         let bytes = self.prefix.len() + self.key.len();
-        let _counted = self
-            .client
+        let _memory_hold = self
+            .caller_backend
             .backend
             .budget()
-            .hold_waiting(bytes)
+            .hold_blocked_request(bytes)
             .map_err(|_| Error::TooManyRequests)?;
-        let before = self.create_revision - 1;
-        self.client.wait_turn(&self.prefix, before).await
+        let last_earlier_revision = self.create_revision - 1;
+        self.caller_backend
+            .wait_turn(&self.prefix, last_earlier_revision)
+            .await
     }
 
     /// Keeps the key: the caller is first in the queue and is about to get its response.
-    pub fn keep_key(mut self) {
-        self.is_waiting = false;
+    pub fn keep_key_on_drop(mut self) {
+        self.delete_key_on_drop = false;
     }
 }
 
-impl<B: Keys + Leases> Drop for QueueEntry<B> {
+impl<B: KvBackend + LeaseBackend> Drop for QueueEntry<B> {
     fn drop(&mut self) {
-        if !self.is_waiting {
+        if !self.delete_key_on_drop {
             return;
         }
-        let client = self.client.clone();
+        let caller_backend = self.caller_backend.clone();
         let create_revision = self.create_revision;
         let key = std::mem::take(&mut self.key);
         tokio::spawn(async move {
             // If the delete fails, the key is deleted when its lease expires.
-            let _ = client.leave_queue(&key, create_revision).await;
+            let _ = caller_backend.leave_queue(&key, create_revision).await;
         });
     }
 }
@@ -366,11 +390,11 @@ mod tests {
 
     #[test]
     fn queue_keys_match_go_client() {
-        let key = |lease| queue_key(&queue_prefix(b"n"), lease);
-        assert_eq!(key(0x1f), "n/1f");
-        assert_eq!(key(i64::MAX), "n/7fffffffffffffff");
-        assert_eq!(key(-2), "n/-2");
-        assert_eq!(key(i64::MIN), "n/-8000000000000000");
+        let key_for_lease = |lease| queue_key(&queue_prefix(b"n"), lease);
+        assert_eq!(key_for_lease(0x1f), "n/1f");
+        assert_eq!(key_for_lease(i64::MAX), "n/7fffffffffffffff");
+        assert_eq!(key_for_lease(-2), "n/-2");
+        assert_eq!(key_for_lease(i64::MIN), "n/-8000000000000000");
         assert_eq!(queue_prefix(b""), "/");
     }
 }

@@ -6,10 +6,10 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 /// The header with the client's timeout.
-pub(crate) const TIMEOUT: &str = "grpc-timeout";
+pub(crate) const TIMEOUT_HEADER: &str = "grpc-timeout";
 
-/// The deadline that a timeout header means from now: digits and a unit.
-pub(crate) fn parse(timeout: &[u8]) -> Option<Instant> {
+/// Converts a `grpc-timeout` value, which is digits followed by a unit, to a deadline.
+pub(crate) fn from_timeout_header(timeout: &[u8]) -> Option<Instant> {
     let (unit, number) = timeout.split_last()?;
     let number: u64 = str::from_utf8(number).ok()?.parse().ok()?;
     let duration = match unit {
@@ -24,19 +24,21 @@ pub(crate) fn parse(timeout: &[u8]) -> Option<Instant> {
     Instant::now().checked_add(duration)
 }
 
-/// Waits for a call until its deadline. A request that is already in the log is then still applied, but gets no response.
+/// Waits for a call until its deadline. A write that is already in the raft log is still applied after the deadline.
 pub(crate) async fn run_until<F: Future>(
     deadline: Option<Instant>,
     call: Pin<&mut F>,
 ) -> Result<F::Output, Status> {
     match deadline {
         None => Ok(call.await),
-        Some(deadline) => timeout_at(deadline, call).await.map_err(|_| exceeded()),
+        Some(deadline) => timeout_at(deadline, call)
+            .await
+            .map_err(|_| exceeded_status()),
     }
 }
 
 /// The status of a call whose deadline has passed.
-pub(crate) fn exceeded() -> Status {
+pub(crate) fn exceeded_status() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
@@ -47,14 +49,14 @@ mod tests {
     #[test]
     fn timeout_header_is_parsed() {
         let remaining_seconds =
-            |text: &str| Some((parse(text.as_bytes())? - Instant::now()).as_secs());
-        // The clock advances during the call, so the seconds round down by one.
+            |text: &str| Some((from_timeout_header(text.as_bytes())? - Instant::now()).as_secs());
+        // Seconds are rounded down, and the clock advances during the call, so 9 s reads as 8. `m` is milliseconds.
         for (text, seconds) in [("2H", 7199), ("3M", 179), ("9S", 8), ("4500m", 4)] {
             assert_eq!(remaining_seconds(text), Some(seconds), "{text}");
         }
         assert_eq!(remaining_seconds("10000000u"), Some(9));
-        for bad in ["", "S", "5", "5s", "-1S", "1.5S"] {
-            assert_eq!(remaining_seconds(bad), None, "{bad}");
+        for invalid in ["", "S", "5", "5s", "-1S", "1.5S"] {
+            assert_eq!(remaining_seconds(invalid), None, "{invalid}");
         }
     }
 }

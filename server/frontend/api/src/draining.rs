@@ -22,6 +22,7 @@ const MAX_DRAIN_BYTES: usize = 32 << 20;
 /// Maximum number of requests that are drained at once. Further streams are reset.
 const MAX_DRAINS: usize = 1000;
 
+/// One permit for each request that is being drained.
 static DRAINS: Semaphore = Semaphore::const_new(MAX_DRAINS);
 
 /// Wraps a router whose handlers can respond before they have read the request.
@@ -75,18 +76,19 @@ impl Drop for DrainingBody {
         if self.has_ended || self.body.is_end_stream() {
             return;
         }
-        // Without a runtime the process is exiting.
+        // If too many requests are being drained, or the runtime has shut down, the stream is reset instead.
         if let (Ok(permit), Ok(runtime)) = (DRAINS.try_acquire(), Handle::try_current()) {
             let body = std::mem::take(&mut self.body);
             runtime.spawn(async move {
                 let _permit = permit;
-                // A stream that is still unfinished is reset.
+                // After the timeout the body is dropped, which resets the stream.
                 let _ = timeout(MAX_DRAIN_TIME, drain(body)).await;
             });
         }
     }
 }
 
+/// Reads and discards a body until it ends, fails or exceeds [`MAX_DRAIN_BYTES`].
 async fn drain(mut body: Body) {
     let mut remaining = MAX_DRAIN_BYTES;
     while let Some(Ok(frame)) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await
@@ -122,9 +124,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn dropped_body_is_drained_until_timeout() {
         let chunks = drop_unread_body();
+        // The channel holds one chunk, so these sends complete only if the body is being read.
         for _ in 0..100 {
             chunks.send(Ok(Bytes::from_static(b"rest"))).await.unwrap();
         }
+        // The body never ends, so the server closes it at the timeout.
         let began = Instant::now();
         chunks.closed().await;
         assert!(began.elapsed() >= MAX_DRAIN_TIME - Duration::from_millis(10));
@@ -139,6 +143,7 @@ mod tests {
         while chunks.send(Ok(chunk.clone())).await.is_ok() {
             sent += chunk.len();
         }
+        // The client can send up to 3 chunks beyond the limit before it notices that the body is closed.
         assert!(
             (MAX_DRAIN_BYTES..=MAX_DRAIN_BYTES + 3 * chunk.len()).contains(&sent),
             "{sent}"
@@ -156,6 +161,7 @@ mod tests {
             .await
             .is_some()
         {}
+        // With this flag set, dropping the body starts no draining task.
         assert!(body.has_ended);
         assert!(DrainingBody::new(Body::empty()).is_end_stream());
     }

@@ -15,13 +15,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
 use crate::{
-    Keys, Leases,
+    KvBackend, LeaseBackend,
     concurrency::{
-        Client, Event, QueueEntry, first_in_queue, get, get_op, header_revision, put_op, queue_key,
-        queue_prefix, range_kvs, unknown_status,
+        CallerBackend, Event, QueueEntry, first_in_queue, get_op, get_request, header_revision,
+        put_op, queue_key, queue_prefix, range_kvs, with_code_unknown,
     },
     gate,
-    stream::LeaderLoss,
+    stream::RaftLeaderMonitor,
 };
 
 /// Error texts of etcd's server and its Go package.
@@ -33,28 +33,34 @@ const BUFFERED_RESPONSES: usize = 1;
 
 type LeaderSender = mpsc::Sender<Result<LeaderResponse, Status>>;
 
-pub(crate) struct ElectionService<B>(pub B);
+pub(crate) struct ElectionService<B> {
+    pub backend: B,
+}
 
-impl<B: Keys + Leases> ElectionService<B> {
-    async fn client<T: Sync>(&self, request: &Request<T>) -> Result<Client<B>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
-        Ok(Client::from_request(&self.0, request))
+impl<B: KvBackend + LeaseBackend> ElectionService<B> {
+    /// Checks that this member may serve the call, and returns a backend client with the caller's permissions.
+    async fn caller_backend<T: Sync>(
+        &self,
+        request: &Request<T>,
+    ) -> Result<CallerBackend<B>, Status> {
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        Ok(CallerBackend::from_request(&self.backend, request))
     }
 }
 
 #[tonic::async_trait]
-impl<B: Keys + Leases> Election for ElectionService<B> {
+impl<B: KvBackend + LeaseBackend> Election for ElectionService<B> {
     async fn campaign(
         &self,
         request: Request<CampaignRequest>,
     ) -> Result<Response<CampaignResponse>, Status> {
-        let client = self.client(&request).await?;
+        let caller_backend = self.caller_backend(&request).await?;
         let CampaignRequest {
             mut name,
             lease,
             value,
         } = request.into_inner();
-        let lease = client.lease(lease).await?;
+        let lease = caller_backend.lease_or_grant(lease).await?;
         let prefix = queue_prefix(&name);
         // The caller may wait for a long time, so keep only one copy of the name.
         name = prefix.slice(..name.len());
@@ -62,34 +68,37 @@ impl<B: Keys + Leases> Election for ElectionService<B> {
 
         // Join the queue, unless the key exists: a create revision of 0 means that it does not.
         let then = vec![put_op(&key, &value, lease)];
-        let joined = client
-            .txn(&key, 0, then, vec![get_op(get(&key))])
+        let join_response = caller_backend
+            .txn_if_created_at(&key, 0, then, vec![get_op(get_request(&key))])
             .await
-            .map_err(unknown_status)?;
+            .map_err(with_code_unknown)?;
         let mut leader = LeaderKey {
             name,
             key: key.clone(),
-            rev: header_revision(joined.header.as_ref()),
+            rev: header_revision(join_response.header.as_ref()),
             lease,
         };
 
         // An existing candidate keeps its place and gets the new value.
-        if let (false, Some(existing)) = (joined.succeeded, range_kvs(&joined, 0).first()) {
+        if !join_response.succeeded
+            && let Some(existing) = range_kvs(&join_response, 0).first()
+        {
             leader.rev = existing.create_revision;
             if existing.value != value
-                && let Err(refusal) = proclaim(&client, &leader, value.clone(), lease).await
+                && let Err(refusal) = proclaim(&caller_backend, &leader, value.clone(), lease).await
             {
                 // Report the first error, not that of the cleanup.
-                let _ = client.leave_queue(&key, leader.rev).await;
+                let _ = caller_backend.leave_queue(&key, leader.rev).await;
                 return Err(refusal);
             }
         }
 
-        let header = joined.header;
-        drop((joined.responses, value));
-        let mut entry = QueueEntry::new(client, prefix, key, leader.rev);
-        entry.wait_turn().await.map_err(unknown_status)?;
-        entry.keep_key();
+        let header = join_response.header;
+        // Release these buffers before the wait, which may be long.
+        drop((join_response.responses, value));
+        let mut entry = QueueEntry::new(caller_backend, prefix, key, leader.rev);
+        entry.wait_turn().await.map_err(with_code_unknown)?;
+        entry.keep_key_on_drop();
         Ok(Response::new(CampaignResponse {
             header,
             leader: Some(leader),
@@ -100,11 +109,11 @@ impl<B: Keys + Leases> Election for ElectionService<B> {
         &self,
         request: Request<ProclaimRequest>,
     ) -> Result<Response<ProclaimResponse>, Status> {
-        let client = self.client(&request).await?;
+        let caller_backend = self.caller_backend(&request).await?;
         let ProclaimRequest { leader, value } = request.into_inner();
         let leader = leader.ok_or_else(|| Status::unknown(NO_LEADER_KEY))?;
-        let lease = client.lease(leader.lease).await?;
-        let response = proclaim(&client, &leader, value, lease).await?;
+        let lease = caller_backend.lease_or_grant(leader.lease).await?;
+        let response = proclaim(&caller_backend, &leader, value, lease).await?;
         let header = response.header;
         Ok(Response::new(ProclaimResponse { header }))
     }
@@ -113,19 +122,19 @@ impl<B: Keys + Leases> Election for ElectionService<B> {
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<Response<LeaderResponse>, Status> {
-        let client = self.client(&request).await?;
+        let caller_backend = self.caller_backend(&request).await?;
         let prefix = queue_prefix(&request.into_inner().name);
-        let found = client
+        let queue_head_response = caller_backend
             .range(first_in_queue(&prefix))
             .await
-            .map_err(unknown_status)?;
-        let leader = found
+            .map_err(with_code_unknown)?;
+        let leader = queue_head_response
             .kvs
             .into_iter()
             .next()
             .ok_or_else(|| Status::unknown(NO_LEADER))?;
         Ok(Response::new(LeaderResponse {
-            header: found.header,
+            header: queue_head_response.header,
             kv: Some(leader),
         }))
     }
@@ -136,25 +145,25 @@ impl<B: Keys + Leases> Election for ElectionService<B> {
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        let client = self.client(&request).await?;
-        let leader_loss = LeaderLoss::new(&self.0, request.metadata());
+        let caller_backend = self.caller_backend(&request).await?;
+        let raft_leader_monitor = RaftLeaderMonitor::new(&self.backend, request.metadata());
         let prefix = queue_prefix(&request.into_inner().name);
-        let counted = self
-            .0
+        let memory_hold = self
+            .backend
             .budget()
-            .hold_waiting(prefix.len())
-            .map_err(|_| unknown_status(state::Error::TooManyRequests))?;
-        let (leaders, receiver) = mpsc::channel(BUFFERED_RESPONSES);
-        let stream = observe(client, prefix, leaders.clone());
+            .hold_blocked_request(prefix.len())
+            .map_err(|_| with_code_unknown(state::Error::TooManyRequests))?;
+        let (sender, receiver) = mpsc::channel(BUFFERED_RESPONSES);
+        let send_leaders = observe(caller_backend, prefix, sender.clone());
         tokio::spawn(async move {
-            let _counted = counted;
+            let _memory_hold = memory_hold;
             let status = tokio::select! {
-                () = stream => return,
-                status = leader_loss.wait() => status,
-                () = leaders.closed() => return,
+                () = send_leaders => return,
+                status = raft_leader_monitor.wait() => status,
+                () = sender.closed() => return,
             };
             // The send fails only if the client has disconnected.
-            let _ = leaders.send(Err(status)).await;
+            let _ = sender.send(Err(status)).await;
         });
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
@@ -163,39 +172,40 @@ impl<B: Keys + Leases> Election for ElectionService<B> {
         &self,
         request: Request<ResignRequest>,
     ) -> Result<Response<ResignResponse>, Status> {
-        let client = self.client(&request).await?;
+        let caller_backend = self.caller_backend(&request).await?;
         let leader = request
             .into_inner()
             .leader
             .ok_or_else(|| Status::unknown(NO_LEADER_KEY))?;
-        // The lease is unused, as in etcd. So a caller at its limit of leases can resign without one.
-        if let Err(status) = client.lease(leader.lease).await
+        // Like etcd, grant a lease if the request has none, although resigning does not use it. A caller that has
+        // reached its lease limit must still be able to resign, so that error is ignored.
+        if let Err(status) = caller_backend.lease_or_grant(leader.lease).await
             && status.code() != Code::ResourceExhausted
         {
             return Err(status);
         }
         // Resigning is a no-op for a caller that is not the leader.
-        let header = client
+        let header = caller_backend
             .leave_queue(&leader.key, leader.rev)
             .await
-            .map_err(unknown_status)?
+            .map_err(with_code_unknown)?
             .header;
         Ok(Response::new(ResignResponse { header }))
     }
 }
 
 /// Updates the value of a leader or candidate.
-async fn proclaim<B: Keys + Leases>(
-    client: &Client<B>,
+async fn proclaim<B: KvBackend + LeaseBackend>(
+    caller_backend: &CallerBackend<B>,
     leader: &LeaderKey,
     value: Bytes,
     lease: i64,
 ) -> Result<TxnResponse, Status> {
     let then = vec![put_op(&leader.key, &value, lease)];
-    let response = client
-        .txn(&leader.key, leader.rev, then, Vec::new())
+    let response = caller_backend
+        .txn_if_created_at(&leader.key, leader.rev, then, Vec::new())
         .await
-        .map_err(unknown_status)?;
+        .map_err(with_code_unknown)?;
     if response.succeeded {
         Ok(response)
     } else {
@@ -205,23 +215,31 @@ async fn proclaim<B: Keys + Leases>(
 
 /// Streams each leader and each of its values, until the client disconnects or the backend fails. As in etcd, the
 /// stream then ends without an error.
-async fn observe<B: Keys + Leases>(client: Client<B>, prefix: Bytes, leaders: LeaderSender) {
+async fn observe<B: KvBackend + LeaseBackend>(
+    caller_backend: CallerBackend<B>,
+    prefix: Bytes,
+    leader_sender: LeaderSender,
+) {
     let send_leader = async |header: Option<ResponseHeader>, kv: KeyValue| {
         let leader = LeaderResponse {
             header,
             kv: Some(kv),
         };
-        leaders.send(Ok(leader)).await.map_err(|_| ObserveEnded)
+        leader_sender
+            .send(Ok(leader))
+            .await
+            .map_err(|_| ObserveEnded)
     };
 
     let send_until_ended = async || -> Result<(), ObserveEnded> {
         loop {
-            let found = client.range(first_in_queue(&prefix)).await?;
-            let (header, leader) = match found.kvs.into_iter().next() {
-                Some(leader) => (found.header, leader),
+            let queue_head_response = caller_backend.range(first_in_queue(&prefix)).await?;
+            let (header, leader) = match queue_head_response.kvs.into_iter().next() {
+                Some(leader) => (queue_head_response.header, leader),
                 None => {
-                    let start_revision = header_revision(found.header.as_ref());
-                    let put = wait_for_first_put(&client, &prefix, start_revision).await?;
+                    // There is no candidate, so the first one to join becomes the leader.
+                    let start_revision = header_revision(queue_head_response.header.as_ref());
+                    let put = wait_for_first_put(&caller_backend, &prefix, start_revision).await?;
                     let header = put.header.map(|header| ResponseHeader {
                         // The revision of this leader's event, not of the whole batch.
                         revision: put.kv.mod_revision,
@@ -231,10 +249,13 @@ async fn observe<B: Keys + Leases>(client: Client<B>, prefix: Bytes, leaders: Le
                 }
             };
 
+            // Send the leader and each update of its value. When its key is deleted, look for the next leader.
             let key = leader.key.clone();
             let start_revision = header_revision(header.as_ref()) + 1;
             send_leader(header, leader).await?;
-            let mut events = client.watch(&key, Bytes::new(), start_revision).await?;
+            let mut events = caller_backend
+                .watch(&key, Bytes::new(), start_revision)
+                .await?;
             'leadership: loop {
                 for event in events.next().await? {
                     if event.kind == EventType::Delete {
@@ -245,7 +266,7 @@ async fn observe<B: Keys + Leases>(client: Client<B>, prefix: Bytes, leaders: Le
             }
         }
     };
-    // The client gets no error.
+    // As in etcd, the stream ends without an error even if the backend has failed.
     let _ = send_until_ended().await;
 }
 
@@ -258,17 +279,17 @@ impl From<state::Error> for ObserveEnded {
     }
 }
 
-/// Waits for the first key of a prefix.
-async fn wait_for_first_put<B: Keys + Leases>(
-    client: &Client<B>,
+/// Waits for the first put under `prefix` at or after `start_revision`.
+async fn wait_for_first_put<B: KvBackend + LeaseBackend>(
+    caller_backend: &CallerBackend<B>,
     prefix: &Bytes,
     start_revision: i64,
 ) -> Result<Event, state::Error> {
-    let mut events = client.watch_prefix(prefix, start_revision).await?;
+    let mut events = caller_backend.watch_prefix(prefix, start_revision).await?;
     loop {
-        let events = events.next().await?;
+        let batch = events.next().await?;
         let is_put = |event: &Event| event.kind == EventType::Put;
-        if let Some(put) = events.into_iter().find(is_put) {
+        if let Some(put) = batch.into_iter().find(is_put) {
             return Ok(put);
         }
     }

@@ -11,15 +11,16 @@ use axum::{
 use http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use serde_json::json;
 
-use crate::{Keys, http_health};
+use crate::{KvBackend, http_health};
 
 /// The content type of Prometheus' text format.
 const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
-pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
-pub(crate) const NO_SNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
+pub(crate) const PLAIN_TEXT_TYPE: &str = "text/plain; charset=utf-8";
+pub(crate) const CONTENT_TYPE_OPTIONS: HeaderName =
+    HeaderName::from_static("x-content-type-options");
 
 /// The endpoints of a listener for metrics: health and metrics, nothing else.
-pub(crate) fn metrics_port<B: Keys>(backend: B) -> Router {
+pub(crate) fn metrics_port_routes<B: KvBackend>(backend: B) -> Router {
     let metrics = Router::new()
         .route("/metrics", any(serve_metrics::<B>))
         .with_state(backend.clone());
@@ -27,11 +28,11 @@ pub(crate) fn metrics_port<B: Keys>(backend: B) -> Router {
 }
 
 /// The endpoints of a client port.
-pub(crate) fn client_port<B: Keys>(backend: B) -> Router {
+pub(crate) fn client_port_routes<B: KvBackend>(backend: B) -> Router {
     let version = Router::new()
-        .route("/version", get(version::<B>))
+        .route("/version", get(serve_version::<B>))
         .with_state(backend.clone());
-    metrics_port(backend).merge(version)
+    metrics_port_routes(backend).merge(version)
 }
 
 /// A read-only route. As in etcd it accepts only GET, not even HEAD.
@@ -41,15 +42,15 @@ where
     T: 'static,
     B: Clone + Send + Sync + 'static,
 {
-    any(handler).layer(from_fn(only_get))
+    any(handler).layer(from_fn(reject_unless_get))
 }
 
-async fn only_get(request: Request, next: Next) -> Response {
+async fn reject_unless_get(request: Request, next: Next) -> Response {
     if request.method() == Method::GET {
         return next.run(request).await;
     }
-    let refused = "Method Not Allowed".to_owned();
-    let mut response = error_response(StatusCode::METHOD_NOT_ALLOWED, refused);
+    let message = "Method Not Allowed".to_owned();
+    let mut response = error_response(StatusCode::METHOD_NOT_ALLOWED, message);
     let allowed = HeaderValue::from_static("GET");
     response.headers_mut().insert(header::ALLOW, allowed);
     response
@@ -57,7 +58,10 @@ async fn only_get(request: Request, next: Next) -> Response {
 
 /// An error response as Go's net/http writes it, with a trailing newline.
 pub fn error_response(status: StatusCode, text: String) -> Response {
-    let headers = [(header::CONTENT_TYPE, TEXT), (NO_SNIFF, "nosniff")];
+    let headers = [
+        (header::CONTENT_TYPE, PLAIN_TEXT_TYPE),
+        (CONTENT_TYPE_OPTIONS, "nosniff"),
+    ];
     (status, headers, text + "\n").into_response()
 }
 
@@ -66,18 +70,18 @@ pub(crate) fn not_found() -> Response {
     error_response(StatusCode::NOT_FOUND, "404 page not found".to_owned())
 }
 
-async fn serve_metrics<B: Keys>(State(backend): State<B>) -> Response {
+async fn serve_metrics<B: KvBackend>(State(backend): State<B>) -> Response {
     let metrics = backend.metrics();
     ([(header::CONTENT_TYPE, METRICS_TYPE)], metrics).into_response()
 }
 
-async fn version<B: Keys>(State(backend): State<B>) -> Response {
+async fn serve_version<B: KvBackend>(State(backend): State<B>) -> Response {
     let json = versions_json(&backend);
     ([(header::CONTENT_TYPE, "application/json")], json).into_response()
 }
 
 /// The body of `/version`, on both client and peer ports.
-pub fn versions_json<B: Keys>(backend: &B) -> String {
+pub fn versions_json<B: KvBackend>(backend: &B) -> String {
     let versions = backend.versions();
     let cluster = versions.cluster.as_deref().unwrap_or("not_decided");
     // Keep etcd's field order: some scripts parse the body as text.
@@ -86,6 +90,6 @@ pub fn versions_json<B: Keys>(backend: &B) -> String {
         ("etcdcluster", cluster),
         ("storage", versions.storage.as_deref().unwrap_or("unknown")),
     ];
-    let fields = fields.map(|(name, value)| format!("{}:{}", json!(name), json!(value)));
-    format!("{{{}}}", fields.join(","))
+    let encoded_fields = fields.map(|(name, value)| format!("{}:{}", json!(name), json!(value)));
+    format!("{{{}}}", encoded_fields.join(","))
 }

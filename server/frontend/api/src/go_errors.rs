@@ -1,4 +1,4 @@
-//! Gives grpc-go's error texts to requests that tonic rejects before a service sees them. Tools match on these texts.
+//! Replaces tonic's error texts with grpc-go's, for requests that tonic rejects itself. Tools match on these texts.
 
 use axum::response::Response;
 use tonic::{Code, Status};
@@ -9,35 +9,36 @@ pub(crate) fn use_go_error_text(mut response: Response) -> Response {
     if !headers.contains_key(Status::GRPC_MESSAGE) {
         return response;
     }
-    let refused = Status::from_header_map(headers);
-    if let Some(refusal) = refused.and_then(|refused| go_status(refused.message())) {
+    let tonic_status = Status::from_header_map(headers);
+    if let Some(go_status) = tonic_status.and_then(|status| to_go_status(status.message())) {
         // If the new text does not fit into a header, tonic's text stays.
-        let _ = refusal.add_header(headers);
+        let _ = go_status.add_header(headers);
     }
     response
 }
 
-fn go_status(message: &str) -> Option<Status> {
-    let between = |begin, end| message.strip_prefix(begin)?.strip_suffix(end);
+/// The status that grpc-go sends in place of tonic's `message`; `None` if the message needs no rewriting.
+fn to_go_status(message: &str) -> Option<Status> {
+    let text_between = |begin, end| message.strip_prefix(begin)?.strip_suffix(end);
     let exhausted = |text| Some(Status::new(Code::ResourceExhausted, text));
-    let too_long = between("Error, decoded message length too large: found ", " bytes");
+    let size_and_limit = text_between("Error, decoded message length too large: found ", " bytes");
     if let Some((found, limit)) =
-        too_long.and_then(|numbers| numbers.split_once(" bytes, the limit is: "))
+        size_and_limit.and_then(|numbers| numbers.split_once(" bytes, the limit is: "))
     {
         return exhausted(format!(
             "grpc: received message larger than max ({found} vs. {limit})"
         ));
     }
-    let too_long = between(
+    let decompression_limit = text_between(
         "Error decompressing: size limit, of ",
         " bytes, exceeded while decompressing message",
     );
-    if let Some(limit) = too_long {
+    if let Some(limit) = decompression_limit {
         return exhausted(format!(
             "grpc: received message after decompression larger than max {limit}"
         ));
     }
-    let encoding = between("Content is compressed with `", "` which isn't supported")?;
+    let encoding = text_between("Content is compressed with `", "` which isn't supported")?;
     Some(Status::unimplemented(format!(
         "grpc: Decompressor is not installed for grpc-encoding {encoding:?}"
     )))
@@ -49,7 +50,7 @@ mod tests {
 
     #[test]
     fn only_tonic_errors_are_rewritten() {
-        let go_status = |text| go_status(text).map(|status| status.message().to_owned());
+        let go_message = |text| to_go_status(text).map(|status| status.message().to_owned());
         for (tonic_text, expected) in [
             (
                 "Error, decoded message length too large: found 9 bytes, the limit is: 5 bytes",
@@ -64,8 +65,8 @@ mod tests {
                 "grpc: Decompressor is not installed for grpc-encoding \"br\"",
             ),
         ] {
-            assert_eq!(go_status(tonic_text).as_deref(), Some(expected));
+            assert_eq!(go_message(tonic_text).as_deref(), Some(expected));
         }
-        assert_eq!(go_status("etcdserver: no leader"), None);
+        assert_eq!(go_message("etcdserver: no leader"), None);
     }
 }

@@ -11,19 +11,23 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use crate::{Backend, gate, stream::LeaderLoss};
+use crate::{Backend, gate, stream::RaftLeaderMonitor};
 
 /// How often a health watch polls the status.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(crate) struct HealthService<B>(pub B);
+pub(crate) struct HealthService<B> {
+    pub backend: B,
+}
 
 impl<B: Backend> HealthService<B> {
     fn serving_status(&self, service: &str) -> ServingStatus {
-        match (service.is_empty(), self.0.is_serving()) {
-            (false, _) => ServingStatus::ServiceUnknown,
-            (true, true) => ServingStatus::Serving,
-            (true, false) => ServingStatus::NotServing,
+        if !service.is_empty() {
+            ServingStatus::ServiceUnknown
+        } else if self.backend.is_serving() {
+            ServingStatus::Serving
+        } else {
+            ServingStatus::NotServing
         }
     }
 }
@@ -40,7 +44,7 @@ impl<B: Backend> Health for HealthService<B> {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         match self.serving_status(&request.get_ref().service) {
             ServingStatus::ServiceUnknown => Err(Status::not_found("unknown service")),
             status => Ok(Response::new(health_response(status))),
@@ -51,7 +55,8 @@ impl<B: Backend> Health for HealthService<B> {
         &self,
         request: Request<HealthListRequest>,
     ) -> Result<Response<HealthListResponse>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        // The empty service name stands for the whole server.
         let statuses = HashMap::from([(String::new(), health_response(self.serving_status("")))]);
         Ok(Response::new(HealthListResponse { statuses }))
     }
@@ -62,32 +67,34 @@ impl<B: Backend> Health for HealthService<B> {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
-        let leader_loss = LeaderLoss::new(&self.0, request.metadata());
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        let raft_leader_monitor = RaftLeaderMonitor::new(&self.backend, request.metadata());
         let service = request.into_inner().service;
-        let health = Self(self.0.clone());
+        let health = Self {
+            backend: self.backend.clone(),
+        };
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
             let send_changes = async {
-                let mut last = None;
+                let mut last_sent = None;
                 loop {
                     let status = health.serving_status(&service);
-                    if last != Some(status)
+                    if last_sent != Some(status)
                         && sender.send(Ok(health_response(status))).await.is_err()
                     {
                         return;
                     }
-                    last = Some(status);
+                    last_sent = Some(status);
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
             };
-            let status = tokio::select! {
+            let error_status = tokio::select! {
                 () = send_changes => return,
                 () = sender.closed() => return,
-                status = leader_loss.wait() => status,
+                error_status = raft_leader_monitor.wait() => error_status,
             };
             // The send fails only if the client has disconnected.
-            let _ = sender.send(Err(status)).await;
+            let _ = sender.send(Err(error_status)).await;
         });
         Ok(Response::new(ReceiverStream::new(receiver)))
     }

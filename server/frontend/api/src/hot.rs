@@ -1,6 +1,6 @@
-//! The fast path for Range, Put, DeleteRange and Txn: from raw bytes to an encoded reply, without the router,
-//! tonic and a task. It takes only calls that arrived whole, uncompressed and well-formed. The router reports what is
-//! wrong with all others.
+//! The fast path for Range, Put, DeleteRange and Txn. It turns raw bytes into an encoded reply without axum's router,
+//! tonic or a new task. Such a call is "hot". Only complete, uncompressed and well-formed calls qualify.
+//! All others go to the router, which also reports their errors.
 
 use bytes::{BufMut, Bytes};
 use http::HeaderMap;
@@ -16,9 +16,9 @@ use proto::{
 use tonic::Status;
 
 use crate::{
-    Caller, CommonName, Keys, MAX_RESPONSE_BYTES, Remote, deadline,
-    gate::{API_VERSION, HAS_LEADER, Requirements},
-    interceptor::{ON_BEHALF_OF, Source},
+    Caller, CommonName, KvBackend, MAX_RESPONSE_BYTES, Remote, deadline,
+    gate::{API_VERSION_KEY, Requirements},
+    interceptor::{ClientInfo, ON_BEHALF_OF},
     kv::{KvCall, KvRequest, KvService},
     layer::is_grpc_type,
     messages::PREFIX_BYTES,
@@ -29,39 +29,41 @@ use crate::{
 const SERVICE_PATH: &[u8] = b"/etcdserverpb.KV/";
 const CONTENT_TYPE: &str = "content-type";
 const ENCODING: &str = "grpc-encoding";
-/// KeyValues of this size are sent from where the read left them.
-const MIN_SHARED_BYTES: usize = budget::MIN_COUNTED_BYTES;
+/// From this size on, a range's encoded keys are sent from the read's own buffer instead of being copied.
+const MIN_ZERO_COPY_BYTES: usize = budget::MIN_COUNTED_BYTES;
 
 /// Where a call comes from.
 #[derive(Clone, Copy, Debug)]
 pub struct Origin<'a> {
     /// The client's address; `None` on a unix socket.
     pub remote: Option<Remote>,
-    /// The name in its certificate, if certificates authenticate users.
+    /// The common name in the client's certificate, if certificates authenticate users.
     pub common_name: Option<&'a CommonName>,
 }
 
 /// The calls that bypass the router. See [`http2::Service`].
 pub trait HotCalls: Send + Sync {
-    /// Whether a request may be such a call.
+    /// Whether a request's method and path qualify for the fast path.
     fn is_hot(&self, head: &Head) -> bool;
-    /// Starts a call. `None` leaves it to the router.
+    /// Starts a call on the fast path. Returns `None` if the router must handle the call.
     fn call(&self, head: &Head, body: &Bytes, origin: Origin<'_>) -> Option<HotCall>;
 }
 
 type StartCall<B> = fn(&B, &Head, &Bytes, Origin<'_>) -> Option<HotCall>;
 
-impl<B: Keys> HotCalls for KvService<B> {
+impl<B: KvBackend> HotCalls for KvService<B> {
     fn is_hot(&self, head: &Head) -> bool {
         find_method::<B>(head).is_some()
     }
 
     fn call(&self, head: &Head, body: &Bytes, origin: Origin<'_>) -> Option<HotCall> {
-        find_method(head)?(&self.0, head, body, origin)
+        let start_call = find_method(head)?;
+        start_call(&self.backend, head, body, origin)
     }
 }
 
-fn find_method<B: Keys>(head: &Head) -> Option<StartCall<B>> {
+/// The function that starts this request's KV method, if the method has a fast path.
+fn find_method<B: KvBackend>(head: &Head) -> Option<StartCall<B>> {
     match head.path().strip_prefix(SERVICE_PATH)? {
         _ if head.method() != b"POST" => None,
         b"Range" => Some(start::<B, RangeRequest>),
@@ -72,81 +74,85 @@ fn find_method<B: Keys>(head: &Head) -> Option<StartCall<B>> {
     }
 }
 
+/// Decodes a request of type `Q` and starts serving it. Returns `None` if the router must handle the call.
 fn start<B, Q>(backend: &B, head: &Head, body: &Bytes, origin: Origin<'_>) -> Option<HotCall>
 where
-    B: Keys,
+    B: KvBackend,
     Q: KvRequest<Reply: Reply> + Message + Default,
 {
-    let names = [
+    let header_names = [
         CONTENT_TYPE,
         ENCODING,
-        deadline::TIMEOUT,
-        HAS_LEADER,
-        API_VERSION,
+        deadline::TIMEOUT_HEADER,
+        proto::HAS_LEADER,
+        API_VERSION_KEY,
     ];
-    let [content_type, encoding, timeout, has_leader, version] = find_values(head, names);
+    let [content_type, encoding, timeout, require_leader, api_version] =
+        find_headers(head, header_names);
     if !content_type.is_some_and(is_grpc_type) {
         return None;
     }
 
     // Only one complete, uncompressed message qualifies.
-    let (&[compressed, length @ ..], message) = body.split_first_chunk::<PREFIX_BYTES>()?;
+    let (&[compression_flag, length @ ..], message) = body.split_first_chunk::<PREFIX_BYTES>()?;
     let length = u32::from_be_bytes(length);
-    if encoding.is_some() || compressed != 0 || length as usize != message.len() {
+    if encoding.is_some() || compression_flag != 0 || length as usize != message.len() {
         return None;
     }
-    // The router decodes binary metadata.
-    if backend.interceptor().is_some() && find_values(head, [ON_BEHALF_OF])[0].is_some() {
+    // The on-behalf-of header is binary metadata, which only the router decodes.
+    if backend.interceptor().is_some() && find_headers(head, [ON_BEHALF_OF])[0].is_some() {
         return None;
     }
     let request = Q::decode(body.slice(PREFIX_BYTES..)).ok()?;
 
     let caller = if backend.needs_credentials() {
-        Caller::from_metadata(|key| find_values(head, [key])[0], origin.common_name)
+        Caller::from_metadata(|key| find_headers(head, [key])[0], origin.common_name)
     } else {
         Caller::default()
     };
-    let deadline = timeout.and_then(deadline::parse);
-    let source = backend.interceptor().map(|_| {
-        Box::new(Source {
+    let deadline = timeout.and_then(deadline::from_timeout_header);
+    let client_info = backend.interceptor().map(|_| {
+        Box::new(ClientInfo {
             caller: caller.clone(),
             remote: origin.remote,
-            certificate: origin.common_name.cloned(),
+            certificate_name: origin.common_name.cloned(),
             is_rest: false,
             deadline,
             on_behalf_of: None,
         })
     });
     let mut call = KvCall {
-        requirements: Requirements::new(has_leader, version),
+        requirements: Requirements::new(require_leader, api_version),
         caller,
         remote: origin.remote,
-        source,
+        client_info,
     };
 
     let meter = backend.meter();
-    let mut metered = MeteredCall::begin(meter.clone(), Q::METHOD_INDEX, version, deadline);
-    meter.count_received(Q::METHOD_INDEX, 1, length.into());
+    let mut metered_call =
+        MeteredCall::begin(meter.clone(), Q::METHOD_INDEX, api_version, deadline);
+    let message_count = 1;
+    meter.count_received(Q::METHOD_INDEX, message_count, length.into());
     let backend = backend.clone();
     Some(Box::pin(async move {
         let reply = std::pin::pin!(call.serve(&backend, request));
         let reply = deadline::run_until(deadline, reply).await.flatten();
         match reply.and_then(check_length) {
             Ok((reply, length)) => {
-                metered.count_sent(1, length as u64);
-                metered.set_code(OK);
+                metered_call.count_sent(message_count, length as u64);
+                metered_call.set_code(OK);
                 Ok(reply.into_parts(length))
             }
             Err(status) => {
-                metered.set_code(status.code() as usize);
-                to_error(&status)
+                metered_call.set_code(status.code() as usize);
+                to_error_reply(&status)
             }
         }
     }))
 }
 
 /// The first value of each of these headers.
-fn find_values<'a, const N: usize>(head: &'a Head, names: [&str; N]) -> [Option<&'a [u8]>; N] {
+fn find_headers<'a, const N: usize>(head: &'a Head, names: [&str; N]) -> [Option<&'a [u8]>; N] {
     let mut values = [None; N];
     for (name, value) in head.fields() {
         if let Some(position) = names.iter().position(|known| known.as_bytes() == name) {
@@ -156,7 +162,7 @@ fn find_values<'a, const N: usize>(head: &'a Head, names: [&str; N]) -> [Option<
     values
 }
 
-/// A reply with its encoded length.
+/// Returns the reply with its encoded length, or grpc-go's error if it is too large to send.
 fn check_length<R: Message>(reply: R) -> Result<(R, usize), Status> {
     match reply.encoded_len() {
         length @ ..=MAX_RESPONSE_BYTES => Ok((reply, length)),
@@ -166,7 +172,7 @@ fn check_length<R: Message>(reply: R) -> Result<(R, usize), Status> {
     }
 }
 
-fn to_error(status: &Status) -> HotReply {
+fn to_error_reply(status: &Status) -> HotReply {
     let mut headers = HeaderMap::new();
     // This cannot fail: the message is percent-encoded.
     let _ = status.add_header(&mut headers);
@@ -175,9 +181,9 @@ fn to_error(status: &Status) -> HotReply {
 
 /// A message that a hot call returns.
 trait Reply: Message + Sized + Send {
-    /// The gRPC message, whose content has `length` bytes.
+    /// Encodes the reply, which has `length` bytes, as a gRPC message in three parts that are sent in order.
     fn into_parts(self, length: usize) -> [Bytes; 3] {
-        into_single_part(&self, length)
+        encode_into_first_part(&self, length)
     }
 }
 
@@ -187,35 +193,45 @@ impl Reply for TxnResponse {}
 
 impl Reply for RangeResponse {
     fn into_parts(self, length: usize) -> [Bytes; 3] {
-        if self.kvs.byte_len() < MIN_SHARED_BYTES {
-            return into_single_part(&self, length);
+        if self.kvs.byte_len() < MIN_ZERO_COPY_BYTES {
+            return encode_into_first_part(&self, length);
         }
-        // A message is the concatenation of its fields.
-        let before = Self {
+        // A protobuf message is the concatenation of its fields, so the encoded keys can be sent between the fields
+        // before and after them without a copy.
+        let before_keys = Self {
             header: self.header,
             ..Self::default()
         };
-        let after = Self {
+        let after_keys = Self {
             more: self.more,
             count: self.count,
             ..Self::default()
         };
-        let before = encode_after_prefix(&before, before.encoded_len(), length);
-        [before, self.kvs.into_bytes(), after.encode_to_vec().into()]
+        let before_keys = encode_with_grpc_prefix(&before_keys, before_keys.encoded_len(), length);
+        [
+            before_keys,
+            self.kvs.into_bytes(),
+            after_keys.encode_to_vec().into(),
+        ]
     }
 }
 
-fn into_single_part(message: &impl Message, length: usize) -> [Bytes; 3] {
-    let encoded = encode_after_prefix(message, length, length);
+/// Encodes a whole gRPC message into the first part. Only a large range reply needs the other two, so they stay empty.
+fn encode_into_first_part(message: &impl Message, length: usize) -> [Bytes; 3] {
+    let encoded = encode_with_grpc_prefix(message, length, length);
     [encoded, Bytes::new(), Bytes::new()]
 }
 
-/// Encodes `start`, which has `start_length` bytes, as the beginning of a gRPC message of `length` bytes.
-fn encode_after_prefix(start: &impl Message, start_length: usize, length: usize) -> Bytes {
-    let mut bytes = Vec::with_capacity(PREFIX_BYTES + start_length);
-    bytes.put_u8(0);
-    bytes.put_u32(length as u32);
-    start.encode_raw(&mut bytes);
+/// Encodes `first_part`, which has `first_part_length` bytes, as the beginning of a gRPC message of `message_length` bytes.
+fn encode_with_grpc_prefix(
+    first_part: &impl Message,
+    first_part_length: usize,
+    message_length: usize,
+) -> Bytes {
+    let mut bytes = Vec::with_capacity(PREFIX_BYTES + first_part_length);
+    bytes.put_u8(0); // The message is not compressed.
+    bytes.put_u32(message_length as u32);
+    first_part.encode_raw(&mut bytes);
     bytes.into()
 }
 
@@ -227,7 +243,7 @@ mod tests {
 
     #[test]
     fn split_range_reply_matches_usual_encoding() {
-        for (value_bytes, is_split) in [(10, false), (MIN_SHARED_BYTES, true)] {
+        for (value_bytes, is_split) in [(10, false), (MIN_ZERO_COPY_BYTES, true)] {
             let kv = KeyValue {
                 value: vec![7; value_bytes].into(),
                 ..KeyValue::default()
@@ -240,9 +256,10 @@ mod tests {
             };
             let encoded = reply.encode_to_vec();
             let parts = reply.into_parts(encoded.len());
+            // A split reply has its keys in the middle part. The parts always add up to an ordinary gRPC message.
             assert_eq!(!parts[1].is_empty(), is_split);
-            let prefix = (encoded.len() as u32).to_be_bytes();
-            assert_eq!(parts.concat(), [&[0], &prefix[..], &encoded].concat());
+            let length_bytes = (encoded.len() as u32).to_be_bytes();
+            assert_eq!(parts.concat(), [&[0], &length_bytes[..], &encoded].concat());
         }
     }
 }

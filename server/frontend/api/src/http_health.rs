@@ -13,13 +13,13 @@ use serde_json::json;
 use tracing::warn;
 
 use crate::{
-    Keys,
+    KvBackend,
     caller::Caller,
-    endpoints::{NO_SNIFF, TEXT, error_response, get},
+    endpoints::{CONTENT_TYPE_OPTIONS, PLAIN_TEXT_TYPE, error_response, get},
 };
 
 /// Routes `/health`, `/livez` and `/readyz`. Each single check has a path too, such as `/readyz/non_learner`.
-pub(crate) fn router<B: Keys>(backend: B) -> Router {
+pub(crate) fn router<B: KvBackend>(backend: B) -> Router {
     let mut router = Router::new().route("/health", get(health::<B>));
     for (probe_name, checks) in [("livez", LIVEZ), ("readyz", READYZ)] {
         let all_checks = move |State(backend): State<B>, query: RawQuery| async move {
@@ -54,8 +54,10 @@ impl Query {
         )
     }
 
+    /// All values of a key.
     fn values_of(&self, key: &str) -> HashSet<&str> {
-        self.0
+        let Self(pairs) = self;
+        pairs
             .iter()
             .filter(|(name, _)| name == key)
             .map(|(_, value)| value.as_str())
@@ -67,26 +69,30 @@ impl Query {
         self
     }
 
+    /// The first value of a key.
+    fn first_value(&self, key: &str) -> Option<&str> {
+        let Self(pairs) = self;
+        let (_, value) = pairs.iter().find(|(name, _)| name == key)?;
+        Some(value.as_str())
+    }
+
     fn has(&self, key: &str) -> bool {
-        self.0.iter().any(|(name, _)| name == key)
+        self.first_value(key).is_some()
     }
 }
 
-async fn health<B: Keys>(State(backend): State<B>, query: RawQuery) -> Response {
+/// Serves `/health`. The query may list alarms to `exclude`, and may make the check `serializable`.
+async fn health<B: KvBackend>(State(backend): State<B>, query: RawQuery) -> Response {
     let query = Query::parse(query);
-    let serializable = query
-        .0
-        .iter()
-        .find(|(name, _)| name == "serializable")
-        .is_some_and(|(_, value)| value == "true");
+    let serializable = query.first_value("serializable") == Some("true");
     let reason = find_health_problem(&backend, &query.values_of("exclude"), serializable).await;
-    backend.meter().health(reason.is_none());
     let is_healthy = reason.is_none();
+    backend.meter().count_health(is_healthy);
     let reason = json!(reason.unwrap_or_default());
     // Keep etcd's field order: some probes compare the body as text.
     let body = format!("{{\"health\":\"{is_healthy}\",\"reason\":{reason}}}");
     if is_healthy {
-        ([(header::CONTENT_TYPE, TEXT)], body).into_response()
+        ([(header::CONTENT_TYPE, PLAIN_TEXT_TYPE)], body).into_response()
     } else {
         let status = StatusCode::SERVICE_UNAVAILABLE;
         warn!(
@@ -98,14 +104,15 @@ async fn health<B: Keys>(State(backend): State<B>, query: RawQuery) -> Response 
     }
 }
 
-async fn find_health_problem<B: Keys>(
+/// Why this member is unhealthy, if it is. `excluded_alarms` are ignored. A serializable check needs no leader.
+async fn find_health_problem<B: KvBackend>(
     backend: &B,
-    excluded: &HashSet<&str>,
+    excluded_alarms: &HashSet<&str>,
     serializable: bool,
 ) -> Option<String> {
     for alarm in backend.alarms() {
         let name = AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |alarm| alarm.as_str_name());
-        if !excluded.contains(name) {
+        if !excluded_alarms.contains(name) {
             return Some(format!("ALARM {name}"));
         }
     }
@@ -116,8 +123,8 @@ async fn find_health_problem<B: Keys>(
     Some(format!("RANGE ERROR:{error}"))
 }
 
-/// The cheapest possible read.
-async fn read_one_key<B: Keys>(backend: &B, serializable: bool) -> Result<(), state::Error> {
+/// Runs the cheapest possible read, to find out whether this member can serve reads.
+async fn read_one_key<B: KvBackend>(backend: &B, serializable: bool) -> Result<(), state::Error> {
     let request = RangeRequest {
         keys_only: true,
         limit: 1,
@@ -154,7 +161,7 @@ impl Check {
         }
     }
 
-    async fn run<B: Keys>(self, backend: &B) -> Result<(), String> {
+    async fn run<B: KvBackend>(self, backend: &B) -> Result<(), String> {
         match self {
             Self::DataCorruption => {
                 let corrupt = AlarmType::Corrupt as i32;
@@ -164,10 +171,12 @@ impl Check {
                     Ok(())
                 }
             }
-            Self::SerializableRead => read_one_key(backend, true).await.map_err(|e| e.to_string()),
-            Self::LinearizableRead => read_one_key(backend, false)
-                .await
-                .map_err(|e| e.to_string()),
+            Self::SerializableRead | Self::LinearizableRead => {
+                let serializable = self == Self::SerializableRead;
+                read_one_key(backend, serializable)
+                    .await
+                    .map_err(|error| error.to_string())
+            }
             Self::NonLearner => {
                 if backend.member_state().is_learner {
                     Err("not supported for learner".to_owned())
@@ -179,14 +188,15 @@ impl Check {
     }
 }
 
-async fn run_checks<B: Keys>(
+/// Runs the checks that the query does not exclude. The response lists them after a failure, or if `verbose` is set.
+async fn run_checks<B: KvBackend>(
     backend: &B,
     probe_name: &'static str,
     checks: &[Check],
     query: Query,
 ) -> Response {
     let excluded = query.values_of("exclude");
-    let mut lines = String::new();
+    let mut report = String::new();
     let mut has_failed = false;
     for check in checks {
         let name = check.name();
@@ -194,12 +204,14 @@ async fn run_checks<B: Keys>(
             continue;
         }
         let result = check.run(backend).await;
-        backend.meter().check(probe_name, name, result.is_ok());
+        backend
+            .meter()
+            .count_probe_check(probe_name, name, result.is_ok());
         match result {
-            Ok(()) => lines += &format!("[+]{name} ok\n"),
+            Ok(()) => report += &format!("[+]{name} ok\n"),
             Err(error) => {
                 has_failed = true;
-                lines += &format!("[-]{name} failed: {error}\n");
+                report += &format!("[-]{name} failed: {error}\n");
             }
         }
     }
@@ -209,16 +221,19 @@ async fn run_checks<B: Keys>(
         // etcd logs this as an error, but it is normal while a member starts or waits for a leader.
         warn!(
             path = format!("/{probe_name}"),
-            reason = lines,
+            reason = report,
             "status-code" = status.as_u16(),
             "Health check error"
         );
-        return error_response(status, lines);
+        return error_response(status, report);
     }
 
-    let headers = [(header::CONTENT_TYPE, TEXT), (NO_SNIFF, "nosniff")];
+    let headers = [
+        (header::CONTENT_TYPE, PLAIN_TEXT_TYPE),
+        (CONTENT_TYPE_OPTIONS, "nosniff"),
+    ];
     if !query.has("verbose") {
-        lines.clear();
+        report.clear();
     }
-    (StatusCode::OK, headers, lines + "ok\n").into_response()
+    (StatusCode::OK, headers, report + "ok\n").into_response()
 }

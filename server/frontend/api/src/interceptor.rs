@@ -1,9 +1,9 @@
-//! Limits and the audit stream, around each call. Without `--cairn-limits-file` and an audit output there is no
-//! [`Interceptor`], and a call pays one branch.
+//! Applies limits and writes the audit stream around each call. Without `--cairn-limits-file` and an audit output there
+//! is no [`Interceptor`], and the only cost for a call is one branch.
 //!
-//! `description.rs` says what each request does, and `services.rs` wraps the services. KV calls and watchers use
-//! [`Call`] themselves. Lease renewals and health checks are not intercepted: a limit must not cost a client its locks.
-//! For the same reason, no limit holds back the check of a small lease.
+//! `description.rs` describes what each request does, and `services.rs` wraps the services. KV calls and watchers use
+//! [`Call`] directly. Health checks and lease renewals are not intercepted, because a delayed renewal could make a
+//! client lose its locks. For the same reason, no limit delays reading the TTL of a lease with few keys.
 
 mod description;
 mod refusal;
@@ -12,38 +12,38 @@ mod services;
 use std::{sync::Arc, time::Instant};
 
 use audit::{Audit, Operation, OperationKind, Record};
-use limiter::{Account, Demand, Held, Limiter, Permit, Subject};
+use limiter::{Account, AdmissionRequest, LimitSlot, Limiter, Permit, Subject};
 use rest::Forwarded;
 use state::Error;
 use tonic::{Code, Request, Status};
 
 use self::description::Description;
 pub(crate) use self::{
-    description::{Describe, Outcome},
+    description::{Describe, DescribeResponse},
     services::Intercepted,
 };
 use crate::{
-    Caller, CommonName, Permissions, Remote, deadline,
+    AuthBackend, Caller, CommonName, Remote, deadline,
     methods::{CODES, METHODS},
 };
 
-/// The metadata in which a client that serves others, such as `cairn mcp`, names its caller. It is only recorded.
+/// The metadata key in which a proxy, such as `cairn mcp`, names its own caller. The name is audited, not trusted.
 pub(crate) const ON_BEHALF_OF: &str = "cairn-on-behalf-of-bin";
-/// Maximum size of that name in a record.
+/// Maximum size of the [`ON_BEHALF_OF`] name in an audit record.
 const MAX_ON_BEHALF_OF_BYTES: usize = 1024;
-/// Listing the keys of a lease with this many keys costs about as much as renewing it.
+/// Listing up to this many keys of a lease costs about as much as renewing the lease, so no limit applies to it.
 const SMALL_LEASE_KEYS: usize = 16;
-/// What a key takes besides its name and its value, at most: revisions, version, lease and field tags.
+/// Maximum bytes that a stored key needs besides its name and value: revisions, version, lease and field tags.
 const KEY_OVERHEAD: usize = 48;
 /// The errors of a caller that lacks the identity or the permission.
-const DENIED: [Error; 3] = [
+const ACCESS_DENIED_ERRORS: [Error; 3] = [
     Error::PermissionDenied,
     Error::InvalidAuthToken,
     Error::UserEmpty,
 ];
 
-/// After these codes a call has had no effect. After a timeout or a cancellation that is unknown.
-const REJECTED: [Code; 7] = [
+/// A call that fails with one of these codes has had no effect. After a timeout or a cancellation, it may have had one.
+const REJECTION_CODES: [Code; 7] = [
     Code::InvalidArgument,
     Code::NotFound,
     Code::PermissionDenied,
@@ -56,58 +56,67 @@ const REJECTED: [Code; 7] = [
 /// The limits and the audit stream of a member. At least one of them is set.
 #[derive(Clone)]
 pub struct Interceptor {
-    /// With `--cairn-limits-file`.
+    /// Set if `--cairn-limits-file` is given.
     pub limiter: Option<Arc<Limiter>>,
-    /// With an audit output.
+    /// Set if an audit output is configured.
     pub audit: Option<Arc<Audit>>,
 }
 
-/// Where a call comes from.
+/// The identity and connection of a call's client, for limits and audit records.
 #[derive(Clone)]
-pub(crate) struct Source {
+pub(crate) struct ClientInfo {
     pub caller: Caller,
     pub remote: Option<Remote>,
-    /// The connection's certificate. Unlike the caller's, it is known without authentication, and on the JSON gateway.
-    pub certificate: Option<CommonName>,
+    /// The common name of the connection's certificate. Unlike the name in `caller`, it is also set while
+    /// authentication is disabled, and for calls through the JSON gateway.
+    pub certificate_name: Option<CommonName>,
     pub is_rest: bool,
     pub deadline: Option<tokio::time::Instant>,
     pub on_behalf_of: Option<String>,
 }
 
-impl Source {
-    /// The source of a call through the router. `None` without an interceptor.
-    pub fn from_request<B: Permissions, T>(backend: &B, request: &Request<T>) -> Option<Box<Self>> {
+impl ClientInfo {
+    /// Extracts the client's details from a tonic request. `None` without an interceptor.
+    pub fn from_request<B: AuthBackend, T>(backend: &B, request: &Request<T>) -> Option<Box<Self>> {
         backend.interceptor()?;
+        // For a call through the JSON gateway, the connection's details are in the original HTTP request.
         let forwarded = request.extensions().get::<Forwarded>();
-        let connection = forwarded.map_or(request.extensions(), |forwarded| &forwarded.0);
-        let timeout = request.metadata().get(deadline::TIMEOUT);
+        let connection_details =
+            forwarded.map_or(request.extensions(), |Forwarded(original)| original);
+        let timeout = request.metadata().get(deadline::TIMEOUT_HEADER);
         let on_behalf_of = request.metadata().get_bin(ON_BEHALF_OF).and_then(|name| {
             let mut name = name.to_bytes().ok()?;
             name.truncate(MAX_ON_BEHALF_OF_BYTES);
             Some(String::from_utf8_lossy(&name).into_owned())
         });
         Some(Box::new(Self {
-            caller: Caller::for_stream(request),
-            remote: connection.get().copied(),
-            certificate: connection.get().cloned(),
+            caller: Caller::from_request(request),
+            remote: connection_details.get().copied(),
+            certificate_name: connection_details.get().cloned(),
             is_rest: forwarded.is_some(),
-            deadline: timeout.and_then(|timeout| deadline::parse(timeout.as_bytes())),
+            deadline: timeout.and_then(|timeout| deadline::from_timeout_header(timeout.as_bytes())),
             on_behalf_of,
         }))
     }
 
-    /// The account that the call counts for.
+    /// The client whose limits apply to the call: the user, else the certificate's name, else the IP address.
     fn subject(&self, user: Option<&str>) -> Subject {
-        let certificate = self.certificate.as_ref().map(|name| name.0.clone());
-        match user.map(Arc::from).or(certificate) {
+        let certificate_name = self
+            .certificate_name
+            .as_ref()
+            .map(|CommonName(name)| name.clone());
+        match user.map(Arc::from).or(certificate_name) {
             Some(name) => Subject::User(name),
-            None => Subject::Address(self.remote.map(|remote| remote.0.ip().to_canonical())),
+            None => Subject::Address(
+                self.remote
+                    .map(|Remote(address)| address.ip().to_canonical()),
+            ),
         }
     }
 
-    /// Runs a grant that the server makes for the caller inside another call, within the caller's limit of leases. The
-    /// lease counts even if that call fails afterwards.
-    pub async fn count_grant<B: Permissions>(
+    /// Runs a lease grant that the server makes on the caller's behalf, such as for a lock, and counts the lease toward
+    /// the caller's limit. The lease stays counted even if the surrounding call fails afterwards.
+    pub async fn grant_within_lease_limit<B: AuthBackend>(
         &self,
         backend: &B,
         grant: impl Future<Output = Result<i64, Status>>,
@@ -119,61 +128,62 @@ impl Source {
             return grant.await;
         };
         let user = backend.user_name(&self.caller).await;
-        let held = limiter
-            .client(self.subject(user.as_deref()))
+        let lease_slot = limiter
+            .client_account(self.subject(user.as_deref()))
             .hold_lease()
             .map_err(|refused| refusal::to_status(&refused))?;
         let id = grant.await?;
-        limiter.leases().insert(id, held);
+        limiter.leases().insert(id, lease_slot);
         Ok(id)
     }
 }
 
-/// An intercepted call. It is recorded when it is dropped, also after a disconnect: the write may still be applied.
+/// An intercepted call. Its audit record is written on drop, so that a call whose client disconnects is recorded too:
+/// its write may still be applied.
 pub(crate) struct Call {
     interceptor: Interceptor,
-    source: Box<Source>,
+    client_info: Box<ClientInfo>,
     /// The index in [`METHODS`].
     method: usize,
     description: Description,
     user: Option<String>,
     began: Instant,
-    /// Whether it was admitted, and its caller is authenticated, if that is required.
+    /// Whether the call was admitted and, if authentication is enabled, has a valid user.
     may_have_effect: bool,
     permit: Option<Permit>,
-    /// What its new lease or watcher counts for.
-    held: Vec<Held>,
-    /// The revision of its response, or its error.
+    /// The call's new lease or watcher, counted toward the limits of each account.
+    limit_slots: Vec<LimitSlot>,
+    /// The response's revision, or the error's code and message; `None` until the call ends.
     outcome: Option<Result<i64, (Code, String)>>,
 }
 
 impl Call {
-    /// Waits until a call may run. `None` without an interceptor.
+    /// Waits until the limits allow the call to run. Returns `None` if there is no interceptor.
     ///
     /// # Errors
-    /// A limit refuses it, or its record could be lost.
-    pub async fn begin<B: Permissions>(
+    /// A limit refuses the call, or auditing is required and the call's record could be lost.
+    pub async fn begin<B: AuthBackend>(
         backend: &B,
-        source: Option<Box<Source>>,
+        client_info: Option<Box<ClientInfo>>,
         method: usize,
         request: &impl Describe,
     ) -> Result<Option<Box<Self>>, Status> {
-        let (Some(source), Some(interceptor)) = (source, backend.interceptor()) else {
+        let (Some(client_info), Some(interceptor)) = (client_info, backend.interceptor()) else {
             return Ok(None);
         };
         let mut call = Box::new(Self {
             interceptor: interceptor.clone(),
-            source,
+            client_info,
             method,
             description: request.describe(),
             user: None,
             began: Instant::now(),
             may_have_effect: false,
             permit: None,
-            held: Vec::new(),
+            limit_slots: Vec::new(),
             outcome: None,
         });
-        // Boxed: the future would enlarge all calls, also without an interceptor.
+        // Box this large future. Inline, it would enlarge the future of every call, intercepted or not.
         match Box::pin(call.admit(backend, request.encoded_len())).await {
             Ok(()) => Ok(Some(call)),
             Err(status) => {
@@ -183,12 +193,18 @@ impl Call {
         }
     }
 
-    async fn admit<B: Permissions>(&mut self, backend: &B, bytes: usize) -> Result<(), Status> {
-        let _counted = backend.budget().hold_request(bytes);
-        // A client that logs in again may still send its old token.
+    /// Resolves the user, waits for the limits, and checks that the audit stream can take the call's record.
+    async fn admit<B: AuthBackend>(
+        &mut self,
+        backend: &B,
+        request_bytes: usize,
+    ) -> Result<(), Status> {
+        let _memory_hold = backend.budget().hold_request(request_bytes);
+        // A login has no user yet, even if the client still sends its old token.
         if !self.description.is_login {
-            self.user = backend.user_name(&self.source.caller).await;
+            self.user = backend.user_name(&self.client_info.caller).await;
         }
+        // Limits do not apply to cheap lease reads, because a delay could make a client lose its locks.
         let is_cheap_lease_read = |(id, lists_keys): (i64, bool)| {
             !lists_keys || backend.has_few_keys(id, SMALL_LEASE_KEYS)
         };
@@ -198,23 +214,25 @@ impl Call {
                 .inspected_lease
                 .is_some_and(is_cheap_lease_read)
         {
-            self.wait_for_limits(backend, &limiter, bytes)
+            self.wait_for_limits(backend, &limiter, request_bytes)
                 .await
                 .map_err(|refused| refusal::to_status(&refused))?;
         }
         let audit = self.interceptor.audit.as_ref();
-        if audit.is_some_and(|audit| self.is_recorded(audit) && audit.must_refuse()) {
-            // It has no effect, and its record would take the space of the calls that are running.
+        if audit.is_some_and(|audit| self.is_recorded(audit) && audit.must_refuse_calls()) {
+            // Do not record the refused call: it has no effect, and running calls need the remaining queue space.
             self.interceptor.audit = None;
             return Err(Status::unavailable(
                 "cairn: the audit stream of this member is behind, and --cairn-audit-required is set: see its log",
             ));
         }
+        // With authentication enabled, the backend rejects a call that has no valid user.
         self.may_have_effect = self.user.is_some() || !backend.needs_credentials();
         Ok(())
     }
 
-    async fn wait_for_limits<B: Permissions>(
+    /// Waits until the limits of the caller and of the affected prefixes admit the call.
+    async fn wait_for_limits<B: AuthBackend>(
         &mut self,
         backend: &B,
         limiter: &Limiter,
@@ -222,59 +240,61 @@ impl Call {
     ) -> Result<(), limiter::Refusal> {
         let description = &self.description;
         let user = self.user.as_deref();
-        // A caller cannot use up, or learn the size of, a prefix that it has no permission for.
-        let counts_for = |prefix: &[u8], operation: &Operation| {
+        // An operation counts toward a prefix only if the caller has permission for it. Otherwise any caller could use
+        // up the prefix's limits, or learn its size.
+        let counts_toward_prefix = |prefix: &[u8], operation: &Operation| {
             let is_write = operation.is_write();
             overlaps(operation, prefix)
                 && backend.is_permitted(user, is_write, &operation.key, &operation.range_end)
         };
 
         let operations = &description.operations;
-        let growth = |prefix: &[u8]| {
-            let puts = operations
-                .iter()
-                .filter(|operation| operation.value.is_some() && counts_for(prefix, operation));
+        let added_bytes_under = |prefix: &[u8]| {
+            let puts = operations.iter().filter(|operation| {
+                operation.value.is_some() && counts_toward_prefix(prefix, operation)
+            });
             added_bytes(backend, puts)
         };
-        let scanned = description.scans.iter().map(|scan| {
+        let keys_per_scan = description.scans.iter().map(|scan| {
             backend
                 .key_count_at_most(&scan.key, &scan.range_end)
                 .min(scan.max_keys)
         });
 
-        let demand = Demand {
-            client: limiter.client(self.source.subject(user)),
-            prefixes: limiter.prefixes(|prefix| {
+        let admission_request = AdmissionRequest {
+            client: limiter.client_account(self.client_info.subject(user)),
+            prefixes: limiter.prefix_accounts(|prefix| {
                 operations
                     .iter()
-                    .any(|operation| counts_for(prefix, operation))
+                    .any(|operation| counts_toward_prefix(prefix, operation))
             }),
             bytes,
             operations: operations.len(),
-            scanned_keys: scanned.sum(),
-            is_short: description.is_short,
+            scanned_keys: keys_per_scan.sum(),
+            is_concurrency_limited: description.is_concurrency_limited,
             is_write: !description.is_read,
-            deadline: self.source.deadline,
-            growth: &growth,
+            deadline: self.client_info.deadline,
+            added_bytes_under: &added_bytes_under,
         };
-        let permit = limiter.admit(demand).await?;
+        let permit = limiter.admit(admission_request).await?;
 
+        // A new watcher counts toward all accounts. A new lease counts only toward the first, which is the client's.
         let is_watch = operations
             .first()
             .is_some_and(|operation| operation.kind == OperationKind::Watch);
-        let held: Result<Vec<Held>, _> = if is_watch {
+        let limit_slots: Result<Vec<LimitSlot>, _> = if is_watch {
             permit.accounts().map(Account::hold_watch).collect()
-        } else if description.is_grant {
+        } else if description.is_lease_grant {
             permit.accounts().take(1).map(Account::hold_lease).collect()
         } else {
             Ok(Vec::new())
         };
-        self.held = held?;
+        self.limit_slots = limit_slots?;
         self.permit = Some(permit);
         Ok(())
     }
 
-    /// The accounts that the responses of a stream count for: the caller's, then those of prefixes.
+    /// The accounts that a stream's responses are charged to: first the caller's, then those of the prefixes.
     pub fn accounts(&self) -> Vec<Arc<Account>> {
         self.permit
             .iter()
@@ -283,28 +303,35 @@ impl Call {
             .collect()
     }
 
-    /// Ends the call. A new watcher counts until the result is dropped.
-    pub fn end<R: Outcome>(mut self: Box<Self>, reply: Result<&R, &Status>) -> Vec<Held> {
+    /// Ends the call and records its outcome. Returns the slots of a new watcher, which count until they are dropped.
+    pub fn end<R: DescribeResponse>(
+        mut self: Box<Self>,
+        reply: Result<&R, &Status>,
+    ) -> Vec<LimitSlot> {
         if let Some(permit) = self.permit.take() {
-            permit.finish(reply.map_or(0, Outcome::bytes));
+            permit.finish(reply.map_or(0, DescribeResponse::size_in_bytes));
         }
         let reply = reply.map_err(|status| (status.code(), status.message().to_owned()));
         if let Ok(reply) = reply {
             reply.add_to_description(&mut self.description);
             if let (Some(limiter), Some(id)) = (&self.interceptor.limiter, self.description.lease) {
-                match self.held.pop() {
-                    Some(held) => limiter.leases().insert(id, held),
+                // A grant holds a slot for its new lease. A revoke holds none, and releases the lease's slot.
+                match self.limit_slots.pop() {
+                    Some(slot) => limiter.leases().insert(id, slot),
                     None => limiter.leases().remove(id),
                 }
             }
         }
-        self.outcome = Some(reply.map(Outcome::revision));
-        std::mem::take(&mut self.held)
+        self.outcome = Some(reply.map(DescribeResponse::revision));
+        std::mem::take(&mut self.limit_slots)
     }
 
+    /// Whether the call gets an audit record. Writes and denied calls always do, other reads only if configured.
     fn is_recorded(&self, audit: &Audit) -> bool {
         let is_denied = match &self.outcome {
-            Some(Err((_, text))) => DENIED.iter().any(|error| error.text() == text),
+            Some(Err((_, message))) => ACCESS_DENIED_ERRORS
+                .iter()
+                .any(|error| error.text() == message),
             _ => false,
         };
         !self.description.is_read || audit.settings().reads || is_denied
@@ -330,46 +357,54 @@ impl Drop for Call {
         let (service, method, _) = METHODS[self.method];
         audit.record(&Record {
             user: self.user.as_deref(),
-            certificate: self.source.certificate.as_ref().map(|name| &*name.0),
-            on_behalf_of: self.source.on_behalf_of.as_deref(),
-            address: self.source.remote.map(|remote| remote.0),
-            is_rest: self.source.is_rest,
+            certificate: self
+                .client_info
+                .certificate_name
+                .as_ref()
+                .map(|name| &*name.0),
+            on_behalf_of: self.client_info.on_behalf_of.as_deref(),
+            address: self.client_info.remote.map(|Remote(address)| address),
+            is_rest: self.client_info.is_rest,
+            // The service name without its protobuf package.
             service: service.rsplit('.').next().unwrap_or(service),
             method,
             operations: &self.description.operations,
             details: &self.description.details,
             code: CODES[code as usize],
             error,
-            is_rejected: !self.may_have_effect || REJECTED.contains(&code),
+            is_rejected: !self.may_have_effect || REJECTION_CODES.contains(&code),
             revision,
             took: self.began.elapsed(),
         });
     }
 }
 
-/// Whether an operation can use a key with this prefix.
+/// Whether an operation's key range can contain a key with this prefix.
 fn overlaps(operation: &Operation, prefix: &[u8]) -> bool {
     let key = &operation.key[..];
     let end = &operation.range_end[..];
-    key.starts_with(prefix) || (key < prefix && (end == b"\0" || end > prefix))
+    // A range end of one zero byte means that the range has no upper bound.
+    let extends_into_prefix = key < prefix && (end == b"\0" || end > prefix);
+    key.starts_with(prefix) || extends_into_prefix
 }
 
-/// The bytes that puts can add. A key that is in both branches of a transaction counts once. A value that does not grow
-/// adds none, so it can be written at the limit.
-fn added_bytes<'a, B: Permissions>(backend: &B, puts: impl Iterator<Item = &'a Operation>) -> u64 {
-    let key_and_length = |put: &'a Operation| {
+/// The maximum number of bytes that puts can add to the store. A key that is in both branches of a transaction counts
+/// once. A value that does not grow adds nothing, so it can be written even when the storage limit is reached.
+fn added_bytes<'a, B: AuthBackend>(backend: &B, puts: impl Iterator<Item = &'a Operation>) -> u64 {
+    let key_and_value_length = |put: &'a Operation| {
         (
             &put.key[..],
             put.value.as_ref().map_or(0, |value| value.len()),
         )
     };
-    let mut puts: Vec<(&[u8], usize)> = puts.map(key_and_length).collect();
+    let mut puts: Vec<(&[u8], usize)> = puts.map(key_and_value_length).collect();
+    // Sort in descending order, so that deduplication keeps the longest value of each key.
     puts.sort_unstable_by(|a, b| b.cmp(a));
     puts.dedup_by_key(|(key, _)| *key);
     puts.into_iter()
-        .map(|(key, length)| match backend.value_length(key) {
-            Some(old_length) => length.saturating_sub(old_length),
-            None => key.len() + length + KEY_OVERHEAD,
+        .map(|(key, value_length)| match backend.value_length(key) {
+            Some(old_length) => value_length.saturating_sub(old_length),
+            None => key.len() + value_length + KEY_OVERHEAD,
         })
         .sum::<usize>() as u64
 }
@@ -382,7 +417,7 @@ mod tests {
 
     #[test]
     fn limit_shortens_only_unfiltered_scans_in_key_order() {
-        let scanned = |change: fn(&mut RangeRequest)| {
+        let max_scanned_keys = |change: fn(&mut RangeRequest)| {
             let mut request = RangeRequest {
                 range_end: "z".into(),
                 limit: 5,
@@ -391,16 +426,20 @@ mod tests {
             change(&mut request);
             request.describe().scans.first().map(|scan| scan.max_keys)
         };
-        assert_eq!(scanned(|_| {}), Some(5));
-        assert_eq!(scanned(|r| r.limit = 0), Some(u64::MAX));
-        assert_eq!(scanned(|r| r.min_mod_revision = 9), Some(u64::MAX));
-        assert_eq!(scanned(|r| r.sort_target = 2), Some(u64::MAX));
-        assert_eq!(scanned(|r| r.count_only = true), None);
-        assert_eq!(scanned(|r| r.range_end.clear()), None);
+        // The limit bounds a plain range. With no limit, a filter or another sort order, all keys are scanned.
+        assert_eq!(max_scanned_keys(|_| {}), Some(5));
+        assert_eq!(max_scanned_keys(|r| r.limit = 0), Some(u64::MAX));
+        assert_eq!(max_scanned_keys(|r| r.min_mod_revision = 9), Some(u64::MAX));
+        let sort_by_create_revision: fn(&mut RangeRequest) = |r| r.sort_target = 2;
+        assert_eq!(max_scanned_keys(sort_by_create_revision), Some(u64::MAX));
+        // Counting keys and reading a single key are not scans.
+        assert_eq!(max_scanned_keys(|r| r.count_only = true), None);
+        assert_eq!(max_scanned_keys(|r| r.range_end.clear()), None);
     }
 
     #[test]
     fn range_counts_for_overlapping_prefixes() {
+        // (key, range end, whether the range overlaps the prefix "b/")
         for (key, end, expected) in [
             ("b/1", "", true),
             ("b/", "b0", true),

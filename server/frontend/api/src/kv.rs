@@ -11,29 +11,31 @@ use state::Error;
 use tonic::{Request, Response, Status};
 
 use crate::{
-    Keys, Remote,
+    KvBackend, Remote,
     caller::Caller,
     checks,
     gate::{self, Requirements},
-    interceptor::{Call, Describe, Outcome, Source},
+    interceptor::{Call, ClientInfo, Describe, DescribeResponse},
     methods, range_stream,
     slow::{CallTimer, LoggedRequest},
     status,
 };
 
 const SERVICE: &str = "etcdserverpb.KV";
-/// The methods that log slow requests themselves.
-pub(crate) const SELF_LOGGING: [usize; 4] = [
+/// The indexes of the methods that log their own slow requests, so that the gRPC layer does not log them again.
+pub(crate) const METHODS_WITH_OWN_SLOW_LOG: [usize; 4] = [
     RangeRequest::METHOD_INDEX,
     PutRequest::METHOD_INDEX,
     DeleteRangeRequest::METHOD_INDEX,
     TxnRequest::METHOD_INDEX,
 ];
 
-pub(crate) struct KvService<B>(pub B);
+pub(crate) struct KvService<B> {
+    pub backend: B,
+}
 
 #[tonic::async_trait]
-impl<B: Keys> Kv for KvService<B> {
+impl<B: KvBackend> Kv for KvService<B> {
     async fn range(
         &self,
         request: Request<RangeRequest>,
@@ -41,13 +43,13 @@ impl<B: Keys> Kv for KvService<B> {
         self.serve(request).await
     }
 
-    type RangeStreamStream = range_stream::Pieces;
+    type RangeStreamStream = range_stream::ChunkStream;
 
     async fn range_stream(
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        range_stream::open(&self.0, request).await
+        range_stream::open(&self.backend, request).await
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
@@ -69,27 +71,30 @@ impl<B: Keys> Kv for KvService<B> {
         &self,
         request: Request<CompactionRequest>,
     ) -> Result<Response<CompactionResponse>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
-        let caller = Caller::for_unary(&self.0, &request);
-        self.0.require_root(&caller).await.map_err(status::from)?;
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
+        self.backend
+            .require_root(&caller)
+            .await
+            .map_err(status::from_error)?;
         let mut response = self
-            .0
+            .backend
             .compact(&caller, request.into_inner())
             .await
-            .map_err(status::from)?;
-        status::fill_header(&self.0, &mut response.header);
+            .map_err(status::from_error)?;
+        status::fill_header(&self.backend, &mut response.header);
         Ok(Response::new(response))
     }
 }
 
-impl<B: Keys> KvService<B> {
+impl<B: KvBackend> KvService<B> {
     async fn serve<Q: KvRequest>(&self, request: Request<Q>) -> Result<Response<Q::Reply>, Status> {
-        // tonic decompresses into a buffer that grows by doubling, and the request's keys and values keep all of it. The
-        // backend counts the request's length, and this counts the rest of the buffer.
+        // tonic decompresses into a buffer that grows by doubling, and the request keeps the whole buffer alive. The
+        // unused part can be as large as the request, so charge that much to the memory budget in addition.
         let encoding = request.metadata().get("grpc-encoding");
         let _spare_capacity = match encoding {
             Some(encoding) if encoding == "gzip" => self
-                .0
+                .backend
                 .budget()
                 .hold_request(request.get_ref().encoded_len()),
             _ => None,
@@ -97,56 +102,57 @@ impl<B: Keys> KvService<B> {
 
         let mut call = KvCall {
             requirements: Requirements::from_metadata(request.metadata()),
-            caller: Caller::for_unary(&self.0, &request),
+            caller: Caller::from_request_if_auth_enabled(&self.backend, &request),
             remote: request.extensions().get().copied(),
-            source: Source::from_request(&self.0, &request),
+            client_info: ClientInfo::from_request(&self.backend, &request),
         };
-        call.serve(&self.0, request.into_inner())
+        call.serve(&self.backend, request.into_inner())
             .await
             .map(Response::new)
     }
 }
 
-/// What a call has besides its request. Calls through the router and hot calls meet here.
+/// The context of a KV call, apart from its request. Both the router and the fast path serve calls through it.
 pub(crate) struct KvCall {
     pub requirements: Requirements,
     pub caller: Caller,
     pub remote: Option<Remote>,
-    /// Set if calls are intercepted.
-    pub source: Option<Box<Source>>,
+    /// The client's connection details; `None` unless limits or the audit stream are enabled.
+    pub client_info: Option<Box<ClientInfo>>,
 }
 
 impl KvCall {
     /// Admits and executes a request, and logs it if it was slow.
-    pub async fn serve<B: Keys, Q: KvRequest>(
+    pub async fn serve<B: KvBackend, Q: KvRequest>(
         &mut self,
         backend: &B,
         request: Q,
     ) -> Result<Q::Reply, Status> {
-        let call = match self.source.take() {
+        let intercepted_call = match self.client_info.take() {
             None => None,
-            source => Call::begin(backend, source, Q::METHOD_INDEX, &request).await?,
+            client_info => Call::begin(backend, client_info, Q::METHOD_INDEX, &request).await?,
         };
-        // A wait for a limit does not make the request slow.
+        // Start the timer after `Call::begin`, so that waiting for a rate limit does not count as slowness.
         let timer = CallTimer::start(backend.limits().slow, self.remote);
         let admitted = gate::admit(backend, self.requirements, request.runs_on_learners()).await;
         let mut reply = match admitted {
-            // The clone shares keys and values.
+            // The request is still needed for the slow-request log. Its clone shares keys and values.
             Ok(()) => request
                 .clone()
                 .execute(backend, &self.caller)
                 .await
-                .map_err(status::from),
+                .map_err(status::from_error),
             Err(refusal) => Err(refusal),
         };
         if let Ok(reply) = &mut reply {
             status::fill_header(backend, Q::header(reply));
         }
-        if timer.log_if_slow(&request, &reply) {
+        let was_slow_read = timer.log_if_slow(&request, &reply);
+        if was_slow_read {
             backend.count_slow_read();
         }
-        if let Some(call) = call {
-            call.end(reply.as_ref());
+        if let Some(intercepted_call) = intercepted_call {
+            intercepted_call.end(reply.as_ref());
         }
         reply
     }
@@ -154,17 +160,18 @@ impl KvCall {
 
 /// A request that reads or writes keys.
 pub(crate) trait KvRequest:
-    LoggedRequest<Reply: Outcome> + Describe + Clone + Send + Sync + 'static
+    LoggedRequest<Reply: DescribeResponse> + Describe + Clone + Send + Sync + 'static
 {
     /// The index of its method in [`methods::METHODS`].
     const METHOD_INDEX: usize;
 
+    /// Whether a learner may serve the request.
     fn runs_on_learners(&self) -> bool {
         false
     }
 
     /// Validates the request and passes it to the backend.
-    fn execute<B: Keys>(
+    fn execute<B: KvBackend>(
         self,
         backend: &B,
         caller: &Caller,
@@ -180,8 +187,12 @@ impl KvRequest for RangeRequest {
         self.serializable
     }
 
-    async fn execute<B: Keys>(self, backend: &B, caller: &Caller) -> Result<Self::Reply, Error> {
-        checks::range(&self)?;
+    async fn execute<B: KvBackend>(
+        self,
+        backend: &B,
+        caller: &Caller,
+    ) -> Result<Self::Reply, Error> {
+        checks::validate_range(&self)?;
         backend.range(caller, self).await
     }
 
@@ -193,8 +204,12 @@ impl KvRequest for RangeRequest {
 impl KvRequest for PutRequest {
     const METHOD_INDEX: usize = methods::index_of(SERVICE, "Put");
 
-    async fn execute<B: Keys>(self, backend: &B, caller: &Caller) -> Result<Self::Reply, Error> {
-        checks::put(&self)?;
+    async fn execute<B: KvBackend>(
+        self,
+        backend: &B,
+        caller: &Caller,
+    ) -> Result<Self::Reply, Error> {
+        checks::validate_put(&self)?;
         backend.put(caller, self).await
     }
 
@@ -206,8 +221,12 @@ impl KvRequest for PutRequest {
 impl KvRequest for DeleteRangeRequest {
     const METHOD_INDEX: usize = methods::index_of(SERVICE, "DeleteRange");
 
-    async fn execute<B: Keys>(self, backend: &B, caller: &Caller) -> Result<Self::Reply, Error> {
-        checks::delete_range(&self)?;
+    async fn execute<B: KvBackend>(
+        self,
+        backend: &B,
+        caller: &Caller,
+    ) -> Result<Self::Reply, Error> {
+        checks::validate_delete_range(&self)?;
         backend.delete_range(caller, self).await
     }
 
@@ -219,8 +238,12 @@ impl KvRequest for DeleteRangeRequest {
 impl KvRequest for TxnRequest {
     const METHOD_INDEX: usize = methods::index_of(SERVICE, "Txn");
 
-    async fn execute<B: Keys>(self, backend: &B, caller: &Caller) -> Result<Self::Reply, Error> {
-        checks::txn(&self, backend.limits().max_txn_ops)?;
+    async fn execute<B: KvBackend>(
+        self,
+        backend: &B,
+        caller: &Caller,
+    ) -> Result<Self::Reply, Error> {
+        checks::validate_txn(&self, backend.limits().max_txn_ops)?;
         backend.txn(caller, self).await
     }
 

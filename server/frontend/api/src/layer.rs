@@ -22,18 +22,18 @@ use crate::{
     Meter, Remote, SlowThresholds, deadline,
     draining::DrainingBody,
     endpoints,
-    gate::API_VERSION,
+    gate::API_VERSION_KEY,
     go_errors, kv,
-    messages::Messages,
+    messages::MessageScanner,
     meter::MeteredCall,
     methods::{METHODS, UNARY},
     request_body::RequestBody,
     slow::CallTimer,
 };
 
-/// The state of the layer.
+/// What the gRPC middleware needs to count, limit, log and trace calls.
 #[derive(Clone)]
-pub(crate) struct Layer {
+pub(crate) struct LayerState {
     pub meter: Arc<Meter>,
     pub budget: Budget,
     pub slow: SlowThresholds,
@@ -43,19 +43,19 @@ pub(crate) struct Layer {
 
 /// Whether a content type is gRPC's, with or without a codec or parameters.
 pub(crate) fn is_grpc_type(content_type: &[u8]) -> bool {
-    let rest = content_type.strip_prefix(b"application/grpc");
-    matches!(rest, Some([] | [b'+' | b';', ..]))
+    let suffix = content_type.strip_prefix(b"application/grpc");
+    matches!(suffix, Some([] | [b'+' | b';', ..]))
 }
 
-/// etcd's response to a request that is no gRPC call. A web page can make a browser send one with `text/plain`, and it
-/// has not passed the checks of hosts and origins.
-fn refuse_other_protocol<B>(request: &Request<B>) -> Option<Response<Body>> {
+/// Returns etcd's error response if the request is not a gRPC call. gRPC paths skip the host and origin checks, so they
+/// must refuse the `text/plain` requests that a web page can send.
+fn refuse_if_not_grpc<B>(request: &Request<B>) -> Option<Response<Body>> {
     let content_type = request
         .headers()
         .get(CONTENT_TYPE)
         .map(HeaderValue::as_bytes)
         .unwrap_or_default();
-    let (code, status) = if !is_grpc_type(content_type) {
+    let (http_status, status) = if !is_grpc_type(content_type) {
         let found = String::from_utf8_lossy(content_type);
         let message = format!("invalid gRPC request content-type {found:?}");
         (
@@ -71,54 +71,61 @@ fn refuse_other_protocol<B>(request: &Request<B>) -> Option<Response<Body>> {
         return None;
     };
     let mut response = status.into_http();
-    *response.status_mut() = code;
+    *response.status_mut() = http_status;
     Some(response)
 }
 
-/// Runs a call within the layer.
-pub(crate) async fn run(
-    State(layer): State<Layer>,
+/// Middleware that runs a gRPC call with metrics, tracing, the client's deadline and the slow-request log.
+pub(crate) async fn track_call(
+    State(layer): State<LayerState>,
     request: Request<Body>,
     next: Next,
 ) -> Response<Body> {
     let request = request.map(DrainingBody::new);
     if request.version() != Version::HTTP_2 {
-        // The request has not passed the host check.
+        // gRPC paths bypass the host check, so they must not serve HTTP/1 requests, which a web page can send.
         return endpoints::not_found();
     }
-    if let Some(refusal) = refuse_other_protocol(&request) {
+    if let Some(refusal) = refuse_if_not_grpc(&request) {
         return refusal;
     }
 
     let path = request.uri().path();
-    let Some(method) = layer.meter.method_of(path) else {
-        // The service exists: calls to unknown services do not get here.
+    let Some(method_index) = layer.meter.find_method_index(path) else {
+        // Calls to unknown services do not reach this layer, so only the method is unknown.
         let name = path.trim_start_matches('/').split_once('/');
         let (service, method) = name.unwrap_or_default();
         let message = format!("unknown method {method} for service {service}");
         return Status::unimplemented(message).into_http();
     };
 
-    let [timeout, version] = [deadline::TIMEOUT, API_VERSION]
+    let [timeout, api_version] = [deadline::TIMEOUT_HEADER, API_VERSION_KEY]
         .map(|name| request.headers().get(name).map(HeaderValue::as_bytes));
-    let deadline = timeout.and_then(deadline::parse);
-    let is_unary = METHODS[method].2 == UNARY;
-    let should_log_slow = is_unary && !kv::SELF_LOGGING.contains(&method);
+    let deadline = timeout.and_then(deadline::from_timeout_header);
+    let (_, _, method_kind) = METHODS[method_index];
+    let is_unary = method_kind == UNARY;
+    let should_log_slow = is_unary && !kv::METHODS_WITH_OWN_SLOW_LOG.contains(&method_index);
     let remote = request.extensions().get::<Remote>().copied();
     let meter = Arc::clone(&layer.meter);
 
     // Created before the call, so that it is dropped and counted if the client disconnects.
-    let mut call = Call {
-        metered: MeteredCall::begin(meter, method, version, deadline),
+    let mut call = TrackedCall {
+        metered_call: MeteredCall::begin(meter, method_index, api_version, deadline),
         timer: should_log_slow.then(|| CallTimer::start(layer.slow, remote)),
-        traced: layer.tracer.and_then(|tracer| tracer.call(&request)),
+        trace_span: layer.tracer.and_then(|tracer| tracer.call(&request)),
     };
 
-    let span = call.traced.as_ref().map(spans::Call::own_span);
-    let request =
-        request.map(|body| Body::new(RequestBody::new(body, layer.meter, method, &layer.budget)));
-    let handled = span.unwrap_or_default().run(next.run(request));
-    let response = deadline::run_until(deadline, pin!(handled))
+    let span = call.trace_span.as_ref().map(spans::Call::own_span);
+    let request = request.map(|body| {
+        Body::new(RequestBody::new(
+            body,
+            layer.meter,
+            method_index,
+            &layer.budget,
+        ))
+    });
+    let response_future = span.unwrap_or_default().run(next.run(request));
+    let response = deadline::run_until(deadline, pin!(response_future))
         .await
         .unwrap_or_else(Status::into_http);
     let response = go_errors::use_go_error_text(response);
@@ -127,59 +134,60 @@ pub(crate) async fn run(
     response.map(|body| {
         Body::new(ResponseBody {
             body,
+            // A unary call is complete at this point. Only a stream can still reach its deadline.
             deadline_timer: deadline
                 .filter(|_| !is_unary)
                 .map(|deadline| Box::pin(sleep_until(deadline))),
             call,
-            messages: Messages::default(),
+            message_scanner: MessageScanner::default(),
         })
     })
 }
 
 /// A call in progress.
-struct Call {
-    metered: MeteredCall,
+struct TrackedCall {
+    metered_call: MeteredCall,
     /// Set if this layer logs the call when it is slow.
     timer: Option<CallTimer>,
-    /// Its span, if it is sampled.
-    traced: Option<spans::Call>,
+    /// The call's trace span, if the call is sampled.
+    trace_span: Option<spans::Call>,
 }
 
-impl Call {
-    /// Records the outcome from headers or trailers, if they have one.
+impl TrackedCall {
+    /// Records the call's gRPC status, if these headers or trailers contain one.
     fn record_outcome(&mut self, headers: &HeaderMap) {
         let code = headers.get("grpc-status");
         let Some(code) = code.and_then(|code| code.to_str().ok()?.parse().ok()) else {
             return;
         };
-        self.metered.set_code(code);
-        if let Some(traced) = &self.traced
+        self.metered_call.set_code(code);
+        if let Some(trace_span) = &self.trace_span
             && let Some(status) = Status::from_header_map(headers)
         {
-            traced.record_status(self.metered.code(), status.message());
+            trace_span.record_status(self.metered_call.code(), status.message());
         }
     }
 }
 
-impl Drop for Call {
+impl Drop for TrackedCall {
     fn drop(&mut self) {
         if let Some(timer) = &self.timer {
-            let (service, method, _) = METHODS[self.metered.method()];
+            let (service, method, _) = METHODS[self.metered_call.method_index()];
             timer.log_method_if_slow(format_args!("/{service}/{method}"));
         }
-        if let Some(traced) = &self.traced {
-            traced.end(self.metered.code());
+        if let Some(trace_span) = &self.trace_span {
+            trace_span.end(self.metered_call.code());
         }
     }
 }
 
-/// A response's body.
+/// A response body that counts the messages sent, records the final status, and enforces the client's deadline.
 struct ResponseBody {
     body: Body,
     /// Ends the body at the client's deadline.
     deadline_timer: Option<Pin<Box<Sleep>>>,
-    call: Call,
-    messages: Messages,
+    call: TrackedCall,
+    message_scanner: MessageScanner,
 }
 
 impl HttpBody for ResponseBody {
@@ -193,22 +201,25 @@ impl HttpBody for ResponseBody {
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         if let Poll::Ready(Some(Ok(frame))) = &polled {
             if let Some(data) = frame.data_ref() {
-                let (count, bytes) = self.messages.feed(data);
-                self.call.metered.count_sent(count, bytes);
+                let (count, bytes) = self.message_scanner.feed(data);
+                self.call.metered_call.count_sent(count, bytes);
             } else if let Some(trailers) = frame.trailers_ref() {
                 self.call.record_outcome(trailers);
             }
         }
-        let deadline_timer = self.deadline_timer.as_mut().filter(|_| polled.is_pending());
-        if deadline_timer.is_some_and(|deadline_timer| deadline_timer.as_mut().poll(cx).is_ready())
-        {
+        let is_past_deadline = polled.is_pending()
+            && self
+                .deadline_timer
+                .as_mut()
+                .is_some_and(|timer| timer.as_mut().poll(cx).is_ready());
+        if is_past_deadline {
             self.deadline_timer = None;
             // Drop the inner body, which ends the handler.
             self.body = Body::empty();
             let mut trailers = HeaderMap::new();
-            let added = deadline::exceeded().add_header(&mut trailers);
+            let encode_result = deadline::exceeded_status().add_header(&mut trailers);
             self.call.record_outcome(&trailers);
-            return Poll::Ready(added.is_ok().then(|| Ok(Frame::trailers(trailers))));
+            return Poll::Ready(encode_result.is_ok().then(|| Ok(Frame::trailers(trailers))));
         }
         polled
     }

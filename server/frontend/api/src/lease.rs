@@ -14,28 +14,30 @@ use state::Error;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
-    Leases, Meter,
+    LeaseBackend, Meter,
     caller::Caller,
     gate, status,
-    stream::{self, LeaderLoss},
+    stream::{self, RaftLeaderMonitor},
 };
 
-pub(crate) struct LeaseService<B>(pub B);
+pub(crate) struct LeaseService<B> {
+    pub backend: B,
+}
 
 #[tonic::async_trait]
-impl<B: Leases> Lease for LeaseService<B> {
+impl<B: LeaseBackend> Lease for LeaseService<B> {
     async fn lease_grant(
         &self,
         request: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
-        let caller = Caller::for_unary(&self.0, &request);
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
         let mut response = self
-            .0
+            .backend
             .lease_grant(&caller, request.into_inner())
             .await
-            .map_err(status::from)?;
-        status::fill_header(&self.0, &mut response.header);
+            .map_err(status::from_error)?;
+        status::fill_header(&self.backend, &mut response.header);
         Ok(Response::new(response))
     }
 
@@ -43,14 +45,18 @@ impl<B: Leases> Lease for LeaseService<B> {
         &self,
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
-        let caller = Caller::for_unary(&self.0, &request);
-        let response = self.0.lease_revoke(&caller, request.into_inner()).await;
-        let (mut response, revoked) = response.map_err(status::from)?;
-        status::fill_header(&self.0, &mut response.header);
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
+        let response = self
+            .backend
+            .lease_revoke(&caller, request.into_inner())
+            .await;
+        let (mut response, deleted_keys) = response.map_err(status::from_error)?;
+        status::fill_header(&self.backend, &mut response.header);
         let mut response = Response::new(response);
-        if self.0.interceptor().is_some() {
-            response.extensions_mut().insert(revoked);
+        if self.backend.interceptor().is_some() {
+            // The interceptor adds the deleted keys to the audit record.
+            response.extensions_mut().insert(deleted_keys);
         }
         Ok(response)
     }
@@ -61,19 +67,21 @@ impl<B: Leases> Lease for LeaseService<B> {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
-        let renewals = Box::new(Renewals {
-            backend: self.0.clone(),
-            caller: Caller::for_stream(&request),
-            leader_loss: LeaderLoss::new(&self.0, request.metadata()).wait().boxed(),
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        let renewals = Box::new(KeepAliveStream {
+            backend: self.backend.clone(),
+            caller: Caller::from_request(&request),
+            raft_leader_monitor: RaftLeaderMonitor::new(&self.backend, request.metadata())
+                .wait()
+                .boxed(),
             requests: request.into_inner(),
         });
-        let span = spans::this_call();
-        // No task: the connection polls the stream, so a renewal passes between no threads. A client that does not read
-        // its responses gets no more renewals.
+        let span = spans::current_span();
+        // The connection polls this stream directly, without a task, so a renewal needs no switch between threads. If
+        // the client stops reading responses, its leases are no longer renewed.
         let responses = try_unfold(renewals, move |mut renewals| {
             span.clone().run(async move {
-                let response = renewals.next().await?;
+                let response = renewals.renew_next_lease().await?;
                 Ok(response.map(|response| (response, renewals)))
             })
         });
@@ -84,20 +92,21 @@ impl<B: Leases> Lease for LeaseService<B> {
         &self,
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
-        let caller = Caller::for_unary(&self.0, &request);
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
         let request = request.into_inner();
         let id = request.id;
-        let mut response = match self.0.lease_time_to_live(&caller, request).await {
+        let mut response = match self.backend.lease_time_to_live(&caller, request).await {
             Ok(response) => response,
+            // etcd reports a missing lease as TTL -1, not as an error.
             Err(Error::LeaseNotFound) => LeaseTimeToLiveResponse {
                 id,
                 ttl: -1,
                 ..LeaseTimeToLiveResponse::default()
             },
-            Err(error) => return Err(status::from(error)),
+            Err(error) => return Err(status::from_error(error)),
         };
-        status::fill_header(&self.0, &mut response.header);
+        status::fill_header(&self.backend, &mut response.header);
         Ok(Response::new(response))
     }
 
@@ -105,35 +114,39 @@ impl<B: Leases> Lease for LeaseService<B> {
         &self,
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
-        let caller = Caller::for_unary(&self.0, &request);
-        let mut response = self.0.lease_leases(&caller).await.map_err(status::from)?;
-        status::fill_header(&self.0, &mut response.header);
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
+        let mut response = self
+            .backend
+            .lease_leases(&caller)
+            .await
+            .map_err(status::from_error)?;
+        status::fill_header(&self.backend, &mut response.header);
         Ok(Response::new(response))
     }
 }
 
 /// The state of a keepalive stream.
-struct Renewals<B> {
+struct KeepAliveStream<B> {
     backend: B,
     caller: Caller,
     requests: Streaming<LeaseKeepAliveRequest>,
     /// Completes when the stream must end for lack of a leader.
-    leader_loss: BoxFuture<'static, Status>,
+    raft_leader_monitor: BoxFuture<'static, Status>,
 }
 
-impl<B: Leases> Renewals<B> {
-    /// Renews the next lease; `None` after the last. A lease that does not exist gets a response with TTL 0.
-    async fn next(&mut self) -> Result<Option<LeaseKeepAliveResponse>, Status> {
+impl<B: LeaseBackend> KeepAliveStream<B> {
+    /// Renews the lease of the next request; `None` when the client ends the stream. A missing lease gets TTL 0.
+    async fn renew_next_lease(&mut self) -> Result<Option<LeaseKeepAliveResponse>, Status> {
         let backend = &self.backend;
         let caller = &self.caller;
         let requests = &mut self.requests;
         let report_error = |status: &Status| {
-            let count = Meter::keep_alive_failed;
-            stream::report_receive_error(backend, "lease keepalive", count, status);
+            let count_failure = Meter::keep_alive_failed;
+            stream::report_receive_error(backend, "lease keepalive", count_failure, status);
         };
 
-        let renewed = async {
+        let renew_next = async {
             let Some(request) = requests.message().await.inspect_err(report_error)? else {
                 return Ok(None);
             };
@@ -143,18 +156,19 @@ impl<B: Leases> Renewals<B> {
             };
             // As in etcd, the header is from before the renewal.
             status::fill_header(backend, &mut response.header);
-            // Boxed: the future is large, and the stream would move it for each request.
+            // The future is large. Without the box, the stream would copy it for each request.
             response.ttl = match Box::pin(backend.lease_keep_alive(caller, request.id)).await {
                 Ok(ttl) => ttl,
+                // TTL 0 is how etcd reports an expired lease.
                 Err(Error::LeaseNotFound) => 0,
-                Err(error) => return Err(status::from(error)),
+                Err(error) => return Err(status::from_error(error)),
             };
             Ok(Some(response))
         };
         tokio::select! {
             biased;
-            renewed = renewed => renewed,
-            status = &mut self.leader_loss => Err(status),
+            result = renew_next => result,
+            status = &mut self.raft_leader_monitor => Err(status),
         }
     }
 }

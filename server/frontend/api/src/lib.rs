@@ -68,7 +68,8 @@ use tonic::{Status, codec::CompressionEncoding, service::Routes};
 
 pub use access::{Access, OverTls};
 pub use backend::{
-    Administration, Backend, Interception, Keys, Leases, Membership, Permissions, Services,
+    AuthBackend, Backend, ClusterBackend, FullBackend, InterceptorBackend, KvBackend, LeaseBackend,
+    MaintenanceBackend,
 };
 pub use caller::{Caller, CommonName};
 pub use draining::with_draining;
@@ -114,42 +115,51 @@ impl RouterConfig {
     ///
     /// # Errors
     /// The gateway cannot be built, which is a bug.
-    pub fn router<B: Services>(&self, backend: B, serves: Serves) -> Result<Router, rest::Error> {
+    pub fn router<B: FullBackend>(
+        &self,
+        backend: B,
+        serves: Serves,
+    ) -> Result<Router, rest::Error> {
         let services = services(backend.clone(), self.tracer.clone());
         if serves == Serves::Grpc {
             return Ok(services.fallback(respond_unknown));
         }
-        let mut http = endpoints::client_port(backend.clone()).merge(self.extra_routes.clone());
+        let mut http_routes =
+            endpoints::client_port_routes(backend.clone()).merge(self.extra_routes.clone());
         if self.gateway {
             let max_message_bytes = backend.limits().max_request_bytes + REQUEST_OVERHEAD;
             let grpc = services.clone().fallback(respond_unknown);
             let budget = backend.budget().clone();
-            let count_body = move |body| request_body::count_body(&budget, body);
-            let gateway = Gateway::new(grpc, max_message_bytes, count_body)?;
-            http = http.merge(gateway.router());
+            let charge_to_budget = move |body| request_body::charge_to_budget(&budget, body);
+            let gateway = Gateway::new(grpc, max_message_bytes, charge_to_budget)?;
+            http_routes = http_routes.merge(gateway.router());
         }
-        let http = self
-            .access
-            .guard(http.fallback(respond_unknown), backend, self.gateway);
+        let http_routes = self.access.add_host_and_origin_checks(
+            http_routes.fallback(respond_unknown),
+            backend,
+            self.gateway,
+        );
         Ok(match serves {
-            Serves::Http => http,
-            _ => services.merge(http),
+            Serves::Http => http_routes,
+            _ => services.merge(http_routes),
         })
     }
 
-    /// The calls of a client port that bypass its router. There are none while calls are traced.
-    pub fn hot_calls<B: Keys>(&self, backend: B, serves: Serves) -> Option<Arc<dyn HotCalls>> {
+    /// The fast path for KV calls on a client port. `None` if the port serves no gRPC, or if tracing is enabled,
+    /// because the fast path creates no spans.
+    pub fn hot_calls<B: KvBackend>(&self, backend: B, serves: Serves) -> Option<Arc<dyn HotCalls>> {
         if serves == Serves::Http || self.tracer.is_some() {
             return None;
         }
-        Some(Arc::new(kv::KvService(backend)))
+        Some(Arc::new(kv::KvService { backend }))
     }
 }
 
 /// All gRPC services, wrapped in metrics and tracing.
-fn services<B: Services>(backend: B, tracer: Option<Tracer>) -> Router {
+fn services<B: FullBackend>(backend: B, tracer: Option<Tracer>) -> Router {
     let max_request_bytes = backend.limits().max_request_bytes + REQUEST_OVERHEAD;
-    macro_rules! limited {
+    // Builds a tonic server with etcd's message size limits and gzip support.
+    macro_rules! grpc_server {
         ($server:ident, $service:expr) => {
             $server::new($service)
                 .max_decoding_message_size(max_request_bytes)
@@ -160,48 +170,75 @@ fn services<B: Services>(backend: B, tracer: Option<Tracer>) -> Router {
 
     let mut routes = Routes::builder();
     routes
-        .add_service(limited!(
+        .add_service(grpc_server!(
             KvServer,
-            Intercepted(kv::KvService(backend.clone()))
+            Intercepted(kv::KvService {
+                backend: backend.clone()
+            })
         ))
-        .add_service(limited!(WatchServer, watch::WatchService(backend.clone())))
-        .add_service(limited!(
+        // Watch streams are not wrapped, because each new watcher is intercepted on its own.
+        .add_service(grpc_server!(
+            WatchServer,
+            watch::WatchService {
+                backend: backend.clone()
+            }
+        ))
+        .add_service(grpc_server!(
             LeaseServer,
-            Intercepted(lease::LeaseService(backend.clone()))
+            Intercepted(lease::LeaseService {
+                backend: backend.clone()
+            })
         ))
-        .add_service(limited!(
+        .add_service(grpc_server!(
             AuthServer,
-            Intercepted(auth::AuthService(backend.clone()))
+            Intercepted(auth::AuthService {
+                backend: backend.clone()
+            })
         ))
-        .add_service(limited!(
+        .add_service(grpc_server!(
             ClusterServer,
-            Intercepted(cluster::ClusterService(backend.clone()))
+            Intercepted(cluster::ClusterService {
+                backend: backend.clone()
+            })
         ))
-        .add_service(limited!(
+        .add_service(grpc_server!(
             MaintenanceServer,
-            Intercepted(maintenance::MaintenanceService(backend.clone()))
+            Intercepted(maintenance::MaintenanceService {
+                backend: backend.clone()
+            })
         ))
-        .add_service(limited!(
+        .add_service(grpc_server!(
             JournalServer,
-            Intercepted(journal::JournalService(backend.clone()))
+            Intercepted(journal::JournalService {
+                backend: backend.clone()
+            })
         ))
-        .add_service(limited!(
+        .add_service(grpc_server!(
             UsageServer,
-            Intercepted(usage::UsageService(backend.clone()))
+            Intercepted(usage::UsageService {
+                backend: backend.clone()
+            })
         ))
-        .add_service(limited!(
+        .add_service(grpc_server!(
             LockServer,
-            Intercepted(lock::LockService(backend.clone()))
+            Intercepted(lock::LockService {
+                backend: backend.clone()
+            })
         ))
-        .add_service(limited!(
+        .add_service(grpc_server!(
             ElectionServer,
-            Intercepted(election::ElectionService(backend.clone()))
+            Intercepted(election::ElectionService {
+                backend: backend.clone()
+            })
         ))
-        .add_service(limited!(
+        .add_service(grpc_server!(
             HealthServer,
-            grpc_health::HealthService(backend.clone())
+            grpc_health::HealthService {
+                backend: backend.clone()
+            }
         ));
 
+    // Remove tonic's fallback. The caller adds its own, which also covers HTTP paths.
     let services = routes.routes().into_axum_router().reset_fallback();
     let meter = Arc::clone(backend.meter());
     let budget = backend.budget().clone();
@@ -216,18 +253,21 @@ pub fn with_metrics(
     slow: SlowThresholds,
     tracer: Option<Tracer>,
 ) -> Router {
-    let state = layer::Layer {
+    let state = layer::LayerState {
         meter,
         budget,
         slow,
         tracer,
     };
-    router.layer(axum::middleware::from_fn_with_state(state, layer::run))
+    router.layer(axum::middleware::from_fn_with_state(
+        state,
+        layer::track_call,
+    ))
 }
 
 /// The endpoints of a port for metrics and probes.
-pub fn metrics_router<B: Keys>(backend: B) -> Router {
-    endpoints::metrics_port(backend).fallback(respond_unknown)
+pub fn metrics_router<B: KvBackend>(backend: B) -> Router {
+    endpoints::metrics_port_routes(backend).fallback(respond_unknown)
 }
 
 /// Responds to an unknown path, with a gRPC status if the request is gRPC.
@@ -245,7 +285,7 @@ async fn respond_unknown(request: Request) -> axum::response::Response {
     endpoints::not_found().into_response()
 }
 
-/// gRPC requires HTTP/2. Check the version too: a web page could make a browser send the rest over HTTP/1.1.
+/// Whether a request is a gRPC call. HTTP/1.1 does not count, or a web page could use it to skip the origin check.
 fn is_grpc<T>(request: &http::Request<T>) -> bool {
     let grpc = HeaderValue::from_static("application/grpc");
     let content_type = request.headers().get(header::CONTENT_TYPE);

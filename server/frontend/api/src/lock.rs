@@ -8,12 +8,12 @@ use proto::{
 use tonic::{Request, Response, Status};
 
 use crate::{
-    Keys, Leases,
+    KvBackend, LeaseBackend,
     caller::Caller,
     checks,
     concurrency::{
-        Client, QueueEntry, first_in_queue, get, get_op, header_revision, put_op, queue_key,
-        queue_prefix, range_kvs, unknown_status,
+        CallerBackend, QueueEntry, first_in_queue, get_op, get_request, header_revision, put_op,
+        queue_key, queue_prefix, range_kvs, with_code_unknown,
     },
     gate, status,
 };
@@ -21,52 +21,61 @@ use crate::{
 /// The error text of etcd's Go package.
 const SESSION_EXPIRED: &str = "mutex: session is expired";
 
-pub(crate) struct LockService<B>(pub B);
+pub(crate) struct LockService<B> {
+    pub backend: B,
+}
 
 #[tonic::async_trait]
-impl<B: Keys + Leases> Lock for LockService<B> {
+impl<B: KvBackend + LeaseBackend> Lock for LockService<B> {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
-        let client = Client::from_request(&self.0, &request);
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        let caller_backend = CallerBackend::from_request(&self.backend, &request);
         let LockRequest { name, lease } = request.into_inner();
-        let lease = client.lease(lease).await?;
+        let lease = caller_backend.lease_or_grant(lease).await?;
         let prefix = queue_prefix(&name);
-        // Names may be long, and the prefix already holds a copy while the caller waits.
+        // Free the name before the wait: it may be long, and the prefix holds a copy.
         drop(name);
         let key = queue_key(&prefix, lease);
 
         let get_owner = get_op(first_in_queue(&prefix));
-        // Join the queue, unless the key exists (its create revision is not 0): a session that has the lock keeps it.
-        let joined = client
-            .txn(
+        // Join the queue if the key does not exist (create revision 0). Otherwise read the key, so that the session
+        // keeps its place. In both branches, the second operation reads the lock's owner.
+        let join_response = caller_backend
+            .txn_if_created_at(
                 &key,
                 0,
                 vec![put_op(&key, &Bytes::new(), lease), get_owner.clone()],
-                vec![get_op(get(&key)), get_owner],
+                vec![get_op(get_request(&key)), get_owner],
             )
             .await
-            .map_err(unknown_status)?;
-        let create_revision = match (joined.succeeded, range_kvs(&joined, 0).first()) {
-            (false, Some(own_key)) => own_key.create_revision,
-            _ => header_revision(joined.header.as_ref()),
+            .map_err(with_code_unknown)?;
+        let create_revision = match range_kvs(&join_response, 0).first() {
+            Some(existing_key) if !join_response.succeeded => existing_key.create_revision,
+            _ => header_revision(join_response.header.as_ref()),
         };
 
-        let owner = range_kvs(&joined, 1).first();
+        // The caller has the lock at once if its own key is the first in the queue.
+        let owner = range_kvs(&join_response, 1).first();
         if owner.is_none_or(|owner| owner.create_revision == create_revision) {
-            let header = joined.header;
+            let header = join_response.header;
             return Ok(Response::new(LockResponse { header, key }));
         }
 
-        drop(joined);
-        let mut entry = QueueEntry::new(client.clone(), prefix, key.clone(), create_revision);
-        entry.wait_turn().await.map_err(unknown_status)?;
+        // Release the response's buffers before the wait, which may be long.
+        drop(join_response);
+        let mut queue_entry =
+            QueueEntry::new(caller_backend.clone(), prefix, key.clone(), create_revision);
+        queue_entry.wait_turn().await.map_err(with_code_unknown)?;
         // The lease may have expired meanwhile, which deletes the key.
-        let own_key = client.range(get(&key)).await.map_err(unknown_status)?;
-        if own_key.kvs.is_empty() {
+        let own_key_response = caller_backend
+            .range(get_request(&key))
+            .await
+            .map_err(with_code_unknown)?;
+        if own_key_response.kvs.is_empty() {
             return Err(Status::unknown(SESSION_EXPIRED));
         }
-        entry.keep_key();
-        let header = own_key.header;
+        queue_entry.keep_key_on_drop();
+        let header = own_key_response.header;
         Ok(Response::new(LockResponse { header, key }))
     }
 
@@ -74,20 +83,20 @@ impl<B: Keys + Leases> Lock for LockService<B> {
         &self,
         request: Request<UnlockRequest>,
     ) -> Result<Response<UnlockResponse>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
-        let caller = Caller::for_unary(&self.0, &request);
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
         let request = DeleteRangeRequest {
             key: request.into_inner().key,
             ..DeleteRangeRequest::default()
         };
-        checks::delete_range(&request).map_err(unknown_status)?;
+        checks::validate_delete_range(&request).map_err(with_code_unknown)?;
         let mut header = self
-            .0
+            .backend
             .delete_range(&caller, request)
             .await
-            .map_err(unknown_status)?
+            .map_err(with_code_unknown)?
             .header;
-        status::fill_header(&self.0, &mut header);
+        status::fill_header(&self.backend, &mut header);
         Ok(Response::new(UnlockResponse { header }))
     }
 }

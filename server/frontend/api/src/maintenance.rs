@@ -8,44 +8,53 @@ use proto::etcdserverpb::{
 };
 use tonic::{Request, Response, Status};
 
-use crate::{Administration, caller::Caller, gate, snapshot, status};
+use crate::{MaintenanceBackend, caller::Caller, gate, snapshot, status};
 
 /// etcd's error text.
 const UNKNOWN_METHOD: &str = "etcdserver: unknown method";
-/// Metadata of a status response: term and index of the last entry in the member's log, such as `7/8123`. As in etcd,
-/// the index in the status itself is the commit index that the member knows. That does not show which member has the
-/// last acknowledged writes. The operator reads this (`operator/src/etcd.rs`); etcd's clients ignore it.
-const LAST_ENTRY: &str = "cairn-last-entry";
+/// Metadata of a status response: term and index of the last entry in the member's log, such as `7/8123`. The status
+/// itself has only the commit index that the member knows, which does not show which member has the last acknowledged
+/// writes. The operator reads this key (`operator/src/etcd.rs`); etcd's clients ignore it.
+const LAST_ENTRY_KEY: &str = "cairn-last-entry";
 /// Metadata of a status response: free bytes on the member's disk and the bytes that a snapshot needs, such as
-/// `12884901888/9663676416`. A member that reports it sends and receives snapshots as engine files. The operator reads
-/// this too.
-const SNAPSHOT_ROOM: &str = "cairn-snapshot-room";
+/// `12884901888/9663676416`. The key's presence also shows that the member transfers snapshots as RocksDB files. The
+/// operator reads this key too.
+const SNAPSHOT_SPACE_KEY: &str = "cairn-snapshot-room";
 
-pub(crate) struct MaintenanceService<B>(pub B);
+pub(crate) struct MaintenanceService<B> {
+    pub backend: B,
+}
 
-impl<B: Administration> MaintenanceService<B> {
+impl<B: MaintenanceBackend> MaintenanceService<B> {
     async fn require_root<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        let caller = Caller::for_unary(&self.0, request);
-        self.0.require_root(&caller).await.map_err(status::from)
+        let caller = Caller::from_request_if_auth_enabled(&self.backend, request);
+        self.backend
+            .require_root(&caller)
+            .await
+            .map_err(status::from_error)
     }
 }
 
 #[tonic::async_trait]
-impl<B: Administration> Maintenance for MaintenanceService<B> {
+impl<B: MaintenanceBackend> Maintenance for MaintenanceService<B> {
     async fn alarm(
         &self,
         request: Request<AlarmRequest>,
     ) -> Result<Response<AlarmResponse>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
-        let caller = Caller::for_unary(&self.0, &request);
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
         let request = request.into_inner();
         let permitted = match request.action() {
-            AlarmAction::Get => self.0.require_user(&caller).await,
-            _ => self.0.require_root(&caller).await,
+            AlarmAction::Get => self.backend.require_user(&caller).await,
+            _ => self.backend.require_root(&caller).await,
         };
-        permitted.map_err(status::from)?;
-        let mut response = self.0.alarm(&caller, request).await.map_err(status::from)?;
-        status::fill_header(&self.0, &mut response.header);
+        permitted.map_err(status::from_error)?;
+        let mut response = self
+            .backend
+            .alarm(&caller, request)
+            .await
+            .map_err(status::from_error)?;
+        status::fill_header(&self.backend, &mut response.header);
         Ok(Response::new(response))
     }
 
@@ -53,25 +62,25 @@ impl<B: Administration> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
-        gate::admit_on_any_member(&self.0, request.metadata()).await?;
-        let caller = Caller::for_unary(&self.0, &request);
-        self.0.require_user(&caller).await.map_err(status::from)?;
-        let mut response = self.0.status().await.map_err(status::from)?;
-        status::fill_header(&self.0, &mut response.header);
+        gate::admit_even_on_learner(&self.backend, request.metadata()).await?;
+        let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
+        self.backend
+            .require_user(&caller)
+            .await
+            .map_err(status::from_error)?;
+        let mut response = self.backend.status().await.map_err(status::from_error)?;
+        status::fill_header(&self.backend, &mut response.header);
         let mut response = Response::new(response);
-        let last = self
-            .0
-            .last_entry()
-            .and_then(|last| format!("{}/{}", last.term, last.index).parse().ok());
-        if let Some(last) = last {
-            response.metadata_mut().insert(LAST_ENTRY, last);
+        // Cairn adds two facts for the operator as metadata, because etcd's message has no fields for them.
+        if let Some(entry) = self.backend.last_entry()
+            && let Ok(value) = format!("{}/{}", entry.term, entry.index).parse()
+        {
+            response.metadata_mut().insert(LAST_ENTRY_KEY, value);
         }
-        let room = self
-            .0
-            .snapshot_room()
-            .and_then(|room| format!("{}/{}", room.free, room.needed).parse().ok());
-        if let Some(room) = room {
-            response.metadata_mut().insert(SNAPSHOT_ROOM, room);
+        if let Some(space) = self.backend.snapshot_room()
+            && let Ok(value) = format!("{}/{}", space.free, space.needed).parse()
+        {
+            response.metadata_mut().insert(SNAPSHOT_SPACE_KEY, value);
         }
         Ok(response)
     }
@@ -80,17 +89,20 @@ impl<B: Administration> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<DefragmentRequest>,
     ) -> Result<Response<DefragmentResponse>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         self.require_root(&request).await?;
-        self.0.defragment().await.map_err(status::from)?;
+        self.backend
+            .defragment()
+            .await
+            .map_err(status::from_error)?;
         Ok(Response::new(DefragmentResponse::default()))
     }
 
     async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         self.require_root(&request).await?;
-        let mut response = self.0.hash().await.map_err(status::from)?;
-        status::fill_header(&self.0, &mut response.header);
+        let mut response = self.backend.hash().await.map_err(status::from_error)?;
+        status::fill_header(&self.backend, &mut response.header);
         Ok(Response::new(response))
     }
 
@@ -98,37 +110,40 @@ impl<B: Administration> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<HashKvRequest>,
     ) -> Result<Response<HashKvResponse>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         self.require_root(&request).await?;
         let mut response = self
-            .0
+            .backend
             .hash_kv(request.into_inner())
             .await
-            .map_err(status::from)?;
-        status::fill_header(&self.0, &mut response.header);
+            .map_err(status::from_error)?;
+        status::fill_header(&self.backend, &mut response.header);
         Ok(Response::new(response))
     }
 
-    type SnapshotStream = snapshot::Blobs;
+    type SnapshotStream = snapshot::BlobStream;
 
     async fn snapshot(
         &self,
         request: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         // Learners serve snapshots too, as in etcd.
-        gate::admit_on_any_member(&self.0, request.metadata()).await?;
+        gate::admit_even_on_learner(&self.backend, request.metadata()).await?;
         self.require_root(&request).await?;
-        snapshot::open(&self.0).await
+        snapshot::open(&self.backend).await
     }
 
     async fn move_leader(
         &self,
         request: Request<MoveLeaderRequest>,
     ) -> Result<Response<MoveLeaderResponse>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         self.require_root(&request).await?;
         let target = request.into_inner().target_id;
-        self.0.move_leader(target).await.map_err(status::from)?;
+        self.backend
+            .move_leader(target)
+            .await
+            .map_err(status::from_error)?;
         Ok(Response::new(MoveLeaderResponse::default()))
     }
 
@@ -136,18 +151,22 @@ impl<B: Administration> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<DowngradeRequest>,
     ) -> Result<Response<DowngradeResponse>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         self.require_root(&request).await?;
         let request = request.into_inner();
         if DowngradeAction::try_from(request.action).is_err() {
             return Err(Status::unknown(UNKNOWN_METHOD));
         }
-        let version = self.0.downgrade(request).await.map_err(status::from)?;
+        let version = self
+            .backend
+            .downgrade(request)
+            .await
+            .map_err(status::from_error)?;
         let mut response = DowngradeResponse {
             version,
             header: None,
         };
-        status::fill_header(&self.0, &mut response.header);
+        status::fill_header(&self.backend, &mut response.header);
         Ok(Response::new(response))
     }
 }

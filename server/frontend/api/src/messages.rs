@@ -7,22 +7,23 @@ pub(crate) const PREFIX_BYTES: usize = 5;
 
 /// Finds message boundaries in a body that arrives in arbitrary chunks.
 #[derive(Debug, Default)]
-pub(crate) struct Messages {
+pub(crate) struct MessageScanner {
     prefix: [u8; PREFIX_BYTES],
-    prefix_length: usize,
+    /// How many bytes of `prefix` have arrived.
+    received_prefix_bytes: usize,
     /// Remaining bytes of the current message.
     remaining_bytes: usize,
-    /// See [`Messages::take_may_be_large`].
+    /// See [`MessageScanner::take_may_be_large`].
     may_be_large: bool,
 }
 
-impl Messages {
+impl MessageScanner {
     /// Whether a message has begun and not ended.
     pub fn is_within_message(&self) -> bool {
-        self.remaining_bytes > 0 || self.prefix_length > 0
+        self.remaining_bytes > 0 || self.received_prefix_bytes > 0
     }
 
-    /// Whether a message has begun since the last call that is compressed, or large enough for the memory budget.
+    /// Whether a compressed message, or one of at least [`MIN_COUNTED_BYTES`], has begun since the last call.
     pub fn take_may_be_large(&mut self) -> bool {
         std::mem::take(&mut self.may_be_large)
     }
@@ -33,23 +34,26 @@ impl Messages {
         let mut bytes = 0;
         while !chunk.is_empty() {
             if self.remaining_bytes > 0 {
+                // Skip the content of the current message.
                 let consumed = self.remaining_bytes.min(chunk.len());
                 self.remaining_bytes -= consumed;
                 chunk = &chunk[consumed..];
                 continue;
             }
-            let consumed = (PREFIX_BYTES - self.prefix_length).min(chunk.len());
-            self.prefix[self.prefix_length..self.prefix_length + consumed]
+            // Collect the next message's prefix, which may span several chunks.
+            let consumed = (PREFIX_BYTES - self.received_prefix_bytes).min(chunk.len());
+            self.prefix[self.received_prefix_bytes..self.received_prefix_bytes + consumed]
                 .copy_from_slice(&chunk[..consumed]);
-            self.prefix_length += consumed;
+            self.received_prefix_bytes += consumed;
             chunk = &chunk[consumed..];
-            if self.prefix_length == PREFIX_BYTES {
-                let [flag, a, b, c, d] = self.prefix;
-                let length = u32::from_be_bytes([a, b, c, d]);
+            if self.received_prefix_bytes == PREFIX_BYTES {
+                let [compression_flag, length_bytes @ ..] = self.prefix;
+                let length = u32::from_be_bytes(length_bytes);
                 self.remaining_bytes = length as usize;
                 // A compressed message may expand to many times its size.
-                self.may_be_large |= flag != 0 || self.remaining_bytes >= MIN_COUNTED_BYTES;
-                self.prefix_length = 0;
+                self.may_be_large |=
+                    compression_flag != 0 || self.remaining_bytes >= MIN_COUNTED_BYTES;
+                self.received_prefix_bytes = 0;
                 count += 1;
                 bytes += u64::from(length);
             }
@@ -65,16 +69,19 @@ mod tests {
     #[test]
     fn messages_are_counted_at_any_chunk_size() {
         let mut body = Vec::new();
+        // Four messages with 304 bytes in total, each after its compression flag and length.
         for length in [0_usize, 3, 300, 1] {
             body.push(0);
             body.extend((length as u32).to_be_bytes());
             body.extend(vec![7; length]);
         }
         for chunk_size in 1..body.len() {
-            let mut messages = Messages::default();
+            let mut messages = MessageScanner::default();
             let counts = body.chunks(chunk_size).map(|chunk| messages.feed(chunk));
-            let sum = counts.fold((0, 0), |sum, (n, bytes)| (sum.0 + n, sum.1 + bytes));
-            assert_eq!(sum, (4, 304), "{chunk_size}");
+            let totals = counts.fold((0, 0), |(total_count, total_bytes), (count, bytes)| {
+                (total_count + count, total_bytes + bytes)
+            });
+            assert_eq!(totals, (4, 304), "{chunk_size}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The metrics of the API layer, under etcd's names: calls by method and code, messages, bytes and health checks. The
-//! request path touches only atomics.
+//! The metrics of the API layer, under etcd's names: calls by method and code, messages, bytes and health checks.
+//! Counting a call needs only atomics and a read lock.
 
 mod call;
 mod text;
@@ -20,44 +20,47 @@ const LATENCY_BOUNDS: [f64; 11] = [
 ];
 type LatencyHistogram = metrics::Histogram<{ LATENCY_BOUNDS.len() }>;
 
-/// Maximum number of client versions that get their own series. Clients choose the text.
+/// Maximum number of client versions that get their own series. Clients can send any text as their version.
 const MAX_CLIENT_VERSIONS: usize = 32;
 /// Maximum length of a client version.
-const MAX_CLIENT_VERSION: usize = 32;
+const MAX_CLIENT_VERSION_BYTES: usize = 32;
 
 /// The counters of one method.
 #[derive(Debug, Default)]
-struct Method {
+struct MethodCounters {
     started: AtomicU64,
-    received: AtomicU64,
-    sent: AtomicU64,
+    received_messages: AtomicU64,
+    sent_messages: AtomicU64,
+    /// Finished calls, indexed by gRPC status code.
     handled: [AtomicU64; CODES.len()],
 }
 
 /// What a client port has counted since the process began.
 #[derive(Debug)]
 pub struct Meter {
-    methods: Vec<Method>,
+    method_counters: Vec<MethodCounters>,
     /// Latency by method, with `--metrics=extensive`.
-    handling: Option<Vec<LatencyHistogram>>,
-    paths: HashMap<String, usize>,
+    latencies: Option<Vec<LatencyHistogram>>,
+    /// The index in [`METHODS`] of each gRPC path.
+    index_by_path: HashMap<String, usize>,
     received_bytes: AtomicU64,
     sent_bytes: AtomicU64,
     /// Calls by the client's version and by whether they are streams.
-    clients: RwLock<Vec<Client>>,
-    healthy: AtomicU64,
-    unhealthy: AtomicU64,
-    /// The checks of `/livez` and `/readyz`: counts of successes and failures, and the last result.
-    checks: RwLock<HashMap<(&'static str, &'static str), HealthCheckCounts>>,
-    /// Requests of streams that could not be received.
+    version_counters: RwLock<Vec<ClientVersionCounter>>,
+    /// Responses of `/health`, by result.
+    health_successes: AtomicU64,
+    health_failures: AtomicU64,
+    /// The results of `/livez` and `/readyz`, by (probe name, check name).
+    probe_checks: RwLock<HashMap<(&'static str, &'static str), HealthCheckCounts>>,
+    /// Streams that ended because a request could not be received.
     watch_failures: AtomicU64,
     keep_alive_failures: AtomicU64,
 }
 
 #[derive(Debug)]
-struct Client {
+struct ClientVersionCounter {
     version: String,
-    stream: bool,
+    is_stream: bool,
     calls: AtomicU64,
 }
 
@@ -65,25 +68,27 @@ struct Client {
 struct HealthCheckCounts {
     successes: AtomicU64,
     failures: AtomicU64,
-    last: AtomicU64,
+    /// 1 if the last check succeeded, otherwise 0.
+    last_result: AtomicU64,
 }
 
 impl Default for Meter {
     fn default() -> Self {
-        let paths = METHODS.iter().enumerate();
-        let paths = paths.map(|(at, (service, method, _))| (format!("/{service}/{method}"), at));
+        let index_by_path = METHODS.iter().enumerate();
+        let index_by_path = index_by_path
+            .map(|(index, (service, method, _))| (format!("/{service}/{method}"), index));
         Self {
-            methods: METHODS.iter().map(|_| Method::default()).collect(),
-            paths: paths.collect(),
+            method_counters: METHODS.iter().map(|_| MethodCounters::default()).collect(),
+            index_by_path: index_by_path.collect(),
             received_bytes: AtomicU64::new(0),
             sent_bytes: AtomicU64::new(0),
-            clients: RwLock::default(),
-            healthy: AtomicU64::new(0),
-            unhealthy: AtomicU64::new(0),
-            checks: RwLock::default(),
+            version_counters: RwLock::default(),
+            health_successes: AtomicU64::new(0),
+            health_failures: AtomicU64::new(0),
+            probe_checks: RwLock::default(),
             watch_failures: AtomicU64::new(0),
             keep_alive_failures: AtomicU64::new(0),
-            handling: None,
+            latencies: None,
         }
     }
 }
@@ -91,14 +96,14 @@ impl Default for Meter {
 impl Meter {
     /// Creates a meter. With `extensive` it also records the latency of each call.
     pub fn new(extensive: bool) -> Self {
-        let handling = || {
+        let latencies = || {
             METHODS
                 .iter()
                 .map(|_| LatencyHistogram::with_bounds(LATENCY_BOUNDS))
                 .collect()
         };
         Self {
-            handling: extensive.then(handling),
+            latencies: extensive.then(latencies),
             ..Self::default()
         }
     }
@@ -114,77 +119,91 @@ impl Meter {
     }
 
     /// Counts a response of `/health`.
-    pub(crate) fn health(&self, is_healthy: bool) {
-        let of = if is_healthy {
-            &self.healthy
+    pub(crate) fn count_health(&self, is_healthy: bool) {
+        let counter = if is_healthy {
+            &self.health_successes
         } else {
-            &self.unhealthy
+            &self.health_failures
         };
-        of.fetch_add(1, Relaxed);
+        counter.fetch_add(1, Relaxed);
     }
 
     /// Counts a check of `/livez` or `/readyz`.
-    pub(crate) fn check(&self, probe: &'static str, check: &'static str, is_healthy: bool) {
-        let count = |checked: &HealthCheckCounts| {
-            let of = if is_healthy {
-                &checked.successes
+    pub(crate) fn count_probe_check(
+        &self,
+        probe: &'static str,
+        check: &'static str,
+        is_healthy: bool,
+    ) {
+        let record_result = |counts: &HealthCheckCounts| {
+            let counter = if is_healthy {
+                &counts.successes
             } else {
-                &checked.failures
+                &counts.failures
             };
-            of.fetch_add(1, Relaxed);
-            checked.last.store(u64::from(is_healthy), Relaxed);
+            counter.fetch_add(1, Relaxed);
+            counts.last_result.store(u64::from(is_healthy), Relaxed);
         };
-        if let Some(checked) = self.checks.read().get(&(probe, check)) {
-            return count(checked);
+        // Only the first result of each check needs the write lock.
+        if let Some(counts) = self.probe_checks.read().get(&(probe, check)) {
+            return record_result(counts);
         }
-        count(self.checks.write().entry((probe, check)).or_default());
+        record_result(self.probe_checks.write().entry((probe, check)).or_default());
     }
 
-    /// The position of the method that a path names.
-    pub(crate) fn method_of(&self, path: &str) -> Option<usize> {
-        self.paths.get(path).copied()
+    /// The index in [`METHODS`] of the method with this gRPC path.
+    pub(crate) fn find_method_index(&self, path: &str) -> Option<usize> {
+        self.index_by_path.get(path).copied()
     }
 
     /// Counts messages of a method's requests.
-    pub(crate) fn count_received(&self, method: usize, messages: u64, bytes: u64) {
-        self.methods[method].received.fetch_add(messages, Relaxed);
+    pub(crate) fn count_received(&self, method_index: usize, messages: u64, bytes: u64) {
+        self.method_counters[method_index]
+            .received_messages
+            .fetch_add(messages, Relaxed);
         self.received_bytes.fetch_add(bytes, Relaxed);
     }
 
-    fn count_client(&self, version: Option<&[u8]>, stream: bool) {
+    /// Counts a call under its client's API version.
+    fn count_call_by_version(&self, version: Option<&[u8]>, is_stream: bool) {
         let version = version.filter(|version| version.is_ascii());
         let version = version.and_then(|version| str::from_utf8(version).ok());
         let version = version.unwrap_or_default();
-        // An invalid version is rejected later. One that is too long is counted as unknown.
+        // `gate::admit` rejects an invalid version later. An empty or overlong one is counted as unknown.
         let version = match version.len() {
-            1..=MAX_CLIENT_VERSION => version,
+            1..=MAX_CLIENT_VERSION_BYTES => version,
             _ => "unknown",
         };
-        if let Some(client) = find(&self.clients.read(), version, stream) {
-            client.calls.fetch_add(1, Relaxed);
+        if let Some(counter) = find_counter(&self.version_counters.read(), version, is_stream) {
+            counter.calls.fetch_add(1, Relaxed);
             return;
         }
-        let mut clients = self.clients.write();
-        let version = if clients.len() < MAX_CLIENT_VERSIONS {
+        // This version has no series yet. Once the number of series is at its maximum, new versions count as unknown.
+        let mut version_counters = self.version_counters.write();
+        let version = if version_counters.len() < MAX_CLIENT_VERSIONS {
             version
         } else {
             "unknown"
         };
-        if let Some(client) = find(&clients, version, stream) {
-            client.calls.fetch_add(1, Relaxed);
+        if let Some(counter) = find_counter(&version_counters, version, is_stream) {
+            counter.calls.fetch_add(1, Relaxed);
             return;
         }
-        clients.push(Client {
+        version_counters.push(ClientVersionCounter {
             version: version.to_owned(),
-            stream,
+            is_stream,
             calls: AtomicU64::new(1),
         });
     }
 }
 
-fn find<'a>(clients: &'a [Client], version: &str, stream: bool) -> Option<&'a Client> {
-    let mut clients = clients.iter();
-    clients.find(|client| client.version == version && client.stream == stream)
+fn find_counter<'a>(
+    version_counters: &'a [ClientVersionCounter],
+    version: &str,
+    is_stream: bool,
+) -> Option<&'a ClientVersionCounter> {
+    let mut version_counters = version_counters.iter();
+    version_counters.find(|counter| counter.version == version && counter.is_stream == is_stream)
 }
 
 #[cfg(test)]
@@ -195,8 +214,9 @@ mod tests {
     fn a_client_cannot_make_endless_series() {
         let meter = Meter::default();
         for n in 0..1000 {
-            meter.count_client(Some(n.to_string().as_bytes()), false);
+            meter.count_call_by_version(Some(n.to_string().as_bytes()), false);
         }
-        assert_eq!(meter.clients.read().len(), MAX_CLIENT_VERSIONS + 1);
+        // The one additional series is "unknown".
+        assert_eq!(meter.version_counters.read().len(), MAX_CLIENT_VERSIONS + 1);
     }
 }

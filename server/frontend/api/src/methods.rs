@@ -20,6 +20,7 @@ pub(crate) const CODES: [&str; 17] = [
     "DataLoss",
     "Unauthenticated",
 ];
+// Indexes into `CODES`.
 pub(crate) const OK: usize = 0;
 pub(crate) const CANCELED: usize = 1;
 pub(crate) const UNKNOWN: usize = 2;
@@ -55,6 +56,7 @@ pub(crate) const METHODS: &[(&str, &str, &str)] = &[
     ("etcdserverpb.Cluster", "MemberPromote", UNARY),
     ("etcdserverpb.Cluster", "MemberRemove", UNARY),
     ("etcdserverpb.Cluster", "MemberUpdate", UNARY),
+    // All rows: (service, method, value of the `grpc_type` label)
     ("etcdserverpb.KV", "Compact", UNARY),
     ("etcdserverpb.KV", "DeleteRange", UNARY),
     ("etcdserverpb.KV", "Put", UNARY),
@@ -87,13 +89,17 @@ pub(crate) const METHODS: &[(&str, &str, &str)] = &[
     ("v3lockpb.Lock", "Unlock", UNARY),
 ];
 
-/// The index of a method in [`METHODS`], for constants.
+/// The index of a method in [`METHODS`]. Use it only in constants, where an unknown method is a compile error.
 pub(crate) const fn index_of(service: &str, method: &str) -> usize {
     let mut index = 0;
-    while !(METHODS[index].0.eq_ignore_ascii_case(service)
-        && METHODS[index].1.eq_ignore_ascii_case(method))
-    {
+    loop {
+        let (listed_service, listed_method, _) = METHODS[index];
+        // `==` on strings is not available in a const function.
+        if listed_service.eq_ignore_ascii_case(service)
+            && listed_method.eq_ignore_ascii_case(method)
+        {
+            return index;
+        }
         index += 1;
     }
-    index
 }

@@ -1,74 +1,77 @@
-//! KV.RangeStream: a range in pieces, all at one revision. Nothing is held between pieces, so a slow client costs one
-//! piece of memory. If the revision is compacted meanwhile, the stream ends with that error, and the client must
-//! discard what it has received.
+//! KV.RangeStream: a range in chunks, all at one revision. A slow client costs only the memory of one chunk, because
+//! nothing else is held between reads. If the revision is compacted meanwhile, the stream ends with that error, and the
+//! client must discard what it has received.
 
 use proto::etcdserverpb::{
     RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader,
     range_request::{SortOrder, SortTarget},
 };
-use spans::{Part, attribute, text};
+use spans::{Span, attribute, text};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use crate::{Keys, caller::Caller, checks, gate, status, stream::LeaderLoss};
+use crate::{KvBackend, caller::Caller, checks, gate, status, stream::RaftLeaderMonitor};
 
-/// Number of keys in the first piece. Later pieces grow or shrink toward the maximum request size.
-const FIRST_PIECE_KEYS: i64 = 10;
-/// Pieces buffered for the connection.
-const BUFFERED_PIECES: usize = 1;
-/// Approximate bytes that a key takes in a piece besides its data.
+/// Number of keys in the first chunk. Later chunks grow or shrink toward the maximum request size.
+const FIRST_CHUNK_KEYS: i64 = 10;
+/// Chunks buffered for the connection.
+const BUFFERED_CHUNKS: usize = 1;
+/// Approximate bytes that a key takes in a chunk besides its data.
 const KEY_OVERHEAD: usize = 32;
 
-pub(crate) type Pieces = ReceiverStream<Result<RangeStreamResponse, Status>>;
+pub(crate) type ChunkStream = ReceiverStream<Result<RangeStreamResponse, Status>>;
 type Sender = mpsc::Sender<Result<RangeStreamResponse, Status>>;
 
 /// Starts the stream. Validation errors are returned at once, all other errors in the stream.
-pub(crate) async fn open<B: Keys>(
+pub(crate) async fn open<B: KvBackend>(
     backend: &B,
     request: Request<RangeRequest>,
-) -> Result<Response<Pieces>, Status> {
-    gate::admit_on_voter(backend, request.metadata()).await?;
-    let leader_loss = LeaderLoss::new(backend, request.metadata());
-    let caller = Caller::for_unary(backend, &request);
+) -> Result<Response<ChunkStream>, Status> {
+    gate::admit_unless_learner(backend, request.metadata()).await?;
+    let raft_leader_monitor = RaftLeaderMonitor::new(backend, request.metadata());
+    let caller = Caller::from_request_if_auth_enabled(backend, &request);
     let request = request.into_inner();
-    check(&request)?;
+    check_request(&request)?;
 
     let span = start_span(&request);
     if !request.serializable {
-        backend.wait_linearizable().await.map_err(status::from)?;
+        backend
+            .wait_linearizable()
+            .await
+            .map_err(status::from_error)?;
     }
     let permit = backend
         .permit_read(&caller, &request.key, &request.range_end)
         .await
-        .map_err(status::from)?;
+        .map_err(status::from_error)?;
 
-    let (pieces, receiver) = mpsc::channel(BUFFERED_PIECES);
-    let served = serve(backend.clone(), request, pieces.clone());
+    let (chunk_sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
+    let send_all = send_chunks(backend.clone(), request, chunk_sender.clone());
     let backend = backend.clone();
-    let stream = async move {
+    let send_and_recheck = async move {
         let _span = span;
-        served.await?;
+        send_all.await?;
         // Permissions may have changed during the read.
-        backend.recheck_permit(permit).map_err(status::from)
+        backend.recheck_permit(permit).map_err(status::from_error)
     };
 
     tokio::spawn(async move {
         let result = tokio::select! {
-            result = stream => result,
-            status = leader_loss.wait() => Err(status),
-            () = pieces.closed() => Ok(()),
+            result = send_and_recheck => result,
+            status = raft_leader_monitor.wait() => Err(status),
+            () = chunk_sender.closed() => Ok(()),
         };
         if let Err(status) = result {
             // The send fails only if the client has disconnected.
-            let _ = pieces.send(Err(status)).await;
+            let _ = chunk_sender.send(Err(status)).await;
         }
     });
     Ok(Response::new(ReceiverStream::new(receiver)))
 }
 
-/// etcd's span for a range stream.
-fn start_span(request: &RangeRequest) -> Part {
+/// Starts the trace span of a range stream, with etcd's name and attributes.
+fn start_span(request: &RangeRequest) -> Span {
     spans::start_child("range_streaming", || {
         [
             attribute("range_begin", text(&request.key)),
@@ -80,12 +83,12 @@ fn start_span(request: &RangeRequest) -> Part {
     })
 }
 
-/// Pieces come in key order, so other sort orders and filters are rejected.
-fn check(request: &RangeRequest) -> Result<(), Status> {
-    checks::range(request).map_err(status::from)?;
-    let by_key =
+/// Validates the request. Only ascending key order is supported, and no revision filters.
+fn check_request(request: &RangeRequest) -> Result<(), Status> {
+    checks::validate_range(request).map_err(status::from_error)?;
+    let is_ascending_by_key =
         request.sort_target() == SortTarget::Key && request.sort_order() == SortOrder::Ascend;
-    if request.sort_order() != SortOrder::None && !by_key {
+    if request.sort_order() != SortOrder::None && !is_ascending_by_key {
         let text = "RangeStream does not support custom sort orders";
         return Err(Status::unimplemented(text));
     }
@@ -102,69 +105,77 @@ fn check(request: &RangeRequest) -> Result<(), Status> {
     Ok(())
 }
 
-async fn serve<B: Keys>(
+/// Reads the range chunk by chunk, and sends each chunk until the range or the request's limit is exhausted.
+async fn send_chunks<B: KvBackend>(
     backend: B,
     mut request: RangeRequest,
-    pieces: Sender,
+    chunk_sender: Sender,
 ) -> Result<(), Status> {
     let total_limit = match request.limit {
         0 => i64::MAX,
         limit => limit,
     };
-    request.limit = FIRST_PIECE_KEYS.min(total_limit);
+    request.limit = FIRST_CHUNK_KEYS.min(total_limit);
     let mut header = None;
-    let mut sent = 0;
+    let mut keys_sent = 0;
 
     loop {
         // Reserve buffer space first, so that nothing is read for a client that does not read.
-        let Ok(slot) = pieces.reserve().await else {
+        let Ok(send_permit) = chunk_sender.reserve().await else {
             return Ok(());
         };
-        let read = backend.read(request.clone()).await.map_err(status::from)?;
-        let header = *header.get_or_insert_with(|| first_header(&backend, &mut request, &read));
-        let keys = read.kvs.len() as i64;
-        let next_start = read
+        let read_response = backend
+            .read(request.clone())
+            .await
+            .map_err(status::from_error)?;
+        let header = *header.get_or_insert_with(|| {
+            pin_revision_and_build_header(&backend, &mut request, &read_response)
+        });
+        let keys_read = read_response.kvs.len() as i64;
+        let next_start = read_response
             .kvs
             .last()
-            .filter(|_| read.more)
+            .filter(|_| read_response.more)
             .map(|kv| next_key(&kv.key));
-        let is_last = request.count_only || next_start.is_none() || sent + keys == total_limit;
-        let next = next_limit(
+        let is_last =
+            request.count_only || next_start.is_none() || keys_sent + keys_read == total_limit;
+        let next_chunk_limit = next_limit(
             request.limit,
-            approximate_bytes(&read),
+            approximate_bytes(&read_response),
             backend.limits().max_request_bytes,
         );
 
-        let mut piece = RangeResponse {
-            kvs: read.kvs,
+        let mut chunk = RangeResponse {
+            kvs: read_response.kvs,
             ..RangeResponse::default()
         };
+        // Only the last chunk has the header and the totals.
         if is_last {
-            piece.header = Some(header);
-            piece.more = read.more;
-            // This read counted only the keys after those already sent.
-            piece.count = sent + read.count;
+            chunk.header = Some(header);
+            chunk.more = read_response.more;
+            // This read's count covers only the remaining keys, so add those already sent.
+            chunk.count = keys_sent + read_response.count;
         }
-        slot.send(Ok(RangeStreamResponse {
-            range_response: Some(piece),
+        send_permit.send(Ok(RangeStreamResponse {
+            range_response: Some(chunk),
         }));
 
-        let (Some(next_start), false) = (next_start, is_last) else {
+        let Some(next_start) = next_start.filter(|_| !is_last) else {
             return Ok(());
         };
-        sent += keys;
+        keys_sent += keys_read;
         request.key = next_start.into();
-        request.limit = next.min(total_limit - sent);
+        request.limit = next_chunk_limit.min(total_limit - keys_sent);
     }
 }
 
 /// The header of the stream's first read. A request without a revision is pinned to that read's revision.
-fn first_header<B: Keys>(
+fn pin_revision_and_build_header<B: KvBackend>(
     backend: &B,
     request: &mut RangeRequest,
-    read: &RangeResponse,
+    read_response: &RangeResponse,
 ) -> ResponseHeader {
-    let mut header = read.header.unwrap_or_default();
+    let mut header = read_response.header.unwrap_or_default();
     if request.revision == 0 {
         request.revision = header.revision;
     }
@@ -172,7 +183,7 @@ fn first_header<B: Keys>(
     header
 }
 
-/// The first key after `key`.
+/// The smallest key that is greater than `key`.
 fn next_key(key: &[u8]) -> Vec<u8> {
     let mut after = Vec::with_capacity(key.len() + 1);
     after.extend_from_slice(key);
@@ -180,18 +191,19 @@ fn next_key(key: &[u8]) -> Vec<u8> {
     after
 }
 
-fn approximate_bytes(read: &RangeResponse) -> usize {
-    read.kvs
+fn approximate_bytes(read_response: &RangeResponse) -> usize {
+    read_response
+        .kvs
         .iter()
         .map(|kv| kv.key.len() + kv.value.len() + KEY_OVERHEAD)
         .sum()
 }
 
-/// Doubles or halves the number of keys until a piece has about `target_bytes`.
-fn next_limit(limit: i64, piece_bytes: usize, target_bytes: usize) -> i64 {
-    if piece_bytes < target_bytes / 2 {
+/// The key limit of the next chunk: doubled or halved if the last chunk was far from `target_bytes`.
+fn next_limit(limit: i64, chunk_bytes: usize, target_bytes: usize) -> i64 {
+    if chunk_bytes < target_bytes / 2 {
         limit.saturating_mul(2)
-    } else if piece_bytes > target_bytes.saturating_mul(2) {
+    } else if chunk_bytes > target_bytes.saturating_mul(2) {
         (limit / 2).max(1)
     } else {
         limit
@@ -204,10 +216,16 @@ mod tests {
 
     #[test]
     fn piece_limit_adapts_to_target_size() {
-        assert_eq!(next_limit(10, 400, 1000), 20);
-        assert_eq!(next_limit(10, 500, 1000), 10);
-        assert_eq!(next_limit(10, 2000, 1000), 10);
-        assert_eq!(next_limit(10, 2001, 1000), 5);
-        assert_eq!(next_limit(1, 5000, 1000), 1);
+        let target_bytes = 1000;
+        // (keys in the last chunk, bytes in the last chunk, keys in the next chunk)
+        for (limit, chunk_bytes, expected) in [
+            (10, 400, 20),
+            (10, 500, 10),
+            (10, 2000, 10),
+            (10, 2001, 5),
+            (1, 5000, 1),
+        ] {
+            assert_eq!(next_limit(limit, chunk_bytes, target_bytes), expected);
+        }
     }
 }

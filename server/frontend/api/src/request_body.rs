@@ -16,73 +16,81 @@ use tokio::time::{Sleep, sleep};
 use tokio_stream::StreamExt;
 use tonic::Status;
 
-use crate::{Meter, draining::DrainingBody, messages::Messages, status};
+use crate::{Meter, draining::DrainingBody, messages::MessageScanner, status};
 
 /// How long a message may take from its first byte to its last.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Counts a body's bytes as an incomplete request, until the body is dropped.
-pub(crate) fn count_body(budget: &Budget, body: Body) -> Body {
-    let mut arriving = budget.begin_request();
+/// Charges a body's bytes to the memory budget as they arrive, until the body is dropped.
+pub(crate) fn charge_to_budget(budget: &Budget, body: Body) -> Body {
+    let mut budget_charge = budget.begin_request();
     let chunks = body.into_data_stream().map(move |chunk| {
         let chunk = chunk.map_err(axum::Error::into_inner)?;
-        arriving.add(chunk.len()).map_err(too_many_requests)?;
+        budget_charge.add(chunk.len()).map_err(too_many_requests)?;
         Ok::<_, axum::BoxError>(chunk)
     });
     Body::from_stream(chunks)
 }
 
 fn too_many_requests(_: Exhausted) -> Status {
-    status::from(Error::TooManyRequests)
+    status::from_error(Error::TooManyRequests)
 }
 
 /// The body of a gRPC call.
 pub(crate) struct RequestBody {
     body: DrainingBody,
     meter: Arc<Meter>,
-    method: usize,
-    messages: Messages,
-    arriving: ArrivingRequest,
+    method_index: usize,
+    message_scanner: MessageScanner,
+    budget_charge: ArrivingRequest,
     /// The timeout of the current message.
     message_timeout: Option<Pin<Box<Sleep>>>,
 }
 
 impl RequestBody {
-    pub fn new(body: DrainingBody, meter: Arc<Meter>, method: usize, budget: &Budget) -> Self {
+    pub fn new(
+        body: DrainingBody,
+        meter: Arc<Meter>,
+        method_index: usize,
+        budget: &Budget,
+    ) -> Self {
         Self {
             body,
             meter,
-            method,
-            messages: Messages::default(),
-            arriving: budget.begin_request(),
+            method_index,
+            message_scanner: MessageScanner::default(),
+            budget_charge: budget.begin_request(),
             message_timeout: None,
         }
     }
 
-    /// Counts a chunk, and the incomplete message that it leaves.
+    /// Counts a chunk's messages for the metrics, and charges an unfinished message to the memory budget.
     fn count_chunk(&mut self, chunk: &[u8]) -> Result<(), Status> {
-        let (count, bytes) = self.messages.feed(chunk);
-        self.meter.count_received(self.method, count, bytes);
-        if !self.messages.is_within_message() {
+        let (started_messages, bytes) = self.message_scanner.feed(chunk);
+        self.meter
+            .count_received(self.method_index, started_messages, bytes);
+        if !self.message_scanner.is_within_message() {
             self.finish_message();
-            // A connection joins the frames that wait, so a chunk may hold whole messages of any size.
-            return if self.messages.take_may_be_large() {
-                self.arriving.add(0).map_err(too_many_requests)
+            // Even a large message can arrive in one chunk. Adding 0 bytes only checks that the budget is not used up.
+            return if self.message_scanner.take_may_be_large() {
+                self.budget_charge.add(0).map_err(too_many_requests)
             } else {
                 Ok(())
             };
         }
-        if count > 0 {
+        if started_messages > 0 {
             self.finish_message();
         }
         self.message_timeout
             .get_or_insert_with(|| Box::pin(sleep(MESSAGE_TIMEOUT)));
-        self.arriving.add(chunk.len()).map_err(too_many_requests)
+        self.budget_charge
+            .add(chunk.len())
+            .map_err(too_many_requests)
     }
 
     /// Stops counting the current message.
     fn finish_message(&mut self) {
-        self.arriving.finish();
+        self.budget_charge.finish();
         self.message_timeout = None;
     }
 }
@@ -96,7 +104,7 @@ impl HttpBody for RequestBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let polled = Pin::new(&mut self.body).poll_frame(cx);
-        let counted = match &polled {
+        let limit_check = match &polled {
             Poll::Ready(Some(Ok(frame))) => frame
                 .data_ref()
                 .map_or(Ok(()), |data| self.count_chunk(data)),
@@ -110,7 +118,7 @@ impl HttpBody for RequestBody {
             },
             _ => Ok(()),
         };
-        match counted {
+        match limit_check {
             Ok(()) => polled,
             Err(status) => Poll::Ready(Some(Err(axum::Error::new(status)))),
         }
@@ -136,10 +144,10 @@ fn timeout_status() -> Status {
 mod tests {
     use super::*;
 
-    /// Three MiB of it are for requests.
+    /// A budget of 8 MiB. Requests may use three eighths of it, which is 3 MiB.
     const BUDGET_BYTES: u64 = 8 << 20;
 
-    /// A request that sends these chunks and then stalls.
+    /// A request that sends chunks of these lengths and then stalls.
     fn stalled_body(budget: &Budget, chunks: &[usize]) -> RequestBody {
         let chunks = chunks.iter().map(|length| {
             // The gRPC prefix of an uncompressed message of 1 MiB.
@@ -164,6 +172,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn incomplete_message_times_out() {
         let budget = Budget::new(BUDGET_BYTES);
+        // Other requests leave 1000 bytes of the 3 MiB, and the stalled request takes those.
         let _others = budget.hold_request((3 << 20) - 1000);
         let mut body = stalled_body(&budget, &[1000]);
         assert_eq!(next_frame_length(&mut body).await.unwrap(), 1000);
@@ -182,23 +191,23 @@ mod tests {
     #[tokio::test]
     async fn requests_are_refused_when_budget_is_exhausted() {
         let budget = Budget::new(BUDGET_BYTES);
-        let others = budget.hold_request(3 << 20);
+        let other_requests = budget.hold_request(3 << 20);
         let status = next_frame_length(&mut stalled_body(&budget, &[1000]))
             .await
             .unwrap_err();
         assert_eq!(status.message(), "etcdserver: too many requests");
         // A small request that arrives in one chunk is accepted. Its bytes: compression flag, length, content.
-        let mut complete = stalled_body(&budget, &[]);
-        complete.count_chunk(&[0, 0, 0, 0, 1, 7]).unwrap();
-        // Unless it is compressed and may expand.
-        let status = complete.count_chunk(&[1, 0, 0, 0, 1, 7]).unwrap_err();
+        let mut body = stalled_body(&budget, &[]);
+        body.count_chunk(&[0, 0, 0, 0, 1, 7]).unwrap();
+        // The same request is refused if it is compressed, because it may expand.
+        let status = body.count_chunk(&[1, 0, 0, 0, 1, 7]).unwrap_err();
         assert_eq!(status.message(), "etcdserver: too many requests");
-        // Or it is large, whatever follows it in the chunk.
+        // A message of 64 KiB is refused too, even if an empty message (5 bytes) follows it in the chunk.
         let mut large = vec![0, 0, 1, 0, 0];
         large.resize(large.len() + (1 << 16) + 5, 0);
         let status = stalled_body(&budget, &[]).count_chunk(&large).unwrap_err();
         assert_eq!(status.message(), "etcdserver: too many requests");
-        drop(others);
+        drop(other_requests);
         assert_eq!(
             next_frame_length(&mut stalled_body(&budget, &[1000]))
                 .await

@@ -30,7 +30,7 @@ pub struct Remote(pub SocketAddr);
 pub struct SlowThresholds {
     /// For unary calls: `--warning-unary-request-duration`.
     pub unary: Duration,
-    /// For reads: `--warning-apply-duration`.
+    /// For reads. etcd takes this threshold from `--warning-apply-duration`.
     pub apply: Duration,
 }
 
@@ -38,10 +38,10 @@ pub struct SlowThresholds {
 pub(crate) struct CallTimer {
     began: Instant,
     remote: Option<SocketAddr>,
-    slow: SlowThresholds,
+    thresholds: SlowThresholds,
 }
 
-/// The fields of `request stats`; -1 means unknown.
+/// The fields of etcd's log message `request stats`; -1 means unknown.
 struct Stats {
     request_count: i64,
     request_size: i64,
@@ -52,11 +52,11 @@ struct Stats {
 
 impl CallTimer {
     /// Starts timing a call.
-    pub fn start(slow: SlowThresholds, remote: Option<Remote>) -> Self {
+    pub fn start(thresholds: SlowThresholds, remote: Option<Remote>) -> Self {
         Self {
             began: Instant::now(),
             remote: remote.map(|remote| remote.0),
-            slow,
+            thresholds,
         }
     }
 
@@ -68,15 +68,15 @@ impl CallTimer {
     ) -> bool {
         let took = self.began.elapsed();
         let reply = reply.as_ref();
-        let slow_read = request
-            .read_only_prefix()
-            .filter(|_| took > self.slow.apply);
-        if let Some(prefix) = slow_read {
+        let log_prefix = request
+            .slow_read_log_prefix()
+            .filter(|_| took > self.thresholds.apply);
+        if let Some(prefix) = log_prefix {
             let response = reply.map(Q::summarize);
             let error = reply.err().map(Status::message).unwrap_or_default();
             warn!(
                 ?took,
-                "expected-duration" = ?self.slow.apply,
+                "expected-duration" = ?self.thresholds.apply,
                 prefix,
                 request = %request.content(),
                 response = response.unwrap_or_default(),
@@ -87,10 +87,10 @@ impl CallTimer {
         if self.should_log(took) {
             self.log_stats(Q::METHOD, took, &stats(request, reply.ok()));
         }
-        slow_read.is_some()
+        log_prefix.is_some()
     }
 
-    /// Logs a finished call of which only the method is known, if it was slow.
+    /// Logs a finished call if it was slow, with only its method. The counts and sizes are -1, which means unknown.
     pub fn log_method_if_slow(&self, method: std::fmt::Arguments<'_>) {
         let took = self.began.elapsed();
         if self.should_log(took) {
@@ -106,7 +106,7 @@ impl CallTimer {
     }
 
     fn should_log(&self, took: Duration) -> bool {
-        took > self.slow.unary || enabled!(Level::DEBUG)
+        took > self.thresholds.unary || enabled!(Level::DEBUG)
     }
 
     fn log_stats(&self, method: &str, took: Duration, stats: &Stats) {
@@ -116,6 +116,7 @@ impl CallTimer {
             .remote
             .map(|remote| remote.to_string())
             .unwrap_or_else(|| "No remote client info.".to_owned());
+        // The field names are etcd's, including "response type" for the method.
         macro_rules! log_stats {
             ($level:ident) => {
                 $level!(
@@ -132,13 +133,22 @@ impl CallTimer {
                 )
             };
         }
-        // As in etcd, this is no warning at debug level, where every call is logged.
+        // As in etcd, debug level logs every call. Other levels log only slow calls, as warnings.
         if enabled!(Level::DEBUG) {
             log_stats!(debug)
         } else {
             log_stats!(warn)
         }
     }
+}
+
+/// The counts and encoded sizes that `request stats` logs for a request and its response.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Counts {
+    request_count: i64,
+    request_size: usize,
+    response_count: i64,
+    response_size: usize,
 }
 
 /// A request for which `request stats` logs details.
@@ -151,11 +161,11 @@ pub(crate) trait LoggedRequest {
     /// The request as text, without values.
     fn content(&self) -> impl Display;
 
-    /// Count and size of the request, then count and size of the response.
-    fn counts(&self, reply: Option<&Self::Reply>) -> (i64, usize, i64, usize);
+    /// The counts and sizes that etcd logs for this request. `reply` is `None` if the call failed.
+    fn counts(&self, reply: Option<&Self::Reply>) -> Counts;
 
     /// The log prefix of a read; `None` for a write.
-    fn read_only_prefix(&self) -> Option<&'static str> {
+    fn slow_read_log_prefix(&self) -> Option<&'static str> {
         None
     }
 
@@ -166,18 +176,18 @@ pub(crate) trait LoggedRequest {
 }
 
 fn stats<Q: LoggedRequest>(request: &Q, reply: Option<&Q::Reply>) -> Stats {
-    let (request_count, request_size, response_count, response_size) = request.counts(reply);
+    let counts = request.counts(reply);
     let size = |size| i64::try_from(size).unwrap_or(i64::MAX);
     Stats {
-        request_count,
-        request_size: size(request_size),
-        response_count,
-        response_size: size(response_size),
+        request_count: counts.request_count,
+        request_size: size(counts.request_size),
+        response_count: counts.response_count,
+        response_size: size(counts.response_size),
         content: request.content().to_string(),
     }
 }
 
-fn length<M: Message>(message: Option<&M>) -> usize {
+fn encoded_len_or_zero<M: Message>(message: Option<&M>) -> usize {
     message.map_or(0, Message::encoded_len)
 }
 
@@ -189,12 +199,16 @@ impl LoggedRequest for RangeRequest {
         Text(self)
     }
 
-    fn counts(&self, reply: Option<&RangeResponse>) -> (i64, usize, i64, usize) {
-        let found = reply.map_or(0, |reply| reply.count);
-        (0, self.encoded_len(), found, length(reply))
+    fn counts(&self, reply: Option<&RangeResponse>) -> Counts {
+        Counts {
+            request_count: 0,
+            request_size: self.encoded_len(),
+            response_count: reply.map_or(0, |reply| reply.count),
+            response_size: encoded_len_or_zero(reply),
+        }
     }
 
-    fn read_only_prefix(&self) -> Option<&'static str> {
+    fn slow_read_log_prefix(&self) -> Option<&'static str> {
         Some("read-only range ")
     }
 
@@ -213,8 +227,13 @@ impl LoggedRequest for PutRequest {
         Text(self)
     }
 
-    fn counts(&self, reply: Option<&PutResponse>) -> (i64, usize, i64, usize) {
-        (1, self.encoded_len(), 0, length(reply))
+    fn counts(&self, reply: Option<&PutResponse>) -> Counts {
+        Counts {
+            request_count: 1,
+            request_size: self.encoded_len(),
+            response_count: 0,
+            response_size: encoded_len_or_zero(reply),
+        }
     }
 }
 
@@ -226,9 +245,13 @@ impl LoggedRequest for DeleteRangeRequest {
         Text(self)
     }
 
-    fn counts(&self, reply: Option<&DeleteRangeResponse>) -> (i64, usize, i64, usize) {
-        let deleted = reply.map_or(0, |reply| reply.deleted);
-        (0, self.encoded_len(), deleted, length(reply))
+    fn counts(&self, reply: Option<&DeleteRangeResponse>) -> Counts {
+        Counts {
+            request_count: 0,
+            request_size: self.encoded_len(),
+            response_count: reply.map_or(0, |reply| reply.deleted),
+            response_size: encoded_len_or_zero(reply),
+        }
     }
 }
 
@@ -241,21 +264,24 @@ impl LoggedRequest for TxnRequest {
     }
 
     /// Counts only the branch that ran.
-    fn counts(&self, reply: Option<&TxnResponse>) -> (i64, usize, i64, usize) {
+    fn counts(&self, reply: Option<&TxnResponse>) -> Counts {
         let Some(reply) = reply else {
-            return (0, 0, 0, 0);
+            return Counts::default();
         };
         let branch = if reply.succeeded {
             &self.success
         } else {
             &self.failure
         };
-        let size = branch.iter().map(Message::encoded_len).sum();
-        let count = i64::try_from(branch.len()).unwrap_or(i64::MAX);
-        (count, size, 0, reply.encoded_len())
+        Counts {
+            request_count: i64::try_from(branch.len()).unwrap_or(i64::MAX),
+            request_size: branch.iter().map(Message::encoded_len).sum(),
+            response_count: 0,
+            response_size: reply.encoded_len(),
+        }
     }
 
-    fn read_only_prefix(&self) -> Option<&'static str> {
+    fn slow_read_log_prefix(&self) -> Option<&'static str> {
         state::is_read_only(self).then_some("read-only txn ")
     }
 
@@ -294,7 +320,7 @@ mod tests {
             }],
             ..TxnRequest::default()
         };
-        assert_eq!(txn.read_only_prefix(), Some("read-only txn "));
+        assert_eq!(txn.slow_read_log_prefix(), Some("read-only txn "));
         let reply = TxnResponse {
             succeeded: true,
             responses: vec![ResponseOp {
@@ -307,9 +333,21 @@ mod tests {
         let size = reply.encoded_len();
         let text = format!("responses:<range_response_count:0> size:{size}");
         assert_eq!(TxnRequest::summarize(&reply), text);
-        assert_eq!(txn.counts(Some(&reply)), (1, 5, 0, size));
-        assert_eq!(txn.counts(None), (0, 0, 0, 0));
-        assert_eq!(PutRequest::default().read_only_prefix(), None);
-        assert_eq!(range.counts(None), (0, 3, 0, 0));
+        // The range encodes to 3 bytes. As an operation of a transaction it has 2 more, for a tag and a length.
+        let txn_counts = Counts {
+            request_count: 1,
+            request_size: 5,
+            response_count: 0,
+            response_size: size,
+        };
+        assert_eq!(txn.counts(Some(&reply)), txn_counts);
+        // A failed transaction ran no branch, so it counts nothing. A failed range still has its request's size.
+        assert_eq!(txn.counts(None), Counts::default());
+        assert_eq!(PutRequest::default().slow_read_log_prefix(), None);
+        let range_counts = Counts {
+            request_size: 3,
+            ..Counts::default()
+        };
+        assert_eq!(range.counts(None), range_counts);
     }
 }

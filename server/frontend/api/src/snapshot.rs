@@ -18,60 +18,65 @@ use tokio::{sync::mpsc, time::timeout};
 use tonic::{Response, Status};
 use tracing::info;
 
-use crate::{Administration, status};
+use crate::{MaintenanceBackend, status};
 
-/// Hashed pieces that wait for the connection. With fewer, a core idles while the client waits for the other one.
+/// Number of pieces of the file that are queued for the connection, so that hashing and sending run in parallel.
 const BUFFERED_PIECES: usize = 16;
 
 /// A database file that is being generated.
 #[derive(Debug)]
 pub struct SnapshotFile {
-    /// Its length.
+    /// The file's length in bytes.
     pub bytes: u64,
     /// The storage version of its content.
     pub version: String,
-    /// Its chunks; an error ends them.
+    /// The file's content in order. No piece follows an error.
     pub pieces: mpsc::Receiver<io::Result<Bytes>>,
     /// The stream fails when the client takes no chunk for this long.
     pub stall_timeout: Duration,
 }
 
 impl SnapshotFile {
-    /// Maximum bytes of the file in one response, so that the whole message has at most 32 KiB. For each longer one, Go's
-    /// gRPC client clears a buffer of 1 MiB, which doubles the user time of etcdctl.
+    /// Maximum bytes of the file in one response: 32 KiB, less 512 bytes for the other fields. For each larger message,
+    /// Go's gRPC client zeroes a buffer of 1 MiB, which doubles the CPU time of etcdctl.
     pub const BLOB_BYTES: usize = (32 << 10) - 512;
 }
 
-pub(crate) type Blobs = BoxStream<'static, Result<SnapshotResponse, Status>>;
-/// Takes the responses of one piece at a time.
+pub(crate) type BlobStream = BoxStream<'static, Result<SnapshotResponse, Status>>;
+/// The sending end of the queue. Each item holds all responses for one piece of the file.
 type Sender = mpsc::Sender<Vec<Result<SnapshotResponse, Status>>>;
 
 /// Starts the stream.
-pub(crate) async fn open<B: Administration>(backend: &B) -> Result<Response<Blobs>, Status> {
-    let file = backend.snapshot().await.map_err(status::from)?;
+pub(crate) async fn open<B: MaintenanceBackend>(
+    backend: &B,
+) -> Result<Response<BlobStream>, Status> {
+    let file = backend.snapshot().await.map_err(status::from_error)?;
     Ok(Response::new(stream_blobs(file)))
 }
 
-fn stream_blobs(file: SnapshotFile) -> Blobs {
-    let (blobs, receiver) = mpsc::channel(BUFFERED_PIECES);
+/// Starts a task that hashes the file and queues its responses, and returns the stream that reads the queue.
+fn stream_blobs(file: SnapshotFile) -> BlobStream {
+    let (blob_sender, receiver) = mpsc::channel(BUFFERED_PIECES);
+    // The task holds the receiver only weakly, so that dropping the stream closes the queue.
     let receiver = Arc::new(Mutex::new(receiver));
-    let unsent = Arc::downgrade(&receiver);
+    let weak_receiver = Arc::downgrade(&receiver);
     tokio::spawn(async move {
-        if let Err(status) = serve(file, &blobs).await
-            && let Some(unsent) = unsent.upgrade()
+        if let Err(status) = send_file(file, &blob_sender).await
+            && let Some(receiver) = weak_receiver.upgrade()
         {
             // The queued blobs are of no use now, and a stalled client would keep them until it disconnects.
-            let mut unsent = unsent.lock();
+            let mut unsent = receiver.lock();
             while unsent.try_recv().is_ok() {}
-            // The queue is open and empty.
-            let _ = blobs.try_send(vec![Err(status)]);
+            // This cannot fail, because the queue is open and was just emptied.
+            let _ = blob_sender.try_send(vec![Err(status)]);
         }
     });
     let pieces = stream::poll_fn(move |cx| receiver.lock().poll_recv(cx));
     pieces.flat_map(stream::iter).boxed()
 }
 
-async fn serve(mut file: SnapshotFile, blobs: &Sender) -> Result<(), Status> {
+/// Queues the file's content and then its hash. Fails if the file is incomplete or the client stops reading.
+async fn send_file(mut file: SnapshotFile, blob_sender: &Sender) -> Result<(), Status> {
     let began = Instant::now();
     info!(
         "total-bytes" = file.bytes,
@@ -89,7 +94,7 @@ async fn serve(mut file: SnapshotFile, blobs: &Sender) -> Result<(), Status> {
     let stall_timeout = file.stall_timeout;
     let stalled = || Status::unavailable("the receiver stopped reading the snapshot");
     let send = |responses| {
-        blobs
+        blob_sender
             .send_timeout(responses, stall_timeout)
             .map_err(|_| stalled())
     };
@@ -112,10 +117,11 @@ async fn serve(mut file: SnapshotFile, blobs: &Sender) -> Result<(), Status> {
     let hash = Bytes::copy_from_slice(hash.finish().as_ref());
     send(vec![Ok(response(0, hash))]).await?;
 
-    // The client may also stall on the last pieces. Each slot of the queue that becomes free shows that it reads.
+    // The client may also stall on the last pieces. Reserving one more slot at a time waits until the queue is empty,
+    // with a new timeout for each piece.
     for slots in 1..=BUFFERED_PIECES {
-        // The inner error means that the client has left.
-        let _ = timeout(stall_timeout, blobs.reserve_many(slots))
+        // Ignore the error of `reserve_many`, which only means that the client has disconnected.
+        let _ = timeout(stall_timeout, blob_sender.reserve_many(slots))
             .await
             .map_err(|_| stalled())?;
     }
@@ -137,8 +143,8 @@ mod tests {
 
     const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-    /// Streams `content` as a file that announces `bytes`.
-    fn stream_content(content: &Bytes, bytes: u64) -> Blobs {
+    /// Streams `content` as a file whose announced length is `bytes`.
+    fn stream_content(content: &Bytes, bytes: u64) -> BlobStream {
         let (sender, pieces) = mpsc::channel(100);
         for piece in content.chunks(100_000) {
             sender.try_send(Ok(content.slice_ref(piece))).unwrap();
@@ -159,6 +165,7 @@ mod tests {
         let mut responses: Vec<_> = blobs.try_collect().await.unwrap();
         let hash = responses.pop().unwrap().blob;
         assert_eq!(hash, digest::digest(&digest::SHA256, &content).as_ref());
+        // The blobs before the hash add up to the file, and each message fits into 32 KiB.
         let mut rest = &content[..];
         for response in responses {
             assert!(response.encoded_len() <= 32 << 10);
@@ -170,10 +177,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stalled_client_releases_queued_blobs() {
-        // The second file fits into the queue, with its hash.
+        // The client stalls while the large file is still being queued, and after the small one is queued completely.
         for bytes in [4_000_000, 300_000] {
             let content = Bytes::from(vec![7; bytes]);
             let mut blobs = stream_content(&content, content.len() as u64);
+            // Queued blobs share the content's buffer, so `is_unique` shows whether they were released.
             tokio::time::sleep(STALL_TIMEOUT / 2).await;
             assert!(!content.is_unique());
             tokio::time::sleep(STALL_TIMEOUT).await;
@@ -189,16 +197,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn slow_client_receives_whole_file() {
         let mut blobs = stream_content(&vec![7; 4_000_000].into(), 4_000_000);
-        let mut bytes = 0;
+        let mut received_bytes = 0;
         while let Some(response) = blobs.try_next().await.unwrap() {
-            bytes += response.blob.len();
+            received_bytes += response.blob.len();
             tokio::time::sleep(STALL_TIMEOUT / 5).await;
         }
-        assert_eq!(bytes, 4_000_000 + digest::SHA256_OUTPUT_LEN);
+        // The stream ends with the file's checksum.
+        assert_eq!(received_bytes, 4_000_000 + digest::SHA256_OUTPUT_LEN);
     }
 
     #[tokio::test]
     async fn truncated_file_ends_with_error() {
+        // The file announces 10 bytes but has only 4.
         let responses: Vec<_> = stream_content(&"page".into(), 10).collect().await;
         let [end] = responses.try_into().unwrap();
         assert_eq!(

@@ -7,7 +7,7 @@ use tonic::Status;
 use crate::Backend;
 
 /// The status that etcd sends for an error.
-pub(crate) fn from(error: Error) -> Status {
+pub(crate) fn from_error(error: Error) -> Status {
     let code = match error.code() {
         Code::Canceled => tonic::Code::Cancelled,
         Code::Unknown => tonic::Code::Unknown,
@@ -43,11 +43,11 @@ pub(crate) fn header<B: Backend>(backend: &B) -> Option<ResponseHeader> {
 
 /// Sets the cluster ID, the member ID and the term.
 pub(crate) fn set_ids_and_term<B: Backend>(backend: &B, header: &mut ResponseHeader) {
-    set_ids_and_term_of_all(backend, std::iter::once(header));
+    set_ids_and_term_in_headers(backend, std::iter::once(header));
 }
 
 /// Like [`set_ids_and_term`], for responses that are sent together.
-pub(crate) fn set_ids_and_term_of_all<'a, B: Backend>(
+pub(crate) fn set_ids_and_term_in_headers<'a, B: Backend>(
     backend: &B,
     headers: impl Iterator<Item = &'a mut ResponseHeader>,
 ) {

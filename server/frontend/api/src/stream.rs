@@ -1,4 +1,4 @@
-//! Ends streams that have lost the leader, and logs receive errors.
+//! Helpers for streams: ending them when the cluster has no leader, and reporting requests that cannot be received.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use crate::{Backend, Meter, gate, status};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Ends a stream that requires a leader when there has been none for too long.
-pub(crate) struct LeaderLoss<B> {
+pub(crate) struct RaftLeaderMonitor<B> {
     /// `None` if the client does not require a leader.
     backend: Option<B>,
 }
 
-impl<B: Backend> LeaderLoss<B> {
+impl<B: Backend> RaftLeaderMonitor<B> {
     pub fn new(backend: &B, metadata: &MetadataMap) -> Self {
         Self {
             backend: gate::Requirements::from_metadata(metadata)
@@ -36,18 +36,18 @@ impl<B: Backend> LeaderLoss<B> {
             tokio::time::sleep(POLL_INTERVAL).await;
             let leaderless_for = backend.member_state().leaderless_for;
             if leaderless_for.is_some_and(|time| time > grace) {
-                return status::from(Error::NoLeader);
+                return status::from_error(Error::NoLeader);
             }
         }
     }
 }
 
-/// Counts and logs, with etcd's message, that a request of a stream could not be received. Disconnects and
-/// cancellations are normal and are skipped.
+/// Counts and logs a failure to receive a stream's request, with etcd's message. Disconnects and cancellations are
+/// normal, so they are not reported.
 pub(crate) fn report_receive_error<B: Backend>(
     backend: &B,
     stream_name: &str,
-    count: impl FnOnce(&Meter),
+    count_failure: impl FnOnce(&Meter),
     status: &Status,
 ) {
     // Connection errors have a source; errors about a message have none.
@@ -56,6 +56,6 @@ pub(crate) fn report_receive_error<B: Backend>(
     if is_client_cancellation || is_connection_error {
         return;
     }
-    count(backend.meter());
+    count_failure(backend.meter());
     warn!(error = %status, "failed to receive {stream_name} request from gRPC stream");
 }

@@ -1,25 +1,30 @@
-//! The Usage service shows what clients use, for `cairn usage`. etcd does not have it.
+//! The Usage service reports the requests, bytes, watchers and leases of each client and prefix. etcd lacks it.
 
 use proto::cairnpb::{Account, UsageRequest, UsageResponse, usage_server::Usage};
 use tonic::{Request, Response, Status};
 
-use crate::{Permissions, caller::Caller, status};
+use crate::{AuthBackend, caller::Caller, status};
 
 /// Maximum number of accounts in a response.
 const MAX_ACCOUNTS: usize = 5000;
 
-pub(crate) struct UsageService<B>(pub B);
+pub(crate) struct UsageService<B> {
+    pub backend: B,
+}
 
 #[tonic::async_trait]
-impl<B: Permissions> Usage for UsageService<B> {
+impl<B: AuthBackend> Usage for UsageService<B> {
     async fn list(
         &self,
         request: Request<UsageRequest>,
     ) -> Result<Response<UsageResponse>, Status> {
-        let caller = Caller::for_unary(&self.0, &request);
-        self.0.require_root(&caller).await.map_err(status::from)?;
+        let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
+        self.backend
+            .require_root(&caller)
+            .await
+            .map_err(status::from_error)?;
         let Some(limiter) = self
-            .0
+            .backend
             .interceptor()
             .and_then(|interceptor| interceptor.limiter.as_ref())
         else {
@@ -27,10 +32,14 @@ impl<B: Permissions> Usage for UsageService<B> {
                 "the member does not count usage: start it with --cairn-limits-file; an empty file sets no limits",
             ));
         };
-        let usage = limiter.usage();
+        let usage_by_account = limiter.usage();
         Ok(Response::new(UsageResponse {
-            omitted: usage.len().saturating_sub(MAX_ACCOUNTS) as u64,
-            accounts: usage.iter().take(MAX_ACCOUNTS).map(to_account).collect(),
+            omitted: usage_by_account.len().saturating_sub(MAX_ACCOUNTS) as u64,
+            accounts: usage_by_account
+                .iter()
+                .take(MAX_ACCOUNTS)
+                .map(to_account)
+                .collect(),
         }))
     }
 }

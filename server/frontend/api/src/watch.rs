@@ -1,4 +1,5 @@
-//! The Watch service passes a stream's requests to its handle, and the handle's responses to the client.
+//! The Watch service. It passes a stream's requests to the watch hub, which matches events to watchers, and the hub's
+//! responses to the client.
 
 use std::{
     collections::HashMap,
@@ -9,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use limiter::{Account, Held};
+use limiter::{Account, LimitSlot};
 use prost::Message;
 use proto::{
     etcdserverpb::{
@@ -22,18 +23,18 @@ use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
-    Keys, Meter,
+    KvBackend, Meter,
     backend::{WatchHandle, WatchPermit},
     caller::Caller,
     gate,
-    interceptor::{Call, Source},
+    interceptor::{Call, ClientInfo},
     methods, status,
-    stream::{self, LeaderLoss},
+    stream::{self, RaftLeaderMonitor},
 };
 use state::Error;
 
-/// Batches of responses buffered between the hub and the connection. Further responses wait in the hub, which limits
-/// their size and that of the batches.
+/// Number of response batches buffered between the watch hub and the connection. Further responses wait in the hub,
+/// which bounds their memory.
 const BUFFERED_BATCHES: usize = 1;
 
 /// The start key of a watcher without a key.
@@ -44,67 +45,69 @@ const METHOD_INDEX: usize = methods::index_of("etcdserverpb.Watch", "Watch");
 /// Responses that leave the hub together.
 type Batch = Result<Vec<WatchResponse>, Status>;
 
-pub(crate) struct WatchService<B>(pub B);
+pub(crate) struct WatchService<B> {
+    pub backend: B,
+}
 
 #[tonic::async_trait]
-impl<B: Keys> Watch for WatchService<B> {
-    type WatchStream = Responses;
+impl<B: KvBackend> Watch for WatchService<B> {
+    type WatchStream = ResponseStream;
 
     async fn watch(
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        gate::admit_on_voter(&self.0, request.metadata()).await?;
-        let leader_loss = LeaderLoss::new(&self.0, request.metadata());
-        let (responses, receiver) = mpsc::channel(BUFFERED_BATCHES);
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        let raft_leader_monitor = RaftLeaderMonitor::new(&self.backend, request.metadata());
+        let (batch_sender, receiver) = mpsc::channel(BUFFERED_BATCHES);
 
-        let watchers = Watchers {
-            caller: Caller::for_stream(&request),
-            source: Source::from_request(&self.0, &request),
-            held: HashMap::new(),
-            account: None,
+        let watcher_limits = WatcherLimits {
+            caller: Caller::from_request(&request),
+            client_info: ClientInfo::from_request(&self.backend, &request),
+            limit_slots: HashMap::new(),
+            client_account: None,
         };
-        let stream = serve(
-            self.0.clone(),
-            watchers,
+        let serve_stream = serve(
+            self.backend.clone(),
+            watcher_limits,
             request.into_inner(),
-            responses.clone(),
+            batch_sender.clone(),
         );
 
-        tokio::spawn(spans::this_call().run(async move {
+        tokio::spawn(spans::current_span().run(async move {
             let result = tokio::select! {
-                result = stream => result,
-                status = leader_loss.wait() => Err(status),
-                () = responses.closed() => Ok(()),
+                result = serve_stream => result,
+                status = raft_leader_monitor.wait() => Err(status),
+                () = batch_sender.closed() => Ok(()),
             };
             if let Err(status) = result {
                 // The send fails only if the client has disconnected.
-                let _ = responses.send(Err(status)).await;
+                let _ = batch_sender.send(Err(status)).await;
             }
         }));
-        Ok(Response::new(Responses {
+        Ok(Response::new(ResponseStream {
             batches: receiver,
-            batch: Vec::new().into_iter(),
+            current_batch: Vec::new().into_iter(),
         }))
     }
 }
 
-/// The responses of a stream, one by one. Responses that are ready together share a frame.
-pub(crate) struct Responses {
+/// Flattens batches into a stream of single responses.
+pub(crate) struct ResponseStream {
     batches: mpsc::Receiver<Batch>,
-    batch: vec::IntoIter<WatchResponse>,
+    current_batch: vec::IntoIter<WatchResponse>,
 }
 
-impl Stream for Responses {
+impl Stream for ResponseStream {
     type Item = Result<WatchResponse, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            if let Some(response) = self.batch.next() {
+            if let Some(response) = self.current_batch.next() {
                 return Poll::Ready(Some(Ok(response)));
             }
             match ready!(self.batches.poll_recv(cx)) {
-                Some(Ok(batch)) => self.batch = batch.into_iter(),
+                Some(Ok(batch)) => self.current_batch = batch.into_iter(),
                 Some(Err(status)) => return Poll::Ready(Some(Err(status))),
                 None => return Poll::Ready(None),
             }
@@ -114,11 +117,11 @@ impl Stream for Responses {
 
 /// Serves a stream until the client or the server ends it. Requests are read even while the client does not read
 /// responses: unread requests would use up the connection's flow-control window.
-async fn serve<B: Keys>(
+async fn serve<B: KvBackend>(
     backend: B,
-    mut watchers: Watchers,
+    mut watcher_limits: WatcherLimits,
     mut requests: Streaming<WatchRequest>,
-    responses: mpsc::Sender<Batch>,
+    batch_sender: mpsc::Sender<Batch>,
 ) -> Result<(), Status> {
     let mut watch = backend.watch();
     // As in etcd, the stream continues after the client closes its sending side.
@@ -128,31 +131,33 @@ async fn serve<B: Keys>(
     };
 
     loop {
-        let next = async {
+        let next_batch = async {
             // Reserve buffer space first: responses taken from the hub must be sent.
-            let slot = responses.reserve().await;
-            // Events wait in the hub or in history meanwhile, as for a slow client.
-            if let Some(account) = &watchers.account {
-                account.wait_to_send().await;
+            let send_permit = batch_sender.reserve().await;
+            // Pause while the client is above its byte rate. Meanwhile events stay in the hub or in history.
+            if let Some(client_account) = &watcher_limits.client_account {
+                client_account.wait_to_send().await;
             }
-            (slot, watch.next().await)
+            (send_permit, watch.next().await)
         };
         tokio::select! {
             request = requests.message(), if is_receiving => match request.inspect_err(report_error)? {
-                Some(request) => watchers.handle(&backend, &mut watch, request).await,
+                Some(request) => watcher_limits.handle(&backend, &mut watch, request).await,
                 None => is_receiving = false,
             },
-            (slot, batch) = next => match (slot, batch) {
-                (Ok(slot), Some(mut batch)) => {
+            (send_permit, batch) = next_batch => match (send_permit, batch) {
+                (Ok(send_permit), Some(mut batch)) => {
                     let headers = batch.iter_mut().map(|r| r.header.get_or_insert_default());
-                    status::set_ids_and_term_of_all(&backend, headers);
+                    status::set_ids_and_term_in_headers(&backend, headers);
                     if let Some(pause) = failpoint::BEFORE_SEND_WATCH_RESPONSE.pause() {
                         tokio::time::sleep(pause).await;
                     }
-                    watchers.count_sent(&watch, &batch);
-                    slot.send(Ok(batch));
+                    watcher_limits.count_sent(&watch, &batch);
+                    send_permit.send(Ok(batch));
                 }
-                (Ok(_), None) => return Err(status::from(state::Error::Stopped)),
+                // The hub ended the stream, because the server is stopping.
+                (Ok(_), None) => return Err(status::from_error(state::Error::Stopped)),
+                // The client has disconnected.
                 (Err(_), _) => return Ok(()),
             },
         }
@@ -160,85 +165,93 @@ async fn serve<B: Keys>(
 }
 
 /// The caller of a stream, and the limits that its watchers count against.
-struct Watchers {
+struct WatcherLimits {
     caller: Caller,
-    /// Set if calls are intercepted. Each new watcher is then a call.
-    source: Option<Box<Source>>,
-    held: HashMap<i64, Vec<Held>>,
-    /// The account that the responses count for.
-    account: Option<Arc<Account>>,
+    /// Set if limits or the audit stream are enabled. Each new watcher is then intercepted like a call.
+    client_info: Option<Box<ClientInfo>>,
+    /// For each watch ID, the slots that the watcher takes in the limits on watchers.
+    limit_slots: HashMap<i64, Vec<LimitSlot>>,
+    /// The client's account, to which the bytes of responses are charged.
+    client_account: Option<Arc<Account>>,
 }
 
-impl Watchers {
-    /// A request of an unknown type is ignored, as in etcd.
-    async fn handle<B: Keys>(&mut self, backend: &B, watch: &mut B::Watch, request: WatchRequest) {
+impl WatcherLimits {
+    /// Handles one request of the stream. A request of an unknown type is ignored, as in etcd.
+    async fn handle<B: KvBackend>(
+        &mut self,
+        backend: &B,
+        watch: &mut B::Watch,
+        request: WatchRequest,
+    ) {
         match request.request_union {
-            Some(RequestUnion::CreateRequest(r)) => {
-                if let Err(status) = self.create(backend, watch, r).await {
+            Some(RequestUnion::CreateRequest(create)) => {
+                if let Err(status) = self.create(backend, watch, create).await {
                     // Clients recognize the cancel reason in the format of a Go gRPC error.
                     let code = methods::CODES[status.code() as usize];
                     let text = status.message();
                     watch.reject_create(&format!("rpc error: code = {code} desc = {text}"));
                 }
             }
-            Some(RequestUnion::CancelRequest(r)) => {
-                watch.cancel(r.watch_id);
-                self.held.remove(&r.watch_id);
+            Some(RequestUnion::CancelRequest(cancel)) => {
+                watch.cancel(cancel.watch_id);
+                self.limit_slots.remove(&cancel.watch_id);
             }
             Some(RequestUnion::ProgressRequest(_)) => watch.progress(),
             None => {}
         }
     }
 
-    async fn create<B: Keys>(
+    /// Creates a watcher, if the limits and the caller's permissions allow it.
+    async fn create<B: KvBackend>(
         &mut self,
         backend: &B,
         watch: &mut B::Watch,
-        mut r: WatchCreateRequest,
+        mut request: WatchCreateRequest,
     ) -> Result<(), Status> {
-        if r.key.is_empty() {
-            r.key = Bytes::from_static(SMALLEST_KEY);
+        if request.key.is_empty() {
+            request.key = Bytes::from_static(SMALLEST_KEY);
         }
-        let call = Call::begin(backend, self.source.clone(), METHOD_INDEX, &r).await?;
+        let call = Call::begin(backend, self.client_info.clone(), METHOD_INDEX, &request).await?;
 
-        // As in etcd, an invalid revision is reported before a permission error.
-        let permitted = if r.start_revision < 0 {
+        // etcd reports an invalid revision before a permission error. So skip the check, and let the backend reject it.
+        let permitted = if request.start_revision < 0 {
             Ok(WatchPermit::default())
         } else {
             backend
-                .permit_watch(&self.caller, &r.key, &r.range_end)
+                .permit_watch(&self.caller, &request.key, &request.range_end)
                 .await
         };
         let created = permitted
-            .map(|permit| watch.create(r, permit))
+            .map(|permit| watch.create(request, permit))
             .map_err(|refusal| match refusal {
                 Error::InvalidAuthToken | Error::AuthOldRevision | Error::UserEmpty => {
-                    status::from(refusal)
+                    status::from_error(refusal)
                 }
-                _ => status::from(Error::PermissionDenied),
+                _ => status::from_error(Error::PermissionDenied),
             });
 
         if let Some(call) = call {
-            let account = call.accounts().into_iter().next();
-            let held = call.end(created.as_ref().map(|_| &()));
-            if let (Ok(Some(id)), Some(account)) = (&created, account) {
-                self.held.insert(*id, held);
-                self.account = Some(account);
+            // The first account is the client's. The new watcher keeps its slots until it is canceled.
+            let client_account = call.accounts().into_iter().next();
+            let limit_slots = call.end(created.as_ref().map(|_| &()));
+            if let (Ok(Some(id)), Some(client_account)) = (&created, client_account) {
+                self.limit_slots.insert(*id, limit_slots);
+                self.client_account = Some(client_account);
             }
         }
         created.map(drop)
     }
 
-    /// Counts responses, and stops counting the watchers that the server has canceled.
+    /// Charges a batch's bytes to the client, and releases the slots of watchers that the server has canceled.
     fn count_sent(&mut self, watch: &impl WatchHandle, batch: &[WatchResponse]) {
-        let Some(account) = &self.account else {
+        let Some(client_account) = &self.client_account else {
             return;
         };
-        account.count_sent(batch.iter().map(Message::encoded_len).sum());
+        client_account.count_sent(batch.iter().map(Message::encoded_len).sum());
         for response in batch.iter().filter(|response| response.canceled) {
             // A new watcher may already use the same ID.
             if !watch.has_watcher(response.watch_id) {
-                self.held.remove(&response.watch_id);
+                self.limit_slots.remove(&response.watch_id);
             }
         }
     }

@@ -19,21 +19,23 @@ use tracing::error;
 use crate::queue::{Queue, RETRY_DELAY};
 
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The name of the scope and of the events.
-const NAME: &str = "cairn.audit";
-/// Collectors accept 4 MiB by default. A longer line is retried until this, and not forever.
+/// The name of the instrumentation scope, and the event name of each log record.
+const SCOPE_AND_EVENT_NAME: &str = "cairn.audit";
+/// A chunk above this size is dropped if the collector refuses it as too large. Collectors accept 4 MiB by default.
 const MAX_RETRIED_BYTES: usize = 2 << 20;
 
-/// Exports the queue's lines for as long as the process runs. After a timeout the collector may get some twice.
+/// Exports the queue's lines for as long as the process runs. A retry after a timeout may deliver some lines twice.
 pub(crate) async fn run(queue: &Queue, channel: Channel, member: &str) {
     let mut client = LogsServiceClient::new(channel);
     loop {
-        sleep(queue.wait().await).await;
+        let batch_delay = queue.wait_for_lines().await;
+        sleep(batch_delay).await;
         let chunk = queue.take();
-        let (lost, error) = loop {
+        // Retry until the collector accepts the chunk, in whole or in part, or refuses it permanently.
+        let (lost_records, error) = loop {
             let exported = timeout(
                 EXPORT_TIMEOUT,
-                client.export(export_request(&chunk, member)),
+                client.export(build_export_request(&chunk, member)),
             )
             .await;
             match exported.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time"))) {
@@ -41,7 +43,7 @@ pub(crate) async fn run(queue: &Queue, channel: Channel, member: &str) {
                     let partial = response.into_inner().partial_success.unwrap_or_default();
                     break (partial.rejected_log_records as u64, partial.error_message);
                 }
-                Err(status) if is_permanent(&status, &chunk) => {
+                Err(status) if is_permanent_failure(&status, &chunk) => {
                     break (lines(&chunk).count() as u64, status.message().to_owned());
                 }
                 Err(status) => queue.report_failure(&status),
@@ -49,18 +51,18 @@ pub(crate) async fn run(queue: &Queue, channel: Channel, member: &str) {
             sleep(RETRY_DELAY).await;
         };
 
-        if lost > 0 {
+        if lost_records > 0 {
             error!(
-                records = lost,
+                records = lost_records,
                 error, "the collector has rejected audit records"
             );
         }
-        queue.finish(&chunk, lost);
+        queue.finish(&chunk, lost_records);
     }
 }
 
 /// Whether the collector refuses these records, so that a retry would block all later ones.
-fn is_permanent(status: &Status, chunk: &[u8]) -> bool {
+fn is_permanent_failure(status: &Status, chunk: &[u8]) -> bool {
     match status.code() {
         Code::InvalidArgument => true,
         Code::ResourceExhausted | Code::OutOfRange => chunk.len() > MAX_RETRIED_BYTES,
@@ -72,7 +74,7 @@ fn lines(chunk: &[u8]) -> impl Iterator<Item = &[u8]> {
     chunk.split_inclusive(|byte| *byte == b'\n')
 }
 
-fn export_request(chunk: &[u8], member: &str) -> ExportLogsServiceRequest {
+fn build_export_request(chunk: &[u8], member: &str) -> ExportLogsServiceRequest {
     let records = lines(chunk).filter_map(|line| serde_json::from_slice(line).ok());
     let resource = [("service.name", "cairn"), ("service.instance.id", member)]
         .map(|(key, value)| attribute(key.to_owned(), value.into()));
@@ -84,7 +86,7 @@ fn export_request(chunk: &[u8], member: &str) -> ExportLogsServiceRequest {
             }),
             scope_logs: vec![ScopeLogs {
                 scope: Some(InstrumentationScope {
-                    name: NAME.to_owned(),
+                    name: SCOPE_AND_EVENT_NAME.to_owned(),
                     ..InstrumentationScope::default()
                 }),
                 log_records: records.map(log_record).collect(),
@@ -95,9 +97,10 @@ fn export_request(chunk: &[u8], member: &str) -> ExportLogsServiceRequest {
     }
 }
 
-/// The body has the same fields as the line.
+/// Converts an audit line to an OTLP log record, whose body has the same fields as the line.
 fn log_record(line: Value) -> LogRecord {
     let time = line["time"].as_str().and_then(|time| time.parse().ok());
+    // In OTLP, 0 means that the time is unknown.
     let time = time.map_or(0, |time: Timestamp| time.as_nanosecond() as u64);
     let severity = if line["code"] == "OK" {
         SeverityNumber::Info
@@ -108,7 +111,7 @@ fn log_record(line: Value) -> LogRecord {
         time_unix_nano: time,
         observed_time_unix_nano: time,
         severity_number: severity.into(),
-        event_name: NAME.to_owned(),
+        event_name: SCOPE_AND_EVENT_NAME.to_owned(),
         body: Some(to_any_value(line)),
         ..LogRecord::default()
     }
@@ -122,6 +125,7 @@ fn attribute(key: String, value: Value) -> KeyValue {
     }
 }
 
+/// Converts JSON to OTLP's equivalent type.
 fn to_any_value(value: Value) -> AnyValue {
     let value = match value {
         Value::Null => None,

@@ -1,4 +1,4 @@
-//! The audit stream: its records, and their way to a file or a collector.
+//! The audit stream: its records, and their delivery to a file or an OTLP collector.
 //!
 //! Owns: the JSON of a record, the queue of each output, and what happens when an output fails. A call encodes its
 //! record and appends it to the queues. It never waits for an output.
@@ -32,12 +32,12 @@ pub use self::{
 /// How long a shutdown waits for the outputs.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What is recorded.
+/// What the audit stream records, and how it behaves when an output falls behind.
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
     /// The name of this member.
     pub member: String,
-    /// Whether reads that are permitted are recorded too.
+    /// Whether permitted reads are recorded too. Denied reads always are.
     pub reads: bool,
     /// Whether the values of writes are recorded.
     pub values: bool,
@@ -66,8 +66,8 @@ impl Audit {
         queue
     }
 
-    /// Writes the records to `file` as lines, on a thread of its own. Each write has whole lines, or the rest of a write
-    /// that was cut short.
+    /// Writes the records to `file` as lines, on a dedicated thread. Each write contains whole lines, unless it
+    /// continues an earlier partial write.
     ///
     /// # Errors
     /// The thread cannot be started.
@@ -79,8 +79,8 @@ impl Audit {
             .map(drop)
     }
 
-    /// Sends the records to an OTLP collector. The exporter has a runtime of its own, in which it calls `connect`. So it
-    /// outlives the server's runtime, and exports the calls that a shutdown interrupts.
+    /// Sends the records to an OTLP collector. The exporter has its own runtime, in which it calls `connect`. So it
+    /// outlives the server's runtime, and can export the records of calls that a shutdown interrupts.
     ///
     /// # Errors
     /// The error of `connect`, or the thread cannot be started.
@@ -98,7 +98,7 @@ impl Audit {
         let channel = match connected {
             Ok(channel) => channel,
             Err(error) => {
-                // A plain drop would block, which the caller's runtime forbids.
+                // Dropping a runtime blocks, which tokio forbids inside the caller's runtime.
                 runtime.shutdown_background();
                 return Err(error);
             }
@@ -112,13 +112,13 @@ impl Audit {
         Ok(())
     }
 
-    /// What is recorded.
+    /// The settings of this stream.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// Whether a call that would be recorded must be refused now.
-    pub fn must_refuse(&self) -> bool {
+    /// Whether audited calls must be refused now, because auditing is required and an output's queue is full.
+    pub fn must_refuse_calls(&self) -> bool {
         self.settings.required && self.queues.iter().any(|queue| queue.is_full())
     }
 
@@ -133,7 +133,7 @@ impl Audit {
         self.queues.iter().map(|queue| queue.counts()).collect()
     }
 
-    /// Blocks for a short time until the outputs have all records, and logs what they lack.
+    /// Blocks for a short time until the outputs have written all records. Logs an error if some remain.
     pub fn drain(&self) {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         for queue in &self.queues {

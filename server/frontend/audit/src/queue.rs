@@ -1,4 +1,4 @@
-//! The lines that one output does not have yet. They stay until it has taken them, so a failure loses none.
+//! The queue of lines for one output. Lines count as queued until the output has written them, so a failure loses none.
 
 use std::{collections::VecDeque, fmt::Display, time::Duration};
 
@@ -10,9 +10,9 @@ use crate::{Settings, record::dropped_line};
 
 /// A queue of this size is full: about 50,000 records.
 pub const MAX_QUEUED_BYTES: usize = 16 << 20;
-/// With `required`, a queue drops records only at this multiple of its size.
-const REQUIRED_HEADROOM: usize = 8;
-/// The size of a write or an export. A longer line is a chunk of its own.
+/// If auditing is required, a queue drops records only at this multiple of [`MAX_QUEUED_BYTES`].
+const REQUIRED_MODE_FACTOR: usize = 8;
+/// Maximum size of a chunk, which holds the lines of one write or export. A longer line is a chunk of its own.
 const CHUNK_BYTES: usize = 256 << 10;
 /// How long an output waits for more lines before it takes a chunk that is not full.
 pub(crate) const BATCH_DELAY: Duration = Duration::from_millis(20);
@@ -28,25 +28,25 @@ pub struct Counts {
     pub records: u64,
     /// Records that were dropped.
     pub dropped: u64,
-    /// Bytes that the output does not have yet.
+    /// Bytes that wait to be written.
     pub queued_bytes: usize,
 }
 
 pub(crate) struct Queue {
     member: String,
     /// Beyond this, records are dropped.
-    max_bytes: usize,
+    drop_threshold_bytes: usize,
     state: Mutex<State>,
-    has_lines: Notify,
+    lines_added: Notify,
 }
 
 #[derive(Default)]
 struct State {
     counts: Counts,
     chunks: VecDeque<Vec<u8>>,
-    /// Records that were dropped since the last line.
+    /// Dropped records that no "dropped" line in the stream has reported yet.
     unreported_drops: u64,
-    is_failing: bool,
+    is_output_failing: bool,
 }
 
 impl State {
@@ -63,17 +63,17 @@ impl Queue {
     pub fn new(output: &'static str, settings: &Settings) -> Self {
         let mut state = State::default();
         state.counts.output = output;
+        // If auditing is required, a full queue refuses new calls, but the records of running calls must still fit.
+        let size_factor = if settings.required {
+            REQUIRED_MODE_FACTOR
+        } else {
+            1
+        };
         Self {
             member: settings.member.clone(),
-            // The calls that were running when the queue became full still need space.
-            max_bytes: MAX_QUEUED_BYTES
-                * if settings.required {
-                    REQUIRED_HEADROOM
-                } else {
-                    1
-                },
+            drop_threshold_bytes: MAX_QUEUED_BYTES * size_factor,
             state: Mutex::new(state),
-            has_lines: Notify::new(),
+            lines_added: Notify::new(),
         }
     }
 
@@ -85,48 +85,51 @@ impl Queue {
         self.counts().queued_bytes >= MAX_QUEUED_BYTES
     }
 
+    /// Appends a line, or counts it as dropped if the queue has no space.
     pub fn push(&self, line: &[u8]) {
         let mut state = self.state.lock();
-        if state.counts.queued_bytes >= self.max_bytes {
+        if state.counts.queued_bytes >= self.drop_threshold_bytes {
             state.counts.dropped += 1;
             state.unreported_drops += 1;
             return;
         }
         if state.chunks.is_empty() {
-            self.has_lines.notify_one();
+            self.lines_added.notify_one();
         }
         state.counts.records += 1;
         state.append(line);
     }
 
-    /// Waits for a line. Returns how long to wait for more.
-    pub async fn wait(&self) -> Duration {
+    /// Waits until a line is queued. Returns how long the output should wait for more lines to fill the chunk.
+    pub async fn wait_for_lines(&self) -> Duration {
         loop {
-            let chunks = self.state.lock().chunks.len();
-            match chunks {
-                0 => self.has_lines.notified().await,
+            let chunk_count = self.state.lock().chunks.len();
+            match chunk_count {
+                0 => self.lines_added.notified().await,
+                // The only chunk may still fill up. With more chunks, the first one is complete.
                 1 => return BATCH_DELAY,
                 _ => return Duration::ZERO,
             }
         }
     }
 
-    /// The oldest lines. They count as queued until [`Queue::finish`].
+    /// Takes the oldest chunk. Its bytes count as queued until [`Queue::finish`].
     pub fn take(&self) -> Vec<u8> {
         self.state.lock().chunks.pop_front().unwrap_or_default()
     }
 
-    /// Ends a chunk. `lost` is the number of its records that the output will never take.
-    pub fn finish(&self, chunk: &[u8], lost: u64) {
+    /// Releases a chunk that the output has handled. `lost_records` of its records were rejected permanently.
+    pub fn finish(&self, chunk: &[u8], lost_records: u64) {
         let mut state = self.state.lock();
         state.counts.queued_bytes -= chunk.len();
-        state.counts.dropped += lost;
+        state.counts.dropped += lost_records;
+        // The queue has space again, so report the dropped records in the stream itself.
         let unreported_drops = std::mem::take(&mut state.unreported_drops);
         if unreported_drops > 0 {
             state.append(&dropped_line(&self.member, unreported_drops));
         }
         let output = state.counts.output;
-        let was_failing = std::mem::take(&mut state.is_failing);
+        let was_failing = std::mem::take(&mut state.is_output_failing);
         drop(state);
         if was_failing {
             info!(output, "the audit output works again");
@@ -135,7 +138,7 @@ impl Queue {
 
     /// Logs the first of a series of failures.
     pub fn report_failure(&self, failure: &dyn Display) {
-        let was_failing = std::mem::replace(&mut self.state.lock().is_failing, true);
+        let was_failing = std::mem::replace(&mut self.state.lock().is_output_failing, true);
         if !was_failing {
             let output = self.counts().output;
             error!(output, error = %failure, "could not write audit records; retrying");

@@ -13,9 +13,9 @@ use crate::Settings;
 /// The record of a rejected call has at most this many operations, and this many bytes of each key or name. Otherwise a
 /// client without credentials could push all other records out of the files with a few large requests.
 const MAX_REJECTED_OPERATIONS: usize = 16;
-const MAX_REJECTED_BYTES: usize = 512;
-/// Most lines fit.
-const LINE_BYTES: usize = 384;
+const MAX_REJECTED_FIELD_BYTES: usize = 512;
+/// The initial capacity of a line's buffer, enough for most lines.
+const TYPICAL_LINE_BYTES: usize = 384;
 
 /// What a call does with keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -29,10 +29,10 @@ pub enum OperationKind {
     Delete,
 }
 
-/// One use of keys.
+/// One access to a key or a key range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// What it does.
+    /// The kind of access.
     pub kind: OperationKind,
     /// The key, or the first key of a range.
     pub key: Bytes,
@@ -51,7 +51,7 @@ impl Operation {
     }
 }
 
-/// The other facts of a call, by name.
+/// Named facts of a call besides its operations on keys, such as a role or a lease ID.
 pub type Details = Vec<(&'static str, Value)>;
 
 /// A call that has ended.
@@ -65,80 +65,82 @@ pub struct Record<'a> {
     pub on_behalf_of: Option<&'a str>,
     /// The client's address; `None` on a unix socket.
     pub address: Option<SocketAddr>,
-    /// Whether it came through the JSON gateway.
+    /// Whether the call came through the JSON gateway.
     pub is_rest: bool,
     /// The gRPC service, without its package.
     pub service: &'a str,
     /// The gRPC method.
     pub method: &'a str,
-    /// What it did with keys.
+    /// The call's operations on keys.
     pub operations: &'a [Operation],
-    /// Its other facts.
+    /// Other named facts, such as a role or a lease ID.
     pub details: &'a [(&'static str, Value)],
-    /// The name of its gRPC code.
+    /// The name of the call's gRPC status code.
     pub code: &'a str,
     /// The error that the client got.
     pub error: Option<&'a str>,
-    /// Whether it certainly had no effect. Its record is then kept short.
+    /// Whether the call certainly had no effect. Its record is then truncated, so that such calls cannot flood the log.
     pub is_rejected: bool,
     /// The revision in the response, or 0.
     pub revision: i64,
-    /// How long it took.
+    /// How long the call took.
     pub took: Duration,
 }
 
 impl Record<'_> {
     pub(crate) fn to_line(self, settings: &Settings) -> Vec<u8> {
-        to_line(&Line(self, settings))
+        to_line(&RecordJson(self, settings))
     }
 }
 
-/// The line that stands for records that were dropped.
+/// The line that reports how many records were dropped.
 pub(crate) fn dropped_line(member: &str, dropped: u64) -> Vec<u8> {
-    to_line(&serde_json::json!({"time": Now, "member": member, "dropped": dropped}))
+    to_line(&serde_json::json!({"time": CurrentTime, "member": member, "dropped": dropped}))
 }
 
 fn to_line(value: &impl Serialize) -> Vec<u8> {
-    let mut line = Vec::with_capacity(LINE_BYTES);
+    let mut line = Vec::with_capacity(TYPICAL_LINE_BYTES);
     // This cannot fail: all keys are strings, and the output is memory.
     let _ = serde_json::to_writer(&mut line, value);
     if !line.is_ascii() {
-        line = escape_line_breaks(&String::from_utf8_lossy(&line)).into_bytes();
+        line = escape_unicode_line_breaks(&String::from_utf8_lossy(&line)).into_bytes();
     }
     line.push(b'\n');
     line
 }
 
-/// JSON allows these three in strings, but Python, Java and editors end a line at them.
-fn escape_line_breaks(json: &str) -> String {
+/// Escapes Unicode's line separators. JSON allows them in strings, but Python, Java and editors end a line at them.
+fn escape_unicode_line_breaks(json: &str) -> String {
     json.replace('\u{85}', r"\u0085")
         .replace('\u{2028}', r"\u2028")
         .replace('\u{2029}', r"\u2029")
 }
 
-struct Now;
+/// Serializes as the current time, with microseconds.
+struct CurrentTime;
 
-impl Serialize for Now {
+impl Serialize for CurrentTime {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        // Formatting the parts one by one would escape each of them.
+        // Format into a string first. With `collect_str`, serde would escape each formatted piece separately.
         serializer.serialize_str(&format!("{:.6}", Timestamp::now()))
     }
 }
 
-struct Line<'a>(Record<'a>, &'a Settings);
+/// Serializes a record as the JSON object of its line.
+struct RecordJson<'a>(Record<'a>, &'a Settings);
 
-impl Serialize for Line<'_> {
+impl Serialize for RecordJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self(record, settings) = self;
         let (max_operations, max_bytes) = if record.is_rejected {
-            (MAX_REJECTED_OPERATIONS, MAX_REJECTED_BYTES)
+            (MAX_REJECTED_OPERATIONS, MAX_REJECTED_FIELD_BYTES)
         } else {
             (usize::MAX, usize::MAX)
         };
 
-        // The caller.
+        // The time, the member and the caller.
         let mut map = serializer.serialize_map(None)?;
-        map.serialize_entry("time", &Now)?;
+        map.serialize_entry("time", &CurrentTime)?;
         map.serialize_entry("member", &settings.member)?;
         for (name, text) in [("user", record.user), ("certificate", record.certificate)] {
             if let Some(text) = text {
@@ -156,17 +158,20 @@ impl Serialize for Line<'_> {
         map.serialize_entry("protocol", if record.is_rest { "rest" } else { "grpc" })?;
         map.serialize_entry("service", record.service)?;
         map.serialize_entry("method", record.method)?;
-        let shown = &record.operations[..record.operations.len().min(max_operations)];
-        if !shown.is_empty() {
+        let shown_operations = &record.operations[..record.operations.len().min(max_operations)];
+        if !shown_operations.is_empty() {
             let listed = Operations {
-                operations: shown,
+                operations: shown_operations,
                 max_bytes,
-                values: settings.values,
+                include_values: settings.values,
             };
             map.serialize_entry("operations", &listed)?;
         }
-        if shown.len() < record.operations.len() {
-            map.serialize_entry("moreOperations", &(record.operations.len() - shown.len()))?;
+        if shown_operations.len() < record.operations.len() {
+            map.serialize_entry(
+                "moreOperations",
+                &(record.operations.len() - shown_operations.len()),
+            )?;
         }
         for (name, value) in record.details {
             match value.as_str() {
@@ -188,11 +193,12 @@ impl Serialize for Line<'_> {
     }
 }
 
+/// A list of operations, with the options for serializing each one. Keys and values are cut at `max_bytes`.
 #[derive(Clone, Copy)]
 struct Operations<'a> {
     operations: &'a [Operation],
     max_bytes: usize,
-    values: bool,
+    include_values: bool,
 }
 
 impl Serialize for Operations<'_> {
@@ -205,31 +211,37 @@ impl Serialize for Operations<'_> {
     }
 }
 
+/// Serializes one operation with the options of its list.
 struct OperationEntry<'a>(&'a Operation, Operations<'a>);
 
 impl Serialize for OperationEntry<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Self(operation, list) = self;
+        let Self(operation, options) = self;
         let mut map = serializer.serialize_map(None)?;
         map.serialize_entry("type", &operation.kind)?;
-        write_bytes(&mut map, "key", &operation.key, list.max_bytes)?;
+        write_bytes(&mut map, "key", &operation.key, options.max_bytes)?;
         if !operation.range_end.is_empty() {
-            write_bytes(&mut map, "rangeEnd", &operation.range_end, list.max_bytes)?;
+            write_bytes(
+                &mut map,
+                "rangeEnd",
+                &operation.range_end,
+                options.max_bytes,
+            )?;
         }
         if operation.lease != 0 {
             map.serialize_entry("lease", &format_args!("{:x}", operation.lease))?;
         }
         if let Some(value) = &operation.value {
             map.serialize_entry("valueBytes", &value.len())?;
-            if list.values {
-                write_bytes(&mut map, "value", value, list.max_bytes)?;
+            if options.include_values {
+                write_bytes(&mut map, "value", value, options.max_bytes)?;
             }
         }
         map.end()
     }
 }
 
-/// Writes bytes as text, or under `<name>Base64` if they are not UTF-8. `<name>Truncated` marks a cut.
+/// Writes up to `max_bytes` as text, or as `<name>Base64` if they are not UTF-8. Adds `<name>Truncated` if cut.
 fn write_bytes<M: SerializeMap>(
     map: &mut M,
     name: &str,

@@ -17,17 +17,18 @@ use tracing::info;
 
 use crate::{Budget, Reservation};
 
-/// While others wait, a client is disconnected if it reads less than [`MIN_READ_BYTES`] in this time.
+/// While other responses wait for memory, a client is disconnected if it reads less than [`MIN_READ_BYTES`] in this
+/// time.
 const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
-/// What a client on a slow network still reads in that time.
+/// Even a client on a slow network reads this much within [`SLOW_CLIENT_TIMEOUT`].
 const MIN_READ_BYTES: usize = 256 << 10;
 
 /// All connections.
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
-    all: Mutex<Vec<Weak<Client>>>,
-    /// Bytes of the small responses that wait in all of them.
-    small_bytes: AtomicUsize,
+    connections: Mutex<Vec<Weak<Client>>>,
+    /// Bytes of unread small responses, summed over all connections.
+    small_response_bytes: AtomicUsize,
 }
 
 /// One connection.
@@ -35,13 +36,14 @@ pub(crate) struct Clients {
 pub struct Client {
     budget: Budget,
     /// Bytes of responses that the client has not read yet.
-    unread: AtomicUsize,
-    /// The part of `unread` that is in small responses.
-    small_bytes: AtomicUsize,
-    /// How often `unread` dropped to zero.
-    times_emptied: AtomicUsize,
+    unread_bytes: AtomicUsize,
+    /// The part of `unread_bytes` that is in small responses.
+    small_response_bytes: AtomicUsize,
+    /// How often `unread_bytes` dropped to zero. A client that catches up during a check is not slow.
+    times_caught_up: AtomicUsize,
     /// Bytes that the client has read.
     read_bytes: AtomicUsize,
+    /// The task that serves the connection. Aborting it disconnects the client.
     task: OnceLock<AbortHandle>,
 }
 
@@ -49,7 +51,7 @@ pub struct Client {
 #[derive(Debug)]
 pub struct UnreadResponse {
     client: Arc<Client>,
-    held: Reservation,
+    reservation: Reservation,
 }
 
 impl Budget {
@@ -57,13 +59,14 @@ impl Budget {
     pub fn add_client(&self) -> Arc<Client> {
         let client = Arc::new(Client {
             budget: self.clone(),
-            unread: AtomicUsize::new(0),
-            small_bytes: AtomicUsize::new(0),
-            times_emptied: AtomicUsize::new(0),
+            unread_bytes: AtomicUsize::new(0),
+            small_response_bytes: AtomicUsize::new(0),
+            times_caught_up: AtomicUsize::new(0),
             read_bytes: AtomicUsize::new(0),
             task: OnceLock::new(),
         });
-        let mut clients = self.0.clients.all.lock();
+        let mut clients = self.shares.clients.connections.lock();
+        // Remove closed connections only before the vector would grow, which keeps the average cost low.
         if clients.len() == clients.capacity() {
             clients.retain(|client| client.strong_count() > 0);
         }
@@ -73,14 +76,14 @@ impl Budget {
 
     /// Bytes of the small responses that wait in all connections.
     pub fn small_response_bytes(&self) -> usize {
-        self.0.clients.small_bytes.load(Relaxed)
+        self.shares.clients.small_response_bytes.load(Relaxed)
     }
 
-    /// Runs one check for slow clients and disconnects them, even if no response waits.
+    /// Observes all clients for ten seconds, then disconnects the slow ones, even if no response waits for memory.
     pub async fn disconnect_slow_clients(&self) {
-        let check = self.0.clients.begin_check();
+        let check = self.shares.clients.begin_slow_client_check();
         sleep_until(check.deadline).await;
-        check.finish();
+        check.disconnect_slow_clients();
     }
 }
 
@@ -92,39 +95,41 @@ impl Client {
 
     /// Counts a response, or a chunk of one, unless it is small.
     pub fn count_response(self: &Arc<Self>, bytes: usize) -> Option<UnreadResponse> {
-        let held = self.budget.share_for(bytes)?.hold(bytes);
-        self.unread.fetch_add(bytes, Relaxed);
+        let reservation = self.budget.share_for(bytes)?.hold(bytes);
+        self.unread_bytes.fetch_add(bytes, Relaxed);
         Some(UnreadResponse {
             client: Arc::clone(self),
-            held,
+            reservation,
         })
     }
 
-    /// Sets the bytes of the small responses that wait in this connection. Returns those of all connections.
-    pub fn count_small_responses(&self, bytes: usize) -> usize {
-        let before = self.small_bytes.swap(bytes, Relaxed);
-        let total = &self.budget.0.clients.small_bytes;
-        if bytes > before {
-            self.unread.fetch_add(bytes - before, Relaxed);
-            total.fetch_add(bytes - before, Relaxed);
-        } else if bytes < before {
-            self.read_bytes.fetch_add(before - bytes, Relaxed);
-            self.release(before - bytes);
-            total.fetch_sub(before - bytes, Relaxed);
+    /// Sets the bytes of unread small responses in this connection. Returns the total of all connections.
+    pub fn set_small_response_bytes(&self, bytes: usize) -> usize {
+        let previous_bytes = self.small_response_bytes.swap(bytes, Relaxed);
+        let total = &self.budget.shares.clients.small_response_bytes;
+        if bytes > previous_bytes {
+            self.unread_bytes.fetch_add(bytes - previous_bytes, Relaxed);
+            total.fetch_add(bytes - previous_bytes, Relaxed);
+        } else if bytes < previous_bytes {
+            // A decrease means that the client has read the difference.
+            self.read_bytes.fetch_add(previous_bytes - bytes, Relaxed);
+            self.release(previous_bytes - bytes);
+            total.fetch_sub(previous_bytes - bytes, Relaxed);
         }
         total.load(Relaxed)
     }
 
+    /// Stops counting `bytes` as unread. If none remain, the client has caught up.
     fn release(&self, bytes: usize) {
-        if self.unread.fetch_sub(bytes, Relaxed) == bytes {
-            self.times_emptied.fetch_add(1, Relaxed);
+        if self.unread_bytes.fetch_sub(bytes, Relaxed) == bytes {
+            self.times_caught_up.fetch_add(1, Relaxed);
         }
     }
 }
 
 impl Drop for Client {
     fn drop(&mut self) {
-        self.count_small_responses(0);
+        self.set_small_response_bytes(0);
     }
 }
 
@@ -137,7 +142,7 @@ impl UnreadResponse {
 
 impl Drop for UnreadResponse {
     fn drop(&mut self) {
-        self.client.release(self.held.bytes);
+        self.client.release(self.reservation.bytes);
     }
 }
 
@@ -153,20 +158,20 @@ pub(crate) struct SlowClientCheck {
 struct Progress {
     client: Weak<Client>,
     read_bytes: usize,
-    times_emptied: usize,
+    times_caught_up: usize,
 }
 
 impl Clients {
     /// Records the progress of all connections with unread responses.
-    pub fn begin_check(&self) -> SlowClientCheck {
-        let clients = self.all.lock();
+    pub fn begin_slow_client_check(&self) -> SlowClientCheck {
+        let clients = self.connections.lock();
         let progress = clients
             .iter()
             .filter_map(Weak::upgrade)
-            .filter(|client| client.unread.load(Relaxed) > 0)
+            .filter(|client| client.unread_bytes.load(Relaxed) > 0)
             .map(|client| Progress {
                 read_bytes: client.read_bytes.load(Relaxed),
-                times_emptied: client.times_emptied.load(Relaxed),
+                times_caught_up: client.times_caught_up.load(Relaxed),
                 client: Arc::downgrade(&client),
             });
         SlowClientCheck {
@@ -178,7 +183,7 @@ impl Clients {
 
 impl SlowClientCheck {
     /// Disconnects the clients that have read too little since the start of the check.
-    pub fn finish(self) {
+    pub fn disconnect_slow_clients(self) {
         for start in self.progress_at_start {
             let Some(client) = start.client.upgrade() else {
                 continue;
@@ -187,12 +192,13 @@ impl SlowClientCheck {
                 .read_bytes
                 .load(Relaxed)
                 .wrapping_sub(start.read_bytes);
-            if client.times_emptied.load(Relaxed) == start.times_emptied
+            let never_caught_up = client.times_caught_up.load(Relaxed) == start.times_caught_up;
+            if never_caught_up
                 && read_bytes < MIN_READ_BYTES
                 && let Some(task) = client.task.get()
             {
                 info!(
-                    "waiting-bytes" = client.unread.load(Relaxed),
+                    "waiting-bytes" = client.unread_bytes.load(Relaxed),
                     "taken-bytes" = read_bytes,
                     "disconnected a slow client: it does not read its responses, and other clients wait for memory"
                 );
@@ -208,16 +214,16 @@ mod tests {
 
     use super::*;
 
-    const RESPONSE: usize = 1 << 20;
+    const RESPONSE_BYTES: usize = 1 << 20;
 
-    /// A connection that reads `bytes` each second.
-    fn connection(budget: &Budget, bytes: usize) -> (JoinHandle<()>, Arc<Client>) {
+    /// Spawns a connection that has one unread response, and reads `bytes_per_second` of it.
+    fn spawn_connection(budget: &Budget, bytes_per_second: usize) -> (JoinHandle<()>, Arc<Client>) {
         let client = budget.add_client();
-        let response = client.count_response(RESPONSE).unwrap();
+        let response = client.count_response(RESPONSE_BYTES).unwrap();
         let task = tokio::spawn(async move {
             loop {
                 sleep(Duration::from_secs(1)).await;
-                response.record_read(bytes);
+                response.record_read(bytes_per_second);
             }
         });
         client.set_task(task.abort_handle());
@@ -226,15 +232,24 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_client_is_disconnected_when_others_wait() {
-        let budget = Budget::new(6 * RESPONSE as u64);
-        let (reading, client) = connection(&budget, MIN_READ_BYTES / 5);
-        let (stalled, _) = connection(&budget, 1);
+        // Responses may use a quarter of the budget, 1.5 MiB, so two responses of 1 MiB fill it. One client reads twice
+        // the minimum in the timeout of 10 s, and the other almost nothing.
+        let budget = Budget::new(6 * RESPONSE_BYTES as u64);
+        let (reading, client) = spawn_connection(&budget, MIN_READ_BYTES / 5);
+        let (stalled, _) = spawn_connection(&budget, 1);
+        // A stalled client stays connected as long as no other response needs the memory.
         sleep(SLOW_CLIENT_TIMEOUT * 10).await;
         assert!(!stalled.is_finished(), "no response waits");
-        assert!(budget.wait_for_responses(RESPONSE).await.is_some());
+        // A waiting response disconnects the stalled client, but not the one that reads.
+        assert!(
+            budget
+                .wait_for_response_memory(RESPONSE_BYTES)
+                .await
+                .is_some()
+        );
         assert!(stalled.await.unwrap_err().is_cancelled());
         assert!(!reading.is_finished());
-        assert_eq!(client.unread.load(Relaxed), RESPONSE);
+        assert_eq!(client.unread_bytes.load(Relaxed), RESPONSE_BYTES);
         reading.abort();
     }
 
@@ -247,12 +262,17 @@ mod tests {
             client.set_task(task.abort_handle());
             task
         });
-        assert_eq!(reading.count_small_responses(RESPONSE), RESPONSE);
-        assert_eq!(stalled.count_small_responses(10), RESPONSE + 10);
+        // Each call returns the total of both connections.
+        assert_eq!(
+            reading.set_small_response_bytes(RESPONSE_BYTES),
+            RESPONSE_BYTES
+        );
+        assert_eq!(stalled.set_small_response_bytes(10), RESPONSE_BYTES + 10);
 
-        let check = budget.0.clients.begin_check();
-        assert_eq!(reading.count_small_responses(5), 15);
-        check.finish();
+        // During the check one client reads all but 5 bytes. The other reads none of its 10, and is disconnected.
+        let check = budget.shares.clients.begin_slow_client_check();
+        assert_eq!(reading.set_small_response_bytes(5), 15);
+        check.disconnect_slow_clients();
         tokio::task::yield_now().await;
         assert_eq!(tasks.map(|task| task.is_finished()), [false, true]);
         drop(stalled);

@@ -3,7 +3,7 @@
 use sysinfo::{Pid, Process, ProcessRefreshKind, ProcessesToUpdate, System};
 use tracing::warn;
 
-/// The default budget is the available memory divided by this.
+/// The default budget is the machine's or the cgroup's total memory divided by this.
 const DEFAULT_DIVISOR: u64 = 4;
 /// The minimum default budget, so that large requests can be served.
 const MIN_DEFAULT_BYTES: u64 = 256 << 20;
@@ -17,12 +17,18 @@ pub fn default_bytes() -> u64 {
     (usable / DEFAULT_DIVISOR).max(MIN_DEFAULT_BYTES)
 }
 
+/// The machine's memory, or the limit of this process's cgroup if that is lower.
 fn usable_bytes() -> Result<u64, sysinfo::Error> {
     let mut system = System::new()?;
     system.refresh_memory();
     let pid = Pid::from_u32(std::process::id());
     let refresh_kind = ProcessRefreshKind::nothing();
-    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, refresh_kind);
+    let remove_dead_processes = false;
+    system.refresh_processes_specifics(
+        ProcessesToUpdate::Some(&[pid]),
+        remove_dead_processes,
+        refresh_kind,
+    );
     let limit = system
         .process(pid)
         .and_then(Process::cgroup_limits)

@@ -1,8 +1,8 @@
 //! Reads whose responses may be large.
 //!
-//! The size of a response is unknown before the read. So most reads run at once. A read is repeated in its turn if the
-//! share of its response is full, or if it turns out large while other large reads run. Memory is thus bounded by the
-//! shares, a limited number of small responses in progress, and very few large ones.
+//! The size of a response is unknown before the read, so most reads start without waiting. A read is discarded and
+//! repeated later in two cases: the memory for responses is used up, or it turns out large while other large reads run.
+//! Memory is thus bounded by the shares, a limited number of small responses in progress, and very few large ones.
 
 use std::sync::Arc;
 
@@ -10,89 +10,100 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::{Budget, LARGE_RESPONSE_BYTES, Reservation};
 
-/// Concurrent reads for each core. They may wait for the disk.
+/// Concurrent reads for each core. There are several, because a read may wait for the disk.
 const READS_PER_CORE: usize = 8;
 /// Concurrent large reads: one for each core, and at least this many.
 const MIN_LARGE_READS: usize = 2;
 
+/// The permits for all running reads, and for the large ones among them.
 #[derive(Debug)]
-pub(crate) struct Reads {
-    running: Arc<Semaphore>,
-    large: Arc<Semaphore>,
+pub(crate) struct ReadPermits {
+    read_permits: Arc<Semaphore>,
+    large_read_permits: Arc<Semaphore>,
 }
 
-impl Reads {
+impl ReadPermits {
     pub fn new() -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Self {
-            running: Arc::new(Semaphore::new(READS_PER_CORE * cores)),
-            large: Arc::new(Semaphore::new(cores.max(MIN_LARGE_READS))),
+            read_permits: Arc::new(Semaphore::new(READS_PER_CORE * cores)),
+            large_read_permits: Arc::new(Semaphore::new(cores.max(MIN_LARGE_READS))),
         }
     }
 }
 
-/// The permission for one read. No semaphore is ever closed, so a permit is missing only if it was not needed.
+/// The permits and the memory that one read holds. A field is `None` if the read does not hold that resource.
 #[derive(Debug)]
 pub struct ReadTurn {
-    running: Option<OwnedSemaphorePermit>,
+    read_permit: Option<OwnedSemaphorePermit>,
     /// Allows a response of up to `max_large_bytes`.
-    large: Option<OwnedSemaphorePermit>,
+    large_read_permit: Option<OwnedSemaphorePermit>,
     max_large_bytes: usize,
-    reserved: Option<Reservation>,
+    response_memory: Option<Reservation>,
 }
 
 impl Budget {
-    /// The first turn of a read. It includes a permit for a large read if one is free, which avoids a second read if
-    /// the response turns out large.
+    /// Waits for the permission for a read's first attempt. It includes a permit for a large read if one is free, which
+    /// avoids a second attempt if the response turns out large.
     pub async fn begin_read(&self) -> ReadTurn {
-        let reads = &self.0.reads;
-        let running = Arc::clone(&reads.running).acquire_owned().await.ok();
-        let large = Arc::clone(&reads.large).try_acquire_owned().ok();
+        let reads = &self.shares.reads;
+        let read_permit = Arc::clone(&reads.read_permits).acquire_owned().await.ok();
+        let large_read_permit = Arc::clone(&reads.large_read_permits)
+            .try_acquire_owned()
+            .ok();
         ReadTurn {
-            running,
-            large: large.filter(|_| self.admits_response(LARGE_RESPONSE_BYTES)),
+            read_permit,
+            large_read_permit: large_read_permit
+                .filter(|_| self.admits_response(LARGE_RESPONSE_BYTES)),
             max_large_bytes: self.max_response_bytes(),
-            reserved: None,
+            response_memory: None,
         }
     }
 
-    /// Waits for a turn with memory for a response of `bytes`.
-    pub async fn wait_to_read(&self, bytes: usize) -> ReadTurn {
-        let reads = &self.0.reads;
-        let large = match bytes {
+    /// Waits for the permission to repeat a read, with memory reserved for a response of `bytes`.
+    pub async fn wait_to_repeat_read(&self, bytes: usize) -> ReadTurn {
+        let reads = &self.shares.reads;
+        let large_read_permit = match bytes {
             ..LARGE_RESPONSE_BYTES => None,
-            _ => Arc::clone(&reads.large).acquire_owned().await.ok(),
+            _ => Arc::clone(&reads.large_read_permits)
+                .acquire_owned()
+                .await
+                .ok(),
         };
-        let reserved = match self.share_for(bytes) {
-            Some(share) => Some(share.reserve(bytes, &self.0.clients).await),
+        let response_memory = match self.share_for(bytes) {
+            Some(share) => Some(share.reserve(bytes, &self.shares.clients).await),
             None => None,
         };
         ReadTurn {
-            running: Arc::clone(&reads.running).acquire_owned().await.ok(),
-            large,
+            read_permit: Arc::clone(&reads.read_permits).acquire_owned().await.ok(),
+            large_read_permit,
             max_large_bytes: self.max_response_bytes(),
-            reserved,
+            response_memory,
         }
     }
 
-    /// Ends a turn that produced a response of `bytes`. Returns what must be kept until the response reaches its
-    /// connection, or `None` if the response must be dropped and read again.
+    /// Ends a read that produced a response of `bytes`. Returns a guard to keep until the response reaches its
+    /// connection, or `None` if there is no memory for the response, so that it must be dropped and read again.
     pub fn finish_read(&self, mut turn: ReadTurn, bytes: usize) -> Option<ReadTurn> {
-        turn.running = None;
-        turn.large = turn.large.filter(|_| bytes >= LARGE_RESPONSE_BYTES);
-        (turn.reserved.is_some() || self.admits_response(bytes)).then_some(turn)
+        turn.read_permit = None;
+        // Only a large response keeps its permit for a large read.
+        turn.large_read_permit = turn
+            .large_read_permit
+            .filter(|_| bytes >= LARGE_RESPONSE_BYTES);
+        let has_memory = turn.response_memory.is_some() || self.admits_response(bytes);
+        has_memory.then_some(turn)
     }
 }
 
 impl ReadTurn {
-    /// Whether no later turn allows more.
+    /// Whether this read may already return the largest possible response, so that repeating it would not help.
     pub fn is_large(&self) -> bool {
-        self.large.is_some()
+        self.large_read_permit.is_some()
     }
 
     /// The size at which the read must stop.
     pub fn max_bytes(&self) -> usize {
-        match self.large {
+        match self.large_read_permit {
             Some(_) => self.max_large_bytes,
             None => LARGE_RESPONSE_BYTES,
         }
@@ -106,28 +117,32 @@ mod tests {
     #[tokio::test]
     async fn small_result_releases_large_read_permit() {
         let budget = Budget::new(64 << 20);
-        let mut large = Vec::new();
+        // Begin reads until all permits for large reads are taken.
+        let mut large_turns = Vec::new();
         loop {
             let turn = budget.begin_read().await;
+            // A read without a permit for large reads must stop at this size.
             if turn.max_bytes() == LARGE_RESPONSE_BYTES {
                 break;
             }
-            large.push(turn);
+            large_turns.push(turn);
         }
-        let small = budget.finish_read(large.pop().unwrap(), 100).unwrap();
+        // One of them returns only 100 bytes. That frees its permit, so the next read may use the whole budget.
+        let small_result = budget.finish_read(large_turns.pop().unwrap(), 100).unwrap();
         assert_eq!(budget.begin_read().await.max_bytes(), 64 << 20);
-        drop((small, large));
+        drop((small_result, large_turns));
     }
 
     #[tokio::test]
     async fn read_is_repeated_when_share_is_full() {
         let budget = Budget::new(4 << 20);
-        let unread = budget.0.responses.hold(1 << 20);
+        // One unread MiB fills the share for responses, a quarter of the budget. So the read's result is discarded.
+        let unread = budget.shares.responses.hold(1 << 20);
         let turn = budget.begin_read().await;
         assert!(budget.finish_read(turn, 1 << 20).is_none());
         drop(unread);
-        // The turn's own reservation fills the share.
-        let turn = budget.wait_to_read(1 << 20).await;
+        // The repeated read succeeds, although its own reservation fills the share.
+        let turn = budget.wait_to_repeat_read(1 << 20).await;
         assert!(!budget.admits_response(1 << 20));
         assert!(budget.finish_read(turn, 1 << 20).is_some());
     }

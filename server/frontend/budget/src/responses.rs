@@ -1,4 +1,4 @@
-//! The shares for responses that clients have not read yet.
+//! The parts of the memory budget ("shares") for responses that clients have not read yet.
 //!
 //! While a share is full, new responses wait in order of arrival. Slow clients that read almost nothing meanwhile are
 //! disconnected, so that they do not block others.
@@ -20,18 +20,20 @@ use crate::{
 
 /// One share, with its queue of waiters.
 #[derive(Debug)]
-pub(crate) struct Responses {
+pub(crate) struct ResponseShare {
     max_bytes: usize,
     bytes: AtomicUsize,
-    /// Locked by the first waiter. It holds the current check for slow clients, which the next waiter continues.
-    first_waiter: Mutex<Option<SlowClientCheck>>,
+    /// The waiter at the head of the queue holds this lock. It stores the running check for slow clients, so that the
+    /// next waiter continues that check.
+    head_of_queue: Mutex<Option<SlowClientCheck>>,
+    /// Notified when the share is no longer full.
     freed: Notify,
 }
 
-/// Bytes of a share for responses.
+/// Bytes that count against a share for responses until this is dropped.
 #[derive(Debug)]
 pub struct Reservation {
-    share: Arc<Responses>,
+    share: Arc<ResponseShare>,
     pub(crate) bytes: usize,
 }
 
@@ -41,32 +43,32 @@ impl Budget {
         self.share_for(bytes).is_none_or(|share| !share.is_full())
     }
 
-    /// Reserves `bytes` for a part of a stream, or for a response that is not large. Waits while their share is full.
-    /// `None` if it is not: the response is then counted only when it reaches its connection.
-    pub async fn wait_for_responses(&self, bytes: usize) -> Option<Reservation> {
-        let share = &self.0.responses;
+    /// Waits while the share for ordinary responses is full, then reserves `bytes` in it. Returns `None` at once if the
+    /// share is not full or `bytes` is too small to count: the response is then counted only in its connection.
+    pub async fn wait_for_response_memory(&self, bytes: usize) -> Option<Reservation> {
+        let share = &self.shares.responses;
         if bytes < MIN_COUNTED_BYTES || !share.is_full() {
             return None;
         }
-        Some(share.reserve(bytes, &self.0.clients).await)
+        Some(share.reserve(bytes, &self.shares.clients).await)
     }
 
     /// The share for a response of this size, if it is counted.
-    pub(crate) fn share_for(&self, bytes: usize) -> Option<&Arc<Responses>> {
+    pub(crate) fn share_for(&self, bytes: usize) -> Option<&Arc<ResponseShare>> {
         match bytes {
             ..MIN_COUNTED_BYTES => None,
-            MIN_COUNTED_BYTES..LARGE_RESPONSE_BYTES => Some(&self.0.responses),
-            _ => Some(&self.0.large_responses),
+            MIN_COUNTED_BYTES..LARGE_RESPONSE_BYTES => Some(&self.shares.responses),
+            _ => Some(&self.shares.large_responses),
         }
     }
 }
 
-impl Responses {
+impl ResponseShare {
     pub fn new(max_bytes: usize) -> Arc<Self> {
         Arc::new(Self {
             max_bytes,
             bytes: AtomicUsize::new(0),
-            first_waiter: Mutex::new(None),
+            head_of_queue: Mutex::new(None),
             freed: Notify::new(),
         })
     }
@@ -77,14 +79,16 @@ impl Responses {
 
     /// Waits in order of arrival until the share is not full, then reserves `bytes`.
     pub async fn reserve(self: &Arc<Self>, bytes: usize, clients: &Clients) -> Reservation {
-        let mut check = self.first_waiter.lock().await;
+        let mut slow_client_check = self.head_of_queue.lock().await;
         while self.is_full() {
-            let deadline = check.get_or_insert_with(|| clients.begin_check()).deadline;
-            // `Notify` stores a permit, so a release since the check above is not missed.
+            let deadline = slow_client_check
+                .get_or_insert_with(|| clients.begin_slow_client_check())
+                .deadline;
+            // `Notify` stores a permit, so a release after the call of `is_full` is not missed.
             if timeout_at(deadline, self.freed.notified()).await.is_err()
-                && let Some(check) = check.take()
+                && let Some(expired_check) = slow_client_check.take()
             {
-                check.finish();
+                expired_check.disconnect_slow_clients();
             }
         }
         self.hold(bytes)
@@ -102,8 +106,9 @@ impl Responses {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let before = self.share.bytes.fetch_sub(self.bytes, Relaxed);
-        if before >= self.share.max_bytes && !self.share.is_full() {
+        let previous_bytes = self.share.bytes.fetch_sub(self.bytes, Relaxed);
+        let was_full = previous_bytes >= self.share.max_bytes;
+        if was_full && !self.share.is_full() {
             self.share.freed.notify_one();
         }
     }
@@ -118,28 +123,38 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn waiters_get_the_share_in_order() {
         const SHARE: usize = 1 << 20;
+        // Ordinary responses get a quarter of the budget.
         let budget = Budget::new(4 * SHARE as u64);
-        assert!(budget.wait_for_responses(SHARE).await.is_none());
-        let first = budget.0.responses.hold(SHARE);
+        assert!(budget.wait_for_response_memory(SHARE).await.is_none());
+        // Fill that share. Small responses are not counted, and large ones have their own share.
+        let initial_reservation = budget.shares.responses.hold(SHARE);
         assert!(!budget.admits_response(MIN_COUNTED_BYTES));
         assert!(budget.admits_response(MIN_COUNTED_BYTES - 1));
         assert!(budget.admits_response(LARGE_RESPONSE_BYTES));
-        let (done, mut order) = tokio::sync::mpsc::unbounded_channel();
-        for n in 0..3 {
-            let done = done.clone();
+        // Queue three waiters that each need the whole share.
+        let (granted_sender, mut granted_receiver) = tokio::sync::mpsc::unbounded_channel();
+        for waiter in 0..3 {
+            let granted_sender = granted_sender.clone();
             let budget = budget.clone();
-            tokio::spawn(async move { done.send((n, budget.wait_for_responses(SHARE).await)) });
+            tokio::spawn(async move {
+                granted_sender.send((waiter, budget.wait_for_response_memory(SHARE).await))
+            });
             tokio::task::yield_now().await;
         }
-        assert!(order.try_recv().is_err());
-        drop(first);
+        assert!(granted_receiver.try_recv().is_err());
+        // They get it one at a time, in order of arrival.
+        drop(initial_reservation);
         for expected in 0..3 {
-            let (n, held) = order.recv().await.unwrap();
-            assert_eq!(n, expected);
+            let (waiter, reservation) = granted_receiver.recv().await.unwrap();
+            assert_eq!(waiter, expected);
+            // However long this waiter keeps the memory, the next one does not get it.
             tokio::time::sleep(Duration::from_secs(60)).await;
-            assert!(order.try_recv().is_err(), "{n} holds it all");
-            drop(held);
+            assert!(
+                granted_receiver.try_recv().is_err(),
+                "{waiter} holds it all"
+            );
+            drop(reservation);
         }
-        assert_eq!(budget.0.responses.bytes.load(Relaxed), 0);
+        assert_eq!(budget.shares.responses.bytes.load(Relaxed), 0);
     }
 }

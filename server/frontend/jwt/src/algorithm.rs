@@ -32,7 +32,7 @@ pub struct Algorithm {
     pub(crate) method: Method,
 }
 
-/// How aws-lc verifies and signs.
+/// The aws-lc parameters of an algorithm: for RSA and ECDSA, first those to verify, then those to sign.
 #[derive(Clone, Copy)]
 pub(crate) enum Method {
     Hmac(hmac::Algorithm),
@@ -45,13 +45,13 @@ pub(crate) enum Method {
 }
 
 impl Algorithm {
-    /// The algorithm with this name, such as `RS256`. There is none for `none`.
+    /// The algorithm with this name, such as `RS256`. The unsigned algorithm `none` is not supported.
     pub fn from_name(name: &str) -> Option<Self> {
         use KeyType::{Ed25519, P256, P384, P521, Rsa, Secret};
         use signature as s;
 
         #[rustfmt::skip]
-        let all = [
+        let supported = [
             ("HS256", Secret, Method::Hmac(hmac::HMAC_SHA256)),
             ("HS384", Secret, Method::Hmac(hmac::HMAC_SHA384)),
             ("HS512", Secret, Method::Hmac(hmac::HMAC_SHA512)),
@@ -66,7 +66,7 @@ impl Algorithm {
             ("ES512", P521, Method::Ecdsa(&s::ECDSA_P521_SHA512_FIXED, &s::ECDSA_P521_SHA512_FIXED_SIGNING)),
             ("EdDSA", Ed25519, Method::EdDsa),
         ];
-        let (name, key_type, method) = all.into_iter().find(|(known, ..)| *known == name)?;
+        let (name, key_type, method) = supported.into_iter().find(|(known, ..)| *known == name)?;
         Some(Self {
             name,
             key_type,

@@ -1,4 +1,4 @@
-//! Keys, each bound to one algorithm. So the header of a token never chooses how its signature is checked.
+//! Each key is bound to one algorithm, so the header of a token never chooses how its signature is checked.
 
 use aws_lc_rs::{
     hmac,
@@ -15,10 +15,10 @@ use crate::{Algorithm, Token, algorithm::Method};
 /// The shortest RSA key that is secure.
 const MIN_RSA_BYTES: usize = 2048 / 8;
 
-/// Why bytes are no private key.
+/// Why bytes cannot be used as a private key.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
-    /// They are no key at all, or one of another type.
+    /// The bytes are not a key, or a key of another type.
     #[error("it is no private key for this sign-method")]
     WrongType,
     /// The key is not secure.
@@ -28,7 +28,7 @@ pub enum KeyError {
 
 /// A public key, before it is bound to an algorithm.
 pub enum PublicKey {
-    /// DER, or the bare point of a curve.
+    /// A key in DER, or the raw bytes of a point on an elliptic curve.
     Encoded(Vec<u8>),
     /// The numbers of an RSA key, big-endian and without leading zeros.
     Rsa {
@@ -40,15 +40,16 @@ pub enum PublicKey {
 }
 
 /// A key that checks the signatures of one algorithm.
-pub struct VerifyingKey(Verifying);
+pub struct VerifyingKey(Verifier);
 
-enum Verifying {
+enum Verifier {
     Secret(Box<hmac::Key>),
     Public(ParsedPublicKey),
 }
 
 impl VerifyingKey {
-    /// `None` if the key does not suit the algorithm. A public key never serves as a shared secret.
+    /// Binds a public key to an algorithm. `None` if they do not match. HMAC never matches, because a public key must
+    /// not serve as a shared secret.
     pub fn new(algorithm: Algorithm, key: &PublicKey) -> Option<Self> {
         let parsed = match (algorithm.method, key) {
             (Method::Rsa(parameters, _), PublicKey::Rsa { modulus, exponent }) => {
@@ -70,18 +71,18 @@ impl VerifyingKey {
                 ParsedPublicKey::new(&ED25519, bytes).ok()
             }
         };
-        parsed.map(|key| Self(Verifying::Public(key)))
+        parsed.map(|key| Self(Verifier::Public(key)))
     }
 
-    /// Whether the signature of the token is this key's.
+    /// Whether the token has a valid signature by this key.
     pub fn has_signed(&self, token: &Token<'_>) -> bool {
         let Ok(signature) = URL_SAFE_NO_PAD.decode(token.signature) else {
             return false;
         };
-        let message = token.signed.as_bytes();
+        let message = token.signing_input.as_bytes();
         match &self.0 {
-            Verifying::Secret(key) => hmac::verify(key, message, &signature).is_ok(),
-            Verifying::Public(key) => key.verify_sig(message, &signature).is_ok(),
+            Verifier::Secret(key) => hmac::verify(key, message, &signature).is_ok(),
+            Verifier::Public(key) => key.verify_sig(message, &signature).is_ok(),
         }
     }
 }
@@ -89,10 +90,10 @@ impl VerifyingKey {
 /// A key that signs tokens with one algorithm.
 pub struct SigningKey {
     algorithm: Algorithm,
-    key: Signing,
+    key: Signer,
 }
 
-enum Signing {
+enum Signer {
     Secret(Box<hmac::Key>),
     Rsa(RsaKeyPair, &'static dyn RsaEncoding),
     Ecdsa(EcdsaKeyPair),
@@ -100,26 +101,26 @@ enum Signing {
 }
 
 impl SigningKey {
-    /// Takes a shared secret as it is, or a private key as DER.
+    /// Creates a key from a shared secret for HMAC, or from a private key in DER for all other algorithms.
     ///
     /// # Errors
-    /// The bytes are no secure key for the algorithm.
+    /// The bytes are not a key for the algorithm, or the key is too short.
     pub fn new(algorithm: Algorithm, bytes: &[u8]) -> Result<Self, KeyError> {
         let key = match algorithm.method {
-            Method::Hmac(digest) => Ok(Signing::Secret(Box::new(hmac::Key::new(digest, bytes)))),
+            Method::Hmac(digest) => Ok(Signer::Secret(Box::new(hmac::Key::new(digest, bytes)))),
             Method::Rsa(_, padding) => RsaKeyPair::from_der(bytes)
                 .or_else(|_| RsaKeyPair::from_pkcs8(bytes))
-                .map(|key| Signing::Rsa(key, padding)),
+                .map(|key| Signer::Rsa(key, padding)),
             Method::Ecdsa(_, curve) => EcdsaKeyPair::from_private_key_der(curve, bytes)
                 .or_else(|_| EcdsaKeyPair::from_pkcs8(curve, bytes))
-                .map(Signing::Ecdsa),
-            // Key files from other programs contain no public key.
-            Method::EdDsa => Ed25519KeyPair::from_pkcs8_maybe_unchecked(bytes).map(Signing::EdDsa),
+                .map(Signer::Ecdsa),
+            // The "maybe unchecked" parser accepts PKCS#8 without a public key, which other programs write.
+            Method::EdDsa => Ed25519KeyPair::from_pkcs8_maybe_unchecked(bytes).map(Signer::EdDsa),
         };
 
         match key {
             Err(_) => Err(KeyError::WrongType),
-            Ok(Signing::Rsa(key, _)) if key.public_modulus_len() < MIN_RSA_BYTES => {
+            Ok(Signer::Rsa(key, _)) if key.public_modulus_len() < MIN_RSA_BYTES => {
                 Err(KeyError::TooShort)
             }
             Ok(key) => Ok(Self { algorithm, key }),
@@ -129,36 +130,41 @@ impl SigningKey {
     /// The key that checks this key's signatures.
     pub fn verifying_key(&self) -> Option<VerifyingKey> {
         let public = match &self.key {
-            Signing::Secret(key) => return Some(VerifyingKey(Verifying::Secret(key.clone()))),
-            Signing::Rsa(key, _) => key.public_key().as_ref(),
-            Signing::Ecdsa(key) => key.public_key().as_ref(),
-            Signing::EdDsa(key) => key.public_key().as_ref(),
+            Signer::Secret(key) => {
+                return Some(VerifyingKey(Verifier::Secret(key.clone())));
+            }
+            Signer::Rsa(key, _) => key.public_key().as_ref(),
+            Signer::Ecdsa(key) => key.public_key().as_ref(),
+            Signer::EdDsa(key) => key.public_key().as_ref(),
         };
         VerifyingKey::new(self.algorithm, &PublicKey::Encoded(public.to_vec()))
     }
 
-    /// A token with these claims, which are JSON, and etcd's header. `None` if aws-lc fails.
+    /// Signs a token with these JSON claims and the header that etcd uses. Returns `None` if aws-lc fails.
     pub fn sign(&self, claims: impl AsRef<[u8]>) -> Option<String> {
         let header = format!(r#"{{"alg":"{}","typ":"JWT"}}"#, self.algorithm);
-        let signed = format!(
+        let signing_input = format!(
             "{}.{}",
             URL_SAFE_NO_PAD.encode(header),
             URL_SAFE_NO_PAD.encode(claims)
         );
 
-        let message = signed.as_bytes();
+        let message = signing_input.as_bytes();
         let random = SystemRandom::new();
         let signature = match &self.key {
-            Signing::Secret(key) => hmac::sign(key, message).as_ref().to_vec(),
-            Signing::Rsa(key, padding) => {
+            Signer::Secret(key) => hmac::sign(key, message).as_ref().to_vec(),
+            Signer::Rsa(key, padding) => {
                 let mut signature = vec![0; key.public_modulus_len()];
                 key.sign(*padding, &random, message, &mut signature).ok()?;
                 signature
             }
-            Signing::Ecdsa(key) => key.sign(&random, message).ok()?.as_ref().to_vec(),
-            Signing::EdDsa(key) => key.sign(message).as_ref().to_vec(),
+            Signer::Ecdsa(key) => key.sign(&random, message).ok()?.as_ref().to_vec(),
+            Signer::EdDsa(key) => key.sign(message).as_ref().to_vec(),
         };
-        Some(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
+        Some(format!(
+            "{signing_input}.{}",
+            URL_SAFE_NO_PAD.encode(signature)
+        ))
     }
 }
 
@@ -182,21 +188,24 @@ mod tests {
             let token = Token::parse(&text).unwrap();
 
             let secret = jsonwebtoken::EncodingKey::from_secret(b"secret").unwrap();
-            let expected =
-                jsonwebtoken::crypto::sign(token.signed.as_bytes(), &secret, name.parse().unwrap());
+            let expected = jsonwebtoken::crypto::sign(
+                token.signing_input.as_bytes(),
+                &secret,
+                name.parse().unwrap(),
+            );
             assert_eq!(token.signature, expected.unwrap(), "{name}");
         }
     }
 
     #[test]
     fn signature_holds_only_for_its_key_and_algorithm() {
-        let key = |name, secret: &str| {
+        let signing_key = |name, secret: &str| {
             SigningKey::new(Algorithm::from_name(name).unwrap(), secret.as_bytes()).unwrap()
         };
-        let text = key("HS256", "one").sign("{}").unwrap();
+        let text = signing_key("HS256", "one").sign("{}").unwrap();
         let token = Token::parse(&text).unwrap();
         let has_signed = |name, secret| {
-            key(name, secret)
+            signing_key(name, secret)
                 .verifying_key()
                 .unwrap()
                 .has_signed(&token)

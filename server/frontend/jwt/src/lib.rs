@@ -1,7 +1,7 @@
-//! JSON Web Tokens, for etcd's `--auth-token=jwt` and for OIDC. The cryptography is aws-lc's. The usual crate for tokens
-//! lacks ES512, which both need.
+//! JSON Web Tokens, for etcd's `--auth-token=jwt` and for OIDC. Both need ES512, which the `jsonwebtoken` crate lacks.
+//! The cryptography is aws-lc's.
 //!
-//! Owns: the parts of a token, the algorithms of RFC 7518, and the one check of a signature.
+//! Owns: the parts of a token, the algorithms of RFC 7518, and the verification of signatures.
 //!
 //! Must never know: what claims mean, or where keys come from.
 //!

@@ -6,18 +6,18 @@ use serde_json::Value;
 /// A token that is parsed and not yet trusted. See [`crate::VerifyingKey::has_signed`].
 pub struct Token<'a> {
     /// The header and the claims, as they were signed.
-    pub(crate) signed: &'a str,
+    pub(crate) signing_input: &'a str,
     pub(crate) signature: &'a str,
-    /// A JSON object.
+    /// The decoded header, a JSON object.
     pub header: Value,
-    /// A JSON object.
+    /// The decoded claims, a JSON object.
     pub claims: Value,
 }
 
-/// Why a text is no token.
+/// Why a string is not a token.
 #[derive(Debug, thiserror::Error)]
 pub enum Malformed {
-    /// It has more or fewer than two dots.
+    /// It does not have exactly three parts, separated by dots.
     #[error("it is not a signed JWT, which has three parts")]
     Parts,
     /// A part cannot be decoded.
@@ -31,14 +31,14 @@ impl<'a> Token<'a> {
     /// # Errors
     /// The text does not have the form of a signed JWT.
     pub fn parse(text: &'a str) -> Result<Self, Malformed> {
-        let (signed, signature) = text.rsplit_once('.').ok_or(Malformed::Parts)?;
-        let (header, claims) = signed.split_once('.').ok_or(Malformed::Parts)?;
+        let (signing_input, signature) = text.rsplit_once('.').ok_or(Malformed::Parts)?;
+        let (header, claims) = signing_input.split_once('.').ok_or(Malformed::Parts)?;
         if claims.contains('.') {
             return Err(Malformed::Parts);
         }
 
         Ok(Self {
-            signed,
+            signing_input,
             signature,
             header: decode_object(header).ok_or(Malformed::Encoding)?,
             claims: decode_object(claims).ok_or(Malformed::Encoding)?,

@@ -1,4 +1,4 @@
-//! What one client or prefix uses, and its limits.
+//! An account holds the limits and the usage of one client or one key prefix.
 
 use std::{
     fmt,
@@ -13,16 +13,16 @@ use std::{
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Semaphore, time::Instant};
 
-use crate::{Reason, Refusal, Rule, Stored, bucket::Bucket, stored::CountedPrefix};
+use crate::{Reason, Refusal, Rule, StorageUsage, bucket::Bucket, stored::TrackedPrefix};
 
 /// The client or prefix that the account belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Subject {
     /// An etcd user, or the common name of a certificate.
     User(Arc<str>),
-    /// A client without a name. `None` on a unix socket.
+    /// A client without a user name, identified by its IP address. `None` on a unix socket.
     Address(Option<IpAddr>),
-    /// The clients beyond [`crate::MAX_ACCOUNTS`].
+    /// All clients beyond [`crate::MAX_ACCOUNTS`], which share one account.
     Others,
     /// All calls that use keys with this prefix.
     Prefix(Arc<str>),
@@ -60,23 +60,23 @@ impl fmt::Display for Subject {
 pub struct Usage {
     /// The client or prefix that the account belongs to.
     pub subject: Subject,
-    /// Its limits.
+    /// The account's limits.
     pub rule: Rule,
     /// Requests that were admitted.
     pub requests: u64,
-    /// Those of them that had to wait.
+    /// Admitted requests that had to wait.
     pub delayed: u64,
     /// Requests that were refused.
     pub refused: u64,
     /// Bytes of requests, responses and events.
     pub bytes: u64,
-    /// Short requests that run now.
+    /// Requests that are running, not counting streams and locks.
     pub running: u64,
     /// Watchers that exist now.
     pub watches: u64,
-    /// Leases that exist now, of those that were granted through this member.
+    /// Existing leases that were granted through this member.
     pub leases: u64,
-    /// Bytes of its keys, if they are limited and counted.
+    /// Bytes stored under the account's prefix; `None` without a storage limit, or until they are counted.
     pub stored_bytes: Option<u64>,
 }
 
@@ -90,24 +90,26 @@ pub struct Account {
 /// The limit on the bytes under a prefix.
 #[derive(Clone)]
 pub(crate) struct StorageLimit {
-    pub prefix: CountedPrefix,
+    pub prefix: TrackedPrefix,
     pub bytes: u64,
 }
 
+/// An account's rule, the state that enforces it, and the counters for [`Usage`].
 #[derive(Default)]
 pub(crate) struct State {
     pub rule: Rule,
-    pub request_rate: Option<Bucket>,
-    pub byte_rate: Option<Bucket>,
+    pub request_bucket: Option<Bucket>,
+    pub byte_bucket: Option<Bucket>,
     pub concurrency: Option<Arc<Semaphore>>,
     pub storage_limit: Option<StorageLimit>,
-    /// The cost of the calls that wait.
+    /// The estimated memory of the account's waiting calls.
     pub waiting_bytes: usize,
-    /// A moving average of its responses.
-    pub response_bytes: usize,
-    /// A moving average of how long its writes run.
-    pub write_time: Duration,
-    pub called_at: Option<Instant>,
+    /// A moving average of the size of the account's responses.
+    pub average_response_bytes: usize,
+    /// A moving average of the duration of the account's writes.
+    pub average_write_time: Duration,
+    pub last_called_at: Option<Instant>,
+    /// This and the next three counters are totals. `running`, `watches` and `leases` are current numbers.
     pub requests: u64,
     pub delayed: u64,
     pub refused: u64,
@@ -121,7 +123,7 @@ impl Account {
     pub(crate) fn new(subject: Subject) -> Arc<Self> {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         let state = State {
-            called_at: Some(Instant::now()),
+            last_called_at: Some(Instant::now()),
             ..State::default()
         };
         Arc::new(Self {
@@ -140,14 +142,18 @@ impl Account {
         self.state.lock()
     }
 
+    /// Applies new limits. The token buckets keep their tokens or their debt.
     pub(crate) fn set_rule(&self, rule: Rule, storage_limit: Option<StorageLimit>) {
         let mut state = self.lock();
-        let old_request_rate = state.request_rate;
-        let old_byte_rate = state.byte_rate;
-        let rate = rule.requests_per_second;
-        state.request_rate = rate.map(|rate| Bucket::new(rate, rule.burst(), old_request_rate));
-        let rate = rule.bytes_per_second.map(|rate| rate.0 as f64);
-        state.byte_rate = rate.map(|rate| Bucket::new(rate, rate, old_byte_rate));
+        let old_request_bucket = state.request_bucket;
+        let old_byte_bucket = state.byte_bucket;
+        state.request_bucket = rule
+            .requests_per_second
+            .map(|per_second| Bucket::new(per_second, rule.burst(), old_request_bucket));
+        // The bucket for bytes holds one second's worth.
+        let bytes_per_second = rule.bytes_per_second.map(|size| size.0 as f64);
+        state.byte_bucket =
+            bytes_per_second.map(|per_second| Bucket::new(per_second, per_second, old_byte_bucket));
         if rule.concurrent_requests != state.rule.concurrent_requests {
             // Calls that run or wait finish under the old limit.
             let permits = rule.concurrent_requests;
@@ -158,11 +164,11 @@ impl Account {
     }
 
     pub(crate) fn idle_for(&self) -> Duration {
-        let called_at = self.lock().called_at;
-        called_at.map_or(Duration::MAX, |called_at| called_at.elapsed())
+        let last_called_at = self.lock().last_called_at;
+        last_called_at.map_or(Duration::MAX, |last_called_at| last_called_at.elapsed())
     }
 
-    pub(crate) fn usage(&self, stored: &Stored) -> Usage {
+    pub(crate) fn usage(&self, storage_usage: &StorageUsage) -> Usage {
         let state = self.lock();
         let storage_limit = state.storage_limit.as_ref();
         Usage {
@@ -176,7 +182,7 @@ impl Account {
             watches: state.watches,
             leases: state.leases,
             stored_bytes: storage_limit
-                .and_then(|storage_limit| stored.bytes(&storage_limit.prefix)),
+                .and_then(|storage_limit| storage_usage.bytes(&storage_limit.prefix)),
         }
     }
 
@@ -184,18 +190,19 @@ impl Account {
     pub fn count_sent(&self, bytes: usize) {
         let mut state = self.lock();
         state.bytes += bytes as u64;
-        if let Some(bucket) = &mut state.byte_rate {
+        if let Some(bucket) = &mut state.byte_bucket {
             bucket.take(bytes as f64, Instant::now());
         }
     }
 
-    /// Waits until a stream may send again. Cancel-safe.
+    /// Waits until the account's byte bucket is out of debt, so that a stream may send again. Cancel-safe.
     pub async fn wait_to_send(&self) {
-        /// A limit that is raised meanwhile applies after this time.
+        /// A long wait is checked again at this interval, in case the limit was raised.
         const RECHECK: Duration = Duration::from_secs(1);
         loop {
-            let bucket = self.lock().byte_rate;
-            match bucket.map(|mut bucket| bucket.wait_for(0.0, Instant::now())) {
+            let bucket = self.lock().byte_bucket;
+            // Waiting for zero tokens means waiting until the debt is repaid.
+            match bucket.map(|mut bucket| bucket.time_until_available(0.0, Instant::now())) {
                 None | Some(Duration::ZERO) => return,
                 Some(wait) if wait <= RECHECK => return tokio::time::sleep(wait).await,
                 Some(_) => tokio::time::sleep(RECHECK).await,
@@ -206,35 +213,36 @@ impl Account {
     /// Counts a watcher until the result is dropped.
     ///
     /// # Errors
-    /// It has its maximum number of watchers.
-    pub fn hold_watch(self: &Arc<Self>) -> Result<Held, Refusal> {
+    /// The account already has its maximum number of watchers.
+    pub fn hold_watch(self: &Arc<Self>) -> Result<LimitSlot, Refusal> {
         self.hold(Resource::Watch)
     }
 
     /// Counts a lease until the result is dropped.
     ///
     /// # Errors
-    /// It has its maximum number of leases.
-    pub fn hold_lease(self: &Arc<Self>) -> Result<Held, Refusal> {
+    /// The account already has its maximum number of leases.
+    pub fn hold_lease(self: &Arc<Self>) -> Result<LimitSlot, Refusal> {
         self.hold(Resource::Lease)
     }
 
-    fn hold(self: &Arc<Self>, resource: Resource) -> Result<Held, Refusal> {
+    fn hold(self: &Arc<Self>, resource: Resource) -> Result<LimitSlot, Refusal> {
         let mut state = self.lock();
-        let (limit, reason): (_, fn(u64) -> Reason) = match resource {
+        let (limit, to_reason): (_, fn(u64) -> Reason) = match resource {
             Resource::Watch => (state.rule.watches, Reason::Watches),
             Resource::Lease => (state.rule.leases, Reason::Leases),
         };
-        let count = resource.count(&mut state);
-        if let Some(limit) = limit.filter(|limit| *count >= *limit) {
+        let counter = resource.counter(&mut state);
+        if let Some(limit) = limit.filter(|limit| *counter >= *limit) {
+            // `refuse` takes the lock itself.
             drop(state);
-            return Err(self.refuse(reason(limit), None));
+            return Err(self.refuse(to_reason(limit), None));
         }
-        *count += 1;
-        Ok(Held(Arc::clone(self), resource))
+        *counter += 1;
+        Ok(LimitSlot(Arc::clone(self), resource))
     }
 
-    /// Counts a refusal.
+    /// Counts and builds a refusal. `retry_after` is `None` if waiting does not help.
     pub(crate) fn refuse(&self, reason: Reason, retry_after: Option<Duration>) -> Refusal {
         self.lock().refused += 1;
         Refusal {
@@ -252,7 +260,7 @@ enum Resource {
 }
 
 impl Resource {
-    fn count(self, state: &mut State) -> &mut u64 {
+    fn counter(self, state: &mut State) -> &mut u64 {
         match self {
             Self::Watch => &mut state.watches,
             Self::Lease => &mut state.leases,
@@ -260,11 +268,12 @@ impl Resource {
     }
 }
 
-/// A watcher or a lease that an account has.
-pub struct Held(Arc<Account>, Resource);
+/// Counts one watcher or lease toward an account's limit until it is dropped.
+pub struct LimitSlot(Arc<Account>, Resource);
 
-impl Drop for Held {
+impl Drop for LimitSlot {
     fn drop(&mut self) {
-        *self.1.count(&mut self.0.lock()) -= 1;
+        let Self(account, resource) = self;
+        *resource.counter(&mut account.lock()) -= 1;
     }
 }

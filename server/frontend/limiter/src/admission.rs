@@ -8,73 +8,80 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout_at},
 };
 
-use crate::{Account, Growth, Limiter, Subject, shares::Seat, stored::Reserved};
+use crate::{
+    Account, AddedBytesFn, Limiter, Subject, shares::SeatTicket, stored::StorageReservation,
+};
 
-/// Maximum cost of the waiting calls of one client. Further calls that must wait are refused at once.
+/// Maximum estimated memory of one client's waiting calls. Further calls that would wait are refused at once.
 const MAX_WAITING_BYTES: usize = 16 << 20;
-/// What a waiting call costs besides its request. So about 4000 small calls can wait.
-const CALL_BYTES: usize = 4 << 10;
-/// A call takes one seat, and another one for each of this many bytes of its request and its expected response.
+/// Estimated memory of a waiting call besides its request. So about 4000 small calls can wait.
+const WAITING_CALL_OVERHEAD_BYTES: usize = 4 << 10;
+/// A seat is the unit of the fair share of the server. A call takes one seat, and another one for each of this many
+/// bytes of its request and its expected response.
 const BYTES_PER_SEAT: usize = 16 << 10;
-/// Or for each of this many keys that it goes through, if that is more.
+/// A call takes another seat for each of this many scanned keys, if that gives more seats than its bytes do.
 const KEYS_PER_SEAT: u64 = 256;
-/// And another one for each of this many operations of a transaction.
+/// A transaction takes another seat for each of this many operations.
 const OPERATIONS_PER_SEAT: usize = 4;
-/// A write that is faster than this takes more seats, in proportion. A slow write mostly waits for disks and other
-/// members, and many can share that wait. A fast one is mostly work, and 32 of them would keep the processors busy.
+/// A write that is faster than this takes proportionally more seats. Fast writes mostly use the CPU, so 32 of them at
+/// once would saturate it. Slow writes mostly wait for disks and other members, so many can run at once.
 const SLOW_WRITE: Duration = Duration::from_millis(4);
-/// So with the default seats, at least four small writes share a sync.
+/// Maximum seats that a write takes for being fast. With the default 32 seats, four writes can still run at once and
+/// share an fsync.
 const MAX_WRITE_SEATS: u64 = 8;
-/// A refusal for a rate is held back this long. A client that retries at once then costs little.
+/// A refusal by a rate limit is delayed this long, so that a client that retries at once causes little load.
 const REFUSAL_DELAY: Duration = Duration::from_secs(1);
-/// The time to wait after a refusal that no rate caused.
+/// The retry delay that is suggested after a refusal by a limit other than a rate.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// The part of its timeout that a call may wait. It needs time to run, and a refusal must arrive in time.
-const MAX_WAIT_SHARE: f64 = 0.8;
-/// The weight of the newest call in a moving average is one in this many.
+/// The fraction of its timeout that a call may wait. The rest is left for running it, or for delivering a refusal.
+const MAX_WAIT_FRACTION: f64 = 0.8;
+/// In a moving average, the newest call has the weight `1 / AVERAGE_WINDOW`.
 const AVERAGE_WINDOW: u32 = 8;
 
-/// What a call needs.
-pub struct Demand<'a> {
-    /// The caller.
+/// The facts about a call that decide whether and when it is admitted.
+pub struct AdmissionRequest<'a> {
+    /// The caller's account.
     pub client: Arc<Account>,
-    /// The result of [`Limiter::prefixes`].
+    /// The accounts of the prefixes that the call uses, from [`Limiter::prefix_accounts`].
     pub prefixes: Vec<Arc<Account>>,
-    /// The size of its request.
+    /// The size of the request.
     pub bytes: usize,
-    /// The number of its operations on keys.
+    /// The number of the call's operations on keys.
     pub operations: usize,
-    /// How many keys of ranges it goes through, at most.
+    /// An upper bound of the number of keys that the call scans.
     pub scanned_keys: u64,
-    /// Whether it ends as soon as the server can answer. Other calls, such as locks and streams, count only for rates.
-    pub is_short: bool,
-    /// Whether it goes through the log.
+    /// Whether the call counts toward concurrency limits and the fair share. Locks and streams do not, as they run
+    /// long.
+    pub is_concurrency_limited: bool,
+    /// Whether the call goes through the raft log.
     pub is_write: bool,
-    /// When the client gives up.
+    /// The client's deadline.
     pub deadline: Option<Instant>,
-    /// What it can add to the keys under a prefix. It is called only for prefixes that have a limit.
-    pub growth: Growth<'a>,
+    /// Returns the bytes that the call can add under a prefix. It is called only for prefixes with a storage limit.
+    pub added_bytes_under: AddedBytesFn<'a>,
 }
 
-impl Demand<'_> {
+impl AdmissionRequest<'_> {
     /// The caller's account, and then those of the prefixes.
     fn accounts(&self) -> impl Iterator<Item = &Arc<Account>> {
         once(&self.client).chain(&self.prefixes)
     }
 
-    /// Its seats, if request and response have `bytes` together, and the client's writes take `write_time`.
-    fn seats(&self, bytes: usize, write_time: Duration) -> u32 {
-        let for_size = (self.scanned_keys / KEYS_PER_SEAT).max((bytes / BYTES_PER_SEAT) as u64);
-        let mut seats = 1 + for_size + (self.operations / OPERATIONS_PER_SEAT) as u64;
+    /// The fair-share seats that the call needs. `bytes` is the size of its request and its expected response, and
+    /// `average_write_time` is the average duration of the client's writes.
+    fn seats(&self, bytes: usize, average_write_time: Duration) -> u32 {
+        let seats_for_size =
+            (self.scanned_keys / KEYS_PER_SEAT).max((bytes / BYTES_PER_SEAT) as u64);
+        let mut seats = 1 + seats_for_size + (self.operations / OPERATIONS_PER_SEAT) as u64;
         if self.is_write {
-            let for_speed = SLOW_WRITE.div_duration_f64(write_time).ceil() as u64;
-            seats = seats.max(for_speed.min(MAX_WRITE_SEATS));
+            let seats_for_speed = SLOW_WRITE.div_duration_f64(average_write_time).ceil() as u64;
+            seats = seats.max(seats_for_speed.min(MAX_WRITE_SEATS));
         }
         u32::try_from(seats).unwrap_or(u32::MAX)
     }
 }
 
-/// The limit that refused a call.
+/// The limit that refused a call. The names in backticks are the fields of the limits file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reason {
     /// `requestsPerSecond`.
@@ -84,32 +91,32 @@ pub enum Reason {
     /// `concurrentRequests`.
     Concurrency,
     /// `fairShare`.
-    Share,
+    FairShare,
     /// Too many calls of the client wait already.
-    Waiting,
+    TooManyWaiting,
     /// `watches`, with the limit.
     Watches(u64),
     /// `leases`, with the limit.
     Leases(u64),
     /// `storedBytes`.
-    Stored {
+    StoredBytes {
         /// The prefix of the keys.
         prefix: String,
-        /// What they take now, with the writes that are on their way.
+        /// The bytes that the keys take, including those reserved by running writes.
         used: u64,
         /// The limit.
         limit: u64,
     },
 }
 
-/// Why a call is refused. It has had no effect.
+/// Why a call is refused. A refused call has had no effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     /// The account that is at its limit.
     pub subject: Subject,
     /// The limit.
     pub reason: Reason,
-    /// When the same call can pass. `None` if waiting does not help.
+    /// How long until a retry can succeed. `None` if waiting does not help.
     pub retry_after: Option<Duration>,
 }
 
@@ -120,8 +127,8 @@ impl fmt::Display for Refusal {
             Reason::Requests => write!(f, "is above its limit requestsPerSecond"),
             Reason::Bytes => write!(f, "is above its limit bytesPerSecond"),
             Reason::Concurrency => write!(f, "is at its limit concurrentRequests"),
-            Reason::Share => write!(f, "uses its whole share of a busy server"),
-            Reason::Waiting => write!(f, "has too many requests that wait for its limits"),
+            Reason::FairShare => write!(f, "uses its whole share of a busy server"),
+            Reason::TooManyWaiting => write!(f, "has too many requests that wait for its limits"),
             Reason::Watches(limit) => write!(
                 f,
                 "is at its limit of {limit} watches: cancel one, or watch a prefix instead of many keys"
@@ -130,7 +137,7 @@ impl fmt::Display for Refusal {
                 f,
                 "is at its limit of {limit} leases: revoke one, or attach several keys to one lease"
             ),
-            Reason::Stored {
+            Reason::StoredBytes {
                 prefix,
                 used,
                 limit,
@@ -147,14 +154,14 @@ impl fmt::Display for Refusal {
 pub struct Permit {
     client: Arc<Account>,
     prefixes: Vec<Arc<Account>>,
-    is_short: bool,
+    is_concurrency_limited: bool,
     /// The size of the response that the accounts were charged for.
     expected_bytes: usize,
-    /// When it was admitted, if it is a short write.
+    /// When the call was admitted, if it is a write that counts toward concurrency limits.
     write_began: Option<Instant>,
-    _permits: Vec<OwnedSemaphorePermit>,
-    _seat: Option<Seat>,
-    _reserved: Vec<Reserved>,
+    _concurrency_permits: Vec<OwnedSemaphorePermit>,
+    _fair_share_seats: Option<SeatTicket>,
+    _storage_reservations: Vec<StorageReservation>,
 }
 
 impl Permit {
@@ -163,22 +170,25 @@ impl Permit {
         once(&self.client).chain(&self.prefixes)
     }
 
-    /// Ends the call with a response of this size.
+    /// Ends the call: charges the response's actual size, and updates the moving averages of each account.
     pub fn finish(self, response_bytes: usize) {
         let now = Instant::now();
         for account in self.accounts() {
             let mut state = account.lock();
             state.bytes += response_bytes as u64;
-            if self.is_short {
-                let decayed = state.response_bytes - state.response_bytes / AVERAGE_WINDOW as usize;
-                state.response_bytes = decayed + response_bytes / AVERAGE_WINDOW as usize;
+            if self.is_concurrency_limited {
+                let decayed = state.average_response_bytes
+                    - state.average_response_bytes / AVERAGE_WINDOW as usize;
+                state.average_response_bytes = decayed + response_bytes / AVERAGE_WINDOW as usize;
             }
             if let Some(began) = self.write_began {
-                let decayed = state.write_time - state.write_time / AVERAGE_WINDOW;
-                // One stall must not make the next hundred writes look slow.
-                state.write_time = decayed + (now - began).min(2 * SLOW_WRITE) / AVERAGE_WINDOW;
+                let decayed = state.average_write_time - state.average_write_time / AVERAGE_WINDOW;
+                // Cap the sample, so that one stall does not make the next hundred writes look slow.
+                state.average_write_time =
+                    decayed + (now - began).min(2 * SLOW_WRITE) / AVERAGE_WINDOW;
             }
-            if let Some(bucket) = &mut state.byte_rate {
+            if let Some(bucket) = &mut state.byte_bucket {
+                // Admission already charged the expected size, so charge or refund only the difference.
                 bucket.take(response_bytes as f64 - self.expected_bytes as f64, now);
             }
         }
@@ -187,39 +197,44 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        for account in self.accounts().filter(|_| self.is_short) {
-            account.lock().running -= 1;
+        if self.is_concurrency_limited {
+            for account in self.accounts() {
+                account.lock().running -= 1;
+            }
         }
     }
 }
 
-/// Counts a call among the waiting calls of its client, from its first wait on.
-struct Waiting<'a> {
+/// Counts a call's memory toward its client's limit for waiting calls, from the call's first wait until it is dropped.
+struct WaitingCharge<'a> {
     client: &'a Account,
-    cost: usize,
-    has_begun: bool,
+    cost_bytes: usize,
+    has_waited: bool,
 }
 
-impl Waiting<'_> {
-    fn begin(&mut self) -> Result<(), Refusal> {
-        if self.has_begun {
+impl WaitingCharge<'_> {
+    /// Starts counting the call, unless it is counted already. A client's only waiting call is never refused here.
+    fn charge_once(&mut self) -> Result<(), Refusal> {
+        if self.has_waited {
             return Ok(());
         }
         let mut state = self.client.lock();
-        if state.waiting_bytes > 0 && state.waiting_bytes + self.cost > MAX_WAITING_BYTES {
+        if state.waiting_bytes > 0 && state.waiting_bytes + self.cost_bytes > MAX_WAITING_BYTES {
             drop(state);
-            return Err(self.client.refuse(Reason::Waiting, Some(RETRY_AFTER)));
+            return Err(self
+                .client
+                .refuse(Reason::TooManyWaiting, Some(RETRY_AFTER)));
         }
-        state.waiting_bytes += self.cost;
-        self.has_begun = true;
+        state.waiting_bytes += self.cost_bytes;
+        self.has_waited = true;
         Ok(())
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitingCharge<'_> {
     fn drop(&mut self) {
-        if self.has_begun {
-            self.client.lock().waiting_bytes -= self.cost;
+        if self.has_waited {
+            self.client.lock().waiting_bytes -= self.cost_bytes;
         }
     }
 }
@@ -228,137 +243,153 @@ impl Limiter {
     /// Waits until a call may run.
     ///
     /// # Errors
-    /// It would wait for too long, or it would exceed the stored bytes.
-    pub async fn admit(&self, demand: Demand<'_>) -> Result<Permit, Refusal> {
-        let client = &demand.client;
+    /// The call would have to wait too long, or would exceed a storage limit.
+    pub async fn admit(&self, request: AdmissionRequest<'_>) -> Result<Permit, Refusal> {
+        let client = &request.client;
         let now = Instant::now();
         let mut max_wait = self.accounts.read().rules.max_wait();
-        if let Some(deadline) = demand.deadline {
-            max_wait = max_wait.min(
-                deadline
-                    .saturating_duration_since(now)
-                    .mul_f64(MAX_WAIT_SHARE),
-            );
+        if let Some(deadline) = request.deadline {
+            let time_left = deadline.saturating_duration_since(now);
+            max_wait = max_wait.min(time_left.mul_f64(MAX_WAIT_FRACTION));
         }
-        let until = now + max_wait;
-        let mut waiting = Waiting {
+        let wait_deadline = now + max_wait;
+        let mut waiting = WaitingCharge {
             client,
-            cost: CALL_BYTES + demand.bytes,
-            has_begun: false,
+            cost_bytes: WAITING_CALL_OVERHEAD_BYTES + request.bytes,
+            has_waited: false,
         };
 
-        let (expected_bytes, write_time, weight) = {
+        // The response's size is not known yet, so charge the client's average now and correct it in `Permit::finish`.
+        let (expected_bytes, average_write_time, weight) = {
             let mut state = client.lock();
-            state.called_at = Some(now);
-            let expected = if demand.is_short {
-                state.response_bytes
+            state.last_called_at = Some(now);
+            let expected = if request.is_concurrency_limited {
+                state.average_response_bytes
             } else {
                 0
             };
-            (expected, state.write_time, state.rule.weight())
+            (expected, state.average_write_time, state.rule.weight())
         };
-        let bytes = demand.bytes + expected_bytes;
+        let bytes = request.bytes + expected_bytes;
 
-        wait_for_rates(&demand, &mut waiting, bytes, now, max_wait).await?;
-        let permits = acquire_concurrency(&demand, &mut waiting, until).await?;
+        wait_for_rates(&request, &mut waiting, bytes, now, max_wait).await?;
+        let permits = acquire_concurrency(&request, &mut waiting, wait_deadline).await?;
 
-        let width = demand.seats(bytes, write_time);
-        let mut seat = Some(&self.shares)
-            .filter(|_| demand.is_short)
-            .and_then(|shares| shares.request_seats(client.id, weight, width, now));
+        // Locks and streams take no seats of the fair share.
+        let seat_count = request.seats(bytes, average_write_time);
+        let mut seat = if request.is_concurrency_limited {
+            self.shares
+                .request_seats(client.id, weight, seat_count, now)
+        } else {
+            None
+        };
         if let Some(seat) = seat.as_mut().filter(|seat| !seat.is_granted()) {
-            waiting.begin()?;
-            if timeout_at(until, seat.wait()).await.is_err() {
-                return Err(client.refuse(Reason::Share, Some(RETRY_AFTER)));
+            waiting.charge_once()?;
+            if timeout_at(wait_deadline, seat.wait()).await.is_err() {
+                return Err(client.refuse(Reason::FairShare, Some(RETRY_AFTER)));
             }
         }
 
-        let reserved = self.reserve_storage(&demand, &mut waiting, until).await?;
+        let reserved = self
+            .reserve_storage(&request, &mut waiting, wait_deadline)
+            .await?;
 
-        for account in demand.accounts() {
+        // The call is admitted.
+        for account in request.accounts() {
             let mut state = account.lock();
             state.requests += 1;
-            state.delayed += u64::from(waiting.has_begun);
-            state.bytes += demand.bytes as u64;
-            state.running += u64::from(demand.is_short);
+            state.delayed += u64::from(waiting.has_waited);
+            state.bytes += request.bytes as u64;
+            state.running += u64::from(request.is_concurrency_limited);
         }
         drop(waiting);
         Ok(Permit {
-            client: demand.client,
-            prefixes: demand.prefixes,
-            is_short: demand.is_short,
+            client: request.client,
+            prefixes: request.prefixes,
+            is_concurrency_limited: request.is_concurrency_limited,
             expected_bytes,
-            write_began: (demand.is_short && demand.is_write).then(Instant::now),
-            _permits: permits,
-            _seat: seat,
-            _reserved: reserved,
+            write_began: (request.is_concurrency_limited && request.is_write).then(Instant::now),
+            _concurrency_permits: permits,
+            _fair_share_seats: seat,
+            _storage_reservations: reserved,
         })
     }
 
     /// Reserves the bytes that a call can add, under each storage limit that applies to it.
     async fn reserve_storage(
         &self,
-        demand: &Demand<'_>,
-        waiting: &mut Waiting<'_>,
-        until: Instant,
-    ) -> Result<Vec<Reserved>, Refusal> {
+        request: &AdmissionRequest<'_>,
+        waiting: &mut WaitingCharge<'_>,
+        wait_deadline: Instant,
+    ) -> Result<Vec<StorageReservation>, Refusal> {
         let mut reserved = Vec::new();
-        for account in demand.accounts() {
+        for account in request.accounts() {
             let Some(limit) = account.lock().storage_limit.clone() else {
                 continue;
             };
-            let bytes = (demand.growth)(&limit.prefix);
+            let bytes = (request.added_bytes_under)(&limit.prefix);
             if bytes == 0 {
                 continue;
             }
-            if self.stored.bytes(&limit.prefix).is_none() {
-                waiting.begin()?;
-                // After that, only the bytes that were written since count.
-                let _ = timeout_at(until, self.stored.wait_counted(&limit.prefix)).await;
+            if self.storage_usage.bytes(&limit.prefix).is_none() {
+                waiting.charge_once()?;
+                // Wait for the prefix's first scan. After a timeout, the limit covers only what was written since it
+                // began.
+                let _ = timeout_at(
+                    wait_deadline,
+                    self.storage_usage.wait_scanned(&limit.prefix),
+                )
+                .await;
             }
-            let reservation = self.stored.reserve(&limit, bytes);
+            let reservation = self.storage_usage.reserve(&limit, bytes);
             reserved.push(reservation.map_err(|reason| account.refuse(reason, None))?);
         }
         Ok(reserved)
     }
 }
 
-/// Takes the tokens of a call of `bytes`, and waits until its rates allow it.
+/// Takes the tokens for a call of `bytes`, and waits until the rate limits of all its accounts allow it.
 async fn wait_for_rates(
-    demand: &Demand<'_>,
-    waiting: &mut Waiting<'_>,
+    request: &AdmissionRequest<'_>,
+    waiting: &mut WaitingCharge<'_>,
     bytes: usize,
     now: Instant,
     max_wait: Duration,
 ) -> Result<(), Refusal> {
-    let Some((wait, account, reason)) = longest_wait(demand.accounts(), now) else {
-        take_tokens(demand.accounts(), bytes, now);
+    let Some((wait, account, reason)) = longest_wait(request.accounts(), now) else {
+        take_tokens(request.accounts(), bytes, now);
         return Ok(());
     };
-    let counted = waiting.begin();
+    let waiting_allowed = waiting.charge_once();
     if wait > max_wait {
-        let delay = counted.map_or(Duration::ZERO, |()| max_wait.min(REFUSAL_DELAY));
+        // Delay the refusal to slow down retries, unless the client already has too many waiting calls.
+        let delay = waiting_allowed.map_or(Duration::ZERO, |()| max_wait.min(REFUSAL_DELAY));
         sleep(delay).await;
         return Err(account.refuse(reason, Some(wait.saturating_sub(delay))));
     }
-    counted?;
+    waiting_allowed?;
 
-    take_tokens(demand.accounts(), bytes, now);
-    // Otherwise a client that reconnects would wait for the calls that its old connection has lost.
-    let refund = guard((), |()| return_tokens(demand.accounts(), bytes));
+    take_tokens(request.accounts(), bytes, now);
+    // Refund the tokens if the call is canceled while it waits. Otherwise a client that reconnects would have to wait
+    // for the abandoned calls of its old connection.
+    let refund = guard((), |()| return_tokens(request.accounts(), bytes));
     sleep_until(now + wait).await;
+    // The wait is complete, so disarm the refund.
     ScopeGuard::into_inner(refund);
     Ok(())
 }
 
-/// Takes a permit of each account that limits its concurrent requests. Only short calls need them.
+/// Takes a permit of each account that limits its concurrent requests. Locks and streams need none.
 async fn acquire_concurrency(
-    demand: &Demand<'_>,
-    waiting: &mut Waiting<'_>,
-    until: Instant,
+    request: &AdmissionRequest<'_>,
+    waiting: &mut WaitingCharge<'_>,
+    wait_deadline: Instant,
 ) -> Result<Vec<OwnedSemaphorePermit>, Refusal> {
     let mut permits = Vec::new();
-    for account in demand.accounts().filter(|_| demand.is_short) {
+    for account in request
+        .accounts()
+        .filter(|_| request.is_concurrency_limited)
+    {
         let Some(semaphore) = account.lock().concurrency.clone() else {
             continue;
         };
@@ -366,8 +397,8 @@ async fn acquire_concurrency(
             permits.push(permit);
             continue;
         }
-        waiting.begin()?;
-        let Ok(Ok(permit)) = timeout_at(until, semaphore.acquire_owned()).await else {
+        waiting.charge_once()?;
+        let Ok(Ok(permit)) = timeout_at(wait_deadline, semaphore.acquire_owned()).await else {
             return Err(account.refuse(Reason::Concurrency, Some(RETRY_AFTER)));
         };
         permits.push(permit);
@@ -375,19 +406,24 @@ async fn acquire_concurrency(
     Ok(permits)
 }
 
-/// The rate that makes a call wait the longest; `None` if it need not wait.
+/// The longest wait that any rate limit imposes, with the limit's account and reason; `None` if there is no wait.
 fn longest_wait<'a>(
     accounts: impl Iterator<Item = &'a Arc<Account>>,
     now: Instant,
 ) -> Option<(Duration, &'a Arc<Account>, Reason)> {
     let waits = accounts.flat_map(|account| {
         let state = &mut *account.lock();
-        let rates = [
-            (&mut state.request_rate, 1.0, Reason::Requests),
-            (&mut state.byte_rate, 0.0, Reason::Bytes),
+        // (bucket, tokens needed, reason). Bytes may go into debt, so their bucket only has to be out of debt.
+        let buckets = [
+            (&mut state.request_bucket, 1.0, Reason::Requests),
+            (&mut state.byte_bucket, 0.0, Reason::Bytes),
         ];
-        rates.map(|(bucket, tokens, reason)| {
-            Some((bucket.as_mut()?.wait_for(tokens, now), account, reason))
+        buckets.map(|(bucket, tokens, reason)| {
+            Some((
+                bucket.as_mut()?.time_until_available(tokens, now),
+                account,
+                reason,
+            ))
         })
     });
     waits
@@ -398,7 +434,8 @@ fn longest_wait<'a>(
 
 /// Takes the tokens of a call of `bytes`.
 ///
-/// Calls on other threads can take the same tokens between [`longest_wait`] and this. Later calls pay that debt.
+/// Calls on other threads can take the same tokens after [`longest_wait`]. The bucket then goes into debt, and later
+/// calls wait longer.
 fn take_tokens<'a>(accounts: impl Iterator<Item = &'a Arc<Account>>, bytes: usize, now: Instant) {
     charge(accounts, 1.0, bytes, now);
 }
@@ -408,6 +445,7 @@ fn return_tokens<'a>(accounts: impl Iterator<Item = &'a Arc<Account>>, bytes: us
     charge(accounts, -1.0, bytes, Instant::now());
 }
 
+/// Takes the tokens for `calls` calls of `bytes` each from all buckets. A negative `calls` refunds them.
 fn charge<'a>(
     accounts: impl Iterator<Item = &'a Arc<Account>>,
     calls: f64,
@@ -416,10 +454,13 @@ fn charge<'a>(
 ) {
     for account in accounts {
         let state = &mut *account.lock();
-        let rates = [(&mut state.request_rate, 1), (&mut state.byte_rate, bytes)];
-        for (bucket, tokens) in rates {
+        let buckets = [
+            (&mut state.request_bucket, 1),
+            (&mut state.byte_bucket, bytes),
+        ];
+        for (bucket, tokens_per_call) in buckets {
             if let Some(bucket) = bucket {
-                bucket.take(calls * tokens as f64, now);
+                bucket.take(calls * tokens_per_call as f64, now);
             }
         }
     }

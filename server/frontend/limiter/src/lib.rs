@@ -8,8 +8,8 @@
 //!           └───────────── waits, for `maxWaitSeconds` in total ─┘
 //! ```
 //!
-//! A call above a rate waits instead of failing, because etcd's clients do not retry a refused call. All counts are those
-//! of one member, and none of them is replicated.
+//! A call above a rate limit waits instead of failing, because etcd's clients do not retry a refused call. Each member
+//! keeps its own counts, which are not replicated.
 //!
 //! Must never know: gRPC, the store, or how a caller proved its name.
 //!
@@ -31,14 +31,14 @@ use parking_lot::RwLock;
 
 use self::{account::StorageLimit, shares::Shares};
 pub use self::{
-    account::{Account, Held, Subject, Usage},
-    admission::{Demand, Permit, Reason, Refusal},
+    account::{Account, LimitSlot, Subject, Usage},
+    admission::{AdmissionRequest, Permit, Reason, Refusal},
     leases::Leases,
     rules::{Error, Rule, Rules},
-    stored::{Count, Growth, Stored},
+    stored::{AddedBytesFn, PendingScan, StorageUsage},
 };
 
-/// Maximum number of accounts of users, and of addresses. Further clients of that kind share one account.
+/// Maximum number of accounts, for users and for addresses separately. Further clients share one account.
 pub const MAX_ACCOUNTS: usize = 10_000;
 /// The account of a client is dropped after this time without a call, a watch or a lease.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -48,35 +48,36 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 pub struct Limiter {
     accounts: RwLock<Accounts>,
     shares: Arc<Shares>,
-    stored: Arc<Stored>,
+    storage_usage: Arc<StorageUsage>,
     leases: Leases,
 }
 
 #[derive(Default)]
 struct Accounts {
     rules: Rules,
-    /// Separate, so that many addresses cannot take the place of users.
+    /// Users and addresses have separate maps, so that a flood of addresses cannot displace users.
     users: HashMap<Subject, Arc<Account>>,
     addresses: HashMap<Subject, Arc<Account>>,
-    /// In the order of their names, which is the order in which a call takes their permits.
+    /// Sorted by prefix. All calls take the permits of prefixes in this order, which prevents deadlocks.
     prefixes: Vec<Arc<Account>>,
 }
 
 impl Accounts {
-    fn of_kind(&self, subject: &Subject) -> &HashMap<Subject, Arc<Account>> {
+    /// The map that holds the accounts of this kind of client.
+    fn map_for(&self, subject: &Subject) -> &HashMap<Subject, Arc<Account>> {
         match subject {
             Subject::User(_) => &self.users,
             _ => &self.addresses,
         }
     }
 
-    /// The account of a client, or the shared one if there is no space for its own.
+    /// The existing account of a client. If the client has none and its map is full, the shared account `Others`.
     fn find(&self, subject: &Subject) -> Option<&Arc<Account>> {
-        let accounts = self.of_kind(subject);
-        let shared = || self.addresses.get(&Subject::Others);
-        accounts
-            .get(subject)
-            .or_else(|| shared().filter(|_| accounts.len() >= MAX_ACCOUNTS))
+        let accounts = self.map_for(subject);
+        match accounts.get(subject) {
+            None if accounts.len() >= MAX_ACCOUNTS => self.addresses.get(&Subject::Others),
+            own_account => own_account,
+        }
     }
 
     fn all(&self) -> impl Iterator<Item = &Arc<Account>> {
@@ -88,10 +89,11 @@ impl Accounts {
 }
 
 impl Limiter {
-    /// Replaces the rules. Accounts keep what they have used, and nothing that is held is taken away.
+    /// Replaces the rules. Accounts keep their usage, and existing watchers and leases stay even above a new limit.
     pub fn set_rules(&self, rules: Rules) {
         let mut accounts = self.accounts.write();
         let subjects = rules.prefix_subjects();
+        // A prefix that already has an account keeps it.
         let prefixes = subjects.into_iter().map(|subject| {
             accounts
                 .prefixes
@@ -107,27 +109,29 @@ impl Limiter {
         }
     }
 
+    /// Gives an account the limits of its matching rule, and starts counting its stored bytes if they are limited.
     fn apply_rule(&self, rules: &Rules, account: &Account) {
         let rule = rules.rule_for(account.subject());
-        let storage_limit =
-            rule.stored_limit(account.subject())
-                .map(|(prefix, bytes)| StorageLimit {
-                    prefix: self.stored.track_prefix(&prefix),
-                    bytes,
-                });
+        let storage_limit = rule
+            .storage_limit_for(account.subject())
+            .map(|(prefix, bytes)| StorageLimit {
+                prefix: self.storage_usage.track_prefix(&prefix),
+                bytes,
+            });
         account.set_rule(rule, storage_limit);
     }
 
     /// The account of a client. It is created with the client's first call.
-    pub fn client(&self, subject: Subject) -> Arc<Account> {
+    pub fn client_account(&self, subject: Subject) -> Arc<Account> {
         if let Some(account) = self.accounts.read().find(&subject) {
             return Arc::clone(account);
         }
+        // Look again under the write lock: another call may have created the account meanwhile.
         let mut accounts = self.accounts.write();
         if let Some(account) = accounts.find(&subject) {
             return Arc::clone(account);
         }
-        let is_full = accounts.of_kind(&subject).len() >= MAX_ACCOUNTS;
+        let is_full = accounts.map_for(&subject).len() >= MAX_ACCOUNTS;
         let subject = if is_full { Subject::Others } else { subject };
         let account = Account::new(subject.clone());
         self.apply_rule(&accounts.rules, &account);
@@ -139,7 +143,7 @@ impl Limiter {
     }
 
     /// The accounts of the prefixes for which `is_used` holds.
-    pub fn prefixes(&self, is_used: impl Fn(&[u8]) -> bool) -> Vec<Arc<Account>> {
+    pub fn prefix_accounts(&self, is_used: impl Fn(&[u8]) -> bool) -> Vec<Arc<Account>> {
         let accounts = self.accounts.read();
         let used = accounts.prefixes.iter().filter(|account| {
             matches!(account.subject(), Subject::Prefix(prefix) if is_used(prefix.as_bytes()))
@@ -148,8 +152,8 @@ impl Limiter {
     }
 
     /// The bytes under the prefixes that have a limit.
-    pub fn stored(&self) -> &Stored {
-        &self.stored
+    pub fn storage_usage(&self) -> &StorageUsage {
+        &self.storage_usage
     }
 
     /// The leases that were granted through this member.
@@ -157,17 +161,17 @@ impl Limiter {
         &self.leases
     }
 
-    /// Drops the accounts of idle clients, and stops counting the keys that no account limits.
+    /// Drops the accounts of idle clients, and stops tracking the size of prefixes that no longer have a limit.
     pub fn drop_idle(&self) {
         let mut accounts = self.accounts.write();
-        // Calls, streams, watches and leases hold a reference.
-        let is_used = |_: &Subject, account: &mut Arc<Account>| {
+        // An account is in use while a call, a stream, a watcher or a lease holds a reference to it.
+        let is_active = |_: &Subject, account: &mut Arc<Account>| {
             Arc::strong_count(account) > 1 || account.idle_for() < IDLE_TIMEOUT
         };
-        accounts.users.retain(is_used);
-        accounts.addresses.retain(is_used);
+        accounts.users.retain(is_active);
+        accounts.addresses.retain(is_active);
         drop(accounts);
-        self.stored.drop_unused();
+        self.storage_usage.drop_unused();
     }
 
     /// What each account uses: prefixes first, then the clients with the most requests.
@@ -175,7 +179,7 @@ impl Limiter {
         let accounts: Vec<_> = self.accounts.read().all().cloned().collect();
         let mut usage: Vec<Usage> = accounts
             .iter()
-            .map(|account| account.usage(&self.stored))
+            .map(|account| account.usage(&self.storage_usage))
             .collect();
         usage.sort_by_cached_key(|usage| {
             let is_client = !matches!(usage.subject, Subject::Prefix(_));

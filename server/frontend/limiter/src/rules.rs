@@ -1,4 +1,4 @@
-//! The file of limits.
+//! Parses and validates the limits file, and finds the rule for a client or a prefix.
 
 use std::{
     collections::HashSet,
@@ -13,35 +13,36 @@ use serde::Deserialize;
 
 use crate::Subject;
 
-/// Maximum number of rules in each list. Each call is compared with all prefixes.
+/// Maximum number of rules in each list. It bounds the cost of comparing each call with all prefixes.
 const MAX_RULES: usize = 1000;
-/// How long a call waits by default. etcdctl gives up after 5 s.
-const DEFAULT_WAIT: Duration = Duration::from_secs(3);
+/// How long a call may wait by default. It is below etcdctl's timeout of 5 s, so that etcdctl gets the refusal.
+const DEFAULT_MAX_WAIT: Duration = Duration::from_secs(3);
 const MAX_WAIT_SECONDS: f64 = 60.0;
 /// The range of a rate. It keeps each wait within what a timer can hold.
 const RATE_RANGE: std::ops::RangeInclusive<f64> = 0.001..=1e9;
+/// The default capacity for fair sharing. Each running call takes one or more seats, depending on its cost.
 const DEFAULT_SEATS: u32 = 32;
 /// Maximum of seats, weights and concurrent requests.
 const MAX_COUNT: u32 = 1_000_000;
 /// Stands for the client's name in `keyPrefix`.
 const USER_PLACEHOLDER: &str = "{user}";
-/// Only a rule with exactly this name limits this user, so that a rule for all cannot lock out the administrator.
+/// Wildcard rules never match this user, so that a rule for all clients cannot lock out the administrator.
 const ROOT: &str = "root";
-/// In a prefix, these show a wildcard, a template or a regular expression.
-const PATTERN_SIGNS: [char; 7] = ['*', '{', '}', '<', '>', '$', '^'];
+/// In a prefix, these characters suggest that its author meant a wildcard, a template or a regular expression.
+const PATTERN_CHARACTERS: [char; 7] = ['*', '{', '}', '<', '>', '$', '^'];
 
 /// Why a file of limits is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Error(String);
 
-/// The content of the file.
+/// The content of the limits file.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Rules {
     clients: Option<Vec<Rule>>,
     prefixes: Option<Vec<Rule>>,
-    /// An empty value, as `fairShare:` alone, means the default.
+    /// Without this key, fair sharing is off. An empty `fairShare:` enables it with the defaults.
     #[serde(default, deserialize_with = "default_if_empty")]
     fair_share: Option<FairShare>,
     max_wait_seconds: Option<f64>,
@@ -59,12 +60,13 @@ fn default_if_empty<'de, D: serde::Deserializer<'de>>(
     Option::deserialize(deserializer).map(|value| Some(value.unwrap_or_default()))
 }
 
-/// The limits of each client that it matches, or of one prefix. What is not set has no limit.
+/// The limits for each client that the rule matches, or for one prefix. A field that is not set means no limit.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Rule {
-    /// A user, the common name of a certificate, an address or a network. A `*` at its end matches any rest.
+    /// A user, the common name of a certificate, an address or a network. A trailing `*` matches any suffix.
     name: Option<String>,
+    /// The key prefix that a rule of the `prefixes` list applies to.
     prefix: Option<String>,
     pub(crate) requests_per_second: Option<f64>,
     burst: Option<u32>,
@@ -76,7 +78,7 @@ pub struct Rule {
     /// The keys that count for a client's `stored_bytes`. The store does not know which client wrote a key.
     key_prefix: Option<String>,
     weight: Option<u32>,
-    /// Whether its texts are meant as they stand, though they look like patterns.
+    /// Whether the name and prefixes are meant literally, even if they look like patterns.
     literal: Option<bool>,
 }
 
@@ -84,10 +86,11 @@ impl Rules {
     /// Parses YAML or JSON. An empty file has no limits.
     ///
     /// # Errors
-    /// The place of the problem, and how to fix it.
+    /// The file is invalid. The error says where the problem is, and how to fix it.
     pub fn parse(bytes: &[u8]) -> Result<Self, Error> {
         let text = str::from_utf8(bytes)
             .map_err(|_| Error("it is not UTF-8: save it in that encoding".into()))?;
+        // Skip a byte order mark.
         let rules: Option<Self> = serde_saphyr::from_str(text.trim_start_matches('\u{feff}'))
             .map_err(|error| Error(error.without_snippet().to_string()))?;
         let rules = rules.unwrap_or_default();
@@ -103,33 +106,39 @@ impl Rules {
             return Err(format!("maxWaitSeconds must be 0 to {MAX_WAIT_SECONDS}"));
         }
         check_count("fairShare.seats", self.seats())?;
-        for (list, rules) in [("clients", self.clients()), ("prefixes", self.prefixes())] {
+        for (list_name, rules) in [
+            ("clients", self.client_rules()),
+            ("prefixes", self.prefix_rules()),
+        ] {
             if rules.len() > MAX_RULES {
-                return Err(format!("{list} has more than {MAX_RULES} rules"));
+                return Err(format!("{list_name} has more than {MAX_RULES} rules"));
             }
         }
-        for (index, rule) in self.clients().iter().enumerate() {
-            rule.check_for_client(&self.clients()[..index])
+        for (index, rule) in self.client_rules().iter().enumerate() {
+            rule.validate_client_rule(&self.client_rules()[..index])
                 .map_err(|problem| format!("clients[{index}]: {problem}"))?;
         }
-        let mut seen = HashSet::new();
-        for (index, rule) in self.prefixes().iter().enumerate() {
-            let checked = match rule.check_for_prefix() {
-                Ok(()) if !seen.insert(&rule.prefix) => {
+        let mut seen_prefixes = HashSet::new();
+        for (index, rule) in self.prefix_rules().iter().enumerate() {
+            let result = match rule.validate_prefix_rule() {
+                Ok(()) if !seen_prefixes.insert(&rule.prefix) => {
                     Err("an earlier rule has the same prefix: join the two".to_owned())
                 }
-                checked => checked,
+                result => result,
             };
-            checked.map_err(|problem| format!("prefixes[{index}]: {problem}"))?;
+            result.map_err(|problem| format!("prefixes[{index}]: {problem}"))?;
         }
         Ok(())
     }
 
-    /// The first rule that is valid but would not match what it seems to name, and how to fix it. Earlier releases
-    /// accepted such rules, so the caller decides whether to refuse them.
+    /// Describes the first rule that is valid but would not match what its author meant, and how to fix it. Earlier
+    /// releases accepted such rules, so the caller decides whether to refuse them.
     pub fn find_unmatchable(&self) -> Option<String> {
-        let lists = [("clients", self.clients()), ("prefixes", self.prefixes())];
-        lists.into_iter().find_map(|(list, rules)| {
+        let lists = [
+            ("clients", self.client_rules()),
+            ("prefixes", self.prefix_rules()),
+        ];
+        lists.into_iter().find_map(|(list_name, rules)| {
             rules
                 .iter()
                 .enumerate()
@@ -137,24 +146,24 @@ impl Rules {
                 .find_map(|(index, rule)| {
                     let problem = rule
                         .find_unmatchable_name(&rules[..index])
-                        .or_else(|| rule.find_pattern())?;
-                    Some(format!("{list}[{index}]: {problem}"))
+                        .or_else(|| rule.find_pattern_in_prefix())?;
+                    Some(format!("{list_name}[{index}]: {problem}"))
                 })
         })
     }
 
-    fn clients(&self) -> &[Rule] {
+    fn client_rules(&self) -> &[Rule] {
         self.clients.as_deref().unwrap_or_default()
     }
 
-    fn prefixes(&self) -> &[Rule] {
+    fn prefix_rules(&self) -> &[Rule] {
         self.prefixes.as_deref().unwrap_or_default()
     }
 
-    /// The prefixes that have a rule, in order.
+    /// The prefixes that have a rule, sorted.
     pub(crate) fn prefix_subjects(&self) -> Vec<Subject> {
         let mut prefixes: Vec<_> = self
-            .prefixes()
+            .prefix_rules()
             .iter()
             .filter_map(|rule| rule.prefix.as_deref())
             .collect();
@@ -168,21 +177,21 @@ impl Rules {
         let name = subject.name();
         let found = match subject {
             Subject::Prefix(_) => self
-                .prefixes()
+                .prefix_rules()
                 .iter()
                 .find(|rule| rule.prefix.as_ref() == Some(&name)),
-            Subject::Address(Some(address)) => self.clients().iter().find(|rule| {
+            Subject::Address(Some(address)) => self.client_rules().iter().find(|rule| {
                 rule.matches(&name)
                     || rule
                         .network()
                         .is_some_and(|network| network.contains(address))
             }),
-            _ => self.clients().iter().find(|rule| rule.matches(&name)),
+            _ => self.client_rules().iter().find(|rule| rule.matches(&name)),
         };
         found.cloned().unwrap_or_default()
     }
 
-    /// The seats of the fair share; `None` if it is off.
+    /// The total number of seats that clients share; `None` if fair sharing is disabled.
     pub(crate) fn seats(&self) -> Option<u32> {
         self.fair_share
             .map(|share| share.seats.unwrap_or(DEFAULT_SEATS))
@@ -190,20 +199,22 @@ impl Rules {
 
     pub(crate) fn max_wait(&self) -> Duration {
         self.max_wait_seconds
-            .map_or(DEFAULT_WAIT, Duration::from_secs_f64)
+            .map_or(DEFAULT_MAX_WAIT, Duration::from_secs_f64)
     }
 }
 
 impl Rule {
+    /// Whether the rule's name matches a client's name, exactly or by a trailing `*`. A `*` never matches root, so that
+    /// it cannot lock out the administrator.
     fn matches(&self, name: &str) -> bool {
         let pattern = self.name.as_deref().unwrap_or_default();
         match pattern.strip_suffix('*') {
-            Some(start) => name != ROOT && name.starts_with(start),
+            Some(name_prefix) => name != ROOT && name.starts_with(name_prefix),
             None => pattern == name,
         }
     }
 
-    /// Its name as a network. An address is a network of one, in any of its spellings.
+    /// The rule's name as an IP network, if it is one. A single address, in any notation, is a network of one address.
     fn network(&self) -> Option<IpNet> {
         let name = self.name.as_deref()?;
         let address = name
@@ -213,6 +224,7 @@ impl Rule {
         address.ok().or_else(|| name.parse().ok())
     }
 
+    /// Describes why the rule's name would never match a client. `earlier` are the rules before it.
     fn find_unmatchable_name(&self, earlier: &[Self]) -> Option<String> {
         let name = self.name.as_deref()?;
         if let Some(network) = self.network() {
@@ -222,8 +234,10 @@ impl Rule {
                 "{name:?} would never apply, because clients[{index}] matches first: move it up"
             ));
         }
-        let start = name.split(['/', ',', '-', ' ']).next().unwrap_or_default();
-        let problem = if name.parse::<SocketAddr>().is_ok() || start.parse::<IpAddr>().is_ok() {
+        // A name that begins like an address but is not a network is probably a mistyped range or list, or has a port.
+        let first_part = name.split(['/', ',', '-', ' ']).next().unwrap_or_default();
+        let problem = if name.parse::<SocketAddr>().is_ok() || first_part.parse::<IpAddr>().is_ok()
+        {
             "is not an address or a network: give one, such as 10.0.0.0/8, without a port"
         } else if name.trim() != name {
             "begins or ends with a space: remove it"
@@ -235,21 +249,25 @@ impl Rule {
         Some(format!("{name:?} {problem}"))
     }
 
-    fn find_pattern(&self) -> Option<String> {
+    /// Describes a `prefix` or `keyPrefix` that looks like a pattern, although prefixes are matched literally.
+    fn find_pattern_in_prefix(&self) -> Option<String> {
         let advice = "would match only keys with exactly these characters: give the beginning of the keys, as in";
         if let Some(prefix) = self
             .prefix
             .as_ref()
-            .filter(|prefix| prefix.contains(PATTERN_SIGNS))
+            .filter(|prefix| prefix.contains(PATTERN_CHARACTERS))
         {
             return Some(format!("prefix {prefix:?} {advice} /events/"));
         }
         let prefix = self.key_prefix.as_ref()?;
-        let is_pattern = prefix.replace(USER_PLACEHOLDER, "").contains(PATTERN_SIGNS);
+        let is_pattern = prefix
+            .replace(USER_PLACEHOLDER, "")
+            .contains(PATTERN_CHARACTERS);
         is_pattern.then(|| format!("keyPrefix {prefix:?} {advice} /home/{USER_PLACEHOLDER}/"))
     }
 
-    fn check_for_client(&self, earlier: &[Self]) -> Result<(), String> {
+    /// Validates a rule of the `clients` list. `earlier` are the rules before it.
+    fn validate_client_rule(&self, earlier: &[Self]) -> Result<(), String> {
         let Some(name) = self.name.as_deref().filter(|name| !name.is_empty()) else {
             return Err(r#"name is missing: give a user, an address, or "*" for all"#.to_owned());
         };
@@ -272,7 +290,8 @@ impl Rule {
         self.check_numbers()
     }
 
-    fn check_for_prefix(&self) -> Result<(), String> {
+    /// Validates a rule of the `prefixes` list.
+    fn validate_prefix_rule(&self) -> Result<(), String> {
         if self.prefix.is_none() {
             return Err(r#"prefix is missing: give one, or "" for all keys"#.to_owned());
         }
@@ -310,7 +329,7 @@ impl Rule {
         check_count("weight", self.weight)
     }
 
-    /// How many requests pass at once after a pause: by default those of one second.
+    /// How many requests may pass at once after an idle period: by default one second's worth, and at least one.
     pub(crate) fn burst(&self) -> f64 {
         let default = || self.requests_per_second.unwrap_or_default().max(1.0);
         self.burst.map_or_else(default, f64::from)
@@ -320,19 +339,17 @@ impl Rule {
         self.weight.unwrap_or(1)
     }
 
-    /// The prefix whose keys are limited for a subject, and the limit in bytes.
-    pub(crate) fn stored_limit(&self, subject: &Subject) -> Option<(String, u64)> {
-        let client_prefix = || {
-            Some(
-                self.key_prefix
-                    .as_ref()?
-                    .replace(USER_PLACEHOLDER, &subject.name()),
-            )
+    /// The storage limit as (prefix, bytes). A prefix rule limits its `prefix`, and a client rule its `key_prefix`.
+    pub(crate) fn storage_limit_for(&self, subject: &Subject) -> Option<(String, u64)> {
+        let ByteSize(limit_bytes) = self.stored_bytes?;
+        let prefix = match &self.prefix {
+            Some(prefix) => prefix.clone(),
+            None => self
+                .key_prefix
+                .as_ref()?
+                .replace(USER_PLACEHOLDER, &subject.name()),
         };
-        Some((
-            self.prefix.clone().or_else(client_prefix)?,
-            self.stored_bytes?.0,
-        ))
+        Some((prefix, limit_bytes))
     }
 
     /// The limits that are set, by their names in the file.

@@ -1,5 +1,5 @@
-//! The bytes under each prefix that has a limit. A prefix is read once, at one revision. After that the applied changes
-//! keep its count exact, whichever member they came through.
+//! Counts the bytes under each prefix that has a storage limit. A prefix is scanned once, at one revision. After that,
+//! applied changes keep its count exact, no matter which member received the writes.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -11,111 +11,115 @@ use tokio::sync::Notify;
 
 use crate::{Reason, account::StorageLimit};
 
-/// Changes that are counted under one lock, which the admission of writes needs too.
+/// Maximum number of changes that are counted without releasing the lock, which the admission of writes needs too.
 const CHANGES_PER_LOCK: usize = 4096;
 
 /// Returns the bytes that a call can add to the keys under a prefix.
-pub type Growth<'a> = &'a (dyn Fn(&[u8]) -> u64 + Sync);
+pub type AddedBytesFn<'a> = &'a (dyn Fn(&[u8]) -> u64 + Sync);
 
-/// A prefix that is counted while a clone of this exists.
-pub(crate) type CountedPrefix = Arc<[u8]>;
+/// A key prefix. Its stored bytes are tracked for as long as a clone of this `Arc` exists.
+pub(crate) type TrackedPrefix = Arc<[u8]>;
 
-/// The counts.
+/// The stored bytes under each prefix that has a storage limit.
 #[derive(Default)]
-pub struct Stored {
+pub struct StorageUsage {
     state: Mutex<State>,
-    /// A prefix must be read.
-    needs_count: Notify,
-    /// A prefix was read.
-    counted: Notify,
+    /// Notified when a prefix needs a scan.
+    scan_needed: Notify,
+    /// Notified when a scan has finished.
+    scan_finished: Notify,
 }
 
 #[derive(Default)]
 struct State {
-    tallies: HashMap<CountedPrefix, Tally>,
-    /// The lengths of the prefixes, to find those of a key.
+    tallies: HashMap<TrackedPrefix, Tally>,
+    /// The distinct lengths of the prefixes. A key's prefixes are found by cutting the key at each length.
     prefix_lengths: BTreeSet<usize>,
 }
 
+/// The byte count of one prefix.
 #[derive(Default)]
 struct Tally {
-    /// The revision at which the prefix is read; `None` until that begins.
-    counted_at: Option<i64>,
-    is_counted: bool,
-    /// The changes after `counted_at`, and the bytes at `counted_at` once they are counted.
+    /// The revision at which the prefix is scanned; `None` until the scan begins.
+    scan_revision: Option<i64>,
+    is_scanned: bool,
+    /// The growth after `scan_revision`, plus the result of the scan once `is_scanned` is set.
     bytes: i64,
-    /// What the calls that are running can add.
+    /// The bytes that running writes may still add.
     reserved: u64,
 }
 
-/// A prefix to read. Pass the result to [`Stored::finish_count`].
-pub struct Count {
-    prefix: CountedPrefix,
+/// A pending scan of a prefix. Pass it to [`StorageUsage::finish_scan`] with the bytes found.
+pub struct PendingScan {
+    prefix: TrackedPrefix,
     revision: i64,
 }
 
-impl Count {
+impl PendingScan {
     /// The prefix.
     pub fn prefix(&self) -> &[u8] {
         &self.prefix
     }
 }
 
-impl Stored {
-    pub(crate) fn track_prefix(&self, prefix: &str) -> CountedPrefix {
+impl StorageUsage {
+    /// Starts counting a prefix, unless it is counted already. Counting continues while the result is held.
+    pub(crate) fn track_prefix(&self, prefix: &str) -> TrackedPrefix {
         let mut state = self.state.lock();
-        if let Some((counted, _)) = state.tallies.get_key_value(prefix.as_bytes()) {
-            return Arc::clone(counted);
+        if let Some((tracked, _)) = state.tallies.get_key_value(prefix.as_bytes()) {
+            return Arc::clone(tracked);
         }
-        let counted = CountedPrefix::from(prefix.as_bytes());
-        state.prefix_lengths.insert(counted.len());
-        state.tallies.insert(Arc::clone(&counted), Tally::default());
-        self.needs_count.notify_one();
-        counted
+        let tracked = TrackedPrefix::from(prefix.as_bytes());
+        state.prefix_lengths.insert(tracked.len());
+        state.tallies.insert(Arc::clone(&tracked), Tally::default());
+        self.scan_needed.notify_one();
+        tracked
     }
 
+    /// Stops counting the prefixes that no account refers to anymore.
     pub(crate) fn drop_unused(&self) {
         let state = &mut *self.state.lock();
-        let is_used = |prefix: &CountedPrefix, _: &mut Tally| Arc::strong_count(prefix) > 1;
+        let is_used = |prefix: &TrackedPrefix, _: &mut Tally| Arc::strong_count(prefix) > 1;
         state.tallies.retain(is_used);
         state.prefix_lengths = state.tallies.keys().map(|prefix| prefix.len()).collect();
     }
 
-    /// Waits for a prefix that must be read, and returns it with the state to read it in.
+    /// Waits until a prefix needs a scan. Returns the pending scan, and the state of the store to scan.
     ///
-    /// `load` returns the newest state and its revision. A state must be available to it before its changes go to
-    /// [`Stored::record`]. Then each change is either in the state or recorded.
-    pub async fn begin_count<S>(&self, load: impl Fn() -> (S, i64)) -> (Count, S) {
+    /// `load` returns the store's newest state and its revision. A state must be visible to `load` before its changes
+    /// are passed to [`StorageUsage::record`]. Then each change is either in the scanned state or recorded.
+    pub async fn begin_scan<S>(&self, load: impl Fn() -> (S, i64)) -> (PendingScan, S) {
         loop {
             {
                 let mut state = self.state.lock();
                 let mut tallies = state.tallies.iter_mut();
-                if let Some((prefix, tally)) = tallies.find(|(_, tally)| tally.counted_at.is_none())
+                if let Some((prefix, tally)) =
+                    tallies.find(|(_, tally)| tally.scan_revision.is_none())
                 {
                     let (loaded, revision) = load();
-                    tally.counted_at = Some(revision);
+                    tally.scan_revision = Some(revision);
                     let prefix = Arc::clone(prefix);
-                    return (Count { prefix, revision }, loaded);
+                    return (PendingScan { prefix, revision }, loaded);
                 }
             }
-            self.needs_count.notified().await;
+            self.scan_needed.notified().await;
         }
     }
 
-    /// Adds the bytes that were read. Call it before the next [`Stored::begin_count`].
-    pub fn finish_count(&self, count: &Count, bytes: u64) {
+    /// Adds the bytes that a scan found. Call it before the next [`StorageUsage::begin_scan`].
+    pub fn finish_scan(&self, scan: &PendingScan, bytes: u64) {
         let mut state = self.state.lock();
-        // After a reset it is read again.
-        if let Some(tally) = state.tallies.get_mut(&count.prefix)
-            && tally.counted_at == Some(count.revision)
+        // Ignore a scan that began before a reset. The prefix is scanned again.
+        if let Some(tally) = state.tallies.get_mut(&scan.prefix)
+            && tally.scan_revision == Some(scan.revision)
         {
             tally.bytes += bytes as i64;
-            tally.is_counted = true;
+            tally.is_scanned = true;
         }
-        self.counted.notify_waiters();
+        self.scan_finished.notify_waiters();
     }
 
-    /// Adds applied changes: the revision, the key, and the bytes by which it grew.
+    /// Adds applied changes to the counts. Each change is (revision, key, growth in bytes).
     pub fn record<'a>(&self, changes: impl Iterator<Item = (i64, &'a [u8], i64)>) {
         let mut changes = changes.peekable();
         while changes.peek().is_some() {
@@ -123,16 +127,17 @@ impl Stored {
                 tallies,
                 prefix_lengths,
             } = &mut *self.state.lock();
-            // A prefix that gets a limit from now on is read at a revision that has these changes.
+            // No prefix is counted. One that is added later is scanned at a revision that includes these changes.
             if prefix_lengths.is_empty() {
                 return;
             }
             for (revision, key, growth) in changes.by_ref().take(CHANGES_PER_LOCK) {
+                // Update each prefix of the key, unless its scan already includes this revision.
                 for length in prefix_lengths.range(..=key.len()) {
                     if let Some(tally) = tallies.get_mut(&key[..*length])
                         && tally
-                            .counted_at
-                            .is_some_and(|counted_at| counted_at < revision)
+                            .scan_revision
+                            .is_some_and(|scan_revision| scan_revision < revision)
                     {
                         tally.bytes += growth;
                     }
@@ -141,69 +146,78 @@ impl Stored {
         }
     }
 
-    /// Reads all prefixes again, after a snapshot has replaced the keys.
+    /// Discards all counts, so that the prefixes are scanned again. Call it after a snapshot has replaced the keys.
     pub fn reset(&self) {
         for tally in self.state.lock().tallies.values_mut() {
             *tally = Tally {
+                // Running writes still hold their reservations, and release them later.
                 reserved: tally.reserved,
                 ..Tally::default()
             };
         }
-        self.needs_count.notify_one();
+        self.scan_needed.notify_one();
     }
 
-    /// The bytes under a prefix; `None` until it has been read.
-    pub(crate) fn bytes(&self, prefix: &CountedPrefix) -> Option<u64> {
+    /// The bytes under a prefix; `None` until it has been scanned.
+    pub(crate) fn bytes(&self, prefix: &TrackedPrefix) -> Option<u64> {
         let state = self.state.lock();
-        let tally = state.tallies.get(prefix).filter(|tally| tally.is_counted)?;
+        let tally = state.tallies.get(prefix).filter(|tally| tally.is_scanned)?;
         u64::try_from(tally.bytes).ok()
     }
 
-    pub(crate) async fn wait_counted(&self, prefix: &CountedPrefix) {
+    /// Waits until a prefix has been scanned.
+    pub(crate) async fn wait_scanned(&self, prefix: &TrackedPrefix) {
         loop {
-            let counted = self.counted.notified();
+            let scan_finished = self.scan_finished.notified();
             if self.bytes(prefix).is_some() {
                 return;
             }
-            counted.await;
+            scan_finished.await;
         }
     }
 
-    /// Reserves bytes until a write is applied, so that concurrent writes cannot pass the limit together.
+    /// Reserves bytes until a write is applied, so that concurrent writes cannot exceed the limit together.
     pub(crate) fn reserve(
         self: &Arc<Self>,
         limit: &StorageLimit,
         bytes: u64,
-    ) -> Result<Reserved, Reason> {
+    ) -> Result<StorageReservation, Reason> {
         let mut state = self.state.lock();
         let tally = state.tallies.entry(Arc::clone(&limit.prefix)).or_default();
+        // Until the scan has finished, recorded deletions can make the count negative.
         let used = u64::try_from(tally.bytes).unwrap_or_default() + tally.reserved;
         if used + bytes > limit.bytes {
-            return Err(Reason::Stored {
+            return Err(Reason::StoredBytes {
                 prefix: String::from_utf8_lossy(&limit.prefix).into_owned(),
                 used,
                 limit: limit.bytes,
             });
         }
         tally.reserved += bytes;
-        Ok(Reserved {
-            stored: Arc::clone(self),
+        Ok(StorageReservation {
+            storage_usage: Arc::clone(self),
             prefix: Arc::clone(&limit.prefix),
             bytes,
         })
     }
 }
 
-/// Bytes that a running call can add.
-pub(crate) struct Reserved {
-    stored: Arc<Stored>,
-    prefix: CountedPrefix,
+/// Bytes that a running write may add under a prefix. Dropping this releases the reservation.
+pub(crate) struct StorageReservation {
+    storage_usage: Arc<StorageUsage>,
+    prefix: TrackedPrefix,
     bytes: u64,
 }
 
-impl Drop for Reserved {
+impl Drop for StorageReservation {
     fn drop(&mut self) {
-        if let Some(tally) = self.stored.state.lock().tallies.get_mut(&self.prefix) {
+        if let Some(tally) = self
+            .storage_usage
+            .state
+            .lock()
+            .tallies
+            .get_mut(&self.prefix)
+        {
             tally.reserved -= self.bytes;
         }
     }

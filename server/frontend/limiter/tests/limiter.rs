@@ -6,11 +6,12 @@ use std::{net::Ipv4Addr, sync::Arc, time::Duration};
 
 use futures::{FutureExt, future::join_all, poll};
 use limiter::{
-    Demand, IDLE_TIMEOUT, Limiter, MAX_ACCOUNTS, Permit, Reason, Refusal, Rules, Subject, Usage,
+    AdmissionRequest, IDLE_TIMEOUT, Limiter, MAX_ACCOUNTS, Permit, Reason, Refusal, Rules, Subject,
+    Usage,
 };
 use tokio::time::{Instant, advance, sleep};
 
-fn limiter(text: &str) -> Limiter {
+fn limiter_with_rules(text: &str) -> Limiter {
     let limiter = Limiter::default();
     limiter.set_rules(Rules::parse(text.as_bytes()).unwrap());
     limiter
@@ -20,28 +21,34 @@ fn user(name: &str) -> Subject {
     Subject::User(name.into())
 }
 
-/// A short call that adds `bytes` to a key.
-async fn write(limiter: &Limiter, name: &str, key: &str, bytes: usize) -> Result<Permit, Refusal> {
+/// Requests admission for a user's call that has `bytes` and adds as many under `key`.
+async fn admit_bytes(
+    limiter: &Limiter,
+    name: &str,
+    key: &str,
+    bytes: usize,
+) -> Result<Permit, Refusal> {
     let has_prefix = |prefix: &[u8]| key.as_bytes().starts_with(prefix);
-    let demand = Demand {
-        client: limiter.client(user(name)),
-        prefixes: limiter.prefixes(has_prefix),
+    let request = AdmissionRequest {
+        client: limiter.client_account(user(name)),
+        prefixes: limiter.prefix_accounts(has_prefix),
         bytes,
         operations: 1,
         scanned_keys: 0,
-        is_short: true,
+        is_concurrency_limited: true,
         is_write: false,
         deadline: None,
-        growth: &|prefix| if has_prefix(prefix) { bytes as u64 } else { 0 },
+        added_bytes_under: &|prefix| if has_prefix(prefix) { bytes as u64 } else { 0 },
     };
-    limiter.admit(demand).await
+    limiter.admit(request).await
 }
 
-async fn call(limiter: &Limiter, name: &str) -> Result<Permit, Refusal> {
-    write(limiter, name, "k", 0).await
+/// Requests admission for a user's call of zero bytes.
+async fn admit_call(limiter: &Limiter, name: &str) -> Result<Permit, Refusal> {
+    admit_bytes(limiter, name, "k", 0).await
 }
 
-fn usage(limiter: &Limiter, name: &str) -> Usage {
+fn usage_of(limiter: &Limiter, name: &str) -> Usage {
     limiter
         .usage()
         .into_iter()
@@ -57,19 +64,21 @@ fn refusal_reason(result: Result<impl Sized, Refusal>) -> Reason {
 fn rules_parse_from_yaml_and_json_variants() {
     let yaml = "clients:\n  - name: a\n    bytesPerSecond: 2Mi\nfairShare:\n";
     let expected = Rules::parse(yaml.as_bytes()).unwrap();
+    // An empty `fairShare:` enables fair sharing, so it differs from a file without it.
     assert_ne!(
         expected,
         Rules::parse(yaml.replace("fairShare:", "").as_bytes()).unwrap()
     );
-    for same in [
+    // A byte order mark, CRLF, comments, other units and JSON all give the same rules.
+    for equivalent in [
         format!("\u{feff}{}", yaml.replace('\n', "\r\n")),
         format!("---\n# Limits\n{}", yaml.replace("2Mi", "2 MiB")),
         r#"{"clients": [{"name": "a", "bytesPerSecond": 2097152}], "fairShare": {}}"#.to_owned(),
     ] {
         assert_eq!(
-            Rules::parse(same.as_bytes()),
+            Rules::parse(equivalent.as_bytes()),
             Ok(expected.clone()),
-            "{same}"
+            "{equivalent}"
         );
     }
     for empty in ["", "\n", "# none yet\n", "{}", "clients:\nprefixes:\n"] {
@@ -83,6 +92,7 @@ fn rules_parse_from_yaml_and_json_variants() {
 
 #[test]
 fn invalid_file_is_refused_with_location() {
+    // (content of the file, part of the expected error)
     for (text, expected_text) in [
         (
             "clients: [{name: a, requestPerSecond: 1}]",
@@ -106,6 +116,7 @@ fn invalid_file_is_refused_with_location() {
             "clients: [{name: a, concurrentRequests: 0}]",
             "must be 1 to",
         ),
+        // All rows: (content of the file, part of the expected error)
         ("clients: [{name: a, storedBytes: 5}]", "belong together"),
         ("clients: [{name: a, prefix: b}]", "belongs under prefixes"),
         ("prefixes: [{watches: 1}]", "prefix is missing"),
@@ -130,7 +141,8 @@ fn invalid_file_is_refused_with_location() {
 
 #[test]
 fn unmatchable_rule_is_reported() {
-    let find = |text: &str| Rules::parse(text.as_bytes()).unwrap().find_unmatchable();
+    let find_problem = |text: &str| Rules::parse(text.as_bytes()).unwrap().find_unmatchable();
+    // (content of the file, part of the expected report)
     for (text, expected_text) in [
         ("prefixes: [{prefix: '/events/*'}]", "prefixes[0]: prefix"),
         ("prefixes: [{prefix: '/home/{user}/'}]", "as in /events/"),
@@ -152,17 +164,22 @@ fn unmatchable_rule_is_reported() {
             "move it up",
         ),
     ] {
-        assert!(find(text).unwrap().contains(expected_text), "{text}");
-        assert_eq!(find(&text.replace("}]", ", literal: true}]")), None);
+        assert!(
+            find_problem(text).unwrap().contains(expected_text),
+            "{text}"
+        );
+        // `literal: true` suppresses the report.
+        assert_eq!(find_problem(&text.replace("}]", ", literal: true}]")), None);
     }
     let valid = "clients: [{name: 10.1.2.3}, {name: 10.0.0.0/8}, {name: '11.*'}, {name: 'corp:a-b@c'}, \
                  {name: '*', storedBytes: 1, keyPrefix: '/home/{user}/'}]\nprefixes: [{prefix: ''}]";
-    assert_eq!(find(valid), None);
+    assert_eq!(find_problem(valid), None);
 }
 
 #[test]
 fn address_matches_network_in_any_notation() {
-    let limiter = limiter(
+    // A matching rule allows no lease, so a refused lease shows that an address is matched.
+    let limiter = limiter_with_rules(
         "clients: [{name: 10.0.0.0/8, leases: 0}, {name: '[2001:DB8:0::1]', leases: 0}, \
          {name: '::ffff:11.0.0.1', leases: 0}, {name: 'fd00::/8', leases: 0}]",
     );
@@ -174,7 +191,7 @@ fn address_matches_network_in_any_notation() {
         ("11.0.0.2", false),
         ("2001:db8::2", false),
     ] {
-        let account = limiter.client(Subject::Address(address.parse().ok()));
+        let account = limiter.client_account(Subject::Address(address.parse().ok()));
         assert_eq!(account.hold_lease().is_err(), is_limited, "{address}");
     }
 }
@@ -183,32 +200,35 @@ fn address_matches_network_in_any_notation() {
 fn first_matching_rule_applies_except_to_root() {
     let rules =
         "clients: [{name: ci-1, watches: 1}, {name: ci-*, watches: 2}, {name: '*', watches: 3}]";
-    let limiter = limiter(rules);
+    let limiter = limiter_with_rules(rules);
+    // (user, its limit of watches)
     for (name, limit) in [
         ("ci-1", Some(1.0)),
         ("ci-2", Some(2.0)),
         ("b", Some(3.0)),
         ("root", None),
     ] {
-        limiter.client(user(name));
-        let found = usage(&limiter, name).rule.limits().next();
+        limiter.client_account(user(name));
+        let found = usage_of(&limiter, name).rule.limits().next();
         assert_eq!(found.map(|(_, limit)| limit), limit, "{name}");
     }
+    // Only a rule named exactly "root" limits root.
     let named = "clients: [{name: '*'}, {name: root, watches: 0}]";
     limiter.set_rules(Rules::parse(named.as_bytes()).unwrap());
     assert_eq!(
-        refusal_reason(limiter.client(user("root")).hold_watch()),
+        refusal_reason(limiter.client_account(user("root")).hold_watch()),
         Reason::Watches(0)
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn calls_above_rate_wait_then_get_retry_after() {
-    let limiter =
-        limiter("clients: [{name: '*', requestsPerSecond: 2, burst: 3}]\nmaxWaitSeconds: 2");
+    let limiter = limiter_with_rules(
+        "clients: [{name: '*', requestsPerSecond: 2, burst: 3}]\nmaxWaitSeconds: 2",
+    );
     let began = Instant::now();
-    let timed = async || {
-        let outcome = call(&limiter, "a").await.map(drop);
+    let timed_call = async || {
+        let outcome = admit_call(&limiter, "a").await.map(drop);
         (
             began.elapsed().as_millis(),
             outcome.map_err(|refusal| refusal.retry_after),
@@ -216,52 +236,61 @@ async fn calls_above_rate_wait_then_get_retry_after() {
     };
 
     // Each outcome: when the call ended in milliseconds, and the time to wait if it was refused.
-    let outcomes = join_all((0..8).map(|_| timed())).await;
+    let outcomes = join_all((0..8).map(|_| timed_call())).await;
+    // The burst of 3 passes at once, then one call every 500 ms, up to the maximum wait of 2 s.
     let passed = [0, 0, 0, 500, 1000, 1500, 2000].map(|millis| (millis, Ok(())));
     assert_eq!(outcomes[..7], passed);
-    // It is held back for a second, and can pass at 2.5 s.
+    // The eighth call could pass only at 2.5 s. Its refusal is delayed for 1 s, which leaves 1.5 s to wait.
     assert_eq!(outcomes[7], (1000, Err(Some(Duration::from_millis(1500)))));
 
-    let used = usage(&limiter, "a");
-    assert_eq!(
-        (used.requests, used.delayed, used.refused, used.running),
-        (7, 4, 1, 0)
-    );
-    assert!(call(&limiter, "b").now_or_never().unwrap().is_ok());
+    let usage = usage_of(&limiter, "a");
+    assert_eq!(usage.requests, 7);
+    assert_eq!(usage.delayed, 4);
+    assert_eq!(usage.refused, 1);
+    assert_eq!(usage.running, 0);
+    // Another client has its own bucket.
+    assert!(admit_call(&limiter, "b").now_or_never().unwrap().is_ok());
 }
 
 #[tokio::test(start_paused = true)]
 async fn canceled_waiting_calls_return_their_tokens() {
     for rate in ["requestsPerSecond: 1", "bytesPerSecond: 100"] {
-        let limiter = limiter(&format!("clients: [{{name: a, {rate}}}]"));
+        let limiter = limiter_with_rules(&format!("clients: [{{name: a, {rate}}}]"));
         let began = Instant::now();
-        write(&limiter, "a", "k", 200).await.unwrap();
+        // After the burst, the first call leaves a wait of one second at either rate. The next ten are canceled.
+        admit_bytes(&limiter, "a", "k", 200).await.unwrap();
         for _ in 0..10 {
-            assert!(write(&limiter, "a", "k", 200).now_or_never().is_none());
+            assert!(
+                admit_bytes(&limiter, "a", "k", 200)
+                    .now_or_never()
+                    .is_none()
+            );
         }
-        call(&limiter, "a").await.unwrap();
+        // So the last call waits only for the first.
+        admit_call(&limiter, "a").await.unwrap();
         assert_eq!(began.elapsed(), Duration::from_secs(1), "{rate}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn refusal_arrives_before_deadline() {
-    let limiter = limiter("clients: [{name: a, requestsPerSecond: 1}]");
-    call(&limiter, "a").await.unwrap();
+    let limiter = limiter_with_rules("clients: [{name: a, requestsPerSecond: 1}]");
+    admit_call(&limiter, "a").await.unwrap();
+    // The next token comes after 1 s, which is later than this call's deadline.
     let deadline = Instant::now() + Duration::from_millis(500);
-    let demand = Demand {
-        client: limiter.client(user("a")),
+    let request = AdmissionRequest {
+        client: limiter.client_account(user("a")),
         prefixes: Vec::new(),
         bytes: 0,
         operations: 1,
         scanned_keys: 0,
-        is_short: true,
+        is_concurrency_limited: true,
         is_write: false,
         deadline: Some(deadline),
-        growth: &|_| 0,
+        added_bytes_under: &|_| 0,
     };
     assert_eq!(
-        refusal_reason(limiter.admit(demand).await),
+        refusal_reason(limiter.admit(request).await),
         Reason::Requests
     );
     assert!(Instant::now() < deadline);
@@ -269,28 +298,35 @@ async fn refusal_arrives_before_deadline() {
 
 #[tokio::test(start_paused = true)]
 async fn later_calls_pay_for_a_large_response() {
-    let limiter = limiter("clients: [{name: a, bytesPerSecond: 1000}]");
+    let limiter = limiter_with_rules("clients: [{name: a, bytesPerSecond: 1000}]");
     let began = Instant::now();
-    call(&limiter, "a").await.unwrap().finish(3000);
-    call(&limiter, "a").await.unwrap().finish(9000);
+    // The bucket starts with 1000 bytes. A response of 3000 leaves a debt of 2 s, which the second call waits for.
+    admit_call(&limiter, "a").await.unwrap().finish(3000);
+    admit_call(&limiter, "a").await.unwrap().finish(9000);
     assert_eq!(began.elapsed(), Duration::from_secs(2));
-    assert_eq!(refusal_reason(call(&limiter, "a").await), Reason::Bytes);
-    limiter.client(user("a")).wait_to_send().await;
+    // The debt of 9 s is above the maximum wait, so a call is refused. A stream waits until it is repaid.
+    assert_eq!(
+        refusal_reason(admit_call(&limiter, "a").await),
+        Reason::Bytes
+    );
+    limiter.client_account(user("a")).wait_to_send().await;
     assert_eq!(began.elapsed().as_secs(), 11);
-    assert_eq!(usage(&limiter, "a").bytes, 12_000);
+    assert_eq!(usage_of(&limiter, "a").bytes, 12_000);
 }
 
 #[tokio::test(start_paused = true)]
 async fn prefix_limit_spans_all_clients() {
-    let limiter = limiter("prefixes: [{prefix: a/, concurrentRequests: 1}]");
-    let first = write(&limiter, "x", "a/1", 0).await.unwrap();
-    write(&limiter, "y", "b/1", 0).await.unwrap();
-    let refusal = write(&limiter, "y", "a/2", 0).await.err().unwrap();
+    let limiter = limiter_with_rules("prefixes: [{prefix: a/, concurrentRequests: 1}]");
+    // Client x takes the only permit of `a/`. Client y can use other keys, but is refused under `a/`.
+    let first = admit_bytes(&limiter, "x", "a/1", 0).await.unwrap();
+    admit_bytes(&limiter, "y", "b/1", 0).await.unwrap();
+    let refusal = admit_bytes(&limiter, "y", "a/2", 0).await.err().unwrap();
     assert_eq!(
         refusal.to_string(),
         "prefix \"a/\" is at its limit concurrentRequests"
     );
-    let mut second = Box::pin(write(&limiter, "y", "a/2", 0));
+    // A waiting call gets the permit when it is released.
+    let mut second = Box::pin(admit_bytes(&limiter, "y", "a/2", 0));
     assert!(poll!(&mut second).is_pending());
     drop(first);
     second.await.unwrap();
@@ -298,59 +334,65 @@ async fn prefix_limit_spans_all_clients() {
 
 #[tokio::test(start_paused = true)]
 async fn waiting_calls_per_client_are_bounded() {
-    let limiter = limiter("clients: [{name: a, concurrentRequests: 1}]");
-    let _running = call(&limiter, "a").await.unwrap();
-    let large = || Box::pin(write(&limiter, "a", "k", 6 << 20));
-    let mut waiting = [large(), large()];
-    for call in &mut waiting {
-        assert!(poll!(call).is_pending());
+    let limiter = limiter_with_rules("clients: [{name: a, concurrentRequests: 1}]");
+    let _running = admit_call(&limiter, "a").await.unwrap();
+    // A client's waiting calls may hold 16 MiB, so two calls of 6 MiB can wait and a third is refused.
+    let large_call = || Box::pin(admit_bytes(&limiter, "a", "k", 6 << 20));
+    let mut waiting = [large_call(), large_call()];
+    for waiting_call in &mut waiting {
+        assert!(poll!(waiting_call).is_pending());
     }
     assert_eq!(
-        refusal_reason(large().now_or_never().unwrap()),
-        Reason::Waiting
+        refusal_reason(large_call().now_or_never().unwrap()),
+        Reason::TooManyWaiting
     );
     drop(waiting);
-    assert!(large().now_or_never().is_none());
+    assert!(large_call().now_or_never().is_none());
 }
 
-/// Keeps `callers` calls of 10 ms running for a second. Returns how many ended.
+/// Runs calls of 10 ms from `callers` concurrent tasks for one second. Returns how many finished within it.
 async fn flood(limiter: &Limiter, name: &str, callers: usize) -> usize {
     let end = Instant::now() + Duration::from_secs(1);
     let caller = async || {
-        let mut ended = 0;
+        let mut finished = 0;
         while Instant::now() < end {
-            let _permit = call(limiter, name).await.unwrap();
+            let _permit = admit_call(limiter, name).await.unwrap();
             sleep(Duration::from_millis(10)).await;
-            ended += usize::from(Instant::now() <= end);
+            finished += usize::from(Instant::now() <= end);
         }
-        ended
+        finished
     };
     join_all((0..callers).map(|_| caller())).await.iter().sum()
 }
 
 #[tokio::test(start_paused = true)]
 async fn seats_follow_weights_without_delaying_quiet_client() {
-    let limiter = limiter("clients: [{name: large, weight: 3}]\nfairShare: {seats: 20}");
+    let limiter = limiter_with_rules("clients: [{name: large, weight: 3}]\nfairShare: {seats: 20}");
+    // A lone client is not limited: each of its 100 callers finishes 100 calls.
     assert_eq!(flood(&limiter, "small", 100).await, 10_000, "alone");
     let (quiet, small, large) = tokio::join!(
         flood(&limiter, "quiet", 1),
         flood(&limiter, "small", 300),
         flood(&limiter, "large", 50),
     );
-    assert_eq!((quiet, usage(&limiter, "quiet").delayed), (100, 0));
+    // The quiet client never waits. The other two share the remaining seats about 1 to 3, by their weights.
+    assert_eq!((quiet, usage_of(&limiter, "quiet").delayed), (100, 0));
     assert!((400..600).contains(&small), "{small}");
     assert!((1200..1700).contains(&large), "{large}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn cancelled_calls_return_their_seats() {
-    let limiter = limiter("fairShare: {seats: 2}");
-    call(&limiter, "other").await.unwrap();
+    let limiter = limiter_with_rules("fairShare: {seats: 2}");
+    // Seats are limited only while clients contend, so let another client call first.
+    admit_call(&limiter, "other").await.unwrap();
+    // Each round would fail to admit its two calls at once if the previous round had leaked a seat.
     for _ in 0..3 {
-        let admit_now = || call(&limiter, "a").now_or_never().unwrap().unwrap();
+        let admit_now = || admit_call(&limiter, "a").now_or_never().unwrap().unwrap();
         let running = [admit_now(), admit_now()];
-        let [mut granted, mut queued] = [(); 2].map(|()| Box::pin(call(&limiter, "a")));
+        let [mut granted, mut queued] = [(); 2].map(|()| Box::pin(admit_call(&limiter, "a")));
         assert!(poll!(&mut queued).is_pending() && poll!(&mut granted).is_pending());
+        // Cancel one call while it is queued, and the other after it was granted a seat.
         drop(queued);
         drop(running);
         drop(granted);
@@ -359,39 +401,46 @@ async fn cancelled_calls_return_their_seats() {
 
 #[tokio::test(start_paused = true)]
 async fn large_responses_take_more_seats() {
-    let limiter = limiter("fairShare: {seats: 32}");
-    call(&limiter, "other").await.unwrap();
+    let limiter = limiter_with_rules("fairShare: {seats: 32}");
+    // Seats are limited only while clients contend, so let another client call first.
+    admit_call(&limiter, "other").await.unwrap();
+    // After many responses of 1 MiB, one call of this client takes all 32 seats.
     for _ in 0..20 {
-        call(&limiter, "lists").await.unwrap().finish(1 << 20);
+        admit_call(&limiter, "lists").await.unwrap().finish(1 << 20);
     }
-    let _running = call(&limiter, "lists").await.unwrap();
-    assert_eq!(refusal_reason(call(&limiter, "lists").await), Reason::Share);
+    let _running = admit_call(&limiter, "lists").await.unwrap();
+    assert_eq!(
+        refusal_reason(admit_call(&limiter, "lists").await),
+        Reason::FairShare
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn fast_writes_take_more_seats_than_slow_ones() {
-    let limiter = limiter("fairShare: {}");
+    let limiter = limiter_with_rules("fairShare: {}");
     let put = || {
-        limiter.admit(Demand {
-            client: limiter.client(user("writer")),
+        limiter.admit(AdmissionRequest {
+            client: limiter.client_account(user("writer")),
             prefixes: Vec::new(),
             bytes: 100,
             operations: 1,
             scanned_keys: 0,
-            is_short: true,
+            is_concurrency_limited: true,
             is_write: true,
             deadline: None,
-            growth: &|_| 0,
+            added_bytes_under: &|_| 0,
         })
     };
-    // How long each write takes, and how many then run concurrently.
+    // (duration of each write, how many fit into 32 seats). A write takes 4 ms / duration seats, from 1 to 8.
     for (micros, concurrent) in [(300, 4), (5000, 32), (1100, 8), (100_000, 32), (20, 4)] {
+        // Let the moving average of the write time settle.
         for _ in 0..50 {
             let permit = put().await.unwrap();
             advance(Duration::from_micros(micros)).await;
             permit.finish(0);
         }
-        call(&limiter, "other").await.unwrap();
+        // A call of another client makes the limit of seats apply. Then admit writes until one has to wait.
+        admit_call(&limiter, "other").await.unwrap();
         let running: Vec<_> = std::iter::from_fn(|| put().now_or_never()).collect();
         assert_eq!(running.len(), concurrent, "{micros} us");
     }
@@ -399,38 +448,47 @@ async fn fast_writes_take_more_seats_than_slow_ones() {
 
 #[tokio::test(start_paused = true)]
 async fn long_scans_and_transactions_run_one_at_a_time() {
-    let limiter = limiter("fairShare: {}");
+    let limiter = limiter_with_rules("fairShare: {}");
+    // Either call needs more than half of the default 32 seats. The client "other" makes the limit apply.
     for (operations, scanned_keys) in [(1, 100_000), (100, 0)] {
-        call(&limiter, "other").await.unwrap();
-        let long = || {
-            limiter.admit(Demand {
-                client: limiter.client(user("long")),
+        admit_call(&limiter, "other").await.unwrap();
+        let admit_long_call = || {
+            limiter.admit(AdmissionRequest {
+                client: limiter.client_account(user("long")),
                 prefixes: Vec::new(),
                 bytes: 0,
                 operations,
                 scanned_keys,
-                is_short: true,
+                is_concurrency_limited: true,
                 is_write: false,
                 deadline: None,
-                growth: &|_| 0,
+                added_bytes_under: &|_| 0,
             })
         };
-        let _running = long().await.unwrap();
-        assert_eq!(refusal_reason(long().await), Reason::Share);
-        assert!(call(&limiter, "other").now_or_never().unwrap().is_ok());
+        let _running = admit_long_call().await.unwrap();
+        assert_eq!(refusal_reason(admit_long_call().await), Reason::FairShare);
+        assert!(
+            admit_call(&limiter, "other")
+                .now_or_never()
+                .unwrap()
+                .is_ok()
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn stored_bytes_track_changes_after_count() {
-    let limiter = limiter("clients: [{name: '*', storedBytes: 100, keyPrefix: 'home/{user}/'}]");
-    let stored = limiter.stored();
-    let mut early = Box::pin(write(&limiter, "a", "home/a/1", 50));
-    assert!(poll!(&mut early).is_pending());
-    let (count, ()) = stored.begin_count(|| ((), 7)).await;
-    assert_eq!(count.prefix(), b"home/a/");
+    let limiter =
+        limiter_with_rules("clients: [{name: '*', storedBytes: 100, keyPrefix: 'home/{user}/'}]");
+    let storage_usage = limiter.storage_usage();
+    // A write of 50 bytes waits until the prefix is scanned, at revision 7.
+    let mut early_write = Box::pin(admit_bytes(&limiter, "a", "home/a/1", 50));
+    assert!(poll!(&mut early_write).is_pending());
+    let (scan, ()) = storage_usage.begin_scan(|| ((), 7)).await;
+    assert_eq!(scan.prefix(), b"home/a/");
     let change = |revision, key: &'static str, growth| (revision, key.as_bytes(), growth);
-    stored.record(
+    // Only the second change counts: the first is included in the scan, and the third is outside the prefix.
+    storage_usage.record(
         [
             change(7, "home/a/x", 40),
             change(8, "home/a/y", 20),
@@ -438,64 +496,75 @@ async fn stored_bytes_track_changes_after_count() {
         ]
         .into_iter(),
     );
-    stored.finish_count(&count, 40);
+    // The scan finds 40 bytes. With the 20 recorded ones, the waiting write would exceed the limit.
+    storage_usage.finish_scan(&scan, 40);
     assert!(matches!(
-        refusal_reason(early.await),
-        Reason::Stored {
+        refusal_reason(early_write.await),
+        Reason::StoredBytes {
             used: 60,
             limit: 100,
             ..
         }
     ));
 
-    let running = write(&limiter, "a", "home/a/1", 30).await.unwrap();
-    assert!(write(&limiter, "a", "home/a/2", 30).await.is_err());
-    write(&limiter, "a", "elsewhere", 500).await.unwrap();
+    // A running write reserves its 30 bytes, so a second one fits only after it. Other keys are not limited.
+    let running = admit_bytes(&limiter, "a", "home/a/1", 30).await.unwrap();
+    assert!(admit_bytes(&limiter, "a", "home/a/2", 30).await.is_err());
+    admit_bytes(&limiter, "a", "elsewhere", 500).await.unwrap();
     drop(running);
-    write(&limiter, "a", "home/a/2", 30).await.unwrap();
+    admit_bytes(&limiter, "a", "home/a/2", 30).await.unwrap();
 
-    stored.reset();
-    let (stale, ()) = stored.begin_count(|| ((), 9)).await;
-    stored.reset();
-    stored.finish_count(&stale, 1);
-    assert_eq!(usage(&limiter, "a").stored_bytes, None);
-    let (count, ()) = stored.begin_count(|| ((), 20)).await;
-    stored.finish_count(&count, 5);
-    assert_eq!(usage(&limiter, "a").stored_bytes, Some(5));
+    // The first reset requests a scan. A second reset makes that scan stale, so only the scan after it counts.
+    storage_usage.reset();
+    let (stale, ()) = storage_usage.begin_scan(|| ((), 9)).await;
+    storage_usage.reset();
+    storage_usage.finish_scan(&stale, 1);
+    assert_eq!(usage_of(&limiter, "a").stored_bytes, None);
+    let (scan, ()) = storage_usage.begin_scan(|| ((), 20)).await;
+    storage_usage.finish_scan(&scan, 5);
+    assert_eq!(usage_of(&limiter, "a").stored_bytes, Some(5));
 }
 
 #[tokio::test(start_paused = true)]
 async fn reloading_rules_keeps_usage() {
     let text = "clients: [{name: a, leases: 5000, requestsPerSecond: 0.1}]";
-    let limiter = limiter(text);
-    let account = limiter.client(user("a"));
+    let limiter = limiter_with_rules(text);
+    let account = limiter.client_account(user("a"));
+    // Use up the leases and the request rate. Reloading the same rules must reset neither.
     for id in 0..5000 {
         limiter.leases().insert(id, account.hold_lease().unwrap());
     }
-    call(&limiter, "a").await.unwrap();
+    admit_call(&limiter, "a").await.unwrap();
     limiter.set_rules(Rules::parse(text.as_bytes()).unwrap());
-    assert_eq!(refusal_reason(call(&limiter, "a").await), Reason::Requests);
+    assert_eq!(
+        refusal_reason(admit_call(&limiter, "a").await),
+        Reason::Requests
+    );
     assert_eq!(refusal_reason(account.hold_lease()), Reason::Leases(5000));
+    // Leases with odd IDs have ended. One sweep checks 4096 leases, so two sweeps cover all.
     for _ in 0..2 {
         limiter.leases().sweep(|id| id % 2 == 0);
     }
-    assert_eq!(usage(&limiter, "a").leases, 2500);
+    assert_eq!(usage_of(&limiter, "a").leases, 2500);
+    // Removing the rules lifts the limit at once.
     limiter.set_rules(Rules::default());
-    assert!(call(&limiter, "a").now_or_never().unwrap().is_ok());
+    assert!(admit_call(&limiter, "a").now_or_never().unwrap().is_ok());
 }
 
 #[tokio::test(start_paused = true)]
 async fn accounts_are_bounded_and_idle_ones_are_dropped() {
-    let limiter = limiter("");
+    let limiter = limiter_with_rules("");
     let address = |n: usize| Subject::Address(Some(Ipv4Addr::from(n as u32).into()));
-    let _watch = limiter.client(address(0)).hold_watch();
+    let _watch = limiter.client_account(address(0)).hold_watch();
     for n in 0..MAX_ACCOUNTS {
-        assert_eq!(*limiter.client(address(n)).subject(), address(n));
+        assert_eq!(*limiter.client_account(address(n)).subject(), address(n));
     }
-    let [a, b] = [1, 2].map(|n| limiter.client(address(MAX_ACCOUNTS + n)));
+    // Further addresses share one account. Users have their own maximum.
+    let [a, b] = [1, 2].map(|n| limiter.client_account(address(MAX_ACCOUNTS + n)));
     assert!(Arc::ptr_eq(&a, &b) && *a.subject() == Subject::Others);
-    assert_eq!(*limiter.client(user("u")).subject(), user("u"));
+    assert_eq!(*limiter.client_account(user("u")).subject(), user("u"));
     drop((a, b));
+    // After the idle timeout, only the account that holds a watcher remains.
     advance(IDLE_TIMEOUT).await;
     limiter.drop_idle();
     assert_eq!(limiter.usage().len(), 1);

@@ -1,11 +1,11 @@
-//! The tokens that were verified lately, so that a call pays for a hash and not for a signature.
+//! A cache of recently verified tokens, so that a call costs a hash instead of a signature check.
 
 use std::collections::HashMap;
 
 use aws_lc_rs::digest::SHA256;
 use parking_lot::Mutex;
 
-use crate::{limits::MAX_CACHED_TOKENS, token::Verified};
+use crate::{limits::MAX_CACHED_TOKENS, token::VerifiedToken};
 
 /// The SHA-256 of a token. Tokens themselves are not kept.
 pub(crate) type Digest = [u8; 32];
@@ -16,23 +16,24 @@ pub(crate) fn digest(token: &str) -> Digest {
     digest
 }
 
-/// Counts the changes of settings and keys.
+/// A counter that increases whenever settings or keys change.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Epoch(u64);
 
 #[derive(Default)]
 pub(crate) struct Cache(Mutex<Generations>);
 
-/// When `young` is full it replaces `old`. A token in use moves to `young` again, so only idle ones are dropped.
+/// An approximate LRU. When `young` is full it replaces `old`. A token in use moves back to `young`, so only idle
+/// tokens are dropped.
 #[derive(Default)]
 struct Generations {
     epoch: Epoch,
-    young: HashMap<Digest, Verified>,
-    old: HashMap<Digest, Verified>,
+    young: HashMap<Digest, VerifiedToken>,
+    old: HashMap<Digest, VerifiedToken>,
 }
 
 impl Generations {
-    fn insert(&mut self, digest: Digest, verified: Verified) {
+    fn insert_young(&mut self, digest: Digest, verified: VerifiedToken) {
         if self.young.len() >= MAX_CACHED_TOKENS / 2 {
             self.old = std::mem::take(&mut self.young);
         }
@@ -41,35 +42,36 @@ impl Generations {
 }
 
 impl Cache {
-    /// A verified token, which may have expired since.
-    pub fn get(&self, digest: &Digest) -> Option<Verified> {
+    /// Looks up a verified token. The caller must check that it has not expired since.
+    pub fn get(&self, digest: &Digest) -> Option<VerifiedToken> {
         let mut cache = self.0.lock();
         if let Some(verified) = cache.young.get(digest) {
             return Some(verified.clone());
         }
         let verified = cache.old.remove(digest)?;
-        cache.insert(*digest, verified.clone());
+        cache.insert_young(*digest, verified.clone());
         Some(verified)
     }
 
-    /// Read it before the settings and keys that a token is checked with.
+    /// The current epoch, for [`Cache::insert`]. Call it before loading the settings and keys for a token's check.
     pub fn epoch(&self) -> Epoch {
         self.0.lock().epoch
     }
 
-    /// Does nothing if settings or keys have changed since `epoch`: the token may have been checked with the old ones.
-    pub fn insert(&self, epoch: Epoch, digest: Digest, verified: Verified) {
+    /// Caches a token, unless settings or keys have changed since `epoch`: it may have been checked with the old ones.
+    pub fn insert(&self, epoch: Epoch, digest: Digest, verified: VerifiedToken) {
         let mut cache = self.0.lock();
         if cache.epoch == epoch {
-            cache.insert(digest, verified);
+            cache.insert_young(digest, verified);
         }
     }
 
-    /// Call it after new settings or keys are published.
+    /// Drops all tokens and starts a new epoch. Call it after new settings or keys are published.
     pub fn clear(&self) {
         let mut cache = self.0.lock();
+        let Epoch(old_epoch) = cache.epoch;
         *cache = Generations {
-            epoch: Epoch(cache.epoch.0 + 1),
+            epoch: Epoch(old_epoch + 1),
             ..Generations::default()
         };
     }

@@ -2,7 +2,7 @@
 
 use std::{error::Error, iter::successors, path::Path, sync::Arc};
 
-use address::{Connector, Dial, Proxies};
+use address::{Connector, DialOptions, Proxies};
 use bytes::Bytes;
 use http::{
     HeaderValue, Request, StatusCode,
@@ -16,12 +16,12 @@ use tls::{ClientConfig, Tls};
 use tokio::time::timeout;
 
 use crate::{
-    files::{self, blocking},
+    files::{self, run_blocking},
     key_set::KeySet,
     limits::{FETCH_TIMEOUT, MAX_DOCUMENT_BYTES},
-    location::Location,
+    location::CheckedUrl,
     refusal::quote,
-    settings::{KeySource, Source},
+    settings::{IssuerSource, KeySource},
 };
 
 /// The fields of a discovery document that are used.
@@ -31,39 +31,44 @@ struct Discovery {
     jwks_uri: String,
 }
 
-/// Fetches the keys. The error is for the log.
-pub(crate) async fn fetch(source: &Source) -> Result<KeySet, String> {
-    let bytes = timeout(FETCH_TIMEOUT, fetch_document(source)).await;
-    KeySet::parse(&bytes.map_err(|_| format!("no answer within {FETCH_TIMEOUT:?}"))??)
+/// Fetches and parses an issuer's keys. The error is a message for the log.
+pub(crate) async fn fetch(source: &IssuerSource) -> Result<KeySet, String> {
+    let document = timeout(FETCH_TIMEOUT, fetch_document(source))
+        .await
+        .map_err(|_| format!("no answer within {FETCH_TIMEOUT:?}"))??;
+    KeySet::parse(&document)
 }
 
-async fn fetch_document(source: &Source) -> Result<Bytes, String> {
+async fn fetch_document(source: &IssuerSource) -> Result<Bytes, String> {
     match &source.key_source {
-        KeySource::File(path) => read("jwksFile", path).await.map(Bytes::from),
-        KeySource::KeySet(url) => get(source, url, url).await,
+        KeySource::File(path) => read_file("jwksFile", path).await.map(Bytes::from),
+        // The second URL is the configured one, whose origin may receive the bearer token.
+        KeySource::KeySet(url) => http_get(source, url, url).await,
         KeySource::Discovery(url) => {
-            // Servers answer an unknown path in many ways: with 404, 403, a redirect or a login page.
+            // Try the fallback after any error, because servers answer an unknown path in many ways: with 404, 403, a
+            // redirect or a login page.
             let keys_url = match (discover(source, url).await, &source.fallback) {
-                (Err(first), Some(fallback)) => discover(source, fallback)
+                (Err(first_error), Some(fallback)) => discover(source, fallback)
                     .await
-                    .map_err(|second| format!("{first}; {second}"))?,
+                    .map_err(|fallback_error| format!("{first_error}; {fallback_error}"))?,
                 (discovered, _) => discovered?,
             };
-            get(source, &keys_url, url).await
+            http_get(source, &keys_url, url).await
         }
     }
 }
 
-async fn discover(source: &Source, url: &Location) -> Result<Location, String> {
-    key_set_url(&source.url, url, &get(source, url, url).await?)
+/// Fetches the discovery document at `url`, and returns the URL of the keys.
+async fn discover(source: &IssuerSource, url: &CheckedUrl) -> Result<CheckedUrl, String> {
+    key_set_url(&source.issuer_url, url, &http_get(source, url, url).await?)
 }
 
 /// The URL of the keys in the discovery document that was fetched from `url`.
 pub(crate) fn key_set_url(
     issuer: &str,
-    url: &Location,
+    url: &CheckedUrl,
     document: &[u8],
-) -> Result<Location, String> {
+) -> Result<CheckedUrl, String> {
     let discovered: Discovery = serde_json::from_slice(document).map_err(|error| {
         let error = quote(&error.to_string());
         format!("{url} is not a discovery document: {error}")
@@ -74,9 +79,13 @@ pub(crate) fn key_set_url(
             quote(&discovered.issuer)
         ));
     }
-    let keys_url = Location::parse(&discovered.jwks_uri)
+    let keys_url = CheckedUrl::parse(&discovered.jwks_uri)
         .map_err(|problem| format!("the jwks_uri of {url}: {problem}"))?;
-    if keys_url.is_loopback() && !url.is_loopback() || url.is_https() && !keys_url.is_https() {
+    // Refuse a remote issuer that points to this server's loopback, and a step from HTTPS to HTTP. HTTP URLs are always
+    // on loopback, so one message covers both.
+    let leads_to_loopback = keys_url.is_loopback() && !url.is_loopback();
+    let downgrades_to_http = url.is_https() && !keys_url.is_https();
+    if leads_to_loopback || downgrades_to_http {
         return Err(format!(
             "{url} names {keys_url} for its keys, which is on this machine; if that is intended, set jwksURL"
         ));
@@ -84,39 +93,45 @@ pub(crate) fn key_set_url(
     Ok(keys_url)
 }
 
-/// Gets a document on a new connection. The bearer token goes only to the origin of the `configured` URL, and
+/// Gets a document on a new connection. The bearer token goes only to the origin of the `configured_url` URL, and
 /// redirects are not followed.
-async fn get(source: &Source, url: &Location, configured: &Location) -> Result<Bytes, String> {
+async fn http_get(
+    source: &IssuerSource,
+    url: &CheckedUrl,
+    configured_url: &CheckedUrl,
+) -> Result<Bytes, String> {
     let mut request = Request::get(url.uri())
         .header(ACCEPT, "application/json, application/jwk-set+json")
         .header(USER_AGENT, concat!("cairn/", env!("CARGO_PKG_VERSION")));
-    let is_configured = url.has_origin_of(configured);
-    if let Some(path) = source.token_file.as_ref().filter(|_| is_configured) {
+    let has_configured_origin = url.has_origin_of(configured_url);
+    if let Some(path) = source.token_file.as_ref().filter(|_| has_configured_origin) {
         request = request.header(AUTHORIZATION, read_bearer_token(path).await?);
     }
 
     let describe_error = |error: &(dyn Error + 'static)| {
-        let cause = successors(Some(error), |error| (*error).source()).last();
-        format!("GET {url}: {}", cause.unwrap_or(error))
+        let root_cause = successors(Some(error), |error| (*error).source()).last();
+        format!("GET {url}: {}", root_cause.unwrap_or(error))
     };
     let request = request
         .body(Empty::<Bytes>::new())
         .map_err(|error| describe_error(&error))?;
 
-    let client = Client::builder(TokioExecutor::new());
-    let connector = Connector::new(Dial {
+    let client_builder = Client::builder(TokioExecutor::new());
+    let connector = Connector::new(DialOptions {
         timeout: FETCH_TIMEOUT,
-        local: None,
+        source_address: None,
         write_timeout: None,
     })
     .with_proxies(Proxies::from_environment());
-    let sent = if url.is_https() {
+    let pending_response = if url.is_https() {
         let connector = HttpsConnector::from((connector, load_tls_config(source).await?));
-        client.build(connector).request(request)
+        client_builder.build(connector).request(request)
     } else {
-        client.build(connector).request(request)
+        client_builder.build(connector).request(request)
     };
-    let response = sent.await.map_err(|error| describe_error(&error))?;
+    let response = pending_response
+        .await
+        .map_err(|error| describe_error(&error))?;
 
     let status = response.status();
     if status != StatusCode::OK {
@@ -127,7 +142,9 @@ async fn get(source: &Source, url: &Location, configured: &Location) -> Result<B
             }
             _ if !is_denied => "",
             None => "; if the issuer needs a bearer token, set tokenFile",
-            Some(_) if is_configured => "; check the token in tokenFile and its permissions",
+            Some(_) if has_configured_origin => {
+                "; check the token in tokenFile and its permissions"
+            }
             Some(_) => "; tokenFile is not sent to another origin than configured: set jwksURL",
         };
         return Err(format!("GET {url}: status {status}{advice}"));
@@ -143,13 +160,13 @@ async fn get(source: &Source, url: &Location, configured: &Location) -> Result<B
     }
 }
 
-/// Reads the CA bundle, so that a changed one is in use at the next fetch.
-async fn load_tls_config(source: &Source) -> Result<Arc<ClientConfig>, String> {
+/// Builds the TLS configuration. The CA bundle is read for each fetch, so that a changed one takes effect.
+async fn load_tls_config(source: &IssuerSource) -> Result<Arc<ClientConfig>, String> {
     let options = tls::Options {
         trusted_ca: source.ca_file.clone(),
         ..tls::Options::default()
     };
-    blocking(move || {
+    run_blocking(move || {
         Tls::load("oidc", options)
             .and_then(|tls| tls.client_config())
             .map_err(|error| format!("caFile: {error}"))
@@ -157,8 +174,9 @@ async fn load_tls_config(source: &Source) -> Result<Arc<ClientConfig>, String> {
     .await
 }
 
+/// Reads `tokenFile`, and returns the value of the `Authorization` header.
 async fn read_bearer_token(path: &Path) -> Result<HeaderValue, String> {
-    let bytes = read("tokenFile", path).await?;
+    let bytes = read_file("tokenFile", path).await?;
     let token = bytes.trim_ascii();
     let mut value = HeaderValue::from_bytes(&[b"Bearer ", token].concat())
         .ok()
@@ -173,11 +191,12 @@ async fn read_bearer_token(path: &Path) -> Result<HeaderValue, String> {
     Ok(value)
 }
 
-async fn read(field: &'static str, path: &Path) -> Result<Vec<u8>, String> {
+/// Reads a file on a blocking thread. `field` is the setting that names the file, for the error message.
+async fn read_file(field: &'static str, path: &Path) -> Result<Vec<u8>, String> {
     let path = path.to_owned();
     let read = move || {
         files::read(&path)
             .map_err(|error| format!("could not read {field} {}: {error}", path.display()))
     };
-    blocking(read).await
+    run_blocking(read).await
 }

@@ -1,4 +1,4 @@
-//! Bounded reads, and the last keys of each issuer on disk, for a start while the issuer is unreachable.
+//! Reads files of bounded size, and saves each issuer's last keys, so that a member can start while an issuer is down.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -15,7 +15,7 @@ use tracing::warn;
 use crate::{
     key_set::KeySet,
     limits::MAX_DOCUMENT_BYTES,
-    settings::{KeySource, Source},
+    settings::{IssuerSource, KeySource},
 };
 
 /// The extension of a file with saved keys, after the issuer's name.
@@ -29,7 +29,7 @@ pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Runs file I/O on a blocking thread.
-pub(crate) async fn blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {
     tokio::task::spawn_blocking(work)
@@ -37,41 +37,43 @@ pub(crate) async fn blocking<T: Send + 'static>(
         .map_err(|error| error.to_string())?
 }
 
+// The content of a file with saved keys.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Saved {
+struct SavedKeysFile {
     issuer: String,
     fetched_from: String,
     key_set: Value,
 }
 
 /// A folder with one file for each issuer whose keys are fetched over HTTP.
-pub(crate) struct SavedKeys {
+pub(crate) struct KeyStore {
     folder: PathBuf,
-    /// After a reload, the write of a replaced issuer can still be running.
-    writing: Mutex<()>,
+    /// Serializes writes. After a reload, the old and the new task of an issuer may both be saving keys.
+    write_lock: Mutex<()>,
 }
 
-fn fetched_from(source: &Source) -> Option<String> {
+/// The configured URL of an issuer's keys; `None` for keys from a local file, which are not saved.
+fn configured_url(source: &IssuerSource) -> Option<String> {
     match &source.key_source {
         KeySource::Discovery(url) | KeySource::KeySet(url) => Some(url.to_string()),
         KeySource::File(_) => None,
     }
 }
 
-impl SavedKeys {
+impl KeyStore {
     pub fn new(folder: PathBuf) -> Self {
-        let writing = Mutex::default();
-        Self { folder, writing }
+        let write_lock = Mutex::default();
+        Self { folder, write_lock }
     }
 
-    fn path(&self, source: &Source) -> PathBuf {
+    fn path(&self, source: &IssuerSource) -> PathBuf {
         self.folder.join(&source.name).with_extension(EXTENSION)
     }
 
-    /// The saved keys, if they are of the same issuer and from the same URL.
-    pub fn load(&self, source: &Source) -> Option<KeySet> {
-        let url = fetched_from(source)?;
+    /// The saved keys, if they belong to the same issuer and came from the same URL. A damaged file is ignored.
+    pub fn load(&self, source: &IssuerSource) -> Option<KeySet> {
+        let url = configured_url(source)?;
         let path = self.path(source);
         let bytes = match reload::read(&path, MAX_SAVED_BYTES) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
@@ -79,10 +81,10 @@ impl SavedKeys {
         };
         bytes
             .and_then(|bytes| {
-                let saved: Saved =
+                let saved: SavedKeysFile =
                     serde_json::from_slice(&bytes).map_err(|error| error.to_string())?;
-                let is_same = saved.issuer == source.url && saved.fetched_from == url;
-                is_same
+                let is_same_source = saved.issuer == source.issuer_url && saved.fetched_from == url;
+                is_same_source
                     .then(|| KeySet::from_document(saved.key_set))
                     .transpose()
             })
@@ -93,17 +95,18 @@ impl SavedKeys {
     }
 
     /// Replaces the saved keys atomically and durably, so that a power cut does not revive a rotated key.
-    pub fn save(&self, source: &Source, keys: &KeySet) -> io::Result<()> {
-        let Some(fetched_from) = fetched_from(source) else {
+    pub fn save(&self, source: &IssuerSource, keys: &KeySet) -> io::Result<()> {
+        let Some(fetched_from) = configured_url(source) else {
             return Ok(());
         };
-        let bytes = serde_json::to_vec(&Saved {
-            issuer: source.url.clone(),
+        let bytes = serde_json::to_vec(&SavedKeysFile {
+            issuer: source.issuer_url.clone(),
             fetched_from,
             key_set: keys.document().clone(),
         })?;
-        let _writing = self.writing.lock();
+        let _writing = self.write_lock.lock();
         let path = self.path(source);
+        // Skip the write and its syncs if nothing has changed.
         if reload::read(&path, MAX_SAVED_BYTES).is_ok_and(|saved| saved == bytes) {
             return Ok(());
         }
@@ -119,10 +122,10 @@ impl SavedKeys {
         File::open(&self.folder)?.sync_all()
     }
 
-    /// Deletes the keys of all other issuers. An issuer that is removed and added again starts without keys.
-    pub fn retain<'a>(&self, sources: impl Iterator<Item = &'a Source>) {
+    /// Deletes the saved keys of all issuers except `sources`, so that a re-added issuer does not get stale keys.
+    pub fn retain<'a>(&self, sources: impl Iterator<Item = &'a IssuerSource>) {
         let kept: Vec<PathBuf> = sources.map(|source| self.path(source)).collect();
-        let _writing = self.writing.lock();
+        let _writing = self.write_lock.lock();
         for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
             let path = entry.path();
             if path

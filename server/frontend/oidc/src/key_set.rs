@@ -12,14 +12,14 @@ use crate::{
 };
 
 /// The sizes of RSA keys that are accepted, in bytes.
-const RSA_BYTES: std::ops::RangeInclusive<usize> = 2048 / 8..=8192 / 8;
+const RSA_BYTES_RANGE: std::ops::RangeInclusive<usize> = 2048 / 8..=8192 / 8;
 
-/// The first byte of a point that has both coordinates.
+/// The first byte of an elliptic curve point in the uncompressed encoding, which has both coordinates.
 const UNCOMPRESSED_POINT: u8 = 4;
 
-/// The accepted algorithms. None has a shared secret: the public key could then serve as that secret.
-pub(crate) fn algorithm(name: &str) -> Option<Algorithm> {
-    // RFC 9864 adds a second name.
+/// The accepted algorithm with this name. HMAC is refused, because a public key could be used as its shared secret.
+pub(crate) fn accepted_algorithm(name: &str) -> Option<Algorithm> {
+    // RFC 9864 adds "Ed25519" as a second name for EdDSA.
     let name = if name == "Ed25519" { "EdDSA" } else { name };
     Algorithm::from_name(name).filter(|algorithm| algorithm.key_type() != KeyType::Secret)
 }
@@ -28,20 +28,22 @@ pub(crate) fn algorithm(name: &str) -> Option<Algorithm> {
 #[derive(Default)]
 pub(crate) struct KeySet {
     keys: Vec<Key>,
-    /// The document that they are from, to save it and to detect changes.
+    /// The JSON document that the keys came from, kept to save it and to detect changes.
     document: Value,
-    /// The number of its keys that cannot verify tokens.
+    /// The number of keys in the document that cannot verify tokens.
     pub skipped: usize,
 }
 
 struct Key {
     id: Option<String>,
     key_type: KeyType,
-    /// The only algorithm that it may be used with.
+    /// The only algorithm that the key may be used with, if the issuer names one.
     algorithm: Option<Algorithm>,
     public: PublicKey,
 }
 
+// A JSON Web Key, with the field names of RFC 7517 and RFC 7518. `n` and `e` are the modulus and the exponent of an RSA
+// key. `x` and `y` are the coordinates of a point on the curve `crv`.
 #[derive(Deserialize)]
 struct Jwk {
     kty: String,
@@ -63,7 +65,7 @@ impl KeySet {
         Self::from_document(document.map_err(|error| format!("the key set is not JSON: {error}"))?)
     }
 
-    /// Keys for other purposes or of unknown types are skipped, as RFC 7517 asks.
+    /// Reads the keys of a JWKS document. Keys for other purposes or of unknown types are skipped, as RFC 7517 asks.
     pub fn from_document(document: Value) -> Result<Self, String> {
         let listed = document.get("keys").and_then(Value::as_array);
         let listed = listed.ok_or("the document is not a key set: it has no array \"keys\"")?;
@@ -90,21 +92,24 @@ impl KeySet {
     pub fn check_signature(&self, token: &Token<'_>) -> Result<(), Refusal> {
         let algorithm = token.algorithm()?;
         let id = token.key_id();
-        let fits = |key: &&Key| {
+        // A candidate key suits the token's algorithm, and has the token's key ID. A missing ID matches any ID.
+        let is_candidate = |key: &&Key| {
             key.key_type == algorithm.key_type()
-                && key.algorithm.is_none_or(|only| only == algorithm)
+                && key
+                    .algorithm
+                    .is_none_or(|key_algorithm| key_algorithm == algorithm)
                 && (id.is_none() || key.id.is_none() || key.id.as_deref() == id)
         };
-        let mut refusal = Reason::UnknownKey;
-        for key in self.keys.iter().filter(fits).take(MAX_KEYS_TRIED) {
+        let mut reason = Reason::UnknownKey;
+        for key in self.keys.iter().filter(is_candidate).take(MAX_KEYS_TRIED) {
             let key = VerifyingKey::new(algorithm, &key.public);
             if key.is_some_and(|key| key.has_signed(&token.jwt)) {
                 return Ok(());
             }
-            refusal = Reason::Signature;
+            reason = Reason::Signature;
         }
         let id = id.map_or_else(|| "without an ID".to_owned(), quote);
-        Err(refusal.because(match refusal {
+        Err(reason.because(match reason {
             Reason::Signature => format!("its signature does not match the key {id}"),
             _ if self.keys.is_empty() => "this server has no keys of its issuer".to_owned(),
             _ => format!("its issuer has no {algorithm} key {id}; it may have been rotated"),
@@ -113,6 +118,7 @@ impl KeySet {
 }
 
 impl Key {
+    /// Parses a JSON Web Key. `None` if it is invalid, of an unsupported type, or not meant for verifying signatures.
     fn from_jwk(value: &Value) -> Option<Self> {
         let jwk = Jwk::deserialize(value).ok()?;
         let may_verify = |operations: &Vec<String>| operations.iter().any(|op| op == "verify");
@@ -122,14 +128,14 @@ impl Key {
             return None;
         }
 
-        let point = |length| {
-            let (x, y) = (number(jwk.x.as_ref()?)?, number(jwk.y.as_ref()?)?);
+        // Encodes the key's point, with each coordinate padded with leading zeros to the curve's size in bytes.
+        let encode_point = |coordinate_bytes: usize| {
+            let x = decode_number(jwk.x.as_ref()?)?;
+            let y = decode_number(jwk.y.as_ref()?)?;
             let mut point = vec![UNCOMPRESSED_POINT];
             for coordinate in [x, y] {
-                point.resize(
-                    point.len() + usize::checked_sub(length, coordinate.len())?,
-                    0,
-                );
+                let padding = coordinate_bytes.checked_sub(coordinate.len())?;
+                point.resize(point.len() + padding, 0);
                 point.extend(coordinate);
             }
             Some(PublicKey::Encoded(point))
@@ -137,22 +143,27 @@ impl Key {
 
         let (key_type, public) = match (jwk.kty.as_str(), jwk.crv.as_deref()) {
             ("RSA", _) => {
-                let modulus = number(jwk.n.as_ref()?).filter(|n| RSA_BYTES.contains(&n.len()))?;
-                let exponent = number(jwk.e.as_ref()?)?;
+                let modulus = decode_number(jwk.n.as_ref()?)
+                    .filter(|n| RSA_BYTES_RANGE.contains(&n.len()))?;
+                let exponent = decode_number(jwk.e.as_ref()?)?;
                 (KeyType::Rsa, PublicKey::Rsa { modulus, exponent })
             }
-            ("EC", Some("P-256")) => (KeyType::P256, point(32)?),
-            ("EC", Some("P-384")) => (KeyType::P384, point(48)?),
-            ("EC", Some("P-521")) => (KeyType::P521, point(66)?),
+            // The numbers are the bytes of one coordinate on each curve.
+            ("EC", Some("P-256")) => (KeyType::P256, encode_point(32)?),
+            ("EC", Some("P-384")) => (KeyType::P384, encode_point(48)?),
+            ("EC", Some("P-521")) => (KeyType::P521, encode_point(66)?),
             ("OKP", Some("Ed25519")) => {
-                let bytes = decode(jwk.x.as_ref()?).filter(|bytes| bytes.len() == 32)?;
+                let bytes = decode_base64url(jwk.x.as_ref()?).filter(|bytes| bytes.len() == 32)?;
                 (KeyType::Ed25519, PublicKey::Encoded(bytes))
             }
             _ => return None,
         };
 
         let algorithm = match &jwk.alg {
-            Some(name) => Some(algorithm(name).filter(|only| only.key_type() == key_type)?),
+            Some(name) => Some(
+                accepted_algorithm(name)
+                    .filter(|key_algorithm| key_algorithm.key_type() == key_type)?,
+            ),
             None => None,
         };
         Some(Self {
@@ -164,13 +175,13 @@ impl Key {
     }
 }
 
-/// Some issuers pad their keys.
-fn decode(text: &str) -> Option<Vec<u8>> {
+/// Decodes base64url. It accepts padding, which some issuers add.
+fn decode_base64url(text: &str) -> Option<Vec<u8>> {
     URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok()
 }
 
-/// A big-endian number without leading zeros. Some issuers add one, and some omit them.
-fn number(text: &str) -> Option<Vec<u8>> {
-    let bytes = decode(text)?.into_iter();
+/// Decodes a big-endian number and strips its leading zeros, because some issuers add them and others omit them.
+fn decode_number(text: &str) -> Option<Vec<u8>> {
+    let bytes = decode_base64url(text)?.into_iter();
     Some(bytes.skip_while(|byte| *byte == 0).collect())
 }

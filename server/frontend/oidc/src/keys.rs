@@ -1,5 +1,5 @@
-//! Keeps the keys of one issuer current. One task makes all its fetches, so there is one at a time, and a client that
-//! disconnects cancels none.
+//! Keeps the keys of one issuer current. One task runs all fetches, so only one runs at a time, and a client that
+//! disconnects does not cancel it.
 
 use std::{
     sync::Arc,
@@ -13,10 +13,10 @@ use tracing::{info, warn};
 use crate::{
     cache::Cache,
     fetch::fetch,
-    files::{SavedKeys, blocking},
+    files::{KeyStore, run_blocking},
     key_set::KeySet,
-    limits::{FETCH_WAIT, MIN_DEMAND_INTERVAL, RETRY_DELAYS},
-    settings::{KeySource, Source},
+    limits::{BACKOFF_RANGE, FETCH_WAIT, MIN_ON_DEMAND_FETCH_INTERVAL},
+    settings::{IssuerSource, KeySource},
     token::now,
 };
 
@@ -37,9 +37,10 @@ pub struct IssuerStatus {
     pub error: Option<String>,
 }
 
-pub(crate) struct Keys {
-    pub source: Source,
-    set: ArcSwap<KeySet>,
+/// The current keys of one issuer, and the state of the task that fetches them.
+pub(crate) struct KeyFetcher {
+    pub source: IssuerSource,
+    key_set: ArcSwap<KeySet>,
     progress: watch::Sender<Progress>,
 }
 
@@ -48,7 +49,7 @@ struct Progress {
     /// Whether a fetch is running or about to begin.
     is_fetching: bool,
     /// When a token last caused a fetch.
-    last_demanded_at: Option<Instant>,
+    last_on_demand_fetch: Option<Instant>,
     /// The number of finished fetches.
     finished_fetches: u64,
     failures: u64,
@@ -56,12 +57,12 @@ struct Progress {
     error: Option<String>,
 }
 
-impl Keys {
-    /// `known` are in use until the first fetch succeeds.
-    pub fn new(source: Source, known: Arc<KeySet>) -> Self {
+impl KeyFetcher {
+    /// Creates the state of an issuer. The `known` keys are used until the first fetch succeeds.
+    pub fn new(source: IssuerSource, known: Arc<KeySet>) -> Self {
         Self {
             source,
-            set: ArcSwap::new(known),
+            key_set: ArcSwap::new(known),
             progress: watch::Sender::new(Progress {
                 is_fetching: true,
                 ..Progress::default()
@@ -70,26 +71,28 @@ impl Keys {
     }
 
     pub fn current(&self) -> Arc<KeySet> {
-        self.set.load_full()
+        self.key_set.load_full()
     }
 
-    /// Waits for the running fetch, or for a new one if the rate limit allows it. For a token that no key fits.
+    /// Waits for the running fetch, or for a new one if the rate limit allows it. Call it when no key fits a token.
     pub async fn refresh(&self) {
+        // The number of finished fetches at this moment; stays `None` if there is no fetch to wait for.
         let mut finished_before = None;
         self.progress.send_if_modified(|progress| {
-            let is_due = |last: Instant| last.elapsed() >= MIN_DEMAND_INTERVAL;
+            let is_due = |last: Instant| last.elapsed() >= MIN_ON_DEMAND_FETCH_INTERVAL;
             let should_fetch =
-                !progress.is_fetching && progress.last_demanded_at.is_none_or(is_due);
+                !progress.is_fetching && progress.last_on_demand_fetch.is_none_or(is_due);
             if should_fetch {
+                // This wakes the task in `run`, which does the fetch.
                 progress.is_fetching = true;
-                progress.last_demanded_at = Some(Instant::now());
+                progress.last_on_demand_fetch = Some(Instant::now());
             }
             finished_before = progress.is_fetching.then_some(progress.finished_fetches);
             should_fetch
         });
         if let Some(before) = finished_before {
             let mut progress = self.progress.subscribe();
-            // After the timeout, the token is checked with the keys that there are.
+            // After the timeout, the token is checked with the keys that are already known.
             let _ = timeout(
                 FETCH_WAIT,
                 progress.wait_for(|progress| progress.finished_fetches > before),
@@ -99,49 +102,50 @@ impl Keys {
     }
 
     /// Fetches the keys now, periodically and on demand. After a failure the known keys stay in use.
-    pub async fn run(self: Arc<Self>, cache: Arc<Cache>, saved: Option<Arc<SavedKeys>>) {
-        let (first_retry, last_retry) = RETRY_DELAYS.into_inner();
-        let mut retry = first_retry;
+    pub async fn run(self: Arc<Self>, cache: Arc<Cache>, key_store: Option<Arc<KeyStore>>) {
+        let (min_backoff, max_backoff) = BACKOFF_RANGE.into_inner();
+        let mut backoff = min_backoff;
         let mut progress = self.progress.subscribe();
         loop {
             let delay = match fetch(&self.source).await {
-                Ok(set) => {
-                    self.publish(set, &cache);
-                    self.save(saved.clone()).await;
-                    self.finish(None);
-                    retry = first_retry;
-                    self.interval()
+                Ok(key_set) => {
+                    self.publish(key_set, &cache);
+                    self.save(key_store.clone()).await;
+                    self.finish_fetch(None);
+                    backoff = min_backoff;
+                    self.refresh_interval()
                 }
                 Err(error) => {
-                    self.finish(Some(error));
-                    let delay = retry.min(self.interval());
-                    retry = last_retry.min(retry * 2);
+                    self.finish_fetch(Some(error));
+                    let delay = backoff.min(self.refresh_interval());
+                    backoff = max_backoff.min(backoff * 2);
                     delay
                 }
             };
-            // Both a demand and the timeout begin the next fetch.
+            // Fetch again after the delay, or earlier if a token with an unknown key sets `is_fetching`.
             let _ = timeout(delay, progress.wait_for(|progress| progress.is_fetching)).await;
             self.progress
                 .send_modify(|progress| progress.is_fetching = true);
         }
     }
 
-    fn interval(&self) -> Duration {
+    fn refresh_interval(&self) -> Duration {
         match self.source.key_source {
-            KeySource::File(_) => reload::POLL,
-            KeySource::Discovery(_) | KeySource::KeySet(_) => self.source.refresh,
+            KeySource::File(_) => reload::POLL_INTERVAL,
+            KeySource::Discovery(_) | KeySource::KeySet(_) => self.source.refresh_interval,
         }
     }
 
-    /// A valid set without keys replaces the old one too: the issuer has withdrawn them.
-    fn publish(&self, set: KeySet, cache: &Cache) {
-        if set.document() == self.set.load().document() {
+    /// Puts fetched keys into use. An empty set replaces the old one too: the issuer has withdrawn its keys.
+    fn publish(&self, key_set: KeySet, cache: &Cache) {
+        if key_set.document() == self.key_set.load().document() {
             return;
         }
         let issuer = &self.source.name;
-        let keys = set.len();
-        let skipped = set.skipped;
-        self.set.store(Arc::new(set));
+        let keys = key_set.len();
+        let skipped = key_set.skipped;
+        self.key_set.store(Arc::new(key_set));
+        // Cached tokens were verified with the old keys.
         cache.clear();
         if keys == 0 {
             warn!(
@@ -154,16 +158,16 @@ impl Keys {
         }
     }
 
-    /// Runs after each successful fetch, so that a failed write is retried.
-    async fn save(self: &Arc<Self>, saved: Option<Arc<SavedKeys>>) {
-        let Some(saved) = saved else { return };
+    /// Saves the current keys on disk. It runs after each successful fetch, so that a failed write is retried.
+    async fn save(self: &Arc<Self>, key_store: Option<Arc<KeyStore>>) {
+        let Some(key_store) = key_store else { return };
         let keys = Arc::clone(self);
         let save = move || {
-            saved
+            key_store
                 .save(&keys.source, &keys.current())
                 .map_err(|error| error.to_string())
         };
-        if let Err(error) = blocking(save).await {
+        if let Err(error) = run_blocking(save).await {
             warn!(
                 issuer = self.source.name,
                 error,
@@ -172,18 +176,18 @@ impl Keys {
         }
     }
 
-    /// Wakes the waiting tokens. An error is logged when it differs from the last one.
-    fn finish(&self, error: Option<String>) {
+    /// Records the result of a fetch and wakes the waiting calls. An error is logged only if it differs from the last.
+    fn finish_fetch(&self, error: Option<String>) {
         let issuer = &self.source.name;
-        let has_changed = self.progress.borrow().error != error;
+        let has_error_changed = self.progress.borrow().error != error;
         match &error {
-            Some(error) if has_changed => warn!(
+            Some(error) if has_error_changed => warn!(
                 issuer,
                 error,
-                "known-keys" = self.set.load().len(),
+                "known-keys" = self.key_set.load().len(),
                 "could not fetch the keys of an OIDC issuer; retrying, and the known keys stay in use"
             ),
-            None if has_changed => info!(issuer, "fetched the keys of an OIDC issuer again"),
+            None if has_error_changed => info!(issuer, "fetched the keys of an OIDC issuer again"),
             _ => {}
         }
         self.progress.send_modify(|progress| {
@@ -201,8 +205,8 @@ impl Keys {
         let progress = self.progress.borrow();
         IssuerStatus {
             name: self.source.name.clone(),
-            url: self.source.url.clone(),
-            keys: self.set.load().len(),
+            url: self.source.issuer_url.clone(),
+            keys: self.key_set.load().len(),
             failures: progress.failures,
             fetched_at: progress.fetched_at,
             error: progress.error.clone(),

@@ -17,21 +17,22 @@ pub const MAX_ISSUERS: usize = 64;
 pub const MAX_DOCUMENT_BYTES: usize = 1 << 20;
 /// Maximum number of signing keys of an issuer.
 pub const MAX_KEYS: usize = 256;
-/// Maximum number of keys that one token is tried with. Only a token without `kid` fits more than one.
+/// Maximum number of keys that one token is tried with. Several keys are candidates only if a key ID is missing.
 pub const MAX_KEYS_TRIED: usize = 8;
 
 /// Timeout for discovery and the fetch of the keys together.
 pub const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a token of an unknown key waits for a fetch.
+/// How long a token that is signed with an unknown key waits for a fetch.
 pub const FETCH_WAIT: Duration = Duration::from_secs(5);
 /// Minimum interval between two fetches that tokens cause, for each issuer.
-pub const MIN_DEMAND_INTERVAL: Duration = Duration::from_secs(10);
-/// The interval of periodic fetches, in seconds.
-pub const REFRESH_SECONDS: RangeInclusive<u64> = 1..=86_400;
+pub const MIN_ON_DEMAND_FETCH_INTERVAL: Duration = Duration::from_secs(10);
+/// The allowed range of the interval between periodic fetches, in seconds.
+pub const REFRESH_SECONDS_RANGE: RangeInclusive<u64> = 1..=86_400;
 /// The interval of periodic fetches, unless the file sets it.
 pub const DEFAULT_REFRESH_SECONDS: u64 = 300;
-/// The delay after a failed fetch. It doubles with each further failure.
-pub const RETRY_DELAYS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60);
+/// The first and the longest delay after a failed fetch. The delay doubles with each failure.
+pub const BACKOFF_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(60);
 
 /// Maximum number of logged refusals for each reason in a [`LOG_WINDOW`].
 pub const MAX_LOGGED_REFUSALS: usize = 10;

@@ -8,34 +8,34 @@ use crate::refusal::quote;
 
 /// A URL with HTTPS, or with HTTP on loopback.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Location(Uri);
+pub(crate) struct CheckedUrl(Uri);
 
-impl Location {
+impl CheckedUrl {
     pub fn parse(text: &str) -> Result<Self, String> {
-        let refused = |problem: &str| Err(format!("{} {problem}", quote(text)));
+        let refuse = |problem: &str| Err(format!("{} {problem}", quote(text)));
         let uri = text.parse::<Uri>().ok();
         let Some(location) = uri.map(Self).filter(|url| !url.host().is_empty()) else {
-            return refused("is not a URL: write it as https://HOST/PATH");
+            return refuse("is not a URL: write it as https://HOST/PATH");
         };
         let authority = location
-            .0
+            .uri()
             .authority()
             .map_or("", |authority| authority.as_str());
         if authority.contains('@') {
-            // Not quoted, because it may contain a password.
+            // The message does not quote the URL, because it may contain a password.
             return Err("a URL must not contain a user or a password: use tokenFile".to_owned());
         }
-        // An invalid port would be dialled as the default one.
-        if location.0.port().is_none() && authority != location.host() {
-            return refused("has an invalid port");
+        // `Uri` reports an invalid port as no port, so the connection would go to the default port.
+        if location.uri().port().is_none() && authority != location.host() {
+            return refuse("has an invalid port");
         }
         if location.address().is_some_and(is_link_local) {
-            return refused("is a link-local address, where clouds serve credentials");
+            return refuse("is a link-local address, where clouds serve credentials");
         }
-        match location.0.scheme_str() {
+        match location.uri().scheme_str() {
             Some("https") => Ok(location),
             Some("http") if location.is_loopback() => Ok(location),
-            _ => refused("must use https; http is allowed only on loopback"),
+            _ => refuse("must use https; http is allowed only on loopback"),
         }
     }
 
@@ -76,13 +76,14 @@ impl Location {
         self.0.port_u16().unwrap_or(default)
     }
 
+    /// The host as an IP address, if it is one. An IPv4-mapped IPv6 address becomes IPv4.
     fn address(&self) -> Option<IpAddr> {
         let address: IpAddr = self.host().trim_matches(['[', ']']).parse().ok()?;
         Some(address.to_canonical())
     }
 }
 
-impl fmt::Display for Location {
+impl fmt::Display for CheckedUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }

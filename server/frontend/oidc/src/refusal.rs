@@ -1,4 +1,4 @@
-//! Why a token is refused, and the rate-limited log of that. Clients never see these reasons.
+//! Why a token is refused, and the rate-limited log of refusals. Clients never see these reasons.
 
 use std::time::Instant;
 
@@ -17,25 +17,25 @@ const FINGERPRINT_BYTES: usize = 6;
 /// The kind of a refusal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// It is not a JWT, or is too long.
+    /// The token is not a JWT, or is too long.
     Malformed,
-    /// No configured issuer has its `iss`.
+    /// The token's `iss` matches no configured issuer.
     UnknownIssuer,
-    /// It is unsigned, or its algorithm is not accepted.
+    /// The token is unsigned, or its algorithm is not accepted.
     Algorithm,
-    /// The issuer has no such key.
+    /// The issuer has no key that fits the token.
     UnknownKey,
-    /// The key has not signed it.
+    /// The token's signature does not match the issuer's key.
     Signature,
-    /// It is meant for another service.
+    /// The token is meant for another service.
     Audience,
-    /// Its `exp` has passed.
+    /// The token's `exp` is in the past.
     Expired,
-    /// Its `nbf` has not come.
+    /// The token's `nbf` is in the future.
     NotYetValid,
-    /// A claim is missing or has another value.
+    /// A required claim is missing or has a wrong value.
     Claims,
-    /// It is valid, but its user may not log in with it. The caller of this crate decides that.
+    /// The token is valid, but its user may not log in with it. The caller of this crate decides that.
     User,
 }
 
@@ -53,7 +53,7 @@ impl Reason {
         Self::User,
     ];
 
-    /// Its name in logs and metrics.
+    /// The reason's name in logs and metrics.
     pub fn label(self) -> &'static str {
         match self {
             Self::Malformed => "malformed",
@@ -82,7 +82,7 @@ impl Reason {
 /// A refused token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// Its kind.
+    /// The kind of refusal.
     pub reason: Reason,
     /// The name of the configured issuer that the token names, if it is known.
     pub issuer: Option<String>,
@@ -97,7 +97,7 @@ impl Refusal {
     }
 }
 
-/// Counts and logs refusals. Each reason has its own limit, so that a flood of garbage hides no expired token.
+/// Counts and logs refusals. Each reason has its own log limit, so a flood of one kind does not silence the others.
 #[derive(Default)]
 pub(crate) struct Refusals([Mutex<Tally>; Reason::ALL.len()]);
 
@@ -112,10 +112,12 @@ struct Tally {
 }
 
 impl Refusals {
+    /// Counts a refusal. Logs it unless this window already logged the token, or reached its limit for this reason.
     pub fn report(&self, token: &str, refusal: &Refusal) {
         let digest = digest(token);
         let suppressed = {
-            let mut tally = self.0[refusal.reason as usize].lock();
+            let Self(tallies) = self;
+            let mut tally = tallies[refusal.reason as usize].lock();
             tally.total += 1;
             if tally
                 .window_began
@@ -142,17 +144,18 @@ impl Refusals {
     }
 
     pub fn totals(&self) -> Vec<(Reason, u64)> {
-        let total = |reason| (reason, self.0[reason as usize].lock().total);
+        let Self(tallies) = self;
+        let total = |reason| (reason, tallies[reason as usize].lock().total);
         Reason::ALL.map(total).into()
     }
 }
 
-/// A text from outside, escaped and shortened for a message.
+/// Quotes, escapes and shortens untrusted text for a message.
 pub(crate) fn quote(text: &str) -> String {
     format!("{:?}", shorten(text))
 }
 
-/// The same for the value of a claim.
+/// Formats a claim's value as shortened JSON for a message.
 pub(crate) fn quote_claim(value: &Value) -> String {
     match value {
         Value::Null => "missing".to_owned(),

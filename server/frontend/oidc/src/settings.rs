@@ -5,17 +5,17 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 use serde::Deserialize;
 
 use crate::{
-    limits::{DEFAULT_REFRESH_SECONDS, MAX_ISSUERS, REFRESH_SECONDS},
-    location::Location,
+    limits::{DEFAULT_REFRESH_SECONDS, MAX_ISSUERS, REFRESH_SECONDS_RANGE},
+    location::CheckedUrl,
 };
 
 /// Where an issuer serves its discovery document, below its URL.
 const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
-/// The name of the document of an OAuth server that does not speak OpenID Connect (RFC 8414).
+/// The discovery document of OAuth servers without OpenID Connect (RFC 8414).
 const OAUTH_METADATA: &str = "oauth-authorization-server";
-/// Maximum length of a DNS label.
+/// Maximum length of an issuer's name, which must be a DNS label.
 const MAX_NAME_BYTES: usize = 63;
-/// etcd's administrator. No token becomes this user.
+/// etcd's administrator. No token may map to this user.
 const ROOT: &str = "root";
 
 #[derive(Deserialize)]
@@ -47,7 +47,7 @@ struct Entry {
 /// The checked settings of an issuer.
 #[derive(Clone, Debug)]
 pub(crate) struct Issuer {
-    pub source: Source,
+    pub source: IssuerSource,
     pub audiences: Vec<String>,
     pub user_claim: String,
     pub user_prefix: String,
@@ -56,28 +56,28 @@ pub(crate) struct Issuer {
 
 /// An issuer, and how its keys are fetched.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Source {
+pub(crate) struct IssuerSource {
     /// A DNS label, so it is safe in file names and in labels of metrics.
     pub name: String,
     /// The claim `iss` of its tokens.
-    pub url: String,
+    pub issuer_url: String,
     pub key_source: KeySource,
     /// The discovery document to try if the default one fails.
-    pub fallback: Option<Location>,
+    pub fallback: Option<CheckedUrl>,
     pub ca_file: Option<PathBuf>,
     pub token_file: Option<PathBuf>,
-    pub refresh: Duration,
+    pub refresh_interval: Duration,
 }
 
-/// Where the keys are.
+/// Where an issuer's keys come from: a discovery document that names their URL, that URL itself, or a local file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum KeySource {
-    Discovery(Location),
-    KeySet(Location),
+    Discovery(CheckedUrl),
+    KeySet(CheckedUrl),
     File(PathBuf),
 }
 
-/// Parses YAML or JSON.
+/// Parses and validates the file of issuers, which is YAML or JSON.
 pub(crate) fn parse(bytes: &[u8]) -> Result<Vec<Issuer>, String> {
     let text = str::from_utf8(bytes).map_err(|_| "it is not UTF-8")?;
     if text.trim().is_empty() {
@@ -95,29 +95,30 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Vec<Issuer>, String> {
     let mut issuers: Vec<Issuer> = Vec::new();
     for entry in file.issuers {
         let name = entry.name.clone();
-        let in_issuer = |problem| format!("issuer {name:?}: {problem}");
-        let issuer = entry.check().map_err(in_issuer)?;
+        let with_issuer_name = |problem| format!("issuer {name:?}: {problem}");
+        let issuer = entry.into_valid_issuer().map_err(with_issuer_name)?;
         for earlier in &issuers {
-            check_distinct(&issuer, earlier).map_err(in_issuer)?;
+            check_distinct(&issuer, earlier).map_err(with_issuer_name)?;
         }
         issuers.push(issuer);
     }
     Ok(issuers)
 }
 
+/// Checks that two issuers differ in name and URL, and that their user names cannot collide.
 fn check_distinct(issuer: &Issuer, earlier: &Issuer) -> Result<(), String> {
-    let other = &earlier.source.name;
+    let earlier_name = &earlier.source.name;
     let prefix = &issuer.user_prefix;
-    let other_prefix = &earlier.user_prefix;
-    if issuer.source.name == *other {
+    let earlier_prefix = &earlier.user_prefix;
+    if issuer.source.name == *earlier_name {
         Err("two issuers have this name: rename one".to_owned())
-    } else if issuer.source.url == earlier.source.url {
+    } else if issuer.source.issuer_url == earlier.source.issuer_url {
         Err(format!(
-            "issuer {other:?} has the same url: list all audiences in one entry"
+            "issuer {earlier_name:?} has the same url: list all audiences in one entry"
         ))
-    } else if prefix.starts_with(other_prefix) || other_prefix.starts_with(prefix) {
+    } else if prefix.starts_with(earlier_prefix) || earlier_prefix.starts_with(prefix) {
         Err(format!(
-            "its userPrefix {prefix:?} overlaps {other_prefix:?} of issuer {other:?}, so one could name the users of the \
+            "its userPrefix {prefix:?} overlaps {earlier_prefix:?} of issuer {earlier_name:?}, so one could name the users of the \
              other: choose prefixes of which neither begins with the other"
         ))
     } else {
@@ -126,7 +127,7 @@ fn check_distinct(issuer: &Issuer, earlier: &Issuer) -> Result<(), String> {
 }
 
 impl Entry {
-    fn check(self) -> Result<Issuer, String> {
+    fn into_valid_issuer(self) -> Result<Issuer, String> {
         if !is_dns_label(&self.name) {
             return Err(format!(
                 "name must be a DNS label: up to {MAX_NAME_BYTES} lower-case letters, digits and inner hyphens"
@@ -144,14 +145,17 @@ impl Entry {
         }
 
         let key_source = self.key_source()?;
-        let is_default =
+        // Only the default discovery URL has a fallback: the issuer's OAuth metadata.
+        let uses_default_discovery =
             matches!(key_source, KeySource::Discovery(_)) && self.discovery_url.is_none();
-        let url = Location::parse(&self.url).ok().filter(|_| is_default);
+        let url = CheckedUrl::parse(&self.url)
+            .ok()
+            .filter(|_| uses_default_discovery);
         let fallback = url.and_then(|url| url.well_known(OAUTH_METADATA));
 
-        let refresh = self.refresh_seconds.unwrap_or(DEFAULT_REFRESH_SECONDS);
-        if !REFRESH_SECONDS.contains(&refresh) {
-            let (min, max) = REFRESH_SECONDS.into_inner();
+        let refresh_seconds = self.refresh_seconds.unwrap_or(DEFAULT_REFRESH_SECONDS);
+        if !REFRESH_SECONDS_RANGE.contains(&refresh_seconds) {
+            let (min, max) = REFRESH_SECONDS_RANGE.into_inner();
             return Err(format!("refreshSeconds must be from {min} to {max}"));
         }
 
@@ -169,14 +173,14 @@ impl Entry {
         }
 
         Ok(Issuer {
-            source: Source {
+            source: IssuerSource {
                 name: self.name,
-                url: self.url,
+                issuer_url: self.url,
                 key_source,
                 fallback,
                 ca_file: self.ca_file,
                 token_file: self.token_file,
-                refresh: Duration::from_secs(refresh),
+                refresh_interval: Duration::from_secs(refresh_seconds),
             },
             audiences: self.audiences,
             user_claim,
@@ -186,17 +190,18 @@ impl Entry {
     }
 
     fn key_source(&self) -> Result<KeySource, String> {
-        let locate = |field: &str, url: &str| {
-            Location::parse(url).map_err(|problem| format!("{field}: {problem}"))
+        let parse_url = |field: &str, url: &str| {
+            CheckedUrl::parse(url).map_err(|problem| format!("{field}: {problem}"))
         };
         match (&self.discovery_url, &self.jwks_url, &self.jwks_file) {
             (None, None, None) => {
-                locate("url", &self.url)?;
+                // By default, discovery starts below the issuer's URL, which must itself be valid.
+                parse_url("url", &self.url)?;
                 let url = format!("{}{DISCOVERY_PATH}", self.url.trim_end_matches('/'));
-                locate("url", &url).map(KeySource::Discovery)
+                parse_url("url", &url).map(KeySource::Discovery)
             }
-            (Some(url), None, None) => locate("discoveryURL", url).map(KeySource::Discovery),
-            (None, Some(url), None) => locate("jwksURL", url).map(KeySource::KeySet),
+            (Some(url), None, None) => parse_url("discoveryURL", url).map(KeySource::Discovery),
+            (None, Some(url), None) => parse_url("jwksURL", url).map(KeySource::KeySet),
             (None, None, Some(path)) => Ok(KeySource::File(path.clone())),
             _ => Err("set only one of discoveryURL, jwksURL and jwksFile".to_owned()),
         }

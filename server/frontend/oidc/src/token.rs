@@ -11,10 +11,10 @@ use crate::{
     settings::Issuer,
 };
 
-/// Whether a text has the three parts of a JWT. etcd's simple tokens have two.
+/// Whether a text has at least the three parts of a JWT. etcd's simple tokens have two.
 pub fn is_jwt(text: &str) -> bool {
-    let signed = text.rsplit_once('.');
-    signed.is_some_and(|(signed, _)| signed.contains('.'))
+    let last_split = text.rsplit_once('.');
+    last_split.is_some_and(|(before_signature, _)| before_signature.contains('.'))
 }
 
 /// Seconds since 1970, as claims count them.
@@ -29,10 +29,10 @@ pub(crate) struct Token<'a> {
 
 /// What a valid token proves.
 #[derive(Clone)]
-pub(crate) struct Verified {
+pub(crate) struct VerifiedToken {
     pub user: Arc<str>,
-    /// The time at which it becomes invalid, with the clock skew.
-    pub until: f64,
+    /// When the token becomes invalid, in seconds since 1970, including the allowed clock skew.
+    pub expires_at: f64,
 }
 
 impl<'a> Token<'a> {
@@ -51,18 +51,19 @@ impl<'a> Token<'a> {
         self.jwt.claims["iss"].as_str()
     }
 
-    /// Keys and URLs in the header (`jwk`, `jku`, `x5u`) are ignored: a token cannot bring its own key.
+    /// The ID of the signing key. `jwk`, `jku` and `x5u` in the header are ignored: a token cannot supply its own key.
     pub fn key_id(&self) -> Option<&str> {
         self.jwt.header["kid"].as_str()
     }
 
+    /// The token's algorithm, if it is accepted. A token that requires extensions (`crit`) is refused.
     pub fn algorithm(&self) -> Result<jwt::Algorithm, Refusal> {
         if self.jwt.header.get("crit").is_some() {
             let problem = "its header has crit, and no extension is supported";
             return Err(Reason::Algorithm.because(problem));
         }
         let name = self.jwt.header["alg"].as_str().unwrap_or_default();
-        key_set::algorithm(name).ok_or_else(|| {
+        key_set::accepted_algorithm(name).ok_or_else(|| {
             Reason::Algorithm.because(format!(
                 "its algorithm is {}; only RS*, PS*, ES256, ES384, ES512 and EdDSA are accepted",
                 quote(name)
@@ -70,27 +71,27 @@ impl<'a> Token<'a> {
         })
     }
 
-    /// Checks the claims of a token whose signature is valid.
-    pub fn check_claims(&self, issuer: &Issuer, now: f64) -> Result<Verified, Refusal> {
+    /// Checks the claims of a token whose signature is valid. `now` is in seconds since 1970.
+    pub fn check_claims(&self, issuer: &Issuer, now: f64) -> Result<VerifiedToken, Refusal> {
         let subject = || quote_claim(&self.jwt.claims["sub"]);
         let with_subject = |refusal: Refusal| Refusal {
             detail: format!("{} (subject {})", refusal.detail, subject()),
             ..refusal
         };
-        let checked = || {
+        let check_all = || {
             self.check_audience(issuer)?;
-            let until = self.check_times(now)?;
-            self.check_required(issuer)?;
+            let expires_at = self.check_times_and_get_expiry(now)?;
+            self.check_required_claims(issuer)?;
             let user = self.user(issuer)?;
-            Ok(Verified { user, until })
+            Ok(VerifiedToken { user, expires_at })
         };
-        checked().map_err(with_subject)
+        check_all().map_err(with_subject)
     }
 
     fn check_audience(&self, issuer: &Issuer) -> Result<(), Refusal> {
         let actual = &self.jwt.claims["aud"];
         let is_accepted = |value: &Value| issuer.audiences.iter().any(|audience| value == audience);
-        if elements(actual).iter().any(is_accepted) {
+        if as_list(actual).iter().any(is_accepted) {
             return Ok(());
         }
         Err(Reason::Audience.because(format!(
@@ -100,19 +101,20 @@ impl<'a> Token<'a> {
         )))
     }
 
-    fn check_times(&self, now: f64) -> Result<f64, Refusal> {
+    /// Checks `exp` and `nbf`. Returns when the token becomes invalid, including the allowed clock skew.
+    fn check_times_and_get_expiry(&self, now: f64) -> Result<f64, Refusal> {
         let skew = CLOCK_SKEW.as_secs_f64();
-        let time = |name: &str| {
+        let time_claim = |name: &str| {
             let missing =
                 || Reason::Claims.because(format!("its claim {name} is missing or not a number"));
             self.jwt.claims[name].as_f64().ok_or_else(missing)
         };
-        let expiry = time("exp")?;
+        let expiry = time_claim("exp")?;
         if now >= expiry + skew {
             return Err(Reason::Expired.because(format!("it expired {:.0} s ago", now - expiry)));
         }
         if self.jwt.claims.get("nbf").is_some() {
-            let seconds_until_valid = time("nbf")? - now;
+            let seconds_until_valid = time_claim("nbf")? - now;
             if seconds_until_valid > skew {
                 let problem =
                     format!("it becomes valid in {seconds_until_valid:.0} s; check the clocks");
@@ -122,18 +124,23 @@ impl<'a> Token<'a> {
         Ok(expiry + skew)
     }
 
-    fn check_required(&self, issuer: &Issuer) -> Result<(), Refusal> {
+    /// Checks the issuer's `requiredClaims`. A claim that is an array must contain the required value.
+    fn check_required_claims(&self, issuer: &Issuer) -> Result<(), Refusal> {
         for (name, required) in &issuer.required_claims {
             let actual = self.claim(name);
-            let contains = |text: &str| elements(actual).iter().any(|value| has_text(value, text));
-            // Only scopes are lists with spaces (RFC 8693). The group "former admins" is not the group "admins".
+            let contains = |text: &str| as_list(actual).iter().any(|value| has_text(value, text));
+            // Only scopes are split at spaces (RFC 8693). Otherwise the group "former admins" would match "admins".
             let is_scope = matches!(name.trim_start_matches('/'), "scope" | "scp");
             let is_met = if is_scope {
-                let listed = actual.as_str().unwrap_or_default();
-                let is_listed = |scope| listed.split(' ').any(|listed_scope| listed_scope == scope);
+                let space_separated = actual.as_str().unwrap_or_default();
+                let is_in_string = |scope| {
+                    space_separated
+                        .split(' ')
+                        .any(|listed_scope| listed_scope == scope)
+                };
                 required
                     .split(' ')
-                    .all(|scope| contains(scope) || is_listed(scope))
+                    .all(|scope| contains(scope) || is_in_string(scope))
             } else {
                 contains(required)
             };
@@ -147,9 +154,10 @@ impl<'a> Token<'a> {
         Ok(())
     }
 
+    /// The user name: the issuer's prefix, followed by the value of its user claim.
     fn user(&self, issuer: &Issuer) -> Result<Arc<str>, Refusal> {
         let name = issuer.user_claim.as_str();
-        // Many issuers let an account enter any address.
+        // Many issuers let an account enter any email address, so only a verified one identifies a user.
         if matches!(name, "email" | "/email") && !self.is_email_verified() {
             let problem = "its email address is not verified: email_verified is not true; with Microsoft Entra ID, \
                            add the optional claim xms_edov to the application's tokens";
@@ -166,7 +174,7 @@ impl<'a> Token<'a> {
         Ok(format!("{}{value}", issuer.user_prefix).into())
     }
 
-    /// Entra ID has a claim of its own, in some tokens as "1".
+    /// Whether `email_verified` is true. Microsoft Entra ID sends `xms_edov` instead, in some tokens as "1".
     fn is_email_verified(&self) -> bool {
         match &self.jwt.claims["email_verified"] {
             Value::Null => ["true", "1"]
@@ -176,7 +184,7 @@ impl<'a> Token<'a> {
         }
     }
 
-    /// A name that begins with a slash is a JSON pointer. A missing claim is null.
+    /// Looks up a claim. A name that begins with a slash is a JSON pointer. A missing claim is null.
     fn claim(&self, name: &str) -> &Value {
         if name.starts_with('/') {
             self.jwt.claims.pointer(name).unwrap_or(&Value::Null)
@@ -187,14 +195,14 @@ impl<'a> Token<'a> {
 }
 
 /// The elements of an array, or the value itself.
-fn elements(value: &Value) -> &[Value] {
+fn as_list(value: &Value) -> &[Value] {
     match value {
         Value::Array(elements) => elements,
         value => std::slice::from_ref(value),
     }
 }
 
-/// Booleans and numbers count by their JSON text.
+/// Whether a value equals `text`. Booleans and numbers are compared by their JSON text.
 fn has_text(value: &Value, text: &str) -> bool {
     match value {
         Value::String(actual) => actual == text,

@@ -1,4 +1,4 @@
-//! [`Verifier`]: the issuers of a file, and the way of a token through the cache, the keys and the claims.
+//! [`Verifier`] holds the configured issuers, and checks a token against the cache, the issuer's keys and the claims.
 
 use std::{
     path::{Path, PathBuf},
@@ -15,8 +15,8 @@ use tracing::{info, warn};
 
 use crate::{
     cache::{Cache, Digest, digest},
-    files::{self, SavedKeys, blocking},
-    keys::{IssuerStatus, Keys},
+    files::{self, KeyStore, run_blocking},
+    keys::{IssuerStatus, KeyFetcher},
     limits::MAX_DOCUMENT_BYTES,
     refusal::{Reason, Refusal, Refusals, quote},
     settings,
@@ -36,7 +36,7 @@ pub struct Error {
 pub struct Status {
     /// The issuers in use, in the order of the file.
     pub issuers: Vec<IssuerStatus>,
-    /// Whether the file that is there now cannot be used.
+    /// Whether the current file is unreadable or invalid, so that older settings are still in use.
     pub is_reload_failing: bool,
     /// The number of tokens that passed a full check. Cached tokens need none.
     pub verified: u64,
@@ -48,19 +48,19 @@ pub struct Status {
 
 struct Issuer {
     settings: settings::Issuer,
-    keys: Arc<Keys>,
+    keys: Arc<KeyFetcher>,
 }
 
 /// Verifies tokens. [`Verifier::run`] must be running, because it fetches the keys.
 pub struct Verifier {
     path: PathBuf,
-    /// The content of the file at the start.
+    /// The content of the issuers file at the start. The file watcher compares with it to detect the first change.
     initial_content: Vec<u8>,
     issuers: ArcSwap<Vec<Issuer>>,
-    saved: Option<Arc<SavedKeys>>,
+    key_store: Option<Arc<KeyStore>>,
     cache: Arc<Cache>,
     refusals: Refusals,
-    verified: AtomicU64,
+    verified_count: AtomicU64,
     is_reload_failing: AtomicBool,
 }
 
@@ -80,48 +80,51 @@ impl Verifier {
             path: path.to_owned(),
             initial_content,
             issuers: ArcSwap::default(),
-            saved: key_folder.map(|folder| Arc::new(SavedKeys::new(folder))),
+            key_store: key_folder.map(|folder| Arc::new(KeyStore::new(folder))),
             cache: Arc::default(),
             refusals: Refusals::default(),
-            verified: AtomicU64::new(0),
+            verified_count: AtomicU64::new(0),
             is_reload_failing: AtomicBool::new(false),
         };
         verifier.configure(settings);
         Ok(Arc::new(verifier))
     }
 
-    /// The user name of a valid token: the issuer's prefix and the claim. It is never `root`.
+    /// The user name of a valid token: the issuer's user prefix followed by the user claim. It is never `root`.
     ///
-    /// A token that no known key has signed can wait for a fetch, up to [`crate::limits::FETCH_WAIT`].
+    /// If no known key has signed the token, this waits up to [`crate::limits::FETCH_WAIT`] for new keys.
     ///
     /// # Errors
-    /// Why it is refused. Pass that to [`Self::report`], and never to the client.
+    /// The reason why the token is refused. Pass it to [`Self::report`], and never to the client.
     pub async fn verify(&self, token: &str) -> Result<Arc<str>, Refusal> {
         let digest = digest(token);
         if let Some(verified) = self
             .cache
             .get(&digest)
-            .filter(|verified| now() < verified.until)
+            .filter(|verified| now() < verified.expires_at)
         {
             return Ok(verified.user);
         }
         let token = Token::parse(token)?;
         match self.check(&token, digest) {
-            // An issuer may also replace a key and keep its ID.
+            // The keys may be stale, so refresh them and retry. A wrong signature counts too, because an issuer may
+            // replace a key and keep its ID.
             Err(refusal) if matches!(refusal.reason, Reason::UnknownKey | Reason::Signature) => {
-                let keys = Arc::clone(&find(&self.issuers.load(), &token)?.keys);
+                let keys = Arc::clone(&find_issuer(&self.issuers.load(), &token)?.keys);
                 keys.refresh().await;
                 self.check(&token, digest)
             }
-            checked => checked,
+            result => result,
         }
     }
 
+    /// Checks a token's signature and claims with the current keys, and caches it if it is valid.
     fn check(&self, token: &Token<'_>, digest: Digest) -> Result<Arc<str>, Refusal> {
+        // Read the epoch first, so that the token is not cached if keys or settings change during the check.
         let epoch = self.cache.epoch();
         let issuers = self.issuers.load();
-        let Issuer { settings, keys } = find(&issuers, token)?;
-        // The signature comes first, so that the log shows only claims that the issuer has made.
+        let Issuer { settings, keys } = find_issuer(&issuers, token)?;
+        // Check the signature first, so that forged claims never reach the log.
         let verified = keys
             .current()
             .check_signature(token)
@@ -132,7 +135,7 @@ impl Verifier {
             })?;
         let user = Arc::clone(&verified.user);
         self.cache.insert(epoch, digest, verified);
-        self.verified.fetch_add(1, Relaxed);
+        self.verified_count.fetch_add(1, Relaxed);
         Ok(user)
     }
 
@@ -141,13 +144,13 @@ impl Verifier {
         self.refusals.report(token, refusal);
     }
 
-    /// Its state now.
+    /// The current state, for metrics.
     pub fn status(&self) -> Status {
         let issuers = self.issuers.load();
         Status {
             issuers: issuers.iter().map(|issuer| issuer.keys.status()).collect(),
             is_reload_failing: self.is_reload_failing.load(Relaxed),
-            verified: self.verified.load(Relaxed),
+            verified: self.verified_count.load(Relaxed),
             refused: self.refusals.totals(),
             cached: self.cache.len(),
         }
@@ -157,19 +160,19 @@ impl Verifier {
     pub async fn run(self: Arc<Self>) {
         let mut tasks = JoinSet::new();
         let mut running = Vec::new();
-        let known = Some(self.initial_content.clone());
-        let mut changes = Changes::new(self.path.clone(), MAX_DOCUMENT_BYTES, known);
+        let known_content = Some(self.initial_content.clone());
+        let mut file_watcher = Changes::new(self.path.clone(), MAX_DOCUMENT_BYTES, known_content);
         loop {
             self.reconcile_tasks(&mut tasks, &mut running);
-            self.reload(changes.wait().await).await;
+            self.reload(file_watcher.wait().await).await;
         }
     }
 
-    /// Makes one task run for the keys of each issuer.
+    /// Starts a task that fetches keys for each new issuer, and aborts the tasks of removed issuers.
     fn reconcile_tasks(
         &self,
         tasks: &mut JoinSet<()>,
-        running: &mut Vec<(Arc<Keys>, AbortHandle)>,
+        running: &mut Vec<(Arc<KeyFetcher>, AbortHandle)>,
     ) {
         let issuers = self.issuers.load();
         running.retain(|(keys, task)| {
@@ -179,18 +182,20 @@ impl Verifier {
             }
             is_used
         });
+        // Reap the tasks that have ended.
         while tasks.try_join_next().is_some() {}
         for Issuer { keys, .. } in issuers.iter() {
             if !running.iter().any(|(other, _)| Arc::ptr_eq(other, keys)) {
-                let run = Arc::clone(keys).run(Arc::clone(&self.cache), self.saved.clone());
+                let run = Arc::clone(keys).run(Arc::clone(&self.cache), self.key_store.clone());
                 running.push((Arc::clone(keys), tasks.spawn(run)));
             }
         }
     }
 
+    /// Applies a changed file. If it is unreadable or invalid, the old settings stay in use.
     async fn reload(self: &Arc<Self>, content: Content) {
         let verifier = Arc::clone(self);
-        let failure = blocking(move || {
+        let failure = run_blocking(move || {
             verifier.configure(settings::parse(&content?)?);
             Ok(())
         })
@@ -208,22 +213,31 @@ impl Verifier {
         let old = self.issuers.load_full();
         let with_keys = |settings: settings::Issuer| {
             let source = &settings.source;
-            let is_same = |keys: &&Arc<Keys>| {
-                keys.source.url == source.url && keys.source.key_source == source.key_source
+            let has_same_key_source = |keys: &&Arc<KeyFetcher>| {
+                keys.source.issuer_url == source.issuer_url
+                    && keys.source.key_source == source.key_source
             };
-            let keys = match old.iter().map(|issuer| &issuer.keys).find(is_same) {
+            let keys = match old
+                .iter()
+                .map(|issuer| &issuer.keys)
+                .find(has_same_key_source)
+            {
+                // An unchanged issuer keeps its task. One with other fetch settings gets a new task with its old keys.
                 Some(keys) if keys.source == *source => Arc::clone(keys),
-                Some(keys) => Arc::new(Keys::new(source.clone(), keys.current())),
+                Some(keys) => Arc::new(KeyFetcher::new(source.clone(), keys.current())),
                 None => {
-                    let saved = self.saved.as_ref().and_then(|saved| saved.load(source));
-                    Arc::new(Keys::new(source.clone(), saved.unwrap_or_default().into()))
+                    let saved = self.key_store.as_ref().and_then(|saved| saved.load(source));
+                    Arc::new(KeyFetcher::new(
+                        source.clone(),
+                        saved.unwrap_or_default().into(),
+                    ))
                 }
             };
             Issuer { settings, keys }
         };
         let issuers: Arc<Vec<Issuer>> = Arc::new(settings.into_iter().map(with_keys).collect());
         let sources = || issuers.iter().map(|issuer| &issuer.settings.source);
-        if let Some(saved) = &self.saved {
+        if let Some(saved) = &self.key_store {
             saved.retain(sources());
         }
         self.issuers.store(Arc::clone(&issuers));
@@ -237,13 +251,14 @@ fn read(path: &Path) -> Content {
     files::read(path).map_err(|error| format!("could not read it: {error}"))
 }
 
-fn find<'a>(issuers: &'a [Issuer], token: &Token<'_>) -> Result<&'a Issuer, Refusal> {
+/// The configured issuer that a token names in its claim `iss`.
+fn find_issuer<'a>(issuers: &'a [Issuer], token: &Token<'_>) -> Result<&'a Issuer, Refusal> {
     let url = token
         .issuer()
         .ok_or_else(|| Reason::UnknownIssuer.because("it has no claim iss"))?;
     issuers
         .iter()
-        .find(|issuer| issuer.settings.source.url == url)
+        .find(|issuer| issuer.settings.source.issuer_url == url)
         .ok_or_else(|| {
             Reason::UnknownIssuer
                 .because(format!("no issuer in the file has the url {}", quote(url)))

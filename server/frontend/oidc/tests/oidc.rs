@@ -26,16 +26,21 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::{net::TcpListener, task::JoinSet};
 
-const DISCOVERY: &str = "/.well-known/openid-configuration";
+const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
 /// How long a condition may take on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(25);
 
-fn encode(bytes: impl AsRef<[u8]>) -> String {
+fn base64url(bytes: impl AsRef<[u8]>) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
 fn now() -> u64 {
     UNIX_EPOCH.elapsed().unwrap().as_secs()
+}
+
+/// An empty set of overrides for settings, claims or a token header.
+fn no_changes() -> Value {
+    json!({})
 }
 
 /// An object with some fields replaced. Null removes a field.
@@ -54,8 +59,10 @@ async fn wait_until(condition: &str, mut is_met: impl AsyncFnMut() -> bool) {
     }
 }
 
+/// Returns the signature of a message.
 type Sign = Box<dyn Fn(&[u8]) -> Vec<u8>>;
 
+/// A signing key of a test issuer, with its default token header and its public JSON Web Key.
 struct Key {
     header: Value,
     jwk: Value,
@@ -63,12 +70,14 @@ struct Key {
 }
 
 impl Key {
+    /// Generates a key with this ID for a JWT algorithm.
     fn new(id: &str, algorithm: &str) -> Self {
         let random = SystemRandom::new();
         let (jwk, sign): (Value, Sign) = match algorithm {
             "EdDSA" => {
                 let pair = Ed25519KeyPair::generate().unwrap();
-                let jwk = json!({"kty": "OKP", "crv": "Ed25519", "x": encode(pair.public_key())});
+                let jwk =
+                    json!({"kty": "OKP", "crv": "Ed25519", "x": base64url(pair.public_key())});
                 (jwk, Box::new(move |text| pair.sign(text).as_ref().to_vec()))
             }
             "ES256" | "ES384" | "ES512" => {
@@ -78,9 +87,10 @@ impl Key {
                     _ => ("P-384", &signature::ECDSA_P384_SHA384_FIXED_SIGNING),
                 };
                 let pair = EcdsaKeyPair::generate(method).unwrap();
+                // Skip the byte that marks an uncompressed point.
                 let point = &pair.public_key().as_ref()[1..];
                 let (x, y) = point.split_at(point.len() / 2);
-                let jwk = json!({"kty": "EC", "crv": curve, "x": encode(x), "y": encode(y)});
+                let jwk = json!({"kty": "EC", "crv": curve, "x": base64url(x), "y": base64url(y)});
                 let sign = move |text: &[u8]| pair.sign(&random, text).unwrap().as_ref().to_vec();
                 (jwk, Box::new(sign))
             }
@@ -91,9 +101,9 @@ impl Key {
                     _ => &signature::RSA_PSS_SHA256,
                 };
                 let pair = RsaKeyPair::generate(KeySize::Rsa2048).unwrap();
-                // In PKCS #1, the modulus is here, after a zero. Some issuers publish that zero too.
+                // In the PKCS #1 encoding, these bytes are a zero and the modulus. Some issuers publish that zero too.
                 let modulus = &pair.public_key().as_ref()[8..265];
-                let jwk = json!({"kty": "RSA", "n": encode(modulus), "e": "AQAB"});
+                let jwk = json!({"kty": "RSA", "n": base64url(modulus), "e": "AQAB"});
                 let sign = move |text: &[u8]| {
                     let mut signature = vec![0; pair.public_modulus_len()];
                     pair.sign(padding, &random, text, &mut signature).unwrap();
@@ -110,10 +120,14 @@ impl Key {
         }
     }
 
+    /// Signs a token. The fields of `header` replace those of the key's default header.
     fn sign(&self, header: Value, claims: &Value) -> String {
         let header = merged(self.header.clone(), header).to_string();
-        let signed = format!("{}.{}", encode(header), encode(claims.to_string()));
-        format!("{signed}.{}", encode((self.sign)(signed.as_bytes())))
+        let signing_input = format!("{}.{}", base64url(header), base64url(claims.to_string()));
+        format!(
+            "{signing_input}.{}",
+            base64url((self.sign)(signing_input.as_bytes()))
+        )
     }
 }
 
@@ -128,6 +142,7 @@ struct IssuerState {
     requests: Vec<(String, Option<String>)>,
 }
 
+/// An OIDC issuer on a loopback port, which serves fixed responses and records the requests.
 struct Issuer {
     url: String,
     state: Arc<Mutex<IssuerState>>,
@@ -171,7 +186,8 @@ impl Issuer {
         issuer
     }
 
-    fn respond(&self, path: &str, status: u16, body: impl ToString) {
+    /// Sets the response to all later requests for `path`.
+    fn set_response(&self, path: &str, status: u16, body: impl ToString) {
         let response = (StatusCode::from_u16(status).unwrap(), body.to_string());
         self.state
             .lock()
@@ -179,16 +195,20 @@ impl Issuer {
             .insert(path.to_owned(), response);
     }
 
-    fn set_discovery(&self, issuer: &str, keys: &str) {
-        self.respond(DISCOVERY, 200, json!({"issuer": issuer, "jwks_uri": keys}));
+    fn set_discovery(&self, issuer: &str, keys_url: &str) {
+        self.set_response(
+            DISCOVERY_PATH,
+            200,
+            json!({"issuer": issuer, "jwks_uri": keys_url}),
+        );
     }
 
     fn publish(&self, keys: &[&Key]) {
-        self.respond("/keys", 200, key_set(keys));
+        self.set_response("/keys", 200, key_set(keys));
     }
 
     /// The `Authorization` header of each request for a path.
-    fn requests(&self, path: &str) -> Vec<Option<String>> {
+    fn authorization_headers(&self, path: &str) -> Vec<Option<String>> {
         let state = self.state.lock();
         state
             .requests
@@ -199,7 +219,7 @@ impl Issuer {
     }
 
     /// This issuer's entry in the file of issuers, with some fields replaced.
-    fn entry(&self, changes: Value) -> Value {
+    fn settings_with(&self, changes: Value) -> Value {
         merged(
             json!({"name": "corp", "url": self.url, "audiences": ["cairn", "etcd"]}),
             changes,
@@ -214,8 +234,9 @@ impl Issuer {
         )
     }
 
+    /// A valid token for the user ann, with some claims replaced.
     fn token(&self, key: &Key, changes: Value) -> String {
-        key.sign(json!({}), &self.claims(changes))
+        key.sign(no_changes(), &self.claims(changes))
     }
 }
 
@@ -250,7 +271,7 @@ impl Fixture {
         }
     }
 
-    async fn stop(mut self) -> TempDir {
+    async fn stop_keeping_folder(mut self) -> TempDir {
         self.task.shutdown().await;
         self.folder
     }
@@ -260,28 +281,30 @@ impl Fixture {
     }
 
     /// Replaces the file as Kubernetes does: by swapping a symlink.
-    fn replace_file(&self, version: &str, text: impl ToString) {
-        fs::write(self.path(version), text.to_string()).unwrap();
-        symlink(self.path(version), self.path("link")).unwrap();
+    fn replace_issuers_file(&self, target_name: &str, text: impl ToString) {
+        fs::write(self.path(target_name), text.to_string()).unwrap();
+        symlink(self.path(target_name), self.path("link")).unwrap();
         fs::rename(self.path("link"), self.path("file")).unwrap();
     }
 
-    async fn user(&self, token: &str) -> Result<String, Reason> {
+    /// Verifies a token and returns its user. Also checks that a refusal has a detail that does not leak the token.
+    async fn verify_user(&self, token: &str) -> Result<String, Reason> {
         self.verifier
             .verify(token)
             .await
             .map(|user| user.to_string())
             .map_err(|refusal| {
                 let detail = refusal.detail;
+                // A very short token could occur in the detail by chance.
                 assert!(!detail.is_empty() && (token.len() < 20 || !detail.contains(token)));
                 refusal.reason
             })
     }
 
-    async fn wait_for_user(&self, token: &str, expected: Result<&str, Reason>) {
+    async fn wait_for_result(&self, token: &str, expected: Result<&str, Reason>) {
         let expected = expected.map(str::to_owned);
         wait_until(&format!("{expected:?}"), async || {
-            self.user(token).await == expected
+            self.verify_user(token).await == expected
         })
         .await;
     }
@@ -296,7 +319,7 @@ impl Fixture {
 }
 
 /// The result for a valid token with the default claims.
-fn user_ann() -> Result<String, Reason> {
+fn accepted_as_ann() -> Result<String, Reason> {
     Ok("corp:ann".to_owned())
 }
 
@@ -307,21 +330,24 @@ async fn each_key_type_verifies_only_its_own_tokens() {
     ];
     let keys = algorithms.map(|algorithm| Key::new(algorithm, algorithm));
     let issuer = Issuer::start(&keys.each_ref()).await;
-    let fixture = Fixture::start(&[issuer.entry(json!({}))]);
-    let claims = issuer.claims(json!({}));
+    let fixture = Fixture::start(&[issuer.settings_with(no_changes())]);
+    let claims = issuer.claims(no_changes());
     for (key, algorithm) in keys.iter().zip(algorithms) {
+        // A token is accepted with its key's ID, and without any ID.
         assert_eq!(
-            fixture.user(&key.sign(json!({}), &claims)).await,
-            user_ann()
+            fixture.verify_user(&key.sign(no_changes(), &claims)).await,
+            accepted_as_ann()
         );
         assert_eq!(
-            fixture.user(&key.sign(json!({"kid": null}), &claims)).await,
-            user_ann()
+            fixture
+                .verify_user(&key.sign(json!({"kid": null}), &claims))
+                .await,
+            accepted_as_ann()
         );
-        // The same ID, and its own key in the header.
+        // Another key with the same ID is refused, even if the token carries that key in its header.
         let other = Key::new(algorithm, algorithm);
         let token = other.sign(json!({"jwk": other.jwk}), &claims);
-        assert_eq!(fixture.user(&token).await, Err(Reason::Signature));
+        assert_eq!(fixture.verify_user(&token).await, Err(Reason::Signature));
     }
 }
 
@@ -329,33 +355,36 @@ async fn each_key_type_verifies_only_its_own_tokens() {
 async fn weak_algorithms_and_tampered_tokens_are_refused() {
     let key = Key::new("a", "EdDSA");
     let issuer = Issuer::start(&[&key]).await;
-    let fixture = Fixture::start(&[issuer.entry(json!({}))]);
+    let fixture = Fixture::start(&[issuer.settings_with(no_changes())]);
 
-    let claims = issuer.claims(json!({}));
+    let claims = issuer.claims(no_changes());
+    // This HMAC key uses the issuer's public key as its secret.
     let secret = hmac::Key::new(hmac::HMAC_SHA256, key.jwk["x"].as_str().unwrap().as_bytes());
-    let shared = Key {
+    let hmac_key = Key {
         sign: Box::new(move |text| hmac::sign(&secret, text).as_ref().to_vec()),
         ..Key::new("a", "EdDSA")
     };
-    let unsigned = Key {
+    let empty_signer = Key {
         sign: Box::new(|_| Vec::new()),
         ..Key::new("a", "EdDSA")
     };
 
+    // (token, expected reason of the refusal)
     for (token, reason) in [
         (
-            shared.sign(json!({"alg": "HS256"}), &claims),
+            hmac_key.sign(json!({"alg": "HS256"}), &claims),
             Reason::Algorithm,
         ),
         (
-            unsigned.sign(json!({"alg": "none"}), &claims),
+            empty_signer.sign(json!({"alg": "none"}), &claims),
             Reason::Algorithm,
         ),
         (
-            unsigned.sign(json!({"alg": null}), &claims),
+            empty_signer.sign(json!({"alg": null}), &claims),
             Reason::Algorithm,
         ),
-        (unsigned.sign(json!({}), &claims), Reason::Signature),
+        (empty_signer.sign(no_changes(), &claims), Reason::Signature),
+        // No header extension is supported, and the issuer has no key for ES256.
         (
             key.sign(json!({"crit": ["b64"]}), &claims),
             Reason::Algorithm,
@@ -370,20 +399,20 @@ async fn weak_algorithms_and_tampered_tokens_are_refused() {
             Reason::Malformed,
         ),
         ("a.b.c.d.e".to_owned(), Reason::Malformed),
-        (key.sign(json!({}), &json!([])), Reason::Malformed),
+        (key.sign(no_changes(), &json!([])), Reason::Malformed),
     ] {
-        assert_eq!(fixture.user(&token).await, Err(reason), "{token}");
+        assert_eq!(fixture.verify_user(&token).await, Err(reason), "{token}");
     }
 
-    let token = issuer.token(&key, json!({}));
-    assert_eq!(fixture.user(&token).await, user_ann());
+    let token = issuer.token(&key, no_changes());
+    assert_eq!(fixture.verify_user(&token).await, accepted_as_ann());
     // Every truncation and every flipped bit is refused.
     for index in 0..token.len() {
-        fixture.user(&token[..index]).await.unwrap_err();
+        fixture.verify_user(&token[..index]).await.unwrap_err();
         let mut changed = token.clone().into_bytes();
         changed[index] ^= 1;
         fixture
-            .user(str::from_utf8(&changed).unwrap())
+            .verify_user(str::from_utf8(&changed).unwrap())
             .await
             .unwrap_err();
     }
@@ -393,13 +422,14 @@ async fn weak_algorithms_and_tampered_tokens_are_refused() {
 async fn invalid_claims_are_refused() {
     let key = Key::new("a", "ES256");
     let issuer = Issuer::start(&[&key]).await;
-    let fixture = Fixture::start(&[issuer.entry(json!({}))]);
+    let fixture = Fixture::start(&[issuer.settings_with(no_changes())]);
     let skew = limits::CLOCK_SKEW.as_secs();
+    // (changes to the valid claims, expected result). The first three rows are accepted.
     for (changes, expected) in [
-        (json!({"aud": ["other", "etcd"]}), user_ann()),
+        (json!({"aud": ["other", "etcd"]}), accepted_as_ann()),
         (
             json!({"exp": now() - 1, "nbf": now() + skew - 1}),
-            user_ann(),
+            accepted_as_ann(),
         ),
         (json!({"sub": "root"}), Ok("corp:root".to_owned())),
         (json!({"aud": "other"}), Err(Reason::Audience)),
@@ -426,7 +456,7 @@ async fn invalid_claims_are_refused() {
         ),
     ] {
         let token = issuer.token(&key, changes.clone());
-        assert_eq!(fixture.user(&token).await, expected, "{changes}");
+        assert_eq!(fixture.verify_user(&token).await, expected, "{changes}");
     }
 }
 
@@ -435,26 +465,34 @@ async fn unverified_email_or_missing_required_claim_is_refused() {
     let key = Key::new("a", "ES256");
     let issuer = Issuer::start(&[&key]).await;
     let required = json!({"hd": "example.com", "groups": "dba", "/k.io/level": "3", "mfa": true});
-    let entry = json!({"userClaim": "email", "userPrefix": "mail/", "requiredClaims": required});
-    let fixture = Fixture::start(&[issuer.entry(entry)]);
+    let overrides =
+        json!({"userClaim": "email", "userPrefix": "mail/", "requiredClaims": required});
+    let fixture = Fixture::start(&[issuer.settings_with(overrides)]);
 
     let valid = json!({
         "email": "ann@example.com", "email_verified": true,
         "hd": "example.com", "groups": ["dev", "dba"], "k.io": {"level": 3}, "mfa": true,
     });
-    let user = async |changes| {
+    let verify_with = async |changes| {
         fixture
-            .user(&issuer.token(&key, merged(valid.clone(), changes)))
+            .verify_user(&issuer.token(&key, merged(valid.clone(), changes)))
             .await
     };
 
-    assert_eq!(user(json!({})).await.unwrap(), "mail/ann@example.com");
-    user(json!({"email_verified": "true"})).await.unwrap();
+    // The email counts as verified with `email_verified`, or else with Entra ID's `xms_edov`.
+    assert_eq!(
+        verify_with(no_changes()).await.unwrap(),
+        "mail/ann@example.com"
+    );
+    verify_with(json!({"email_verified": "true"}))
+        .await
+        .unwrap();
     for verified in [json!(true), json!("1")] {
         let entra_claims = json!({"email_verified": null, "xms_edov": verified});
-        user(entra_claims).await.unwrap();
+        verify_with(entra_claims).await.unwrap();
     }
 
+    // Each change leaves the email unverified, or breaks one of the required claims.
     for changes in [
         json!({"email_verified": false}),
         json!({"email_verified": false, "xms_edov": true}),
@@ -468,7 +506,7 @@ async fn unverified_email_or_missing_required_claim_is_refused() {
         json!({"mfa": false}),
     ] {
         assert_eq!(
-            user(changes.clone()).await,
+            verify_with(changes.clone()).await,
             Err(Reason::Claims),
             "{changes}"
         );
@@ -480,16 +518,21 @@ async fn scopes_match_as_string_or_array() {
     let key = Key::new("a", "ES256");
     let issuer = Issuer::start(&[&key]).await;
     for claim in ["scope", "scp"] {
-        let fixture =
-            Fixture::start(&[issuer.entry(json!({"requiredClaims": {claim: "read write"}}))]);
+        let fixture = Fixture::start(&[
+            issuer.settings_with(json!({"requiredClaims": {claim: "read write"}}))
+        ]);
         for (scopes, expected) in [
-            (json!("openid write read"), user_ann()),
-            (json!(["write", "read"]), user_ann()),
+            (json!("openid write read"), accepted_as_ann()),
+            (json!(["write", "read"]), accepted_as_ann()),
             (json!("read writer"), Err(Reason::Claims)),
             (json!(null), Err(Reason::Claims)),
         ] {
             let token = issuer.token(&key, json!({claim: scopes}));
-            assert_eq!(fixture.user(&token).await, expected, "{claim}: {scopes}");
+            assert_eq!(
+                fixture.verify_user(&token).await,
+                expected,
+                "{claim}: {scopes}"
+            );
         }
     }
 }
@@ -498,37 +541,54 @@ async fn scopes_match_as_string_or_array() {
 async fn discovery_falls_back_to_oauth_metadata() {
     let key = Key::new("a", "ES256");
     let issuer = Issuer::start(&[&key]).await;
-    issuer.respond(DISCOVERY, 200, "<html>");
+    // The OIDC discovery document is unusable, so only the OAuth metadata leads to the keys.
+    issuer.set_response(DISCOVERY_PATH, 200, "<html>");
     for path in ["", "/tenant"] {
         let url = format!("{}{path}", issuer.url);
         let document = json!({"issuer": url, "jwks_uri": format!("{}/keys", issuer.url)});
-        issuer.respond(
+        issuer.set_response(
             &format!("/.well-known/oauth-authorization-server{path}"),
             200,
             document,
         );
-        let fixture = Fixture::start(&[issuer.entry(json!({"url": url}))]);
+        let fixture = Fixture::start(&[issuer.settings_with(json!({"url": url}))]);
         assert_eq!(
-            fixture.user(&issuer.token(&key, json!({"iss": url}))).await,
-            user_ann()
+            fixture
+                .verify_user(&issuer.token(&key, json!({"iss": url})))
+                .await,
+            accepted_as_ann()
         );
     }
 }
 
 #[tokio::test]
 async fn issuer_cannot_sign_for_another() {
-    let a = Key::new("k", "ES256");
-    let b = Key::new("k", "ES256");
-    let corp = Issuer::start(&[&a]).await;
-    let other = Issuer::start(&[&b]).await;
-    let fixture = Fixture::start(&[corp.entry(json!({})), other.entry(json!({"name": "other"}))]);
-    assert_eq!(fixture.user(&corp.token(&a, json!({}))).await, user_ann());
+    let corp_key = Key::new("k", "ES256");
+    let other_key = Key::new("k", "ES256");
+    let corp = Issuer::start(&[&corp_key]).await;
+    let other = Issuer::start(&[&other_key]).await;
+    let fixture = Fixture::start(&[
+        corp.settings_with(no_changes()),
+        other.settings_with(json!({"name": "other"})),
+    ]);
     assert_eq!(
-        fixture.user(&other.token(&b, json!({}))).await.unwrap(),
-        "other:ann"
+        fixture
+            .verify_user(&corp.token(&corp_key, no_changes()))
+            .await,
+        accepted_as_ann()
     );
     assert_eq!(
-        fixture.user(&corp.token(&b, json!({}))).await,
+        fixture
+            .verify_user(&other.token(&other_key, no_changes()))
+            .await
+            .unwrap(),
+        "other:ann"
+    );
+    // Both keys have the same ID, but the other issuer's key cannot sign for corp.
+    assert_eq!(
+        fixture
+            .verify_user(&corp.token(&other_key, no_changes()))
+            .await,
         Err(Reason::Signature)
     );
 }
@@ -536,24 +596,28 @@ async fn issuer_cannot_sign_for_another() {
 #[tokio::test]
 async fn keys_for_other_purposes_are_skipped() {
     let key = Key::new("a", "RS256");
+    // Each change makes the key unusable for RS256. The modulus of 128 bytes is too short.
     for changes in [
         json!({"use": "enc"}),
         json!({"key_ops": ["encrypt"]}),
         json!({"alg": "PS256"}),
         json!({"alg": "ES256"}),
-        json!({"n": encode([0xff; 128])}),
+        json!({"n": base64url([0xff; 128])}),
         json!({"kty": "oct", "k": "c2VjcmV0"}),
     ] {
         let issuer = Issuer::start(&[]).await;
         let valid = Key::new("b", "ES256");
+        // The unusable key and an entry that is no key at all must not affect the valid key.
         let keys = json!({"keys": [merged(key.jwk.clone(), changes.clone()), 7, valid.jwk]});
-        issuer.respond("/keys", 200, keys);
-        let fixture = Fixture::start(&[issuer.entry(json!({}))]);
+        issuer.set_response("/keys", 200, keys);
+        let fixture = Fixture::start(&[issuer.settings_with(no_changes())]);
         assert_eq!(
-            fixture.user(&issuer.token(&valid, json!({}))).await,
-            user_ann()
+            fixture
+                .verify_user(&issuer.token(&valid, no_changes()))
+                .await,
+            accepted_as_ann()
         );
-        let refused = fixture.user(&issuer.token(&key, json!({}))).await;
+        let refused = fixture.verify_user(&issuer.token(&key, no_changes())).await;
         assert_eq!(refused, Err(Reason::UnknownKey), "{changes}");
     }
 }
@@ -562,17 +626,24 @@ async fn keys_for_other_purposes_are_skipped() {
 async fn bounded_cache_keeps_token_in_use() {
     let key = Key::new("a", "EdDSA");
     let issuer = Issuer::start(&[&key]).await;
-    let fixture = Fixture::start(&[issuer.entry(json!({}))]);
-    let hot_token = issuer.token(&key, json!({}));
+    let fixture = Fixture::start(&[issuer.settings_with(no_changes())]);
+    let frequent_token = issuer.token(&key, no_changes());
+    // Overflow the cache with distinct tokens, while one token is used all the time.
     let count = limits::MAX_CACHED_TOKENS + 100;
     for n in 0..count {
-        assert_eq!(fixture.user(&hot_token).await, user_ann());
         assert_eq!(
-            fixture.user(&issuer.token(&key, json!({"jti": n}))).await,
-            user_ann()
+            fixture.verify_user(&frequent_token).await,
+            accepted_as_ann()
+        );
+        assert_eq!(
+            fixture
+                .verify_user(&issuer.token(&key, json!({"jti": n})))
+                .await,
+            accepted_as_ann()
         );
     }
     let status = fixture.verifier.status();
+    // Each token was fully verified once, so the one in use was never evicted.
     assert_eq!(status.verified, count as u64 + 1);
     assert!(status.cached <= limits::MAX_CACHED_TOKENS);
 }
@@ -581,68 +652,80 @@ async fn bounded_cache_keeps_token_in_use() {
 async fn cached_token_expires() {
     let key = Key::new("a", "EdDSA");
     let issuer = Issuer::start(&[&key]).await;
-    let fixture = Fixture::start(&[issuer.entry(json!({}))]);
+    let fixture = Fixture::start(&[issuer.settings_with(no_changes())]);
     let mut token = String::new();
+    // The token is valid for at most 2 more seconds. Retry if a busy machine misses that time.
     wait_until("a token is cached in its last seconds", async || {
         token = issuer.token(
             &key,
             json!({"exp": now() + 2 - limits::CLOCK_SKEW.as_secs()}),
         );
-        fixture.user(&token).await.is_ok()
+        fixture.verify_user(&token).await.is_ok()
     })
     .await;
-    fixture.wait_for_user(&token, Err(Reason::Expired)).await;
+    fixture.wait_for_result(&token, Err(Reason::Expired)).await;
 }
 
 #[tokio::test]
 async fn unknown_key_triggers_one_fetch_and_rotation() {
-    let old = Key::new("old", "ES256");
-    let new = Key::new("new", "ES256");
-    let issuer = Issuer::start(&[&old]).await;
-    let fixture = Fixture::start(&[issuer.entry(json!({}))]);
-    let cached = issuer.token(&old, json!({}));
-    assert_eq!(fixture.user(&cached).await, user_ann());
-    issuer.publish(&[&new]);
+    let old_key = Key::new("old", "ES256");
+    let new_key = Key::new("new", "ES256");
+    let issuer = Issuer::start(&[&old_key]).await;
+    let fixture = Fixture::start(&[issuer.settings_with(no_changes())]);
+    let cached_token = issuer.token(&old_key, no_changes());
+    assert_eq!(fixture.verify_user(&cached_token).await, accepted_as_ann());
+    // The issuer rotates its key. Concurrent tokens with the new key share one fetch.
+    issuer.publish(&[&new_key]);
     let began = Instant::now();
     let mut calls = JoinSet::new();
     for n in 0..50 {
         let verifier = Arc::clone(&fixture.verifier);
-        let token = issuer.token(&new, json!({"jti": n}));
+        let token = issuer.token(&new_key, json!({"jti": n}));
         calls.spawn(async move { verifier.verify(&token).await.unwrap() });
     }
     calls.join_all().await;
+    // The old key is gone, also for a cached token. These refusals cause no further fetches.
     for _ in 0..50 {
-        assert_eq!(fixture.user(&cached).await, Err(Reason::UnknownKey));
+        assert_eq!(
+            fixture.verify_user(&cached_token).await,
+            Err(Reason::UnknownKey)
+        );
     }
-    let intervals = began.elapsed().as_secs() / limits::MIN_DEMAND_INTERVAL.as_secs();
-    assert!(issuer.requests("/keys").len() as u64 <= 2 + intervals);
+    // Expect the first fetch and one on demand, plus one for each interval that passed on a slow machine.
+    let intervals = began.elapsed().as_secs() / limits::MIN_ON_DEMAND_FETCH_INTERVAL.as_secs();
+    assert!(issuer.authorization_headers("/keys").len() as u64 <= 2 + intervals);
 }
 
 #[tokio::test]
 async fn periodic_fetch_drops_withdrawn_key() {
     let key = Key::new("a", "ES256");
     let issuer = Issuer::start(&[&key]).await;
-    let fixture = Fixture::start(&[issuer.entry(json!({"refreshSeconds": 1}))]);
-    let token = issuer.token(&key, json!({}));
-    assert_eq!(fixture.user(&token).await, user_ann());
+    let fixture = Fixture::start(&[issuer.settings_with(json!({"refreshSeconds": 1}))]);
+    let token = issuer.token(&key, no_changes());
+    assert_eq!(fixture.verify_user(&token).await, accepted_as_ann());
+    // The issuer withdraws its key.
     issuer.publish(&[]);
-    fixture.wait_for_user(&token, Err(Reason::UnknownKey)).await;
-    issuer.respond("/keys", 503, "");
-    let fixture = Fixture::start_in(fixture.stop().await);
-    assert_eq!(fixture.user(&token).await, Err(Reason::UnknownKey));
+    fixture
+        .wait_for_result(&token, Err(Reason::UnknownKey))
+        .await;
+    // A restart while the issuer is down must not revive the key from disk.
+    issuer.set_response("/keys", 503, "");
+    let fixture = Fixture::start_in(fixture.stop_keeping_folder().await);
+    assert_eq!(fixture.verify_user(&token).await, Err(Reason::UnknownKey));
 }
 
 #[tokio::test]
 async fn known_keys_survive_issuer_failures() {
     let key = Key::new("a", "ES256");
     let issuer = Issuer::start(&[&key]).await;
-    let fixture = Fixture::start(&[issuer.entry(json!({"refreshSeconds": 1}))]);
+    let fixture = Fixture::start(&[issuer.settings_with(json!({"refreshSeconds": 1}))]);
     assert_eq!(
-        fixture.user(&issuer.token(&key, json!({}))).await,
-        user_ann()
+        fixture.verify_user(&issuer.token(&key, no_changes())).await,
+        accepted_as_ann()
     );
 
     let too_many_keys = key_set(&[&key; limits::MAX_KEYS + 1]).to_string();
+    // (HTTP status, body, part of the expected error). A new token is still accepted after each failure.
     for (status, body, error) in [
         (503, String::new(), "status 503"),
         (302, String::new(), "redirects are not followed"),
@@ -656,13 +739,13 @@ async fn known_keys_survive_issuer_failures() {
         ),
         (200, too_many_keys, "signing keys"),
     ] {
-        issuer.respond("/keys", status, body);
+        issuer.set_response("/keys", status, body);
         fixture.wait_for_fetch_error(error).await;
         assert_eq!(
             fixture
-                .user(&issuer.token(&key, json!({"jti": error})))
+                .verify_user(&issuer.token(&key, json!({"jti": error})))
                 .await,
-            user_ann()
+            accepted_as_ann()
         );
     }
 }
@@ -671,18 +754,19 @@ async fn known_keys_survive_issuer_failures() {
 async fn unresponsive_issuer_does_not_delay_others() {
     let key = Key::new("a", "ES256");
     let issuer = Issuer::start(&[&key]).await;
+    // This issuer accepts connections but never responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", silent.local_addr().unwrap());
     let fixture = Fixture::start(&[
-        issuer.entry(json!({"name": "silent", "url": url})),
-        issuer.entry(json!({})),
+        issuer.settings_with(json!({"name": "silent", "url": url})),
+        issuer.settings_with(no_changes()),
     ]);
     assert_eq!(
-        fixture.user(&issuer.token(&key, json!({}))).await,
-        user_ann()
+        fixture.verify_user(&issuer.token(&key, no_changes())).await,
+        accepted_as_ann()
     );
     let waiting = issuer.token(&key, json!({"iss": url}));
-    assert_eq!(fixture.user(&waiting).await, Err(Reason::UnknownKey));
+    assert_eq!(fixture.verify_user(&waiting).await, Err(Reason::UnknownKey));
     fixture.wait_for_fetch_error("no answer within").await;
 }
 
@@ -690,36 +774,43 @@ async fn unresponsive_issuer_does_not_delay_others() {
 async fn saved_keys_require_same_issuer_and_url() {
     let key = Key::new("a", "ES256");
     let issuer = Issuer::start(&[&key]).await;
-    let fixture = Fixture::start(&[issuer.entry(json!({}))]);
-    let token = issuer.token(&key, json!({}));
-    assert_eq!(fixture.user(&token).await, user_ann());
-    issuer.respond("/keys", 503, "");
-    let mut fixture = Fixture::start_in(fixture.stop().await);
-    assert_eq!(fixture.user(&token).await, user_ann());
+    let fixture = Fixture::start(&[issuer.settings_with(no_changes())]);
+    let token = issuer.token(&key, no_changes());
+    assert_eq!(fixture.verify_user(&token).await, accepted_as_ann());
+    // After a restart while the issuer is down, the saved keys are used.
+    issuer.set_response("/keys", 503, "");
+    let mut fixture = Fixture::start_in(fixture.stop_keeping_folder().await);
+    assert_eq!(fixture.verify_user(&token).await, accepted_as_ann());
 
+    // A truncated file of saved keys is ignored.
     let saved = fixture.path("keys/corp.json");
     let valid = fs::read(&saved).unwrap();
     fs::write(&saved, &valid[..valid.len() / 2]).unwrap();
-    fixture = Fixture::start_in(fixture.stop().await);
-    assert_eq!(fixture.user(&token).await, Err(Reason::UnknownKey));
+    fixture = Fixture::start_in(fixture.stop_keeping_folder().await);
+    assert_eq!(fixture.verify_user(&token).await, Err(Reason::UnknownKey));
     fs::write(&saved, valid).unwrap();
-    let discovery = format!("{}{DISCOVERY}", issuer.url);
-    for (version, changes) in [
+    // Saved keys are also ignored if the URL of the keys or the issuer has changed.
+    let discovery = format!("{}{DISCOVERY_PATH}", issuer.url);
+    for (target_name, changes) in [
         ("1", json!({"jwksURL": format!("{}/other", issuer.url)})),
         ("2", json!({"url": "another", "discoveryURL": discovery})),
     ] {
-        fixture.replace_file(version, json!({"issuers": [issuer.entry(changes)]}));
-        fixture = Fixture::start_in(fixture.stop().await);
+        fixture.replace_issuers_file(
+            target_name,
+            json!({"issuers": [issuer.settings_with(changes)]}),
+        );
+        fixture = Fixture::start_in(fixture.stop_keeping_folder().await);
         assert_eq!(fixture.verifier.status().issuers[0].keys, 0);
     }
-    fixture.replace_file("3", "issuers: []");
+    // Removing the issuer deletes its saved keys.
+    fixture.replace_issuers_file("3", "issuers: []");
     wait_until("the keys are deleted", async || !saved.exists()).await;
 }
 
 #[tokio::test]
 async fn discovery_requires_matching_issuer_and_https() {
     let issuer = Issuer::start(&[]).await;
-    let fixture = Fixture::start(&[issuer.entry(json!({"refreshSeconds": 1}))]);
+    let fixture = Fixture::start(&[issuer.settings_with(json!({"refreshSeconds": 1}))]);
     issuer.set_discovery("another", &format!("{}/keys", issuer.url));
     fixture.wait_for_fetch_error("they must be equal").await;
     issuer.set_discovery(
@@ -727,7 +818,7 @@ async fn discovery_requires_matching_issuer_and_https() {
         &format!("{}/keys", issuer.url.replace("http", "ftp")),
     );
     fixture.wait_for_fetch_error("must use https").await;
-    assert!(issuer.requests("/keys").is_empty());
+    assert!(issuer.authorization_headers("/keys").is_empty());
 }
 
 #[tokio::test]
@@ -737,41 +828,55 @@ async fn bearer_token_is_reread_and_stays_at_origin() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("token");
     fs::write(&file, "first\n").unwrap();
-    let fixture = Fixture::start(&[issuer.entry(json!({"tokenFile": file, "refreshSeconds": 1}))]);
+    let fixture =
+        Fixture::start(&[issuer.settings_with(json!({"tokenFile": file, "refreshSeconds": 1}))]);
     let has_received = |token: &str| {
         issuer
-            .requests("/keys")
+            .authorization_headers("/keys")
             .contains(&Some(format!("Bearer {token}")))
     };
+    // The file is read again for each fetch.
     wait_until("the first is sent", async || has_received("first")).await;
     fs::write(&file, "second").unwrap();
     wait_until("the second is sent", async || has_received("second")).await;
-    other.respond("/keys", 401, "");
+    // If discovery points to another origin, the token is not sent there.
+    other.set_response("/keys", 401, "");
     issuer.set_discovery(&issuer.url, &format!("{}/keys", other.url));
     fixture.wait_for_fetch_error("set jwksURL").await;
-    assert!(other.requests("/keys").iter().all(Option::is_none));
+    assert!(
+        other
+            .authorization_headers("/keys")
+            .iter()
+            .all(Option::is_none)
+    );
 }
 
 #[tokio::test]
 async fn keys_from_a_file_are_reloaded() {
-    let old = Key::new("k", "ES256");
-    let new = Key::new("k", "ES256");
+    let old_key = Key::new("k", "ES256");
+    let new_key = Key::new("k", "ES256");
     let issuer = Issuer::start(&[]).await;
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("keys");
-    let fixture = Fixture::start(&[issuer.entry(json!({"jwksFile": file}))]);
+    let fixture = Fixture::start(&[issuer.settings_with(json!({"jwksFile": file}))]);
     fixture
         .wait_for_fetch_error("could not read jwksFile")
         .await;
-    let token = issuer.token(&old, json!({}));
-    fs::write(&file, key_set(&[&old]).to_string()).unwrap();
-    fixture.wait_for_user(&token, Ok("corp:ann")).await;
-    fs::write(&file, key_set(&[&new]).to_string()).unwrap();
-    fixture.wait_for_user(&token, Err(Reason::Signature)).await;
+    let token = issuer.token(&old_key, no_changes());
+    fs::write(&file, key_set(&[&old_key]).to_string()).unwrap();
+    fixture.wait_for_result(&token, Ok("corp:ann")).await;
+    // A new key with the same ID replaces the old one.
+    fs::write(&file, key_set(&[&new_key]).to_string()).unwrap();
+    fixture
+        .wait_for_result(&token, Err(Reason::Signature))
+        .await;
     assert_eq!(
-        fixture.user(&issuer.token(&new, json!({}))).await,
-        user_ann()
+        fixture
+            .verify_user(&issuer.token(&new_key, no_changes()))
+            .await,
+        accepted_as_ann()
     );
+    // The keys came from the file alone: the issuer was never contacted.
     assert!(issuer.state.lock().requests.is_empty());
 }
 
@@ -780,41 +885,45 @@ async fn reload_affects_cached_tokens_unless_invalid() {
     let key = Key::new("a", "ES256");
     let issuer = Issuer::start(&[&key]).await;
     let fixture = Fixture::start(&[]);
-    let token = issuer.token(&key, json!({}));
-    assert_eq!(fixture.user(&token).await, Err(Reason::UnknownIssuer));
+    let token = issuer.token(&key, no_changes());
+    assert_eq!(
+        fixture.verify_user(&token).await,
+        Err(Reason::UnknownIssuer)
+    );
 
-    let file = |changes| json!({"issuers": [issuer.entry(changes)]});
-    fixture.replace_file("1", file(json!({})));
-    fixture.wait_for_user(&token, Ok("corp:ann")).await;
+    let file_with = |changes| json!({"issuers": [issuer.settings_with(changes)]});
+    fixture.replace_issuers_file("1", file_with(no_changes()));
+    fixture.wait_for_result(&token, Ok("corp:ann")).await;
 
-    // The keys survive each reload without the issuer.
-    issuer.respond("/keys", 503, "");
-    fixture.replace_file("2", file(json!({"audiences": []})));
+    // From here on the issuer is down, so the keys must survive each reload. An invalid file changes nothing.
+    issuer.set_response("/keys", 503, "");
+    fixture.replace_issuers_file("2", file_with(json!({"audiences": []})));
     wait_until("the reload fails", async || {
         fixture.verifier.status().is_reload_failing
     })
     .await;
-    assert_eq!(fixture.user(&token).await, user_ann());
+    assert_eq!(fixture.verify_user(&token).await, accepted_as_ann());
 
-    fixture.replace_file(
+    // A valid file applies to the cached token: first a new prefix, then another audience, then no issuer.
+    fixture.replace_issuers_file(
         "3",
-        file(json!({"userPrefix": "new:", "refreshSeconds": 60})),
+        file_with(json!({"userPrefix": "new:", "refreshSeconds": 60})),
     );
-    fixture.wait_for_user(&token, Ok("new:ann")).await;
+    fixture.wait_for_result(&token, Ok("new:ann")).await;
     wait_until("the reload succeeds", async || {
         !fixture.verifier.status().is_reload_failing
     })
     .await;
 
-    fixture.replace_file("4", file(json!({"audiences": ["other"]})));
-    fixture.wait_for_user(&token, Err(Reason::Audience)).await;
-    fixture.replace_file("5", "issuers: []");
+    fixture.replace_issuers_file("4", file_with(json!({"audiences": ["other"]})));
+    fixture.wait_for_result(&token, Err(Reason::Audience)).await;
+    fixture.replace_issuers_file("5", "issuers: []");
     fixture
-        .wait_for_user(&token, Err(Reason::UnknownIssuer))
+        .wait_for_result(&token, Err(Reason::UnknownIssuer))
         .await;
 }
 
-/// These verifiers never run, so no URL is contacted.
+/// `Verifier::run` is never called here, so no URL is contacted.
 #[test]
 fn invalid_file_is_refused_with_reason() {
     let folder = tempfile::tempdir().unwrap();
@@ -827,22 +936,24 @@ fn invalid_file_is_refused_with_reason() {
     };
 
     let first = json!({"name": "a", "url": "https://a.test", "audiences": ["cairn"]});
-    let with_second = |changes| {
-        let entry = merged(
+    // A file with the valid first issuer, and a second one with these changes.
+    let add_issuer = |changes| {
+        let second = merged(
             first.clone(),
             json!({"name": "b", "url": "https://b.test/"}),
         );
-        json!({"issuers": [first, merged(entry, changes)]}).to_string()
+        json!({"issuers": [first, merged(second, changes)]}).to_string()
     };
 
     for valid in [
-        with_second(json!({})),
-        with_second(json!({"url": "kubernetes/serviceaccount", "jwksURL": "http://[::1]:1/keys"})),
+        add_issuer(no_changes()),
+        add_issuer(json!({"url": "kubernetes/serviceaccount", "jwksURL": "http://[::1]:1/keys"})),
         "issuers:\n- name: a\n  url: http://localhost:1\n  audiences: [123]\n  requiredClaims: {n: 1}\n".to_owned(),
     ] {
         open(&valid).unwrap();
     }
 
+    // (content of the file, part of the expected error)
     for (text, expected) in [
         (String::new(), "it is empty"),
         ("{}".to_owned(), "issuers"),
@@ -854,54 +965,50 @@ fn invalid_file_is_refused_with_reason() {
             "more than 64 issuers",
         ),
         (
-            with_second(json!({"jwksUrl": "https://b.test"})),
+            add_issuer(json!({"jwksUrl": "https://b.test"})),
             "unknown field `jwksUrl`",
         ),
-        (with_second(json!({"name": "../b"})), "DNS label"),
+        (add_issuer(json!({"name": "../b"})), "DNS label"),
         (
-            with_second(json!({"name": "a"})),
+            add_issuer(json!({"name": "a"})),
             "two issuers have this name",
         ),
+        (add_issuer(json!({"url": "https://a.test"})), "the same url"),
         (
-            with_second(json!({"url": "https://a.test"})),
-            "the same url",
-        ),
-        (
-            with_second(json!({"url": "http://b.test"})),
+            add_issuer(json!({"url": "http://b.test"})),
             "must use https",
         ),
         (
-            with_second(json!({"url": "http://localhost.test"})),
+            add_issuer(json!({"url": "http://localhost.test"})),
             "must use https",
         ),
-        (with_second(json!({"url": "b.test"})), "must use https"),
+        // All rows: (content of the file, part of the expected error)
+        (add_issuer(json!({"url": "b.test"})), "must use https"),
         (
-            with_second(json!({"url": "https://u:p@b.test"})),
+            add_issuer(json!({"url": "https://u:p@b.test"})),
             "user or a password",
         ),
-        (with_second(json!({"url": "https://b.test:99999"})), "url: "),
+        (add_issuer(json!({"url": "https://b.test:99999"})), "url: "),
+        (add_issuer(json!({"jwksURL": "http://b.test"})), "jwksURL: "),
         (
-            with_second(json!({"jwksURL": "http://b.test"})),
-            "jwksURL: ",
-        ),
-        (
-            with_second(json!({"discoveryURL": "http://b.test"})),
+            add_issuer(json!({"discoveryURL": "http://b.test"})),
             "discoveryURL: ",
         ),
         (
-            with_second(json!({"jwksURL": "https://b.test", "jwksFile": "f"})),
+            add_issuer(json!({"jwksURL": "https://b.test", "jwksFile": "f"})),
             "only one of",
         ),
-        (with_second(json!({"audiences": null})), "audiences"),
-        (with_second(json!({"audiences": []})), "audiences needs"),
-        (with_second(json!({"audiences": [""]})), "audiences needs"),
-        (with_second(json!({"userPrefix": ""})), "the user root"),
-        (with_second(json!({"userPrefix": "ro"})), "the user root"),
-        (with_second(json!({"userPrefix": "a"})), "overlaps"),
-        (with_second(json!({"userPrefix": "a:b:"})), "overlaps"),
-        (with_second(json!({"userClaim": ""})), "empty claim name"),
+        (add_issuer(json!({"audiences": null})), "audiences"),
+        (add_issuer(json!({"audiences": []})), "audiences needs"),
+        (add_issuer(json!({"audiences": [""]})), "audiences needs"),
+        // "root" begins with the next two prefixes. The two after them overlap the first issuer's prefix "a:".
+        (add_issuer(json!({"userPrefix": ""})), "the user root"),
+        (add_issuer(json!({"userPrefix": "ro"})), "the user root"),
+        (add_issuer(json!({"userPrefix": "a"})), "overlaps"),
+        (add_issuer(json!({"userPrefix": "a:b:"})), "overlaps"),
+        (add_issuer(json!({"userClaim": ""})), "empty claim name"),
         (
-            with_second(json!({"refreshSeconds": 0})),
+            add_issuer(json!({"refreshSeconds": 0})),
             "refreshSeconds must be",
         ),
     ] {

@@ -21,8 +21,8 @@ impl Encoder {
         }
     }
 
-    /// Fields come in the order of their numbers, which is that of the .proto files.
-    pub fn message(&mut self, message: &DynamicMessage) {
+    /// Writes a message as a JSON object. Fields come in the order of their numbers, as in the .proto files.
+    pub fn write_message(&mut self, message: &DynamicMessage) {
         self.out.push('{');
         let mut is_first = true;
         for field in message.descriptor().fields() {
@@ -32,27 +32,27 @@ impl Encoder {
             if !std::mem::take(&mut is_first) {
                 self.out.push(',');
             }
-            self.name(field.name());
+            self.write_name(field.name());
             match &*message.get_field(&field) {
-                Value::List(values) => self.list(&field, values),
-                value => self.value(&field, value),
+                Value::List(values) => self.write_list(&field, values),
+                value => self.write_value(&field, value),
             }
         }
         self.out.push('}');
     }
 
-    fn list(&mut self, field: &FieldDescriptor, values: &[Value]) {
+    fn write_list(&mut self, field: &FieldDescriptor, values: &[Value]) {
         self.out.push('[');
         for (index, value) in values.iter().enumerate() {
             if index > 0 {
                 self.out.push(',');
             }
-            self.value(field, value);
+            self.write_value(field, value);
         }
         self.out.push(']');
     }
 
-    fn value(&mut self, field: &FieldDescriptor, value: &Value) {
+    fn write_value(&mut self, field: &FieldDescriptor, value: &Value) {
         // Writing into a string cannot fail.
         let _ = match value {
             Value::Bool(value) => write!(self.out, "{value}"),
@@ -67,10 +67,11 @@ impl Encoder {
                 Ok(())
             }
             Value::String(text) => {
-                self.text(text);
+                self.write_string(text);
                 Ok(())
             }
             Value::EnumNumber(number) => {
+                // An enum value is written by name, or as a number if it has no name.
                 let known = match field.kind() {
                     Kind::Enum(values) => values.get_value(*number),
                     _ => None,
@@ -81,7 +82,7 @@ impl Encoder {
                 }
             }
             Value::Message(message) => {
-                self.message(message);
+                self.write_message(message);
                 Ok(())
             }
             // No response has these types; a test checks that.
@@ -92,14 +93,14 @@ impl Encoder {
     }
 
     /// Writes a field name with its colon.
-    pub fn name(&mut self, name: &str) {
+    pub fn write_name(&mut self, name: &str) {
         self.out.push('"');
         self.out.push_str(name);
         self.out.push_str("\":");
     }
 
-    /// Writes a string.
-    pub fn text(&mut self, text: &str) {
+    /// Writes a JSON string, with Go's escapes.
+    pub fn write_string(&mut self, text: &str) {
         self.out.push('"');
         for character in text.chars() {
             // Writing into a string cannot fail.
@@ -137,13 +138,17 @@ mod tests {
 
     use super::*;
 
-    fn write<M: Message>(name: &str, message: &M, escapes_html: bool) -> String {
+    const ESCAPE_HTML: bool = true;
+    const NO_HTML_ESCAPES: bool = false;
+
+    /// Encodes a message of the type `etcdserverpb.<name>`.
+    fn to_json<M: Message>(name: &str, message: &M, escapes_html: bool) -> String {
         let pool = DescriptorPool::decode(proto::DESCRIPTORS).unwrap();
         let descriptor = pool.get_message_by_name(&format!("etcdserverpb.{name}"));
         let bytes = Bytes::from(message.encode_to_vec());
         let message = DynamicMessage::decode(descriptor.unwrap(), bytes).unwrap();
         let mut encoder = Encoder::new(escapes_html);
-        encoder.message(&message);
+        encoder.write_message(&message);
         encoder.out
     }
 
@@ -171,7 +176,10 @@ mod tests {
             r#"{"header":{"cluster_id":"18446744073709551615","revision":"2"},"#,
             r#""kvs":[{"key":"Zm9v","value":"+/8=","lease":"-1"},{}],"more":true,"count":"3"}"#
         );
-        assert_eq!(write("RangeResponse", &response, false), expected);
+        assert_eq!(
+            to_json("RangeResponse", &response, NO_HTML_ESCAPES),
+            expected
+        );
     }
 
     #[test]
@@ -186,18 +194,18 @@ mod tests {
             events: vec![
                 event(EventType::Put as i32),
                 event(EventType::Delete as i32),
-                event(9),
+                event(9), // No event type has this number.
             ],
             ..WatchResponse::default()
         };
 
         let events = r#""events":[{"kv":{}},{"type":"DELETE","kv":{}},{"type":9,"kv":{}}]}"#;
         assert_eq!(
-            write("WatchResponse", &response, true),
+            to_json("WatchResponse", &response, ESCAPE_HTML),
             format!("{{\"cancel_reason\":\"a\\u003cb\\u2028\\\"\\u0001\\n\",{events}")
         );
         assert_eq!(
-            write("WatchResponse", &response, false),
+            to_json("WatchResponse", &response, NO_HTML_ESCAPES),
             format!("{{\"cancel_reason\":\"a<b\u{2028}\\\"\\u0001\\n\",{events}")
         );
 
@@ -209,20 +217,22 @@ mod tests {
             }],
         };
         let expected = r#"{"alarms":[{"memberID":"5","alarm":"NOSPACE"}]}"#;
-        assert_eq!(write("AlarmResponse", &alarms, false), expected);
+        assert_eq!(to_json("AlarmResponse", &alarms, NO_HTML_ESCAPES), expected);
     }
 
     #[test]
+    // The encoder writes fields in the order of their numbers, and supports neither maps nor floats.
     fn responses_use_only_ordered_supported_fields() {
         let pool = DescriptorPool::decode(proto::DESCRIPTORS).unwrap();
         for (path, method) in crate::paths::methods(&pool).unwrap() {
+            // Visit every message type that this method's response can contain.
             let mut pending = vec![method.output];
-            let mut seen = Vec::new();
+            let mut visited = Vec::new();
             while let Some(message) = pending.pop() {
-                if seen.contains(&message.full_name().to_owned()) {
+                if visited.contains(&message.full_name().to_owned()) {
                     continue;
                 }
-                seen.push(message.full_name().to_owned());
+                visited.push(message.full_name().to_owned());
                 let fields = &message.descriptor_proto().field;
                 let numbers: Vec<i32> = fields.iter().map(|field| field.number()).collect();
                 assert!(numbers.is_sorted(), "{path}: {message:?}");

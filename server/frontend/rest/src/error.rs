@@ -17,17 +17,17 @@ pub enum Error {
     Syntax(String),
     /// The body is JSON, but not the expected message. The text is that of Go's protojson.
     #[error("proto: {0}")]
-    Message(String),
-    /// The body is too large for any acceptable message.
+    InvalidMessage(String),
+    /// The body exceeds this many bytes, so it cannot hold an acceptable message.
     #[error("grpc: received message larger than max (more than {0} bytes of JSON)")]
     TooLong(usize),
-    /// The wrapper that limits request bodies rejected it.
+    /// The `limit_body` function of [`crate::Gateway::new`] rejected the request.
     #[error("{}", .0.message())]
     Refused(Status),
 }
 
 impl Error {
-    /// Converts an error from reading a body.
+    /// Converts an error from reading a body. Anything but a refusal means that the body was cut short.
     pub(crate) fn from_body_error(error: axum::Error) -> Self {
         match error.into_inner().downcast::<Status>() {
             Ok(status) => Self::Refused(*status),
@@ -39,7 +39,7 @@ impl Error {
     pub(crate) fn status(&self) -> Status {
         match self {
             Self::TooLong(_) => Status::resource_exhausted(self.to_string()),
-            Self::Syntax(_) | Self::Message(_) => Status::invalid_argument(self.to_string()),
+            Self::Syntax(_) | Self::InvalidMessage(_) => Status::invalid_argument(self.to_string()),
             Self::Refused(status) => status.clone(),
             Self::Descriptors(_) | Self::NoMethod(_) => Status::internal(self.to_string()),
         }

@@ -6,12 +6,12 @@
 //! Must never know: what a message means, what a caller is permitted to do, or how the services produce responses. It
 //! calls them through their whole stack like any client, so all checks and metrics apply.
 //!
-//! The JSON codec (`scan.rs`, `decode.rs`, `encode.rs`) is our own, because users would lose the following with the
-//! proto3 JSON of prost-reflect 0.16:
+//! The JSON codec (`scan.rs`, `decode.rs`, `encode.rs`) is our own, because the proto3 JSON of prost-reflect 0.16
+//! differs from etcd in these ways:
 //!
 //! - Requests that etcd accepts would fail: base64 with line breaks, as `base64` prints for long values; integers such
 //!   as `"2.0"` and `"1e2"` in strings; enum numbers such as `1.0`.
-//! - Requests that etcd rejects would be executed: of a duplicate field, such as two `key`s, the last one would win.
+//! - Requests that etcd rejects would be executed: a duplicate field, such as two `key`s, would be accepted.
 //! - Integers above 2^53 that are written with a fraction or an exponent would be rounded silently.
 //! - Errors would have serde's texts instead of etcd's, which name the field and the value.
 //! - Streams would not escape `<`, `>` and `&` as etcd does, unless serde_json got a custom formatter.
@@ -49,11 +49,11 @@ use tokio::{sync::oneshot, time::timeout};
 use tonic::Status;
 use tower::ServiceExt;
 
-use messages::{Messages, add_prefix};
+use messages::{Messages, add_grpc_prefix};
 use metadata::Metadata;
 use requests::Requests;
 use response::StreamedResponse;
-use values::Values;
+use values::JsonSplitter;
 
 pub use error::Error;
 pub use metadata::Forwarded;
@@ -62,11 +62,13 @@ pub use paths::PATHS;
 /// The timeout for receiving the whole body of a request that is not a stream.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How many times larger the JSON may be than its message, because of field names and base64.
-const JSON_FACTOR: usize = 2;
+const JSON_SIZE_FACTOR: usize = 2;
 
 /// The gateway. Clones share their state.
 #[derive(Clone)]
-pub struct Gateway(Arc<Inner>);
+pub struct Gateway {
+    inner: Arc<Inner>,
+}
 
 struct Inner {
     services: Router,
@@ -74,7 +76,7 @@ struct Inner {
     max_json_bytes: usize,
     body_timeout: Duration,
     /// Wraps the bodies of requests that are not streams, to limit them.
-    wrap_body: Box<dyn Fn(Body) -> Body + Send + Sync>,
+    limit_body: Box<dyn Fn(Body) -> Body + Send + Sync>,
 }
 
 /// The gRPC method of a path.
@@ -96,43 +98,44 @@ enum Kind {
 
 impl Gateway {
     /// Creates a gateway to services that accept requests of up to `max_message_bytes`. The bodies of requests that are
-    /// not streams go through `wrap_body`, which rejects a request by yielding a [`Status`] instead of a chunk.
+    /// not streams go through `limit_body`, which rejects a request by yielding a [`Status`] instead of a chunk.
     ///
     /// # Errors
     /// The .proto files lack the method of a path, which is a bug.
     pub fn new(
         services: Router,
         max_message_bytes: usize,
-        wrap_body: impl Fn(Body) -> Body + Send + Sync + 'static,
+        limit_body: impl Fn(Body) -> Body + Send + Sync + 'static,
     ) -> Result<Self, Error> {
         let pool = DescriptorPool::decode(proto::DESCRIPTORS).map_err(Error::Descriptors)?;
-        Ok(Self(Arc::new(Inner {
+        let inner = Arc::new(Inner {
             services,
             methods: paths::methods(&pool)?,
-            max_json_bytes: max_message_bytes.saturating_mul(JSON_FACTOR),
+            max_json_bytes: max_message_bytes.saturating_mul(JSON_SIZE_FACTOR),
             body_timeout: BODY_TIMEOUT,
-            wrap_body: Box::new(wrap_body),
-        })))
+            limit_body: Box::new(limit_body),
+        });
+        Ok(Self { inner })
     }
 
     /// Serves paths under `/v3/`, and under the older `/v3beta/`.
     pub fn router(self) -> Router {
-        let serve = || axum::routing::any(serve);
+        let handler = || axum::routing::any(serve);
         Router::new()
-            .route("/v3/", serve())
-            .route("/v3/{*rest}", serve())
-            .route("/v3beta/", serve())
-            .route("/v3beta/{*rest}", serve())
+            .route("/v3/", handler())
+            .route("/v3/{*rest}", handler())
+            .route("/v3beta/", handler())
+            .route("/v3beta/{*rest}", handler())
             .with_state(self)
     }
 
-    /// Serves one request. `should_drain` means that the body is finite, so the bytes after its first value can be
-    /// read and discarded, as etcd does.
-    pub(crate) async fn call(&self, request: Request, should_drain: bool) -> Response {
+    /// Serves one request. With `discard_trailing_bytes`, the body is read to its end after the first JSON value, as in
+    /// etcd. Pass `false` for a body that never ends.
+    pub(crate) async fn call(&self, request: Request, discard_trailing_bytes: bool) -> Response {
         let path = request.uri().path();
         let method = match path.strip_prefix("/v3beta/") {
-            Some(rest) => self.0.methods.get(format!("/v3/{rest}").as_str()),
-            None => self.0.methods.get(path),
+            Some(rest) => self.inner.methods.get(format!("/v3/{rest}").as_str()),
+            None => self.inner.methods.get(path),
         };
         let Some(method) = method else {
             return response::error_response(&Status::not_found("Not Found"));
@@ -150,26 +153,39 @@ impl Gateway {
 
         match method.kind {
             Kind::Unary | Kind::ServerStream => {
-                let message = match self.read_message(method, body, should_drain).await {
+                let message = match self
+                    .read_message(method, body, discard_trailing_bytes)
+                    .await
+                {
                     Ok(message) => message,
-                    Err(refused) => return refused,
+                    Err(error_response) => return error_response,
                 };
-                let request = metadata.request(&method.path, Full::new(add_prefix(&message)));
+                let request = metadata.request(&method.path, Full::new(add_grpc_prefix(&message)));
                 match method.kind {
-                    Kind::Unary => self.call_unary(method, request, metadata.deadline).await,
+                    Kind::Unary => {
+                        self.call_unary(method, request, metadata.call_timeout)
+                            .await
+                    }
                     _ => {
-                        self.call_stream(method, request, metadata.deadline, None)
+                        // The only request is already decoded, so no later decoding error can occur.
+                        self.call_stream(method, request, metadata.call_timeout, None)
                             .await
                     }
                 }
             }
             Kind::Bidi => {
-                let (refuse, refused) = oneshot::channel();
-                let values = Values::new(self.0.max_json_bytes);
-                let requests = Requests::new(body, values, method.input.clone(), refuse);
+                // Requests are decoded while the call runs. This channel carries a decoding error to the response.
+                let (error_sender, request_error_receiver) = oneshot::channel();
+                let splitter = JsonSplitter::new(self.inner.max_json_bytes);
+                let requests = Requests::new(body, splitter, method.input.clone(), error_sender);
                 let request = metadata.request(&method.path, requests);
-                self.call_stream(method, request, metadata.deadline, Some(refused))
-                    .await
+                self.call_stream(
+                    method,
+                    request,
+                    metadata.call_timeout,
+                    Some(request_error_receiver),
+                )
+                .await
             }
         }
     }
@@ -179,32 +195,30 @@ impl Gateway {
         &self,
         method: &Method,
         body: Body,
-        should_drain: bool,
+        discard_trailing_bytes: bool,
     ) -> Result<Vec<u8>, Response> {
-        let mut body = (self.0.wrap_body)(body);
-        let mut values = Values::new(self.0.max_json_bytes);
-        let read = async {
+        let mut body = (self.inner.limit_body)(body);
+        let mut splitter = JsonSplitter::new(self.inner.max_json_bytes);
+        let read_and_decode = async {
+            // Read until the first JSON value is complete, or the body ends.
             let value = loop {
-                if let Some(value) = values.next()? {
+                if let Some(value) = splitter.next()? {
                     break Some(value);
                 }
                 match body.frame().await {
                     Some(Ok(frame)) => {
                         if let Ok(data) = frame.into_data() {
-                            values.push(data);
+                            splitter.push(data);
                         }
                     }
                     Some(Err(error)) => return Err(Error::from_body_error(error)),
-                    None => break values.finish()?,
+                    None => break splitter.finish()?,
                 }
             };
 
-            let mut remaining = self.0.max_json_bytes;
-            while let Some(Ok(frame)) = if should_drain {
-                body.frame().await
-            } else {
-                None
-            } {
+            // Discard the rest of the body, up to the size limit.
+            let mut remaining = self.inner.max_json_bytes;
+            while discard_trailing_bytes && let Some(Ok(frame)) = body.frame().await {
                 let length = frame.data_ref().map_or(0, |data| data.len());
                 remaining = match remaining.checked_sub(length) {
                     Some(remaining) => remaining,
@@ -213,13 +227,13 @@ impl Gateway {
             }
 
             match value {
-                Some(value) => decode::decode(&value, &method.input),
+                Some(value) => decode::json_to_protobuf(&value, &method.input),
                 None => Ok(Vec::new()),
             }
         };
 
-        match timeout(self.0.body_timeout, read).await {
-            Ok(read) => read.map_err(|error| response::error_response(&error.status())),
+        match timeout(self.inner.body_timeout, read_and_decode).await {
+            Ok(result) => result.map_err(|error| response::error_response(&error.status())),
             Err(_) => {
                 let status = Status::deadline_exceeded(format!(
                     "the request's body was not received within {} s; send it without pauses",
@@ -236,7 +250,7 @@ impl Gateway {
         &self,
         method: &Method,
         request: http::Request<Body>,
-        deadline: Option<Duration>,
+        call_timeout: Option<Duration>,
     ) -> Response {
         let call = async {
             let mut messages = self.call_services(request).await?;
@@ -251,24 +265,28 @@ impl Gateway {
                 Some(Ok(_)) => Err(Status::internal("more than one answer")),
             }
         };
-        match with_deadline(deadline, call).await {
-            Ok(message) => response::message(&method.output, message),
+        match with_timeout(call_timeout, call).await {
+            Ok(message) => response::success_response(&method.output, message),
             Err(status) => response::error_response(&status),
         }
     }
 
-    /// Responds once the first message arrives. An earlier failure fails the whole request.
+    /// Runs a streaming call. The response starts with the first message, so an earlier failure sets the HTTP status.
     async fn call_stream(
         &self,
         method: &Method,
         request: http::Request<Body>,
-        deadline: Option<Duration>,
-        refused: Option<oneshot::Receiver<Error>>,
+        call_timeout: Option<Duration>,
+        request_error_receiver: Option<oneshot::Receiver<Error>>,
     ) -> Response {
-        match with_deadline(deadline, self.call_services(request)).await {
+        match with_timeout(call_timeout, self.call_services(request)).await {
             Ok(messages) => {
-                let stream =
-                    StreamedResponse::new(messages, method.output.clone(), refused, deadline);
+                let stream = StreamedResponse::new(
+                    messages,
+                    method.output.clone(),
+                    request_error_receiver,
+                    call_timeout,
+                );
                 stream.into_response().await
             }
             Err(status) => response::error_response(&status),
@@ -277,7 +295,7 @@ impl Gateway {
 
     /// Sends a request to the services and returns the response messages.
     async fn call_services(&self, request: http::Request<Body>) -> Result<Messages, Status> {
-        let services = self.0.services.clone();
+        let services = self.inner.services.clone();
         let response = services
             .oneshot(request)
             .await
@@ -290,17 +308,18 @@ async fn serve(State(gateway): State<Gateway>, request: Request) -> Response {
     if websocket::is_requested(&request) {
         websocket::serve(gateway, request).await
     } else {
-        gateway.call(request, true).await
+        let discard_trailing_bytes = true;
+        gateway.call(request, discard_trailing_bytes).await
     }
 }
 
-async fn with_deadline<T>(
-    deadline: Option<Duration>,
+async fn with_timeout<T>(
+    call_timeout: Option<Duration>,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
-    match deadline {
+    match call_timeout {
         None => call.await,
-        Some(deadline) => match timeout(deadline, call).await {
+        Some(call_timeout) => match timeout(call_timeout, call).await {
             Ok(result) => result,
             Err(_) => Err(deadline_exceeded()),
         },
@@ -322,7 +341,11 @@ mod tests {
 
     use super::*;
 
-    async fn text(response: Response) -> (u16, String) {
+    const MAX_MESSAGE_BYTES: usize = 1000;
+    const DISCARD_TRAILING_BYTES: bool = true;
+
+    /// The status code and the whole body of a response.
+    async fn status_and_body(response: Response) -> (u16, String) {
         let status = response.status().as_u16();
         let body = response.into_body().collect().await.unwrap().to_bytes();
         (status, String::from_utf8(body.to_vec()).unwrap())
@@ -330,23 +353,26 @@ mod tests {
 
     #[tokio::test]
     async fn slow_body_times_out() {
-        let mut gateway = Gateway::new(Router::new(), 1000, |body| body).unwrap();
-        let inner = Arc::get_mut(&mut gateway.0).unwrap();
+        let mut gateway = Gateway::new(Router::new(), MAX_MESSAGE_BYTES, |body| body).unwrap();
+        let inner = Arc::get_mut(&mut gateway.inner).unwrap();
         inner.body_timeout = Duration::from_millis(20);
+        // The body begins a JSON object and never continues.
         let first_chunk =
             futures::stream::iter([Ok::<_, std::io::Error>(Bytes::from_static(b"{"))]);
         let endless = futures::StreamExt::chain(first_chunk, futures::stream::pending());
         let request = Request::post("/v3/kv/range").body(Body::from_stream(endless));
-        let (status, body) = text(gateway.call(request.unwrap(), true).await).await;
+        let (status, body) =
+            status_and_body(gateway.call(request.unwrap(), DISCARD_TRAILING_BYTES).await).await;
         assert_eq!(status, 408, "{body}");
+        // The message always names the production timeout.
         assert!(body.contains("was not received within 60 s"), "{body}");
     }
 
     #[tokio::test]
     async fn error_trailer_after_message_fails_call() {
         let respond = async || {
-            // A `WatchResponse` with the ID 1, in chunks of two bytes. The status Unavailable follows.
-            let message = add_prefix(b"\x10\x01");
+            // A `WatchResponse` with the ID 1, in chunks of two bytes. The status Unavailable (14) follows.
+            let message = add_grpc_prefix(b"\x10\x01");
             let pieces: Vec<_> = message
                 .chunks(2)
                 .map(Bytes::copy_from_slice)
@@ -365,17 +391,21 @@ mod tests {
         let services = Router::new()
             .route("/etcdserverpb.KV/Txn", axum::routing::post(respond))
             .route("/etcdserverpb.Watch/Watch", axum::routing::post(respond));
-        let gateway = Gateway::new(services, 1000, |body| body).unwrap();
+        let gateway = Gateway::new(services, MAX_MESSAGE_BYTES, |body| body).unwrap();
 
+        // A unary call discards the message and fails as a whole.
         let request = Request::post("/v3/kv/txn").body(Body::empty()).unwrap();
-        let (status, body) = text(gateway.call(request, true).await).await;
+        let (status, body) =
+            status_and_body(gateway.call(request, DISCARD_TRAILING_BYTES).await).await;
         assert_eq!(
             (status, body.as_str()),
             (503, r#"{"code":14,"message":"no leader"}"#)
         );
 
+        // A stream has already sent 200 with the message, so the error becomes its last line.
         let request = Request::post("/v3/watch").body(Body::empty()).unwrap();
-        let (status, body) = text(gateway.call(request, true).await).await;
+        let (status, body) =
+            status_and_body(gateway.call(request, DISCARD_TRAILING_BYTES).await).await;
         let lines = "{\"result\":{\"watch_id\":\"1\"}}\n\
                      {\"error\":{\"code\":14,\"message\":\"no leader\"}}\n";
         assert_eq!((status, body.as_str()), (200, lines));

@@ -14,10 +14,10 @@ use tonic::{Code, Status};
 /// Length of a gRPC message's prefix: the compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 
-/// A message with its prefix.
-pub(crate) fn add_prefix(message: &[u8]) -> Bytes {
+/// Frames a message for gRPC by adding its prefix.
+pub(crate) fn add_grpc_prefix(message: &[u8]) -> Bytes {
     let mut frame = BytesMut::with_capacity(PREFIX_BYTES + message.len());
-    frame.put_u8(0);
+    frame.put_u8(0); // The message is not compressed.
     // The body limit is far below `u32::MAX`.
     frame.put_u32(message.len() as u32);
     frame.put_slice(message);
@@ -32,13 +32,15 @@ pub(crate) struct Messages {
 }
 
 impl Messages {
+    /// Starts reading the messages of a gRPC response.
+    ///
     /// # Errors
-    /// When the call failed before any message.
+    /// The call failed before it sent any message.
     pub fn from_response(response: Response<Body>) -> Result<Self, Status> {
         let (parts, body) = response.into_parts();
         if let Some(status) = final_status(&parts.headers) {
             status?;
-            // A response without messages.
+            // A successful status in the headers means that the response has no messages.
             return Ok(Self {
                 body: Body::empty(),
                 buffer: BytesMut::new(),
@@ -70,6 +72,7 @@ impl Messages {
                     Ok(data) if self.buffer.is_empty() => self.buffer = data.into(),
                     Ok(data) => self.buffer.extend_from_slice(&data),
                     Err(frame) => {
+                        // A frame without data holds the trailers, which end the call.
                         let trailers = frame.into_trailers().unwrap_or_default();
                         self.has_ended = true;
                         if let Some(Err(status)) = final_status(&trailers) {
@@ -86,9 +89,10 @@ impl Messages {
         }
     }
 
+    /// Removes the first message from the buffer, if it is complete.
     fn take_message(&mut self) -> Option<Bytes> {
-        let [_, a, b, c, d] = *self.buffer.first_chunk::<PREFIX_BYTES>()?;
-        let length = u32::from_be_bytes([a, b, c, d]) as usize;
+        let [_compression_flag, length_bytes @ ..] = *self.buffer.first_chunk::<PREFIX_BYTES>()?;
+        let length = u32::from_be_bytes(length_bytes) as usize;
         if self.buffer.len() - PREFIX_BYTES < length {
             return None;
         }

@@ -8,12 +8,12 @@ use http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, Request, Vers
 use http_body::Body as HttpBody;
 use tonic::Status;
 
-/// Headers with this prefix are metadata.
+/// A header with this prefix is passed on as gRPC metadata, without the prefix.
 const METADATA_PREFIX: &str = "grpc-metadata-";
-/// The prefix added to the headers below.
+/// The prefix that is added to each of [`FORWARDED_HEADERS`].
 const FORWARDED_PREFIX: &str = "grpcgateway-";
 /// Headers that are forwarded under a prefixed name.
-const FORWARDED: &[HeaderName] = &[
+const FORWARDED_HEADERS: &[HeaderName] = &[
     header::ACCEPT,
     header::ACCEPT_CHARSET,
     header::ACCEPT_LANGUAGE,
@@ -40,10 +40,10 @@ const FORWARDED: &[HeaderName] = &[
 ];
 /// Names that gRPC reserves.
 const RESERVED: &[&str] = &["content-type", "te", "user-agent", "connection", "host"];
-const TIMEOUT: &str = "grpc-timeout";
+const TIMEOUT_HEADER: &str = "grpc-timeout";
 
-/// An extension of the gateway's calls: the extensions of the HTTP request, which say where it came from. They are nested,
-/// so that its client certificate authenticates no user.
+/// The extensions of the original HTTP request, attached to the gateway's gRPC call so that services can see where it
+/// came from. They are wrapped, so that the client certificate among them does not authenticate a user.
 #[derive(Clone, Debug, Default)]
 pub struct Forwarded(pub Extensions);
 
@@ -52,44 +52,50 @@ pub(crate) struct Metadata {
     headers: HeaderMap,
     pub forwarded: Forwarded,
     /// The call's timeout.
-    pub deadline: Option<Duration>,
+    pub call_timeout: Option<Duration>,
 }
 
 impl Metadata {
+    /// Selects and renames the HTTP headers that become gRPC metadata.
+    ///
     /// # Errors
     /// The timeout header is invalid.
     pub fn from_headers(headers: &HeaderMap) -> Result<Self, Status> {
-        let deadline = match headers.get(TIMEOUT) {
+        let call_timeout = match headers.get(TIMEOUT_HEADER) {
             Some(text) => Some(parse_timeout(text)?),
             None => None,
         };
         let mut metadata = HeaderMap::new();
         for (name, value) in headers {
+            // gRPC metadata must be visible ASCII.
             if value.to_str().is_err() {
                 continue;
             }
+            // The token keeps its name, and is also forwarded with the prefix below.
             if name == header::AUTHORIZATION {
                 metadata.append(name.clone(), value.clone());
             }
-            let forwarded = match name.as_str().strip_prefix(METADATA_PREFIX) {
-                Some(name) if is_reserved(name) => continue,
-                Some(name) => name.parse(),
-                None if FORWARDED.contains(name) => format!("{FORWARDED_PREFIX}{name}").parse(),
-                None => continue,
-            };
-            if let Ok(forwarded) = forwarded {
-                let forwarded: HeaderName = forwarded;
-                metadata.append(forwarded, value.clone());
+            let metadata_name: Result<HeaderName, _> =
+                match name.as_str().strip_prefix(METADATA_PREFIX) {
+                    Some(name) if is_reserved_by_grpc(name) => continue,
+                    Some(name) => name.parse(),
+                    None if FORWARDED_HEADERS.contains(name) => {
+                        format!("{FORWARDED_PREFIX}{name}").parse()
+                    }
+                    None => continue,
+                };
+            if let Ok(metadata_name) = metadata_name {
+                metadata.append(metadata_name, value.clone());
             }
         }
         Ok(Self {
             headers: metadata,
             forwarded: Forwarded::default(),
-            deadline,
+            call_timeout,
         })
     }
 
-    /// Builds the gRPC request. It has no client certificate, because in etcd the gateway is the client.
+    /// Builds the gRPC request. It has no client certificate, because in etcd the gateway itself is the gRPC client.
     pub fn request<B>(&self, path: &str, body: B) -> Request<Body>
     where
         B: HttpBody<Data = Bytes> + Send + 'static,
@@ -110,7 +116,7 @@ impl Metadata {
     }
 }
 
-fn is_reserved(name: &str) -> bool {
+fn is_reserved_by_grpc(name: &str) -> bool {
     name.starts_with("grpc-") || RESERVED.contains(&name)
 }
 
@@ -137,7 +143,7 @@ fn parse_timeout(text: &HeaderValue) -> Result<Duration, Status> {
 mod tests {
     use super::*;
 
-    fn headers(fields: &[(&'static str, &'static str)]) -> HeaderMap {
+    fn header_map(fields: &[(&'static str, &'static str)]) -> HeaderMap {
         fields
             .iter()
             .map(|&(name, value)| {
@@ -151,7 +157,7 @@ mod tests {
 
     #[test]
     fn token_and_metadata_are_forwarded() {
-        let sent = headers(&[
+        let sent = header_map(&[
             ("authorization", "abc.1"),
             ("accept", "*/*"),
             ("grpc-metadata-hasleader", "true"),
@@ -168,6 +174,7 @@ mod tests {
         assert_eq!(headers["grpcgateway-accept"], "*/*");
         assert_eq!(headers["hasleader"], "true");
         assert_eq!(headers["content-type"], "application/grpc");
+        // The sixth header is `te: trailers`. Reserved and unknown headers are dropped.
         assert_eq!(headers.len(), 6, "{headers:?}");
         assert_eq!(request.uri().path(), "/a.B/C");
     }

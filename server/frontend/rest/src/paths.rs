@@ -97,7 +97,7 @@ pub const PATHS: &[(&str, &str)] = &[
 /// All paths with their methods.
 pub(crate) fn methods(pool: &DescriptorPool) -> Result<HashMap<&'static str, Method>, Error> {
     let services: Vec<_> = pool.services().collect();
-    let all: HashMap<String, MethodDescriptor> = services
+    let methods_by_name: HashMap<String, MethodDescriptor> = services
         .iter()
         .flat_map(|service| service.methods())
         .map(|method| (method.full_name().to_owned(), method))
@@ -105,17 +105,19 @@ pub(crate) fn methods(pool: &DescriptorPool) -> Result<HashMap<&'static str, Met
     PATHS
         .iter()
         .map(|&(path, name)| {
-            let method = all.get(name).ok_or(Error::NoMethod(name))?;
+            let method = methods_by_name.get(name).ok_or(Error::NoMethod(name))?;
             Ok((path, to_method(method)))
         })
         .collect()
 }
 
 fn to_method(method: &MethodDescriptor) -> Method {
-    let kind = match (method.is_client_streaming(), method.is_server_streaming()) {
-        (true, _) => Kind::Bidi,
-        (false, true) => Kind::ServerStream,
-        (false, false) => Kind::Unary,
+    let kind = if method.is_client_streaming() {
+        Kind::Bidi
+    } else if method.is_server_streaming() {
+        Kind::ServerStream
+    } else {
+        Kind::Unary
     };
     let service = method.parent_service();
     Method {
@@ -147,14 +149,14 @@ mod tests {
     #[test]
     fn all_methods_but_range_stream_have_paths() {
         let pool = DescriptorPool::decode(proto::DESCRIPTORS).unwrap();
-        let named: Vec<&str> = PATHS.iter().map(|(_, name)| *name).collect();
+        let routed_methods: Vec<&str> = PATHS.iter().map(|(_, name)| *name).collect();
         let services: Vec<_> = pool.services().collect();
         let missing: Vec<String> = services
             .iter()
             .flat_map(|service| service.methods())
             .map(|method| method.full_name().to_owned())
-            // gRPC's own service is not etcd's.
-            .filter(|name| !name.starts_with("grpc.") && !named.contains(&name.as_str()))
+            // gRPC's health service is not part of etcd's REST API.
+            .filter(|name| !name.starts_with("grpc.") && !routed_methods.contains(&name.as_str()))
             .collect();
         assert_eq!(missing, ["etcdserverpb.KV.RangeStream"]);
     }

@@ -11,14 +11,14 @@ use http_body::{Body as HttpBody, Frame};
 use prost_reflect::MessageDescriptor;
 use tokio::sync::oneshot;
 
-use crate::{Error, decode, messages::add_prefix, values::Values};
+use crate::{Error, decode, messages::add_grpc_prefix, values::JsonSplitter};
 
 /// A gRPC body that is converted from a JSON body.
 pub(crate) struct Requests {
     body: Body,
-    values: Values,
-    message: MessageDescriptor,
-    /// Gets the error of an invalid value. Nothing after that value is read.
+    splitter: JsonSplitter,
+    request_type: MessageDescriptor,
+    /// Reports the first invalid JSON value to the response. Nothing after that value is read.
     error_sender: Option<oneshot::Sender<Error>>,
     has_ended: bool,
 }
@@ -26,28 +26,29 @@ pub(crate) struct Requests {
 impl Requests {
     pub fn new(
         body: Body,
-        values: Values,
-        message: MessageDescriptor,
+        splitter: JsonSplitter,
+        request_type: MessageDescriptor,
         error_sender: oneshot::Sender<Error>,
     ) -> Self {
         Self {
             body,
-            values,
-            message,
+            splitter,
+            request_type,
             error_sender: Some(error_sender),
             has_ended: false,
         }
     }
 
-    fn next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Error>> {
+    /// Polls for the next complete JSON value; `None` at the end of the body.
+    fn poll_next_value(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Error>> {
         loop {
-            if let Some(value) = self.values.next()? {
+            if let Some(value) = self.splitter.next()? {
                 return Poll::Ready(Ok(Some(value)));
             }
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
-                        self.values.push(data);
+                        self.splitter.push(data);
                     }
                 }
                 // The client disconnected, or its body is truncated.
@@ -56,7 +57,7 @@ impl Requests {
                 }
                 None => {
                     self.has_ended = true;
-                    return Poll::Ready(self.values.finish());
+                    return Poll::Ready(self.splitter.finish());
                 }
             }
         }
@@ -74,14 +75,15 @@ impl HttpBody for Requests {
         if self.has_ended {
             return Poll::Ready(None);
         }
-        let message = match ready!(self.next(cx)) {
+        let message = match ready!(self.poll_next_value(cx)) {
             Ok(None) => return Poll::Ready(None),
-            Ok(Some(value)) => decode::decode(&value, &self.message),
+            Ok(Some(value)) => decode::json_to_protobuf(&value, &self.request_type),
             Err(error) => Err(error),
         };
         match message {
-            Ok(message) => Poll::Ready(Some(Ok(Frame::data(add_prefix(&message))))),
+            Ok(message) => Poll::Ready(Some(Ok(Frame::data(add_grpc_prefix(&message))))),
             Err(error) => {
+                // End the request stream normally, and report the error through the response.
                 self.has_ended = true;
                 if let Some(error_sender) = self.error_sender.take() {
                     // The send fails only if the call has ended.

@@ -22,29 +22,31 @@ use tonic_types::StatusExt;
 use crate::{Error, deadline_exceeded, encode::Encoder, messages::Messages};
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
-/// grpc-gateway exposes the headers of its gRPC call; this is the only one.
-const METADATA: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
+/// grpc-gateway copies the gRPC response's content type into this header, so Cairn does too.
+const CONTENT_TYPE_METADATA: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 /// The status code of nginx and grpc-gateway for a client that has disconnected.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
 
 /// The response of a successful call.
-pub(crate) fn message(descriptor: &MessageDescriptor, message: Bytes) -> Response {
-    let mut encoder = Encoder::new(false);
+pub(crate) fn success_response(descriptor: &MessageDescriptor, message: Bytes) -> Response {
+    let escapes_html = false;
+    let mut encoder = Encoder::new(escapes_html);
     match DynamicMessage::decode(descriptor.clone(), message) {
-        Ok(message) => encoder.message(&message),
+        Ok(message) => encoder.write_message(&message),
         Err(error) => return error_response(&Status::internal(error.to_string())),
     }
-    let mut response = json(StatusCode::OK, encoder.out);
-    response.headers_mut().insert(METADATA, GRPC);
+    let mut response = json_response(StatusCode::OK, encoder.out);
+    response.headers_mut().insert(CONTENT_TYPE_METADATA, GRPC);
     response
 }
 
 /// The response of a failed call.
 pub(crate) fn error_response(status: &Status) -> Response {
-    let mut encoder = Encoder::new(false);
+    let escapes_html = false;
+    let mut encoder = Encoder::new(escapes_html);
     write_status(&mut encoder, status);
-    let mut response = json(http_code(status.code()), encoder.out);
+    let mut response = json_response(http_code(status.code()), encoder.out);
     add_retry_after(&mut response, status);
     if status.code() == Code::Unauthenticated
         && let Ok(message) = HeaderValue::from_str(status.message())
@@ -55,7 +57,7 @@ pub(crate) fn error_response(status: &Status) -> Response {
     response
 }
 
-/// Adds the time to wait, if the status has one. The header has whole seconds.
+/// Adds `Retry-After` if the status has a retry delay, rounded up to whole seconds.
 fn add_retry_after(response: &mut Response, status: &Status) {
     if let Some(wait) = retry_delay(status) {
         let seconds = (wait.as_secs_f64().ceil() as u64).max(1);
@@ -69,7 +71,7 @@ fn retry_delay(status: &Status) -> Option<Duration> {
     status.get_details_retry_info()?.retry_delay
 }
 
-fn json(code: StatusCode, text: String) -> Response {
+fn json_response(code: StatusCode, text: String) -> Response {
     let mut response = Response::new(Body::from(text));
     *response.status_mut() = code;
     response.headers_mut().insert(header::CONTENT_TYPE, JSON);
@@ -79,12 +81,12 @@ fn json(code: StatusCode, text: String) -> Response {
 /// Writes google.rpc.Status as JSON. Only the errors of Cairn's limits have details.
 fn write_status(encoder: &mut Encoder, status: &Status) {
     encoder.out.push('{');
-    encoder.name("code");
+    encoder.write_name("code");
     encoder.out += &(status.code() as i32).to_string();
     if !status.message().is_empty() {
         encoder.out.push(',');
-        encoder.name("message");
-        encoder.text(status.message());
+        encoder.write_name("message");
+        encoder.write_string(status.message());
     }
     let failure = status.get_details_quota_failure();
     if let Some(violation) = failure
@@ -93,11 +95,11 @@ fn write_status(encoder: &mut Encoder, status: &Status) {
     {
         encoder.out +=
             r#","details":[{"@type":"type.googleapis.com/google.rpc.QuotaFailure","violations":[{"#;
-        encoder.name("subject");
-        encoder.text(&violation.subject);
+        encoder.write_name("subject");
+        encoder.write_string(&violation.subject);
         encoder.out.push(',');
-        encoder.name("description");
-        encoder.text(&violation.description);
+        encoder.write_name("description");
+        encoder.write_string(&violation.description);
         encoder.out += "}]}";
         if let Some(wait) = retry_delay(status) {
             encoder.out += r#",{"@type":"type.googleapis.com/google.rpc.RetryInfo","retryDelay":"#;
@@ -110,9 +112,10 @@ fn write_status(encoder: &mut Encoder, status: &Status) {
 
 /// The error line that ends a stream.
 fn error_line(status: &Status) -> Bytes {
-    let mut encoder = Encoder::new(true);
+    let escapes_html = true;
+    let mut encoder = Encoder::new(escapes_html);
     encoder.out.push('{');
-    encoder.name("error");
+    encoder.write_name("error");
     write_status(&mut encoder, status);
     encoder.out += "}\n";
     Bytes::from(encoder.out)
@@ -144,8 +147,8 @@ fn http_code(code: Code) -> StatusCode {
 pub(crate) struct StreamedResponse {
     messages: Messages,
     descriptor: MessageDescriptor,
-    /// Receives the error of an invalid request.
-    request_error: Option<oneshot::Receiver<Error>>,
+    /// Receives the error if one of the stream's requests cannot be decoded.
+    request_error_receiver: Option<oneshot::Receiver<Error>>,
     deadline: Option<Pin<Box<Sleep>>>,
     /// The first line, which was read before the response began.
     first_line: Option<Bytes>,
@@ -156,14 +159,14 @@ impl StreamedResponse {
     pub fn new(
         messages: Messages,
         descriptor: MessageDescriptor,
-        request_error: Option<oneshot::Receiver<Error>>,
-        deadline: Option<Duration>,
+        request_error_receiver: Option<oneshot::Receiver<Error>>,
+        call_timeout: Option<Duration>,
     ) -> Self {
         Self {
             messages,
             descriptor,
-            request_error,
-            deadline: deadline.map(|deadline| Box::pin(sleep(deadline))),
+            request_error_receiver,
+            deadline: call_timeout.map(|duration| Box::pin(sleep(duration))),
             first_line: None,
             has_ended: false,
         }
@@ -175,12 +178,12 @@ impl StreamedResponse {
         let mut response = match first_line {
             Some(Ok(line)) => {
                 self.first_line = Some(line);
-                let mut response = json(StatusCode::OK, String::new());
-                response.headers_mut().insert(METADATA, GRPC);
+                let mut response = json_response(StatusCode::OK, String::new());
+                response.headers_mut().insert(CONTENT_TYPE_METADATA, GRPC);
                 response
             }
             Some(Err(status)) => {
-                let mut response = json(http_code(status.code()), String::new());
+                let mut response = json_response(http_code(status.code()), String::new());
                 *response.body_mut() = Body::from(error_line(&status));
                 add_retry_after(&mut response, &status);
                 return response;
@@ -191,25 +194,27 @@ impl StreamedResponse {
         response
     }
 
+    /// Polls for the next line. Fails if the call fails, a request cannot be decoded, or the deadline passes.
     fn poll_line(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
-        if let Poll::Ready(line) = self.messages.poll_next(cx) {
+        if let Poll::Ready(message) = self.messages.poll_next(cx) {
             // If an invalid request ended the stream, report that error.
             let request_error = self
-                .request_error
+                .request_error_receiver
                 .as_mut()
-                .and_then(|request_error| request_error.try_recv().ok());
-            return Poll::Ready(match (line, request_error) {
+                .and_then(|receiver| receiver.try_recv().ok());
+            return Poll::Ready(match (message, request_error) {
                 (Some(message), _) => Some(message.and_then(|message| self.encode_line(message))),
-                (None, Some(error)) => Some(Err(decode_error_status(&error))),
+                (None, Some(error)) => Some(Err(status_for_invalid_request(&error))),
                 (None, None) => None,
             });
         }
-        if let Some(request_error) = &mut self.request_error
-            && let Poll::Ready(request_error) = Pin::new(request_error).poll(cx)
+        // No response is ready, so check whether a decoding error or the deadline ends the stream.
+        if let Some(receiver) = &mut self.request_error_receiver
+            && let Poll::Ready(received) = Pin::new(receiver).poll(cx)
         {
-            self.request_error = None;
-            if let Ok(error) = request_error {
-                return Poll::Ready(Some(Err(decode_error_status(&error))));
+            self.request_error_receiver = None;
+            if let Ok(error) = received {
+                return Poll::Ready(Some(Err(status_for_invalid_request(&error))));
             }
         }
         if let Some(deadline) = &mut self.deadline
@@ -220,19 +225,22 @@ impl StreamedResponse {
         Poll::Pending
     }
 
+    /// Encodes a response message as the line `{"result":...}`.
     fn encode_line(&self, message: Bytes) -> Result<Bytes, Status> {
         let message = DynamicMessage::decode(self.descriptor.clone(), message)
             .map_err(|error| Status::internal(error.to_string()))?;
-        let mut encoder = Encoder::new(true);
+        // Like etcd, escape HTML characters only in streams.
+        let escapes_html = true;
+        let mut encoder = Encoder::new(escapes_html);
         encoder.out.push('{');
-        encoder.name("result");
-        encoder.message(&message);
+        encoder.write_name("result");
+        encoder.write_message(&message);
         encoder.out += "}\n";
         Ok(Bytes::from(encoder.out))
     }
 }
 
-fn decode_error_status(error: &Error) -> Status {
+fn status_for_invalid_request(error: &Error) -> Status {
     let status = error.status();
     let message = format!("Failed to decode request: {}", status.message());
     Status::new(status.code(), message)

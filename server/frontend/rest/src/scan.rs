@@ -10,14 +10,14 @@ pub(crate) enum ScanResult {
     /// The value continues.
     More,
     /// The value ended with this byte.
-    Ended,
+    EndedWithThisByte,
     /// The value ended before this byte.
-    EndedBefore,
+    EndedBeforeThisByte,
 }
 
-/// What a container expects next.
+/// What is being read in an open container: an object's key, an object's value, or an array's element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Expectation {
+enum ContainerItem {
     Key,
     Value,
     Element,
@@ -25,14 +25,14 @@ enum Expectation {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    Value,
+    BeforeValue,
     /// After `[`.
     FirstElement,
     Key,
     /// After `{`.
     FirstKey,
-    /// After a value.
-    Done,
+    /// After a complete value or key.
+    AfterValue,
     InString,
     Escape,
     /// In `\u`, with this many digits to come.
@@ -41,13 +41,16 @@ enum State {
     Minus,
     /// After a number's leading zero.
     Zero,
+    /// In the integer part of a number.
     Digits,
+    /// After the decimal point.
     Point,
     Fraction,
+    /// After `e` or `E`.
     Exponent,
     ExponentSign,
     ExponentDigits,
-    /// In a literal, with this many of its letters seen.
+    /// In `true`, `false` or `null`, with this many of its letters matched.
     Literal(&'static str, u8),
 }
 
@@ -55,27 +58,32 @@ enum State {
 #[derive(Debug)]
 pub(crate) struct Scanner {
     state: State,
-    containers: Vec<Expectation>,
+    /// For each open object or array, outermost first, the kind of item that is being read.
+    containers: Vec<ContainerItem>,
 }
 
 impl Scanner {
     pub fn new() -> Self {
         Self {
-            state: State::Value,
+            state: State::BeforeValue,
             containers: Vec::new(),
         }
     }
 
     /// Whether the value has begun: whether there was anything but white space.
     pub fn has_begun(&self) -> bool {
-        self.state != State::Value || !self.containers.is_empty()
+        self.state != State::BeforeValue || !self.containers.is_empty()
     }
 
     /// Whether the value is complete if the input ends here.
     pub fn may_end(&self) -> bool {
         let is_complete = matches!(
             self.state,
-            State::Zero | State::Digits | State::Fraction | State::ExponentDigits | State::Done
+            State::Zero
+                | State::Digits
+                | State::Fraction
+                | State::ExponentDigits
+                | State::AfterValue
         );
         is_complete && self.containers.is_empty()
     }
@@ -85,20 +93,26 @@ impl Scanner {
     /// # Errors
     /// Go's error text, if the byte is not allowed here.
     pub fn feed(&mut self, byte: u8) -> Result<ScanResult, String> {
-        let next = match self.state {
-            State::Value | State::FirstElement | State::Key | State::FirstKey | State::Done
+        let next_state = match self.state {
+            // White space between tokens is skipped, but it ends a complete top-level value.
+            State::BeforeValue
+            | State::FirstElement
+            | State::Key
+            | State::FirstKey
+            | State::AfterValue
                 if is_space(byte) =>
             {
-                return if self.state == State::Done && self.containers.is_empty() {
-                    Ok(ScanResult::EndedBefore)
+                return if self.state == State::AfterValue && self.containers.is_empty() {
+                    Ok(ScanResult::EndedBeforeThisByte)
                 } else {
                     Ok(ScanResult::More)
                 };
             }
             State::FirstElement if byte == b']' => return self.scan_after_value(byte),
-            State::Value | State::FirstElement => self.begin_value(byte)?,
+            State::BeforeValue | State::FirstElement => self.begin_value(byte)?,
             State::FirstKey if byte == b'}' => {
-                self.expect_next(Expectation::Value);
+                // An empty object closes as if a value had just been read.
+                self.set_current_item(ContainerItem::Value);
                 return self.scan_after_value(byte);
             }
             State::Key | State::FirstKey if byte == b'"' => State::InString,
@@ -108,9 +122,9 @@ impl Scanner {
                     "looking for beginning of object key string",
                 ));
             }
-            State::Done => return self.scan_after_value(byte),
+            State::AfterValue => return self.scan_after_value(byte),
             State::InString => match byte {
-                b'"' => State::Done,
+                b'"' => State::AfterValue,
                 b'\\' => State::Escape,
                 0..0x20 => return Err(invalid_character(byte, "in string literal")),
                 _ => State::InString,
@@ -120,16 +134,15 @@ impl Scanner {
                 b'u' => State::Hex(4),
                 _ => return Err(invalid_character(byte, "in string escape code")),
             },
-            State::Hex(remaining) => match (byte.is_ascii_hexdigit(), remaining) {
-                (false, _) => {
-                    return Err(invalid_character(
-                        byte,
-                        "in \\u hexadecimal character escape",
-                    ));
-                }
-                (true, 1) => State::InString,
-                (true, remaining) => State::Hex(remaining - 1),
-            },
+            State::Hex(_) if !byte.is_ascii_hexdigit() => {
+                return Err(invalid_character(
+                    byte,
+                    "in \\u hexadecimal character escape",
+                ));
+            }
+            State::Hex(1) => State::InString,
+            State::Hex(remaining) => State::Hex(remaining - 1),
+            // The states of a number. A byte that cannot continue a complete number belongs to what follows it.
             State::Minus => match byte {
                 b'0' => State::Zero,
                 b'1'..=b'9' => State::Digits,
@@ -160,32 +173,34 @@ impl Scanner {
             }
             State::ExponentDigits if byte.is_ascii_digit() => State::ExponentDigits,
             State::ExponentDigits => return self.scan_after_value(byte),
-            State::Literal(word, seen) => {
-                let expected = word.as_bytes()[usize::from(seen)];
+            State::Literal(word, matched_letters) => {
+                let expected = word.as_bytes()[usize::from(matched_letters)];
                 if byte != expected {
                     let expected = char::from(expected);
                     let context = format!("in literal {word} (expecting '{expected}')");
                     return Err(invalid_character(byte, &context));
                 }
-                if usize::from(seen) + 1 == word.len() {
-                    State::Done
+                if usize::from(matched_letters) + 1 == word.len() {
+                    State::AfterValue
                 } else {
-                    State::Literal(word, seen + 1)
+                    State::Literal(word, matched_letters + 1)
                 }
             }
         };
-        self.state = next;
+        self.state = next_state;
         Ok(ScanResult::More)
     }
 
+    /// The state after the first byte of a value.
     fn begin_value(&mut self, byte: u8) -> Result<State, String> {
         Ok(match byte {
-            b'{' => self.enter_container(byte, Expectation::Key, State::FirstKey)?,
-            b'[' => self.enter_container(byte, Expectation::Element, State::FirstElement)?,
+            b'{' => self.enter_container(byte, ContainerItem::Key, State::FirstKey)?,
+            b'[' => self.enter_container(byte, ContainerItem::Element, State::FirstElement)?,
             b'"' => State::InString,
             b'-' => State::Minus,
             b'0' => State::Zero,
             b'1'..=b'9' => State::Digits,
+            // The first letter of the literal is matched.
             b't' => State::Literal("true", 1),
             b'f' => State::Literal("false", 1),
             b'n' => State::Literal("null", 1),
@@ -196,51 +211,53 @@ impl Scanner {
     fn enter_container(
         &mut self,
         byte: u8,
-        expectation: Expectation,
+        item: ContainerItem,
         next: State,
     ) -> Result<State, String> {
         if self.containers.len() == MAX_DEPTH {
             return Err(invalid_character(byte, "exceeded max depth"));
         }
-        self.containers.push(expectation);
+        self.containers.push(item);
         Ok(next)
     }
 
-    /// Sets what the innermost container expects next.
-    fn expect_next(&mut self, expectation: Expectation) {
+    /// Sets the kind of item that the innermost container reads.
+    fn set_current_item(&mut self, item: ContainerItem) {
         if let Some(last) = self.containers.last_mut() {
-            *last = expectation;
+            *last = item;
         }
     }
 
-    /// Scans a byte after a value.
+    /// Scans the byte after a value or key, which must separate or close the items of the innermost container.
     fn scan_after_value(&mut self, byte: u8) -> Result<ScanResult, String> {
-        self.state = State::Done;
+        self.state = State::AfterValue;
         if is_space(byte) && !self.containers.is_empty() {
             return Ok(ScanResult::More);
         }
         match (self.containers.last(), byte) {
-            (None, _) => return Ok(ScanResult::EndedBefore),
-            (Some(Expectation::Key), b':') => {
-                self.expect_next(Expectation::Value);
-                self.state = State::Value;
+            (None, _) => return Ok(ScanResult::EndedBeforeThisByte),
+            (Some(ContainerItem::Key), b':') => {
+                self.set_current_item(ContainerItem::Value);
+                self.state = State::BeforeValue;
             }
-            (Some(Expectation::Key), _) => return Err(invalid_character(byte, "after object key")),
-            (Some(Expectation::Value), b',') => {
-                self.expect_next(Expectation::Key);
+            (Some(ContainerItem::Key), _) => {
+                return Err(invalid_character(byte, "after object key"));
+            }
+            (Some(ContainerItem::Value), b',') => {
+                self.set_current_item(ContainerItem::Key);
                 self.state = State::Key;
             }
-            (Some(Expectation::Element), b',') => self.state = State::Value,
-            (Some(Expectation::Value), b'}') | (Some(Expectation::Element), b']') => {
+            (Some(ContainerItem::Element), b',') => self.state = State::BeforeValue,
+            (Some(ContainerItem::Value), b'}') | (Some(ContainerItem::Element), b']') => {
                 self.containers.pop();
                 if self.containers.is_empty() {
-                    return Ok(ScanResult::Ended);
+                    return Ok(ScanResult::EndedWithThisByte);
                 }
             }
-            (Some(Expectation::Value), _) => {
+            (Some(ContainerItem::Value), _) => {
                 return Err(invalid_character(byte, "after object key:value pair"));
             }
-            (Some(Expectation::Element), _) => {
+            (Some(ContainerItem::Element), _) => {
                 return Err(invalid_character(byte, "after array element"));
             }
         }
@@ -256,7 +273,7 @@ fn invalid_character(byte: u8, context: &str) -> String {
     format!("invalid character '{}' {context}", quote_byte(byte))
 }
 
-/// A byte as Go's strconv.Quote writes the character of that number.
+/// Escapes a byte as Go's strconv.Quote escapes the character with that code point.
 fn quote_byte(byte: u8) -> String {
     match byte {
         b'\'' => "\\'".to_owned(),
@@ -285,8 +302,8 @@ mod tests {
         for (index, &byte) in text.iter().enumerate() {
             match scanner.feed(byte)? {
                 ScanResult::More => {}
-                ScanResult::Ended => return Ok(&text[index + 1..]),
-                ScanResult::EndedBefore => return Ok(&text[index..]),
+                ScanResult::EndedWithThisByte => return Ok(&text[index + 1..]),
+                ScanResult::EndedBeforeThisByte => return Ok(&text[index..]),
             }
         }
         if scanner.may_end() {
@@ -298,6 +315,7 @@ mod tests {
 
     #[test]
     fn scanner_finds_end_of_first_value() {
+        // (input, the input that remains after its first value)
         for (text, remaining) in [
             ("{}{}", "{}"),
             (r#" {"a":[1,{"b":"]}\""}],"c":null} x"#, " x"),
@@ -319,6 +337,7 @@ mod tests {
 
     #[test]
     fn syntax_errors_have_go_texts() {
+        // (input, expected error)
         for (text, message) in [
             ("x", "invalid character 'x' looking for beginning of value"),
             (
@@ -365,6 +384,7 @@ mod tests {
                 "'",
                 "invalid character '\\'' looking for beginning of value",
             ),
+            // Like Go, the error shows the first byte of the character as a code point.
             ("é", "invalid character 'Ã' looking for beginning of value"),
         ] {
             assert_eq!(
@@ -391,13 +411,13 @@ mod tests {
                 remaining.iter().all(|byte| is_space(*byte))
             });
             let parsed = serde_json::from_str::<serde_json::Value>(&text);
-            // serde_json alone refuses numbers that no f64 can hold, and lone surrogates.
-            let out_of_range = parsed.as_ref().is_err_and(|error| {
+            // Unlike Go's scanner, serde_json refuses numbers that no f64 can hold, and lone surrogates.
+            let is_serde_restriction = parsed.as_ref().is_err_and(|error| {
                 let message = error.to_string();
                 message.contains("out of range") || message.contains("surrogate")
                     || message.contains("unexpected end of hex escape")
             });
-            proptest::prop_assert!(out_of_range || parsed.is_ok() == is_accepted, "{text}");
+            proptest::prop_assert!(is_serde_restriction || parsed.is_ok() == is_accepted, "{text}");
         }
     }
 }

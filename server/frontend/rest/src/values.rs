@@ -7,22 +7,22 @@ use crate::{
     scan::{ScanResult, Scanner},
 };
 
-/// Reads values from chunks. At most `limit` bytes of a value are buffered.
-pub(crate) struct Values {
+/// Reads values from chunks. At most `max_value_bytes` bytes of a value are buffered.
+pub(crate) struct JsonSplitter {
     buffer: BytesMut,
     /// How much of the buffer the scanner has seen.
     scanned: usize,
     scanner: Scanner,
-    limit: usize,
+    max_value_bytes: usize,
 }
 
-impl Values {
-    pub fn new(limit: usize) -> Self {
+impl JsonSplitter {
+    pub fn new(max_value_bytes: usize) -> Self {
         Self {
             buffer: BytesMut::new(),
             scanned: 0,
             scanner: Scanner::new(),
-            limit,
+            max_value_bytes,
         }
     }
 
@@ -38,8 +38,8 @@ impl Values {
     pub fn next(&mut self) -> Result<Option<Bytes>, Error> {
         while let Some(&byte) = self.buffer.get(self.scanned) {
             if !self.scanner.has_begun() && byte.is_ascii_whitespace() {
-                // Leading white space is not buffered. Bytes that JSON does not count as white space are rejected
-                // below.
+                // Leading white space is not buffered. The scanner still sees it, to reject a form feed, which is
+                // white space in ASCII but not in JSON.
                 self.scanner.feed(byte).map_err(Error::Syntax)?;
                 self.buffer.advance(1);
                 continue;
@@ -47,12 +47,12 @@ impl Values {
             let result = self.scanner.feed(byte).map_err(Error::Syntax)?;
             match result {
                 ScanResult::More => self.scanned += 1,
-                ScanResult::Ended => return Ok(Some(self.take(self.scanned + 1))),
-                ScanResult::EndedBefore => return Ok(Some(self.take(self.scanned))),
+                ScanResult::EndedWithThisByte => return Ok(Some(self.take(self.scanned + 1))),
+                ScanResult::EndedBeforeThisByte => return Ok(Some(self.take(self.scanned))),
             }
         }
-        if self.buffer.len() > self.limit {
-            Err(Error::TooLong(self.limit))
+        if self.buffer.len() > self.max_value_bytes {
+            Err(Error::TooLong(self.max_value_bytes))
         } else {
             Ok(None)
         }
@@ -73,6 +73,7 @@ impl Values {
         }
     }
 
+    /// Removes a complete value of `length` bytes from the buffer, and resets the scanner.
     fn take(&mut self, length: usize) -> Bytes {
         self.scanned = 0;
         self.scanner = Scanner::new();
@@ -84,16 +85,19 @@ impl Values {
 mod tests {
     use super::*;
 
+    const MAX_VALUE_BYTES: usize = 100;
+
+    /// Feeds `text` in chunks of `chunk_size`, and returns all values.
     fn split_values(text: &str, chunk_size: usize) -> Vec<String> {
-        let mut values = Values::new(100);
+        let mut splitter = JsonSplitter::new(MAX_VALUE_BYTES);
         let mut found = Vec::new();
         for chunk in text.as_bytes().chunks(chunk_size) {
-            values.push(Bytes::copy_from_slice(chunk));
-            while let Some(value) = values.next().unwrap() {
+            splitter.push(Bytes::copy_from_slice(chunk));
+            while let Some(value) = splitter.next().unwrap() {
                 found.push(String::from_utf8(value.to_vec()).unwrap());
             }
         }
-        let last = values.finish().unwrap();
+        let last = splitter.finish().unwrap();
         found.extend(last.map(|value| String::from_utf8(value.to_vec()).unwrap()));
         found
     }
@@ -110,13 +114,16 @@ mod tests {
 
     #[test]
     fn size_limit_ignores_leading_whitespace() {
-        let mut values = Values::new(100);
+        let mut splitter = JsonSplitter::new(MAX_VALUE_BYTES);
         for _ in 0..1000 {
-            values.push(Bytes::from_static(b"   "));
-            assert!(values.next().unwrap().is_none());
+            splitter.push(Bytes::from_static(b"   "));
+            assert!(splitter.next().unwrap().is_none());
         }
-        assert!(values.buffer.is_empty());
-        values.push(Bytes::from(vec![b'['; 101]));
-        assert!(matches!(values.next(), Err(Error::TooLong(100))));
+        assert!(splitter.buffer.is_empty());
+        splitter.push(Bytes::from(vec![b'['; MAX_VALUE_BYTES + 1]));
+        assert!(matches!(
+            splitter.next(),
+            Err(Error::TooLong(MAX_VALUE_BYTES))
+        ));
     }
 }

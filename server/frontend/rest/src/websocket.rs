@@ -30,7 +30,7 @@ const BUFFERED_MESSAGES: usize = 1;
 
 /// Whether a request asks for a websocket.
 pub(crate) fn is_requested(request: &Request) -> bool {
-    let has = |name, word: &str| {
+    let header_lists = |name, word: &str| {
         request
             .headers()
             .get_all(name)
@@ -39,7 +39,7 @@ pub(crate) fn is_requested(request: &Request) -> bool {
             .flat_map(|value| value.split(','))
             .any(|value| value.trim().eq_ignore_ascii_case(word))
     };
-    has(header::CONNECTION, "upgrade") && has(header::UPGRADE, "websocket")
+    header_lists(header::CONNECTION, "upgrade") && header_lists(header::UPGRADE, "websocket")
 }
 
 /// Accepts a websocket and serves it in a task of its own.
@@ -49,12 +49,13 @@ pub(crate) async fn serve(gateway: Gateway, request: Request) -> Response {
         Ok(upgrade) => upgrade,
         Err(rejected) => return rejected.into_response(),
     };
+    // The socket is served as a POST to the same path, whose body is the client's messages.
     let mut call = Request::new(());
     *call.method_mut() = Method::POST;
     *call.uri_mut() = parts.uri;
-    *call.headers_mut() = headers(&parts.headers);
+    *call.headers_mut() = forwarded_headers(&parts.headers);
     *call.extensions_mut() = parts.extensions;
-    let max_bytes = gateway.0.max_json_bytes;
+    let max_bytes = gateway.inner.max_json_bytes;
     upgrade
         .protocols([BEARER])
         .max_message_size(max_bytes)
@@ -62,8 +63,8 @@ pub(crate) async fn serve(gateway: Gateway, request: Request) -> Response {
         .on_upgrade(move |socket| proxy(gateway, call, socket))
 }
 
-/// The headers that are forwarded to the call.
-fn headers(request_headers: &HeaderMap) -> HeaderMap {
+/// The headers that are forwarded to the call. A token in a cookie or in the protocol list becomes `Authorization`.
+fn forwarded_headers(request_headers: &HeaderMap) -> HeaderMap {
     let mut headers = HeaderMap::new();
     for name in [header::ORIGIN, header::REFERER] {
         if let Some(value) = request_headers.get(&name) {
@@ -99,24 +100,29 @@ fn cookie_token(request_headers: &HeaderMap) -> Option<String> {
     token.map(|(_, value)| value.to_owned())
 }
 
-/// Joins a socket and a call until either ends.
+/// Passes messages between a websocket and a gateway call until either ends.
 async fn proxy(gateway: Gateway, call: Request<()>, socket: WebSocket) {
     let (mut to_client, from_client) = socket.split();
-    let (lines, body) = mpsc::channel(BUFFERED_MESSAGES);
-    let body = Body::from_stream(ReceiverStream::new(body).map(Ok::<_, std::io::Error>));
+    let (line_sender, line_receiver) = mpsc::channel(BUFFERED_MESSAGES);
+    let body = Body::from_stream(ReceiverStream::new(line_receiver).map(Ok::<_, std::io::Error>));
+    // The body lasts as long as the socket, so the call must not wait for its end.
+    let discard_trailing_bytes = false;
     tokio::select! {
-        () = read(from_client, lines) => {}
+        () = forward_requests(from_client, line_sender) => {}
         () = async {
-            let response = gateway.call(call.map(|()| body), false).await;
-            write(response.into_body(), &mut to_client).await;
+            let response = gateway.call(call.map(|()| body), discard_trailing_bytes).await;
+            forward_responses(response.into_body(), &mut to_client).await;
         } => {}
     }
-    // Both sides may be gone already.
+    // Closing fails if the client has already disconnected.
     let _ = to_client.close().await;
 }
 
-/// Reads messages until the client closes the socket.
-async fn read(mut from_client: SplitStream<WebSocket>, lines: mpsc::Sender<Bytes>) {
+/// Passes each message of the client to the call as a line, until the client closes the socket.
+async fn forward_requests(
+    mut from_client: SplitStream<WebSocket>,
+    line_sender: mpsc::Sender<Bytes>,
+) {
     while let Some(Ok(message)) = from_client.next().await {
         let payload = match message {
             Message::Text(text) => Bytes::from(text),
@@ -126,7 +132,7 @@ async fn read(mut from_client: SplitStream<WebSocket>, lines: mpsc::Sender<Bytes
         };
         let mut line = BytesMut::from(&payload[..]);
         line.extend_from_slice(b"\n");
-        if lines.send(line.freeze()).await.is_err() {
+        if line_sender.send(line.freeze()).await.is_err() {
             // The call reads no more requests, but may still respond.
             break;
         }
@@ -139,25 +145,26 @@ async fn read(mut from_client: SplitStream<WebSocket>, lines: mpsc::Sender<Bytes
     }
 }
 
-/// Sends each line of the response.
-async fn write(mut body: Body, to_client: &mut SplitSink<WebSocket, Message>) {
-    let mut rest = BytesMut::new();
+/// Sends each line of the response body to the client as one message.
+async fn forward_responses(mut body: Body, to_client: &mut SplitSink<WebSocket, Message>) {
+    let mut unsent = BytesMut::new();
     while let Some(Ok(frame)) = body.frame().await {
         let Ok(data) = frame.into_data() else {
             continue;
         };
-        rest.extend_from_slice(&data);
-        while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
-            let line = rest.split_to(end + 1);
-            if !send(&line[..end], to_client).await {
+        unsent.extend_from_slice(&data);
+        while let Some(end) = unsent.iter().position(|byte| *byte == b'\n') {
+            let line = unsent.split_to(end + 1);
+            if !send_line(&line[..end], to_client).await {
                 return;
             }
         }
     }
-    send(&rest, to_client).await;
+    send_line(&unsent, to_client).await;
 }
 
-async fn send(line: &[u8], to_client: &mut SplitSink<WebSocket, Message>) -> bool {
+/// Sends a line unless it is empty. Returns `false` if the client has disconnected.
+async fn send_line(line: &[u8], to_client: &mut SplitSink<WebSocket, Message>) -> bool {
     if line.is_empty() {
         return true;
     }
@@ -172,14 +179,21 @@ mod tests {
     #[test]
     fn token_is_read_from_protocol_or_cookie() {
         let mut request_headers = HeaderMap::new();
-        assert!(headers(&request_headers).is_empty());
+        assert!(forwarded_headers(&request_headers).is_empty());
         let protocols = HeaderValue::from_static("Bearer, abc.1");
         request_headers.insert(header::SEC_WEBSOCKET_PROTOCOL, protocols);
         request_headers.insert(header::ORIGIN, HeaderValue::from_static("http://a"));
-        assert_eq!(headers(&request_headers)["authorization"], "Bearer abc.1");
-        assert_eq!(headers(&request_headers)["origin"], "http://a");
+        assert_eq!(
+            forwarded_headers(&request_headers)["authorization"],
+            "Bearer abc.1"
+        );
+        assert_eq!(forwarded_headers(&request_headers)["origin"], "http://a");
+        // A token in a cookie takes precedence.
         let cookies = HeaderValue::from_static("a=b; token=def.2; c=d");
         request_headers.insert(header::COOKIE, cookies);
-        assert_eq!(headers(&request_headers)["authorization"], "Bearer def.2");
+        assert_eq!(
+            forwarded_headers(&request_headers)["authorization"],
+            "Bearer def.2"
+        );
     }
 }

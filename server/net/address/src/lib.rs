@@ -4,7 +4,7 @@
 //! `dial`, also name resolution and connections over TCP, unix sockets or an HTTP proxy. Most libraries follow the rules
 //! of browsers, which differ: they treat `http://127.1` as an address, drop default ports, and reject IPv6 zones.
 //!
-//! Must never know: flags, TLS, or the protocol on a connection.
+//! Must never know: which flags exist, TLS, or the protocol on a connection.
 //!
 //! Start reading in `url.rs`.
 
@@ -17,7 +17,9 @@ mod proxy;
 mod url;
 
 #[cfg(feature = "dial")]
-pub use dial::{Connector, Dial, Stream, name_host, request_uri, resolve, server_name};
+pub use dial::{
+    Connector, DialOptions, Stream, request_uri, resolve, server_name, set_host_header,
+};
 #[cfg(feature = "dial")]
 pub use proxy::Proxies;
 pub use url::{BadUrl, Url, split_host_port};

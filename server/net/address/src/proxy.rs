@@ -1,4 +1,4 @@
-//! Which HTTP proxy leads to a host: `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`, by the rules of Go's programs.
+//! Chooses the HTTP proxy for a host from `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`, by the rules of Go's programs.
 //!
 //! The matcher of the HTTP library has other rules. It sends loopback through the proxy, knows neither ports nor `*.`
 //! in `NO_PROXY`, and ignores a proxy that it cannot parse.
@@ -14,20 +14,22 @@ use crate::{Url, request_uri, server_name, split_host_port, url::unescape_user};
 /// The proxies of a process. The default has none.
 #[derive(Clone, Debug, Default)]
 pub struct Proxies {
-    /// An invalid variable fails only the connections that would use it.
+    /// The parsed `HTTPS_PROXY`. A parse error is kept, so that it fails only the connections that would use the proxy.
     https: Option<Result<Proxy, String>>,
+    /// The parsed `HTTP_PROXY`, or its parse error.
     http: Option<Result<Proxy, String>>,
     /// The entries of `NO_PROXY`, in lower case.
-    exceptions: Vec<String>,
+    no_proxy_entries: Vec<String>,
+    /// Whether every connection tunnels through `HTTPS_PROXY`, even without TLS, as in gRPC libraries.
     is_grpc: bool,
 }
 
 /// An HTTP proxy.
 #[derive(Clone, Debug)]
 pub(crate) struct Proxy {
-    /// The variable that names it.
+    /// The environment variable that configures this proxy, for error messages.
     pub variable: &'static str,
-    /// Without the user.
+    /// The proxy's address, without user name and password.
     pub uri: Uri,
     /// The value of `Proxy-Authorization`.
     pub authorization: Option<HeaderValue>,
@@ -39,7 +41,7 @@ pub(crate) enum Route {
     Direct,
     /// Through a `CONNECT` tunnel.
     Tunnel(Proxy),
-    /// The proxy gets the requests themselves. Most proxies open tunnels only to the port of HTTPS.
+    /// The proxy receives and forwards each plain HTTP request, because most proxies open tunnels only to port 443.
     Forward(Proxy),
 }
 
@@ -51,24 +53,25 @@ impl Proxies {
 
     /// Reads variables by `get`. A name in upper case wins over the one in lower case.
     pub fn from_variables(get: impl Fn(&str) -> Option<String>) -> Self {
-        let get = |name: &str| {
+        let read_variable = |name: &str| {
             [get(name), get(&name.to_lowercase())]
                 .into_iter()
                 .flatten()
                 .find(|value| !value.trim().is_empty())
         };
-        let proxy = |variable| get(variable).map(|text| Proxy::parse(variable, text.trim()));
-        let exceptions = get("NO_PROXY").unwrap_or_default().to_lowercase();
-        let exceptions = exceptions.split(',').flat_map(str::split_whitespace);
+        let parse_proxy =
+            |variable| read_variable(variable).map(|text| Proxy::parse(variable, text.trim()));
+        let no_proxy_entries = read_variable("NO_PROXY").unwrap_or_default().to_lowercase();
+        let no_proxy_entries = no_proxy_entries.split(',').flat_map(str::split_whitespace);
         Self {
-            https: proxy("HTTPS_PROXY"),
-            http: proxy("HTTP_PROXY"),
-            exceptions: exceptions.map(str::to_owned).collect(),
+            https: parse_proxy("HTTPS_PROXY"),
+            http: parse_proxy("HTTP_PROXY"),
+            no_proxy_entries: no_proxy_entries.map(str::to_owned).collect(),
             is_grpc: false,
         }
     }
 
-    /// The same for gRPC, which needs a tunnel also without TLS. Its libraries always use `HTTPS_PROXY`.
+    /// Switches to the rules of gRPC libraries: always tunnel through `HTTPS_PROXY`, even for connections without TLS.
     pub fn for_grpc(self) -> Self {
         Self {
             is_grpc: true,
@@ -76,7 +79,8 @@ impl Proxies {
         }
     }
 
-    /// The `Proxy-Authorization` that a request for `uri` must carry. A tunnel sends it itself.
+    /// The `Proxy-Authorization` header that a request for `uri` must carry. Only a request that the proxy forwards
+    /// needs one: a tunnel sends the header with its `CONNECT`.
     pub fn authorization(&self, uri: &Uri) -> Option<HeaderValue> {
         match self.route(uri) {
             Ok(Route::Forward(proxy)) => proxy.authorization,
@@ -84,15 +88,17 @@ impl Proxies {
         }
     }
 
+    /// Decides whether `uri` is reached directly or through a proxy.
+    ///
     /// # Errors
     /// The variable for this URI is invalid.
     pub(crate) fn route(&self, uri: &Uri) -> Result<Route, String> {
-        let (proxy, route): (_, fn(Proxy) -> Route) = if self.is_grpc || is_https(uri) {
+        let (parse_result, make_route): (_, fn(Proxy) -> Route) = if self.is_grpc || is_https(uri) {
             (&self.https, Route::Tunnel)
         } else {
             (&self.http, Route::Forward)
         };
-        let Some(proxy) = proxy else {
+        let Some(parse_result) = parse_result else {
             return Ok(Route::Direct);
         };
 
@@ -101,16 +107,12 @@ impl Proxies {
         let host = host.trim_end_matches('.');
         let is_loopback =
             host == "localhost" || parse_address(host).is_some_and(|ip| ip.is_loopback());
-        if is_loopback
-            || self
-                .exceptions
-                .iter()
-                .any(|entry| matches_exception(entry, host, port))
-        {
+        let is_in_no_proxy = |entry: &String| matches_exception(entry, host, port);
+        if is_loopback || self.no_proxy_entries.iter().any(is_in_no_proxy) {
             return Ok(Route::Direct);
         }
-        let invalid = |problem| format!("{problem}. To connect directly, add {host} to NO_PROXY");
-        proxy.clone().map(route).map_err(invalid)
+        let add_hint = |problem| format!("{problem}. To connect directly, add {host} to NO_PROXY");
+        parse_result.clone().map(make_route).map_err(add_hint)
     }
 }
 
@@ -118,13 +120,13 @@ impl Proxy {
     fn parse(variable: &'static str, text: &str) -> Result<Self, String> {
         let parse = || {
             let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
-            let (user, host) = rest.rsplit_once('@').unwrap_or(("", rest));
+            let (userinfo, host) = rest.rsplit_once('@').unwrap_or(("", rest));
             let url = Url::parse(&format!("{scheme}://{host}"))
                 .ok()
                 .filter(|url| url.scheme() == "http" && url.host_str().is_some())?;
-            let authorization = match user {
+            let authorization = match userinfo {
                 "" => None,
-                user => Some(basic_authorization(user)?),
+                userinfo => Some(basic_authorization(userinfo)?),
             };
             Some(Self {
                 variable,
@@ -132,15 +134,16 @@ impl Proxy {
                 authorization,
             })
         };
-        // The value is not quoted, because it may contain a password.
+        // The error omits the variable's value, because it may contain a password.
         parse().ok_or_else(|| {
             format!("{variable} must have the form http://[USER:PASSWORD@]HOST:PORT")
         })
     }
 }
 
-fn basic_authorization(user: &str) -> Option<HeaderValue> {
-    let (name, password) = user.split_once(':').unwrap_or((user, ""));
+/// The header value for HTTP basic authentication, from the percent-encoded `name:password` of a URL.
+fn basic_authorization(userinfo: &str) -> Option<HeaderValue> {
+    let (name, password) = userinfo.split_once(':').unwrap_or((userinfo, ""));
     let pair = format!("{}:{}", unescape_user(name)?, unescape_user(password)?);
     let mut value =
         HeaderValue::try_from(format!("Basic {}", BASE64_STANDARD.encode(pair))).ok()?;
@@ -157,7 +160,7 @@ fn port_of(uri: &Uri) -> u16 {
     uri.port_u16().unwrap_or(default)
 }
 
-/// The host and port of a URI of [`request_uri`], as a proxy gets them.
+/// The `host:port` of a URI of [`request_uri`], in the form that a `CONNECT` request needs.
 pub(crate) fn destination(uri: &Uri) -> String {
     match (server_name(uri), port_of(uri)) {
         (host, port) if host.contains(':') => format!("[{host}]:{port}"),
@@ -178,6 +181,7 @@ fn matches_exception(entry: &str, host: &str, port: u16) -> bool {
     if let Ok(network) = entry.parse::<IpNet>() {
         return parse_address(host).is_some_and(|address| network.contains(&address));
     }
+    // An entry with a port covers only that port.
     let name = match split_host_port(entry) {
         Some((name, entry_port)) if entry_port.parse() == Ok(port) => name,
         Some(_) => return false,
@@ -186,20 +190,26 @@ fn matches_exception(entry: &str, host: &str, port: u16) -> bool {
     if let Some(address) = parse_address(host) {
         return parse_address(name) == Some(address);
     }
-    // `example.com` covers itself and its subdomains; `.example.com` and `*.example.com` cover only those.
+    // `example.com` covers itself and its subdomains; `.example.com` and `*.example.com` cover only the subdomains.
+    // A trailing dot is ignored.
     let name = name.trim_start_matches('*').trim_end_matches('.');
-    host.strip_suffix(name)
-        .filter(|_| !name.is_empty())
-        .is_some_and(|subdomain| {
-            subdomain.is_empty() || subdomain.ends_with('.') || name.starts_with('.')
-        })
+    if name.is_empty() {
+        return false;
+    }
+    let Some(prefix) = host.strip_suffix(name) else {
+        return false;
+    };
+    let is_same_host = prefix.is_empty();
+    let is_subdomain = prefix.ends_with('.') || name.starts_with('.');
+    is_same_host || is_subdomain
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn proxies(pairs: &[(&str, &str)]) -> Proxies {
+    /// The proxies of an environment that has only these (variable, value) pairs.
+    fn proxies_from(pairs: &[(&str, &str)]) -> Proxies {
         Proxies::from_variables(|name| {
             pairs
                 .iter()
@@ -208,7 +218,7 @@ mod tests {
         })
     }
 
-    fn route(proxies: &Proxies, uri: &str) -> String {
+    fn route_or_error(proxies: &Proxies, uri: &str) -> String {
         match proxies.route(&uri.parse().unwrap()) {
             Ok(Route::Direct) => "direct".to_owned(),
             Ok(Route::Tunnel(proxy)) => format!("tunnel {}", proxy.uri),
@@ -219,28 +229,39 @@ mod tests {
 
     #[test]
     fn scheme_selects_proxy_variable() {
-        let both = proxies(&[
+        // The upper-case variable wins, unless it is empty. The scheme is optional, and whitespace is trimmed.
+        let both = proxies_from(&[
             ("HTTPS_PROXY", "a:1"),
             ("https_proxy", "http://b:2"),
             ("HTTP_PROXY", ""),
             ("http_proxy", "http://ann:p%40ss@c:3/\n"),
         ]);
-        assert_eq!(route(&both, "https://s.test"), "tunnel http://a:1/");
-        assert_eq!(route(&both, "http://s.test"), "forward http://c:3/");
+        assert_eq!(
+            route_or_error(&both, "https://s.test"),
+            "tunnel http://a:1/"
+        );
+        assert_eq!(
+            route_or_error(&both, "http://s.test"),
+            "forward http://c:3/"
+        );
         let header = |uri: &str| both.authorization(&uri.parse().unwrap());
+        // The credentials are "ann:p@ss" in base64.
         assert_eq!(header("http://s.test").unwrap(), "Basic YW5uOnBAc3M=");
         // The proxy's password must not reach other hosts.
         assert_eq!(header("http://localhost"), None);
         assert_eq!(header("https://s.test"), None);
+
+        // gRPC uses HTTPS_PROXY even without TLS. Plain HTTP never does.
         let grpc = both.for_grpc();
-        assert_eq!(route(&grpc, "http://s.test"), "tunnel http://a:1/");
-        let https = proxies(&[("HTTPS_PROXY", "a:1")]);
-        assert_eq!(route(&https, "http://s.test"), "direct");
+        assert_eq!(route_or_error(&grpc, "http://s.test"), "tunnel http://a:1/");
+        let https_only = proxies_from(&[("HTTPS_PROXY", "a:1")]);
+        assert_eq!(route_or_error(&https_only, "http://s.test"), "direct");
     }
 
     #[test]
     fn loopback_and_exceptions_are_reached_directly() {
-        for (exceptions, host, is_direct) in [
+        // (value of NO_PROXY, destination, whether the proxy is bypassed)
+        for (no_proxy_entries, host, is_direct) in [
             ("", "LOCALHOST:9", true),
             ("", "127.0.0.2", true),
             ("", "[::1]", true),
@@ -256,25 +277,27 @@ mod tests {
             ("s.test:443", "s.test:9000", false),
             ("10.0.0.0/8", "10.1.2.3:9", true),
             ("10.0.0.0/8", "11.1.2.3", false),
+            // An address is never matched by its suffix, as a name is.
             ("0.1", "10.0.0.1", false),
             ("fd00::1", "[fd00:0::1]", true),
             ("[fd00::1]:9", "[fd00::1]:9", true),
+            // Empty entries match nothing.
             (",.,", "s.test", false),
         ] {
-            let proxies = proxies(&[("HTTPS_PROXY", "a:1"), ("no_proxy", exceptions)]);
-            let route = route(&proxies, &format!("https://{host}"));
-            assert_eq!(route == "direct", is_direct, "{exceptions} {host}");
+            let proxies = proxies_from(&[("HTTPS_PROXY", "a:1"), ("no_proxy", no_proxy_entries)]);
+            let route = route_or_error(&proxies, &format!("https://{host}"));
+            assert_eq!(route == "direct", is_direct, "{no_proxy_entries} {host}");
         }
     }
 
     #[test]
     fn invalid_proxy_fails_without_leaking_password() {
         for value in ["socks5://ann:secret@a:1", "https://a:1", "http://", "a:b"] {
-            let proxies = proxies(&[("HTTPS_PROXY", value)]);
-            let error = route(&proxies, "https://s.test");
+            let proxies = proxies_from(&[("HTTPS_PROXY", value)]);
+            let error = route_or_error(&proxies, "https://s.test");
             assert!(error.starts_with("HTTPS_PROXY must have"), "{error}");
             assert!(!error.contains("secret"), "{error}");
-            assert_eq!(route(&proxies, "https://localhost"), "direct");
+            assert_eq!(route_or_error(&proxies, "https://localhost"), "direct");
         }
     }
 }

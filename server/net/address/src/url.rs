@@ -1,8 +1,9 @@
-//! Parses and formats URLs as Go's `net/url` does. Member and cluster IDs are derived from that text.
+//! Parses and formats URLs as Go's `net/url` does. Member and cluster IDs are hashes of formatted URLs, so the format
+//! must match Go's byte for byte.
 
 use std::{fmt, net::Ipv6Addr, str::FromStr};
 
-/// A URL parse error, with Go's text.
+/// A URL parse error, with the same message as in Go.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("parse {url:?}: {problem}")]
 pub struct BadUrl {
@@ -13,11 +14,12 @@ pub struct BadUrl {
 /// A URL.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Url {
+    /// The whole URL, as Go's `URL.String` formats it.
     text: String,
     scheme: String,
     /// Host and port, as Go's `URL.Host`: unescaped, with brackets around an IPv6 address.
     host: String,
-    /// Unescaped.
+    /// The path, with percent escapes decoded.
     path: String,
     /// The text after the scheme, if it does not begin with a slash.
     opaque: String,
@@ -38,7 +40,7 @@ impl Url {
         let mut url = Self::parse_without_fragment(before_fragment)
             .map_err(|problem| parse_error(before_fragment, problem))?;
         if !fragment.is_empty() {
-            let fragment = escape_if_needed(fragment, Part::Fragment)
+            let fragment = escape_if_needed(fragment, UrlComponent::Fragment)
                 .map_err(|problem| parse_error(text, problem))?;
             url.text = format!("{}#{fragment}", url.text);
         }
@@ -65,51 +67,61 @@ impl Url {
             query,
         };
 
+        // Without a leading slash, the rest is opaque (as in `unix:a.sock`) or, if there is no scheme, a relative path.
         if !rest.starts_with('/') {
             if !url.scheme.is_empty() {
                 rest.clone_into(&mut url.opaque);
                 url.text = format!("{}:{rest}{}", url.scheme, url.query);
                 return Ok(url);
             }
-            let first = rest.split('/').next().unwrap_or_default();
-            if first.contains(':') {
+            let first_segment = rest.split('/').next().unwrap_or_default();
+            if first_segment.contains(':') {
                 return Err("first path segment in URL cannot contain colon".to_owned());
             }
         }
 
-        let has_authority = !url.scheme.is_empty() || !rest.starts_with("///");
-        let authority = rest.strip_prefix("//").filter(|_| has_authority);
-        let (user, path) = match authority {
-            Some(rest) => {
-                let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-                let (user, host) = match authority.rsplit_once('@') {
-                    Some((user, host)) => (Some(user), host),
+        // Go reads `///a` without a scheme as a path, not as an empty authority followed by a path.
+        let may_have_authority = !url.scheme.is_empty() || !rest.starts_with("///");
+        let after_slashes = rest.strip_prefix("//").filter(|_| may_have_authority);
+        let (userinfo, path) = match after_slashes {
+            Some(authority_and_path) => {
+                let path_start = authority_and_path
+                    .find('/')
+                    .unwrap_or(authority_and_path.len());
+                let (authority, path) = authority_and_path.split_at(path_start);
+                let (userinfo, host_and_port) = match authority.rsplit_once('@') {
+                    Some((userinfo, host_and_port)) => (Some(userinfo), host_and_port),
                     None => (None, authority),
                 };
-                url.host = parse_host(&url.scheme, host)?;
-                (user.map(parse_user).transpose()?, path)
+                url.host = parse_host(&url.scheme, host_and_port)?;
+                (userinfo.map(normalize_userinfo).transpose()?, path)
             }
             None => (None, rest),
         };
 
         // Format the URL as Go does.
-        let escaped_path = escape_if_needed(path, Part::Path)?;
-        url.path = unescape(path, Part::Path)?;
+        let escaped_path = escape_if_needed(path, UrlComponent::Path)?;
+        url.path = unescape(path, UrlComponent::Path)?;
         let scheme = match url.scheme.as_str() {
             "" => String::new(),
             scheme => format!("{scheme}:"),
         };
-        let slashes = match authority {
-            Some(_) if !url.host.is_empty() || !url.path.is_empty() || user.is_some() => "//",
+        let slashes = match after_slashes {
+            Some(_) if !url.host.is_empty() || !url.path.is_empty() || userinfo.is_some() => "//",
             _ => "",
         };
-        let user = user.map(|user| format!("{user}@")).unwrap_or_default();
-        let host = escape(&url.host, Part::Host);
-        url.text = format!("{scheme}{slashes}{user}{host}{escaped_path}{}", url.query);
+        let userinfo = userinfo
+            .map(|userinfo| format!("{userinfo}@"))
+            .unwrap_or_default();
+        let host = escape(&url.host, UrlComponent::Host);
+        url.text = format!(
+            "{scheme}{slashes}{userinfo}{host}{escaped_path}{}",
+            url.query
+        );
         Ok(url)
     }
 
-    /// The URL as Go writes it: with a scheme in lower case, and otherwise nearly as it was given.
+    /// The URL as Go formats it: the input with its scheme in lower case and its percent escapes normalized.
     pub fn as_str(&self) -> &str {
         &self.text
     }
@@ -119,7 +131,7 @@ impl Url {
         &self.scheme
     }
 
-    /// Host and port as they are dialled, an IPv6 address in brackets.
+    /// Host and port, with an IPv6 address in brackets. As in Go, the field `host` holds both.
     pub fn authority(&self) -> &str {
         &self.host
     }
@@ -130,18 +142,19 @@ impl Url {
             Some(port) => &self.host[..self.host.len() - port.len() - 1],
             None => &self.host,
         };
-        let inner = host
+        let without_brackets = host
             .strip_prefix('[')
             .and_then(|host| host.strip_suffix(']'));
-        Some(inner.unwrap_or(host)).filter(|host| !host.is_empty())
+        Some(without_brackets.unwrap_or(host)).filter(|host| !host.is_empty())
     }
 
     /// The port as written, which may be empty or too large; `None` without a colon.
     fn port_text(&self) -> Option<&str> {
         let (host, port) = self.host.rsplit_once(':')?;
-        let is_port = port.bytes().all(|byte| byte.is_ascii_digit());
-        // A colon within brackets belongs to the address.
-        (is_port && (!host.starts_with('[') || host.ends_with(']'))).then_some(port)
+        let is_numeric = port.bytes().all(|byte| byte.is_ascii_digit());
+        // A colon within brackets belongs to the IPv6 address.
+        let is_colon_in_brackets = host.starts_with('[') && !host.ends_with(']');
+        (is_numeric && !is_colon_in_brackets).then_some(port)
     }
 
     /// The port that the URL names.
@@ -175,6 +188,7 @@ impl Url {
     /// relative to the working directory as in `unix://localhost:2380`. `None` for other schemes.
     pub fn socket_path(&self) -> Option<String> {
         let is_socket = matches!(self.scheme.as_str(), "unix" | "unixs");
+        // The parser puts the socket path into `opaque` for `unix:a.sock`, and otherwise into `host` and `path`.
         is_socket.then(|| format!("{}{}{}", self.opaque, self.host, self.path))
     }
 }
@@ -202,14 +216,16 @@ pub fn split_host_port(text: &str) -> Option<(&str, &str)> {
         None if host.contains(':') => return None,
         None => host,
     };
-    (!host.contains(['[', ']']) && !port.contains(['[', ']'])).then_some((host, port))
+    let has_stray_bracket = host.contains(['[', ']']) || port.contains(['[', ']']);
+    (!has_stray_bracket).then_some((host, port))
 }
 
 /// Splits a URL into its optional scheme and the text after the colon.
 fn split_scheme(text: &str) -> Result<(&str, &str), String> {
     let is_letter = |c: char| c.is_ascii_alphabetic();
-    let is_inner = |c: char| c.is_ascii_digit() || matches!(c, '+' | '-' | '.');
-    let end = text.find(|c| !is_letter(c) && !is_inner(c));
+    // A scheme begins with a letter. Digits and some punctuation may follow.
+    let is_digit_or_punctuation = |c: char| c.is_ascii_digit() || matches!(c, '+' | '-' | '.');
+    let end = text.find(|c| !is_letter(c) && !is_digit_or_punctuation(c));
     match end {
         Some(0) if text.starts_with(':') => Err("missing protocol scheme".to_owned()),
         Some(end) if text[end..].starts_with(':') && text.starts_with(is_letter) => {
@@ -219,9 +235,9 @@ fn split_scheme(text: &str) -> Result<(&str, &str), String> {
     }
 }
 
-/// The parts of a URL, which allow different characters.
+/// The components of a URL. Each allows a different set of characters without escaping.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Part {
+enum UrlComponent {
     User,
     Host,
     /// The zone of an IPv6 address: an interface name.
@@ -230,9 +246,9 @@ enum Part {
     Fragment,
 }
 
-impl Part {
+impl UrlComponent {
     /// Whether a character needs no escaping.
-    fn is_unescaped(self, c: u8) -> bool {
+    fn needs_no_escaping(self, c: u8) -> bool {
         let punctuation: &[u8] = match self {
             Self::User => b"$&+,;=",
             Self::Host | Self::Zone => b"!$&'()*+,;=:[]<>\"",
@@ -246,18 +262,22 @@ impl Part {
 /// The value of the two hexadecimal digits after a percent sign.
 fn escaped_byte(after_percent: &[u8]) -> Option<u8> {
     let digits = after_percent.get(..2)?;
-    let digits = digits.iter().all(u8::is_ascii_hexdigit).then_some(digits)?;
+    // `from_str_radix` alone would also accept a leading plus sign.
+    if !digits.iter().all(u8::is_ascii_hexdigit) {
+        return None;
+    }
     u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
 }
 
-fn unescape(text: &str, part: Part) -> Result<String, String> {
-    let in_host = matches!(part, Part::Host | Part::Zone);
+/// Decodes percent escapes, and rejects the characters and escapes that Go does not allow in this component.
+fn unescape(text: &str, component: UrlComponent) -> Result<String, String> {
+    let in_host = matches!(component, UrlComponent::Host | UrlComponent::Zone);
     let bytes = text.as_bytes();
     let mut unescaped = Vec::with_capacity(bytes.len());
     let mut index = 0;
     while let Some(&byte) = bytes.get(index) {
         if byte != b'%' {
-            if in_host && byte.is_ascii() && !part.is_unescaped(byte) {
+            if in_host && byte.is_ascii() && !component.needs_no_escaping(byte) {
                 let character = char::from(byte).to_string();
                 return Err(format!("invalid character {character:?} in host name"));
             }
@@ -266,19 +286,22 @@ fn unescape(text: &str, part: Part) -> Result<String, String> {
             continue;
         }
 
+        // An escape has three bytes: the percent sign and two hexadecimal digits.
         let end = bytes.len().min(index + 3);
         let escape = String::from_utf8_lossy(&bytes[index..end]).into_owned();
-        let invalid = || format!("invalid URL escape {escape:?}");
-        let value = escaped_byte(&bytes[index + 1..]).ok_or_else(invalid)?;
-        let is_allowed = match part {
+        let invalid_escape = || format!("invalid URL escape {escape:?}");
+        let value = escaped_byte(&bytes[index + 1..]).ok_or_else(invalid_escape)?;
+        let is_allowed = match component {
             // The only ASCII character that may be escaped is the percent sign before a zone.
-            Part::Host => !value.is_ascii() || value == b'%',
-            // Windows has spaces in interface names.
-            Part::Zone => value == b'%' || value == b' ' || Part::Host.is_unescaped(value),
+            UrlComponent::Host => !value.is_ascii() || value == b'%',
+            // A space is allowed in a zone, because interface names on Windows contain spaces.
+            UrlComponent::Zone => {
+                value == b'%' || value == b' ' || UrlComponent::Host.needs_no_escaping(value)
+            }
             _ => true,
         };
         if !is_allowed {
-            return Err(invalid());
+            return Err(invalid_escape());
         }
         unescaped.push(value);
         index += 3;
@@ -289,13 +312,14 @@ fn unescape(text: &str, part: Part) -> Result<String, String> {
 /// Decodes the name or the password of a URL's user.
 #[cfg(feature = "dial")]
 pub(crate) fn unescape_user(text: &str) -> Option<String> {
-    unescape(text, Part::User).ok()
+    unescape(text, UrlComponent::User).ok()
 }
 
-fn escape(text: &str, part: Part) -> String {
+/// Percent-encodes each byte that this component does not allow.
+fn escape(text: &str, component: UrlComponent) -> String {
     let mut escaped = String::with_capacity(text.len());
     for byte in text.bytes() {
-        if part.is_unescaped(byte) {
+        if component.needs_no_escaping(byte) {
             escaped.push(char::from(byte))
         } else {
             escaped += &format!("%{byte:02X}");
@@ -304,46 +328,56 @@ fn escape(text: &str, part: Part) -> String {
     escaped
 }
 
-/// Formats a part. It is unchanged unless it has a character that must be escaped.
-fn escape_if_needed(text: &str, part: Part) -> Result<String, String> {
-    let plain = unescape(text, part)?;
-    let is_valid = |c| part.is_unescaped(c) || b"!'()*,;[]%".contains(&c);
+/// Keeps the original spelling of a component, as Go does, unless it has a character that must be escaped. In that case
+/// the whole component is decoded and escaped again.
+fn escape_if_needed(text: &str, component: UrlComponent) -> Result<String, String> {
+    let plain = unescape(text, component)?;
+    // Go also tolerates these characters if the input has them, although it would escape them itself.
+    let is_valid = |c| component.needs_no_escaping(c) || b"!'()*,;[]%".contains(&c);
     Ok(if text.bytes().all(is_valid) {
         text.to_owned()
     } else {
-        escape(&plain, part)
+        escape(&plain, component)
     })
 }
 
-fn parse_user(text: &str) -> Result<String, String> {
+/// Validates the `name:password` of a URL, and returns it with Go's escaping.
+fn normalize_userinfo(text: &str) -> Result<String, String> {
     let is_valid = |c: char| c.is_ascii_alphanumeric() || "-._:~!$&'()*+,;=%@".contains(c);
     if !text.chars().all(is_valid) {
         return Err("net/url: invalid userinfo".to_owned());
     }
-    let normalize = |text| unescape(text, Part::User).map(|plain| escape(&plain, Part::User));
+    let normalize =
+        |text| unescape(text, UrlComponent::User).map(|plain| escape(&plain, UrlComponent::User));
     match text.split_once(':') {
         Some((user, password)) => Ok(format!("{}:{}", normalize(user)?, normalize(password)?)),
         None => normalize(text),
     }
 }
 
+/// Checks the text after a host: it must be empty, or a colon followed only by digits.
 fn check_port(port: &str) -> Result<(), String> {
     let digits = port.strip_prefix(':').unwrap_or(port);
     let is_valid = port.is_empty()
         || port.starts_with(':') && digits.bytes().all(|byte| byte.is_ascii_digit());
-    let problem = || format!("invalid port {port:?} after host");
-    is_valid.then_some(()).ok_or_else(problem)
+    if is_valid {
+        Ok(())
+    } else {
+        Err(format!("invalid port {port:?} after host"))
+    }
 }
 
+/// Validates and unescapes the host and port of a URL, as Go's `parseHost` does.
 fn parse_host(scheme: &str, text: &str) -> Result<String, String> {
     let invalid_literal = || "invalid IP-literal".to_owned();
     match text.rfind('[') {
+        // An IPv6 address in brackets. Its optional zone begins with an escaped percent sign, `%25`.
         Some(0) => {
             let (inner, port) = text[1..].rsplit_once(']').ok_or("missing ']' in host")?;
             check_port(port)?;
             let (address, zone) = inner.split_at(inner.find("%25").unwrap_or(inner.len()));
-            let address = unescape(address, Part::Host)?;
-            let zone = unescape(zone, Part::Zone)?;
+            let address = unescape(address, UrlComponent::Host)?;
+            let zone = unescape(zone, UrlComponent::Zone)?;
             if address.parse::<std::net::Ipv4Addr>().is_ok() {
                 return Err(invalid_literal());
             }
@@ -362,7 +396,7 @@ fn parse_host(scheme: &str, text: &str) -> Result<String, String> {
         None => {}
     }
 
-    // http and https allow only one colon. Other schemes have been used with lists of hosts.
+    // Go allows only one colon with http and https. Other schemes may list several hosts, so their last colon counts.
     let colon = match scheme {
         "http" | "https" => text.find(':'),
         _ => text.rfind(':'),
@@ -370,7 +404,7 @@ fn parse_host(scheme: &str, text: &str) -> Result<String, String> {
     if let Some(colon) = colon {
         check_port(&text[colon..])?;
     }
-    unescape(text, Part::Host)
+    unescape(text, UrlComponent::Host)
 }
 
 #[cfg(test)]
@@ -380,7 +414,8 @@ mod tests {
     /// Each URL as Go 1.26 reads and writes it: `url.Parse`, then `String`, `Hostname` and `Port`.
     #[test]
     fn urls_parse_and_format_like_go() {
-        for (text, written, host, port) in [
+        for (text, formatted, host, port) in [
+            // (input, formatted URL, host, port)
             ("http://x:80", "http://x:80", "x", "80"),
             ("https://x:443", "https://x:443", "x", "443"),
             (
@@ -429,6 +464,7 @@ mod tests {
                 "1",
             ),
             ("http://a:1/", "http://a:1/", "a", "1"),
+            // A space makes Go escape the whole path again, which decodes `%2f`. Without a space, `%2f` is kept.
             ("http://a:1/b c/%2f", "http://a:1/b%20c//", "a", "1"),
             ("http://a:1/%2f", "http://a:1/%2f", "a", "1"),
             ("http://a:1?", "http://a:1?", "a", "1"),
@@ -453,7 +489,7 @@ mod tests {
             ("", "", "", ""),
         ] {
             let url = Url::parse(text).unwrap();
-            assert_eq!(url.as_str(), written, "{text}");
+            assert_eq!(url.as_str(), formatted, "{text}");
             assert_eq!(
                 url.host_str(),
                 Some(host).filter(|host| !host.is_empty()),
@@ -467,6 +503,7 @@ mod tests {
 
     #[test]
     fn invalid_urls_get_go_error_texts() {
+        // (input, Go's error text)
         for (text, problem) in [
             (
                 "127.0.0.1:2379",
@@ -502,6 +539,7 @@ mod tests {
             let url = Url::parse(text).unwrap();
             (url.port(), url.port_or_known_default())
         };
+        // Each pair is (the explicit port, that port or else the scheme's default).
         assert_eq!(ports("http://a:1"), (Some(1), Some(1)));
         assert_eq!(ports("https://a"), (None, Some(443)));
         assert_eq!(ports("http://a:"), (None, Some(80)));
@@ -511,6 +549,7 @@ mod tests {
 
     #[test]
     fn unix_urls_yield_socket_paths() {
+        // (URL, expected socket path)
         for (text, path) in [
             ("unix:/run/a.sock", Some("/run/a.sock")),
             ("unix:///run/a%20b", Some("/run/a b")),
@@ -529,6 +568,7 @@ mod tests {
 
     #[test]
     fn hosts_and_ports_are_split_as_in_go() {
+        // (input, expected host and port)
         for (text, expected) in [
             ("a:1", Some(("a", "1"))),
             (":1", Some(("", "1"))),

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use address::{Dial, Proxies, Url, request_uri, server_name};
+use address::{DialOptions, Proxies, Url, request_uri, server_name};
 use anyhow::{Context, anyhow};
 use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
 use tls::{ServerName, Tls};
@@ -14,13 +14,13 @@ use tower::{Service, service_fn};
 pub(crate) const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The settings of connections.
+/// The settings for connecting to an endpoint: TLS, proxies, the connect timeout and the keepalive.
 #[derive(Clone)]
 pub(crate) struct Dialer {
     pub tls: Arc<Tls>,
     pub proxies: Proxies,
-    pub timeout: Duration,
-    pub keepalive: Duration,
+    pub connect_timeout: Duration,
+    pub keepalive_interval: Duration,
     pub keepalive_timeout: Duration,
 }
 
@@ -29,55 +29,71 @@ pub fn collector_channel(url: &Url, tls: &Arc<Tls>, timeout: Duration) -> anyhow
     let dialer = Dialer {
         tls: Arc::clone(tls),
         proxies: Proxies::from_environment().for_grpc(),
-        timeout,
-        keepalive: MIN_KEEPALIVE_INTERVAL,
+        connect_timeout: timeout,
+        keepalive_interval: MIN_KEEPALIVE_INTERVAL,
         keepalive_timeout: KEEPALIVE_TIMEOUT,
     };
-    channel(url.as_str(), false, &dialer)
+    // `default_to_tls` has no effect here, because the URL has a scheme.
+    let default_to_tls = false;
+    channel(url.as_str(), default_to_tls, &dialer)
 }
 
-/// A channel that connects on first use, and reconnects after a failure.
-pub(crate) fn channel(endpoint: &str, secure: bool, dialer: &Dialer) -> anyhow::Result<Channel> {
+/// A channel that connects on first use, and reconnects after a failure. `default_to_tls` chooses the scheme of an
+/// endpoint that has none.
+pub(crate) fn channel(
+    endpoint: &str,
+    default_to_tls: bool,
+    dialer: &Dialer,
+) -> anyhow::Result<Channel> {
     let invalid_endpoint = || {
         anyhow!(
             "the endpoint {endpoint:?} names no member: give host:port, with http:// or https:// in front or nothing"
         )
     };
-    let url = match (endpoint.contains("://"), secure) {
-        (true, _) => Url::parse(endpoint),
-        (false, true) => Url::parse(&format!("https://{endpoint}")),
-        (false, false) => Url::parse(&format!("http://{endpoint}")),
+    let url = if endpoint.contains("://") {
+        Url::parse(endpoint)
+    } else if default_to_tls {
+        Url::parse(&format!("https://{endpoint}"))
+    } else {
+        Url::parse(&format!("http://{endpoint}"))
     };
     let url = url.ok().filter(|url| {
-        let has_port = url.port().is_some() && url.host_str().is_some();
-        has_port && matches!(url.scheme(), "http" | "https")
+        let has_host_and_port = url.port().is_some() && url.host_str().is_some();
+        has_host_and_port && matches!(url.scheme(), "http" | "https")
     });
     let uri = url
         .and_then(|url| request_uri(&url, "/").ok())
         .with_context(invalid_endpoint)?;
 
-    let connect_timeout = dialer.timeout;
-    let plain = address::Connector::new(Dial {
+    let connect_timeout = dialer.connect_timeout;
+    let tcp_connector = address::Connector::new(DialOptions {
         timeout: connect_timeout,
-        local: None,
+        source_address: None,
         write_timeout: None,
     })
     .with_proxies(dialer.proxies.clone());
     let tls = Arc::clone(&dialer.tls);
-    let target = uri.clone();
+    let member_uri = uri.clone();
+    // tonic passes its own http:// URL, which is ignored in favor of the real one.
     let connect = move |_: Uri| {
-        let mut plain = plain.clone();
+        let mut tcp_connector = tcp_connector.clone();
         let tls = Arc::clone(&tls);
-        let uri = target.clone();
+        let uri = member_uri.clone();
         async move {
             if uri.scheme_str() == Some("http") {
                 // Plain HTTP needs no CA bundle, and the machine may have none.
-                return Ok(MaybeHttpsStream::Http(plain.call(uri).await?));
+                return Ok(MaybeHttpsStream::Http(tcp_connector.call(uri).await?));
             }
             let mut config = (*tls.client_config()?).clone();
             config.alpn_protocols = vec![b"h2".to_vec()];
-            let name = |uri: &Uri| ServerName::try_from(server_name(uri));
-            let mut connector = HttpsConnector::new(plain, Arc::new(config), false, Arc::new(name));
+            let resolve_name = |uri: &Uri| ServerName::try_from(server_name(uri));
+            let force_https = false;
+            let mut connector = HttpsConnector::new(
+                tcp_connector,
+                Arc::new(config),
+                force_https,
+                Arc::new(resolve_name),
+            );
             match timeout(connect_timeout, tls::with_go_errors(connector.call(uri))).await {
                 Ok(connected) => connected,
                 Err(_) => Err("the connection took too long".into()),
@@ -85,11 +101,11 @@ pub(crate) fn channel(endpoint: &str, secure: bool, dialer: &Dialer) -> anyhow::
         }
     };
 
-    // The connector above handles TLS, so the library must not act on the scheme.
+    // `connect` handles TLS itself. tonic therefore gets an http:// URL, and the real one only as the request origin.
     let authority = uri.authority().with_context(invalid_endpoint)?;
     let endpoint = Endpoint::from_shared(format!("http://{authority}"))?
         .origin(uri)
-        .http2_keep_alive_interval(dialer.keepalive)
+        .http2_keep_alive_interval(dialer.keepalive_interval)
         .keep_alive_timeout(dialer.keepalive_timeout);
     Ok(endpoint.connect_with_connector_lazy(service_fn(connect)))
 }

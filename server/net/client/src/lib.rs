@@ -1,6 +1,6 @@
-//! The client with which Cairn's own commands reach a cluster, of Cairn or of etcd.
+//! The client that Cairn's own commands use to call a Cairn or etcd cluster.
 //!
-//! Owns: connections, logins, the choice of a member, and the streams of snapshots and journals.
+//! Owns: connections, logins, the choice of a member, snapshot downloads, and journals (streams of applied entries).
 //!
 //! Must never know: what a command does with the answers.
 //!

@@ -29,7 +29,7 @@ use crate::channel::{Dialer, KEEPALIVE_TIMEOUT, MIN_KEEPALIVE_INTERVAL, channel}
 const AUTH_NOT_ENABLED: &str = "authentication is not enabled";
 /// The pause before members that did not answer are asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Maximum size of a message. An entry can be as large as the members allow a request to be.
+/// Maximum size of a gRPC message. It is generous, because a raft entry can be as large as `--max-request-bytes`.
 pub const MAX_MESSAGE_BYTES: usize = 1 << 30;
 
 /// A member with more unapplied entries than this is used last. etcd refuses writes at the same backlog.
@@ -37,118 +37,125 @@ const MAX_BACKLOG: u64 = 5000;
 
 type Token = MetadataValue<Ascii>;
 
-/// A member.
+/// A member of the cluster, with the channel to it.
 #[derive(Clone)]
 pub struct Member {
-    /// Its client URL, as it was given.
+    /// The member's client URL, as it was configured or discovered.
     pub endpoint: String,
     channel: Channel,
 }
 
-/// The configured endpoints. Clones are cheap and share connections.
+/// A client for the members of one cluster. Clones are cheap and share connections.
 #[derive(Clone)]
 pub struct Members {
-    endpoints: Arc<Vec<Member>>,
-    /// The members of the last member list, if all of them are to be used.
+    configured: Arc<Vec<Member>>,
+    /// The members of the last member list. `None` if the list is not used, and calls go only to `configured`.
     discovered: Option<Arc<Mutex<Vec<Member>>>>,
     dialer: Dialer,
-    /// Name and password.
-    user: Option<(String, String)>,
+    /// The name and password to log in with.
+    name_and_password: Option<(String, String)>,
     token: Arc<Mutex<Option<Token>>>,
-    /// The timeout of a call, with the time to connect.
+    /// The timeout of a call, including the time to connect.
     call_timeout: Duration,
 }
 
 impl Members {
+    /// Creates the channels. They connect on first use.
+    ///
     /// # Errors
     /// An endpoint is invalid, or the certificates cannot be read.
-    pub fn new(client: &Client) -> anyhow::Result<Self> {
+    pub fn new(settings: &Client) -> anyhow::Result<Self> {
         let tls = Tls::load(
             "members",
             tls::Options {
-                client_certificate: client.certificate.as_ref().map(|pair| Pair {
+                client_certificate: settings.certificate.as_ref().map(|pair| Pair {
                     certificate: pair.certificate.clone(),
                     key: pair.key.clone(),
                 }),
-                trusted_ca: client.ca.clone(),
-                insecure_skip_verify: client.insecure_skip_verify,
+                trusted_ca: settings.ca.clone(),
+                insecure_skip_verify: settings.insecure_skip_verify,
                 ..tls::Options::default()
             },
         )?;
-        // The archiver runs for longer than a certificate is valid.
+        // Reload renewed certificates, because the archiver runs for longer than a certificate is valid.
         tokio::spawn(Arc::clone(&tls).reload_on_change());
         let dialer = Dialer {
             tls,
             proxies: Proxies::default(),
-            timeout: client.dial_timeout,
-            keepalive: client.keepalive_time.max(MIN_KEEPALIVE_INTERVAL),
-            keepalive_timeout: match client.keepalive_timeout {
+            connect_timeout: settings.dial_timeout,
+            keepalive_interval: settings.keepalive_time.max(MIN_KEEPALIVE_INTERVAL),
+            keepalive_timeout: match settings.keepalive_timeout {
                 Duration::ZERO => KEEPALIVE_TIMEOUT,
                 timeout => timeout,
             },
         };
-        let (user, token) = match client.credentials.clone() {
+        let (name_and_password, token) = match settings.credentials.clone() {
             Some(Credentials::Password { name, password }) => (Some((name, password)), None),
             Some(Credentials::Token(token)) => (None, Some(token.parse()?)),
             None => (None, None),
         };
 
-        let members = client.endpoints.iter().map(|endpoint| {
+        let members = settings.endpoints.iter().map(|endpoint| {
             Ok(Member {
                 endpoint: endpoint.clone(),
-                channel: channel(endpoint, client.secure, &dialer)?,
+                channel: channel(endpoint, settings.secure, &dialer)?,
             })
         });
         Ok(Self {
-            endpoints: Arc::new(members.collect::<anyhow::Result<_>>()?),
+            configured: Arc::new(members.collect::<anyhow::Result<_>>()?),
             discovered: None,
             dialer,
-            user,
+            name_and_password,
             token: Arc::new(Mutex::new(token)),
-            call_timeout: client.dial_timeout + client.command_timeout,
+            call_timeout: settings.dial_timeout + settings.command_timeout,
         })
     }
 
-    /// With `all`, the endpoints are only asked for the member list, and the members in it are used.
-    pub fn with_discovery(mut self, all: bool) -> Self {
-        self.discovered = all.then(Arc::default);
+    /// If `enabled`, the configured endpoints are only asked for the member list, and calls go to the listed members.
+    pub fn with_discovery(mut self, enabled: bool) -> Self {
+        self.discovered = enabled.then(Arc::default);
         self
     }
 
     /// The configured endpoints with their channels, for a client that sends its own requests.
     pub fn channels(&self) -> Vec<(String, Channel)> {
-        let pair = |member: &Member| (member.endpoint.clone(), member.channel.clone());
-        self.endpoints.iter().map(pair).collect()
+        let endpoint_and_channel =
+            |member: &Member| (member.endpoint.clone(), member.channel.clone());
+        self.configured.iter().map(endpoint_and_channel).collect()
     }
 
-    /// The members to use now.
+    /// The members to call: the configured endpoints, or with discovery the voters of a fresh member list.
     pub async fn current(&self) -> Vec<Member> {
         let Some(discovered) = &self.discovered else {
-            return self.endpoints.to_vec();
+            return self.configured.to_vec();
         };
         let known = discovered.lock().clone();
-        for member in self.endpoints.iter().chain(&known) {
-            let Ok(urls) = self.list_voters(member, false).await else {
+        // Ask the configured endpoints first, then the members of the last list. The first usable list wins.
+        for member in self.configured.iter().chain(&known) {
+            let linearizable = false;
+            let Ok(urls) = self.list_voter_urls(member, linearizable).await else {
                 continue;
             };
-            let connect = |endpoint: String| {
+            let reuse_or_connect = |endpoint: String| {
                 let existing = known.iter().find(|known| known.endpoint == endpoint);
                 existing.cloned().or_else(|| {
-                    let channel = channel(&endpoint, false, &self.dialer).ok()?;
+                    // This has no effect, because listed client URLs have a scheme.
+                    let default_to_tls = false;
+                    let channel = channel(&endpoint, default_to_tls, &self.dialer).ok()?;
                     Some(Member { endpoint, channel })
                 })
             };
-            let members: Vec<Member> = urls.into_iter().filter_map(connect).collect();
+            let members: Vec<Member> = urls.into_iter().filter_map(reuse_or_connect).collect();
             if !members.is_empty() {
                 discovered.lock().clone_from(&members);
                 return members;
             }
         }
-        self.endpoints.to_vec()
+        self.configured.to_vec()
     }
 
-    /// One client URL of each voter.
-    pub(crate) async fn list_voters(
+    /// Asks `member` for the member list, and returns the first client URL of each voter.
+    pub(crate) async fn list_voter_urls(
         &self,
         member: &Member,
         linearizable: bool,
@@ -165,8 +172,8 @@ impl Members {
             .collect())
     }
 
-    /// Calls a member, with an auth token if there are credentials. The expired token of a login is replaced once.
-    pub(crate) async fn call<T>(
+    /// Calls a member, with an auth token if there are credentials. If the token is refused, logs in and retries once.
+    pub(crate) async fn call_with_login<T>(
         &self,
         member: &Member,
         call_timeout: Duration,
@@ -178,7 +185,7 @@ impl Members {
         };
 
         let cached_token = self.token.lock().clone();
-        let Some((name, password)) = &self.user else {
+        let Some((name, password)) = &self.name_and_password else {
             return call_with_timeout(cached_token).await;
         };
         if cached_token.is_some() {
@@ -203,32 +210,35 @@ impl Members {
         call_with_timeout(token).await
     }
 
-    /// The members that respond, and the errors of the others. Followers come first because they have less load.
+    /// Returns the members that respond with their statuses, and the errors of the others. Members that are up to date
+    /// come first, and among them the followers, because they have less load than the leader.
     pub(crate) async fn fetch_statuses(&self) -> (Vec<(Member, StatusResponse)>, Vec<String>) {
         let members = self.current().await;
-        let statuses = join_all(members.iter().map(|member| self.status(member))).await;
+        let results = join_all(members.iter().map(|member| self.status(member))).await;
         let mut reachable = Vec::new();
         let mut errors = Vec::new();
-        for (member, status) in members.into_iter().zip(statuses) {
-            match status {
+        for (member, result) in members.into_iter().zip(results) {
+            match result {
                 Ok(status) => reachable.push((member, status)),
-                Err(status) => errors.push(describe_status(&member, &status)),
+                Err(error) => errors.push(describe_status(&member, &error)),
             }
         }
-        reachable
-            .sort_by_key(|(_, status)| (may_be_stale(status), member_id(status) == status.leader));
+        reachable.sort_by_key(|(_, status)| {
+            let is_leader = member_id(status) == status.leader;
+            (may_be_stale(status), is_leader)
+        });
         (reachable, errors)
     }
 
     async fn status(&self, member: &Member) -> Result<StatusResponse, Status> {
-        let status = self.send(member, &StatusRequest {}, async |channel, request| {
+        let response = self.send(member, &StatusRequest {}, async |channel, request| {
             MaintenanceClient::new(channel).status(request).await
         });
-        Ok(status.await?.into_inner())
+        Ok(response.await?.into_inner())
     }
 
-    /// The first member that answers and has a leader, or else any that answers. A request that is then sent to it need
-    /// never be sent to a second one, which could apply a write twice.
+    /// Returns the first member that responds and is up to date, or else any member that responds. Choosing a live
+    /// member in advance avoids retrying a request on a second member, which could apply a write twice.
     ///
     /// # Errors
     /// No member answers within `wait`.
@@ -236,7 +246,7 @@ impl Members {
         let deadline = Instant::now() + wait;
         loop {
             let mut answers: FuturesUnordered<_> = self
-                .endpoints
+                .configured
                 .iter()
                 .map(|member| async move { (member, self.status(member).await) })
                 .collect();
@@ -248,7 +258,8 @@ impl Members {
                     Err(status) if is_unanswered(&status) => {
                         errors.push(describe_status(member, &status));
                     }
-                    // A user may lack the permission for the status.
+                    // The member is stale, or it refused the call because the user may not read the status. It is
+                    // alive.
                     _ => fallback = fallback.or(Some(member)),
                 }
             }
@@ -268,7 +279,7 @@ impl Members {
     /// Sends a request to a member, with the credentials.
     ///
     /// # Errors
-    /// That of the call, or of the login.
+    /// The call or the login fails.
     pub async fn send<R: Clone, T>(
         &self,
         member: &Member,
@@ -278,21 +289,22 @@ impl Members {
         let with_credentials = async |channel: Channel, token: Option<Token>| {
             call(channel, with_token(token, request.clone())).await
         };
-        self.call(member, self.call_timeout, with_credentials).await
+        self.call_with_login(member, self.call_timeout, with_credentials)
+            .await
     }
 
-    /// What clients use of the member at a configured endpoint.
+    /// Fetches the per-client usage counters from the member at `endpoint`, which must be a configured endpoint.
     pub async fn usage(&self, endpoint: &str) -> anyhow::Result<UsageResponse> {
         let member = self
-            .endpoints
+            .configured
             .iter()
             .find(|member| member.endpoint == endpoint)
             .with_context(|| format!("{endpoint} is not among the endpoints"))?;
-        let usage = self.send(member, &UsageRequest {}, async |channel, request| {
+        let response = self.send(member, &UsageRequest {}, async |channel, request| {
             UsageClient::new(channel).list(request).await
         });
-        match usage.await {
-            Ok(usage) => Ok(usage.into_inner()),
+        match response.await {
+            Ok(response) => Ok(response.into_inner()),
             Err(status) if status.code() == Code::Unimplemented => {
                 bail!("{endpoint} does not count usage: it is an etcd, a proxy, or an older Cairn")
             }
@@ -325,19 +337,20 @@ pub(crate) fn may_be_stale(status: &StatusResponse) -> bool {
     status.is_learner || status.leader == 0 || backlog > MAX_BACKLOG
 }
 
-/// Whether an error is of the connection, and not an answer of the member.
-pub fn is_unanswered(status: &Status) -> bool {
-    status.source().is_some() || status.code() == Code::DeadlineExceeded
+/// Whether an error comes from the connection or a timeout, and not from a response of the member.
+pub fn is_unanswered(grpc_error: &Status) -> bool {
+    // tonic sets a source only for transport errors.
+    grpc_error.source().is_some() || grpc_error.code() == Code::DeadlineExceeded
 }
 
-/// The error of a call for users: the endpoint and the first cause.
-pub fn describe_status(member: &Member, status: &Status) -> String {
+/// Formats the error of a call for users: the endpoint and the root cause.
+pub fn describe_status(member: &Member, grpc_error: &Status) -> String {
     // The operating system's connection error is the last in the chain.
-    let causes = successors(status.source(), |error| (**error).source());
+    let causes = successors(grpc_error.source(), |error| (**error).source());
     let cause = causes.last().map(ToString::to_string);
-    let reason = match (cause, status.message()) {
+    let reason = match (cause, grpc_error.message()) {
         (Some(cause), _) => cause,
-        (None, "") => status.code().description().to_owned(),
+        (None, "") => grpc_error.code().description().to_owned(),
         (None, message) => message.to_owned(),
     };
     format!("{}: {reason}", member.endpoint)

@@ -1,4 +1,4 @@
-//! Downloads a snapshot from the member that suits best.
+//! Chooses a member, and downloads its snapshot.
 
 use std::time::Duration;
 
@@ -23,13 +23,14 @@ const SNAPSHOT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the start of a snapshot. The member reads its whole state first.
 const SNAPSHOT_START_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// An open snapshot stream for a base.
+/// An open snapshot stream, from which a full backup is made.
 pub struct CurrentSnapshot {
-    /// The status of the member that sends it.
+    /// The status of the member that sends the snapshot.
     pub status: StatusResponse,
-    /// Its chunks.
+    /// The chunks of the snapshot.
     pub blobs: Streaming<SnapshotResponse>,
-    /// A time before which all acknowledged writes are in it. `None`: its member has no quorum.
+    /// The snapshot has all writes that were acknowledged before this time, in milliseconds since 1970. `None` if the
+    /// member has no quorum to confirm that.
     pub confirmed: Option<i64>,
 }
 
@@ -43,36 +44,36 @@ impl Members {
         self.open_snapshot(candidates, errors).await
     }
 
-    /// Opens a snapshot with all writes acknowledged so far. It avoids the member with the ID `previous`, so that a
-    /// verification compares two members.
+    /// Opens a snapshot with all writes acknowledged so far. Avoids the member with the hexadecimal ID
+    /// `previous_sender`, so that consecutive backups come from different members, and verification can compare them.
     pub async fn current_snapshot(
         &self,
-        previous: Option<&str>,
+        previous_sender: Option<&str>,
     ) -> anyhow::Result<CurrentSnapshot> {
         let (mut candidates, errors) = self.fetch_statuses().await;
         candidates.sort_by_key(|(_, status)| {
-            (
-                may_be_stale(status),
-                previous == Some(&format!("{:x}", member_id(status))),
-            )
+            let sent_previous = previous_sender == Some(&format!("{:x}", member_id(status)));
+            (may_be_stale(status), sent_previous)
         });
 
-        // A linearizable request confirms that the member has all acknowledged writes.
+        // Any linearizable request confirms that the member has all writes that were acknowledged before it began.
         for (member, status) in candidates.iter().filter(|(_, status)| status.leader != 0) {
-            let confirmed = Some(Timestamp::now().as_millisecond());
-            let only = vec![(member.clone(), status.clone())];
-            if self.list_voters(member, true).await.is_ok()
-                && let Ok((status, blobs)) = self.open_snapshot(only, Vec::new()).await
+            let started_at_millis = Timestamp::now().as_millisecond();
+            let this_member = vec![(member.clone(), status.clone())];
+            let earlier_errors = Vec::new();
+            let linearizable = true;
+            if self.list_voter_urls(member, linearizable).await.is_ok()
+                && let Ok((status, blobs)) = self.open_snapshot(this_member, earlier_errors).await
             {
                 return Ok(CurrentSnapshot {
                     status,
                     blobs,
-                    confirmed,
+                    confirmed: Some(started_at_millis),
                 });
             }
         }
 
-        // Without a quorum, the member with the most entries has the best state.
+        // Without a quorum, no member can confirm that it is current. Prefer the one that has applied the most entries.
         candidates.sort_by_key(|(_, status)| std::cmp::Reverse(status.raft_applied_index));
         let (status, blobs) = self.open_snapshot(candidates, errors).await?;
         Ok(CurrentSnapshot {
@@ -82,6 +83,8 @@ impl Members {
         })
     }
 
+    /// Opens the snapshot of the first candidate that sends one. If none does, the error also lists the earlier
+    /// `errors`.
     async fn open_snapshot(
         &self,
         candidates: Vec<(Member, StatusResponse)>,
@@ -89,13 +92,14 @@ impl Members {
     ) -> anyhow::Result<(StatusResponse, Streaming<SnapshotResponse>)> {
         for (member, status) in candidates {
             let member = &member;
-            let opened = self.call(member, SNAPSHOT_START_TIMEOUT, async |channel, token| {
-                let request = with_token(token, SnapshotRequest {});
-                MaintenanceClient::new(channel).snapshot(request).await
-            });
+            let opened =
+                self.call_with_login(member, SNAPSHOT_START_TIMEOUT, async |channel, token| {
+                    let request = with_token(token, SnapshotRequest {});
+                    MaintenanceClient::new(channel).snapshot(request).await
+                });
             match opened.await {
                 Ok(blobs) => return Ok((status, blobs.into_inner())),
-                Err(status) => errors.push(describe_status(member, &status)),
+                Err(error) => errors.push(describe_status(member, &error)),
             }
         }
         bail!("no member sends a snapshot: {}", errors.join("; "))
@@ -111,7 +115,8 @@ pub async fn receive(
     mut consume: impl FnMut(&SnapshotResponse) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let mut hasher = digest::Context::new(&digest::SHA256);
-    // The last bytes so far: at the end they are the checksum.
+    // The last 32 bytes received so far. They are not hashed yet, because at the end of the stream they are the
+    // checksum.
     let mut tail: Vec<u8> = Vec::new();
     loop {
         let chunk = timeout(SNAPSHOT_IDLE_TIMEOUT, chunks.message())
@@ -123,7 +128,7 @@ pub async fn receive(
             Err(status) => bail!("the snapshot broke off: {}", status.message()),
         };
 
-        // Writing 32 KiB to the page cache is faster than passing them to another thread.
+        // `consume` may block briefly: writing a 32 KiB chunk to the page cache is faster than passing it to a thread.
         consume(&chunk)?;
         tail.extend_from_slice(&chunk.blob);
         let data_bytes = tail.len().saturating_sub(CHECKSUM_BYTES);

@@ -30,28 +30,29 @@ use tower::service_fn;
 
 use crate::registry::{Error, Options};
 
-/// The minimum keepalive interval of gRPC libraries, whatever is configured. Servers disconnect clients that ping too
-/// often.
+/// The lower bound for the configured keepalive interval. gRPC servers disconnect clients that ping more often.
 const MIN_KEEPALIVE: Duration = Duration::from_secs(10);
 /// The delay before the next endpoint is tried.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The server's error for a token request while authentication is disabled.
 const AUTH_NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
 
+/// The authentication token that requests carry; `None` without a user, or while authentication is disabled.
 type Token = Option<MetadataValue<Ascii>>;
 
 /// A watch, and the sender that keeps its request stream open.
 pub(crate) struct OpenWatch {
-    pub events: Streaming<WatchResponse>,
+    pub responses: Streaming<WatchResponse>,
     _requests: mpsc::Sender<WatchRequest>,
 }
 
 /// A client that uses one endpoint at a time.
 pub(crate) struct Client {
     channels: Vec<Channel>,
-    /// The index of the current endpoint.
-    current: usize,
-    user: Option<(String, String)>,
+    /// The index in `channels` of the endpoint that the next call tries first.
+    current_endpoint: usize,
+    /// The user name and password, if both are configured.
+    credentials: Option<(String, String)>,
     token: Token,
     dial_timeout: Duration,
     request_timeout: Duration,
@@ -60,13 +61,14 @@ pub(crate) struct Client {
 impl Client {
     /// Authenticates if a user is set. Otherwise it does not connect yet.
     pub async fn new(options: &Options) -> Result<Self, Error> {
-        let channel = |endpoint: &String| channel(endpoint, options);
-        let channels: Result<Vec<Channel>, Error> = options.endpoints.iter().map(channel).collect();
+        let open_channel = |endpoint: &String| lazy_channel(endpoint, options);
+        let channels: Result<Vec<Channel>, Error> =
+            options.endpoints.iter().map(open_channel).collect();
         let has_user = !options.user.is_empty() && !options.password.is_empty();
         let mut client = Self {
             channels: channels?,
-            current: 0,
-            user: has_user.then(|| (options.user.clone(), options.password.clone())),
+            current_endpoint: 0,
+            credentials: has_user.then(|| (options.user.clone(), options.password.clone())),
             token: None,
             dial_timeout: options.dial_timeout,
             request_timeout: options.request_timeout,
@@ -79,12 +81,13 @@ impl Client {
     }
 
     async fn authenticate(&mut self) -> Result<(), Status> {
-        let Some((name, password)) = self.user.clone() else {
+        let Some((name, password)) = self.credentials.clone() else {
             return Ok(());
         };
+        // Authenticating counts as a part of connecting.
         let time_limit = self.dial_timeout;
         let response = self
-            .try_endpoints(time_limit, async |channel, _| {
+            .try_endpoints(time_limit, async |channel, _token| {
                 let request = AuthenticateRequest {
                     name: name.clone(),
                     password: password.clone(),
@@ -103,16 +106,16 @@ impl Client {
         Ok(())
     }
 
-    /// Tries endpoints in turn until one responds.
+    /// Runs `call` on the endpoints in turn, until one is available or `time_limit` has passed.
     async fn try_endpoints<T>(
         &mut self,
         time_limit: Duration,
         mut call: impl AsyncFnMut(Channel, Token) -> Result<T, Status>,
     ) -> Result<T, Status> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
-            let channel = self.channels[self.current].clone();
-            let remaining = time_limit.saturating_sub(began.elapsed());
+            let channel = self.channels[self.current_endpoint].clone();
+            let remaining = time_limit.saturating_sub(started_at.elapsed());
             let response = timeout(remaining, call(channel, self.token.clone())).await;
             let status = match response {
                 Ok(Ok(response)) => return Ok(response),
@@ -120,15 +123,15 @@ impl Client {
                 Ok(Err(status)) => return Err(status),
                 Err(_) => Status::deadline_exceeded("context deadline exceeded"),
             };
-            self.current = (self.current + 1) % self.channels.len();
-            if began.elapsed() + RETRY_DELAY >= time_limit {
+            self.current_endpoint = (self.current_endpoint + 1) % self.channels.len();
+            if started_at.elapsed() + RETRY_DELAY >= time_limit {
                 return Err(status);
             }
             sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Like `try_endpoints`, as the configured user, whose token may have expired.
+    /// Runs `call` as the configured user. If the token has expired, authenticates again and repeats the call once.
     async fn call_as_user<T>(
         &mut self,
         mut call: impl AsyncFnMut(Channel, Token) -> Result<T, Status>,
@@ -136,7 +139,7 @@ impl Client {
         let time_limit = self.request_timeout;
         let response = self.try_endpoints(time_limit, &mut call).await;
         match response {
-            Err(status) if status.code() == Code::Unauthenticated && self.user.is_some() => {
+            Err(status) if status.code() == Code::Unauthenticated && self.credentials.is_some() => {
                 self.authenticate().await?;
                 self.try_endpoints(time_limit, &mut call).await
             }
@@ -159,7 +162,7 @@ impl Client {
         Ok(response.await?.into_inner())
     }
 
-    /// Puts a key. Retrying is safe, because only its create revision matters.
+    /// Puts a key. Retrying is safe: members are ordered by create revision, which a repeated put does not change.
     pub async fn put(&mut self, key: &str, value: &str) -> Result<(), Status> {
         self.call_as_user(async |channel, token| {
             let request = PutRequest {
@@ -191,13 +194,14 @@ impl Client {
             let request = WatchRequest {
                 request_union: Some(RequestUnion::CreateRequest(create)),
             };
+            // The channel is new and has capacity for one request, so this cannot fail.
             if sender.try_send(request).is_err() {
                 return Err(Status::internal("there is no room for one request"));
             }
             let requests = with_token(token, ReceiverStream::new(receiver));
-            let events = WatchClient::new(channel).watch(requests).await?;
+            let responses = WatchClient::new(channel).watch(requests).await?;
             Ok(OpenWatch {
-                events: events.into_inner(),
+                responses: responses.into_inner(),
                 _requests: sender,
             })
         })
@@ -214,14 +218,14 @@ fn with_token<T>(token: Token, request: T) -> Request<T> {
 }
 
 /// A channel that connects on first use, and reconnects after a failure.
-fn channel(endpoint: &str, options: &Options) -> Result<Channel, Error> {
-    let (is_secure, address) = match endpoint.split_once("://") {
+fn lazy_channel(endpoint: &str, options: &Options) -> Result<Channel, Error> {
+    let (uses_tls, address) = match endpoint.split_once("://") {
         Some(("https", address)) => (true, address),
         Some(("http", address)) => (false, address),
         None => (options.secure, endpoint),
         Some(_) => return Err(endpoint_error(endpoint)),
     };
-    let scheme = if is_secure { "https" } else { "http" };
+    let scheme = if uses_tls { "https" } else { "http" };
     let url = Url::parse(&format!("{scheme}://{address}")).map_err(|_| endpoint_error(endpoint))?;
     let (Some(host), Some(port)) = (url.host_str(), url.port()) else {
         return Err(endpoint_error(endpoint));
@@ -229,36 +233,38 @@ fn channel(endpoint: &str, options: &Options) -> Result<Channel, Error> {
     let host = host.to_owned();
 
     let uri = request_uri(&url, "/").map_err(|_| endpoint_error(endpoint))?;
-    let name = if is_secure {
+    let tls_server_name = if uses_tls {
         Some(ServerName::try_from(server_name(&uri)).map_err(|_| endpoint_error(endpoint))?)
     } else {
         None
     };
 
     let tls = Arc::clone(&options.tls);
-    let time_limit = options.dial_timeout;
+    let dial_timeout = options.dial_timeout;
     let connect = move |_: Uri| {
         let host = host.clone();
-        let name = name.clone();
+        let tls_server_name = tls_server_name.clone();
         let tls = Arc::clone(&tls);
-        let connect = async move {
+        let connecting = async move {
             let addresses = resolve(&host, port).await?;
             let stream = TcpStream::connect(addresses.as_slice()).await?;
             stream.set_nodelay(true)?;
-            match name {
-                Some(name) => Ok(Either::Right(connect_tls(stream, name, &tls).await?)),
+            match tls_server_name {
+                Some(tls_server_name) => Ok(Either::Right(
+                    connect_tls(stream, tls_server_name, &tls).await?,
+                )),
                 None => Ok(Either::Left(stream)),
             }
         };
         async move {
-            match timeout(time_limit, connect).await {
+            match timeout(dial_timeout, connecting).await {
                 Ok(connected) => connected.map(TokioIo::new),
                 Err(_) => Err(std::io::Error::from(std::io::ErrorKind::TimedOut)),
             }
         }
     };
 
-    // The connector above handles the scheme, so hide it from the library.
+    // The closure `connect` performs the TLS handshake itself. Give tonic an `http` URL, so that it does not add TLS.
     let plain_url = format!(
         "http://{}",
         uri.authority().map_or("", |authority| authority.as_str())

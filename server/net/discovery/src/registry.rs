@@ -59,12 +59,12 @@ pub struct Options {
     pub password: String,
 }
 
-/// Registers `own_entry`, this member's part of `--initial-cluster`, under its ID. Then waits without a timeout until
-/// there are enough members. Returns them unvalidated, in the notation of `--initial-cluster` and in order of
-/// registration.
+/// Registers `own_entry`, this member's `name=URL` part of `--initial-cluster`, under its ID. Then waits without a
+/// timeout until there are enough members. Returns their entries in order of registration, as a value for
+/// `--initial-cluster` that the caller must validate.
 ///
 /// # Errors
-/// The cluster is full or not configured, or the discovery cluster rejects this user.
+/// The new cluster is already full or has no configured size, or the discovery cluster rejects this user.
 pub async fn join(options: &Options, member_id: u64, own_entry: &str) -> Result<String, Error> {
     let mut registry = Registry {
         client: Client::new(options).await?,
@@ -95,29 +95,37 @@ pub async fn join(options: &Options, member_id: u64, own_entry: &str) -> Result<
     joined
 }
 
+/// This member's session with the discovery cluster.
 struct Registry {
     client: Client,
+    /// The discovery endpoints, joined by commas for log lines.
     endpoints: String,
+    /// The prefix of all keys of this discovery token.
     prefix: String,
     token: String,
+    /// The key under which this member registers.
     own_key: String,
+    /// The number of consecutive failures, which determines the backoff.
     retries: u32,
 }
 
-/// A member that was found.
+/// A member that has registered in the discovery cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct DiscoveredMember {
     key: String,
-    /// Its part of `--initial-cluster`.
-    member: String,
+    /// The member's part of `--initial-cluster`, such as `a=http://a:2380`.
+    name_and_url: String,
     create_revision: i64,
 }
 
-/// What is in the registry.
+/// The content of the registry, as last read.
 #[derive(Debug)]
 struct RegistryState {
-    size: usize,
-    found: Vec<DiscoveredMember>,
+    /// The configured number of initial members.
+    cluster_size: usize,
+    /// The registered members, in order of registration.
+    members: Vec<DiscoveredMember>,
+    /// The revision of the last full read. A watch for further members starts after it.
     revision: i64,
 }
 
@@ -127,36 +135,42 @@ impl Registry {
     }
 
     async fn join(&mut self, own_entry: &str) -> Result<String, Error> {
-        self.check().await?;
+        // Read before registering, so that a member does not register in a cluster that is already full.
+        self.read_state_unless_full().await?;
         self.register(own_entry).await;
-        let mut state = self.check().await?;
-        while state.found.len() < state.size {
+        let mut state = self.read_state_unless_full().await?;
+        while state.members.len() < state.cluster_size {
             self.wait_for_members(&mut state).await;
         }
-        state.found.truncate(state.size);
-        let members: Vec<String> = state.found.into_iter().map(|found| found.member).collect();
-        Ok(members.join(","))
+        state.members.truncate(state.cluster_size);
+        let entries: Vec<String> = state
+            .members
+            .into_iter()
+            .map(|discovered| discovered.name_and_url)
+            .collect();
+        Ok(entries.join(","))
     }
 
     /// Reads the registry, and fails if the cluster is full without this member.
-    async fn check(&mut self) -> Result<RegistryState, Error> {
+    async fn read_state_unless_full(&mut self) -> Result<RegistryState, Error> {
         loop {
-            let Some(size) = self.read_size().await? else {
+            let Some(cluster_size) = self.read_size().await? else {
                 self.back_off("cluster status check").await;
                 continue;
             };
-            let Some((found, revision)) = self.read_members().await else {
+            let Some((members, revision)) = self.read_members().await else {
                 self.back_off("cluster status check").await;
                 continue;
             };
             self.retries = 0;
-            let position = found.iter().position(|found| found.key == self.own_key);
-            if position.unwrap_or(found.len()) >= size {
+            // The first members to register form the cluster. If this member is not registered, it would come last.
+            let own_position = members.iter().position(|member| member.key == self.own_key);
+            if own_position.unwrap_or(members.len()) >= cluster_size {
                 return Err(Error::Full);
             }
             return Ok(RegistryState {
-                size,
-                found,
+                cluster_size,
+                members,
                 revision,
             });
         }
@@ -165,7 +179,8 @@ impl Registry {
     /// The configured cluster size; `None` if no endpoint responds.
     async fn read_size(&mut self) -> Result<Option<usize>, Error> {
         let key = format!("{}/_config/size", self.prefix);
-        let response = match self.client.get(&key, &[]).await {
+        let no_range_end: &[u8] = &[];
+        let response = match self.client.get(&key, no_range_end).await {
             Ok(response) => response,
             Err(status) => {
                 warn!(
@@ -178,11 +193,11 @@ impl Registry {
                 return Ok(None);
             }
         };
-        let size = response.kvs.first().ok_or(Error::NoSize)?;
-        parse_size(&size.value).map(Some)
+        let size_kv = response.kvs.first().ok_or(Error::NoSize)?;
+        parse_cluster_size(&size_kv.value).map(Some)
     }
 
-    /// The registered members in order, and the revision of the read; `None` if no endpoint responds.
+    /// The members in order of registration, and the revision of the read; `None` if no endpoint responds.
     async fn read_members(&mut self) -> Option<(Vec<DiscoveredMember>, i64)> {
         let prefix = self.members_prefix();
         match self
@@ -191,11 +206,11 @@ impl Registry {
             .await
         {
             Ok(RangeResponse { header, kvs, .. }) => {
-                let mut found = Vec::new();
+                let mut members = Vec::new();
                 for kv in kvs {
-                    self.add(&mut found, &kv);
+                    self.add_member_and_log(&mut members, &kv);
                 }
-                Some((found, header.unwrap_or_default().revision))
+                Some((members, header.unwrap_or_default().revision))
             }
             Err(status) => {
                 warn!(
@@ -210,11 +225,12 @@ impl Registry {
         }
     }
 
-    fn add(&self, found: &mut Vec<DiscoveredMember>, kv: &KeyValue) {
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        let key = text(&kv.key);
-        let member = text(&kv.value);
-        let added = add(found, &key, &member, kv.create_revision);
+    /// Adds the member that `kv` registers to `members`. An invalid or duplicate entry is only logged.
+    fn add_member_and_log(&self, members: &mut Vec<DiscoveredMember>, kv: &KeyValue) {
+        let trimmed_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
+        let key = trimmed_text(&kv.key);
+        let name_and_url = trimmed_text(&kv.value);
+        let added = insert_member(members, &key, &name_and_url, kv.create_revision);
         let token = &self.token;
         let endpoints = &self.endpoints;
         match added {
@@ -222,19 +238,20 @@ impl Registry {
                 "discovery-token" = token,
                 "discovery-endpoints" = endpoints,
                 "memberKey" = key,
-                "memberInfo" = member,
+                "memberInfo" = name_and_url,
                 "found peer from discovery service"
             ),
             Err(reason) => warn!(
                 "discovery-token" = token,
                 "discovery-endpoints" = endpoints,
                 "memberKey" = key,
-                "memberInfo" = member,
+                "memberInfo" = name_and_url,
                 "{reason}"
             ),
         }
     }
 
+    /// Puts this member's key, and retries until that succeeds. The log messages are etcd's, word for word.
     async fn register(&mut self, own_entry: &str) {
         let key = self.own_key.clone();
         while let Err(status) = self.client.put(&key, own_entry).await {
@@ -262,13 +279,13 @@ impl Registry {
         info!(
             "discovery-token" = self.token,
             "discovery-endpoints" = self.endpoints,
-            "clusterSize" = state.size,
-            "found-peers" = state.found.len(),
+            "clusterSize" = state.cluster_size,
+            "found-peers" = state.members.len(),
             "waiting for peers from discovery service"
         );
 
         let prefix = self.members_prefix();
-        let watched = self
+        let watch_result = self
             .client
             .watch(
                 &prefix,
@@ -276,46 +293,46 @@ impl Registry {
                 state.revision + 1,
             )
             .await;
-        if let Ok(mut watch) = watched {
-            while state.found.len() < state.size {
-                let Ok(Some(response)) = watch.events.message().await else {
+        if let Ok(mut watch) = watch_result {
+            while state.members.len() < state.cluster_size {
+                let Ok(Some(response)) = watch.responses.message().await else {
                     break;
                 };
                 if response.canceled {
                     break;
                 }
                 for event in response.events {
-                    self.add(&mut state.found, &event.kv.unwrap_or_default());
+                    self.add_member_and_log(&mut state.members, &event.kv.unwrap_or_default());
                 }
             }
         }
 
-        if state.found.len() >= state.size {
+        if state.members.len() >= state.cluster_size {
             info!(
                 "discovery-token" = self.token,
                 "discovery-endpoints" = self.endpoints,
-                "clusterSize" = state.size,
-                "found-peers" = state.found.len(),
+                "clusterSize" = state.cluster_size,
+                "found-peers" = state.members.len(),
                 "found all needed peers from discovery service"
             );
             return;
         }
 
-        // The watch's next events may be compacted by now, so read everything again.
+        // The watch broke. Its next events may have been compacted by now, so read the whole list of members again.
         sleep(WATCH_RETRY_DELAY).await;
-        if let Some((found, revision)) = self.read_members().await {
-            state.found = found;
+        if let Some((members, revision)) = self.read_members().await {
+            state.members = members;
             state.revision = revision;
         }
     }
 
-    async fn back_off(&mut self, step: &str) {
+    async fn back_off(&mut self, failed_step: &str) {
         self.retries = self.retries.saturating_add(1);
         let wait = Duration::from_secs(1 << self.retries.min(MAX_BACKOFF_EXPONENT));
         warn!(
             "discovery-token" = self.token,
             "discovery-endpoints" = self.endpoints,
-            reason = step,
+            reason = failed_step,
             backoff = ?wait,
             "retry connecting to discovery service"
         );
@@ -323,7 +340,7 @@ impl Registry {
     }
 }
 
-fn parse_size(text: &[u8]) -> Result<usize, Error> {
+fn parse_cluster_size(text: &[u8]) -> Result<usize, Error> {
     let text = std::str::from_utf8(text).map_err(|_| Error::BadSize)?;
     let size = text.parse::<i64>().map_err(|_| Error::BadSize)?;
     usize::try_from(size)
@@ -333,26 +350,26 @@ fn parse_size(text: &[u8]) -> Result<usize, Error> {
 }
 
 /// Inserts a member in order of create revision.
-fn add(
-    found: &mut Vec<DiscoveredMember>,
+fn insert_member(
+    members: &mut Vec<DiscoveredMember>,
     key: &str,
-    member: &str,
+    name_and_url: &str,
     create_revision: i64,
 ) -> Result<(), &'static str> {
-    if !member.contains('=') {
+    if !name_and_url.contains('=') {
         return Err("invalid peer info returned from discovery service");
     }
-    if found.iter().any(|found| found.key == key) {
+    if members.iter().any(|existing| existing.key == key) {
         return Err("found duplicate peer from discovery service");
     }
-    let index = found.partition_point(|found| found.create_revision <= create_revision);
+    let index = members.partition_point(|existing| existing.create_revision <= create_revision);
     let key = key.to_owned();
-    let member = member.to_owned();
-    found.insert(
+    let name_and_url = name_and_url.to_owned();
+    members.insert(
         index,
         DiscoveredMember {
             key,
-            member,
+            name_and_url,
             create_revision,
         },
     );
@@ -380,27 +397,28 @@ mod tests {
 
     #[test]
     fn members_are_ordered_by_create_revision() {
-        let mut found = Vec::new();
-        add(&mut found, "k2", "b=http://b:1", 7).unwrap();
-        add(&mut found, "k1", "a=http://a:1", 9).unwrap();
-        add(&mut found, "k3", "c=http://c:1", 5).unwrap();
+        let mut members = Vec::new();
+        // The last argument is the create revision, by which the members must be sorted.
+        insert_member(&mut members, "k2", "b=http://b:1", 7).unwrap();
+        insert_member(&mut members, "k1", "a=http://a:1", 9).unwrap();
+        insert_member(&mut members, "k3", "c=http://c:1", 5).unwrap();
         assert_eq!(
-            add(&mut found, "k3", "c=http://c:1", 11),
+            insert_member(&mut members, "k3", "c=http://c:1", 11),
             Err("found duplicate peer from discovery service")
         );
         assert_eq!(
-            add(&mut found, "k4", "", 12),
+            insert_member(&mut members, "k4", "", 12),
             Err("invalid peer info returned from discovery service")
         );
-        let keys: Vec<&str> = found.iter().map(|found| found.key.as_str()).collect();
+        let keys: Vec<&str> = members.iter().map(|member| member.key.as_str()).collect();
         assert_eq!(keys, ["k3", "k2", "k1"]);
     }
 
     #[test]
     fn size_must_be_positive_integer() {
-        assert_eq!(parse_size(b"3"), Ok(3));
+        assert_eq!(parse_cluster_size(b"3"), Ok(3));
         for bad in [&b""[..], b"0", b"-1", b"x", b" 3", b"\xff"] {
-            assert_eq!(parse_size(bad), Err(Error::BadSize), "{bad:?}");
+            assert_eq!(parse_cluster_size(bad), Err(Error::BadSize), "{bad:?}");
         }
     }
 

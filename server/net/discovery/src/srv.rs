@@ -41,8 +41,8 @@ pub struct Record {
 }
 
 impl Record {
-    /// The host for URLs, without the trailing dot.
-    fn host(&self) -> String {
+    /// The record's `host:port` for URLs, without the trailing dot of the host.
+    fn host_and_port(&self) -> String {
         let host = self.target.strip_suffix('.').unwrap_or(&self.target);
         format!("{host}:{}", self.port)
     }
@@ -55,16 +55,16 @@ pub struct Servers {
     pub cluster: String,
     /// Whether any of them uses TLS.
     pub secure: bool,
-    /// The lookup error, if one of the two services has no records.
+    /// The lookup error, if either `etcd-server-ssl` or `etcd-server` has no records.
     pub missing: Option<LookupError>,
 }
 
-/// The client endpoints of a cluster, from SRV records.
+/// The client endpoints of a cluster: each SRV record with its URL scheme, `http` or `https`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Clients(pub Vec<(Record, &'static str)>);
 
 impl Clients {
-    /// Their URLs. As in etcd, hosts keep the trailing dot.
+    /// The URLs of the endpoints. As in etcd, hosts keep the trailing dot.
     pub fn urls(&self) -> Vec<String> {
         let url = |(record, scheme): &(Record, &str)| {
             format!("{scheme}://{}:{}", record.target, record.port)
@@ -120,106 +120,110 @@ impl Resolver {
     /// There are no records, or no name server responds.
     pub async fn lookup(&self, service: &str, domain: &str) -> Result<Vec<Record>, LookupError> {
         let name = format!("_{service}._tcp.{domain}");
-        let failed =
+        let lookup_error =
             |problem: &str| LookupError(format!("lookup {name} on {}: {problem}", self.server));
         let response = self
             .dns
             .srv_lookup(name.as_str())
             .await
-            .map_err(|error| failed(&go_error_text(&error)))?;
+            .map_err(|error| lookup_error(&go_error_text(&error)))?;
         let records: Vec<Record> = response
             .answers()
             .iter()
             .filter_map(|record| match &record.data {
-                RData::SRV(found) => Some(Record {
-                    target: found.target.to_ascii(),
-                    port: found.port,
-                    priority: found.priority,
-                    weight: found.weight,
+                RData::SRV(srv) => Some(Record {
+                    target: srv.target.to_ascii(),
+                    port: srv.port,
+                    priority: srv.priority,
+                    weight: srv.weight,
                 }),
                 _ => None,
             })
             .collect();
         if records.is_empty() {
-            Err(failed("no such host"))
+            Err(lookup_error("no such host"))
         } else {
-            Ok(order_records(records, |below| rand::random_range(0..below)))
+            Ok(order_records(records, |bound| rand::random_range(0..bound)))
         }
     }
 
-    /// The members in the SRV records of `domain`. The one whose address matches an `advertised` URL is called `name`;
-    /// the others are numbered.
+    /// Lists the members in the SRV records of `domain`. The record whose address matches an `advertised` URL is this
+    /// member and gets `name`. The other members are named by numbers from 0.
     ///
     /// # Errors
     /// No member was found. The text is etcd's.
     pub async fn lookup_members(
         &self,
         domain: &str,
-        service_name: &str,
-        name: &str,
+        service_suffix: &str,
+        own_name: &str,
         advertised: &[String],
     ) -> Result<Servers, LookupError> {
-        let mut cluster = Vec::new();
-        let mut missing = Vec::new();
+        let mut entries = Vec::new();
+        let mut lookup_errors = Vec::new();
         for scheme in ["https", "http"] {
-            let service = service(SERVER_SERVICE, service_name, scheme);
-            let found = self
-                .lookup_for_scheme(scheme, &service, domain, name, advertised)
+            let service = srv_service(SERVER_SERVICE, service_suffix, scheme);
+            let lookup_result = self
+                .lookup_for_scheme(scheme, &service, domain, own_name, advertised)
                 .await;
-            let problem = found.as_ref().err().map(|error| error.0.clone());
+            let problem = lookup_result.as_ref().err().map(|error| error.0.clone());
             info!(
                 "service-scheme" = scheme,
                 "service-name" = service,
-                "server-name" = name,
+                "server-name" = own_name,
                 "discovery-srv" = domain,
                 "advertise-peer-urls" = ?advertised,
-                "found-cluster" = ?found.as_deref().unwrap_or_default(),
+                "found-cluster" = ?lookup_result.as_deref().unwrap_or_default(),
                 error = problem,
                 "get cluster for {} SRV",
                 if scheme == "https" { "etcd-server-ssl" } else { SERVER_SERVICE },
             );
-            match found {
-                Ok(found) => cluster.extend(found),
-                Err(LookupError(problem)) => missing.push(problem),
+            match lookup_result {
+                Ok(members) => entries.extend(members),
+                Err(LookupError(problem)) => lookup_errors.push(problem),
             }
         }
 
-        let missing = (!missing.is_empty()).then(|| LookupError(missing.join("\n")));
-        match (cluster.is_empty(), missing) {
-            (true, missing) => Err(missing.unwrap_or_else(|| {
+        // One of the two services may have no records, as long as the other one lists members.
+        let lookup_error =
+            (!lookup_errors.is_empty()).then(|| LookupError(lookup_errors.join("\n")));
+        if entries.is_empty() {
+            return Err(lookup_error.unwrap_or_else(|| {
                 LookupError(format!("no usable SRV records of members in {domain}"))
-            })),
-            (false, missing) => Ok(Servers {
-                secure: cluster.iter().any(|member| member.contains("https://")),
-                cluster: cluster.join(","),
-                missing,
-            }),
+            }));
         }
+        Ok(Servers {
+            secure: entries.iter().any(|member| member.contains("https://")),
+            cluster: entries.join(","),
+            missing: lookup_error,
+        })
     }
 
-    /// Like `lookup_members`, for one scheme.
+    /// Lists the members of one SRV service, each as `name=scheme://host:port`.
     async fn lookup_for_scheme(
         &self,
         scheme: &str,
         service: &str,
         domain: &str,
-        name: &str,
+        own_name: &str,
         advertised: &[String],
     ) -> Result<Vec<String>, LookupError> {
+        // To recognize this member's own record, collect (address, URL text, parsed URL) of its advertised URLs.
         let mut own_addresses = Vec::new();
         for url in advertised {
-            let parsed = Url::parse(url).ok();
-            let host_and_port = parsed
+            let parsed_url = Url::parse(url).ok();
+            let host_and_port = parsed_url
                 .as_ref()
                 .and_then(|url| Some((url.host_str()?.to_owned(), url.port_or_known_default()?)));
             let (host, port) =
                 host_and_port.ok_or_else(|| LookupError(format!("{url} has no address")))?;
-            let address = address(&host, port)
+            let address = resolve_one(&host, port)
                 .await
                 .map_err(|error| LookupError(format!("lookup {host}: {error}")))?;
-            own_addresses.push((address, url, parsed));
+            own_addresses.push((address, url, parsed_url));
         }
 
+        // The odd format of this text is etcd's.
         let query_error = |error: &LookupError| {
             LookupError(format!(
                 "error querying DNS SRV records for _{service} {error}"
@@ -230,40 +234,47 @@ impl Resolver {
             .await
             .map_err(|error| query_error(&error))?;
 
-        let mut found = Vec::new();
-        let mut problem = None;
-        let mut unnamed = 0;
+        let mut members = Vec::new();
+        let mut last_problem = None;
+        let mut other_member_count = 0;
         for record in records {
-            let address = match address(&record.target, record.port).await {
+            let address = match resolve_one(&record.target, record.port).await {
                 Ok(address) => address,
                 Err(error) => {
-                    problem = Some(format!("lookup {}: {error}", record.target));
+                    last_problem = Some(format!("lookup {}: {error}", record.target));
                     continue;
                 }
             };
-            let own = own_addresses.iter().rfind(|(own, ..)| *own == address);
-            let member = match own {
-                Some(_) => name.to_owned(),
+            // If several advertised URLs have the record's address, the last one counts.
+            let own_match = own_addresses
+                .iter()
+                .rfind(|(own_address, ..)| *own_address == address);
+            let member_name = match own_match {
+                Some(_) => own_name.to_owned(),
+                // Other members are named "0", "1" and so on.
                 None => {
-                    unnamed += 1;
-                    (unnamed - 1).to_string()
+                    other_member_count += 1;
+                    (other_member_count - 1).to_string()
                 }
             };
-            let host = record.host();
-            match own {
-                Some((_, url, parsed)) if parsed.as_ref().map(Url::scheme) != Some(scheme) => {
-                    problem = Some(format!(
-                        "bootstrap at {scheme}://{host} from DNS for {service} has scheme mismatch \
+            let host_and_port = record.host_and_port();
+            match own_match {
+                Some((_, url, parsed_url))
+                    if parsed_url.as_ref().map(Url::scheme) != Some(scheme) =>
+                {
+                    last_problem = Some(format!(
+                        "bootstrap at {scheme}://{host_and_port} from DNS for {service} has scheme mismatch \
                          with expected peer {url}"
                     ));
                 }
-                _ => found.push(format!("{member}={scheme}://{host}")),
+                _ => members.push(format!("{member_name}={scheme}://{host_and_port}")),
             }
         }
 
-        match (found.is_empty(), problem) {
-            (true, Some(problem)) => Err(query_error(&LookupError(problem))),
-            _ => Ok(found),
+        // Unusable records are an error only if no record is usable.
+        match last_problem {
+            Some(problem) if members.is_empty() => Err(query_error(&LookupError(problem))),
+            _ => Ok(members),
         }
     }
 
@@ -274,35 +285,36 @@ impl Resolver {
     pub async fn lookup_endpoints(
         &self,
         domain: &str,
-        service_name: &str,
+        service_suffix: &str,
     ) -> Result<Clients, LookupError> {
-        let mut clients = Clients::default();
+        let mut all_endpoints = Clients::default();
         let mut problems = Vec::new();
         for scheme in ["https", "http"] {
-            let service = service(CLIENT_SERVICE, service_name, scheme);
+            let service = srv_service(CLIENT_SERVICE, service_suffix, scheme);
             match self.lookup(&service, domain).await {
-                Ok(found) => {
-                    let found = found.into_iter().map(|record| (record, scheme));
-                    clients.0.extend(found);
+                Ok(records) => {
+                    let endpoints = records.into_iter().map(|record| (record, scheme));
+                    all_endpoints.0.extend(endpoints);
                 }
-                Err(error) => problems.push(error.0),
+                Err(LookupError(problem)) => problems.push(problem),
             }
         }
+        // The lookup fails only if it failed for both schemes.
         match problems.as_slice() {
             [secure, plain] => Err(LookupError(format!(
                 "dns lookup errors: {secure} and {plain}"
             ))),
-            _ => Ok(clients),
+            _ => Ok(all_endpoints),
         }
     }
 }
 
-/// The name of a service with its suffixes.
-fn service(service: &str, service_name: &str, scheme: &str) -> String {
-    let secure = if scheme == "https" { TLS_SUFFIX } else { "" };
-    match service_name {
-        "" => format!("{service}{secure}"),
-        name => format!("{service}{secure}-{name}"),
+/// The full name of an SRV service, such as `etcd-server-ssl-x` for the scheme `https` and the suffix `x`.
+fn srv_service(service: &str, service_suffix: &str, scheme: &str) -> String {
+    let tls_suffix = if scheme == "https" { TLS_SUFFIX } else { "" };
+    match service_suffix {
+        "" => format!("{service}{tls_suffix}"),
+        name => format!("{service}{tls_suffix}-{name}"),
     }
 }
 
@@ -324,8 +336,8 @@ fn go_error_text(error: &NetError) -> String {
     }
 }
 
-/// Orders records by priority, and within a priority randomly by weight, as RFC 2782 specifies. `random(below)` returns
-/// a number in `0..below`.
+/// Orders records by priority, and within a priority randomly by weight, as RFC 2782 specifies. `random(bound)` returns
+/// a number in `0..bound`.
 fn order_records(mut records: Vec<Record>, mut random: impl FnMut(u32) -> u32) -> Vec<Record> {
     records.sort_by_key(|record| (record.priority, record.weight));
     let mut ordered: Vec<Record> = Vec::with_capacity(records.len());
@@ -339,14 +351,18 @@ fn order_records(mut records: Vec<Record>, mut random: impl FnMut(u32) -> u32) -
         let index = match total_weight {
             0 => 0,
             total_weight => {
+                // Choose the first record at which the running sum of weights reaches the random number.
                 let mut remaining = random(total_weight + 1);
-                let is_chosen = |record: &Record| {
+                let reaches_random_number = |record: &Record| {
                     let weight = u32::from(record.weight);
                     let is_chosen = remaining <= weight;
                     remaining = remaining.saturating_sub(weight);
                     is_chosen
                 };
-                records.iter().position(is_chosen).unwrap_or_default()
+                records
+                    .iter()
+                    .position(reaches_random_number)
+                    .unwrap_or_default()
             }
         };
         ordered.push(records.remove(index));
@@ -355,10 +371,10 @@ fn order_records(mut records: Vec<Record>, mut random: impl FnMut(u32) -> u32) -
 }
 
 /// Resolves a host and port. As in Go, an IPv4 address is preferred.
-async fn address(host: &str, port: u16) -> io::Result<SocketAddr> {
-    let found = resolve(host, port).await?;
-    let v4 = found.iter().find(|address| address.is_ipv4());
-    v4.or(found.first())
+async fn resolve_one(host: &str, port: u16) -> io::Result<SocketAddr> {
+    let addresses = resolve(host, port).await?;
+    let v4 = addresses.iter().find(|address| address.is_ipv4());
+    v4.or(addresses.first())
         .copied()
         .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "no such host"))
 }
@@ -378,13 +394,17 @@ mod tests {
 
     #[test]
     fn service_names_match_etcd() {
-        assert_eq!(service(SERVER_SERVICE, "", "https"), "etcd-server-ssl");
-        assert_eq!(service(SERVER_SERVICE, "x", "https"), "etcd-server-ssl-x");
-        assert_eq!(service(CLIENT_SERVICE, "x", "http"), "etcd-client-x");
+        assert_eq!(srv_service(SERVER_SERVICE, "", "https"), "etcd-server-ssl");
+        assert_eq!(
+            srv_service(SERVER_SERVICE, "x", "https"),
+            "etcd-server-ssl-x"
+        );
+        assert_eq!(srv_service(CLIENT_SERVICE, "x", "http"), "etcd-client-x");
     }
 
     #[test]
     fn records_are_ordered_by_priority_and_weight() {
+        // The arguments are (target, priority, weight).
         let records = vec![
             record("c.", 20, 5),
             record("a.", 10, 0),
@@ -396,9 +416,12 @@ mod tests {
                 .map(|record| record.target.as_str())
                 .collect()
         };
-        let greatest = order_records(records.clone(), |below| below - 1);
-        assert_eq!(names(greatest), "b.a.c.");
+        // Within priority 10, the highest random number chooses "b" and the lowest "a". "c" always comes last.
+        let with_highest_draws = order_records(records.clone(), |bound| bound - 1);
+        assert_eq!(names(with_highest_draws), "b.a.c.");
         assert_eq!(names(order_records(records, |_| 0)), "a.b.c.");
+
+        // Records without weights keep their order, and no random number is drawn.
         let equal = vec![record("b.", 0, 0), record("a.", 0, 0)];
         let unchanged = order_records(equal, |_| panic!("nothing is left to chance"));
         assert_eq!(names(unchanged), "b.a.");
@@ -406,40 +429,46 @@ mod tests {
 
     #[tokio::test]
     async fn host_resolves_with_trailing_dot() {
-        assert!(address("127.0.0.1", 5).await.unwrap().is_ipv4());
+        let port = 5;
+        assert!(resolve_one("127.0.0.1", port).await.unwrap().is_ipv4());
         assert_eq!(
-            address("localhost.", 5).await.unwrap(),
-            address("localhost", 5).await.unwrap()
+            resolve_one("localhost.", port).await.unwrap(),
+            resolve_one("localhost", port).await.unwrap()
         );
-        assert!(address("nothing.invalid.", 5).await.is_err());
+        assert!(resolve_one("nothing.invalid.", port).await.is_err());
     }
 
     /// A lookup times out if the name server never responds.
     #[tokio::test]
     async fn unresponsive_name_server_times_out() {
-        let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let silent_socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let mut server = NameServerConfig::udp(IpAddr::V4(Ipv4Addr::LOCALHOST));
         for connection in &mut server.connections {
-            connection.port = silent.local_addr().unwrap().port();
+            connection.port = silent_socket.local_addr().unwrap().port();
         }
         let config = ResolverConfig::from_parts(None, Vec::new(), vec![server]);
         let mut options = ResolverOpts::default();
         options.timeout = std::time::Duration::from_millis(20);
         options.attempts = 1;
         let resolver = Resolver::new(config, options).unwrap();
+        let (service_suffix, member_name) = ("", "a");
         let error = resolver
-            .lookup_members("example.com", "", "a", &[])
+            .lookup_members("example.com", service_suffix, member_name, &[])
             .await
             .unwrap_err()
             .to_string();
-        let address = silent.local_addr().unwrap();
-        let expected = |service: &str| {
+        let address = silent_socket.local_addr().unwrap();
+        let timeout_message = |service: &str| {
             format!(
                 "error querying DNS SRV records for _{service} lookup \
                  _{service}._tcp.example.com on {address}: i/o timeout"
             )
         };
-        let expected = [expected("etcd-server-ssl"), expected("etcd-server")].join("\n");
+        let expected = [
+            timeout_message("etcd-server-ssl"),
+            timeout_message("etcd-server"),
+        ]
+        .join("\n");
         assert_eq!(error, expected);
     }
 }

@@ -1,4 +1,4 @@
-//! Runs a connection on a stream, in one task. Each turn reads, polls the calls that are ready, and writes.
+//! Runs a connection on a socket, in one task. Each turn of its loop reads, polls the calls that are ready, and writes.
 
 mod body;
 mod calls;
@@ -27,23 +27,24 @@ use self::calls::Calls;
 use crate::{Connection, Output, ProtocolError, Service, Settings};
 
 /// Bytes that one turn reads. The buffer is on the stack, so an idle connection has none.
-const READ_BYTES: usize = 64 << 10;
+const MAX_READ_BYTES: usize = 64 << 10;
 /// Maximum number of slices in one write.
-const WRITE_SLICES: usize = 80;
-/// Turns before the task yields to other tasks.
+const MAX_WRITE_SLICES: usize = 80;
+/// How many turns of reading, polling and writing the task runs before it yields to other tasks.
 const MAX_TURNS: usize = 4;
-/// How long the last frames of a connection may take, and how much input is discarded meanwhile. Closing a socket with
-/// unread input resets it, and the client may then lose those frames.
+/// How long closing a connection may take: sending its last frames and discarding the client's remaining input. Closing
+/// a socket with unread input resets it, and the client may then lose those frames.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum number of input bytes that are discarded while a connection closes.
 const MAX_DISCARDED_BYTES: u64 = 64 << 10;
 
 /// Serves a connection whose [`crate::PREFACE`] was read, until the client closes it. When `stop` completes, the
 /// connection shuts down gracefully: it ends after its open requests.
 ///
 /// # Errors
-/// The stream failed, the client violated the protocol or a limit, or it did not respond to a keepalive ping.
+/// The socket failed, the client violated the protocol or a limit, or it did not respond to a keepalive ping.
 pub async fn serve<T, S>(
-    stream: T,
+    socket: T,
     service: S,
     settings: Settings,
     stop: impl Future<Output = ()>,
@@ -53,17 +54,18 @@ where
     S: Service,
 {
     let mut driver = Driver {
-        stream,
+        socket,
         connection: Connection::new(settings, Instant::now().into_std()),
         calls: Calls::new(service),
         timer: Box::pin(sleep(Duration::ZERO)),
         needs_flush: false,
-        small_bytes: 0,
+        reported_response_bytes: 0,
     };
 
     let mut stop = pin!(stop);
     let mut is_stopping = false;
-    // The driver yields by itself. Tokio's budget would cut a batch of calls at an arbitrary point.
+    // Opt out of Tokio's cooperative budget: it would split a batch of calls that should share one write. The driver
+    // yields by itself after `MAX_TURNS`.
     let reason = unconstrained(poll_fn(|cx| {
         if !is_stopping && stop.as_mut().poll(cx).is_ready() {
             is_stopping = true;
@@ -74,15 +76,16 @@ where
     .await?;
 
     let Driver {
-        stream,
+        socket,
         mut connection,
         calls,
         ..
     } = driver;
+    // Cancel the running calls before waiting for the socket to close.
     drop(calls);
     if reason != CloseReason::ClosedByClient {
-        // The client may be gone already.
-        let _ = timeout(CLOSE_TIMEOUT, close(stream, connection.output())).await;
+        // Errors are ignored, because the client may be gone already.
+        let _ = timeout(CLOSE_TIMEOUT, close(socket, connection.output())).await;
     }
     match reason {
         CloseReason::ClosedByClient | CloseReason::Drained => Ok(()),
@@ -98,25 +101,26 @@ enum CloseReason {
 }
 
 struct Driver<T, S: Service> {
-    stream: T,
+    socket: T,
     connection: Connection,
     calls: Calls<S>,
-    /// Fires at or before the next deadline. It is not moved when a deadline disappears, which most do.
+    /// Fires at or before the next deadline. It is not reset when a deadline disappears: firing early is harmless.
     timer: Pin<Box<Sleep>>,
-    /// Whether the stream may still buffer written bytes, as TLS does.
+    /// Whether the socket may still buffer written bytes, as TLS does.
     needs_flush: bool,
-    /// The bytes of small responses that the service has counted.
-    small_bytes: usize,
+    /// The bytes of queued small responses, as last reported to the service.
+    reported_response_bytes: usize,
 }
 
 impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Driver<T, S> {
+    /// Runs turns of reading, polling calls and writing, until there is no more work or the connection must close.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<CloseReason>> {
-        self.calls.signals().unpark();
+        self.calls.signals().clear_waker();
         for _ in 0..MAX_TURNS {
             let now = Instant::now().into_std();
-            let read = match self.read(cx, now)? {
+            let read_outcome = match self.read(cx, now)? {
                 ReadOutcome::Closed(reason) => return Poll::Ready(Ok(reason)),
-                read => read,
+                read_outcome => read_outcome,
             };
             if self.timer.is_elapsed()
                 && let Err(error) = self.connection.tick(now)
@@ -125,7 +129,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Driver<T, S> {
             }
 
             self.calls.run(&mut self.connection, now);
-            if let Err(error) = self.count_small_responses() {
+            if let Err(error) = self.enforce_small_response_limit() {
                 return Poll::Ready(Ok(CloseReason::Failed(error)));
             }
             self.write(cx)?;
@@ -133,66 +137,70 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Driver<T, S> {
                 return Poll::Ready(Ok(CloseReason::Drained));
             }
 
-            let has_more = match read {
+            let may_have_input = match read_outcome {
+                // Reading was paused, and can resume if the write above has cleared the backlog.
                 ReadOutcome::Backlogged => !self.connection.output().is_backlogged(),
-                read => read == ReadOutcome::BufferFull,
+                outcome => outcome == ReadOutcome::MayHaveMore,
             };
-            if !has_more
+            if !may_have_input
                 && !self.connection.can_send_queued()
                 && self.poll_timer(cx).is_pending()
-                && self.calls.signals().park(cx.waker())
+                && self.calls.signals().register_waker_if_idle(cx.waker())
             {
                 return Poll::Pending;
             }
         }
+        // There is more work, but other tasks run first.
         cx.waker().wake_by_ref();
         Poll::Pending
     }
 
+    /// Reads the input that has arrived, up to `MAX_READ_BYTES`, and passes it to the connection.
     fn read(&mut self, cx: &mut Context<'_>, now: std::time::Instant) -> io::Result<ReadOutcome> {
         if self.connection.output().is_backlogged() {
             return Ok(ReadOutcome::Backlogged);
         }
-        let mut bytes = [MaybeUninit::uninit(); READ_BYTES];
+        let mut bytes = [MaybeUninit::uninit(); MAX_READ_BYTES];
         let mut buffer = ReadBuf::uninit(&mut bytes);
-        let read = loop {
-            let before = buffer.filled().len();
-            match Pin::new(&mut self.stream).poll_read(cx, &mut buffer)? {
-                Poll::Pending => break ReadOutcome::Exhausted,
-                Poll::Ready(()) if buffer.filled().len() == before => {
+        let read_outcome = loop {
+            let filled_before = buffer.filled().len();
+            match Pin::new(&mut self.socket).poll_read(cx, &mut buffer)? {
+                Poll::Pending => break ReadOutcome::WouldBlock,
+                Poll::Ready(()) if buffer.filled().len() == filled_before => {
                     break ReadOutcome::Closed(CloseReason::ClosedByClient);
                 }
-                Poll::Ready(()) if buffer.remaining() == 0 => break ReadOutcome::BufferFull,
+                Poll::Ready(()) if buffer.remaining() == 0 => break ReadOutcome::MayHaveMore,
                 Poll::Ready(()) => {}
             }
         };
 
         if buffer.filled().is_empty() {
-            return Ok(read);
+            return Ok(read_outcome);
         }
         let calls = &mut self.calls;
-        let received = self
+        let receive_result = self
             .connection
             .receive(buffer.filled(), now, |id, event| calls.handle(id, event));
-        Ok(match (received, read) {
+        Ok(match (receive_result, read_outcome) {
             (Err(error), _) => ReadOutcome::Closed(CloseReason::Failed(error)),
-            // Requests that precede the end get their turn first. The next read reports the end again.
-            (Ok(()), ReadOutcome::Closed(_)) => ReadOutcome::BufferFull,
-            (Ok(()), read) => read,
+            // Serve the requests that arrived before the end of input first. The next read reports the end again.
+            (Ok(()), ReadOutcome::Closed(_)) => ReadOutcome::MayHaveMore,
+            (Ok(()), read_outcome) => read_outcome,
         })
     }
 
-    /// Shares the limit for small responses with other connections. It costs nothing while the client keeps up.
-    fn count_small_responses(&mut self) -> Result<(), ProtocolError> {
-        let bytes = self.connection.small_bytes();
-        let before = std::mem::replace(&mut self.small_bytes, bytes);
-        if bytes == 0 && before == 0 {
+    /// Reports this connection's queued small responses to the service, and enforces the limit that all connections
+    /// share. While the client keeps up, nothing is queued and the service is not called.
+    fn enforce_small_response_limit(&mut self) -> Result<(), ProtocolError> {
+        let bytes = self.connection.small_response_bytes();
+        let previous_bytes = std::mem::replace(&mut self.reported_response_bytes, bytes);
+        if bytes == 0 && previous_bytes == 0 {
             return Ok(());
         }
-        let total = self.calls.service().count_small_responses(bytes);
+        let total = self.calls.service().report_small_response_bytes(bytes);
         self.connection
-            .set_small_bytes_elsewhere(total.saturating_sub(bytes));
-        if bytes > before {
+            .set_other_connections_response_bytes(total.saturating_sub(bytes));
+        if bytes > previous_bytes {
             self.connection.check_small_responses()?;
         }
         Ok(())
@@ -201,7 +209,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Driver<T, S> {
     fn write(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let output = self.connection.output();
         self.needs_flush |= !output.is_empty();
-        if self.needs_flush && poll_write_all(&mut self.stream, output, cx)?.is_ready() {
+        if self.needs_flush && poll_write_all(&mut self.socket, output, cx)?.is_ready() {
             self.needs_flush = false;
         }
         Ok(())
@@ -213,6 +221,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Driver<T, S> {
         let Some(deadline) = deadlines.into_iter().flatten().min().map(Instant::from_std) else {
             return Poll::Pending;
         };
+        // For a later deadline, leave the timer alone: it fires early and is then armed again, which saves most resets.
         if deadline < self.timer.deadline() || self.timer.is_elapsed() {
             self.timer.as_mut().reset(deadline);
         }
@@ -220,53 +229,53 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Driver<T, S> {
     }
 }
 
-/// How a turn's read ended.
+/// How one read from the socket ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ReadOutcome {
-    /// The task is woken when there is more.
-    Exhausted,
-    /// There may be more.
-    BufferFull,
-    /// The client must read first.
+    /// All available input was read. The task is woken when more arrives.
+    WouldBlock,
+    /// The socket must be read again: the buffer was filled, or the end of input is still to be reported.
+    MayHaveMore,
+    /// Nothing was read, because too much output waits for the client.
     Backlogged,
     Closed(CloseReason),
 }
 
 /// Writes and flushes the output.
 fn poll_write_all<T: AsyncWrite + Unpin>(
-    stream: &mut T,
+    socket: &mut T,
     output: &mut Output,
     cx: &mut Context<'_>,
 ) -> Poll<io::Result<()>> {
     while !output.is_empty() {
-        let mut slices = [IoSlice::new(&[]); WRITE_SLICES];
-        let mut count = 0;
+        let mut slices = [IoSlice::new(&[]); MAX_WRITE_SLICES];
+        let mut slice_count = 0;
         for (slot, slice) in slices.iter_mut().zip(output.slices()) {
             *slot = slice;
-            count += 1;
+            slice_count += 1;
         }
-        let stream = Pin::new(&mut *stream);
-        let written = match &slices[..count] {
-            // `send` takes a shorter path through the kernel than `writev`.
-            [only] => stream.poll_write(cx, only),
-            slices => stream.poll_write_vectored(cx, slices),
+        let socket = Pin::new(&mut *socket);
+        let written = match &slices[..slice_count] {
+            // A single slice needs no vectored write, which takes a longer path through the kernel.
+            [only] => socket.poll_write(cx, only),
+            slices => socket.poll_write_vectored(cx, slices),
         };
         match ready!(written)? {
             0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
             written => output.advance(written),
         }
     }
-    Pin::new(stream).poll_flush(cx)
+    Pin::new(socket).poll_flush(cx)
 }
 
-/// Sends the last frames, and waits until the client closes its side.
+/// Sends the last frames, and discards input until the client closes its side. Unread input would cause a TCP reset.
 async fn close<T: AsyncRead + AsyncWrite + Unpin>(
-    mut stream: T,
+    mut socket: T,
     output: &mut Output,
 ) -> io::Result<()> {
-    poll_fn(|cx| poll_write_all(&mut stream, output, cx)).await?;
-    stream.shutdown().await?;
-    let mut rest = stream.take(MAX_DISCARDED_BYTES);
-    tokio::io::copy(&mut rest, &mut tokio::io::sink()).await?;
+    poll_fn(|cx| poll_write_all(&mut socket, output, cx)).await?;
+    socket.shutdown().await?;
+    let mut remaining_input = socket.take(MAX_DISCARDED_BYTES);
+    tokio::io::copy(&mut remaining_input, &mut tokio::io::sink()).await?;
     Ok(())
 }

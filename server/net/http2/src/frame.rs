@@ -3,14 +3,15 @@
 /// The first bytes that a client sends.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// The length of a frame header.
-pub(crate) const HEADER_BYTES: usize = 9;
-/// The maximum payload that every endpoint accepts. This server accepts no more.
+pub(crate) const FRAME_HEADER_BYTES: usize = 9;
+/// The frame payload size that every endpoint must accept. This server accepts no larger frames.
 pub(crate) const DEFAULT_MAX_PAYLOAD: usize = 16 << 10;
-/// The largest payload that a client may allow.
+/// The highest valid value of a client's SETTINGS_MAX_FRAME_SIZE.
 pub(crate) const MAX_PAYLOAD: usize = (1 << 24) - 1;
 /// The window of a connection and of its streams before any settings.
 pub(crate) const DEFAULT_WINDOW: u32 = 65_535;
+/// The stream ID of frames that concern the whole connection.
+pub(crate) const CONNECTION_STREAM_ID: u32 = 0;
 /// The largest stream ID and the largest window. The highest bit of both fields is reserved.
 pub(crate) const MAX_U31: u32 = u32::MAX >> 1;
 
@@ -30,6 +31,7 @@ pub(crate) mod kind {
 
 /// Frame flags.
 pub(crate) mod flag {
+    pub const NONE: u8 = 0;
     pub const ACK: u8 = 0x1;
     pub const END_STREAM: u8 = 0x1;
     pub const END_HEADERS: u8 = 0x4;
@@ -77,11 +79,16 @@ impl ErrorCode {
     pub(crate) fn because(self, reason: &'static str) -> ProtocolError {
         ProtocolError { code: self, reason }
     }
+
+    /// A connection error with this code and no debug data.
+    pub(crate) fn without_reason(self) -> ProtocolError {
+        self.because("")
+    }
 }
 
 /// The header of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Header {
+pub(crate) struct FrameHeader {
     /// The length of the payload.
     pub length: usize,
     pub kind: u8,
@@ -89,21 +96,23 @@ pub(crate) struct Header {
     pub stream: u32,
 }
 
-impl Header {
-    pub fn parse(bytes: &[u8; HEADER_BYTES]) -> Self {
-        let [a, b, c, kind, flags, stream @ ..] = *bytes;
+impl FrameHeader {
+    /// Parses the nine bytes of a header: three of length, the type, the flags, and four of stream ID.
+    pub fn parse(bytes: &[u8; FRAME_HEADER_BYTES]) -> Self {
+        let [len0, len1, len2, kind, flags, stream @ ..] = *bytes;
         Self {
-            length: u32::from_be_bytes([0, a, b, c]) as usize,
+            length: u32::from_be_bytes([0, len0, len1, len2]) as usize,
             kind,
             flags,
             stream: read_u31(stream),
         }
     }
 
-    pub fn encode(self) -> [u8; HEADER_BYTES] {
-        let [_, a, b, c] = (self.length as u32).to_be_bytes();
-        let [d, e, f, g] = self.stream.to_be_bytes();
-        [a, b, c, self.kind, self.flags, d, e, f, g]
+    pub fn encode(self) -> [u8; FRAME_HEADER_BYTES] {
+        // The length field has only three bytes.
+        let [_, len0, len1, len2] = (self.length as u32).to_be_bytes();
+        let [id0, id1, id2, id3] = self.stream.to_be_bytes();
+        [len0, len1, len2, self.kind, self.flags, id0, id1, id2, id3]
     }
 
     pub fn has(self, flag: u8) -> bool {
@@ -115,10 +124,11 @@ impl Header {
         if !self.has(flag::PADDED) {
             return Ok(payload);
         }
+        // The first byte holds the length of the padding at the end.
         payload
             .split_first()
-            .and_then(|(padding, rest)| {
-                let length = rest.len().checked_sub(usize::from(*padding))?;
+            .and_then(|(padding_length, rest)| {
+                let length = rest.len().checked_sub(usize::from(*padding_length))?;
                 Some(&rest[..length])
             })
             .ok_or(ErrorCode::Protocol.because("padding is longer than its frame"))

@@ -11,7 +11,7 @@ pub(crate) use self::{
 
 /// The default size of a dynamic table. This server allows no larger one.
 const TABLE_BYTES: usize = 4096;
-/// What a field counts beyond its name and value, in a table and in a header list.
+/// The bytes that HPACK adds to the length of a field's name and value, when it sizes a table or a header list.
 pub(crate) const FIELD_OVERHEAD: usize = 32;
 
 /// The static table (appendix A). Its first index is 1.

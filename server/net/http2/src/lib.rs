@@ -9,16 +9,16 @@
 //! | flood | what bounds it |
 //! |---|---|
 //! | PING, SETTINGS, or frames that cause resets | a client is not read while its unsent replies exceed a limit |
-//! | SETTINGS that change the window of many streams | a limit for the work that they cause |
+//! | SETTINGS that change the window of many streams | the connection fails after too many window adjustments |
 //! | rapid resets, by either side | a reset drops the call at once; a call that is reset in the same read never starts |
 //! | CONTINUATION, HPACK bombs | limits for a header block, and for the headers that it decodes to |
 //! | tiny DATA frames | bodies are joined in one buffer, so the windows bound their memory |
-//! | closed or tiny windows | a stream holds one chunk; new streams are refused while too many small responses wait in all connections |
+//! | closed or tiny windows | a stream queues one chunk; new streams are refused while too many bytes are queued |
 //! | PRIORITY, empty and unknown frames | they keep no state, and the task yields after a bounded amount of input |
 //!
 //! Must never know: etcd's API, sockets, TLS.
 //!
-//! Start reading in `connection.rs`, the protocol without I/O. `driver.rs` runs it on a stream.
+//! Start reading in `connection.rs`, the protocol without I/O. `driver.rs` runs it on a socket.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -30,9 +30,9 @@ mod hpack;
 mod output;
 mod service;
 
-pub use connection::{Chunk, Connection, End, Event, MAX_SMALL_BYTES, Settings};
+pub use connection::{Chunk, Connection, End, Event, MAX_QUEUED_SMALL_BYTES, Settings};
 pub use driver::{Aborted, RequestBody, serve};
 pub use frame::{ErrorCode, PREFACE, ProtocolError};
 pub use head::Head;
 pub use output::Output;
-pub use service::{HotCall, HotReply, MAX_HOT_BYTES, Receipt, Service};
+pub use service::{HotCall, HotReply, MAX_HOT_BYTES, Reservation, Service};

@@ -1,4 +1,4 @@
-//! What the driver needs from the application.
+//! What a connection needs from the application.
 
 use std::{pin::Pin, sync::Arc};
 
@@ -7,7 +7,7 @@ use http::{HeaderMap, Request, Response};
 
 use crate::{Head, RequestBody};
 
-/// Maximum size of the body of a hot call.
+/// Maximum size of the body of a hot call: a small unary gRPC call that is answered from its raw headers and bytes.
 pub const MAX_HOT_BYTES: usize = 16 << 10;
 
 /// The result of a hot call: the gRPC message with its prefix, in up to three parts that are sent without joining
@@ -34,18 +34,18 @@ pub trait Service {
         request: Request<RequestBody>,
     ) -> impl Future<Output = Response<Self::Body>> + Send + 'static;
 
-    /// Accounts for a chunk of a response, if the application wants to.
-    fn count_response(&self, bytes: usize) -> Option<Arc<dyn Receipt>>;
+    /// Counts a chunk of a response against the application's memory budget. Returns `None` if it is not counted.
+    fn count_response(&self, bytes: usize) -> Option<Arc<dyn Reservation>>;
 
-    /// Reports the bytes of the small responses that wait in this connection. Returns those of all connections that
-    /// share a limit with it.
-    fn count_small_responses(&self, bytes: usize) -> usize {
+    /// Reports how many bytes of chunks below 16 KiB this connection has queued in total. Returns the sum over all
+    /// connections that share a memory limit with it.
+    fn report_small_response_bytes(&self, bytes: usize) -> usize {
         bytes
     }
 }
 
-/// Accounts for a chunk of a response. It is dropped when the connection no longer holds the chunk's memory.
-pub trait Receipt: Send + Sync {
+/// A response chunk's share of the memory budget. It is dropped when the connection no longer holds the chunk.
+pub trait Reservation: Send + Sync {
     /// Records that the client's windows and its socket have admitted more bytes.
     fn record_sent(&self, bytes: usize);
 }

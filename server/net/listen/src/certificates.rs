@@ -21,19 +21,20 @@ pub fn self_signed_pair(folder: &Path, listeners: &[Url], years: u32) -> anyhow:
 
 /// Formats the settings as in etcd's log.
 pub fn describe_options(options: &Options) -> String {
-    let text = |path: Option<&Path>| path.unwrap_or(Path::new("")).display().to_string();
-    let pair = |pair: &Option<Pair>| {
+    let path_text = |path: Option<&Path>| path.unwrap_or(Path::new("")).display().to_string();
+    let certificate_and_key_paths = |pair: &Option<Pair>| {
         let pair = pair.as_ref();
-        let certificate = text(pair.map(|pair| pair.certificate.as_path()));
-        (certificate, text(pair.map(|pair| pair.key.as_path())))
+        let certificate = path_text(pair.map(|pair| pair.certificate.as_path()));
+        let key = path_text(pair.map(|pair| pair.key.as_path()));
+        (certificate, key)
     };
-    let (cert, key) = pair(&options.certificate);
-    let (client_cert, client_key) = pair(&options.client_certificate);
+    let (cert, key) = certificate_and_key_paths(&options.certificate);
+    let (client_cert, client_key) = certificate_and_key_paths(&options.client_certificate);
     format!(
         "cert = {cert}, key = {key}, client-cert={client_cert}, client-key={client_key}, \
          trusted-ca = {}, client-cert-auth = {}, crl-file = {}",
-        text(options.trusted_ca.as_deref()),
+        path_text(options.trusted_ca.as_deref()),
         options.client_cert_auth,
-        text(options.revoked.as_deref()),
+        path_text(options.revoked.as_deref()),
     )
 }

@@ -10,7 +10,7 @@ use axum::{Json, Router};
 use contract::clients::{CLIENTS_PATH, Client};
 use parking_lot::Mutex;
 
-/// Maximum number of reported clients of one CA, so that many clients of one CA hide none of another.
+/// Maximum number of reported clients per CA, so that the clients of one CA cannot crowd out those of another.
 const MAX_REPORTED_PER_CA: usize = 200;
 /// Maximum number of reported clients.
 const MAX_REPORTED: usize = 2000;
@@ -20,7 +20,7 @@ const MAX_NAME_CHARS: usize = 128;
 /// The number of open connections of each client.
 static CONNECTED: Mutex<BTreeMap<Arc<Client>, usize>> = Mutex::new(BTreeMap::new());
 
-/// Lists a client until it is dropped.
+/// Keeps a client in `CONNECTED` until this registration is dropped with its connection.
 pub(super) struct ClientRegistration(Arc<Client>);
 
 impl ClientRegistration {
@@ -34,7 +34,7 @@ impl ClientRegistration {
         });
         let mut connected = CONNECTED.lock();
         let entry = connected.entry(client);
-        // The connections of a client share one copy.
+        // All connections of a client share the map's `Arc<Client>`.
         let client = Arc::clone(entry.key());
         *entry.or_default() += 1;
         Self(client)
@@ -43,23 +43,25 @@ impl ClientRegistration {
 
 impl Drop for ClientRegistration {
     fn drop(&mut self) {
-        if let Entry::Occupied(mut count) = CONNECTED.lock().entry(Arc::clone(&self.0)) {
-            *count.get_mut() -= 1;
-            if *count.get() == 0 {
-                count.remove();
+        if let Entry::Occupied(mut connection_count) = CONNECTED.lock().entry(Arc::clone(&self.0)) {
+            *connection_count.get_mut() -= 1;
+            if *connection_count.get() == 0 {
+                connection_count.remove();
             }
         }
     }
 }
 
-/// Serves the list.
+/// The route that lists the connected clients as JSON.
 pub fn router() -> Router {
     Router::new().route(CLIENTS_PATH, api::get(async || Json(report())))
 }
 
+/// The connected clients, capped per CA and in total. The map is ordered by CA, so the clients of a CA are adjacent.
 fn report() -> Vec<Client> {
-    let all: Vec<Arc<Client>> = CONNECTED.lock().keys().cloned().collect();
-    all.chunk_by(|one, next| one.ca == next.ca)
+    let connected: Vec<Arc<Client>> = CONNECTED.lock().keys().cloned().collect();
+    connected
+        .chunk_by(|client, next| client.ca == next.ca)
         .flat_map(|clients| clients.iter().take(MAX_REPORTED_PER_CA))
         .take(MAX_REPORTED)
         .map(|client| Client::clone(client))

@@ -29,27 +29,28 @@ use tokio::{
 
 use super::{HEADER_TIMEOUT, Service, Stream};
 
-/// Serves a connection of which `opening` was read. After `stop` it ends with its current request.
+/// Serves a connection whose `first_bytes` were already read to detect the HTTP version. After `stop` completes, the
+/// connection ends with its current request.
 pub(super) async fn serve(
     stream: Stream,
-    opening: Bytes,
+    first_bytes: Bytes,
     service: Service,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let activity = Arc::new(Activity::default());
-    let stream = WatchedStream {
+    let stream = ActivityTrackingStream {
         stream,
-        opening,
+        first_bytes,
         activity: Arc::clone(&activity),
     };
-    let service = service_fn(|request: Request<Incoming>| {
+    let hyper_service = service_fn(|request: Request<Incoming>| {
         let call = activity.begin_call();
-        let client = service.client.clone();
+        let budget_account = service.budget_account.clone();
         let response = service.route(request.map(Body::new));
         async move {
-            let response = response.await.map(|body| CountedBody {
+            let response = response.await.map(|body| BudgetedBody {
                 body,
-                client,
+                budget_account,
                 _call: call,
             });
             Ok::<_, Infallible>(response)
@@ -57,46 +58,47 @@ pub(super) async fn serve(
     });
 
     let connection = Builder::new()
-        // This timeout would also close idle connections. `Activity::wait_stalled` does not.
+        // hyper's timeout would also close idle connections, so `Activity::wait_stalled` replaces it.
         .header_read_timeout(None)
-        .serve_connection(TokioIo::new(stream), service);
+        .serve_connection(TokioIo::new(stream), hyper_service);
     let mut connection = pin!(connection.with_upgrades());
     tokio::select! {
         biased;
-        ended = connection.as_mut() => return ended.map_err(io::Error::other),
+        result = connection.as_mut() => return result.map_err(io::Error::other),
         () = activity.wait_stalled() => return Err(io::Error::other("an incomplete request")),
         () = stop => connection.as_mut().graceful_shutdown(),
     }
     connection.await.map_err(io::Error::other)
 }
 
-/// The calls and the input of a connection.
+/// Tracks the calls and the input of a connection, to detect a client that stalls within the headers of a request.
 #[derive(Debug, Default)]
 struct Activity {
-    calls: AtomicUsize,
-    /// The input since the last call began: one of the three constants below.
-    input: AtomicU8,
+    active_calls: AtomicUsize,
+    /// The input since the last call began: `NO_INPUT`, `PARTIAL_REQUEST` or `STALLED_REQUEST`.
+    input_state: AtomicU8,
 }
 
 const NO_INPUT: u8 = 0;
 const PARTIAL_REQUEST: u8 = 1;
 /// The beginning of a request that was already there at the previous check.
-const STALE_PARTIAL_REQUEST: u8 = 2;
+const STALLED_REQUEST: u8 = 2;
 
-/// An active call.
+/// Counts a call as active until it is dropped.
 #[derive(Debug)]
-struct Call(Arc<Activity>);
+struct CallGuard(Arc<Activity>);
 
 impl Activity {
-    fn begin_call(self: &Arc<Self>) -> Call {
-        self.calls.fetch_add(1, Relaxed);
-        self.input.store(NO_INPUT, Relaxed);
-        Call(Arc::clone(self))
+    fn begin_call(self: &Arc<Self>) -> CallGuard {
+        self.active_calls.fetch_add(1, Relaxed);
+        self.input_state.store(NO_INPUT, Relaxed);
+        CallGuard(Arc::clone(self))
     }
 
+    /// Records that bytes have arrived. While no call is active, they are the beginning of the next request.
     fn record_input(&self) {
-        if self.calls.load(Relaxed) == 0 && self.input.load(Relaxed) == NO_INPUT {
-            self.input.store(PARTIAL_REQUEST, Relaxed);
+        if self.active_calls.load(Relaxed) == 0 && self.input_state.load(Relaxed) == NO_INPUT {
+            self.input_state.store(PARTIAL_REQUEST, Relaxed);
         }
     }
 
@@ -104,40 +106,40 @@ impl Activity {
     async fn wait_stalled(&self) {
         loop {
             sleep(HEADER_TIMEOUT).await;
-            match self.input.load(Relaxed) {
-                STALE_PARTIAL_REQUEST => return,
-                PARTIAL_REQUEST => self.input.store(STALE_PARTIAL_REQUEST, Relaxed),
+            match self.input_state.load(Relaxed) {
+                STALLED_REQUEST => return,
+                PARTIAL_REQUEST => self.input_state.store(STALLED_REQUEST, Relaxed),
                 _ => {}
             }
         }
     }
 }
 
-impl Drop for Call {
+impl Drop for CallGuard {
     fn drop(&mut self) {
-        self.0.calls.fetch_sub(1, Relaxed);
+        self.0.active_calls.fetch_sub(1, Relaxed);
     }
 }
 
-/// A stream that yields its opening again, and records its input.
-struct WatchedStream {
+/// A stream that first replays the bytes that were read to detect the HTTP version. It reports all input to `activity`.
+struct ActivityTrackingStream {
     stream: Stream,
-    opening: Bytes,
+    first_bytes: Bytes,
     activity: Arc<Activity>,
 }
 
-impl AsyncRead for WatchedStream {
+impl AsyncRead for ActivityTrackingStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let filled_before = buf.filled().len();
-        if self.opening.is_empty() {
+        if self.first_bytes.is_empty() {
             ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         } else {
-            let length = self.opening.len().min(buf.remaining());
-            buf.put_slice(&self.opening.split_to(length));
+            let length = self.first_bytes.len().min(buf.remaining());
+            buf.put_slice(&self.first_bytes.split_to(length));
         }
         if buf.filled().len() > filled_before {
             self.activity.record_input();
@@ -146,7 +148,7 @@ impl AsyncRead for WatchedStream {
     }
 }
 
-impl AsyncWrite for WatchedStream {
+impl AsyncWrite for ActivityTrackingStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -176,14 +178,15 @@ impl AsyncWrite for WatchedStream {
     }
 }
 
-/// A response body. Dropping it ends the call.
-struct CountedBody {
+/// A response body whose chunks count against the client's memory budget. Dropping it ends the call.
+struct BudgetedBody {
     body: Body,
-    client: Option<Arc<Client>>,
-    _call: Call,
+    /// `None` if the listener has no memory budget.
+    budget_account: Option<Arc<Client>>,
+    _call: CallGuard,
 }
 
-impl HttpBody for CountedBody {
+impl HttpBody for BudgetedBody {
     type Data = Chunk;
     type Error = axum::Error;
 
@@ -192,12 +195,17 @@ impl HttpBody for CountedBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Chunk>, axum::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        let count = |bytes: Bytes| {
-            let client = self.client.as_ref();
-            let unread = client.and_then(|client| client.count_response(bytes.len()));
-            Chunk { bytes, unread }
+        let count_chunk = |bytes: Bytes| {
+            let budget_account = self.budget_account.as_ref();
+            let reservation = budget_account
+                .and_then(|budget_account| budget_account.count_response(bytes.len()));
+            Chunk { bytes, reservation }
         };
-        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(count))))
+        match frame {
+            Some(Ok(frame)) => Poll::Ready(Some(Ok(frame.map_data(count_chunk)))),
+            Some(Err(error)) => Poll::Ready(Some(Err(error))),
+            None => Poll::Ready(None),
+        }
     }
 
     fn is_end_stream(&self) -> bool {
@@ -212,7 +220,8 @@ impl HttpBody for CountedBody {
 /// A chunk of a body. The connection consumes it as fast as the client reads.
 struct Chunk {
     bytes: Bytes,
-    unread: Option<UnreadResponse>,
+    /// Holds the chunk's share of the memory budget, if it is counted.
+    reservation: Option<UnreadResponse>,
 }
 
 impl Buf for Chunk {
@@ -226,8 +235,8 @@ impl Buf for Chunk {
 
     fn advance(&mut self, count: usize) {
         self.bytes.advance(count);
-        if let Some(unread) = &self.unread {
-            unread.record_read(count);
+        if let Some(reservation) = &self.reservation {
+            reservation.record_read(count);
         }
     }
 }

@@ -17,7 +17,7 @@ const SETTING: &str = "http2debug=2";
 /// Headers with credentials. Their values are not printed.
 const SECRET_HEADERS: [&str; 2] = ["token", "authorization"];
 
-/// Whether the environment enables it.
+/// Whether `GODEBUG` contains `http2debug=2`.
 pub fn is_enabled() -> bool {
     let settings = std::env::var(VARIABLE).unwrap_or_default();
     settings.split(',').any(|setting| setting == SETTING)
@@ -44,7 +44,7 @@ async fn print_headers(request: Request, next: Next) -> Response {
 
 fn format_headers<B>(request: &axum::http::Request<B>, time: &str) -> String {
     let uri = request.uri();
-    // An authority that is no host name arrives as this header.
+    // The HTTP/2 server moves an `:authority` that is not a valid host name into the `host` header.
     let host = request
         .headers()
         .get(HOST)
@@ -65,13 +65,14 @@ fn format_headers<B>(request: &axum::http::Request<B>, time: &str) -> String {
         };
         (name.as_str(), shown)
     });
-    let line = |(name, value): (&str, &str)| {
+    // The repeated word "field" is in Go's format too.
+    let format_line = |(name, value): (&str, &str)| {
         format!("{time} http2: decoded hpack field header field {name:?} = {value:?}\n")
     };
     pseudo_headers
         .into_iter()
         .chain(headers)
-        .map(line)
+        .map(format_line)
         .collect()
 }
 
@@ -85,18 +86,18 @@ mod tests {
     fn headers_use_go_format_without_secrets() {
         let request = Request::post("http://localhost:20000/etcdserverpb.KV/Put")
             .header("te", "trailers")
-            .header("token", "letters.7");
+            .header("token", "secret");
         let text = format_headers(&request.body(()).unwrap(), "2026/11/25 12:00:00");
         let prefix = "2026/11/25 12:00:00 http2: decoded hpack field header field ";
         let expected: String = [
-            ":method\" = \"POST",
-            ":scheme\" = \"http",
-            ":path\" = \"/etcdserverpb.KV/Put",
-            ":authority\" = \"localhost:20000",
-            "te\" = \"trailers",
-            "token\" = \"...",
+            r#"":method" = "POST""#,
+            r#"":scheme" = "http""#,
+            r#"":path" = "/etcdserverpb.KV/Put""#,
+            r#"":authority" = "localhost:20000""#,
+            r#""te" = "trailers""#,
+            r#""token" = "...""#,
         ]
-        .map(|line| format!("{prefix}\"{line}\"\n"))
+        .map(|line| format!("{prefix}{line}\n"))
         .concat();
         assert_eq!(text, expected);
     }

@@ -1,7 +1,7 @@
 //! The listeners of a server.
 //!
-//! Owns: sockets and the accept loop: HTTP/1.1 and HTTP/2 on one port, over TCP or a unix socket, plain or with TLS.
-//! hyper serves HTTP/1.1, and the crate `http2` the other. Also the endpoints that describe the process itself.
+//! Owns: sockets, the accept loop, and the endpoints that describe the process itself. One port serves HTTP/1.1
+//! (through hyper) and HTTP/2 (through the crate `http2`), over TCP or a unix socket, plain or with TLS.
 //!
 //! Must never know: the store behind its routes.
 //!
@@ -45,7 +45,7 @@ use tracing::{debug, warn};
 use self::{
     clients::ClientRegistration,
     service::{Peer, Service},
-    socket::Plain,
+    socket::RawSocket,
 };
 pub use self::{
     options::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Options, PingRule},
@@ -57,13 +57,13 @@ pub use self::{
 pub const CLIENT: &str = "client";
 /// The name of peer listeners.
 pub const PEER: &str = "peer";
-/// Maximum number of connections of one kind. Further ones wait to be accepted.
+/// Maximum number of connections for each kind of listener: client, peer, or metrics. Further ones wait to be accepted.
 const MAX_CONNECTIONS: usize = 20_000;
 /// The first byte of a TLS connection: the record type of a handshake. No HTTP request begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
-/// Timeout for the headers of an HTTP/1 request. It fires after one to two of these periods. It also limits the wait
-/// for the first byte on a port that accepts both plain and TLS connections. Idle connections stay open, as in etcd,
-/// because clients keep them for later requests.
+/// Timeout for the headers of an HTTP/1 request. It is checked once per period, so it may take twice as long to fire.
+/// It also limits the wait for the first byte on a port that accepts both plain and TLS connections. Idle connections
+/// stay open, as in etcd, because clients keep them for later requests.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long open requests may continue during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -73,42 +73,42 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Connection limits for clients, for peers, and for metrics and health. Each kind has its own share of file
 /// descriptors, so clients cannot lock out peers or probes.
 static CONNECTION_LIMITS: LazyLock<ConnectionLimits> = LazyLock::new(|| {
-    let eighth = files::for_connections() / 8;
-    let limit = |files: usize| Arc::new(Semaphore::new(files.clamp(1, MAX_CONNECTIONS)));
+    let eighth_of_descriptors = files::descriptors_for_connections() / 8;
+    let semaphore = |files: usize| Arc::new(Semaphore::new(files.clamp(1, MAX_CONNECTIONS)));
     ConnectionLimits {
-        clients: limit(6 * eighth),
-        peers: limit(eighth),
-        others: limit(eighth),
+        clients: semaphore(6 * eighth_of_descriptors),
+        peers: semaphore(eighth_of_descriptors),
+        metrics_and_health: semaphore(eighth_of_descriptors),
     }
 });
 
 struct ConnectionLimits {
     clients: Arc<Semaphore>,
     peers: Arc<Semaphore>,
-    others: Arc<Semaphore>,
+    metrics_and_health: Arc<Semaphore>,
 }
 
 /// Open client connections, without and with TLS. During a TLS migration, this shows whether clients still use the old
 /// mode.
 static CLIENT_CONNECTIONS: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
 
-/// How many connections clients have open, with TLS or without.
-pub fn count_clients(secured: bool) -> u64 {
-    CLIENT_CONNECTIONS[usize::from(secured)].load(Relaxed)
+/// The number of open client connections that use TLS, or with `uses_tls` false of those that do not.
+pub fn count_clients(uses_tls: bool) -> u64 {
+    CLIENT_CONNECTIONS[usize::from(uses_tls)].load(Relaxed)
 }
 
 /// Counts a connection in [`CLIENT_CONNECTIONS`] until it is dropped.
-struct ConnectionGuard(&'static AtomicU64);
+struct ClientConnectionCount(&'static AtomicU64);
 
-impl ConnectionGuard {
-    fn new(secured: bool) -> Self {
-        let count = &CLIENT_CONNECTIONS[usize::from(secured)];
+impl ClientConnectionCount {
+    fn new(uses_tls: bool) -> Self {
+        let count = &CLIENT_CONNECTIONS[usize::from(uses_tls)];
         count.fetch_add(1, Relaxed);
         Self(count)
     }
 }
 
-impl Drop for ConnectionGuard {
+impl Drop for ClientConnectionCount {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Relaxed);
     }
@@ -126,36 +126,36 @@ pub enum TlsMode {
 }
 
 /// The stream below HTTP. The TLS variant is boxed, so that plain connections stay small.
-type Stream = Either<Plain, Box<TlsStream<Plain>>>;
+type Stream = Either<RawSocket, Box<TlsStream<RawSocket>>>;
 
-/// Serves routes on a bound socket until `stop` turns true, then drains open requests briefly. `name` is the kind of
-/// listener.
+/// Serves routes on a bound socket until `stop` turns true, then drains open requests briefly. `kind` is [`CLIENT`],
+/// [`PEER`], or any other label for a port that serves metrics or health.
 pub async fn serve(
-    bound: BoundSockets,
-    name: &'static str,
+    sockets: BoundSockets,
+    kind: &'static str,
     tls_mode: TlsMode,
     routes: impl Into<Routes>,
     options: Options,
     mut stop: watch::Receiver<bool>,
 ) {
     let listener = Arc::new(Listener {
-        name,
+        kind,
         tls_mode,
         routes: routes.into(),
         options,
         stop: stop.clone(),
     });
-    let limit = match name {
+    let limit = match kind {
         CLIENT => &CONNECTION_LIMITS.clients,
         PEER => &CONNECTION_LIMITS.peers,
-        _ => &CONNECTION_LIMITS.others,
+        _ => &CONNECTION_LIMITS.metrics_and_health,
     };
 
     let connections = TaskTracker::new();
     while let Ok(permit) = Arc::clone(limit).acquire_owned().await {
         tokio::select! {
             () = wait_for_stop(&mut stop) => break,
-            accepted = socket::accept(&bound, options.write_timeout) => match accepted {
+            accepted = socket::accept(&sockets, options.write_timeout) => match accepted {
                 Ok((stream, remote)) => listener.spawn(&connections, stream, remote, permit),
                 Err(error) => {
                     warn!(%error, "could not accept a connection");
@@ -165,7 +165,7 @@ pub async fn serve(
         }
     }
 
-    drop(bound);
+    drop(sockets);
     connections.close();
     // Endless streams, such as watches, are cut off after this timeout.
     let _ = timeout(DRAIN_TIMEOUT, connections.wait()).await;
@@ -173,7 +173,7 @@ pub async fn serve(
 
 /// What the connections of one listener share.
 struct Listener {
-    name: &'static str,
+    kind: &'static str,
     tls_mode: TlsMode,
     routes: Routes,
     options: Options,
@@ -181,71 +181,76 @@ struct Listener {
 }
 
 impl Listener {
+    /// Serves an accepted connection in a new task, which holds `permit` until the connection ends.
     fn spawn(
         self: &Arc<Self>,
         connections: &TaskTracker,
-        stream: Plain,
+        stream: RawSocket,
         remote: Option<SocketAddr>,
         permit: OwnedSemaphorePermit,
     ) {
-        let local = self
-            .options
-            .names_local
-            .then(|| socket::local_address(&stream));
-        let service = Service::new(&self.routes, Peer::plain(remote, local.flatten()));
+        let local = if self.options.records_local_address {
+            socket::local_address(&stream)
+        } else {
+            None
+        };
+        let service = Service::new(&self.routes, Peer::plain(remote, local));
         let listener = Arc::clone(self);
-        let client = service.client.clone();
+        let budget_account = service.budget_account.clone();
         let task = connections.spawn(async move {
             listener.serve(stream, service).await;
             drop(permit);
         });
-        if let Some(client) = client {
-            client.set_task(task.abort_handle());
+        // The memory budget disconnects a client by aborting this task.
+        if let Some(budget_account) = budget_account {
+            budget_account.set_task(task.abort_handle());
         }
     }
 
-    async fn serve(&self, stream: Plain, mut service: Service) {
+    async fn serve(&self, stream: RawSocket, mut service: Service) {
         let mut stop = self.stop.clone();
         let opened = tokio::select! {
             biased;
-            // Boxed, so that the state of a handshake does not stay with the connection.
-            opened = Box::pin(self.open(stream, &mut service.peer)) => opened,
+            // Box the future, so that the handshake's state is freed afterwards instead of enlarging the task.
+            opened = Box::pin(self.negotiate(stream, &mut service.remote_end)) => opened,
             () = wait_for_stop(&mut stop) => None,
         };
-        let Some((stream, opening)) = opened else {
+        let Some((stream, first_bytes)) = opened else {
             return;
         };
 
-        let secured = service.peer.secured;
-        let _counted = (self.name == CLIENT).then(|| ConnectionGuard::new(secured));
+        let uses_tls = service.remote_end.secured;
+        let _counted_until_closed =
+            (self.kind == CLIENT).then(|| ClientConnectionCount::new(uses_tls));
+        // While a TLS client with a certificate is connected, `clients::router` lists it with its name and CA.
         let _registration = match &stream {
-            Either::Right(stream) if self.name == CLIENT => Acceptor::name_and_ca_of(stream)
-                .map(|names| ClientRegistration::new(names, service.peer.remote)),
+            Either::Right(stream) if self.kind == CLIENT => Acceptor::name_and_ca_of(stream)
+                .map(|names| ClientRegistration::new(names, service.remote_end.remote)),
             _ => None,
         };
 
-        let ended = if opening == PREFACE {
-            // In a task of its own: the connection's task would lock the channel each time that it is polled.
-            let stop =
+        let result = if first_bytes == PREFACE {
+            // Wait for the stop signal in a separate task. Polling it here would take a lock shared by all.
+            let stop_waiter =
                 AbortOnDropHandle::new(tokio::spawn(async move { wait_for_stop(&mut stop).await }));
-            let stop = async { _ = stop.await };
-            http2::serve(stream, service, self.options.for_http2(secured), stop).await
+            let stopped = async { _ = stop_waiter.await };
+            http2::serve(stream, service, self.options.for_http2(uses_tls), stopped).await
         } else {
             Box::pin(http1::serve(
                 stream,
-                opening,
+                first_bytes,
                 service,
                 wait_for_stop(&mut stop),
             ))
             .await
         };
-        if let Err(error) = ended {
+        if let Err(error) = result {
             debug!(%error, "a connection ended");
         }
     }
 
     /// Does the TLS handshake, if there is one, and reads until the HTTP version is known.
-    async fn open(&self, stream: Plain, peer: &mut Peer) -> Option<(Stream, Bytes)> {
+    async fn negotiate(&self, stream: RawSocket, remote_end: &mut Peer) -> Option<(Stream, Bytes)> {
         let acceptor = match &self.tls_mode {
             TlsMode::Plain => None,
             TlsMode::Tls(acceptor) => Some(acceptor),
@@ -254,33 +259,35 @@ impl Listener {
         let mut stream = match acceptor {
             None => Either::Left(stream),
             Some(acceptor) => {
-                let accepted = acceptor.accept(stream, peer.remote.map(|remote| remote.ip()));
-                let log = |rejected| log_rejected(self.name, peer.remote, &rejected);
-                let stream = accepted.await.map_err(log).ok()?;
-                peer.secured = true;
-                peer.user = acceptor
+                let accepted = acceptor.accept(stream, remote_end.remote.map(|remote| remote.ip()));
+                let log_rejection =
+                    |rejected| log_rejected(self.kind, remote_end.remote, &rejected);
+                let stream = accepted.await.map_err(log_rejection).ok()?;
+                remote_end.secured = true;
+                remote_end.user = acceptor
                     .user_of(&stream)
                     .map(|user| CommonName(user.into()));
                 Either::Right(Box::new(stream))
             }
         };
 
-        match read_opening(&mut stream).await {
-            Ok(opening) => Some((stream, opening)),
+        match read_first_bytes(&mut stream).await {
+            Ok(first_bytes) => Some((stream, first_bytes)),
             Err(error) => {
-                debug!(%error, ?peer, "a connection closed before its HTTP version was known");
+                debug!(%error, peer = ?remote_end, "a connection closed before its HTTP version was known");
                 None
             }
         }
     }
 }
 
-/// Reads until it is clear whether the client uses HTTP/2.
-async fn read_opening(stream: &mut Stream) -> std::io::Result<Bytes> {
-    let mut opening = [0; PREFACE.len()];
+/// Reads until the input either is the whole HTTP/2 preface or differs from it. Returns the bytes that were read.
+async fn read_first_bytes(stream: &mut Stream) -> std::io::Result<Bytes> {
+    let mut first_bytes = [0; PREFACE.len()];
     let mut length = 0;
-    while length < opening.len() && opening[..length] == PREFACE[..length] {
-        let read = stream.read(&mut opening[length..]);
+    while length < first_bytes.len() && first_bytes[..length] == PREFACE[..length] {
+        let read = stream.read(&mut first_bytes[length..]);
+        // Clients may open connections for later use, so the first byte has no timeout. The following ones have.
         let count = match length {
             0 => read.await?,
             _ => timeout(HEADER_TIMEOUT, read).await??,
@@ -290,7 +297,7 @@ async fn read_opening(stream: &mut Stream) -> std::io::Result<Bytes> {
         }
         length += count;
     }
-    Ok(Bytes::copy_from_slice(&opening[..length]))
+    Ok(Bytes::copy_from_slice(&first_bytes[..length]))
 }
 
 /// Waits until the server is stopped or the sender is dropped.
@@ -298,13 +305,14 @@ async fn wait_for_stop(stop: &mut watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
-/// Whether a connection begins with a TLS handshake, on a port that accepts both. Unix sockets never accept both.
-async fn begins_with_tls(stream: &Plain) -> bool {
-    let Either::Left(stream) = stream else {
+/// Whether a connection begins with a TLS handshake, on a port that accepts both. A unix socket is not inspected, and
+/// counts as TLS.
+async fn begins_with_tls(stream: &RawSocket) -> bool {
+    let Either::Left(tcp_stream) = stream else {
         return true;
     };
     let mut first = [0];
-    let peeked = timeout(HEADER_TIMEOUT, stream.peek(&mut first)).await;
+    let peeked = timeout(HEADER_TIMEOUT, tcp_stream.peek(&mut first)).await;
     matches!(peeked, Ok(Ok(1..))) && first[0] == TLS_HANDSHAKE
 }
 
@@ -341,39 +349,40 @@ mod tests {
 
     use super::*;
 
-    /// More than the buffers of both sides.
+    /// A chunk size that exceeds the socket buffers of both client and server.
     const CHUNK_BYTES: usize = 1 << 20;
 
     #[tokio::test]
     async fn write_timeout_disconnects_stalled_client() {
         let options = Options {
             max_concurrent_streams: 10,
-            keepalive_interval: Duration::from_secs(7200),
-            keepalive_timeout: Duration::from_secs(20),
+            keepalive_interval: KEEPALIVE_INTERVAL,
+            keepalive_timeout: KEEPALIVE_TIMEOUT,
             reuse_port: false,
-            names_local: false,
+            records_local_address: false,
             write_timeout: Some(Duration::from_secs(1)),
             pings: None,
         };
-        let bound = bind(&"http://127.0.0.1:0".parse().unwrap(), options).unwrap();
-        let BoundSockets::Tcp(listener) = &bound else {
+        let sockets = bind(&"http://127.0.0.1:0".parse().unwrap(), options).unwrap();
+        let BoundSockets::Tcp(listener) = &sockets else {
             panic!("no port")
         };
         let address = listener.local_addr().unwrap();
 
-        // The channel closes when the connection drops the body.
+        // The route and each response body hold a sender. The channel closes when all of them are dropped.
         let (body_alive, mut body_dropped) = mpsc::channel::<()>(1);
-        let endless = move || {
+        let endless_response = move || {
             let body_alive = body_alive.clone();
             let chunks = tokio_stream::iter(std::iter::repeat_with(move || {
+                // Move the sender into the body's stream.
                 let _held = &body_alive;
                 Ok::<_, Infallible>(Bytes::from(vec![0; CHUNK_BYTES]))
             }));
             async move { Body::from_stream(chunks) }
         };
-        let router = Router::new().route("/", get(endless));
+        let router = Router::new().route("/", get(endless_response));
         let (stop, stopped) = watch::channel(false);
-        let server = serve(bound, "test", TlsMode::Plain, router, options, stopped);
+        let server = serve(sockets, "test", TlsMode::Plain, router, options, stopped);
         let server = tokio::spawn(server);
 
         // The client reads one byte of an endless response, and no more.
@@ -382,10 +391,10 @@ mod tests {
             .write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n")
             .await
             .unwrap();
-        let mut first = [0; 1];
-        client.read_exact(&mut first).await.unwrap();
+        let mut first_byte = [0; 1];
+        client.read_exact(&mut first_byte).await.unwrap();
 
-        // The route itself holds one sender; the body's goes with the connection.
+        // Stopping the server drops the route's sender. The body's is dropped when the write timeout closes the socket.
         stop.send(true).unwrap();
         server.await.unwrap();
         let body_dropped = timeout(Duration::from_secs(60), body_dropped.recv()).await;

@@ -14,9 +14,9 @@ use process::{
     profile::{cpu, heap},
 };
 
-const NO_SNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
+const CONTENT_TYPE_OPTIONS: HeaderName = HeaderName::from_static("x-content-type-options");
 
-/// The endpoints.
+/// The routes below `/debug/pprof`.
 pub fn router() -> Router {
     let heap_route = |kind| any(move |query: RawQuery| heap_profile(kind, query));
     Router::new()
@@ -47,17 +47,20 @@ async fn cmdline() -> Response {
         .map(|argument| argument.to_string_lossy().into_owned())
         .collect();
     let content_type = "text/plain; charset=utf-8";
-    let headers = [(header::CONTENT_TYPE, content_type), (NO_SNIFF, "nosniff")];
+    let headers = [
+        (header::CONTENT_TYPE, content_type),
+        (CONTENT_TYPE_OPTIONS, "nosniff"),
+    ];
     (headers, arguments.join("\0")).into_response()
 }
 
 async fn unknown_profile() -> Response {
-    pprof_error(StatusCode::NOT_FOUND, "Unknown profile".to_owned())
+    error_for_pprof_tool(StatusCode::NOT_FOUND, "Unknown profile".to_owned())
 }
 
-async fn cpu_profile(query: RawQuery) -> Response {
-    let query = query.0.unwrap_or_default();
-    match cpu::take(parameter(&query, "seconds")).await {
+async fn cpu_profile(RawQuery(query): RawQuery) -> Response {
+    let query = query.unwrap_or_default();
+    match cpu::take(query_parameter(&query, "seconds")).await {
         Ok(profile) => attachment("profile", profile),
         Err(error) => {
             let text = format!("Could not enable CPU profiling: {}", format_error(&error));
@@ -66,13 +69,14 @@ async fn cpu_profile(query: RawQuery) -> Response {
     }
 }
 
-async fn heap_profile(kind: heap::Kind, query: RawQuery) -> Response {
-    let query = query.0.unwrap_or_default();
-    let is_set = |name| parameter(&query, name).is_some_and(|value| value != "0");
+async fn heap_profile(kind: heap::Kind, RawQuery(query): RawQuery) -> Response {
+    let query = query.unwrap_or_default();
+    let is_set = |name| query_parameter(&query, name).is_some_and(|value| value != "0");
+    // Go serves a delta profile for `seconds` and a text profile for `debug`. Cairn supports neither.
     if is_set("seconds") || is_set("debug") {
         let text = "this server has no profile of a time span and none as text: leave out \
                     ?seconds= and ?debug=, and let `go tool pprof -base` compare two profiles";
-        return pprof_error(StatusCode::BAD_REQUEST, text.to_owned());
+        return error_for_pprof_tool(StatusCode::BAD_REQUEST, text.to_owned());
     }
     match heap::take(kind).await {
         Ok(profile) => attachment(kind.name(), profile),
@@ -84,18 +88,20 @@ async fn heap_profile(kind: heap::Kind, query: RawQuery) -> Response {
 }
 
 /// The first value of a parameter.
-fn parameter<'a>(query: &'a str, name: &str) -> Option<&'a str> {
+fn query_parameter<'a>(query: &'a str, name: &str) -> Option<&'a str> {
     let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
     pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
 }
 
-fn pprof_error(status: StatusCode, text: String) -> Response {
+/// An error response with the header `x-go-pprof`, which makes `go tool pprof` show the text.
+fn error_for_pprof_tool(status: StatusCode, text: String) -> Response {
     let mut response = error_response(status, text);
     let name = HeaderName::from_static("x-go-pprof");
     response.headers_mut().insert(name, 1.into());
     response
 }
 
+/// A response that offers `profile` as a file download.
 fn attachment(name: &str, profile: Vec<u8>) -> Response {
     let headers = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
@@ -103,7 +109,7 @@ fn attachment(name: &str, profile: Vec<u8>) -> Response {
             header::CONTENT_DISPOSITION,
             format!("attachment; filename=\"{name}\""),
         ),
-        (NO_SNIFF, "nosniff".to_owned()),
+        (CONTENT_TYPE_OPTIONS, "nosniff".to_owned()),
     ];
     (headers, profile).into_response()
 }

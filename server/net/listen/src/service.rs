@@ -7,8 +7,8 @@ use axum::{Router, body::Body};
 use budget::{Budget, Client, UnreadResponse};
 use bytes::Bytes;
 use http::{Extensions, Request, Response};
-use http2::{Head, HotCall, Receipt, RequestBody};
-use spans::Local;
+use http2::{Head, HotCall, RequestBody, Reservation};
+use spans::LocalAddress;
 use tower::ServiceExt;
 
 /// What a listener serves.
@@ -16,9 +16,9 @@ use tower::ServiceExt;
 pub struct Routes {
     /// Answers every request that is not a hot call.
     pub router: Router,
-    /// The calls that bypass the router.
+    /// Answers hot calls: small unary gRPC calls that bypass the router.
     pub hot: Option<Arc<dyn HotCalls>>,
-    /// What counts large responses until they are read.
+    /// The memory budget, which counts large responses until the client has read them.
     pub budget: Option<Budget>,
 }
 
@@ -32,21 +32,22 @@ impl From<Router> for Routes {
     }
 }
 
-/// The routes, for one connection.
+/// The [`Routes`] of a listener, bound to one connection.
 pub(super) struct Service {
     router: Router,
     hot: Option<Arc<dyn HotCalls>>,
-    pub client: Option<Arc<Client>>,
-    pub peer: Peer,
+    /// This connection's account in the memory budget.
+    pub budget_account: Option<Arc<Client>>,
+    pub remote_end: Peer,
 }
 
 impl Service {
-    pub fn new(routes: &Routes, peer: Peer) -> Self {
+    pub fn new(routes: &Routes, remote_end: Peer) -> Self {
         Self {
             router: routes.router.clone(),
             hot: routes.hot.clone(),
-            client: routes.budget.as_ref().map(Budget::add_client),
-            peer,
+            budget_account: routes.budget.as_ref().map(Budget::add_client),
+            remote_end,
         }
     }
 
@@ -55,7 +56,7 @@ impl Service {
         &self,
         mut request: Request<Body>,
     ) -> impl Future<Output = Response<Body>> + use<> {
-        self.peer.add_to_extensions(request.extensions_mut());
+        self.remote_end.add_to_extensions(request.extensions_mut());
         let response = self.router.clone().oneshot(request);
         async move {
             let Ok(response) = response.await;
@@ -73,8 +74,8 @@ impl http2::Service for Service {
 
     fn call_hot(&self, head: &Head, body: &Bytes) -> Option<HotCall> {
         let origin = Origin {
-            remote: self.peer.remote.map(Remote),
-            common_name: self.peer.user.as_ref(),
+            remote: self.remote_end.remote.map(Remote),
+            common_name: self.remote_end.user.as_ref(),
         };
         self.hot.as_ref()?.call(head, body, origin)
     }
@@ -86,32 +87,35 @@ impl http2::Service for Service {
         self.route(request.map(Body::new))
     }
 
-    fn count_response(&self, bytes: usize) -> Option<Arc<dyn Receipt>> {
-        let unread = self.client.as_ref()?.count_response(bytes)?;
+    fn count_response(&self, bytes: usize) -> Option<Arc<dyn Reservation>> {
+        let unread = self.budget_account.as_ref()?.count_response(bytes)?;
         Some(Arc::new(CountedResponse(unread)))
     }
 
-    fn count_small_responses(&self, bytes: usize) -> usize {
-        let client = self.client.as_ref();
-        client.map_or(bytes, |client| client.count_small_responses(bytes))
+    fn report_small_response_bytes(&self, bytes: usize) -> usize {
+        let budget_account = self.budget_account.as_ref();
+        budget_account.map_or(bytes, |budget_account| {
+            budget_account.set_small_response_bytes(bytes)
+        })
     }
 }
 
+/// Reports the progress of an HTTP/2 chunk to the memory budget, which treats sent bytes as read by the client.
 struct CountedResponse(UnreadResponse);
 
-impl Receipt for CountedResponse {
+impl Reservation for CountedResponse {
     fn record_sent(&self, bytes: usize) {
         self.0.record_read(bytes);
     }
 }
 
-/// The other end of a connection.
+/// The remote end of a connection: any client, not only another member.
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
     /// `None` for a unix socket.
     pub remote: Option<SocketAddr>,
-    /// The local address, if spans need it.
-    local: Option<Local>,
+    /// The local address, if tracing spans need it.
+    local: Option<LocalAddress>,
     /// Whether the connection uses TLS.
     pub secured: bool,
     /// The user in the client certificate, if certificates authenticate users.
@@ -119,7 +123,8 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    pub fn plain(remote: Option<SocketAddr>, local: Option<Local>) -> Self {
+    /// A remote end without TLS. The listener sets `secured` and `user` after a handshake.
+    pub fn plain(remote: Option<SocketAddr>, local: Option<LocalAddress>) -> Self {
         Self {
             remote,
             local,
@@ -128,6 +133,7 @@ impl Peer {
         }
     }
 
+    /// Attaches the connection's details to a request, where handlers read them.
     fn add_to_extensions(&self, extensions: &mut Extensions) {
         if let Some(remote) = self.remote {
             extensions.insert(Remote(remote));

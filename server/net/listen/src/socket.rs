@@ -8,19 +8,19 @@ use std::{
 use anyhow::{Context, bail};
 use config::Url;
 use rustix::io::Errno;
-use spans::Local;
+use spans::LocalAddress;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::either::Either;
 
 use super::Options;
 
 /// Idle time and interval of TCP keepalive probes, as in etcd.
-const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
+const TCP_KEEPALIVE_PERIOD: Duration = Duration::from_secs(30);
 /// The listen backlog.
 const BACKLOG: i32 = 1024;
 
-/// An accepted socket.
-pub(super) type Plain = Either<TcpStream, UnixStream>;
+/// An accepted TCP or unix socket, without TLS.
+pub(super) type RawSocket = Either<TcpStream, UnixStream>;
 
 /// Sockets that are bound and do not accept yet.
 pub enum BoundSockets {
@@ -62,24 +62,26 @@ pub fn bind(url: &Url, options: Options) -> anyhow::Result<BoundSockets> {
 /// IPv6, `0.0.0.0` listens on IPv4 only.
 pub fn bind_tcp(mut address: SocketAddr, reuse_port: bool) -> std::io::Result<TcpListener> {
     if let ip @ IpAddr::V4(_) = address.ip().to_canonical() {
-        // It may be an IPv4-mapped IPv6 address.
+        // Bind an IPv4-mapped IPv6 address as plain IPv4.
         address.set_ip(ip);
     }
     if address.ip().is_unspecified() {
         let dual_stack = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
-        let bound = bind_one(dual_stack, reuse_port);
+        let bound = bind_exact_address(dual_stack, reuse_port);
         let lacks_ipv6 = |error: &std::io::Error| {
             let code = error.raw_os_error().map(Errno::from_raw_os_error);
             matches!(code, Some(Errno::AFNOSUPPORT | Errno::ADDRNOTAVAIL))
         };
-        if address.is_ipv6() || !bound.as_ref().is_err_and(lacks_ipv6) {
+        // Only `0.0.0.0` on a machine without IPv6 falls back to an IPv4 socket.
+        let needs_ipv4_socket = address.is_ipv4() && bound.as_ref().is_err_and(lacks_ipv6);
+        if !needs_ipv4_socket {
             return bound;
         }
     }
-    bind_one(address, reuse_port)
+    bind_exact_address(address, reuse_port)
 }
 
-fn bind_one(address: SocketAddr, reuse_port: bool) -> std::io::Result<TcpListener> {
+fn bind_exact_address(address: SocketAddr, reuse_port: bool) -> std::io::Result<TcpListener> {
     use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
     let socket = Socket::new(
         Domain::for_address(address),
@@ -87,48 +89,53 @@ fn bind_one(address: SocketAddr, reuse_port: bool) -> std::io::Result<TcpListene
         Some(Protocol::TCP),
     )?;
     if address.is_ipv6() {
+        // Only the wildcard address `[::]` also accepts IPv4.
         socket.set_only_v6(!address.ip().is_unspecified())?;
     }
     socket.set_reuse_address(true)?;
     if reuse_port {
         socket.set_reuse_port(true)?;
     }
-    // Accepted connections inherit this from the listener.
-    let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE);
-    socket.set_tcp_keepalive(&keepalive.with_interval(TCP_KEEPALIVE))?;
+    // Accepted connections inherit the keepalive settings from the listener.
+    let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE_PERIOD);
+    socket.set_tcp_keepalive(&keepalive.with_interval(TCP_KEEPALIVE_PERIOD))?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     TcpListener::from_std(socket.into())
 }
 
+/// Accepts a connection, and returns it with the remote address. A unix socket has no remote address.
 pub(super) async fn accept(
     listener: &BoundSockets,
     write_timeout: Option<Duration>,
-) -> std::io::Result<(Plain, Option<SocketAddr>)> {
+) -> std::io::Result<(RawSocket, Option<SocketAddr>)> {
     match listener {
         BoundSockets::Tcp(listener) => {
             let (stream, remote) = listener.accept().await?;
             stream.set_nodelay(true)?;
             if write_timeout.is_some() {
-                // The kernel enforces it, even while the other side's receive window is closed.
+                // TCP_USER_TIMEOUT also covers a closed receive window, so it disconnects a client that stops reading.
                 socket2::SockRef::from(&stream).set_tcp_user_timeout(write_timeout)?;
             }
             // A dual-stack listener reports IPv4 clients as IPv4-mapped IPv6 addresses.
             let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
             Ok((Either::Left(stream), Some(remote)))
         }
-        BoundSockets::Unix(listener) => Ok((Either::Right(listener.accept().await?.0), None)),
+        BoundSockets::Unix(listener) => {
+            let (stream, _) = listener.accept().await?;
+            Ok((Either::Right(stream), None))
+        }
     }
 }
 
 /// The local address of a connection.
-pub(super) fn local_address(stream: &Plain) -> Option<Local> {
+pub(super) fn local_address(stream: &RawSocket) -> Option<LocalAddress> {
     match stream {
-        Either::Left(stream) => stream.local_addr().ok().map(Local::from),
+        Either::Left(stream) => stream.local_addr().ok().map(LocalAddress::from),
         Either::Right(stream) => {
             let address = stream.local_addr().ok()?;
-            address.as_pathname().map(Local::from)
+            address.as_pathname().map(LocalAddress::from)
         }
     }
 }

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use address::{Url, name_host, request_uri};
+use address::{Url, request_uri, set_host_header};
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Full, Limited, combinators::UnsyncBoxBody};
@@ -30,13 +30,15 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a response that is read.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 
-/// The header with the cluster's ID.
-pub(crate) const CLUSTER_ID: &str = "x-etcd-cluster-id";
+/// The body of a request that has none.
+const NO_BODY: Vec<u8> = Vec::new();
+
+pub(crate) const CLUSTER_ID_HEADER: &str = "x-etcd-cluster-id";
 /// The header with the format of engine files. In a probe response it is the format that a member accepts; in a
 /// snapshot it is the format of the body. etcd and earlier versions of Cairn ignore it and do not send it.
-pub(crate) const ENGINE_FORMAT: &str = "cairn-engine-format";
+pub(crate) const ENGINE_FORMAT_HEADER: &str = "cairn-engine-format";
 
-/// What is sent with a request: a few bytes, or a snapshot as it is made.
+/// The body of a request: a few bytes in memory, or a snapshot that is streamed while it is produced.
 pub(crate) type RequestBody = UnsyncBoxBody<Bytes, std::io::Error>;
 
 /// A body that is already in memory.
@@ -60,15 +62,20 @@ pub(crate) fn build_uri(url: &str, path: &str) -> Result<Uri, String> {
 pub struct Probe {
     /// The round-trip time.
     pub took: Duration,
-    /// Its wall clock, as RFC 3339 writes it.
+    /// The member's wall clock, in RFC 3339 format.
     pub now: String,
-    /// Format of the engine files that it takes as a snapshot; `None` for an etcd and earlier versions of Cairn.
+    /// The format of engine files that the member accepts as a snapshot; `None` for etcd and earlier versions of Cairn.
     pub engine_format: Option<u32>,
 }
 
-/// The format of engine files that a message between members names.
+/// Reads the engine format from the headers of a probe response or a snapshot request.
 pub(crate) fn engine_format(headers: &http::HeaderMap) -> Option<u32> {
-    headers.get(ENGINE_FORMAT)?.to_str().ok()?.parse().ok()
+    headers
+        .get(ENGINE_FORMAT_HEADER)?
+        .to_str()
+        .ok()?
+        .parse()
+        .ok()
 }
 
 /// Makes calls to other members.
@@ -79,16 +86,17 @@ pub struct Client {
 
 impl Client {
     /// A client whose calls to `https` URLs are secured by `tls`. A connection is closed when the other side accepts no
-    /// data for `write_timeout`. Connections use the source address `local`, if one is given.
-    pub fn new(tls: Arc<Tls>, write_timeout: Duration, local: Option<IpAddr>) -> Self {
-        // etcd closes idle peer connections after five seconds. With a shorter time here, a closing connection is never
-        // reused.
+    /// data for `write_timeout`. Connections use the source address `source_address`, if one is given.
+    pub fn new(tls: Arc<Tls>, write_timeout: Duration, source_address: Option<IpAddr>) -> Self {
+        // etcd closes idle peer connections after five seconds. The pool drops them earlier, so that it never reuses a
+        // connection that etcd is closing.
         let http = HttpClient::builder(TokioExecutor::new())
             .pool_idle_timeout(Duration::from_secs(3))
-            .build(Connector::new(tls, write_timeout, local));
+            .build(Connector::new(tls, write_timeout, source_address));
         Self { http }
     }
 
+    /// Sends a request, and waits up to `CALL_TIMEOUT` for the response headers.
     pub(crate) async fn send(
         &self,
         request: Request<RequestBody>,
@@ -98,14 +106,15 @@ impl Client {
             .map_err(|_| "no answer in time".to_owned())?
     }
 
-    /// The same without a timeout: the caller must limit it.
+    /// Sends a request and waits for the response headers. The caller must apply its own timeout.
     pub(crate) async fn send_without_timeout(
         &self,
         mut request: Request<RequestBody>,
     ) -> Result<Response<Incoming>, String> {
         let uri = request.uri().clone();
-        name_host(&uri, request.headers_mut());
+        set_host_header(&uri, request.headers_mut());
         self.http.request(request).await.map_err(|error| {
+            // hyper's own text is generic, so append the whole chain of causes.
             let mut text = error.to_string();
             let mut source = std::error::Error::source(&error);
             while let Some(cause) = source {
@@ -116,6 +125,7 @@ impl Client {
         })
     }
 
+    /// Sends one request and reads its whole response, with timeouts. Returns the status, headers and body.
     async fn call(
         &self,
         method: Method,
@@ -126,7 +136,7 @@ impl Client {
         self.call_with_token(method, url, path, body, None).await
     }
 
-    /// The same on behalf of a client, with the token that it sent to this member.
+    /// Like `call`, and forwards the authentication `token` of the user on whose behalf it is made, if there is one.
     async fn call_with_token(
         &self,
         method: Method,
@@ -145,19 +155,19 @@ impl Client {
         let request = request
             .body(full_body(body))
             .map_err(|error| format!("{url}: {error}"))?;
-        let (head, body) = self.send(request).await?.into_parts();
-        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect();
-        let body = tokio::time::timeout(CALL_TIMEOUT, body)
+        let (head, response_body) = self.send(request).await?.into_parts();
+        let read_body = Limited::new(response_body, MAX_RESPONSE_BYTES).collect();
+        let collected = tokio::time::timeout(CALL_TIMEOUT, read_body)
             .await
             .map_err(|_| format!("{url}: no answer in time"))?
             .map_err(|error| format!("{url}: {error}"))?;
-        Ok((head.status, head.headers, body.to_bytes()))
+        Ok((head.status, head.headers, collected.to_bytes()))
     }
 
-    /// The cluster's ID and its members, as the first of `urls` that answers knows them.
+    /// Fetches the cluster's ID and its members from the first of `urls` that responds.
     ///
     /// # Errors
-    /// Why none answered.
+    /// No URL responded. The text is the error of the last one.
     pub async fn members(&self, urls: &[String]) -> Result<(u64, Vec<Member>), String> {
         let mut last_error = "no peer URL to ask".to_owned();
         for url in urls {
@@ -170,18 +180,18 @@ impl Client {
     }
 
     async fn fetch_members(&self, url: &str) -> Result<(u64, Vec<Member>), String> {
-        let (status, headers, body) = self.call(Method::GET, url, "/members", Vec::new()).await?;
+        let (status, headers, body) = self.call(Method::GET, url, "/members", NO_BODY).await?;
         if status != StatusCode::OK {
             return Err(format!("{url}/members: {status}"));
         }
-        let id = headers
-            .get(CLUSTER_ID)
+        let cluster_id = headers
+            .get(CLUSTER_ID_HEADER)
             .and_then(|id| id.to_str().ok())
             .and_then(|id| u64::from_str_radix(id, 16).ok())
             .ok_or_else(|| format!("{url}/members: no cluster ID in the answer"))?;
         let members =
             serde_json::from_slice(&body).map_err(|error| format!("{url}/members: {error}"))?;
-        Ok((id, members))
+        Ok((cluster_id, members))
     }
 
     /// The server version of the member behind `urls`.
@@ -189,14 +199,15 @@ impl Client {
         self.fetch_version(urls, "etcdserver").await
     }
 
-    /// The cluster's version, as the first of `urls` that knows one says.
+    /// The cluster version, from the first of `urls` that reports one.
     pub async fn cluster_version(&self, urls: &[String]) -> Option<Version> {
         self.fetch_version(urls, "etcdcluster").await
     }
 
+    /// Reads the JSON `field` of `/version` from the first of `urls` that has a valid version there.
     async fn fetch_version(&self, urls: &[String], field: &str) -> Option<Version> {
         for url in urls {
-            let response = self.call(Method::GET, url, "/version", Vec::new());
+            let response = self.call(Method::GET, url, "/version", NO_BODY);
             if let Ok((StatusCode::OK, _, body)) = response.await
                 && let Ok(json) = serde_json::from_slice::<serde_json::Value>(&body)
                 && let Some(version) = json[field].as_str()
@@ -208,17 +219,17 @@ impl Client {
         None
     }
 
-    /// Probes the member behind `urls`.
+    /// Fetches a member's clock and engine format from the first of its `urls` that responds, and times the round trip.
     pub async fn probe(&self, urls: &[String]) -> Option<Probe> {
         for url in urls {
-            let began = Instant::now();
-            let response = self.call(Method::GET, url, "/raft/probing", Vec::new());
+            let started_at = Instant::now();
+            let response = self.call(Method::GET, url, "/raft/probing", NO_BODY);
             if let Ok((StatusCode::OK, headers, body)) = response.await
                 && let Ok(json) = serde_json::from_slice::<serde_json::Value>(&body)
                 && let Some(now) = json["Now"].as_str()
             {
                 return Some(Probe {
-                    took: began.elapsed(),
+                    took: started_at.elapsed(),
                     now: now.to_owned(),
                     engine_format: engine_format(&headers),
                 });
@@ -227,33 +238,33 @@ impl Client {
         None
     }
 
-    /// Asks the leader to promote a learner, for a client with this token; returns all members.
+    /// Asks the leader to promote a learner, on behalf of the client with this token. Returns all members.
     ///
     /// # Errors
-    /// The leader's refusal.
+    /// The leader's error, [`Error::NoLeader`] if no URL responds, or [`Error::Unhealthy`] for an invalid response.
     pub async fn promote(
         &self,
-        urls: &[String],
+        leader_urls: &[String],
         id: u64,
         token: Option<&str>,
     ) -> Result<Vec<Member>, Error> {
-        for url in urls {
+        for url in leader_urls {
             let path = format!("/members/promote/{id}");
-            let call = self.call_with_token(Method::POST, url, &path, Vec::new(), token);
+            let call = self.call_with_token(Method::POST, url, &path, NO_BODY, token);
             let Ok((status, _, body)) = call.await else {
                 continue;
             };
             if status == StatusCode::OK {
                 return serde_json::from_slice(&body).map_err(|_| Error::Unhealthy);
             }
-            // An error is recognized by its text, as etcd's own members do.
+            // The response has only the error's text, so look the error up by that text, as etcd's members do.
             let text = String::from_utf8_lossy(&body).trim().to_owned();
             // One error's text can contain another's, so the longest match wins.
-            let matching = Error::ALL
+            let known_error = Error::ALL
                 .iter()
                 .filter(|error| text.contains(error.text()))
                 .max_by_key(|error| error.text().len());
-            return Err(matching.copied().unwrap_or(Error::Unhealthy));
+            return Err(known_error.copied().unwrap_or(Error::Unhealthy));
         }
         Err(Error::NoLeader)
     }
@@ -261,15 +272,17 @@ impl Client {
     /// Asks the leader to renew a lease; returns its time to live in seconds.
     ///
     /// # Errors
-    /// [`Error::LeaseNotFound`], or that the leader cannot be asked.
-    pub async fn renew_lease(&self, urls: &[String], id: i64) -> Result<i64, Error> {
+    /// [`Error::LeaseNotFound`], [`Error::NoLeader`] if no URL succeeds, or [`Error::Unhealthy`] for a bad response.
+    pub async fn renew_lease(&self, leader_urls: &[String], id: i64) -> Result<i64, Error> {
         let request = LeaseKeepAliveRequest { id }.encode_to_vec();
-        for url in urls {
+        for url in leader_urls {
             let call = self.call(Method::POST, url, "/leases", request.clone());
             match call.await {
                 Ok((StatusCode::OK, _, body)) => {
                     let response = LeaseKeepAliveResponse::decode(body);
-                    return response.map(|r| r.ttl).map_err(|_| Error::Unhealthy);
+                    return response
+                        .map(|response| response.ttl)
+                        .map_err(|_| Error::Unhealthy);
                 }
                 Ok((StatusCode::NOT_FOUND, ..)) => return Err(Error::LeaseNotFound),
                 _ => {}
@@ -281,26 +294,27 @@ impl Client {
     /// Asks the leader for the remaining TTL of a lease.
     ///
     /// # Errors
-    /// [`Error::LeaseNotFound`], or that the leader cannot be reached.
+    /// [`Error::LeaseNotFound`], [`Error::NoLeader`] if no URL succeeds, or [`Error::Unhealthy`] for a bad response.
     pub async fn lease_time_to_live(
         &self,
-        urls: &[String],
+        leader_urls: &[String],
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Error> {
         let request = LeaseInternalRequest {
             lease_time_to_live_request: Some(request),
         };
         let request = request.encode_to_vec();
-        for url in urls {
+        for url in leader_urls {
             let call = self.call(Method::POST, url, "/leases/internal", request.clone());
             match call.await {
                 Ok((StatusCode::OK, _, body)) => {
                     let response = LeaseInternalResponse::decode(body)
                         .ok()
-                        .and_then(|r| r.lease_time_to_live_response);
+                        .and_then(|internal| internal.lease_time_to_live_response);
                     return response.ok_or(Error::Unhealthy);
                 }
                 Ok((StatusCode::NOT_FOUND, ..)) => return Err(Error::LeaseNotFound),
+                // Try the next URL.
                 _ => {}
             }
         }

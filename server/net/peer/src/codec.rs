@@ -1,44 +1,45 @@
-//! The frames of the two streams.
+//! Encodes and decodes the frames of etcd's two peer streams.
 //!
 //! Message stream: eight bytes of length, then the message. Append stream ("msgappv2"): a kind byte, where 0 is a link
-//! heartbeat, 1 is entries that continue the last frame, and 2 is a whole message. We send only whole messages, which
-//! every etcd reads, and read all three kinds.
+//! heartbeat (a keepalive that raft never sees), 1 is entries that continue the last frame, and 2 is a full message.
+//! Cairn sends only full messages, which every etcd reads, and reads all three kinds.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message as _;
 use proto::raftpb::{Entry, Message, MessageType};
 
-/// Longer frames are rejected, as in etcd. In a frame of entries, each counts with its size in memory, since empty
-/// entries take almost nothing on the wire.
+/// Longer frames are rejected, as in etcd. In a frame of entries, each entry also counts with its size in memory,
+/// because an empty entry takes almost no bytes on the wire.
 const MAX_FRAME_BYTES: u64 = 512 << 20;
+// The first byte of a frame on the append stream, which gives its kind.
 const LINK_HEARTBEAT: u8 = 0;
 const ENTRIES: u8 = 1;
 const FULL_MESSAGE: u8 = 2;
-/// Bytes of a length.
-const LENGTH_BYTES: usize = 8;
+/// The size of a big-endian `u64` on the wire: a length, a number of entries or a commit index.
+const U64_BYTES: usize = 8;
 
-/// Which of the two streams.
+/// One of the two streams that a member opens to each other member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stream {
-    /// Everything but appends.
+pub enum StreamKind {
+    /// Carries all messages except appends, so that heartbeats never wait behind large entries.
     Message,
-    /// Appends.
+    /// Carries raft's `MsgApp` messages.
     Append,
 }
 
-impl Stream {
-    /// Both.
+impl StreamKind {
+    /// Both streams.
     pub const BOTH: [Self; 2] = [Self::Message, Self::Append];
 
-    /// Its part of the path.
-    pub fn path(self) -> &'static str {
+    /// The stream's segment in the path `/raft/stream/{segment}/{member ID}`.
+    pub fn path_segment(self) -> &'static str {
         match self {
             Self::Message => "message",
             Self::Append => "msgapp",
         }
     }
 
-    /// What etcd's log calls it.
+    /// The stream's name in etcd's log.
     pub fn name(self) -> &'static str {
         match self {
             Self::Message => "stream Message",
@@ -55,10 +56,10 @@ impl Stream {
         }
     }
 
-    /// A message as a frame.
+    /// Encodes a message as a frame of this stream.
     pub fn encode(self, message: &Message) -> Bytes {
         let length = message.encoded_len();
-        let mut frame = Vec::with_capacity(1 + LENGTH_BYTES + length);
+        let mut frame = Vec::with_capacity(1 + U64_BYTES + length);
         if self == Self::Append {
             frame.put_u8(FULL_MESSAGE);
         }
@@ -67,7 +68,7 @@ impl Stream {
         frame.into()
     }
 
-    /// What keeps an idle stream alive.
+    /// The link heartbeat: the frame that keeps an idle stream alive.
     pub fn heartbeat(self) -> Bytes {
         match self {
             Self::Append => Bytes::from_static(&[LINK_HEARTBEAT]),
@@ -81,19 +82,19 @@ impl Stream {
 
 /// Decodes messages from bytes as they arrive. Its memory is bounded by the longest frame.
 pub struct Decoder {
-    stream: Stream,
-    /// This member and the other one. Frames of entries do not carry them.
+    stream_kind: StreamKind,
+    /// The IDs of this member (`to`) and of the sender (`from`). Frames of entries do not carry them.
     to: u64,
     from: u64,
     buffer: BytesMut,
-    /// The position that the next entries of an append stream continue from.
-    term: u64,
-    index: u64,
+    /// The term and index of the last entry on an append stream. The next frame of entries continues from there.
+    last_term: u64,
+    last_index: u64,
     /// A partly received frame of entries.
-    partial: Option<PartialFrame>,
+    partial_entries: Option<PartialFrame>,
 }
 
-/// A frame of entries that has begun.
+/// A frame of entries of which only a part has arrived.
 #[derive(Default)]
 struct PartialFrame {
     /// Entries that are still to come.
@@ -105,28 +106,28 @@ struct PartialFrame {
 
 impl Decoder {
     /// A decoder of what the member `from` sends to the member `to`.
-    pub fn new(stream: Stream, to: u64, from: u64) -> Self {
+    pub fn new(stream_kind: StreamKind, to: u64, from: u64) -> Self {
         Self {
-            stream,
+            stream_kind,
             to,
             from,
             buffer: BytesMut::new(),
-            term: 0,
-            index: 0,
-            partial: None,
+            last_term: 0,
+            last_index: 0,
+            partial_entries: None,
         }
     }
 
-    /// Adds bytes, and returns all complete messages.
+    /// Adds bytes, and returns all complete raft messages. Link heartbeats only keep the stream alive, and are dropped.
     ///
     /// # Errors
-    /// What is wrong; the stream must be closed.
+    /// A frame is invalid or too long. The caller must close the stream.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<Vec<Message>, String> {
         self.buffer.extend_from_slice(bytes);
         let mut messages = Vec::new();
         while let Some(frame) = self.next_frame()? {
             if let Frame::Message(message) = frame
-                && !is_heartbeat(&message)
+                && !is_link_heartbeat(&message)
             {
                 messages.push(*message);
             }
@@ -134,51 +135,54 @@ impl Decoder {
         Ok(messages)
     }
 
+    /// Takes the next complete frame from the buffer; `None` if more bytes are needed.
     fn next_frame(&mut self) -> Result<Option<Frame>, String> {
-        if self.stream == Stream::Message {
-            let Some(length) = self.length_at(0)? else {
+        if self.stream_kind == StreamKind::Message {
+            let Some(length) = self.length_at_offset(0)? else {
                 return Ok(None);
             };
             return self
-                .take_frame(LENGTH_BYTES, length)
+                .take_frame(U64_BYTES, length)
                 .map(Some)
-                .or_else(wait_if_incomplete);
+                .or_else(none_if_incomplete);
         }
 
-        if self.partial.is_some() {
+        if self.partial_entries.is_some() {
             return self.read_entries();
         }
 
+        // On the append stream, each frame begins with one byte for its kind.
         match self.buffer.first() {
             None => Ok(None),
             Some(&LINK_HEARTBEAT) => {
                 self.buffer.advance(1);
                 Ok(Some(Frame::Heartbeat))
             }
-            Some(&FULL_MESSAGE) => match self.length_at(1)? {
+            Some(&FULL_MESSAGE) => match self.length_at_offset(1)? {
                 Some(length) => self
-                    .take_frame(1 + LENGTH_BYTES, length)
+                    .take_frame(1 + U64_BYTES, length)
                     .map(Some)
-                    .or_else(wait_if_incomplete),
+                    .or_else(none_if_incomplete),
                 None => Ok(None),
             },
             Some(&ENTRIES) => {
-                let Some(mut count) = self.buffer.get(1..1 + LENGTH_BYTES) else {
+                let Some(mut count_bytes) = self.buffer.get(1..1 + U64_BYTES) else {
                     return Ok(None);
                 };
-                self.partial = Some(PartialFrame {
-                    remaining_entries: count.get_u64(),
+                self.partial_entries = Some(PartialFrame {
+                    remaining_entries: count_bytes.get_u64(),
                     ..PartialFrame::default()
                 });
-                self.buffer.advance(1 + LENGTH_BYTES);
+                self.buffer.advance(1 + U64_BYTES);
                 self.read_entries()
             }
             Some(kind) => Err(format!("an append frame of unknown kind {kind}")),
         }
     }
 
-    fn length_at(&self, offset: usize) -> Result<Option<usize>, String> {
-        let Some(mut bytes) = self.buffer.get(offset..offset + LENGTH_BYTES) else {
+    /// Reads the length prefix at `offset` without consuming it; `None` if it has not arrived completely.
+    fn length_at_offset(&self, offset: usize) -> Result<Option<usize>, String> {
+        let Some(mut bytes) = self.buffer.get(offset..offset + U64_BYTES) else {
             return Ok(None);
         };
         match bytes.get_u64() {
@@ -187,6 +191,7 @@ impl Decoder {
         }
     }
 
+    /// Consumes a frame that holds a whole message of `length` bytes after `header_length` bytes of header.
     fn take_frame(&mut self, header_length: usize, length: usize) -> Result<Frame, FrameError> {
         if self.buffer.len() < header_length + length {
             return Err(FrameError::Incomplete);
@@ -195,64 +200,67 @@ impl Decoder {
         let body = self.buffer.split_to(length).freeze();
         let message =
             Message::decode(body).map_err(|error| FrameError::Invalid(error.to_string()))?;
-        if self.stream == Stream::Append {
-            self.term = message.log_term.unwrap_or_default();
-            self.index = message.index.unwrap_or_default();
+        // Remember the position in the log, from which a later frame of entries continues.
+        if self.stream_kind == StreamKind::Append {
+            self.last_term = message.log_term.unwrap_or_default();
+            self.last_index = message.index.unwrap_or_default();
             if let Some(last) = message.entries.last() {
-                self.term = last.term.unwrap_or_default();
-                self.index = last.index.unwrap_or_default();
+                self.last_term = last.term.unwrap_or_default();
+                self.last_index = last.index.unwrap_or_default();
             }
         }
         Ok(Frame::Message(Box::new(message)))
     }
 
-    /// Entries that continue the last frame, then the commit index. Each entry is decoded when it is complete, so a
-    /// frame that arrives in many pieces is parsed only once.
+    /// Continues reading a frame of entries: the entries, and then the commit index. Each entry is decoded when it is
+    /// complete, so a frame that arrives in many pieces is parsed only once.
     fn read_entries(&mut self) -> Result<Option<Frame>, String> {
-        while let Some(partial) = self
-            .partial
+        while let Some(partial_entries) = self
+            .partial_entries
             .as_ref()
-            .filter(|partial| partial.remaining_entries > 0)
+            .filter(|partial_entries| partial_entries.remaining_entries > 0)
         {
-            let Some(length) = self.length_at(0)? else {
+            let Some(length) = self.length_at_offset(0)? else {
                 return Ok(None);
             };
-            let bytes = partial.bytes + (length + size_of::<Entry>()) as u64;
-            if bytes > MAX_FRAME_BYTES {
+            // Count each entry's size in memory too, or a flood of empty entries would never reach the limit.
+            let frame_bytes = partial_entries.bytes + (length + size_of::<Entry>()) as u64;
+            if frame_bytes > MAX_FRAME_BYTES {
                 return Err(format!("a frame of more than {MAX_FRAME_BYTES} bytes"));
             }
-            if self.buffer.len() < LENGTH_BYTES + length {
+            if self.buffer.len() < U64_BYTES + length {
                 return Ok(None);
             }
-            self.buffer.advance(LENGTH_BYTES);
+            self.buffer.advance(U64_BYTES);
             let body = self.buffer.split_to(length).freeze();
             let entry = Entry::decode(body).map_err(|error| error.to_string())?;
-            if let Some(partial) = &mut self.partial {
-                partial.entries.push(entry);
-                partial.bytes = bytes;
-                partial.remaining_entries -= 1;
+            if let Some(partial_entries) = &mut self.partial_entries {
+                partial_entries.entries.push(entry);
+                partial_entries.bytes = frame_bytes;
+                partial_entries.remaining_entries -= 1;
             }
         }
 
-        let Some(mut commit) = self.buffer.get(..LENGTH_BYTES) else {
+        let Some(mut commit_bytes) = self.buffer.get(..U64_BYTES) else {
             return Ok(None);
         };
-        let commit = commit.get_u64();
-        self.buffer.advance(LENGTH_BYTES);
+        let commit = commit_bytes.get_u64();
+        self.buffer.advance(U64_BYTES);
 
+        // The frame omits everything that follows from the stream's state, so rebuild the whole append from that.
         let message = Message {
             r#type: Some(MessageType::MsgApp as i32),
             from: Some(self.from),
             to: Some(self.to),
-            term: Some(self.term),
-            log_term: Some(self.term),
-            index: Some(self.index),
+            term: Some(self.last_term),
+            log_term: Some(self.last_term),
+            index: Some(self.last_index),
             commit: Some(commit),
-            entries: self.partial.take().unwrap_or_default().entries,
+            entries: self.partial_entries.take().unwrap_or_default().entries,
             ..Message::default()
         };
         if let Some(last) = message.entries.last() {
-            self.index = last.index.unwrap_or_default();
+            self.last_index = last.index.unwrap_or_default();
         }
         Ok(Some(Frame::Message(Box::new(message))))
     }
@@ -268,16 +276,16 @@ enum FrameError {
     Invalid(String),
 }
 
-/// An incomplete frame waits; a bad one ends the stream.
-fn wait_if_incomplete(error: FrameError) -> Result<Option<Frame>, String> {
+/// Maps an incomplete frame to "no frame yet", and an invalid one to an error that ends the stream.
+fn none_if_incomplete(error: FrameError) -> Result<Option<Frame>, String> {
     match error {
         FrameError::Incomplete => Ok(None),
         FrameError::Invalid(error) => Err(error),
     }
 }
 
-/// The message stream's link heartbeat: a heartbeat without a sender.
-fn is_heartbeat(message: &Message) -> bool {
+/// Whether this is the message stream's link heartbeat: a heartbeat without sender and receiver.
+fn is_link_heartbeat(message: &Message) -> bool {
     message.r#type == Some(MessageType::MsgHeartbeat as i32)
         && message.from.unwrap_or_default() == 0
         && message.to.unwrap_or_default() == 0
@@ -287,12 +295,16 @@ fn is_heartbeat(message: &Message) -> bool {
 mod tests {
     use super::*;
 
-    /// An append from member 2 to member 1. Each entry is its term and its index.
+    const RECEIVER_ID: u64 = 1;
+    const SENDER_ID: u64 = 2;
+    const TERM: u64 = 3;
+
+    /// An append of `entries` that follow the log position `index`. Each entry is given as (term, index).
     fn append(term: u64, index: u64, entries: &[(u64, u64)], commit: u64) -> Message {
         Message {
             r#type: Some(MessageType::MsgApp as i32),
-            from: Some(2),
-            to: Some(1),
+            from: Some(SENDER_ID),
+            to: Some(RECEIVER_ID),
             term: Some(term),
             log_term: Some(term),
             index: Some(index),
@@ -312,29 +324,38 @@ mod tests {
 
     #[test]
     fn messages_decode_at_any_chunk_size() {
-        for stream in Stream::BOTH {
-            let messages = [append(3, 7, &[(3, 8), (3, 9)], 7), append(3, 9, &[], 9)];
-            let mut bytes = stream.heartbeat().to_vec();
+        for stream_kind in StreamKind::BOTH {
+            // An append of the entries 8 and 9, and an empty one that commits them. Keepalive frames surround both.
+            // The arguments are (term, previous index, entries, commit index).
+            let messages = [
+                append(TERM, 7, &[(TERM, 8), (TERM, 9)], 7),
+                append(TERM, 9, &[], 9),
+            ];
+            let mut bytes = stream_kind.heartbeat().to_vec();
             for message in &messages {
-                bytes.extend(stream.encode(message));
-                bytes.extend(stream.heartbeat());
+                bytes.extend(stream_kind.encode(message));
+                bytes.extend(stream_kind.heartbeat());
             }
-            for piece in [1, 2, 7, 1000] {
-                let mut decoder = Decoder::new(stream, 1, 2);
+            for chunk_size in [1, 2, 7, 1000] {
+                let mut decoder = Decoder::new(stream_kind, RECEIVER_ID, SENDER_ID);
                 let mut decoded = Vec::new();
-                for piece in bytes.chunks(piece) {
-                    decoded.extend(decoder.feed(piece).unwrap());
+                for chunk in bytes.chunks(chunk_size) {
+                    decoded.extend(decoder.feed(chunk).unwrap());
                 }
-                assert_eq!(decoded, messages, "{stream:?} in pieces of {piece}");
+                assert_eq!(
+                    decoded, messages,
+                    "{stream_kind:?} in pieces of {chunk_size}"
+                );
             }
         }
     }
 
     #[test]
     fn entries_frame_continues_previous_frame() {
-        let first = append(3, 7, &[(3, 8)], 7);
-        let second = append(3, 8, &[(3, 9), (3, 10)], 8);
-        let mut bytes = Stream::Append.encode(&first).to_vec();
+        // The first append is sent as a whole message. The second continues at index 8, as a frame of entries.
+        let first = append(TERM, 7, &[(TERM, 8)], 7);
+        let second = append(TERM, 8, &[(TERM, 9), (TERM, 10)], 8);
+        let mut bytes = StreamKind::Append.encode(&first).to_vec();
         bytes.push(ENTRIES);
         // The number of entries, each entry with its length, and the commit index.
         bytes.extend(2u64.to_be_bytes());
@@ -344,11 +365,11 @@ mod tests {
             bytes.extend(entry);
         }
         bytes.extend(8u64.to_be_bytes());
-        for piece in [1, 5, 1000] {
-            let mut decoder = Decoder::new(Stream::Append, 1, 2);
+        for chunk_size in [1, 5, 1000] {
+            let mut decoder = Decoder::new(StreamKind::Append, RECEIVER_ID, SENDER_ID);
             let mut decoded = Vec::new();
-            for piece in bytes.chunks(piece) {
-                decoded.extend(decoder.feed(piece).unwrap());
+            for chunk in bytes.chunks(chunk_size) {
+                decoded.extend(decoder.feed(chunk).unwrap());
             }
             assert_eq!(decoded, [first.clone(), second.clone()]);
         }
@@ -356,38 +377,41 @@ mod tests {
 
     #[test]
     fn link_heartbeat_matches_etcd() {
-        let heartbeat = Stream::Message.heartbeat();
+        let heartbeat = StreamKind::Message.heartbeat();
+        // The length 2, and a message with only its type (field 1) set to MsgHeartbeat (8).
         assert_eq!(&heartbeat[..], b"\0\0\0\0\0\0\0\x02\x08\x08");
-        assert_eq!(&Stream::Append.heartbeat()[..], b"\0");
+        assert_eq!(&StreamKind::Append.heartbeat()[..], b"\0");
     }
 
     #[test]
     fn invalid_frame_ends_stream() {
-        let check = |stream, bytes: &[u8]| {
-            let mut decoder = Decoder::new(stream, 1, 2);
+        let assert_rejected = |stream_kind, bytes: &[u8]| {
+            let mut decoder = Decoder::new(stream_kind, RECEIVER_ID, SENDER_ID);
             assert!(decoder.feed(bytes).is_err(), "{bytes:?}");
         };
         // An unknown kind, a frame that is too long, and two messages that cannot be decoded.
-        check(Stream::Append, b"\x07");
-        check(Stream::Message, b"\xff\xff\xff\xff\xff\xff\xff\xff");
-        check(Stream::Message, b"\0\0\0\0\0\0\0\x02\xff\xff");
-        check(Stream::Append, b"\x02\0\0\0\0\0\0\0\x01\xff");
-        // Entries that are too long, together or alone.
-        let mut long = b"\x01\xff\xff\xff\xff\xff\xff\xff\xff".to_vec();
+        assert_rejected(StreamKind::Append, b"\x07");
+        assert_rejected(StreamKind::Message, b"\xff\xff\xff\xff\xff\xff\xff\xff");
+        assert_rejected(StreamKind::Message, b"\0\0\0\0\0\0\0\x02\xff\xff");
+        assert_rejected(StreamKind::Append, b"\x02\0\0\0\0\0\0\0\x01\xff");
+        // A frame of entries whose first entry has the maximum length, so that its size in memory exceeds the limit.
+        let mut long = vec![ENTRIES];
+        long.extend(u64::MAX.to_be_bytes());
         long.extend(MAX_FRAME_BYTES.to_be_bytes());
-        check(Stream::Append, &long);
+        assert_rejected(StreamKind::Append, &long);
     }
 
     #[test]
     fn empty_entries_count_toward_frame_limit() {
-        let mut decoder = Decoder::new(Stream::Append, 1, 2);
-        decoder
-            .feed(b"\x01\xff\xff\xff\xff\xff\xff\xff\xff")
-            .unwrap();
-        let partial = decoder.partial.as_mut().unwrap();
-        partial.bytes = MAX_FRAME_BYTES - 2 * size_of::<Entry>() as u64;
-        let fed = decoder.feed(&[0; 2 * LENGTH_BYTES]);
-        assert_eq!(fed.unwrap(), []);
-        assert!(decoder.feed(&[0; LENGTH_BYTES]).is_err());
+        let mut decoder = Decoder::new(StreamKind::Append, RECEIVER_ID, SENDER_ID);
+        // Begin a frame of entries that announces `u64::MAX` of them, and leave space for just two in its size limit.
+        decoder.feed(&[ENTRIES]).unwrap();
+        decoder.feed(&u64::MAX.to_be_bytes()).unwrap();
+        let partial_entries = decoder.partial_entries.as_mut().unwrap();
+        partial_entries.bytes = MAX_FRAME_BYTES - 2 * size_of::<Entry>() as u64;
+        // Each entry of length 0 counts with its size in memory. Two still fit, and the third exceeds the limit.
+        let messages = decoder.feed(&[0; 2 * U64_BYTES]);
+        assert_eq!(messages.unwrap(), []);
+        assert!(decoder.feed(&[0; U64_BYTES]).is_err());
     }
 }

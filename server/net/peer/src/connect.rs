@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use address::{Dial, server_name};
+use address::{DialOptions, server_name};
 use http::Uri;
 use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
 use hyper_util::rt::TokioIo;
@@ -18,7 +18,6 @@ use tls::{ServerName, Tls};
 use tokio::time::timeout;
 use tower_service::Service;
 
-/// The connect timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout for connecting and the TLS handshake together.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,10 +33,10 @@ pub(crate) struct Connector {
 }
 
 impl Connector {
-    pub fn new(tls: Arc<Tls>, write_timeout: Duration, local: Option<IpAddr>) -> Self {
-        let plain = address::Connector::new(Dial {
+    pub fn new(tls: Arc<Tls>, write_timeout: Duration, source_address: Option<IpAddr>) -> Self {
+        let plain = address::Connector::new(DialOptions {
             timeout: CONNECT_TIMEOUT,
-            local,
+            source_address,
             write_timeout: Some(write_timeout),
         });
         Self { plain, tls }
@@ -61,8 +60,10 @@ impl Service<Uri> for Connector {
         let config = self.tls.client_config();
         let plain = self.plain.clone();
         Box::pin(async move {
-            let name = |uri: &Uri| ServerName::try_from(server_name(uri));
-            let connecting = HttpsConnector::new(plain, config?, true, Arc::new(name)).call(uri);
+            let resolve_name = |uri: &Uri| ServerName::try_from(server_name(uri));
+            let force_https = true;
+            let connecting =
+                HttpsConnector::new(plain, config?, force_https, Arc::new(resolve_name)).call(uri);
             match timeout(HANDSHAKE_TIMEOUT, tls::with_go_errors(connecting)).await {
                 Ok(connected) => connected,
                 Err(_) => Err("the TLS handshake took too long".into()),

@@ -1,5 +1,5 @@
-//! An engine's files on their way to another member: a list of names and lengths, then the content of each file with its
-//! CRC-32C. Integers are big-endian.
+//! The wire format for sending an engine's files to another member: a list of names and lengths, then the content of
+//! each file with its CRC-32C. Integers are big-endian.
 //!
 //! ```text
 //! number of files: u32
@@ -7,7 +7,7 @@
 //! for each file:   content, CRC-32C of the content: u32
 //! ```
 //!
-//! The reader trusts no byte. Whether a name belongs to an engine is for the engine to say.
+//! The reader treats all input as untrusted. The engine itself checks whether a name is one of its files.
 
 use std::{
     collections::HashSet,
@@ -25,13 +25,13 @@ const CHUNK_BYTES: u64 = 256 << 10;
 /// A file in the list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedFile {
-    /// Its name: letters, digits, `-`, `_` and `.`, and never a path.
+    /// The file's name: letters, digits, `-`, `_` and `.`, and never a path.
     pub name: String,
-    /// Length of its content.
+    /// The length of the file's content.
     pub bytes: u64,
 }
 
-/// Writes the list.
+/// Writes the list of files that precedes their contents.
 ///
 /// # Errors
 /// A list that [`read_list`] would refuse, and the sink's errors.
@@ -55,11 +55,11 @@ pub fn read_list(source: &mut impl Read) -> io::Result<Vec<ListedFile>> {
     if count > MAX_FILES {
         return Err(invalid_data(format!("{count} files")));
     }
-    // Allocates by what was received, not by what was announced.
+    // The count is untrusted, so the list grows only with the entries that actually arrive.
     let mut files = Vec::new();
     for _ in 0..count {
-        let [length] = read_array(source)?;
-        let mut name = vec![0; length.into()];
+        let [name_length] = read_array(source)?;
+        let mut name = vec![0; name_length.into()];
         source.read_exact(&mut name)?;
         let name = String::from_utf8(name)
             .map_err(|_| invalid_data("a file name that is not valid UTF-8"))?;
@@ -70,59 +70,61 @@ pub fn read_list(source: &mut impl Read) -> io::Result<Vec<ListedFile>> {
     Ok(files)
 }
 
+/// Checks the number of files, that each name is safe and unique, and that the total size does not overflow.
 fn check_list(files: &[ListedFile]) -> io::Result<()> {
     if files.len() > MAX_FILES {
         return Err(invalid_data(format!("{} files", files.len())));
     }
     let mut names = HashSet::new();
-    let mut sum: u64 = 0;
+    let mut total_bytes: u64 = 0;
     for ListedFile { name, bytes } in files {
-        if !is_plain(name) || !names.insert(name) {
+        if !is_plain_file_name(name) || !names.insert(name) {
             return Err(invalid_data(format!("a file with the name {name:?}")));
         }
-        let next = sum.checked_add(*bytes);
-        sum = next.ok_or_else(|| invalid_data("more bytes than any disk holds"))?;
+        total_bytes = total_bytes
+            .checked_add(*bytes)
+            .ok_or_else(|| invalid_data("more bytes than any disk holds"))?;
     }
     Ok(())
 }
 
-/// Whether it names a file in a folder, and nothing else.
-fn is_plain(name: &str) -> bool {
+/// Whether `name` is a simple file name, which cannot lead out of its folder.
+fn is_plain_file_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     (1..=MAX_NAME_BYTES).contains(&name.len())
         && !name.starts_with('.')
         && name.bytes().all(is_allowed)
 }
 
-/// Copies the content of a file, `bytes` long, from the disk to the other member. `pace` is called after each chunk with
+/// Copies `length` bytes of a file from the disk to the other member. `pace` is called after each chunk with
 /// the time that the disk took for it, and may wait.
 ///
 /// # Errors
-/// A file that is shorter, and the errors of both sides.
+/// The file is shorter than `length`, or reading or writing fails.
 pub fn write_content(
     file: &mut impl Read,
-    bytes: u64,
+    length: u64,
     sink: &mut impl Write,
     mut pace: impl FnMut(Duration),
 ) -> io::Result<()> {
-    let checksum = copy(file, bytes, |chunk, took| {
+    let checksum = copy_with_checksum(file, length, |chunk, read_time| {
         sink.write_all(chunk)?;
-        pace(took);
+        pace(read_time);
         io::Result::Ok(())
     })?;
     sink.write_all(&checksum.to_be_bytes())
 }
 
-/// Copies the content of a file, `bytes` long, from the other member to `write`. Returns its CRC-32C.
+/// Copies `length` bytes of a file from the other member to `write`. Returns its CRC-32C.
 ///
 /// # Errors
-/// `InvalidData` if the content differs from its checksum, and the errors of both sides.
+/// `InvalidData` if the content differs from its checksum, and the errors of `source` and `write`.
 pub fn read_content<E: From<io::Error>>(
     source: &mut impl Read,
-    bytes: u64,
+    length: u64,
     mut write: impl FnMut(&[u8]) -> Result<(), E>,
 ) -> Result<u32, E> {
-    let checksum = copy(source, bytes, |chunk, _| write(chunk))?;
+    let checksum = copy_with_checksum(source, length, |chunk, _| write(chunk))?;
     let expected = u32::from_be_bytes(read_array(source)?);
     if checksum == expected {
         Ok(checksum)
@@ -131,21 +133,23 @@ pub fn read_content<E: From<io::Error>>(
     }
 }
 
-fn copy<E: From<io::Error>>(
+/// Passes `length` bytes of `source` to `write` in chunks, and returns their CRC-32C. `write` also gets the time that
+/// reading the chunk took, so that it can throttle the disk.
+fn copy_with_checksum<E: From<io::Error>>(
     source: &mut impl Read,
-    bytes: u64,
+    length: u64,
     mut write: impl FnMut(&[u8], Duration) -> Result<(), E>,
 ) -> Result<u32, E> {
-    let mut chunk = vec![0; bytes.min(CHUNK_BYTES) as usize];
-    let mut remaining = bytes;
+    let mut chunk = vec![0; length.min(CHUNK_BYTES) as usize];
+    let mut remaining = length;
     let mut checksum = 0;
     while remaining > 0 {
         let chunk = &mut chunk[..remaining.min(CHUNK_BYTES) as usize];
-        let began = Instant::now();
+        let started_at = Instant::now();
         source.read_exact(chunk)?;
-        let took = began.elapsed();
+        let read_time = started_at.elapsed();
         checksum = crc32c::crc32c_append(checksum, chunk);
-        write(chunk, took)?;
+        write(chunk, read_time)?;
         remaining -= chunk.len() as u64;
     }
     Ok(checksum)
@@ -165,7 +169,7 @@ fn invalid_data(problem: impl Into<String>) -> io::Error {
 mod tests {
     use super::*;
 
-    fn listed(name: &str, bytes: u64) -> ListedFile {
+    fn file_of_length(name: &str, bytes: u64) -> ListedFile {
         let name = name.to_owned();
         ListedFile { name, bytes }
     }
@@ -178,18 +182,19 @@ mod tests {
         let files: Vec<_> = names
             .into_iter()
             .zip(contents)
-            .map(|(name, content)| listed(name, content.len() as u64))
+            .map(|(name, content)| file_of_length(name, content.len() as u64))
             .collect();
         let mut sent = Vec::new();
-        let mut paces = 0;
+        let mut pace_calls = 0;
         write_list(&files, &mut sent).unwrap();
         for mut content in contents {
             let bytes = content.len() as u64;
-            write_content(&mut content, bytes, &mut sent, |_| paces += 1).unwrap();
+            write_content(&mut content, bytes, &mut sent, |_| pace_calls += 1).unwrap();
         }
-        assert_eq!(paces, 1 + 4);
+        // `pace` is called once for each chunk: none for the empty file, one for the short and four for the long one.
+        assert_eq!(pace_calls, 1 + 4);
 
-        let read = |mut sent: &[u8]| -> io::Result<Vec<Vec<u8>>> {
+        let read_files = |mut sent: &[u8]| -> io::Result<Vec<Vec<u8>>> {
             let list = read_list(&mut sent)?;
             assert_eq!(list, files);
             list.iter()
@@ -201,29 +206,35 @@ mod tests {
                 })
                 .collect()
         };
-        assert_eq!(read(&sent).unwrap(), contents);
+        assert_eq!(read_files(&sent).unwrap(), contents);
+
+        // A truncated stream and a flipped bit in the last file are both detected.
         assert_eq!(
-            read(&sent[..sent.len() - 1]).unwrap_err().kind(),
+            read_files(&sent[..sent.len() - 1]).unwrap_err().kind(),
             ErrorKind::UnexpectedEof
         );
-        let last = sent.len() - 100;
-        sent[last] ^= 1;
-        assert_eq!(read(&sent).unwrap_err().kind(), ErrorKind::InvalidData);
+        let offset_in_last_file = sent.len() - 100;
+        sent[offset_in_last_file] ^= 1;
+        assert_eq!(
+            read_files(&sent).unwrap_err().kind(),
+            ErrorKind::InvalidData
+        );
     }
 
     #[test]
     fn unsafe_file_list_is_refused() {
-        let refused = |files: &[ListedFile]| {
+        let assert_refused = |files: &[ListedFile]| {
             let error = write_list(files, &mut io::sink()).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::InvalidData, "{files:?}");
         };
         let long = "x".repeat(MAX_NAME_BYTES + 1);
         for name in ["", ".", "..", "../a", "a/b", "/a", "a\0", "ä", &long] {
-            refused(&[listed(name, 1)]);
+            assert_refused(&[file_of_length(name, 1)]);
         }
-        refused(&[listed("a", 1), listed("a", 1)]);
-        refused(&[listed("a", u64::MAX), listed("b", 1)]);
-        // A count without files, and one that would take all memory.
+        // A duplicate name, and a total size that overflows.
+        assert_refused(&[file_of_length("a", 1), file_of_length("a", 1)]);
+        assert_refused(&[file_of_length("a", u64::MAX), file_of_length("b", 1)]);
+        // A list that announces two files and then ends, and one that announces more files than would fit into memory.
         assert!(read_list(&mut &2u32.to_be_bytes()[..]).is_err());
         assert!(read_list(&mut &u32::MAX.to_be_bytes()[..]).is_err());
     }

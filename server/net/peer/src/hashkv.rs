@@ -1,4 +1,4 @@
-//! Hashes of other members' keys, `/members/hashkv`: a GET whose body says at which revision.
+//! Fetches the hash of another member's keys from `/members/hashkv`: a GET request whose JSON body names the revision.
 
 use std::time::Duration;
 
@@ -8,9 +8,9 @@ use http_body_util::{BodyExt, Limited};
 use serde::{Deserialize, Serialize};
 use state::{Error, ids};
 
-use crate::client::{CLUSTER_ID, Client, build_uri, full_body};
+use crate::client::{CLUSTER_ID_HEADER, Client, build_uri, full_body};
 
-/// The path that etcd has for it.
+/// etcd's path for hash requests between members.
 pub(crate) const PATH: &str = "/members/hashkv";
 /// The response text for a member of another cluster.
 pub(crate) const CLUSTER_MISMATCH: &str = "cluster ID mismatch";
@@ -24,9 +24,9 @@ pub struct MemberHash {
     pub current: i64,
     /// The hash.
     pub hash: u32,
-    /// The compacted revision that it counts from; -1 before the first compaction.
+    /// The compacted revision from which the hash starts; -1 before the first compaction.
     pub compact_revision: i64,
-    /// The revision up to which it counts.
+    /// The last revision that the hash covers.
     pub revision: i64,
 }
 
@@ -42,12 +42,12 @@ pub enum HashError {
     /// The responding member belongs to another cluster.
     #[error("{}", Error::ClusterIdMismatch)]
     ClusterMismatch,
-    /// It did not respond, or its response is invalid.
+    /// The member did not respond, or its response is invalid.
     #[error("{0}")]
     NoAnswer(String),
 }
 
-/// The form on the wire: what Go's encoding makes of etcd's own messages, which leaves zeros out.
+/// A hash request on the wire. Go's JSON encoding of etcd's messages omits zeros, so these structs do too.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct RequestJson {
@@ -82,13 +82,14 @@ impl MemberHash {
     pub(crate) fn to_json(self) -> String {
         let json = ResponseJson {
             header: HeaderJson {
+                // As in every etcd response, the header holds the member's current revision.
                 revision: self.current,
             },
             hash: self.hash,
             compact_revision: self.compact_revision,
             hash_revision: self.revision,
         };
-        // A struct of numbers always has a JSON form.
+        // Serializing a struct of numbers cannot fail.
         serde_json::to_string(&json).unwrap_or_default()
     }
 
@@ -103,23 +104,23 @@ impl MemberHash {
     }
 }
 
-/// The texts of the store as etcd's members look for them: without the server's prefix.
-pub(crate) fn text(error: Error) -> &'static str {
+/// An error's text without the prefix `etcdserver: `, which is the form that etcd's members look for.
+pub(crate) fn error_text(error: Error) -> &'static str {
     let text = error.text();
     text.strip_prefix("etcdserver: ").unwrap_or(text)
 }
 
-/// Whether a request names another cluster. One that names none is answered, as in etcd.
-pub(crate) fn is_foreign(headers: &HeaderMap, own_cluster_id: &str) -> bool {
+/// Whether a request names another cluster. A request without a cluster ID is accepted, as in etcd.
+pub(crate) fn is_from_other_cluster(headers: &HeaderMap, own_cluster_id: &str) -> bool {
     headers
-        .get(CLUSTER_ID)
+        .get(CLUSTER_ID_HEADER)
         .map(|id| id.to_str().unwrap_or_default())
-        .is_some_and(|named| !named.is_empty() && named != own_cluster_id)
+        .is_some_and(|cluster_id| !cluster_id.is_empty() && cluster_id != own_cluster_id)
 }
 
 impl Client {
     /// The hash of the keys at `revision` (0: the current one) from the first of the member's `urls` that responds.
-    /// Each may take up to `limit`, since the member reads all rows.
+    /// Each request may take up to `request_timeout`, because the member reads all its keys.
     ///
     /// # Errors
     /// The member's error, or why no URL responded.
@@ -128,14 +129,15 @@ impl Client {
         cluster_id: u64,
         urls: &[String],
         revision: i64,
-        limit: Duration,
+        request_timeout: Duration,
     ) -> Result<MemberHash, HashError> {
         let mut last_error = HashError::NoAnswer("no peer URL to ask".to_owned());
         for url in urls {
-            let fetch = self.hash_kv_at(cluster_id, url, revision);
-            let response = tokio::time::timeout(limit, fetch).await;
-            let timed_out = || Err(HashError::NoAnswer(format!("{url}: no answer in time")));
-            match response.unwrap_or_else(|_| timed_out()) {
+            let fetch = self.fetch_hash_from_url(cluster_id, url, revision);
+            let response = tokio::time::timeout(request_timeout, fetch).await;
+            let result = response
+                .unwrap_or_else(|_| Err(HashError::NoAnswer(format!("{url}: no answer in time"))));
+            match result {
                 Ok(hash) => return Ok(hash),
                 Err(error) => {
                     tracing::warn!(
@@ -151,30 +153,34 @@ impl Client {
         Err(last_error)
     }
 
-    async fn hash_kv_at(
+    async fn fetch_hash_from_url(
         &self,
         cluster_id: u64,
         url: &str,
         revision: i64,
     ) -> Result<MemberHash, HashError> {
-        let problem = |problem: String| HashError::NoAnswer(format!("{url}{PATH}: {problem}"));
+        let no_answer = |problem: String| HashError::NoAnswer(format!("{url}{PATH}: {problem}"));
         let body = serde_json::to_vec(&RequestJson { revision });
         let request = Request::builder()
             .method(Method::GET)
-            .uri(build_uri(url, PATH).map_err(problem)?)
+            .uri(build_uri(url, PATH).map_err(no_answer)?)
             .header(header::CONTENT_TYPE, "application/json")
-            .header(CLUSTER_ID, ids::to_text(cluster_id))
+            .header(CLUSTER_ID_HEADER, ids::to_text(cluster_id))
             .body(full_body(body.unwrap_or_default()))
-            .map_err(|error| problem(error.to_string()))?;
-        let response = self.send_without_timeout(request).await.map_err(problem)?;
+            .map_err(|error| no_answer(error.to_string()))?;
+        // `hash_kv` applies its own timeout, because hashing can take longer than a usual call.
+        let response = self
+            .send_without_timeout(request)
+            .await
+            .map_err(no_answer)?;
         let (head, body) = response.into_parts();
         let body = Limited::new(body, MAX_RESPONSE_BYTES)
             .collect()
             .await
-            .map_err(|error| problem(error.to_string()))?
+            .map_err(|error| no_answer(error.to_string()))?
             .to_bytes();
         parse_response(head.status, &body).map_err(|error| match error {
-            HashError::NoAnswer(reason) => problem(reason),
+            HashError::NoAnswer(reason) => no_answer(reason),
             other => other,
         })
     }
@@ -185,10 +191,10 @@ fn parse_response(status: StatusCode, body: &Bytes) -> Result<MemberHash, HashEr
     match status {
         StatusCode::OK => MemberHash::from_json(body)
             .map_err(|error| HashError::NoAnswer(format!("not understood: {error}"))),
-        StatusCode::BAD_REQUEST if reason.contains(text(Error::Compacted)) => {
+        StatusCode::BAD_REQUEST if reason.contains(error_text(Error::Compacted)) => {
             Err(HashError::Compacted)
         }
-        StatusCode::BAD_REQUEST if reason.contains(text(Error::FutureRev)) => {
+        StatusCode::BAD_REQUEST if reason.contains(error_text(Error::FutureRev)) => {
             Err(HashError::FutureRevision)
         }
         StatusCode::PRECONDITION_FAILED if reason.contains(CLUSTER_MISMATCH) => {
@@ -213,31 +219,36 @@ mod tests {
         let json = r#"{"header":{"revision":9},"hash":4000000000,"compact_revision":-1,"hash_revision":7}"#;
         assert_eq!(hash.to_json(), json);
         assert_eq!(MemberHash::from_json(json.as_bytes()).unwrap(), hash);
-        // Zeros are left out, and more than is known may come.
+        // Missing fields are read as zero, and unknown fields are ignored.
         let sparse = br#"{"header":{"revision":1,"member_id":3},"hash":5}"#;
-        let read = MemberHash::from_json(sparse).unwrap();
-        assert_eq!((read.current, read.hash, read.revision), (1, 5, 0));
+        let parsed = MemberHash::from_json(sparse).unwrap();
+        assert_eq!(parsed.current, 1);
+        assert_eq!(parsed.hash, 5);
+        assert_eq!(parsed.revision, 0);
         assert!(MemberHash::from_json(b"404 page not found").is_err());
     }
 
     #[test]
     fn refusals_are_distinguished() {
-        let check = |status: StatusCode, body: &'static str| {
+        let parse_error = |status: StatusCode, body: &'static str| {
             parse_response(status, &Bytes::from_static(body.as_bytes())).unwrap_err()
         };
-        let bad = StatusCode::BAD_REQUEST;
-        let compacted = check(bad, "mvcc: required revision has been compacted\n");
+        let bad_request = StatusCode::BAD_REQUEST;
+        let compacted = parse_error(bad_request, "mvcc: required revision has been compacted\n");
         assert_eq!(compacted, HashError::Compacted);
-        let future = check(bad, "mvcc: required revision is a future revision\n");
+        let future = parse_error(
+            bad_request,
+            "mvcc: required revision is a future revision\n",
+        );
         assert_eq!(future, HashError::FutureRevision);
-        let mismatch = check(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch\n");
+        let mismatch = parse_error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch\n");
         assert_eq!(mismatch, HashError::ClusterMismatch);
         for (status, body) in [
-            (bad, "error unmarshalling request\n"),
+            (bad_request, "error unmarshalling request\n"),
             (StatusCode::NOT_FOUND, "404 page not found\n"),
             (StatusCode::OK, "no json"),
         ] {
-            assert!(matches!(check(status, body), HashError::NoAnswer(_)));
+            assert!(matches!(parse_error(status, body), HashError::NoAnswer(_)));
         }
     }
 }

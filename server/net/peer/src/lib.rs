@@ -1,14 +1,13 @@
 //! etcd's peer protocol, rafthttp.
 //!
-//! Owns: the streams and the pipeline that carry raft's messages, which peers are accepted, and the calls between
-//! members: membership, promotion, leases, versions. Each member opens two streams to every other member and reads from
-//! them: one for appends and one for everything else, so that heartbeats never wait behind large messages.
+//! Owns: the streams and the pipeline that carry raft's messages, the checks of other members' requests, and the calls
+//! between members for membership, promotion, leases and versions. Each member opens two streams to every other member
+//! and reads from them: one for appends and one for the rest, so that heartbeats never wait behind large messages.
 //!
-//! Must never know: what a message means to raft, the engine, the log, or listening sockets: the server serves
-//! [`router`]. Nor certificates: `tls` has them.
+//! Must never know: what a message means to raft, the engine, the log, listening sockets, or certificates.
 //!
-//! Start reading in `transport.rs`. `snapshot.rs` sends and receives snapshots, `files.rs` is their format between two
-//! Cairn members, and `hashkv.rs` compares the hashes of members.
+//! Start reading in `transport.rs`. `snapshot.rs` sends and receives snapshots, `files.rs` defines how Cairn members
+//! send each other engine files, and `hashkv.rs` fetches the hashes of members.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -35,7 +34,7 @@ use proto::{
 use state::{Error, Member, Version};
 
 pub use client::{Client, Probe};
-pub use codec::{Decoder, Stream};
+pub use codec::{Decoder, StreamKind};
 pub use files::{ListedFile, read_content, read_list, write_content, write_list};
 pub use hashkv::{HashError, MemberHash};
 pub use snapshot::{MAX_MESSAGE_BYTES, STALL_TIMEOUT, snapshot_index};
@@ -52,23 +51,23 @@ pub struct Config {
     pub peer_urls: Vec<String>,
     /// The server's version.
     pub version: Version,
-    /// The oldest version that it can talk with.
+    /// The oldest version of another member that this member accepts.
     pub min_version: Version,
-    /// A stream that is silent for this long is closed. Link heartbeats arrive every 1.6 s.
+    /// A stream that is silent for this long is closed. It must exceed the 1.6 s keepalive interval of an idle stream.
     pub read_timeout: Duration,
-    /// Format of the engine files that this member sends and takes.
+    /// The format of the engine files that this member sends and accepts in snapshots.
     pub engine_format: u32,
 }
 
 /// The future that a method of [`Handler`] returns.
 pub type HandlerFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// How the state behind a snapshot message travels.
+/// Which kind of data a snapshot's body holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotForm {
-    /// As etcd's database file, which every member takes.
+    /// As etcd's database file, which every member accepts.
     Database,
-    /// As the files of the sender's engine: see [`write_list`]. Only a Cairn with the same engine format takes them.
+    /// As the files of the sender's engine: see [`write_list`]. Only a Cairn with the same engine format accepts them.
     EngineFiles,
 }
 
@@ -86,21 +85,21 @@ pub struct OutgoingSnapshot {
 /// incomplete.
 pub type SnapshotBody = Pin<Box<dyn tokio_stream::Stream<Item = io::Result<Bytes>> + Send>>;
 
-/// What the transport asks of the node.
+/// The interface through which the transport calls the local node.
 pub trait Handler: Send + Sync + 'static {
-    /// Takes a message; waits while the node has too many.
+    /// Passes a received message to raft. Waits while the node's queue is full.
     fn step(&self, message: Message) -> HandlerFuture<'_, ()>;
-    /// A message could not be sent to a member.
+    /// Reports that a message could not be sent to the member `id`.
     fn report_unreachable(&self, id: u64);
-    /// A snapshot was received by a member, or was not.
+    /// Reports whether the member `id` received a snapshot that was sent to it.
     fn report_snapshot(&self, id: u64, ok: bool);
-    /// Opens the state for a snapshot message, prepared so that its first bytes are ready at once: the receiver waits
-    /// only a few seconds. `best` is the best form that the receiver accepts. Engine files may be of a later entry than
-    /// the message, which is then replaced.
+    /// Opens the state for a snapshot message. Its first bytes must be ready at once, because the receiver waits only a
+    /// few seconds. `preferred_form` is `EngineFiles` if the receiver accepts them. Engine files may hold a later raft
+    /// index than the message; the result then has a new message for that index.
     fn open_snapshot(
         &self,
         message: Message,
-        best: SnapshotForm,
+        preferred_form: SnapshotForm,
     ) -> HandlerFuture<'_, Result<OutgoingSnapshot, String>>;
     /// Receives a snapshot. Returns when it is durable and raft has it, or with the reason why it was rejected.
     fn receive_snapshot(
@@ -109,8 +108,8 @@ pub trait Handler: Send + Sync + 'static {
         form: SnapshotForm,
         body: SnapshotBody,
     ) -> HandlerFuture<'_, Result<(), String>>;
-    /// Another member says that this one was removed.
-    fn removed(&self);
+    /// Called when another member reports that this member was removed from the cluster.
+    fn report_self_removed(&self);
     /// Whether a member was removed.
     fn is_removed(&self, id: u64) -> bool;
     /// All members.
@@ -121,7 +120,7 @@ pub trait Handler: Send + Sync + 'static {
         id: u64,
         token: Option<String>,
     ) -> HandlerFuture<'_, Result<Vec<Member>, Error>>;
-    /// Renews a lease, on the leader.
+    /// Renews a lease, on the leader. Returns its TTL in seconds.
     fn renew_lease(&self, id: i64) -> HandlerFuture<'_, Result<i64, Error>>;
     /// The remaining TTL of a lease, on the leader.
     fn lease_time_to_live(
@@ -130,7 +129,7 @@ pub trait Handler: Send + Sync + 'static {
     ) -> HandlerFuture<'_, Result<LeaseTimeToLiveResponse, Error>>;
     /// The hash of the keys at a revision; 0 is the current one.
     fn hash_kv(&self, revision: i64) -> HandlerFuture<'_, Result<MemberHash, Error>>;
-    /// The versions, as `/version` shows them.
+    /// The JSON body of `/version`: the server's and the cluster's version.
     fn versions(&self) -> String;
     /// Whether the cluster is being downgraded.
     fn downgrading(&self) -> bool;

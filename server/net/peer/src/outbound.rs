@@ -19,47 +19,48 @@ use tokio::{
     time::{Interval, MissedTickBehavior, interval},
 };
 
-use crate::codec::Stream;
+use crate::codec::StreamKind;
 
-/// Bytes that may wait for one connection. Raft itself bounds what it sends ahead to a follower.
+/// Maximum number of bytes queued for one connection. Raft also limits how much it sends ahead to a follower.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
-/// The keepalive interval of an idle stream: etcd closes one that is silent for five seconds.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1600);
+/// How often an idle stream sends a link heartbeat (not raft's): three times in the 5 s after which etcd closes it.
+const LINK_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1600);
 
 /// The sending end of a stream.
 pub(crate) struct Outbound {
-    stream: Stream,
-    attached: Mutex<Option<AttachedStream>>,
+    stream_kind: StreamKind,
+    attached: Mutex<Option<AttachedConnection>>,
     sent_bytes: AtomicU64,
 }
 
-struct AttachedStream {
-    frames: mpsc::UnboundedSender<Bytes>,
+/// The queue of the connection that currently carries the stream.
+struct AttachedConnection {
+    frame_sender: mpsc::UnboundedSender<Bytes>,
     queued_bytes: Arc<AtomicUsize>,
 }
 
 impl Outbound {
-    pub fn new(stream: Stream) -> Self {
+    pub fn new(stream_kind: StreamKind) -> Self {
         Self {
-            stream,
+            stream_kind,
             attached: Mutex::new(None),
             sent_bytes: AtomicU64::new(0),
         }
     }
 
-    /// Attaches a connection; an older one ends.
+    /// Attaches a new connection and returns its response body. The previous connection, if any, ends.
     pub fn attach(&self) -> Frames {
-        let (frames, receiver) = mpsc::unbounded_channel();
+        let (frame_sender, receiver) = mpsc::unbounded_channel();
         let queued_bytes = Arc::new(AtomicUsize::new(0));
-        *self.attached.lock() = Some(AttachedStream {
-            frames,
+        *self.attached.lock() = Some(AttachedConnection {
+            frame_sender,
             queued_bytes: Arc::clone(&queued_bytes),
         });
         Frames {
-            stream: self.stream,
+            stream_kind: self.stream_kind,
             receiver,
             queued_bytes,
-            heartbeat: None,
+            heartbeat_timer: None,
         }
     }
 
@@ -68,12 +69,12 @@ impl Outbound {
         *self.attached.lock() = None;
     }
 
-    /// Bytes of messages that were sent.
+    /// The total bytes of all messages that were ever queued for sending.
     pub fn sent_bytes(&self) -> u64 {
         self.sent_bytes.load(Ordering::Relaxed)
     }
 
-    /// Sends a message, if a connection is there and keeps up.
+    /// Queues a message. Returns false if no connection is attached, or its queue is full.
     pub fn send(&self, message: &Message) -> bool {
         let mut attached = self.attached.lock();
         let Some(connection) = &*attached else {
@@ -82,37 +83,38 @@ impl Outbound {
         if connection.queued_bytes.load(Ordering::Relaxed) > MAX_QUEUED_BYTES {
             return false;
         }
-        let frame = self.stream.encode(message);
+        let frame = self.stream_kind.encode(message);
         connection
             .queued_bytes
             .fetch_add(frame.len(), Ordering::Relaxed);
         let length = frame.len() as u64;
-        let sent = connection.frames.send(frame).is_ok();
-        if sent {
+        let is_queued = connection.frame_sender.send(frame).is_ok();
+        if is_queued {
             self.sent_bytes.fetch_add(length, Ordering::Relaxed);
         } else {
+            // The connection has closed and dropped its end of the queue.
             *attached = None;
         }
-        sent
+        is_queued
     }
 }
 
 /// The body of a stream's response: frames as they come, heartbeats in between.
 pub(crate) struct Frames {
-    stream: Stream,
+    stream_kind: StreamKind,
     receiver: mpsc::UnboundedReceiver<Bytes>,
     queued_bytes: Arc<AtomicUsize>,
-    /// Created by the first poll, on the runtime of the connection. That of the handler may shut down earlier, and its
-    /// timers then panic.
-    heartbeat: Option<Interval>,
+    /// The heartbeat timer. It is created by the first poll, so that it belongs to the connection's runtime. The
+    /// handler's runtime may shut down earlier, and a timer of a stopped runtime panics.
+    heartbeat_timer: Option<Interval>,
 }
 
 impl Frames {
-    fn heartbeat(&mut self) -> &mut Interval {
-        self.heartbeat.get_or_insert_with(|| {
-            let mut heartbeat = interval(HEARTBEAT_INTERVAL);
-            heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            heartbeat
+    fn heartbeat_timer(&mut self) -> &mut Interval {
+        self.heartbeat_timer.get_or_insert_with(|| {
+            let mut heartbeat_timer = interval(LINK_HEARTBEAT_INTERVAL);
+            heartbeat_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            heartbeat_timer
         })
     }
 }
@@ -124,12 +126,12 @@ impl tokio_stream::Stream for Frames {
         match self.receiver.poll_recv(cx) {
             Poll::Ready(Some(frame)) => {
                 self.queued_bytes.fetch_sub(frame.len(), Ordering::Relaxed);
-                self.heartbeat().reset();
+                self.heartbeat_timer().reset();
                 Poll::Ready(Some(Ok(frame)))
             }
             Poll::Ready(None) => Poll::Ready(None),
-            Poll::Pending => match self.heartbeat().poll_tick(cx) {
-                Poll::Ready(_) => Poll::Ready(Some(Ok(self.stream.heartbeat()))),
+            Poll::Pending => match self.heartbeat_timer().poll_tick(cx) {
+                Poll::Ready(_) => Poll::Ready(Some(Ok(self.stream_kind.heartbeat()))),
                 Poll::Pending => Poll::Pending,
             },
         }
@@ -146,9 +148,10 @@ mod tests {
     #[test]
     fn stream_outlives_handler_runtime() {
         let runtime = || Builder::new_current_thread().enable_time().build().unwrap();
-        let outbound = Outbound::new(Stream::Append);
+        let outbound = Outbound::new(StreamKind::Append);
+        // Attach on a runtime that is dropped at once, and poll on another one. The heartbeat timer must still work.
         let mut frames = runtime().block_on(async { outbound.attach() });
         let first = runtime().block_on(frames.next());
-        assert_eq!(first, Some(Ok(Stream::Append.heartbeat())));
+        assert_eq!(first, Some(Ok(StreamKind::Append.heartbeat())));
     }
 }

@@ -24,18 +24,18 @@ use tokio::task::JoinSet;
 
 use crate::{
     Transport,
-    client::{CLUSTER_ID, ENGINE_FORMAT},
-    codec::Stream,
+    client::{CLUSTER_ID_HEADER, ENGINE_FORMAT_HEADER},
+    codec::StreamKind,
     hashkv::{self, RequestJson},
     snapshot,
 };
 
-/// The longest message that may be posted: anything longer comes by a stream.
+/// Maximum size of a posted raft message. Longer messages can only arrive on a stream.
 const MAX_POST_BYTES: usize = 64 << 20;
 const JSON: &str = "application/json";
 const PROTOBUF: &str = "application/protobuf";
 
-type Shared = State<Arc<Transport>>;
+type AppState = State<Arc<Transport>>;
 
 /// Everything that a peer port serves.
 pub(crate) fn router(transport: Arc<Transport>) -> Router {
@@ -51,7 +51,7 @@ pub(crate) fn router(transport: Arc<Transport>) -> Router {
         .route("/leases", post(renew))
         .route("/leases/internal", post(time_to_live))
         .route("/version", get(version))
-        .route("/downgrade/enabled", get(downgrade))
+        .route("/downgrade/enabled", get(is_downgrade_enabled))
         .layer(DefaultBodyLimit::max(MAX_POST_BYTES))
         .layer(from_fn_with_state(
             Arc::clone(&transport),
@@ -60,21 +60,22 @@ pub(crate) fn router(transport: Arc<Transport>) -> Router {
         .with_state(transport)
 }
 
-/// Runs a handler outside of the runtime of its connection, where it cannot delay heartbeats.
+/// Moves a handler from the connection's runtime to the transport's, so that slow handlers cannot delay heartbeats.
 async fn run_on_handler_runtime(
-    State(transport): Shared,
+    State(transport): AppState,
     request: Request,
     next: Next,
 ) -> Response {
-    // Dropping the set ends the handler, when the other member has gone.
-    let mut handler = JoinSet::new();
-    handler.spawn_on(next.run(request), &transport.runtime);
-    match handler.join_next().await {
+    // If the other member disconnects, this future is dropped, and the `JoinSet` aborts the handler.
+    let mut handler_task = JoinSet::new();
+    handler_task.spawn_on(next.run(request), &transport.runtime);
+    match handler_task.join_next().await {
         Some(Ok(response)) => response,
         _ => transport.error_response(StatusCode::INTERNAL_SERVER_ERROR, "the request was aborted"),
     }
 }
 
+/// The value of a header; empty if it is missing or not text.
 fn header_text(headers: &HeaderMap, name: &str) -> String {
     headers
         .get(name)
@@ -85,74 +86,83 @@ fn header_text(headers: &HeaderMap, name: &str) -> String {
 
 impl Transport {
     fn error_response(&self, status: StatusCode, text: &str) -> Response {
-        let headers = [(CLUSTER_ID, ids::to_text(self.config.cluster_id))];
+        let headers = [(CLUSTER_ID_HEADER, ids::to_text(self.config.cluster_id))];
         (status, headers, format!("{text}\n")).into_response()
     }
 
     /// The error response if the sender has an incompatible version or belongs to another cluster.
-    fn check_compatibility(&self, headers: &HeaderMap) -> Option<Response> {
+    fn reject_if_incompatible(&self, headers: &HeaderMap) -> Option<Response> {
         if !self.is_compatible(headers) {
             return Some(
                 self.error_response(StatusCode::PRECONDITION_FAILED, "incompatible version"),
             );
         }
         let own_cluster_id = ids::to_text(self.config.cluster_id);
-        let is_foreign = header_text(headers, CLUSTER_ID) != own_cluster_id;
-        is_foreign
+        let is_from_other_cluster = header_text(headers, CLUSTER_ID_HEADER) != own_cluster_id;
+        is_from_other_cluster
             .then(|| self.error_response(StatusCode::PRECONDITION_FAILED, hashkv::CLUSTER_MISMATCH))
     }
 
     /// The error response if a member's POST is rejected. An unknown sender is added as a peer, so that it gets
     /// responses from now on.
-    fn check_sender(self: &Arc<Self>, headers: &HeaderMap) -> Option<Response> {
-        if let Some(refusal) = self.check_compatibility(headers) {
+    fn reject_or_register_sender(self: &Arc<Self>, headers: &HeaderMap) -> Option<Response> {
+        if let Some(refusal) = self.reject_if_incompatible(headers) {
             return Some(refusal);
         }
-        let from = u64::from_str_radix(&header_text(headers, "x-server-from"), 16).ok();
-        if from.is_some_and(|from| self.handler.is_removed(from)) {
+        let sender_id = u64::from_str_radix(&header_text(headers, "x-server-from"), 16).ok();
+        if sender_id.is_some_and(|sender_id| self.handler.is_removed(sender_id)) {
             let reason = "the member has been removed from the cluster";
             return Some(self.error_response(StatusCode::GONE, reason));
         }
-        let to = header_text(headers, "x-raft-to");
-        if !to.is_empty() && to != ids::to_text(self.config.member_id) {
+        let receiver_id = header_text(headers, "x-raft-to");
+        if !receiver_id.is_empty() && receiver_id != ids::to_text(self.config.member_id) {
             return Some(self.error_response(StatusCode::PRECONDITION_FAILED, "to field mismatch"));
         }
-        if let Some(from) = from.filter(|from| self.peer(*from).is_none()) {
-            self.add_unknown_peer(from, &header_text(headers, "x-peerurls"));
+        if let Some(sender_id) = sender_id
+            && self.peer(sender_id).is_none()
+        {
+            self.add_unknown_peer(sender_id, &header_text(headers, "x-peerurls"));
         }
         None
     }
 
-    /// Whether neither member is too old for the other. A member that sends no version counts as etcd 2.0.
+    /// Whether neither member is too old for the other. A member that sends no version is refused.
     fn is_compatible(&self, headers: &HeaderMap) -> bool {
-        let version = |name| header_text(headers, name).parse().map(Version::release);
-        let server = version("x-server-version");
-        let min = version("x-min-cluster-version");
-        let is_supported = |min| min <= self.config.version.release();
-        server.is_ok_and(|server| server >= self.config.min_version) && min.is_ok_and(is_supported)
+        let parse_release = |name| header_text(headers, name).parse().map(Version::release);
+        let sender_version = parse_release("x-server-version");
+        let sender_min_version = parse_release("x-min-cluster-version");
+        let accepts_sender = sender_version.is_ok_and(|version| version >= self.config.min_version);
+        accepts_sender && sender_min_version.is_ok_and(|min| min <= self.config.version.release())
     }
 
-    fn stream(self: &Arc<Self>, headers: &HeaderMap, from: &str, stream: Stream) -> Response {
-        if let Some(refusal) = self.check_compatibility(headers) {
+    /// Accepts a member's request for a stream. The response's body carries this member's messages to that member. The
+    /// error texts are etcd's.
+    fn accept_stream(
+        self: &Arc<Self>,
+        headers: &HeaderMap,
+        sender_id: &str,
+        stream_kind: StreamKind,
+    ) -> Response {
+        if let Some(refusal) = self.reject_if_incompatible(headers) {
             return refusal;
         }
-        let Ok(from) = u64::from_str_radix(from, 16) else {
+        let Ok(sender_id) = u64::from_str_radix(sender_id, 16) else {
             return self.error_response(StatusCode::NOT_FOUND, "invalid from");
         };
-        if self.handler.is_removed(from) {
+        if self.handler.is_removed(sender_id) {
             return self.error_response(StatusCode::GONE, "removed member");
         }
-        let Some(peer) = self.peer(from) else {
-            // The sender retries soon.
-            self.add_unknown_peer(from, &header_text(headers, "x-peerurls"));
+        let Some(peer) = self.peer(sender_id) else {
+            // Refuse the unknown sender this time, but add it as a peer so that its next attempt succeeds.
+            self.add_unknown_peer(sender_id, &header_text(headers, "x-peerurls"));
             return self.error_response(StatusCode::NOT_FOUND, "error sender not found");
         };
         if header_text(headers, "x-raft-to") != ids::to_text(self.config.member_id) {
             return self.error_response(StatusCode::PRECONDITION_FAILED, "to field mismatch");
         }
-        let frames = peer.outbound(stream).attach();
+        let frames = peer.outbound(stream_kind).attach();
         let headers = [
-            (CLUSTER_ID, ids::to_text(self.config.cluster_id)),
+            (CLUSTER_ID_HEADER, ids::to_text(self.config.cluster_id)),
             ("x-server-version", self.config.version.to_string()),
             ("x-min-cluster-version", self.config.min_version.to_string()),
         ];
@@ -161,23 +171,23 @@ impl Transport {
 }
 
 async fn message_stream(
-    State(transport): Shared,
+    State(transport): AppState,
     Path(from): Path<String>,
     headers: HeaderMap,
 ) -> Response {
-    transport.stream(&headers, &from, Stream::Message)
+    transport.accept_stream(&headers, &from, StreamKind::Message)
 }
 
 async fn append_stream(
-    State(transport): Shared,
+    State(transport): AppState,
     Path(from): Path<String>,
     headers: HeaderMap,
 ) -> Response {
-    transport.stream(&headers, &from, Stream::Append)
+    transport.accept_stream(&headers, &from, StreamKind::Append)
 }
 
-async fn handle_message(State(transport): Shared, headers: HeaderMap, body: Bytes) -> Response {
-    if let Some(refusal) = transport.check_sender(&headers) {
+async fn handle_message(State(transport): AppState, headers: HeaderMap, body: Bytes) -> Response {
+    if let Some(refusal) = transport.reject_or_register_sender(&headers) {
         return refusal;
     }
     match Message::decode(body) {
@@ -192,8 +202,8 @@ async fn handle_message(State(transport): Shared, headers: HeaderMap, body: Byte
     }
 }
 
-async fn receive_snapshot(State(transport): Shared, headers: HeaderMap, body: Body) -> Response {
-    if let Some(refusal) = transport.check_sender(&headers) {
+async fn receive_snapshot(State(transport): AppState, headers: HeaderMap, body: Body) -> Response {
+    if let Some(refusal) = transport.reject_or_register_sender(&headers) {
         return refusal;
     }
     snapshot::receive(&transport, &headers, body)
@@ -201,29 +211,36 @@ async fn receive_snapshot(State(transport): Shared, headers: HeaderMap, body: Bo
         .into_response()
 }
 
-/// The format that etcd's prober reads. It includes the time, because the prober warns about clock skew.
-async fn handle_probe(State(transport): Shared) -> Response {
+/// Answers a probe in the format of etcd's prober. It includes the time, because the prober warns about clock skew.
+async fn handle_probe(State(transport): AppState) -> Response {
     let now = transport.handler.wall_clock();
     let body = json!({ "OK": true, "Now": now }).to_string();
     let headers = [
         (header::CONTENT_TYPE.as_str(), JSON.to_owned()),
-        (ENGINE_FORMAT, transport.config.engine_format.to_string()),
+        (
+            ENGINE_FORMAT_HEADER,
+            transport.config.engine_format.to_string(),
+        ),
     ];
     (headers, body).into_response()
 }
 
-async fn members(State(transport): Shared) -> Response {
+async fn members(State(transport): AppState) -> Response {
     let members = transport.handler.members();
     let headers = [
-        (CLUSTER_ID, ids::to_text(transport.config.cluster_id)),
+        (CLUSTER_ID_HEADER, ids::to_text(transport.config.cluster_id)),
         ("content-type", JSON.to_owned()),
     ];
-    // Members always have a JSON form.
+    // Serializing members cannot fail.
     let body = serde_json::to_string(&members).unwrap_or_default() + "\n";
     (headers, body).into_response()
 }
 
-async fn promote(State(transport): Shared, Path(id): Path<String>, headers: HeaderMap) -> Response {
+async fn promote(
+    State(transport): AppState,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+) -> Response {
     let token = headers
         .get(header::AUTHORIZATION)
         .map(|token| String::from_utf8_lossy(token.as_bytes()).into_owned());
@@ -246,7 +263,8 @@ async fn promote(State(transport): Shared, Path(id): Path<String>, headers: Head
     }
 }
 
-fn lease_refusal(error: Error) -> Response {
+/// The response to a failed lease call. Unexpected errors get etcd's text for a member that is not the leader.
+fn lease_error_response(error: Error) -> Response {
     match error {
         Error::LeaseNotFound => (StatusCode::NOT_FOUND, "requested lease not found\n"),
         Error::Timeout => (StatusCode::REQUEST_TIMEOUT, "request timed out\n"),
@@ -255,7 +273,7 @@ fn lease_refusal(error: Error) -> Response {
     .into_response()
 }
 
-async fn renew(State(transport): Shared, body: Bytes) -> Response {
+async fn renew(State(transport): AppState, body: Bytes) -> Response {
     let Ok(request) = LeaseKeepAliveRequest::decode(body) else {
         return (StatusCode::BAD_REQUEST, "error unmarshalling request\n").into_response();
     };
@@ -269,11 +287,11 @@ async fn renew(State(transport): Shared, body: Bytes) -> Response {
             let body = response.encode_to_vec();
             ([(header::CONTENT_TYPE, PROTOBUF)], body).into_response()
         }
-        Err(error) => lease_refusal(error),
+        Err(error) => lease_error_response(error),
     }
 }
 
-async fn time_to_live(State(transport): Shared, body: Bytes) -> Response {
+async fn time_to_live(State(transport): AppState, body: Bytes) -> Response {
     let request = LeaseInternalRequest::decode(body).ok();
     let Some(request) = request.and_then(|request| request.lease_time_to_live_request) else {
         return (StatusCode::BAD_REQUEST, "error unmarshalling request\n").into_response();
@@ -288,13 +306,13 @@ async fn time_to_live(State(transport): Shared, body: Bytes) -> Response {
             let body = response.encode_to_vec();
             ([(header::CONTENT_TYPE, PROTOBUF)], body).into_response()
         }
-        Err(error) => lease_refusal(error),
+        Err(error) => lease_error_response(error),
     }
 }
 
-async fn hash_kv(State(transport): Shared, headers: HeaderMap, body: Bytes) -> Response {
+async fn hash_kv(State(transport): AppState, headers: HeaderMap, body: Bytes) -> Response {
     let own_cluster_id = ids::to_text(transport.config.cluster_id);
-    if hashkv::is_foreign(&headers, &own_cluster_id) {
+    if hashkv::is_from_other_cluster(&headers, &own_cluster_id) {
         let text = format!("{}\n", hashkv::CLUSTER_MISMATCH);
         return (StatusCode::PRECONDITION_FAILED, text).into_response();
     }
@@ -304,23 +322,23 @@ async fn hash_kv(State(transport): Shared, headers: HeaderMap, body: Bytes) -> R
     match transport.handler.hash_kv(request.revision).await {
         Ok(hash) => {
             let headers = [
-                (CLUSTER_ID, own_cluster_id),
+                (CLUSTER_ID_HEADER, own_cluster_id),
                 ("content-type", JSON.to_owned()),
             ];
             (headers, hash.to_json()).into_response()
         }
         Err(error) => {
-            let text = format!("{}\n", hashkv::text(error));
+            let text = format!("{}\n", hashkv::error_text(error));
             (StatusCode::BAD_REQUEST, text).into_response()
         }
     }
 }
 
-async fn version(State(transport): Shared) -> Response {
+async fn version(State(transport): AppState) -> Response {
     let body = transport.handler.versions();
     ([(header::CONTENT_TYPE, JSON)], body).into_response()
 }
 
-async fn downgrade(State(transport): Shared) -> Response {
+async fn is_downgrade_enabled(State(transport): AppState) -> Response {
     transport.handler.downgrading().to_string().into_response()
 }

@@ -1,4 +1,4 @@
-//! Two members on loopback.
+//! Tests of the transport between members on loopback, each with a fake node instead of raft.
 
 use std::{
     collections::HashSet,
@@ -29,21 +29,42 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(10);
 const CLUSTER_ID: u64 = 9;
 const OTHER_CLUSTER_ID: u64 = 8;
+/// The IDs of the members `a` and `b` in the tests.
+const ID_A: u64 = 1;
+const ID_B: u64 = 2;
+/// The log index of messages whose content does not matter.
+const ANY_INDEX: u64 = 5;
+/// A URL on which nothing listens.
+const UNREACHABLE_URL: &str = "http://127.0.0.1:1";
+/// The engine format of test members, and one that differs from it.
+const ENGINE_FORMAT: u32 = 1;
+const OTHER_ENGINE_FORMAT: u32 = 2;
+/// The only lease that the fake node knows.
+const KNOWN_LEASE: i64 = 7;
+const UNKNOWN_LEASE: i64 = 8;
+/// Member IDs that select how the fake node answers a request for promotion.
+const READY_LEARNER: u64 = 1;
+const LAGGING_LEARNER: u64 = 2;
+const UNKNOWN_MEMBER: u64 = 3;
+const LEARNER_NEEDING_TOKEN: u64 = 4;
+/// The results in a snapshot report.
+const SUCCEEDED: bool = true;
+const FAILED: bool = false;
 
-/// The message, and the state or why it broke off.
+/// A received snapshot: its raft message, whether it is a database or engine files, and its data or the read error.
 type Received = (Message, SnapshotForm, Result<Vec<u8>, String>);
 
+/// A node that records what the transport reports, and gives fixed answers.
 struct FakeNode {
     messages: mpsc::UnboundedSender<Message>,
-    unreachable: AtomicUsize,
-    was_removed: AtomicUsize,
-    removed: Mutex<HashSet<u64>>,
-    /// The database to be sent; an error in the middle when it is cut off.
-    database: Mutex<Vec<Result<Bytes, String>>>,
-    /// The snapshots that came.
-    received: Mutex<Vec<Received>>,
-    /// How the ones that were sent ended.
-    sent: Mutex<Vec<(u64, bool)>>,
+    unreachable_reports: AtomicUsize,
+    removal_reports: AtomicUsize,
+    removed_members: Mutex<HashSet<u64>>,
+    /// The chunks that this node sends as a snapshot's data. An error among them interrupts the transfer.
+    snapshot_chunks: Mutex<Vec<Result<Bytes, String>>>,
+    received_snapshots: Mutex<Vec<Received>>,
+    /// For each snapshot that was sent: the receiver's ID, and whether the transfer succeeded.
+    snapshot_reports: Mutex<Vec<(u64, bool)>>,
 }
 
 impl Handler for FakeNode {
@@ -53,25 +74,25 @@ impl Handler for FakeNode {
     }
 
     fn report_unreachable(&self, _id: u64) {
-        self.unreachable.fetch_add(1, Ordering::Relaxed);
+        self.unreachable_reports.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn report_snapshot(&self, id: u64, ok: bool) {
-        self.sent.lock().push((id, ok));
+    fn report_snapshot(&self, id: u64, was_received: bool) {
+        self.snapshot_reports.lock().push((id, was_received));
     }
 
     fn open_snapshot(
         &self,
         message: Message,
-        best: SnapshotForm,
+        preferred_form: SnapshotForm,
     ) -> HandlerFuture<'_, Result<OutgoingSnapshot, String>> {
-        let pieces = self.database.lock().clone();
+        let pieces = self.snapshot_chunks.lock().clone();
         let pieces = pieces
             .into_iter()
             .map(|piece| piece.map_err(io::Error::other));
         let snapshot = OutgoingSnapshot {
             message,
-            form: best,
+            form: preferred_form,
             body: Box::pin(tokio_stream::iter(pieces)),
         };
         Box::pin(async move { Ok(snapshot) })
@@ -85,29 +106,32 @@ impl Handler for FakeNode {
     ) -> HandlerFuture<'_, Result<(), String>> {
         Box::pin(async move {
             let mut database = Vec::new();
-            let read = loop {
+            let read_result = loop {
                 match body.next().await {
                     None => break Ok(()),
                     Some(Ok(piece)) => database.extend_from_slice(&piece),
                     Some(Err(error)) => break Err(error.to_string()),
                 }
             };
-            let outcome = read.clone().map(|()| database);
-            self.received.lock().push((message, form, outcome));
-            read
+            let outcome = read_result.clone().map(|()| database);
+            self.received_snapshots
+                .lock()
+                .push((message, form, outcome));
+            read_result
         })
     }
 
-    fn removed(&self) {
-        self.was_removed.fetch_add(1, Ordering::Relaxed);
+    fn report_self_removed(&self) {
+        self.removal_reports.fetch_add(1, Ordering::Relaxed);
     }
 
     fn is_removed(&self, id: u64) -> bool {
-        self.removed.lock().contains(&id)
+        self.removed_members.lock().contains(&id)
     }
 
     fn members(&self) -> Vec<Member> {
         vec![Member {
+            // The largest ID shows that all 64 bits survive the JSON encoding.
             id: u64::MAX,
             peer_urls: vec!["http://a:1".to_owned()],
             ..Member::default()
@@ -121,9 +145,9 @@ impl Handler for FakeNode {
     ) -> HandlerFuture<'_, Result<Vec<Member>, Error>> {
         Box::pin(async move {
             match id {
-                1 => Ok(self.members()),
-                4 if token.as_deref() == Some("a.1") => Ok(self.members()),
-                2 => Err(Error::LearnerNotReady),
+                READY_LEARNER => Ok(self.members()),
+                LEARNER_NEEDING_TOKEN if token.as_deref() == Some("a.1") => Ok(self.members()),
+                LAGGING_LEARNER => Err(Error::LearnerNotReady),
                 _ => Err(Error::MemberNotFound),
             }
         })
@@ -132,7 +156,7 @@ impl Handler for FakeNode {
     fn renew_lease(&self, id: i64) -> HandlerFuture<'_, Result<i64, Error>> {
         Box::pin(async move {
             match id {
-                7 => Ok(60),
+                KNOWN_LEASE => Ok(60),
                 _ => Err(Error::LeaseNotFound),
             }
         })
@@ -144,8 +168,8 @@ impl Handler for FakeNode {
     ) -> HandlerFuture<'_, Result<LeaseTimeToLiveResponse, Error>> {
         Box::pin(async move {
             match request.id {
-                7 => Ok(LeaseTimeToLiveResponse {
-                    id: 7,
+                KNOWN_LEASE => Ok(LeaseTimeToLiveResponse {
+                    id: KNOWN_LEASE,
                     ttl: 30,
                     granted_ttl: 60,
                     ..LeaseTimeToLiveResponse::default()
@@ -157,6 +181,7 @@ impl Handler for FakeNode {
 
     fn hash_kv(&self, revision: i64) -> HandlerFuture<'_, Result<MemberHash, Error>> {
         Box::pin(async move {
+            // The fake store is compacted at revision 5, and its current revision is 9.
             match revision {
                 ..5 => Err(Error::Compacted),
                 10.. => Err(Error::FutureRev),
@@ -199,21 +224,25 @@ impl Drop for TestMember {
 }
 
 async fn start_member(member_id: u64, cluster_id: u64) -> TestMember {
-    start_with_format(member_id, cluster_id, 1).await
+    start_with_engine_format(member_id, cluster_id, ENGINE_FORMAT).await
 }
 
-async fn start_with_format(member_id: u64, cluster_id: u64, engine_format: u32) -> TestMember {
+async fn start_with_engine_format(
+    member_id: u64,
+    cluster_id: u64,
+    engine_format: u32,
+) -> TestMember {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let (sender, messages) = mpsc::unbounded_channel();
     let node = Arc::new(FakeNode {
         messages: sender,
-        unreachable: AtomicUsize::new(0),
-        was_removed: AtomicUsize::new(0),
-        removed: Mutex::default(),
-        database: Mutex::default(),
-        received: Mutex::default(),
-        sent: Mutex::default(),
+        unreachable_reports: AtomicUsize::new(0),
+        removal_reports: AtomicUsize::new(0),
+        removed_members: Mutex::default(),
+        snapshot_chunks: Mutex::default(),
+        received_snapshots: Mutex::default(),
+        snapshot_reports: Mutex::default(),
     });
 
     let config = Config {
@@ -226,7 +255,8 @@ async fn start_with_format(member_id: u64, cluster_id: u64, engine_format: u32) 
         engine_format,
     };
     let tls = Tls::load("peer", tls::Options::default()).unwrap();
-    let client = Client::new(tls, Duration::from_secs(5), None);
+    let (write_timeout, source_address) = (Duration::from_secs(5), None);
+    let client = Client::new(tls, write_timeout, source_address);
     let handler = Arc::clone(&node) as Arc<dyn Handler>;
     let transport = Transport::new(config, client, handler, tokio::runtime::Handle::current());
 
@@ -241,16 +271,17 @@ async fn start_with_format(member_id: u64, cluster_id: u64, engine_format: u32) 
     }
 }
 
+/// Starts the members `a` and `b`, each with the other as its peer.
 async fn connected_pair() -> (TestMember, TestMember) {
-    let a = start_member(1, CLUSTER_ID).await;
-    let b = start_member(2, CLUSTER_ID).await;
-    a.transport.add_peer(2, vec![b.url.clone()]);
-    b.transport.add_peer(1, vec![a.url.clone()]);
+    let a = start_member(ID_A, CLUSTER_ID).await;
+    let b = start_member(ID_B, CLUSTER_ID).await;
+    a.transport.add_peer(ID_B, vec![b.url.clone()]);
+    b.transport.add_peer(ID_A, vec![a.url.clone()]);
     (a, b)
 }
 
 /// A raft message of term 3. An append has one entry.
-fn message(kind: MessageType, from: u64, to: u64, index: u64) -> Message {
+fn raft_message(kind: MessageType, from: u64, to: u64, index: u64) -> Message {
     Message {
         r#type: Some(kind as i32),
         from: Some(from),
@@ -272,6 +303,10 @@ fn message(kind: MessageType, from: u64, to: u64, index: u64) -> Message {
     }
 }
 
+fn vote_request(from: u64, to: u64, index: u64) -> Message {
+    raft_message(MessageType::MsgVote, from, to, index)
+}
+
 async fn wait_until(condition: &str, mut is_met: impl FnMut() -> bool) {
     let waited = timeout(TIMEOUT, async {
         while !is_met() {
@@ -284,74 +319,92 @@ async fn wait_until(condition: &str, mut is_met: impl FnMut() -> bool) {
 #[tokio::test]
 async fn streams_deliver_messages_in_order() {
     let (mut a, mut b) = connected_pair().await;
-    let to_b = Arc::clone(&a.transport);
-    let to_a = Arc::clone(&b.transport);
+    let transport_a = Arc::clone(&a.transport);
+    let transport_b = Arc::clone(&b.transport);
     wait_until("streams", || {
-        to_b.active_since(2).is_some() && to_a.active_since(1).is_some()
+        transport_a.active_since(ID_B).is_some() && transport_b.active_since(ID_A).is_some()
     })
     .await;
+    // Appends use the append stream and heartbeat responses the message stream. Each must keep its order.
     for index in 0..200 {
         a.transport
-            .send(vec![message(MessageType::MsgApp, 1, 2, index)]);
-        b.transport
-            .send(vec![message(MessageType::MsgHeartbeatResp, 2, 1, index)]);
+            .send(vec![raft_message(MessageType::MsgApp, ID_A, ID_B, index)]);
+        b.transport.send(vec![raft_message(
+            MessageType::MsgHeartbeatResp,
+            ID_B,
+            ID_A,
+            index,
+        )]);
     }
     for index in 0..200 {
         let received = timeout(TIMEOUT, b.messages.recv()).await.unwrap().unwrap();
-        assert_eq!(received, message(MessageType::MsgApp, 1, 2, index));
+        assert_eq!(
+            received,
+            raft_message(MessageType::MsgApp, ID_A, ID_B, index)
+        );
         let received = timeout(TIMEOUT, a.messages.recv()).await.unwrap().unwrap();
         assert_eq!(
             received,
-            message(MessageType::MsgHeartbeatResp, 2, 1, index)
+            raft_message(MessageType::MsgHeartbeatResp, ID_B, ID_A, index)
         );
     }
 }
 
 #[tokio::test]
 async fn messages_without_stream_are_posted_or_reported() {
-    let a = start_member(1, CLUSTER_ID).await;
-    let mut b = start_member(2, CLUSTER_ID).await;
-    // b does not know a, so it opens no stream at it.
-    a.transport.add_peer(2, vec![b.url.clone()]);
-    a.transport
-        .send(vec![message(MessageType::MsgVote, 1, 2, 5)]);
+    let a = start_member(ID_A, CLUSTER_ID).await;
+    let mut b = start_member(ID_B, CLUSTER_ID).await;
+    // b does not know a, so it opens no stream to a. The message must arrive as a POST instead.
+    a.transport.add_peer(ID_B, vec![b.url.clone()]);
+    a.transport.send(vec![vote_request(ID_A, ID_B, ANY_INDEX)]);
     let received = timeout(TIMEOUT, b.messages.recv()).await.unwrap().unwrap();
-    assert_eq!(received, message(MessageType::MsgVote, 1, 2, 5));
+    assert_eq!(received, vote_request(ID_A, ID_B, ANY_INDEX));
+
+    // Once b has stopped, the POST fails and raft gets a report.
     drop(b);
     a.transport
-        .send(vec![message(MessageType::MsgVote, 1, 2, 6)]);
+        .send(vec![vote_request(ID_A, ID_B, ANY_INDEX + 1)]);
     let node = Arc::clone(&a.node);
-    wait_until("a report", || node.unreachable.load(Ordering::Relaxed) > 0).await;
+    wait_until("a report", || {
+        node.unreachable_reports.load(Ordering::Relaxed) > 0
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn foreign_and_removed_members_are_rejected() {
-    let a = start_member(1, CLUSTER_ID).await;
-    let other_cluster = start_member(2, OTHER_CLUSTER_ID).await;
-    a.transport.add_peer(2, vec![other_cluster.url.clone()]);
-    other_cluster.transport.add_peer(1, vec![a.url.clone()]);
+    // A member of another cluster is refused, and never becomes active.
+    let a = start_member(ID_A, CLUSTER_ID).await;
+    let other_cluster = start_member(ID_B, OTHER_CLUSTER_ID).await;
+    a.transport.add_peer(ID_B, vec![other_cluster.url.clone()]);
+    other_cluster.transport.add_peer(ID_A, vec![a.url.clone()]);
     other_cluster
         .transport
-        .send(vec![message(MessageType::MsgVote, 2, 1, 5)]);
+        .send(vec![vote_request(ID_B, ID_A, ANY_INDEX)]);
     let node = Arc::clone(&other_cluster.node);
-    wait_until("a refusal", || node.unreachable.load(Ordering::Relaxed) > 0).await;
-    assert!(a.transport.active_since(2).is_none());
+    wait_until("a refusal", || {
+        node.unreachable_reports.load(Ordering::Relaxed) > 0
+    })
+    .await;
+    assert!(a.transport.active_since(ID_B).is_none());
 
-    let removed = start_member(3, CLUSTER_ID).await;
-    a.node.removed.lock().insert(3);
-    removed.transport.add_peer(1, vec![a.url.clone()]);
+    // A removed member learns of its removal when it asks for a stream.
+    let removed_id = 3;
+    let removed = start_member(removed_id, CLUSTER_ID).await;
+    a.node.removed_members.lock().insert(removed_id);
+    removed.transport.add_peer(ID_A, vec![a.url.clone()]);
     let node = Arc::clone(&removed.node);
     wait_until("the removal is reported", || {
-        node.was_removed.load(Ordering::Relaxed) > 0
+        node.removal_reports.load(Ordering::Relaxed) > 0
     })
     .await;
 }
 
 #[tokio::test]
 async fn member_lease_and_promote_calls_round_trip() {
-    let a = start_member(1, CLUSTER_ID).await;
-    // The first URL is unreachable.
-    let urls = ["http://127.0.0.1:1".to_owned(), a.url.clone()];
+    let a = start_member(ID_A, CLUSTER_ID).await;
+    // Each call must fall back from the first URL to the second.
+    let urls = [UNREACHABLE_URL.to_owned(), a.url.clone()];
     let client = a.transport.client();
     assert_eq!(
         client.members(&urls).await,
@@ -359,49 +412,61 @@ async fn member_lease_and_promote_calls_round_trip() {
     );
     assert_eq!(client.version(&urls).await, Some(Version::new(3, 7, 3)));
 
-    // The fake node knows only lease 7.
-    assert_eq!(client.renew_lease(&urls, 7).await, Ok(60));
+    // The fake node renews its lease to 60 s, and reports a remaining TTL of 30 s.
+    assert_eq!(client.renew_lease(&urls, KNOWN_LEASE).await, Ok(60));
     assert_eq!(
-        client.renew_lease(&urls, 8).await,
+        client.renew_lease(&urls, UNKNOWN_LEASE).await,
         Err(Error::LeaseNotFound)
     );
     let request = |id| LeaseTimeToLiveRequest { id, keys: false };
-    let ttl_response = client.lease_time_to_live(&urls, request(7)).await.unwrap();
+    let ttl_response = client
+        .lease_time_to_live(&urls, request(KNOWN_LEASE))
+        .await
+        .unwrap();
     assert_eq!((ttl_response.ttl, ttl_response.granted_ttl), (30, 60));
     assert!(
         ttl_response.header.is_some(),
-        "etcd ends itself without one"
+        "an etcd member crashes if the header is missing"
     );
-    let ttl_response = client.lease_time_to_live(&urls, request(8)).await;
+    let ttl_response = client
+        .lease_time_to_live(&urls, request(UNKNOWN_LEASE))
+        .await;
     assert_eq!(ttl_response, Err(Error::LeaseNotFound));
 
-    // It promotes member 1, and member 4 with a token. Member 2 is not ready, and member 3 does not exist.
-    assert_eq!(client.promote(&urls, 1, None).await, Ok(a.node.members()));
+    // The fake leader promotes one learner only with the token "a.1". Its errors must arrive unchanged.
+    let no_token = None;
     assert_eq!(
-        client.promote(&urls, 4, Some("a.1")).await,
+        client.promote(&urls, READY_LEARNER, no_token).await,
         Ok(a.node.members())
     );
     assert_eq!(
-        client.promote(&urls, 2, None).await,
+        client
+            .promote(&urls, LEARNER_NEEDING_TOKEN, Some("a.1"))
+            .await,
+        Ok(a.node.members())
+    );
+    assert_eq!(
+        client.promote(&urls, LAGGING_LEARNER, no_token).await,
         Err(Error::LearnerNotReady)
     );
     assert_eq!(
-        client.promote(&urls, 3, None).await,
+        client.promote(&urls, UNKNOWN_MEMBER, no_token).await,
         Err(Error::MemberNotFound)
     );
-    assert!(client.members(&urls[..1]).await.is_err());
+    let only_unreachable = &urls[..1];
+    assert!(client.members(only_unreachable).await.is_err());
 }
 
 #[tokio::test]
 async fn members_are_added_from_any_thread() {
-    let a = start_member(1, CLUSTER_ID).await;
-    let mut b = start_member(2, CLUSTER_ID).await;
+    let a = start_member(ID_A, CLUSTER_ID).await;
+    let mut b = start_member(ID_B, CLUSTER_ID).await;
     let transport = Arc::clone(&a.transport);
     let url = b.url.clone();
-    let added = std::thread::spawn(move || transport.add_peer(2, vec![url]));
+    // This thread has no tokio runtime, like the node's own threads.
+    let added = std::thread::spawn(move || transport.add_peer(ID_B, vec![url]));
     added.join().unwrap();
-    a.transport
-        .send(vec![message(MessageType::MsgVote, 1, 2, 5)]);
+    a.transport.send(vec![vote_request(ID_A, ID_B, ANY_INDEX)]);
     assert!(timeout(TIMEOUT, b.messages.recv()).await.unwrap().is_some());
 }
 
@@ -416,7 +481,7 @@ fn snapshot_message() -> Message {
             data: Some("{}".into()),
             metadata: Some(metadata),
         }),
-        ..message(MessageType::MsgSnap, 1, 2, 0)
+        ..raft_message(MessageType::MsgSnap, ID_A, ID_B, 0)
     }
 }
 
@@ -424,119 +489,154 @@ fn snapshot_message() -> Message {
 async fn snapshot_is_sent_with_its_state() {
     let (a, b) = connected_pair().await;
     let pieces: Vec<Bytes> = (0..100u8).map(|n| vec![n; 70_000].into()).collect();
-    *a.node.database.lock() = pieces.iter().cloned().map(Ok).collect();
+    *a.node.snapshot_chunks.lock() = pieces.iter().cloned().map(Ok).collect();
     a.transport.send(vec![snapshot_message()]);
     let sender = Arc::clone(&a.node);
-    wait_until("a report", || !sender.sent.lock().is_empty()).await;
-    assert_eq!(*a.node.sent.lock(), [(2, true)]);
-    let received = b.node.received.lock().clone();
-    let files = SnapshotForm::EngineFiles;
-    assert_eq!(received, [(snapshot_message(), files, Ok(pieces.concat()))]);
+    wait_until("a report", || !sender.snapshot_reports.lock().is_empty()).await;
+    assert_eq!(*a.node.snapshot_reports.lock(), [(ID_B, SUCCEEDED)]);
+    // Both members have the same engine format, so the state arrives as engine files.
+    let received = b.node.received_snapshots.lock().clone();
+    assert_eq!(
+        received,
+        [(
+            snapshot_message(),
+            SnapshotForm::EngineFiles,
+            Ok(pieces.concat())
+        )]
+    );
 }
 
 #[tokio::test]
 async fn other_engine_format_gets_database_snapshot() {
-    let a = start_member(1, CLUSTER_ID).await;
-    let b = start_with_format(2, CLUSTER_ID, 2).await;
-    a.transport.add_peer(2, vec![b.url.clone()]);
-    *a.node.database.lock() = vec![Ok("all".into())];
+    let a = start_member(ID_A, CLUSTER_ID).await;
+    let b = start_with_engine_format(ID_B, CLUSTER_ID, OTHER_ENGINE_FORMAT).await;
+    a.transport.add_peer(ID_B, vec![b.url.clone()]);
+    *a.node.snapshot_chunks.lock() = vec![Ok("any data".into())];
     a.transport.send(vec![snapshot_message()]);
     let sender = Arc::clone(&a.node);
-    wait_until("a report", || !sender.sent.lock().is_empty()).await;
-    assert_eq!(*a.node.sent.lock(), [(2, true)]);
-    assert_eq!(b.node.received.lock()[0].1, SnapshotForm::Database);
+    wait_until("a report", || !sender.snapshot_reports.lock().is_empty()).await;
+    assert_eq!(*a.node.snapshot_reports.lock(), [(ID_B, SUCCEEDED)]);
+    let (_, form, _) = b.node.received_snapshots.lock()[0].clone();
+    assert_eq!(form, SnapshotForm::Database);
 }
 
 #[tokio::test]
 async fn failed_url_falls_back_to_next() {
-    let a = start_member(1, CLUSTER_ID).await;
-    let b = start_member(2, CLUSTER_ID).await;
+    let a = start_member(ID_A, CLUSTER_ID).await;
+    let b = start_member(ID_B, CLUSTER_ID).await;
+    // A peer URL may have a query, which must not break the request's path.
     let reachable = format!("{}?zone=b", b.url);
-    let urls = vec!["http://127.0.0.1:1".to_owned(), reachable];
-    a.transport.add_peer(2, urls);
+    let urls = vec![UNREACHABLE_URL.to_owned(), reachable];
+    a.transport.add_peer(ID_B, urls);
     let sender = Arc::clone(&a.node);
-    for sent in 1..=2 {
+    // The first snapshot goes to the unreachable URL and fails. The second uses the next URL and succeeds.
+    for attempts in 1..=2 {
         a.transport.send(vec![snapshot_message()]);
-        wait_until("a report", || sender.sent.lock().len() == sent).await;
+        wait_until("a report", || {
+            sender.snapshot_reports.lock().len() == attempts
+        })
+        .await;
     }
-    assert_eq!(*a.node.sent.lock(), [(2, false), (2, true)]);
+    assert_eq!(
+        *a.node.snapshot_reports.lock(),
+        [(ID_B, FAILED), (ID_B, SUCCEEDED)]
+    );
 }
 
 #[tokio::test]
 async fn unknown_sender_is_added_as_peer() {
-    let mut new = start_member(1, CLUSTER_ID).await;
-    let old = start_member(2, CLUSTER_ID).await;
-    new.transport.add_peer(2, vec![old.url.clone()]);
-    let old_transport = Arc::clone(&old.transport);
-    wait_until("an introduction", || {
-        old_transport.active_since(1).is_some()
+    let mut new_member = start_member(ID_A, CLUSTER_ID).await;
+    let old_member = start_member(ID_B, CLUSTER_ID).await;
+    // Only the new member knows the other. Its request for a stream must make the old member add it as a peer.
+    new_member
+        .transport
+        .add_peer(ID_B, vec![old_member.url.clone()]);
+    let old_transport = Arc::clone(&old_member.transport);
+    wait_until("a stream from the new member", || {
+        old_transport.active_since(ID_A).is_some()
     })
     .await;
-    old.transport
-        .send(vec![message(MessageType::MsgAppResp, 2, 1, 5)]);
-    let received = timeout(TIMEOUT, new.messages.recv()).await.unwrap();
-    assert_eq!(received, Some(message(MessageType::MsgAppResp, 2, 1, 5)));
+    old_member.transport.send(vec![raft_message(
+        MessageType::MsgAppResp,
+        ID_B,
+        ID_A,
+        ANY_INDEX,
+    )]);
+    let received = timeout(TIMEOUT, new_member.messages.recv()).await.unwrap();
+    assert_eq!(
+        received,
+        Some(raft_message(MessageType::MsgAppResp, ID_B, ID_A, ANY_INDEX))
+    );
 }
 
 #[tokio::test]
 async fn interrupted_snapshot_fails_on_both_sides() {
     let (a, b) = connected_pair().await;
-    // Enough that some of it is on its way before the end.
+    // Reading the snapshot fails after 7 MB, which is enough for the receiver to have begun reading it.
     let mut truncated = vec![Ok(Bytes::from(vec![1; 70_000])); 100];
-    truncated.push(Err("the disk".to_owned()));
-    *a.node.database.lock() = truncated;
+    truncated.push(Err("a disk error".to_owned()));
+    *a.node.snapshot_chunks.lock() = truncated;
     a.transport.send(vec![snapshot_message()]);
     let sender = Arc::clone(&a.node);
-    wait_until("a report", || !sender.sent.lock().is_empty()).await;
-    assert_eq!(*a.node.sent.lock(), [(2, false)]);
+    wait_until("a report", || !sender.snapshot_reports.lock().is_empty()).await;
+    assert_eq!(*a.node.snapshot_reports.lock(), [(ID_B, FAILED)]);
     let receiver = Arc::clone(&b.node);
     wait_until("the receiver's outcome", || {
-        !receiver.received.lock().is_empty()
+        !receiver.received_snapshots.lock().is_empty()
     })
     .await;
-    assert!(b.node.received.lock()[0].2.is_err());
+    let (_, _, state) = b.node.received_snapshots.lock()[0].clone();
+    assert!(state.is_err());
 }
 
 #[tokio::test]
 async fn invalid_snapshot_request_is_refused() {
     use axum::body::Body;
-    let a = start_member(1, CLUSTER_ID).await;
+    let a = start_member(ID_A, CLUSTER_ID).await;
     let mut headers = http::HeaderMap::new();
-    let post = async |headers: &http::HeaderMap, body: Vec<u8>| {
-        let (status, text) =
-            crate::snapshot::receive(&a.transport, headers, Body::from(body)).await;
-        (status.as_u16(), text)
+    let post_for_status = async |headers: &http::HeaderMap, body: Vec<u8>| {
+        let (status, _) = crate::snapshot::receive(&a.transport, headers, Body::from(body)).await;
+        status.as_u16()
     };
-    let framed = |message: &Message| {
+    let with_length_prefix = |message: &Message| {
         let encoded = prost::Message::encode_to_vec(message);
         [&(encoded.len() as u64).to_be_bytes()[..], &encoded].concat()
     };
 
     // A truncated length, a message that is too long, and one that cannot be decoded.
-    assert_eq!(post(&headers, vec![0; 5]).await.0, 400);
-    assert_eq!(post(&headers, vec![0xff; 64]).await.0, 400);
+    assert_eq!(post_for_status(&headers, vec![0; 5]).await, 400);
+    assert_eq!(post_for_status(&headers, vec![0xff; 64]).await, 400);
+    let undecodable = [&3u64.to_be_bytes()[..], &[0xff; 3]].concat();
+    assert_eq!(post_for_status(&headers, undecodable).await, 400);
+
+    // A message that is not a snapshot gets 405 (Method Not Allowed). A snapshot in another engine format gets 400.
+    let heartbeat = raft_message(MessageType::MsgHeartbeat, ID_B, ID_A, 0);
     assert_eq!(
-        post(&headers, [&[0; 7][..], &[3, 0xff, 0xff, 0xff]].concat())
-            .await
-            .0,
+        post_for_status(&headers, with_length_prefix(&heartbeat)).await,
+        405
+    );
+    headers.insert(
+        crate::client::ENGINE_FORMAT_HEADER,
+        OTHER_ENGINE_FORMAT.into(),
+    );
+    assert_eq!(
+        post_for_status(&headers, with_length_prefix(&snapshot_message())).await,
         400
     );
-
-    let other = message(MessageType::MsgHeartbeat, 2, 1, 0);
-    assert_eq!(post(&headers, framed(&other)).await.0, 405);
-    headers.insert(crate::client::ENGINE_FORMAT, 2.into());
-    assert_eq!(post(&headers, framed(&snapshot_message())).await.0, 400);
-    assert!(a.node.received.lock().is_empty());
+    assert!(a.node.received_snapshots.lock().is_empty());
 }
 
 #[tokio::test]
 async fn hash_kv_answers_only_own_cluster() {
-    let a = start_member(1, CLUSTER_ID).await;
+    let a = start_member(ID_A, CLUSTER_ID).await;
     let client = a.transport.client();
-    let urls = ["http://127.0.0.1:1".to_owned(), a.url.clone()];
+    let urls = [UNREACHABLE_URL.to_owned(), a.url.clone()];
+    // The fake store is compacted at revision 5 and is at revision 9, so revision 7 has a hash (always 77).
     let hash = client.hash_kv(CLUSTER_ID, &urls, 7, TIMEOUT).await.unwrap();
     assert_eq!((hash.current, hash.hash), (9, 77));
     assert_eq!((hash.compact_revision, hash.revision), (5, 7));
+
+    // The member refuses a compacted revision, a future one and another cluster, each with its own error.
     let hash_error = async |cluster, revision| {
         client
             .hash_kv(cluster, &urls[1..], revision, TIMEOUT)

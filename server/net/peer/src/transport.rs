@@ -22,30 +22,30 @@ use tracing::{debug, info, warn};
 
 use crate::{
     Client, Config, Handler,
-    client::{CLUSTER_ID, RequestBody, build_uri, full_body},
-    codec::{Decoder, Stream},
+    client::{CLUSTER_ID_HEADER, RequestBody, build_uri, full_body},
+    codec::{Decoder, StreamKind},
     outbound::Outbound,
     snapshot,
 };
 
 /// The delay between two attempts to open a stream, as in etcd.
 const REDIAL_DELAY: Duration = Duration::from_millis(100);
-/// Messages that may wait for the pipeline, which is for when no stream is attached.
+/// Maximum number of messages queued for a peer's pipeline, which sends each in an HTTP POST while no stream is open.
 const PIPELINE_CAPACITY: usize = 64;
 /// Maximum number of bytes read from the response that rejects a stream.
 const MAX_REFUSAL_BYTES: usize = 1 << 10;
 /// With this many peers, unknown senders are no longer added as peers.
-const MAX_PEERS_FOR_UNKNOWN_SENDERS: usize = 64;
+const PEER_LIMIT_FOR_ADDING_SENDERS: usize = 64;
 
-/// Talks with all other members.
+/// Exchanges raft messages with all other members.
 pub struct Transport {
     pub(crate) config: Config,
     pub(crate) handler: Arc<dyn Handler>,
     client: Client,
-    /// Members are added from threads of the node, outside of the runtime.
+    /// The runtime for handlers, POSTs and snapshots. The handle is kept because threads outside of it add peers.
     pub(crate) runtime: Handle,
-    /// Where the streams from other members are read.
-    streams: Handle,
+    /// The runtime that reads the streams from other members. It is separate, so that slow handlers delay no heartbeat.
+    stream_runtime: Handle,
     peers: Mutex<HashMap<u64, Arc<Peer>>>,
 }
 
@@ -55,24 +55,25 @@ pub(crate) struct Peer {
     pub urls: Mutex<Vec<String>>,
     /// The number of failed calls. After each, the next URL is used.
     failed_calls: AtomicUsize,
-    pub message: Outbound,
-    pub append: Outbound,
+    pub message_stream: Outbound,
+    pub append_stream: Outbound,
+    /// The queue of messages that are posted one by one, because no stream could take them.
     pipeline: mpsc::Sender<Message>,
-    link: Mutex<Link>,
+    inbound: Mutex<InboundStreams>,
     received_bytes: AtomicU64,
-    unsent: AtomicU64,
-    unreceived: AtomicU64,
+    dropped_messages: AtomicU64,
+    decode_failures: AtomicU64,
     tasks: Mutex<JoinSet<()>>,
 }
 
 /// The traffic to and from a member since it was added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Traffic {
-    /// The member.
+    /// The member's ID.
     pub id: u64,
-    /// Whether a stream from it is open.
+    /// Whether a stream from the member is open.
     pub active: bool,
-    /// How often it became inactive.
+    /// How often the member became inactive.
     pub lost: u64,
     /// Bytes of messages sent on streams.
     pub sent_bytes: u64,
@@ -80,29 +81,29 @@ pub struct Traffic {
     pub received_bytes: u64,
     /// Messages that could not be sent.
     pub unsent: u64,
-    /// Streams and messages from it that could not be decoded.
+    /// The number of times that input from the member could not be decoded.
     pub unreceived: u64,
 }
 
 /// The state of the streams from a peer.
 #[derive(Debug, Default)]
-struct Link {
+struct InboundStreams {
     open_streams: usize,
-    /// How often the last stream was lost.
-    lost: u64,
+    /// How often the peer became inactive, because its last open stream closed.
+    disconnects: u64,
     active_since: Option<Instant>,
 }
 
 impl Peer {
-    pub fn outbound(&self, stream: Stream) -> &Outbound {
-        match stream {
-            Stream::Message => &self.message,
-            Stream::Append => &self.append,
+    pub fn outbound(&self, stream_kind: StreamKind) -> &Outbound {
+        match stream_kind {
+            StreamKind::Message => &self.message_stream,
+            StreamKind::Append => &self.append_stream,
         }
     }
 
-    /// The URL to use after `failed` failures. The URLs are used in turn.
-    fn url_after(&self, failures: usize) -> Option<String> {
+    /// The URL to use after this many failures: the URLs are used in turn. `None` if the peer has no URL.
+    fn url_for_attempt(&self, failures: usize) -> Option<String> {
         let urls = self.urls.lock();
         urls.get(failures % urls.len().max(1)).cloned()
     }
@@ -110,42 +111,41 @@ impl Peer {
     /// The URL for the next call. It changes after each failed call.
     pub fn url(&self) -> String {
         let failures = self.failed_calls.load(Relaxed);
-        self.url_after(failures).unwrap_or_default()
+        self.url_for_attempt(failures).unwrap_or_default()
     }
 
-    /// Records a failed call.
     pub fn record_failed_call(&self) {
         self.failed_calls.fetch_add(1, Relaxed);
     }
 
     fn traffic(&self) -> Traffic {
-        let link = self.link.lock();
+        let inbound = self.inbound.lock();
         Traffic {
             id: self.id,
-            active: link.active_since.is_some(),
-            lost: link.lost,
-            sent_bytes: self.message.sent_bytes() + self.append.sent_bytes(),
+            active: inbound.active_since.is_some(),
+            lost: inbound.disconnects,
+            sent_bytes: self.message_stream.sent_bytes() + self.append_stream.sent_bytes(),
             received_bytes: self.received_bytes.load(Relaxed),
-            unsent: self.unsent.load(Relaxed),
-            unreceived: self.unreceived.load(Relaxed),
+            unsent: self.dropped_messages.load(Relaxed),
+            unreceived: self.decode_failures.load(Relaxed),
         }
     }
 
     fn record_stream_opened(&self) {
-        let mut link = self.link.lock();
-        link.open_streams += 1;
-        if link.active_since.is_none() {
-            link.active_since = Some(Instant::now());
+        let mut inbound = self.inbound.lock();
+        inbound.open_streams += 1;
+        if inbound.active_since.is_none() {
+            inbound.active_since = Some(Instant::now());
             info!("peer-id" = ids::to_text(self.id), "peer became active");
         }
     }
 
     fn record_stream_closed(&self, error: &str) {
-        let mut link = self.link.lock();
-        link.open_streams -= 1;
-        if link.open_streams == 0 {
-            link.active_since = None;
-            link.lost += 1;
+        let mut inbound = self.inbound.lock();
+        inbound.open_streams -= 1;
+        if inbound.open_streams == 0 {
+            inbound.active_since = None;
+            inbound.disconnects += 1;
             warn!(
                 "peer-id" = ids::to_text(self.id),
                 error, "peer became inactive (message send to peer failed)"
@@ -155,26 +155,25 @@ impl Peer {
 }
 
 impl Transport {
-    /// A transport without members, which calls them by `client`. It reads streams on `streams`, which
-    /// should serve the peer port too. All other work, which may wait for a disk, runs on the runtime that this is called
-    /// on.
+    /// Creates a transport without peers. It reads streams on `stream_runtime`. Serve the peer port there too, so that
+    /// heartbeats never wait for other work. That work may wait for a disk, and runs on the caller's runtime.
     pub fn new(
         config: Config,
         client: Client,
         handler: Arc<dyn Handler>,
-        streams: Handle,
+        stream_runtime: Handle,
     ) -> Arc<Self> {
         Arc::new(Self {
             config,
             handler,
             client,
             runtime: Handle::current(),
-            streams,
+            stream_runtime,
             peers: Mutex::default(),
         })
     }
 
-    /// The client for short calls.
+    /// The client for single requests to other members, such as lease renewals.
     pub fn client(&self) -> &Client {
         &self.client
     }
@@ -201,20 +200,20 @@ impl Transport {
             id,
             urls: Mutex::new(urls),
             failed_calls: AtomicUsize::new(0),
-            message: Outbound::new(Stream::Message),
-            append: Outbound::new(Stream::Append),
+            message_stream: Outbound::new(StreamKind::Message),
+            append_stream: Outbound::new(StreamKind::Append),
             pipeline,
-            link: Mutex::default(),
+            inbound: Mutex::default(),
             received_bytes: AtomicU64::new(0),
-            unsent: AtomicU64::new(0),
-            unreceived: AtomicU64::new(0),
+            dropped_messages: AtomicU64::new(0),
+            decode_failures: AtomicU64::new(0),
             tasks: Mutex::default(),
         });
 
         let mut tasks = peer.tasks.lock();
-        for stream in Stream::BOTH {
-            let reader = keep_stream_open(Arc::downgrade(self), Arc::clone(&peer), stream);
-            tasks.spawn_on(reader, &self.streams);
+        for stream_kind in StreamKind::BOTH {
+            let reader = keep_stream_open(Arc::downgrade(self), Arc::clone(&peer), stream_kind);
+            tasks.spawn_on(reader, &self.stream_runtime);
         }
         let post = post_messages(
             Arc::downgrade(self),
@@ -226,12 +225,12 @@ impl Transport {
         peers.insert(id, peer);
     }
 
-    /// Adds a sender that this member does not know as a peer. This member may have been down while the others were
-    /// replaced. It learns about them from their log, which they can only send if it responds.
+    /// Adds an unknown sender as a peer, with its comma-separated `urls`. This member may have been down while all
+    /// others were replaced. It learns about them from the raft log, which they can only send if it responds.
     pub(crate) fn add_unknown_peer(self: &Arc<Self>, id: u64, urls: &str) {
         let urls: Vec<String> = urls.split(',').map(str::to_owned).collect();
         let is_url = |url: &String| build_uri(url, "/").is_ok();
-        if urls.iter().all(is_url) && self.peers.lock().len() < MAX_PEERS_FOR_UNKNOWN_SENDERS {
+        if urls.iter().all(is_url) && self.peers.lock().len() < PEER_LIMIT_FOR_ADDING_SENDERS {
             self.add_peer(id, urls);
         }
     }
@@ -240,8 +239,8 @@ impl Transport {
     pub fn remove_peer(&self, id: u64) {
         let removed = self.peers.lock().remove(&id);
         if let Some(peer) = removed {
-            peer.message.detach();
-            peer.append.detach();
+            peer.message_stream.detach();
+            peer.append_stream.detach();
             peer.tasks.lock().abort_all();
             info!(
                 "local-member-id" = ids::to_text(self.config.member_id),
@@ -259,23 +258,25 @@ impl Transport {
         }
     }
 
-    /// Since when a member is active; `None` when it is not.
+    /// Since when a stream from the member has been open; `None` if no stream is open.
     pub fn active_since(&self, id: u64) -> Option<Instant> {
         let peers = self.peers.lock();
         peers
             .get(&id)
-            .and_then(|peer| peer.link.lock().active_since)
+            .and_then(|peer| peer.inbound.lock().active_since)
     }
 
-    /// Sends messages without blocking. A message that cannot be sent is dropped and reported to raft.
+    /// Sends messages without blocking. If a peer's queues are full, the message is dropped and raft gets a report.
+    /// Messages for an unknown peer are dropped too, but only snapshots are reported.
     pub fn send(self: &Arc<Self>, messages: Vec<Message>) {
         for message in messages {
             let to = message.to.unwrap_or_default();
             let is_snapshot = message.r#type == Some(MessageType::MsgSnap as i32);
             let Some(peer) = self.peer(to) else {
                 if is_snapshot {
-                    // Raft sends nothing else to that member until it gets a report.
-                    self.handler.report_snapshot(to, false);
+                    // Report the failure: raft sends nothing else to that member until it gets a snapshot report.
+                    let was_received = false;
+                    self.handler.report_snapshot(to, was_received);
                 }
                 continue;
             };
@@ -284,10 +285,13 @@ impl Transport {
                 peer.tasks.lock().spawn_on(sending, &self.runtime);
                 continue;
             }
-            let sent = peer.outbound(Stream::for_message(&message)).send(&message)
+            // Prefer the stream. If it is not connected or is full, fall back to the pipeline of single POST requests.
+            let sent = peer
+                .outbound(StreamKind::for_message(&message))
+                .send(&message)
                 || peer.pipeline.try_send(message).is_ok();
             if !sent {
-                peer.unsent.fetch_add(1, Relaxed);
+                peer.dropped_messages.fetch_add(1, Relaxed);
                 self.handler.report_unreachable(to);
             }
         }
@@ -306,7 +310,7 @@ impl Transport {
     }
 
     /// A request with the headers by which members identify each other.
-    pub(crate) fn request(
+    pub(crate) fn build_request(
         &self,
         method: Method,
         uri: Uri,
@@ -320,7 +324,7 @@ impl Transport {
             .header("x-server-from", ids::to_text(config.member_id))
             .header("x-server-version", config.version.to_string())
             .header("x-min-cluster-version", config.min_version.to_string())
-            .header(CLUSTER_ID, ids::to_text(config.cluster_id))
+            .header(CLUSTER_ID_HEADER, ids::to_text(config.cluster_id))
             .header("x-raft-to", ids::to_text(to))
             .header("x-peerurls", config.peer_urls.join(","))
             .header(http::header::CONTENT_TYPE, "application/protobuf")
@@ -329,48 +333,48 @@ impl Transport {
     }
 }
 
-/// Keeps a stream from a member open, reconnecting as needed, and steps its messages.
-async fn keep_stream_open(transport: Weak<Transport>, peer: Arc<Peer>, stream: Stream) {
+/// Keeps a stream from a member open, reconnecting as needed, and passes its messages to raft.
+async fn keep_stream_open(transport: Weak<Transport>, peer: Arc<Peer>, stream_kind: StreamKind) {
     let mut attempt = 0;
     let mut last_logged_error = String::new();
-    let remote = ids::to_text(peer.id);
-    let kind = stream.name();
+    let remote_id = ids::to_text(peer.id);
+    let stream_name = stream_kind.name();
     loop {
         let Some(transport) = transport.upgrade() else {
             return;
         };
-        let local = ids::to_text(transport.config.member_id);
-        let opened = match peer.url_after(attempt) {
-            Some(url) => open_stream(&transport, &peer, &url, stream).await,
+        let local_id = ids::to_text(transport.config.member_id);
+        let opened = match peer.url_for_attempt(attempt) {
+            Some(url) => open_stream(&transport, &peer, &url, stream_kind).await,
             None => Err("it has no URL".to_owned()),
         };
 
         match opened {
             Ok(body) => {
                 info!(
-                    "stream-reader-type" = kind,
-                    "local-member-id" = local,
-                    "remote-peer-id" = remote,
+                    "stream-reader-type" = stream_name,
+                    "local-member-id" = local_id,
+                    "remote-peer-id" = remote_id,
                     "established TCP streaming connection with remote peer"
                 );
                 last_logged_error.clear();
                 peer.record_stream_opened();
-                let error = read_stream(&transport, &peer, stream, body).await;
+                let error = read_stream(&transport, &peer, stream_kind, body).await;
                 warn!(
-                    "stream-reader-type" = kind,
-                    "local-member-id" = local,
-                    "remote-peer-id" = remote,
+                    "stream-reader-type" = stream_name,
+                    "local-member-id" = local_id,
+                    "remote-peer-id" = remote_id,
                     error,
                     "lost TCP streaming connection with remote peer"
                 );
                 peer.record_stream_closed(&error);
             }
-            // Once for each reason: an unreachable member is dialed ten times a second.
+            // Log each distinct error only once, because an unreachable member is dialed ten times a second.
             Err(error) if error != last_logged_error => {
                 warn!(
-                    "stream-reader-type" = kind,
-                    "local-member-id" = local,
-                    "remote-peer-id" = remote,
+                    "stream-reader-type" = stream_name,
+                    "local-member-id" = local_id,
+                    "remote-peer-id" = remote_id,
                     error,
                     "failed to dial remote peer"
                 );
@@ -380,20 +384,25 @@ async fn keep_stream_open(transport: Weak<Transport>, peer: Arc<Peer>, stream: S
         }
 
         attempt += 1;
+        // Do not keep the transport alive during the sleep.
         drop(transport);
         tokio::time::sleep(REDIAL_DELAY).await;
     }
 }
 
+/// Requests a stream from the member at `url`, and returns the body that carries its frames.
 async fn open_stream(
     transport: &Transport,
     peer: &Peer,
     url: &str,
-    stream: Stream,
+    stream_kind: StreamKind,
 ) -> Result<Incoming, String> {
     let local_id = ids::to_text(transport.config.member_id);
-    let uri = build_uri(url, &format!("/raft/stream/{}/{local_id}", stream.path()))?;
-    let request = transport.request(Method::GET, uri, peer.id, full_body(Bytes::new()))?;
+    let uri = build_uri(
+        url,
+        &format!("/raft/stream/{}/{local_id}", stream_kind.path_segment()),
+    )?;
+    let request = transport.build_request(Method::GET, uri, peer.id, full_body(Bytes::new()))?;
     let response = transport.client.send(request).await?;
 
     let version = response
@@ -411,7 +420,8 @@ async fn open_stream(
     match response.status() {
         StatusCode::OK => Ok(response.into_body()),
         StatusCode::GONE => {
-            transport.handler.removed();
+            // The peer reports that this member was removed.
+            transport.handler.report_self_removed();
             Err("the member has been permanently removed from the cluster".to_owned())
         }
         StatusCode::NOT_FOUND => {
@@ -421,7 +431,7 @@ async fn open_stream(
             ))
         }
         status => {
-            // The body has a short reason, such as a cluster ID mismatch.
+            // The body has a short reason, such as a cluster ID mismatch. Wait only briefly for it.
             let body = Limited::new(response.into_body(), MAX_REFUSAL_BYTES).collect();
             let reason = timeout(REDIAL_DELAY, body)
                 .await
@@ -435,14 +445,14 @@ async fn open_stream(
     }
 }
 
-/// Reads a stream to its end and says why it ended.
+/// Reads a stream to its end, and returns the reason why it ended.
 async fn read_stream(
     transport: &Transport,
     peer: &Peer,
-    stream: Stream,
+    stream_kind: StreamKind,
     mut body: Incoming,
 ) -> String {
-    let mut decoder = Decoder::new(stream, transport.config.member_id, peer.id);
+    let mut decoder = Decoder::new(stream_kind, transport.config.member_id, peer.id);
     loop {
         let frame = match timeout(transport.config.read_timeout, body.frame()).await {
             Err(_) => return "it fell silent".to_owned(),
@@ -457,20 +467,21 @@ async fn read_stream(
         match decoder.feed(&bytes) {
             Ok(messages) => {
                 for message in messages {
+                    // Despite its name, this failpoint drops messages of every type.
                     if !failpoint::RAFT_DROP_HEARTBEAT.should_skip() {
                         transport.handler.step(message).await;
                     }
                 }
             }
             Err(error) => {
-                peer.unreceived.fetch_add(1, Relaxed);
+                peer.decode_failures.fetch_add(1, Relaxed);
                 return error;
             }
         }
     }
 }
 
-/// Posts messages one by one, for when no stream is attached.
+/// Runs a peer's pipeline: sends each queued message in a POST request of its own.
 async fn post_messages(
     transport: Weak<Transport>,
     peer: Weak<Peer>,
@@ -482,7 +493,7 @@ async fn post_messages(
         };
         let body = full_body(message.encode_to_vec());
         let request = build_uri(&peer.url(), "/raft")
-            .and_then(|uri| transport.request(Method::POST, uri, peer.id, body));
+            .and_then(|uri| transport.build_request(Method::POST, uri, peer.id, body));
         let posted = match request {
             Ok(request) => transport.client.send(request).await,
             Err(error) => Err(error),

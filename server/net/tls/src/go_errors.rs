@@ -8,49 +8,53 @@ use x509::X509;
 /// An error that can cross task boundaries.
 pub(crate) type BoxError = Box<dyn Error + Send + Sync>;
 
-/// Why a certificate is refused, and which one.
+/// A rejected certificate, and the reason for rejecting it.
 struct Rejection {
     reason: String,
     certificate: Option<X509>,
 }
 
 tokio::task_local! {
-    /// The rejection in this task's handshake.
+    /// Carries a rejection from the certificate verifier to the task that runs the handshake.
     static REJECTION: Cell<Option<Rejection>>;
 }
 
-/// Records why a certificate is rejected. The TLS library chooses the alert by the error's kind, and those kinds cannot
-/// carry a reason.
+/// Records why a certificate is rejected. The TLS library's error kinds select the alert and cannot carry a reason, so
+/// the verifier passes the reason through a task-local.
 pub(crate) fn record_rejection(reason: String, certificate: Option<X509>) {
     let rejection = Rejection {
         reason,
         certificate,
     };
-    // Outside of `with_rejected_certificate` there is no slot, and the reason is not needed.
+    // Outside of `capture_rejection` there is no slot, and the reason is not needed.
     let _ = REJECTION.try_with(|slot| slot.set(Some(rejection)));
 }
 
-/// Runs a handshake, and gives its error Go's text. For callers that log their errors.
+/// Runs a handshake, and replaces its error by the text that Go would log.
 ///
 /// # Errors
 /// The handshake's errors.
 pub async fn with_go_errors<T, E: Into<BoxError>>(
     handshake: impl Future<Output = Result<T, E>>,
 ) -> Result<T, BoxError> {
-    with_rejected_certificate(handshake)
+    capture_rejection(handshake)
         .await
         .map_err(|(error, _)| error)
 }
 
 /// Like [`with_go_errors`], and also returns the peer's certificate if it was rejected.
-pub(crate) async fn with_rejected_certificate<T, E: Into<BoxError>>(
+pub(crate) async fn capture_rejection<T, E: Into<BoxError>>(
     handshake: impl Future<Output = Result<T, E>>,
 ) -> Result<T, (BoxError, Option<X509>)> {
-    let scoped = async {
+    // During the handshake, the certificate verifier fills `REJECTION` through `record_rejection`.
+    let handshake_with_rejection = async {
         let result = handshake.await;
         (result, REJECTION.with(Cell::take))
     };
-    let (result, rejection) = REJECTION.scope(Cell::default(), scoped).await;
+    let (result, rejection) = REJECTION
+        .scope(Cell::default(), handshake_with_rejection)
+        .await;
+    // Prefer the verifier's own reason. Otherwise translate the TLS library's error, if there is one.
     result.map_err(|error| match rejection {
         Some(rejection) => (rejection.reason.into(), rejection.certificate),
         None => {
@@ -64,8 +68,8 @@ pub(crate) async fn with_rejected_certificate<T, E: Into<BoxError>>(
 /// Finds the TLS library's error in a chain of wrapped errors.
 fn find_tls_error<'a>(mut error: &'a (dyn Error + 'static)) -> Option<&'a TlsError> {
     loop {
-        if let Some(found) = error.downcast_ref::<TlsError>() {
-            return Some(found);
+        if let Some(tls_error) = error.downcast_ref::<TlsError>() {
+            return Some(tls_error);
         }
         // For an `io::Error` that wraps an error, `source` skips the wrapped one.
         let wrapped = error
@@ -88,7 +92,7 @@ pub(crate) fn is_unexpected_eof(error: &(dyn Error + 'static)) -> bool {
 fn go_error_text(error: &TlsError) -> String {
     match error {
         TlsError::AlertReceived(alert) => format!("remote error: tls: {}", alert_text(*alert)),
-        // This happens when a client rejects the server's certificate and sends its alert before keys are agreed.
+        // This error occurs when a client rejects the server's certificate and sends its alert before keys are agreed.
         TlsError::DecryptError => "local error: tls: bad record MAC".to_owned(),
         TlsError::NoCertificatesPresented => "tls: client didn't provide a certificate".to_owned(),
         TlsError::InvalidMessage(
@@ -100,7 +104,7 @@ fn go_error_text(error: &TlsError) -> String {
             PeerIncompatible::NoCipherSuitesInCommon => {
                 "tls: no cipher suite supported by both client and server".to_owned()
             }
-            // Clients of TLS 1.1 and older do not have that extension.
+            // Clients of TLS 1.1 and older do not send the signature algorithms extension.
             PeerIncompatible::SignatureAlgorithmsExtensionRequired
             | PeerIncompatible::Tls12NotOffered
             | PeerIncompatible::Tls12NotOfferedOrEnabled

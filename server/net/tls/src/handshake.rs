@@ -13,13 +13,13 @@ use x509::X509;
 
 use crate::{
     Tls, addresses,
-    go_errors::{BoxError, is_unexpected_eof, with_rejected_certificate},
+    go_errors::{BoxError, capture_rejection, is_unexpected_eof},
 };
 
 /// The handshake timeout, as in etcd.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout for checking a certificate's SANs against the remote address. Unresponsive name servers take longer than
-/// the handshake timeout.
+/// The timeout for checking a certificate's SANs against the remote address. It is longer than the handshake timeout,
+/// because lookups through unresponsive name servers take longer than that.
 const SAN_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent handshakes per listener. A new connection beyond it evicts the oldest handshake. So
 /// silent connections use bounded memory, and cannot lock other clients out.
@@ -31,7 +31,7 @@ pub(crate) const MAX_HANDSHAKES: usize = 4096;
 pub struct Rejected {
     /// The reason.
     pub reason: Reason,
-    /// The server name (SNI) that the client sent, if any.
+    /// The server name (SNI) that the client sent; empty if it sent none.
     pub server_name: String,
     /// The certificate that was refused.
     pub certificate: Option<Box<X509>>,
@@ -71,9 +71,9 @@ impl Reason {
 #[derive(Clone, Debug)]
 pub struct Acceptor {
     tls: Arc<Tls>,
-    check_addresses: bool,
+    checks_client_sans: bool,
     authenticates_users: bool,
-    pending: Arc<Mutex<PendingHandshakes>>,
+    pending_handshakes: Arc<Mutex<PendingHandshakes>>,
     handshake_timeout: Duration,
 }
 
@@ -86,42 +86,46 @@ struct PendingHandshakes {
 }
 
 impl PendingHandshakes {
-    /// Registers a new handshake, and evicts the oldest if the limit is reached.
+    /// Registers a new handshake, and evicts the oldest if the limit is reached. Returns the handshake's ID, and a
+    /// receiver that completes if this handshake is evicted.
     fn register(&mut self) -> (u64, oneshot::Receiver<()>) {
         if self.by_id.len() >= MAX_HANDSHAKES {
             self.by_id.pop_first();
         }
         self.last_id += 1;
-        let (abort, evicted) = oneshot::channel();
+        let (abort, eviction) = oneshot::channel();
         self.by_id.insert(self.last_id, abort);
-        (self.last_id, evicted)
+        (self.last_id, eviction)
     }
 }
 
 /// Keeps a handshake registered until it is dropped.
-struct HandshakeGuard<'a>(&'a Mutex<PendingHandshakes>, u64);
+struct HandshakeGuard<'a> {
+    pending_handshakes: &'a Mutex<PendingHandshakes>,
+    id: u64,
+}
 
 impl Drop for HandshakeGuard<'_> {
     fn drop(&mut self) {
-        self.0.lock().by_id.remove(&self.1);
+        self.pending_handshakes.lock().by_id.remove(&self.id);
     }
 }
 
 impl Acceptor {
-    /// Creates an acceptor with the certificates of `tls`. With `check_addresses`, a client certificate that has SANs
+    /// An acceptor with the certificates of `tls`. With `checks_client_sans`, a client certificate that has SANs
     /// must match the remote address.
-    pub fn new(tls: Arc<Tls>, check_addresses: bool) -> Self {
+    pub fn new(tls: Arc<Tls>, checks_client_sans: bool) -> Self {
         Self {
             tls,
-            check_addresses,
+            checks_client_sans,
             authenticates_users: false,
-            pending: Arc::default(),
+            pending_handshakes: Arc::default(),
             handshake_timeout: HANDSHAKE_TIMEOUT,
         }
     }
 
     /// Sets whether common names of client certificates authenticate users.
-    pub fn naming_users(self, authenticates_users: bool) -> Self {
+    pub fn with_common_name_auth(self, authenticates_users: bool) -> Self {
         Self {
             authenticates_users,
             ..self
@@ -134,7 +138,7 @@ impl Acceptor {
         let (_, connection) = stream.get_ref();
         let presented = connection.peer_certificates().unwrap_or_default();
         let certificate = presented.first().filter(|_| self.authenticates_users)?;
-        // It passed the handshake, so it parses.
+        // The certificate passed the handshake, so parsing it cannot fail.
         let certificate = X509::read(certificate).ok()?;
         Some(certificate.common_name().unwrap_or_default())
     }
@@ -142,10 +146,11 @@ impl Acceptor {
     /// The common names of the client certificate, and of the CA that signed the last certificate of its chain. `None`
     /// if there is no certificate.
     pub fn name_and_ca_of<S>(stream: &TlsStream<S>) -> Option<(String, String)> {
-        let presented = stream.get_ref().1.peer_certificates()?;
+        let (_, connection) = stream.get_ref();
+        let presented = connection.peer_certificates()?;
         let leaf = X509::read(presented.first()?).ok()?;
         let ca = match presented {
-            [_, .., last] => X509::read(last).ok()?.issuer(),
+            [_leaf, .., last_intermediate] => X509::read(last_intermediate).ok()?.issuer(),
             _ => leaf.issuer(),
         };
         Some((
@@ -163,7 +168,7 @@ impl Acceptor {
         }
     }
 
-    /// Performs the handshake with a client at `remote`, using the current certificates.
+    /// Performs the handshake with a client at `remote` (`None` on a unix socket), using the current certificates.
     ///
     /// # Errors
     /// Why the connection was rejected. The stream is then closed.
@@ -172,28 +177,33 @@ impl Acceptor {
         stream: S,
         remote: Option<IpAddr>,
     ) -> Result<TlsStream<S>, Rejected> {
-        let (id, evicted) = self.pending.lock().register();
-        let _guard = HandshakeGuard(&self.pending, id);
+        let (id, eviction) = self.pending_handshakes.lock().register();
+        let _guard = HandshakeGuard {
+            pending_handshakes: &self.pending_handshakes,
+            id,
+        };
         let mut server_name = String::new();
         let mut rejected_certificate = None;
 
-        // Boxed, or the connection's task would keep this future's memory for its whole life.
-        let accepted = Box::pin(async {
+        // Box the future. Otherwise the connection's task would keep its memory long after the handshake.
+        let handshake_and_checks = Box::pin(async {
             let mut record_failure = |(error, certificate): (BoxError, Option<X509>)| {
                 rejected_certificate = certificate;
                 Reason::from_error(&error)
             };
             let handshake = async {
                 let config = self.tls.server_config().ok_or(Reason::NoCertificate)?;
-                // Boxed, or each wrapping future would hold a full copy. Many clients may connect and stay silent.
-                let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream);
-                let hello = with_rejected_certificate(Box::new(hello))
+                // Read the ClientHello first, so that the server name is known even if the handshake fails later.
+                // Box both steps: otherwise each future that wraps them would reserve their size again.
+                let read_hello =
+                    LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream);
+                let hello = capture_rejection(Box::new(read_hello))
                     .await
                     .map_err(&mut record_failure)?;
                 let name = hello.client_hello().server_name().map(str::to_owned);
                 server_name = name.unwrap_or_default();
-                let rest = Box::new(hello.into_stream(config));
-                with_rejected_certificate(rest)
+                let finish_handshake = Box::new(hello.into_stream(config));
+                capture_rejection(finish_handshake)
                     .await
                     .map_err(&mut record_failure)
             };
@@ -203,22 +213,23 @@ impl Acceptor {
 
             let (_, connection) = stream.get_ref();
             let presented = connection.peer_certificates().unwrap_or_default();
-            if self.check_addresses
+            if self.checks_client_sans
                 && let Some(remote) = remote
-                && let Some(presented) = presented.first()
+                && let Some(leaf) = presented.first()
             {
-                let checked = Box::pin(addresses::check(presented, remote));
-                timeout(SAN_CHECK_TIMEOUT, checked)
+                // A SAN may be a host name, so this check can need DNS lookups.
+                let san_check = Box::pin(addresses::check(leaf, remote));
+                timeout(SAN_CHECK_TIMEOUT, san_check)
                     .await
                     .unwrap_or_else(|_| Err(format!("lookup {remote}: i/o timeout")))
-                    .map_err(|error| record_failure((error.into(), X509::read(presented).ok())))?;
+                    .map_err(|error| record_failure((error.into(), X509::read(leaf).ok())))?;
             }
             Ok(stream)
         });
 
         let result = tokio::select! {
-            result = accepted => result,
-            _ = evicted => Err(Reason::Evicted),
+            result = handshake_and_checks => result,
+            _ = eviction => Err(Reason::Evicted),
         };
         result.map_err(|reason| Rejected {
             reason,

@@ -1,11 +1,11 @@
 //! TLS for all listeners and outgoing connections: certificates, trust, reload, handshakes.
 //!
 //! Owns: reading certificates, keys, CA bundles and revocation lists; which certificates are trusted; self-signed
-//! certificates for `--auto-tls`; reloading files without a restart; handshake timeouts. aws-lc-rs is the only
-//! provider, and is always passed explicitly.
+//! certificates for `--auto-tls`; reloading files without a restart; handshake timeouts. All cryptography comes from
+//! aws-lc-rs, which is passed to rustls explicitly instead of through a process-wide default.
 //!
 //! A certificate is trusted when Go's `crypto/x509` trusts it: etcd's users have certificates that the TLS library's
-//! own verifier rejects. `e2e/tests/security/tls/chains.rs` compares the two on random chains.
+//! own verifier rejects. `e2e/tests/security/tls/chains.rs` compares this crate with Go on random chains.
 //!
 //! Must never know: HTTP, flags, raft, or the data on a connection.
 //!
@@ -60,8 +60,8 @@ pub struct Options {
     pub certificate: Option<Pair>,
     /// The certificate of outgoing connections; the listeners' certificate when `None`.
     pub client_certificate: Option<Pair>,
-    /// Whether that certificate must not have a common name. A server would treat the name as a user, and give that
-    /// user's permissions to every client whose calls are forwarded.
+    /// Whether `client_certificate` must not have a common name. A proxy needs this: members would treat the name as a
+    /// user, and give that user's permissions to every client of the proxy.
     pub forbids_common_name: bool,
     /// The trusted CA bundle; the system's CAs when `None`. If it is set, all clients must present a certificate.
     pub trusted_ca: Option<PathBuf>,

@@ -1,4 +1,4 @@
-//! Certificates that are in memory and never in a file.
+//! Client configurations and checks for certificates that are given as PEM text instead of files.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -15,63 +15,70 @@ use crate::{
     trust::{Allowed, ClientVerifier, ServerVerifier},
 };
 
-fn source(what: &'static str) -> Source {
+/// A placeholder for a file, so that parse errors can say which input is invalid.
+fn in_memory_source(what: &'static str) -> Source {
     Source {
         what,
         path: PathBuf::from("in memory"),
     }
 }
 
-/// The CAs of `trusted`, and `certificate` with its `key`.
-fn read(
-    trusted: &str,
+/// Parses the CA bundle `ca_bundle`, and `certificate` with its `key`.
+fn parse_pem_inputs(
+    ca_bundle: &str,
     certificate: &str,
     key: &str,
     provider: &CryptoProvider,
 ) -> Result<(Arc<Anchors>, Identity), Error> {
-    let anchors = files::parse_ca_bundle(&[source("the trusted CAs")], &[trusted.into()])?;
-    let identity = files::identity(
-        &[source("the certificate"), source("the key")],
+    let anchors =
+        files::parse_ca_bundle(&[in_memory_source("the trusted CAs")], &[ca_bundle.into()])?;
+    let identity = files::parse_identity(
+        &[
+            in_memory_source("the certificate"),
+            in_memory_source("the key"),
+        ],
         &[certificate.into(), key.into()],
         provider,
     )?;
     Ok((Arc::new(anchors), identity))
 }
 
-/// A client configuration that trusts the CAs in `trusted` and presents `certificate` with its `key`. All are PEM.
+/// A client configuration that trusts the CAs in `ca_bundle` and presents `certificate` with its `key`. All are PEM.
 ///
 /// # Errors
 /// An input is invalid, or the key does not match the certificate.
 pub fn client_config(
-    trusted: &str,
+    ca_bundle: &str,
     certificate: &str,
     key: &str,
 ) -> Result<Arc<ClientConfig>, Error> {
     let options = Options::default();
     let provider = suites::provider(&options)?;
-    let (anchors, identity) = read(trusted, certificate, key, &provider)?;
-    reload::build_client_config(&options, &provider, Some(anchors), None, Some(&identity))
+    let (anchors, identity) = parse_pem_inputs(ca_bundle, certificate, key, &provider)?;
+    let crls = None;
+    reload::build_client_config(&options, &provider, Some(anchors), crls, Some(&identity))
 }
 
-/// Checks that a client that trusts the CAs in `trusted` would now accept `certificate` and its `key` from the server
-/// `host`. Intermediates may follow the certificate.
+/// Checks that a client that trusts `ca_bundle` would now accept `certificate` from the server `host`, and that `key`
+/// belongs to the certificate. Intermediates may follow the certificate.
 ///
 /// # Errors
-/// An input is invalid, or the first check of the certificate that fails.
-pub fn check(trusted: &str, certificate: &str, key: &str, host: &str) -> Result<(), Error> {
-    check_with(trusted, certificate, key, |anchors, chain, algorithms| {
-        let servers = ServerVerifier {
+/// An input cannot be parsed, the key does not match, or the certificate is not trusted.
+pub fn check(ca_bundle: &str, certificate: &str, key: &str, host: &str) -> Result<(), Error> {
+    parse_and_verify(ca_bundle, certificate, key, |anchors, chain, algorithms| {
+        let verifier = ServerVerifier {
             anchors: Some(anchors),
             expected_name: ExpectedName::Host,
             revoked: None,
             allowed: Allowed::All,
             algorithms,
         };
-        let refused = |error: String| format!("for {host}: {error}");
-        let name = ServerName::try_from(host).map_err(|error| refused(error.to_string()))?;
-        servers
+        let name_host_in_error = |error: String| format!("for {host}: {error}");
+        let name =
+            ServerName::try_from(host).map_err(|error| name_host_in_error(error.to_string()))?;
+        verifier
             .verify(&chain[0], &chain[1..], &name, UnixTime::now())
-            .map_err(|error| refused(error.to_string()))
+            .map_err(|error| name_host_in_error(error.to_string()))
     })
 }
 
@@ -79,23 +86,23 @@ pub fn check(trusted: &str, certificate: &str, key: &str, host: &str) -> Result<
 ///
 /// # Errors
 /// As for [`check`].
-pub fn check_client(trusted: &str, certificate: &str, key: &str) -> Result<(), Error> {
-    check_with(trusted, certificate, key, |anchors, chain, algorithms| {
-        let clients = ClientVerifier {
+pub fn check_client(ca_bundle: &str, certificate: &str, key: &str) -> Result<(), Error> {
+    parse_and_verify(ca_bundle, certificate, key, |anchors, chain, algorithms| {
+        let verifier = ClientVerifier {
             anchors,
             revoked: None,
             allowed: Allowed::All,
             algorithms,
         };
-        clients
+        verifier
             .verify(&chain[0], &chain[1..], UnixTime::now())
             .map_err(|error| error.to_string())
     })
 }
 
 /// Parses the certificates and the key, and verifies the chain, which has at least one certificate.
-fn check_with(
-    trusted: &str,
+fn parse_and_verify(
+    ca_bundle: &str,
     certificate: &str,
     key: &str,
     verify: impl FnOnce(
@@ -105,7 +112,7 @@ fn check_with(
     ) -> Result<(), String>,
 ) -> Result<(), Error> {
     let provider = suites::provider(&Options::default())?;
-    let (anchors, identity) = read(trusted, certificate, key, &provider)?;
+    let (anchors, identity) = parse_pem_inputs(ca_bundle, certificate, key, &provider)?;
     let algorithms = provider.signature_verification_algorithms;
     verify(anchors, &identity.key.cert, algorithms).map_err(|problem| Error::Unusable {
         what: "the certificate",

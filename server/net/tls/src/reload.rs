@@ -15,7 +15,7 @@ use tracing::{info, warn};
 
 use crate::{
     Error, Options,
-    files::{self, Anchors, Digest256, Identity, Revoked, Source, digest},
+    files::{self, Anchors, Digest256, Identity, RevocationLists, Source, digest},
     suites,
     trust::{ClientVerifier, ServerVerifier},
 };
@@ -27,15 +27,15 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 static SYSTEM_ANCHORS: LazyLock<Result<Arc<Anchors>, Error>> =
     LazyLock::new(|| files::system_anchors().map(Arc::new));
 
-/// The current TLS configuration of one side. A reload does not affect open connections.
+/// The current TLS configuration for either client or peer traffic. A reload does not affect open connections.
 #[derive(Debug)]
 pub struct Tls {
     name: &'static str,
     options: Options,
     provider: Arc<CryptoProvider>,
-    loaded: Mutex<LoadedFiles>,
-    current: ArcSwap<Configs>,
-    /// Separate from `loaded`, which stay locked while files are read.
+    files_in_use: Mutex<LoadedFiles>,
+    configs: ArcSwap<Configs>,
+    /// The state for metrics. It is kept outside of `files_in_use`, because that stays locked while files are read.
     state: ArcSwap<TlsState>,
 }
 
@@ -43,17 +43,17 @@ pub struct Tls {
 #[derive(Debug)]
 struct Configs {
     server: Option<Arc<ServerConfig>>,
-    /// `None` if it needs the system's CAs and no outgoing connection was made yet.
+    /// `None` until the first outgoing connection if no CA bundle is configured: the system's CAs are loaded lazily.
     client: Option<Arc<ClientConfig>>,
 }
 
 /// The parsed files.
 #[derive(Debug)]
 struct LoadedFiles {
-    identity: Option<FileGroup<Identity>>,
+    server_identity: Option<FileGroup<Identity>>,
     client_identity: Option<FileGroup<Identity>>,
     anchors: Option<FileGroup<Anchors>>,
-    revoked: Option<FileGroup<Revoked>>,
+    crls: Option<FileGroup<RevocationLists>>,
     /// Whether an outgoing connection has needed the system's CAs.
     needs_system_anchors: bool,
     reloads: u64,
@@ -86,43 +86,53 @@ impl Tls {
     /// The first invalid file or setting.
     pub fn load(name: &'static str, options: Options) -> Result<Arc<Self>, Error> {
         let provider = suites::provider(&options)?;
-        let identity = |pair: Option<&crate::Pair>,
-                        forbids_name: bool|
+        let load_identity = |pair: Option<&crate::Pair>,
+                             forbids_common_name: bool|
          -> Result<Option<FileGroup<Identity>>, Error> {
             let Some(pair) = pair else {
                 return Ok(None);
             };
             let provider = Arc::clone(&provider);
             let group = FileGroup::load(files::pair_sources(pair), move |sources, contents| {
-                if forbids_name {
+                if forbids_common_name {
                     files::reject_common_name(sources, contents)?;
                 }
-                files::identity(sources, contents, &provider)
+                files::parse_identity(sources, contents, &provider)
             })?;
-            warn_if_not_valid_now(name, &group.value);
+            warn_if_not_valid_now(name, &group.parsed);
             Ok(Some(group))
         };
 
-        let source = |what, path: Option<&std::path::PathBuf>| {
-            let source = |path: &std::path::PathBuf| Source {
+        let single_source = |what, path: &std::path::PathBuf| {
+            vec![Source {
                 what,
                 path: path.clone(),
-            };
-            path.map(|path| vec![source(path)])
+            }]
         };
-        let anchors = source("the trusted CA file", options.trusted_ca.as_ref());
-        let revoked = source("the revocation list", options.revoked.as_ref());
+        let ca_sources = options
+            .trusted_ca
+            .as_ref()
+            .map(|path| single_source("the trusted CA file", path));
+        let crl_sources = options
+            .revoked
+            .as_ref()
+            .map(|path| single_source("the revocation list", path));
+        // Members take the user from a client certificate's common name, so only that certificate may have to lack one.
+        let listener_forbids_common_name = false;
 
-        let loaded = LoadedFiles {
-            identity: identity(options.certificate.as_ref(), false)?,
-            client_identity: identity(
+        let files_in_use = LoadedFiles {
+            server_identity: load_identity(
+                options.certificate.as_ref(),
+                listener_forbids_common_name,
+            )?,
+            client_identity: load_identity(
                 options.client_certificate.as_ref(),
                 options.forbids_common_name,
             )?,
-            anchors: anchors
+            anchors: ca_sources
                 .map(|sources| FileGroup::load(sources, files::parse_ca_bundle))
                 .transpose()?,
-            revoked: revoked
+            crls: crl_sources
                 .map(|sources| FileGroup::load(sources, files::parse_crl))
                 .transpose()?,
             needs_system_anchors: false,
@@ -130,21 +140,21 @@ impl Tls {
             failures: 0,
         };
 
-        let current = loaded.build(&options, &provider)?;
-        let state = loaded.status(name);
+        let configs = files_in_use.build(&options, &provider)?;
+        let state = files_in_use.status(name);
         Ok(Arc::new(Self {
             name,
             options,
             provider,
-            loaded: Mutex::new(loaded),
-            current: ArcSwap::from_pointee(current),
+            files_in_use: Mutex::new(files_in_use),
+            configs: ArcSwap::from_pointee(configs),
             state: ArcSwap::from_pointee(state),
         }))
     }
 
     /// The configuration for listeners; `None` without a certificate.
     pub(crate) fn server_config(&self) -> Option<Arc<ServerConfig>> {
-        self.current.load().server.clone()
+        self.configs.load().server.clone()
     }
 
     /// The configuration for outgoing connections.
@@ -152,20 +162,21 @@ impl Tls {
     /// # Errors
     /// There are no trusted CAs.
     pub fn client_config(&self) -> Result<Arc<ClientConfig>, Error> {
-        if let Some(client) = &self.current.load().client {
+        if let Some(client) = &self.configs.load().client {
             return Ok(Arc::clone(client));
         }
-        let mut loaded = self.loaded.lock();
-        loaded.needs_system_anchors = true;
-        let current = loaded.build(&self.options, &self.provider)?;
-        let client = current.client.clone();
-        self.current.store(Arc::new(current));
+        // This is the first outgoing connection, and no CA bundle is configured, so load the system's CAs.
+        let mut files_in_use = self.files_in_use.lock();
+        files_in_use.needs_system_anchors = true;
+        let configs = files_in_use.build(&self.options, &self.provider)?;
+        let client = configs.client.clone();
+        self.configs.store(Arc::new(configs));
         client.ok_or_else(|| Error::Settings("calls cannot be made".to_owned()))
     }
 
     /// Polls the files forever. Returns at once if there are none.
     pub async fn reload_on_change(self: Arc<Self>) {
-        while self.loaded.lock().has_files() {
+        while self.files_in_use.lock().has_files() {
             tokio::time::sleep(POLL_INTERVAL).await;
             let tls = Arc::clone(&self);
             // A hanging file system must not block the runtime.
@@ -173,44 +184,47 @@ impl Tls {
         }
     }
 
-    /// Polls the files once.
+    /// Polls the files once, and rebuilds the configurations if any of them has changed.
     pub(crate) fn refresh(&self) {
-        let mut loaded = self.loaded.lock();
+        let mut files_in_use = self.files_in_use.lock();
         let mut has_changed = false;
-        for outcome in loaded.poll() {
+        for outcome in files_in_use.poll() {
             match outcome {
                 PollOutcome::Unchanged => {}
                 PollOutcome::Changed => has_changed = true,
-                PollOutcome::Unusable(error) => self.record_failure(&mut loaded, &error),
+                PollOutcome::Unusable(error) => self.record_failure(&mut files_in_use, &error),
             }
         }
         if has_changed {
-            match loaded.build(&self.options, &self.provider) {
-                Ok(current) => self.record_reload(&mut loaded, current),
-                Err(error) => self.record_failure(&mut loaded, &error),
+            match files_in_use.build(&self.options, &self.provider) {
+                Ok(configs) => self.install_reloaded(&mut files_in_use, configs),
+                Err(error) => self.record_failure(&mut files_in_use, &error),
             }
         }
-        self.state.store(Arc::new(loaded.status(self.name)));
+        self.state.store(Arc::new(files_in_use.status(self.name)));
     }
 
-    fn record_reload(&self, loaded: &mut LoadedFiles, current: Configs) {
-        self.current.store(Arc::new(current));
-        loaded.reloads += 1;
-        let state = loaded.status(self.name);
+    fn install_reloaded(&self, files_in_use: &mut LoadedFiles, configs: Configs) {
+        self.configs.store(Arc::new(configs));
+        files_in_use.reloads += 1;
+        let state = files_in_use.status(self.name);
         info!(
             listener = self.name,
             not_after = state.not_after,
             bundle_sha256 = state.bundle_sha256,
             "reloaded TLS files"
         );
-        let identities = loaded.identity.iter().chain(&loaded.client_identity);
+        let identities = files_in_use
+            .server_identity
+            .iter()
+            .chain(&files_in_use.client_identity);
         for identity in identities {
-            warn_if_not_valid_now(self.name, &identity.value);
+            warn_if_not_valid_now(self.name, &identity.parsed);
         }
     }
 
-    fn record_failure(&self, loaded: &mut LoadedFiles, error: &Error) {
-        loaded.failures += 1;
+    fn record_failure(&self, files_in_use: &mut LoadedFiles, error: &Error) {
+        files_in_use.failures += 1;
         warn!(
             listener = self.name,
             %error,
@@ -224,7 +238,7 @@ impl Tls {
     }
 }
 
-/// Warns about a certificate outside its validity period. As in etcd it is still used, and clients decide.
+/// Warns about a certificate outside its validity period. As in etcd, it is still presented, and clients decide.
 fn warn_if_not_valid_now(name: &'static str, identity: &Identity) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let now = i64::try_from(now.unwrap_or_default().as_secs()).unwrap_or(i64::MAX);
@@ -245,39 +259,42 @@ fn warn_if_not_valid_now(name: &'static str, identity: &Identity) {
 
 impl LoadedFiles {
     fn has_files(&self) -> bool {
-        let pairs = self.identity.is_some() || self.client_identity.is_some();
-        pairs || self.anchors.is_some() || self.revoked.is_some()
+        let has_certificate = self.server_identity.is_some() || self.client_identity.is_some();
+        has_certificate || self.anchors.is_some() || self.crls.is_some()
     }
 
+    /// Polls each configured group of files.
     fn poll(&mut self) -> Vec<PollOutcome> {
         let outcomes = [
-            self.identity.as_mut().map(FileGroup::poll),
+            self.server_identity.as_mut().map(FileGroup::poll),
             self.client_identity.as_mut().map(FileGroup::poll),
             self.anchors.as_mut().map(FileGroup::poll),
-            self.revoked.as_mut().map(FileGroup::poll),
+            self.crls.as_mut().map(FileGroup::poll),
         ];
         outcomes.into_iter().flatten().collect()
     }
 
     fn is_failing(&self) -> bool {
         let failing = [
-            self.identity.as_ref().is_some_and(FileGroup::is_failing),
+            self.server_identity
+                .as_ref()
+                .is_some_and(FileGroup::is_failing),
             self.client_identity
                 .as_ref()
                 .is_some_and(FileGroup::is_failing),
             self.anchors.as_ref().is_some_and(FileGroup::is_failing),
-            self.revoked.as_ref().is_some_and(FileGroup::is_failing),
+            self.crls.as_ref().is_some_and(FileGroup::is_failing),
         ];
         failing.contains(&true)
     }
 
     fn status(&self, name: &'static str) -> TlsState {
-        let bundle = self.anchors.as_ref();
-        let not_after = |group: &FileGroup<Identity>| group.value.not_after;
+        let ca_bundle = self.anchors.as_ref();
+        let not_after = |group: &FileGroup<Identity>| group.parsed.not_after;
         TlsState {
             name,
-            bundle_sha256: bundle.map(|group| hex::encode(group.value.sha256)),
-            not_after: self.identity.as_ref().map(not_after),
+            bundle_sha256: ca_bundle.map(|group| hex::encode(group.parsed.sha256)),
+            not_after: self.server_identity.as_ref().map(not_after),
             client_not_after: self.client_identity.as_ref().map(not_after),
             reloads: self.reloads,
             failures: self.failures,
@@ -286,47 +303,50 @@ impl LoadedFiles {
     }
 
     fn anchors(&self) -> Option<Arc<Anchors>> {
-        self.anchors.as_ref().map(|group| Arc::clone(&group.value))
+        self.anchors.as_ref().map(|group| Arc::clone(&group.parsed))
     }
 
-    fn revoked(&self) -> Option<Arc<Revoked>> {
-        self.revoked.as_ref().map(|group| Arc::clone(&group.value))
+    fn crls(&self) -> Option<Arc<RevocationLists>> {
+        self.crls.as_ref().map(|group| Arc::clone(&group.parsed))
     }
 
+    /// Builds the server and client configurations from the loaded files.
     fn build(&self, options: &Options, provider: &Arc<CryptoProvider>) -> Result<Configs, Error> {
-        let server = match &self.identity {
-            Some(identity) => Some(self.server(options, provider, &identity.value)?),
-            None => None,
-        };
-
-        // The outer `None`: no client configuration yet. The inner one: trust any certificate.
-        let anchors = match (options.insecure_skip_verify, self.anchors()) {
-            (true, _) => Some(None),
-            (false, Some(anchors)) => Some(Some(anchors)),
-            (false, None) if self.needs_system_anchors => Some(Some(SYSTEM_ANCHORS.clone()?)),
-            (false, None) => None,
-        };
-        let client = match anchors {
-            Some(anchors) => {
-                let identity = self
-                    .client_identity
-                    .as_ref()
-                    .or(self.identity.as_ref())
-                    .map(|group| group.value.as_ref());
-                Some(build_client_config(
-                    options,
-                    provider,
-                    anchors,
-                    self.revoked(),
-                    identity,
-                )?)
+        let server = match &self.server_identity {
+            Some(identity) => {
+                Some(self.build_server_config(options, provider, &identity.parsed)?)
             }
             None => None,
         };
-        Ok(Configs { server, client })
+
+        let anchors = if options.insecure_skip_verify {
+            // `None` disables verification: the members use self-signed certificates, and TLS only encrypts.
+            None
+        } else if let Some(anchors) = self.anchors() {
+            Some(anchors)
+        } else if self.needs_system_anchors {
+            Some(SYSTEM_ANCHORS.clone()?)
+        } else {
+            // Build the client configuration lazily, so that the system's CAs are loaded only if they are needed.
+            return Ok(Configs {
+                server,
+                client: None,
+            });
+        };
+        let identity = self
+            .client_identity
+            .as_ref()
+            .or(self.server_identity.as_ref())
+            .map(|group| group.parsed.as_ref());
+        let client = build_client_config(options, provider, anchors, self.crls(), identity)?;
+        Ok(Configs {
+            server,
+            client: Some(client),
+        })
     }
 
-    fn server(
+    /// The listeners' configuration. It requires client certificates with `client_cert_auth` or a configured CA bundle.
+    fn build_server_config(
         &self,
         options: &Options,
         provider: &Arc<CryptoProvider>,
@@ -342,7 +362,7 @@ impl LoadedFiles {
             };
             builder.with_client_cert_verifier(Arc::new(ClientVerifier {
                 anchors,
-                revoked: self.revoked(),
+                revoked: self.crls(),
                 allowed: options.allowed.clone(),
                 algorithms: provider.signature_verification_algorithms,
             }))
@@ -361,12 +381,12 @@ impl LoadedFiles {
 }
 
 /// A client configuration that presents this identity and trusts these anchors, except for revoked certificates.
-/// Without anchors it trusts any certificate.
+/// `anchors` is `None` only with `insecure_skip_verify`, and any certificate is then trusted.
 pub(crate) fn build_client_config(
     options: &Options,
     provider: &Arc<CryptoProvider>,
     anchors: Option<Arc<Anchors>>,
-    revoked: Option<Arc<Revoked>>,
+    revoked: Option<Arc<RevocationLists>>,
     identity: Option<&Identity>,
 ) -> Result<Arc<ClientConfig>, Error> {
     let verifier = ServerVerifier {
@@ -388,20 +408,23 @@ pub(crate) fn build_client_config(
         }
         None => builder.with_no_client_auth(),
     };
-    // No ALPN: etcd would negotiate h2 on its peer port and then not serve it.
+    // Disable resumption, because a resumed session would skip certificate verification. ALPN is left unset, because
+    // etcd would negotiate h2 on its peer port and then not serve it.
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
 }
 
+/// Parses the contents of a group's files. The sources are passed along for error messages.
 type Parse<T> = Box<dyn Fn(&[Source], &[Vec<u8>]) -> Result<T, Error> + Send + Sync>;
 
 /// Files that are reloaded together.
 struct FileGroup<T> {
     sources: Vec<Source>,
     parse: Parse<T>,
-    value: Arc<T>,
-    /// The digest of the contents that `value` was parsed from.
+    parsed: Arc<T>,
+    /// The digest of the contents that `parsed` was parsed from.
     digest: Digest256,
+    /// Set while the files have contents that cannot be used.
     rejected: Option<RejectedContents>,
 }
 
@@ -410,7 +433,7 @@ struct FileGroup<T> {
 struct RejectedContents {
     digest: Digest256,
     /// The error, until it is reported.
-    error: Option<Error>,
+    unreported_error: Option<Error>,
 }
 
 /// The result of polling files.
@@ -434,9 +457,9 @@ impl<T> FileGroup<T> {
         sources: Vec<Source>,
         parse: impl Fn(&[Source], &[Vec<u8>]) -> Result<T, Error> + Send + Sync + 'static,
     ) -> Result<Self, Error> {
-        let contents = read(&sources)?;
+        let contents = read_files(&sources)?;
         Ok(Self {
-            value: Arc::new(parse(&sources, &contents)?),
+            parsed: Arc::new(parse(&sources, &contents)?),
             digest: digest(&contents),
             parse: Box::new(parse),
             sources,
@@ -444,18 +467,20 @@ impl<T> FileGroup<T> {
         })
     }
 
+    /// Whether the files are invalid and their error has been reported.
     fn is_failing(&self) -> bool {
         self.rejected
             .as_ref()
-            .is_some_and(|rejected| rejected.error.is_none())
+            .is_some_and(|rejected| rejected.unreported_error.is_none())
     }
 
     /// Polls the files, and loads new contents if they are valid. Invalid contents are reported only if the next poll
     /// finds them again, because files may be written one after the other.
     fn poll(&mut self) -> PollOutcome {
-        let contents = read(&self.sources);
+        let contents = read_files(&self.sources);
         let digest = match &contents {
             Ok(contents) => digest(contents),
+            // A read error counts as contents too, so that the same error is reported only once.
             Err(error) => digest(&[error.to_string().into_bytes()]),
         };
 
@@ -463,31 +488,36 @@ impl<T> FileGroup<T> {
             self.rejected = None;
             return PollOutcome::Unchanged;
         }
+        // The same invalid contents as at the previous poll: report them, but only once.
         if let Some(rejected) = &mut self.rejected
             && rejected.digest == digest
         {
             return rejected
-                .error
+                .unreported_error
                 .take()
                 .map_or(PollOutcome::Unchanged, PollOutcome::Unusable);
         }
 
         match contents.and_then(|contents| (self.parse)(&self.sources, &contents)) {
-            Ok(value) => {
-                self.value = Arc::new(value);
+            Ok(parsed) => {
+                self.parsed = Arc::new(parsed);
                 self.digest = digest;
                 self.rejected = None;
                 PollOutcome::Changed
             }
             Err(error) => {
-                let error = Some(error);
-                self.rejected = Some(RejectedContents { digest, error });
+                // Report nothing yet: the files may be half written. The next poll reports the error if it persists.
+                let unreported_error = Some(error);
+                self.rejected = Some(RejectedContents {
+                    digest,
+                    unreported_error,
+                });
                 PollOutcome::Unchanged
             }
         }
     }
 }
 
-fn read(sources: &[Source]) -> Result<Vec<Vec<u8>>, Error> {
+fn read_files(sources: &[Source]) -> Result<Vec<Vec<u8>>, Error> {
     sources.iter().map(Source::read).collect()
 }

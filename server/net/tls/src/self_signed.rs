@@ -34,13 +34,13 @@ pub fn self_signed_pair(folder: &Path, hosts: &[String], years: u32) -> Result<P
     if pair.certificate.exists() && pair.key.exists() {
         return Ok(pair);
     }
-    let failed = |problem: String| Error::GenerationFailed {
+    let generation_error = |problem: String| Error::GenerationFailed {
         path: folder.to_owned(),
         problem,
     };
     let (certificate, key) = generate_certificate(hosts, years.min(MAX_YEARS))
-        .map_err(|error| failed(error.to_string()))?;
-    let write = || -> std::io::Result<()> {
+        .map_err(|error| generation_error(error.to_string()))?;
+    let write_files = || -> std::io::Result<()> {
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -50,12 +50,13 @@ pub fn self_signed_pair(folder: &Path, hosts: &[String], years: u32) -> Result<P
         write_file(&pair.key, &key, 0o600)?;
         write_file(&pair.certificate, &certificate, 0o644)
     };
-    write().map_err(|error| failed(error.to_string()))?;
+    write_files().map_err(|error| generation_error(error.to_string()))?;
     info!(path = %pair.certificate.display(), "created cert file");
     info!(path = %pair.key.display(), "created key file");
     Ok(pair)
 }
 
+/// Writes a file atomically, through a synced temporary file.
 fn write_file(path: &Path, text: &str, mode: u32) -> std::io::Result<()> {
     let temporary = path.with_extension("pem.tmp");
     let mut file = OpenOptions::new()
@@ -69,6 +70,7 @@ fn write_file(path: &Path, text: &str, mode: u32) -> std::io::Result<()> {
     fs::rename(&temporary, path)
 }
 
+/// Generates a self-signed certificate with the fields that etcd uses. Returns the certificate and its key, in PEM.
 fn generate_certificate(hosts: &[String], years: u32) -> Result<(String, String), rcgen::Error> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P521_SHA512)?;
     let mut params = CertificateParams::new(hosts.to_vec())?;

@@ -66,15 +66,19 @@ pub(crate) fn versions(options: &Options) -> Vec<&'static SupportedProtocolVersi
         .collect()
 }
 
-/// The suites of TLS 1.3, and those of TLS 1.2 that are named.
+/// Chooses the TLS 1.2 suites in `names`, and all TLS 1.3 suites, because Go does not let users disable those.
 fn choose_suites(
     names: &[String],
     supported: &[SupportedCipherSuite],
 ) -> Result<Vec<SupportedCipherSuite>, Error> {
-    let tls13 = |suite: &&SupportedCipherSuite| suite.tls13().is_some();
-    let mut chosen: Vec<SupportedCipherSuite> = supported.iter().filter(tls13).copied().collect();
+    let is_tls13 = |suite: &&SupportedCipherSuite| suite.tls13().is_some();
+    let mut chosen: Vec<SupportedCipherSuite> =
+        supported.iter().filter(is_tls13).copied().collect();
     for name in names {
-        match supported.iter().find(|suite| is_named(suite.suite(), name)) {
+        match supported
+            .iter()
+            .find(|suite| matches_go_name(suite.suite(), name))
+        {
             Some(suite) if chosen.contains(suite) => {}
             Some(suite) => chosen.push(*suite),
             None if UNSUPPORTED.contains(&name.as_str()) => {
@@ -87,8 +91,8 @@ fn choose_suites(
 }
 
 /// Whether `name` is the suite's name in Go: the IANA name, or one of two legacy short names.
-fn is_named(suite: CipherSuite, name: &str) -> bool {
-    // The library's names say TLS13 where IANA's say TLS.
+fn matches_go_name(suite: CipherSuite, name: &str) -> bool {
+    // rustls prefixes the names of TLS 1.3 suites with `TLS13_`, where IANA has `TLS_`.
     let iana = suite.as_str().unwrap_or_default().replace("TLS13_", "TLS_");
     let is_short_name = name.ends_with("_CHACHA20_POLY1305");
     iana == name || (is_short_name && iana == format!("{name}_SHA256"))
@@ -98,7 +102,7 @@ fn is_named(suite: CipherSuite, name: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn options(suites: &[&str], max: Version) -> Options {
+    fn options_up_to(suites: &[&str], max: Version) -> Options {
         Options {
             cipher_suites: suites.iter().map(|&suite| suite.to_owned()).collect(),
             max_version: Some(max),
@@ -108,7 +112,7 @@ mod tests {
 
     #[test]
     fn suites_are_selected_by_go_names() {
-        let supported = [
+        let suite_names = [
             "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",
             "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
             "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
@@ -118,21 +122,26 @@ mod tests {
             "TLS_RSA_WITH_AES_256_GCM_SHA384",
             "TLS_AES_128_GCM_SHA256",
         ];
-        let provider = provider(&options(&supported, Version::Tls13)).unwrap();
-        // Three of TLS 1.3, and the six supported ones of TLS 1.2.
+        let provider = provider(&options_up_to(&suite_names, Version::Tls13)).unwrap();
+        // The three suites of TLS 1.3, and six of TLS 1.2. The RSA key exchange is unsupported, and is ignored.
         assert_eq!(provider.cipher_suites.len(), 9);
-        let one = ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"];
-        let provider = super::provider(&options(&one, Version::Tls12)).unwrap();
+        let single_suite = ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"];
+        let provider = super::provider(&options_up_to(&single_suite, Version::Tls12)).unwrap();
+        // The three suites of TLS 1.3 are included even if that version is disabled.
         assert_eq!(provider.cipher_suites.len(), 4);
-        assert_eq!(versions(&options(&[], Version::Tls12)).len(), 1);
+        // The maximum version disables TLS 1.3. By default both versions are enabled.
+        assert_eq!(versions(&options_up_to(&[], Version::Tls12)).len(), 1);
         assert_eq!(versions(&Options::default()).len(), 2);
     }
 
     #[test]
     fn unknown_or_unsupported_suites_are_refused() {
-        let unknown = provider(&options(&["NOPE"], Version::Tls13)).unwrap_err();
+        let unknown = provider(&options_up_to(&["NOPE"], Version::Tls13)).unwrap_err();
         assert_eq!(unknown.to_string(), "unexpected TLS cipher suite \"NOPE\"");
-        let none = options(&["TLS_RSA_WITH_AES_128_GCM_SHA256"], Version::Tls12);
-        assert!(matches!(provider(&none), Err(Error::NoSuite(_))));
+        let only_unsupported = options_up_to(&["TLS_RSA_WITH_AES_128_GCM_SHA256"], Version::Tls12);
+        assert!(matches!(
+            provider(&only_unsupported),
+            Err(Error::NoSuite(_))
+        ));
     }
 }

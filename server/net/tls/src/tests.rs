@@ -26,11 +26,18 @@ use crate::{
 mod forge;
 mod go_rules;
 
-/// A CA.
-struct Ca(CertifiedIssuer<'static, KeyPair>);
+/// Values for the second argument of `Acceptor::new`: whether a client's SANs must match its address.
+const CHECK_ADDRESSES: bool = true;
+const SKIP_ADDRESS_CHECK: bool = false;
+
+/// A test CA.
+struct Ca {
+    /// The CA's certificate and key.
+    signer: CertifiedIssuer<'static, KeyPair>,
+}
 
 /// The parameters of a test certificate.
-struct Leaf<'a> {
+struct LeafSpec<'a> {
     name: &'a str,
     hosts: &'a [&'a str],
     serial: u64,
@@ -43,7 +50,7 @@ const SERVER_AND_CLIENT_AUTH: [ExtendedKeyUsagePurpose; 2] = [
     ExtendedKeyUsagePurpose::ClientAuth,
 ];
 
-impl Default for Leaf<'_> {
+impl Default for LeafSpec<'_> {
     fn default() -> Self {
         Self {
             name: "member",
@@ -55,7 +62,7 @@ impl Default for Leaf<'_> {
     }
 }
 
-impl Leaf<'_> {
+impl LeafSpec<'_> {
     fn params(&self) -> CertificateParams {
         let hosts: Vec<String> = self.hosts.iter().map(|&host| host.to_owned()).collect();
         let mut params = CertificateParams::new(hosts).unwrap();
@@ -81,23 +88,25 @@ impl Ca {
 
     fn new(name: &str) -> Self {
         let key = KeyPair::generate().unwrap();
-        Self(CertifiedIssuer::self_signed(Self::params(name), key).unwrap())
+        let signer = CertifiedIssuer::self_signed(Self::params(name), key).unwrap();
+        Self { signer }
     }
 
-    /// Writes the CA's certificate.
+    /// Writes the CA's certificate to `path`, and returns that path for use in options.
     fn write(&self, path: &Path) -> PathBuf {
-        fs::write(path, self.0.pem()).unwrap();
+        fs::write(path, self.signer.pem()).unwrap();
         path.to_owned()
     }
 
-    /// Signs a certificate and writes it with its key.
-    fn sign(&self, folder: &Path, file: &str, leaf: &Leaf<'_>) -> Pair {
+    /// Signs a certificate, writes it and its key to `<stem>.crt` and `<stem>.key` in `folder`, and returns the paths.
+    fn sign(&self, folder: &Path, stem: &str, leaf: &LeafSpec<'_>) -> Pair {
         let key = KeyPair::generate().unwrap();
-        let certificate = leaf.params().signed_by(&key, &self.0).unwrap();
-        write_pair(folder, file, &certificate.pem(), &key)
+        let certificate = leaf.params().signed_by(&key, &self.signer).unwrap();
+        write_pair(folder, stem, &certificate.pem(), &key)
     }
 
-    fn revoke(&self, serials: &[u64]) -> rcgen::CertificateRevocationList {
+    /// A revocation list of this CA with these serial numbers.
+    fn revocation_list(&self, serials: &[u64]) -> rcgen::CertificateRevocationList {
         let revoked = serials.iter().map(|&serial| RevokedCertParams {
             serial_number: SerialNumber::from(serial),
             revocation_time: date_time_ymd(2024, 1, 1),
@@ -112,14 +121,14 @@ impl Ca {
             revoked_certs: revoked.collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        list.signed_by(&self.0).unwrap()
+        list.signed_by(&self.signer).unwrap()
     }
 }
 
-fn write_pair(folder: &Path, file: &str, certificate: &str, key: &KeyPair) -> Pair {
+fn write_pair(folder: &Path, stem: &str, certificate: &str, key: &KeyPair) -> Pair {
     let pair = Pair {
-        certificate: folder.join(format!("{file}.crt")),
-        key: folder.join(format!("{file}.key")),
+        certificate: folder.join(format!("{stem}.crt")),
+        key: folder.join(format!("{stem}.key")),
     };
     fs::write(&pair.certificate, certificate).unwrap();
     fs::write(&pair.key, key.serialize_pem()).unwrap();
@@ -127,18 +136,18 @@ fn write_pair(folder: &Path, file: &str, certificate: &str, key: &KeyPair) -> Pa
 }
 
 /// A directory with a CA, and options for mutual TLS with it.
-fn mutual_tls() -> (TempDir, Ca, Options) {
+fn set_up_mutual_tls() -> (TempDir, Ca, Options) {
     let folder = tempfile::tempdir().unwrap();
     let ca = Ca::new("ca");
     let options = Options {
-        certificate: Some(ca.sign(folder.path(), "server", &Leaf::default())),
+        certificate: Some(ca.sign(folder.path(), "server", &LeafSpec::default())),
         trusted_ca: Some(ca.write(&folder.path().join("ca.crt"))),
         ..Options::default()
     };
     (folder, ca, options)
 }
 
-fn load(options: &Options) -> Arc<Tls> {
+fn load_tls(options: &Options) -> Arc<Tls> {
     Tls::load("test", options.clone()).unwrap()
 }
 
@@ -153,10 +162,15 @@ fn client_options(server: &Options, certificate: Option<Pair>) -> Options {
 
 /// Connects and exchanges one message. Returns the results of the server and of the client.
 async fn connect(server: &Arc<Tls>, client: &Arc<Tls>) -> (Result<(), String>, Result<(), String>) {
-    connect_to(&Acceptor::new(Arc::clone(server), false), client).await
+    connect_to_acceptor(
+        &Acceptor::new(Arc::clone(server), SKIP_ADDRESS_CHECK),
+        client,
+    )
+    .await
 }
 
-async fn connect_to(
+/// Like `connect`, with a given acceptor. The client appears to come from 127.0.0.1.
+async fn connect_to_acceptor(
     acceptor: &Acceptor,
     client: &Arc<Tls>,
 ) -> (Result<(), String>, Result<(), String>) {
@@ -167,7 +181,7 @@ async fn connect_to(
             .accept(server_end, loopback)
             .await
             .map_err(|rejected| rejected.to_string())?;
-        let mut message = [0; 4];
+        let mut message = [0; b"word".len()];
         let echoed = async {
             stream.read_exact(&mut message).await?;
             stream.write_all(&message).await?;
@@ -175,10 +189,11 @@ async fn connect_to(
         };
         echoed.await.map_err(|error| error.to_string())
     };
-    tokio::join!(serve, call(client, client_end))
+    tokio::join!(serve, run_client(client, client_end))
 }
 
-async fn call(client: &Arc<Tls>, stream: DuplexStream) -> Result<(), String> {
+/// The client's side: a handshake with "localhost", and one message that must be echoed.
+async fn run_client(client: &Arc<Tls>, stream: DuplexStream) -> Result<(), String> {
     let config = client.client_config().map_err(|error| error.to_string())?;
     let name = ServerName::try_from("localhost").unwrap();
     let exchange = async {
@@ -187,7 +202,7 @@ async fn call(client: &Arc<Tls>, stream: DuplexStream) -> Result<(), String> {
             .await
             .map_err(std::io::Error::other)?;
         stream.write_all(b"word").await?;
-        let mut message = [0; 4];
+        let mut message = [0; b"word".len()];
         stream.read_exact(&mut message).await?;
         assert_eq!(&message, b"word");
         std::io::Result::Ok(())
@@ -197,9 +212,9 @@ async fn call(client: &Arc<Tls>, stream: DuplexStream) -> Result<(), String> {
 
 /// Both ends must fail, and the server must report this reason.
 async fn assert_refused(server: &Arc<Tls>, client: &Arc<Tls>, reason: &str) {
-    let (rejected, client_result) = connect(server, client).await;
-    let rejected = rejected.unwrap_err();
-    assert!(rejected.contains(reason), "{rejected}");
+    let (server_result, client_result) = connect(server, client).await;
+    let server_error = server_result.unwrap_err();
+    assert!(server_error.contains(reason), "{server_error}");
     client_result.unwrap_err();
 }
 
@@ -210,45 +225,54 @@ async fn assert_accepted(server: &Arc<Tls>, client: &Arc<Tls>) {
 
 #[tokio::test]
 async fn mutual_tls_verifies_both_ends() {
-    let (folder, ca, options) = mutual_tls();
-    let server = load(&options);
-    let client_pair = ca.sign(folder.path(), "client", &Leaf::default());
-    assert_accepted(&server, &load(&client_options(&options, Some(client_pair)))).await;
+    let (folder, ca, options) = set_up_mutual_tls();
+    let server = load_tls(&options);
+    let client_pair = ca.sign(folder.path(), "client", &LeafSpec::default());
+    assert_accepted(
+        &server,
+        &load_tls(&client_options(&options, Some(client_pair))),
+    )
+    .await;
 
-    let without_certificate = load(&client_options(&options, None));
+    // The server refuses a client without a certificate, and one whose CA has the same name but another key.
+    let without_certificate = load_tls(&client_options(&options, None));
     assert_refused(
         &server,
         &without_certificate,
         "tls: client didn't provide a certificate",
     )
     .await;
-    let other = Ca::new("ca");
-    let foreign = other.sign(folder.path(), "foreign", &Leaf::default());
-    let foreign = load(&client_options(&options, Some(foreign)));
-    assert_refused(&server, &foreign, "signed by unknown authority").await;
+    let other_ca = Ca::new("ca");
+    let foreign_pair = other_ca.sign(folder.path(), "foreign", &LeafSpec::default());
+    let foreign_client = load_tls(&client_options(&options, Some(foreign_pair)));
+    assert_refused(&server, &foreign_client, "signed by unknown authority").await;
 
-    // The client rejects too: another CA, another name.
+    // The client refuses a server whose CA it does not trust.
     let trusts_other_ca = Options {
-        trusted_ca: Some(other.write(&folder.path().join("other.crt"))),
+        trusted_ca: Some(other_ca.write(&folder.path().join("other.crt"))),
         ..client_options(&options, None)
     };
-    let (_, client_result) = connect(&server, &load(&trusts_other_ca)).await;
+    let (_, client_result) = connect(&server, &load_tls(&trusts_other_ca)).await;
     assert!(
         client_result
             .unwrap_err()
             .contains("signed by unknown authority")
     );
 
-    let wrong_host = Leaf {
+    // The client refuses a server whose certificate is for another host.
+    let wrong_host = LeafSpec {
         hosts: &["elsewhere"],
-        ..Leaf::default()
+        ..LeafSpec::default()
     };
-    let wrong_host = Options {
+    let server_options = Options {
         certificate: Some(ca.sign(folder.path(), "elsewhere", &wrong_host)),
         ..options.clone()
     };
-    let (_, client_result) =
-        connect(&load(&wrong_host), &load(&client_options(&options, None))).await;
+    let (_, client_result) = connect(
+        &load_tls(&server_options),
+        &load_tls(&client_options(&options, None)),
+    )
+    .await;
     assert_eq!(
         client_result.unwrap_err(),
         "tls: failed to verify certificate: x509: certificate is valid for elsewhere, not localhost"
@@ -257,34 +281,36 @@ async fn mutual_tls_verifies_both_ends() {
 
 #[tokio::test]
 async fn configured_versions_and_suites_are_enforced() {
-    let (folder, ca, options) = mutual_tls();
-    let client_pair = Some(ca.sign(folder.path(), "client", &Leaf::default()));
+    let (folder, ca, options) = set_up_mutual_tls();
+    let client_pair = Some(ca.sign(folder.path(), "client", &LeafSpec::default()));
     let tls12_client = Options {
         max_version: Some(Version::Tls12),
         cipher_suites: vec!["TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384".to_owned()],
         ..client_options(&options, client_pair.clone())
     };
-    assert_accepted(&load(&options), &load(&tls12_client)).await;
+    assert_accepted(&load_tls(&options), &load_tls(&tls12_client)).await;
 
+    // A server that requires TLS 1.3 refuses that client.
     let tls13_server = Options {
         min_version: Version::Tls13,
         ..options.clone()
     };
     assert_refused(
-        &load(&tls13_server),
-        &load(&tls12_client),
+        &load_tls(&tls13_server),
+        &load_tls(&tls12_client),
         "client offered only unsupported versions",
     )
     .await;
 
+    // So does a server that has only an RSA suite, because the client offers only ECDSA.
     let only_rsa = Options {
         max_version: Some(Version::Tls12),
         cipher_suites: vec!["TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384".to_owned()],
         ..options
     };
     assert_refused(
-        &load(&only_rsa),
-        &load(&tls12_client),
+        &load_tls(&only_rsa),
+        &load_tls(&tls12_client),
         "no cipher suite supported by both",
     )
     .await;
@@ -292,24 +318,25 @@ async fn configured_versions_and_suites_are_enforced() {
 
 #[tokio::test]
 async fn allowlist_matches_common_name_or_san() {
-    let (folder, ca, options) = mutual_tls();
-    let allow = |allowed: Allowed| {
-        load(&Options {
+    let (folder, ca, options) = set_up_mutual_tls();
+    let server_allowing = |allowed: Allowed| {
+        load_tls(&Options {
             allowed,
             ..options.clone()
         })
     };
     let names = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect();
 
-    let client_pair = Leaf {
+    let client_leaf = LeafSpec {
         name: "root",
         hosts: &["a.example", "*.b.example", "10.0.0.1"],
-        ..Leaf::default()
+        ..LeafSpec::default()
     };
-    let client_pair = ca.sign(folder.path(), "client", &client_pair);
-    let client = load(&client_options(&options, Some(client_pair)));
+    let client_pair = ca.sign(folder.path(), "client", &client_leaf);
+    let client = load_tls(&client_options(&options, Some(client_pair)));
 
     let reason = "client certificate authentication failed";
+    // (the server's allowlist, whether it accepts the client)
     for (allowed, is_accepted) in [
         (Allowed::CommonNames(names(&["other", "root"])), true),
         (Allowed::CommonNames(names(&["other"])), false),
@@ -318,7 +345,7 @@ async fn allowlist_matches_common_name_or_san() {
         (Allowed::Hostnames(names(&["10.0.0.1"])), true),
         (Allowed::Hostnames(names(&["b.example", "10.0.0.2"])), false),
     ] {
-        let server = allow(allowed);
+        let server = server_allowing(allowed);
         if is_accepted {
             assert_accepted(&server, &client).await
         } else {
@@ -331,110 +358,118 @@ async fn allowlist_matches_common_name_or_san() {
         allowed: Allowed::CommonNames(names(&["unlisted"])),
         ..client_options(
             &options,
-            Some(ca.sign(folder.path(), "picky", &Leaf::default())),
+            Some(ca.sign(folder.path(), "picky", &LeafSpec::default())),
         )
     };
-    let (_, client_result) = connect(&load(&options), &load(&restrictive)).await;
+    let (_, client_result) = connect(&load_tls(&options), &load_tls(&restrictive)).await;
     assert!(client_result.unwrap_err().contains(reason));
 }
 
 #[tokio::test]
 async fn revoked_serials_are_refused_in_der_and_pem() {
-    let (folder, ca, mut options) = mutual_tls();
-    let list = folder.path().join("crl");
-    options.revoked = Some(list.clone());
-    let client = |serial: u64| {
-        let leaf = Leaf {
+    let (folder, ca, mut options) = set_up_mutual_tls();
+    let crl_path = folder.path().join("crl");
+    options.revoked = Some(crl_path.clone());
+    let client_with_serial = |serial: u64| {
+        let leaf = LeafSpec {
             serial,
-            ..Leaf::default()
+            ..LeafSpec::default()
         };
         let client_pair = ca.sign(folder.path(), "client", &leaf);
-        load(&client_options(&options, Some(client_pair)))
+        load_tls(&client_options(&options, Some(client_pair)))
     };
-    // The high bit makes DER put a zero before the number.
-    let good = client(5);
-    let bad = client(200);
-    let revoked = ca.revoke(&[200, 300]);
+    // The serial number 200 has its high bit set, so DER puts a zero byte before it.
+    let client_5 = client_with_serial(5);
+    let client_200 = client_with_serial(200);
+    let revoked = ca.revocation_list(&[200, 300]);
     for bytes in [revoked.der().to_vec(), revoked.pem().unwrap().into_bytes()] {
-        fs::write(&list, bytes).unwrap();
-        let server = load(&options);
-        assert_accepted(&server, &good).await;
-        assert_refused(&server, &bad, "revoked").await;
+        fs::write(&crl_path, bytes).unwrap();
+        let server = load_tls(&options);
+        assert_accepted(&server, &client_5).await;
+        assert_refused(&server, &client_200, "revoked").await;
     }
-    // A new list is reloaded.
-    let server = load(&options);
-    fs::write(&list, ca.revoke(&[5]).der()).unwrap();
+    // After the list is replaced and reloaded, serial number 5 is revoked instead.
+    let server = load_tls(&options);
+    fs::write(&crl_path, ca.revocation_list(&[5]).der()).unwrap();
     server.refresh();
-    assert_accepted(&server, &bad).await;
-    assert_refused(&server, &good, "revoked").await;
+    assert_accepted(&server, &client_200).await;
+    assert_refused(&server, &client_5, "revoked").await;
 }
 
 /// Outgoing connections must reject a revoked member too, or it would keep receiving the others' messages.
 #[tokio::test]
 async fn client_rejects_revoked_server() {
-    let (folder, ca, mut options) = mutual_tls();
-    let list = folder.path().join("crl");
-    fs::write(&list, ca.revoke(&[8]).der()).unwrap();
-    options.revoked = Some(list.clone());
-    let client = load(&options);
-    let other = Ca::new("other");
+    let (folder, ca, mut options) = set_up_mutual_tls();
+    let crl_path = folder.path().join("crl");
+    fs::write(&crl_path, ca.revocation_list(&[8]).der()).unwrap();
+    options.revoked = Some(crl_path.clone());
+    let client = load_tls(&options);
+    let other_ca = Ca::new("other");
     let bundle = folder.path().join("both.crt");
-    fs::write(&bundle, format!("{}{}", ca.0.pem(), other.0.pem())).unwrap();
+    fs::write(
+        &bundle,
+        format!("{}{}", ca.signer.pem(), other_ca.signer.pem()),
+    )
+    .unwrap();
 
-    let serve = |ca: &Ca, serial: u64| {
-        let leaf = Leaf {
+    let server_with_serial = |ca: &Ca, serial: u64| {
+        let leaf = LeafSpec {
             serial,
-            ..Leaf::default()
+            ..LeafSpec::default()
         };
-        load(&Options {
-            certificate: Some(ca.sign(folder.path(), "called", &leaf)),
+        load_tls(&Options {
+            certificate: Some(ca.sign(folder.path(), "dialed-server", &leaf)),
             trusted_ca: Some(bundle.clone()),
             ..Options::default()
         })
     };
 
-    assert_accepted(&serve(&ca, 7), &client).await;
-    let (_, client_result) = connect(&serve(&ca, 8), &client).await;
+    // The client's list revokes the serial number 8, and not 7.
+    assert_accepted(&server_with_serial(&ca, 7), &client).await;
+    let (_, client_result) = connect(&server_with_serial(&ca, 8), &client).await;
     assert_eq!(
         client_result.unwrap_err(),
         "transport: certificate serial 08 revoked"
     );
 
     // A new list applies to the next connection.
-    fs::write(&list, ca.revoke(&[7]).der()).unwrap();
+    fs::write(&crl_path, ca.revocation_list(&[7]).der()).unwrap();
     client.refresh();
-    assert_accepted(&serve(&ca, 8), &client).await;
-    let (_, client_result) = connect(&serve(&ca, 7), &client).await;
+    assert_accepted(&server_with_serial(&ca, 8), &client).await;
+    let (_, client_result) = connect(&server_with_serial(&ca, 7), &client).await;
     client_result.unwrap_err();
 
-    // Another CA's certificate may have the same serial number. It is used only by a server, so etcd would accept it
-    // too.
+    // Another CA has also issued the serial number 7. The list does not apply to that certificate, which etcd would
+    // accept too.
     options.trusted_ca = Some(bundle.clone());
-    assert_accepted(&serve(&other, 7), &load(&options)).await;
+    assert_accepted(&server_with_serial(&other_ca, 7), &load_tls(&options)).await;
 }
 
 #[tokio::test]
 async fn trusted_leaf_is_accepted_but_cannot_sign() {
     let folder = tempfile::tempdir().unwrap();
-    let params = Leaf::default().params();
+    // A self-signed leaf that is listed as a trusted CA is accepted.
+    let params = LeafSpec::default().params();
     let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-    let own = write_pair(folder.path(), "own", &issuer.pem(), issuer.key());
+    let self_signed = write_pair(folder.path(), "own", &issuer.pem(), issuer.key());
     let options = Options {
-        certificate: Some(own.clone()),
-        trusted_ca: Some(own.certificate.clone()),
+        certificate: Some(self_signed.clone()),
+        trusted_ca: Some(self_signed.certificate.clone()),
         ..Options::default()
     };
-    let server = load(&options);
-    assert_accepted(&server, &load(&options)).await;
+    let server = load_tls(&options);
+    assert_accepted(&server, &load_tls(&options)).await;
 
-    // A certificate that it signs is not trusted, as in Go.
-    let signed = Ca(issuer).sign(folder.path(), "signed", &Leaf::default());
-    let signed = load(&client_options(&options, Some(signed)));
-    assert_refused(&server, &signed, "signed by unknown authority").await;
+    // As in Go, a certificate that this leaf signs is not trusted.
+    let leaf_as_ca = Ca { signer: issuer };
+    let signed_by_leaf = leaf_as_ca.sign(folder.path(), "signed", &LeafSpec::default());
+    let client = load_tls(&client_options(&options, Some(signed_by_leaf)));
+    assert_refused(&server, &client, "signed by unknown authority").await;
 
-    // A leaf that is also a CA, like etcd's self-signed certificates.
+    // A trusted leaf that is marked as a CA, like etcd's self-signed certificates, is accepted too.
     let hosts = ["localhost".to_owned(), "127.0.0.1".to_owned()];
-    let generated = self_signed_pair(&folder.path().join("made"), &hosts, 1).unwrap();
+    let years = 1;
+    let generated = self_signed_pair(&folder.path().join("made"), &hosts, years).unwrap();
     let options = Options {
         certificate: Some(generated.clone()),
         ..Options::default()
@@ -443,31 +478,32 @@ async fn trusted_leaf_is_accepted_but_cannot_sign() {
         trusted_ca: Some(generated.certificate),
         ..Options::default()
     };
-    assert_accepted(&load(&options), &load(&trusting_client)).await;
+    assert_accepted(&load_tls(&options), &load_tls(&trusting_client)).await;
 }
 
 #[tokio::test]
 async fn expired_or_wrong_usage_certificate_is_refused() {
-    let (folder, ca, options) = mutual_tls();
-    let server = load(&options);
-    let expired_pair = Leaf {
+    let (folder, ca, options) = set_up_mutual_tls();
+    let server = load_tls(&options);
+    let expired_leaf = LeafSpec {
         expiry_year: 2021,
-        ..Leaf::default()
+        ..LeafSpec::default()
     };
-    let expired_pair = ca.sign(folder.path(), "old", &expired_pair);
+    let expired_pair = ca.sign(folder.path(), "old", &expired_leaf);
     assert_refused(
         &server,
-        &load(&client_options(&options, Some(expired_pair.clone()))),
+        &load_tls(&client_options(&options, Some(expired_pair.clone()))),
         "expired",
     )
     .await;
 
-    let only_server = Leaf {
+    // A certificate that is only for servers cannot authenticate a client.
+    let server_only_leaf = LeafSpec {
         usage: vec![ExtendedKeyUsagePurpose::ServerAuth],
-        ..Leaf::default()
+        ..LeafSpec::default()
     };
-    let only_server = ca.sign(folder.path(), "only", &only_server);
-    let client = load(&client_options(&options, Some(only_server)));
+    let server_only_pair = ca.sign(folder.path(), "only", &server_only_leaf);
+    let client = load_tls(&client_options(&options, Some(server_only_pair)));
     assert_refused(&server, &client, "incompatible key usage").await;
 
     // As in etcd, an expired certificate is still presented; the client decides.
@@ -475,9 +511,9 @@ async fn expired_or_wrong_usage_certificate_is_refused() {
         certificate: Some(expired_pair),
         ..options.clone()
     };
-    let server = load(&expired);
+    let server = load_tls(&expired);
     assert_eq!(server.status().not_after, Some(1_609_459_200), "2021-01-01");
-    let (_, client_result) = connect(&server, &load(&client_options(&options, None))).await;
+    let (_, client_result) = connect(&server, &load_tls(&client_options(&options, None))).await;
     assert!(client_result.unwrap_err().contains("expired"));
 }
 
@@ -486,20 +522,20 @@ async fn server_is_verified_against_expected_name() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Ca::new("ca");
     let trusted = folder.path().join("ca.crt");
-    fs::write(&trusted, ca.0.pem()).unwrap();
+    fs::write(&trusted, ca.signer.pem()).unwrap();
 
     let server_for = |hosts: &'static [&'static str]| {
-        let leaf = Leaf {
+        let leaf = LeafSpec {
             hosts,
-            ..Leaf::default()
+            ..LeafSpec::default()
         };
-        load(&Options {
+        load_tls(&Options {
             certificate: Some(ca.sign(folder.path(), hosts[0], &leaf)),
             ..Options::default()
         })
     };
     let client_expecting = |expected_name: ExpectedName| {
-        load(&Options {
+        load_tls(&Options {
             trusted_ca: Some(trusted.clone()),
             expected_name,
             ..Options::default()
@@ -509,7 +545,8 @@ async fn server_is_verified_against_expected_name() {
     let domain = ServerName::try_from("example.com").unwrap();
     let host_server = server_for(&["localhost"]);
     let domain_server = server_for(&["example.com"]);
-    let other = server_for(&["other.example"]);
+    let unrelated_server = server_for(&["other.example"]);
+    // The client always dials "localhost". (expected name, server, whether the client accepts the server)
     for (expected_name, server, is_accepted) in [
         (ExpectedName::Host, &host_server, true),
         (ExpectedName::Host, &domain_server, false),
@@ -517,60 +554,73 @@ async fn server_is_verified_against_expected_name() {
         (ExpectedName::Only(domain.clone()), &domain_server, true),
         (ExpectedName::Either(domain.clone()), &host_server, true),
         (ExpectedName::Either(domain.clone()), &domain_server, true),
-        (ExpectedName::Either(domain), &other, false),
+        (ExpectedName::Either(domain), &unrelated_server, false),
     ] {
         let client = client_expecting(expected_name.clone());
-        let (_, result) = connect(server, &client).await;
-        assert_eq!(result.is_ok(), is_accepted, "{expected_name:?}: {result:?}");
+        let (_, client_result) = connect(server, &client).await;
+        assert_eq!(
+            client_result.is_ok(),
+            is_accepted,
+            "{expected_name:?}: {client_result:?}"
+        );
     }
 }
 
 #[tokio::test]
 async fn remote_address_is_checked_only_when_enabled() {
-    let (folder, ca, options) = mutual_tls();
-    let wrong_address = Leaf {
+    let (folder, ca, options) = set_up_mutual_tls();
+    let leaf_for_other_address = LeafSpec {
         hosts: &["10.0.0.1"],
-        ..Leaf::default()
+        ..LeafSpec::default()
     };
-    let wrong_address = ca.sign(folder.path(), "elsewhere", &wrong_address);
-    let client = load(&client_options(&options, Some(wrong_address)));
-    let server = load(&options);
-    let (rejected, _) = connect_to(&Acceptor::new(Arc::clone(&server), true), &client).await;
-    let rejected = rejected.unwrap_err();
+    let client_pair = ca.sign(folder.path(), "elsewhere", &leaf_for_other_address);
+    let client = load_tls(&client_options(&options, Some(client_pair)));
+    let server = load_tls(&options);
+    let (server_result, _) = connect_to_acceptor(
+        &Acceptor::new(Arc::clone(&server), CHECK_ADDRESSES),
+        &client,
+    )
+    .await;
+    let rejected = server_result.unwrap_err();
     assert_eq!(
         rejected,
         "x509: certificate is valid for 10.0.0.1, not 127.0.0.1"
     );
+    // Without the address check, the same client is accepted.
     assert_accepted(&server, &client).await;
 }
 
 #[tokio::test]
 async fn silent_client_times_out_without_blocking_others() {
-    let (folder, ca, options) = mutual_tls();
-    let server = load(&options);
-    let client = load(&client_options(
+    let (folder, ca, options) = set_up_mutual_tls();
+    let server = load_tls(&options);
+    let client = load_tls(&client_options(
         &options,
-        Some(ca.sign(folder.path(), "client", &Leaf::default())),
+        Some(ca.sign(folder.path(), "client", &LeafSpec::default())),
     ));
-    let acceptor = Acceptor::new(Arc::clone(&server), false).with_timeout(Duration::from_secs(2));
-    let (_silent, server_end) = duplex(64);
-    let (silent, ()) = tokio::join!(acceptor.accept(server_end, None), async {
+    let acceptor =
+        Acceptor::new(Arc::clone(&server), SKIP_ADDRESS_CHECK).with_timeout(Duration::from_secs(2));
+    // While one connection stays silent until its timeout, other clients complete their handshakes.
+    let (_silent_end, server_end) = duplex(64);
+    let no_address = None;
+    let (silent_result, ()) = tokio::join!(acceptor.accept(server_end, no_address), async {
         for _ in 0..20 {
-            let (server_result, client_result) = connect_to(&acceptor, &client).await;
+            let (server_result, client_result) = connect_to_acceptor(&acceptor, &client).await;
             assert_eq!((server_result, client_result), (Ok(()), Ok(())));
         }
     });
-    assert_eq!(silent.unwrap_err().reason, Reason::TimedOut);
+    assert_eq!(silent_result.unwrap_err().reason, Reason::TimedOut);
 
     // An immediate disconnect has a different reason than a failure.
     let (closed, server_end) = duplex(64);
     drop(closed);
-    let rejected = acceptor.accept(server_end, None).await.unwrap_err();
+    let rejected = acceptor.accept(server_end, no_address).await.unwrap_err();
     assert_eq!(rejected.reason, Reason::Disconnected);
 
+    // A client that speaks plain HTTP is rejected with Go's text.
     let (mut plain, server_end) = duplex(64);
     plain.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
-    let rejected = acceptor.accept(server_end, None).await.unwrap_err();
+    let rejected = acceptor.accept(server_end, no_address).await.unwrap_err();
     assert_eq!(
         rejected.to_string(),
         "tls: first record does not look like a TLS handshake"
@@ -580,13 +630,15 @@ async fn silent_client_times_out_without_blocking_others() {
 /// Silent connections never lock the next client out.
 #[tokio::test]
 async fn oldest_silent_handshake_is_evicted() {
-    let (folder, ca, options) = mutual_tls();
-    let server = load(&options);
-    let client_pair = ca.sign(folder.path(), "client", &Leaf::default());
-    let client = load(&client_options(&options, Some(client_pair)));
-    let acceptor = Acceptor::new(Arc::clone(&server), false);
-    let (_ends, silent): (Vec<_>, Vec<_>) = (0..MAX_HANDSHAKES).map(|_| duplex(64)).unzip();
-    let mut silent: Vec<_> = silent
+    let (folder, ca, options) = set_up_mutual_tls();
+    let server = load_tls(&options);
+    let client_pair = ca.sign(folder.path(), "client", &LeafSpec::default());
+    let client = load_tls(&client_options(&options, Some(client_pair)));
+    let acceptor = Acceptor::new(Arc::clone(&server), SKIP_ADDRESS_CHECK);
+    // Fill all handshake slots with connections that send nothing.
+    let (_client_ends, server_ends): (Vec<_>, Vec<_>) =
+        (0..MAX_HANDSHAKES).map(|_| duplex(64)).unzip();
+    let mut silent_handshakes: Vec<_> = server_ends
         .into_iter()
         .map(|server_end| {
             let acceptor = acceptor.clone();
@@ -597,31 +649,35 @@ async fn oldest_silent_handshake_is_evicted() {
     for _ in 0..MAX_HANDSHAKES {
         tokio::task::yield_now().await;
     }
-    let (server_result, client_result) = connect_to(&acceptor, &client).await;
+    // A real client still gets through, and only the oldest silent handshake is evicted for it.
+    let (server_result, client_result) = connect_to_acceptor(&acceptor, &client).await;
     assert_eq!((server_result, client_result), (Ok(()), Ok(())));
-    let first = silent.swap_remove(0).await.unwrap();
-    assert_eq!(first.unwrap_err().reason, Reason::Evicted);
-    assert!(silent.iter().all(|task| !task.is_finished()));
+    let oldest = silent_handshakes.swap_remove(0).await.unwrap();
+    assert_eq!(oldest.unwrap_err().reason, Reason::Evicted);
+    assert!(silent_handshakes.iter().all(|task| !task.is_finished()));
 }
 
 #[tokio::test]
 async fn auto_tls_members_trust_each_other() {
     let folder = tempfile::tempdir().unwrap();
     let hosts = ["::1".to_owned(), "elsewhere".to_owned()];
-    let pair = self_signed_pair(&folder.path().join("fixtures/peer"), &hosts, 1).unwrap();
-    let again = self_signed_pair(&folder.path().join("fixtures/peer"), &hosts, 1).unwrap();
+    // The second call must find the files of the first.
+    let years = 1;
+    let pair = self_signed_pair(&folder.path().join("fixtures/peer"), &hosts, years).unwrap();
+    let again = self_signed_pair(&folder.path().join("fixtures/peer"), &hosts, years).unwrap();
     assert_eq!(pair, again);
     let options = Options {
         certificate: Some(pair),
         insecure_skip_verify: true,
         ..Options::default()
     };
-    let member = load(&options);
-    let year = SystemTime::now() + Duration::from_secs(365 * 24 * 3600);
-    let year = year.duration_since(SystemTime::UNIX_EPOCH).unwrap();
+    let member = load_tls(&options);
+    let in_one_year = SystemTime::now() + Duration::from_secs(365 * 24 * 3600);
+    let in_one_year = in_one_year.duration_since(SystemTime::UNIX_EPOCH).unwrap();
     let not_after = member.status().not_after.unwrap();
+    // The certificate expires in one year, give or take an hour.
     assert!(
-        (not_after - year.as_secs() as i64).abs() < 3600,
+        (not_after - in_one_year.as_secs() as i64).abs() < 3600,
         "{not_after}"
     );
     assert_accepted(&member, &member).await;
@@ -632,8 +688,8 @@ fn unusable_file_error_names_its_path() {
     let folder = tempfile::tempdir().unwrap();
     let path_of = |name: &str| folder.path().join(name);
     let ca = Ca::new("ca");
-    let good = ca.sign(folder.path(), "good", &Leaf::default());
-    let other = ca.sign(folder.path(), "other", &Leaf::default());
+    let good = ca.sign(folder.path(), "good", &LeafSpec::default());
+    let other = ca.sign(folder.path(), "other", &LeafSpec::default());
 
     fs::write(path_of("text"), "no certificate").unwrap();
     fs::write(path_of("empty"), "").unwrap();
@@ -647,14 +703,15 @@ fn unusable_file_error_names_its_path() {
                      -----END ENCRYPTED PRIVATE KEY-----\n";
     fs::write(path_of("encrypted"), encrypted).unwrap();
     let huge = fs::File::create(path_of("huge")).unwrap();
+    // The size limit is 16 MiB.
     huge.set_len(17 << 20).unwrap();
 
-    let check = |options: Options, path: &Path, expected: &str| {
+    let assert_load_fails = |options: Options, path: &Path, expected: &str| {
         let error = Tls::load("test", options).unwrap_err().to_string();
         assert!(error.contains(&path.display().to_string()), "{error}");
         assert!(error.contains(expected), "{error}");
     };
-    let certificate = |path: PathBuf| Options {
+    let with_certificate = |path: PathBuf| Options {
         certificate: Some(Pair {
             certificate: path,
             key: good.key.clone(),
@@ -668,15 +725,17 @@ fn unusable_file_error_names_its_path() {
         }),
         ..Options::default()
     };
-    let trusted = |path: PathBuf| Options {
+    let with_ca_bundle = |path: PathBuf| Options {
         trusted_ca: Some(path),
         ..Options::default()
     };
-    let revoked = |path: PathBuf| Options {
+    let with_crl = |path: PathBuf| Options {
         revoked: Some(path),
         ..Options::default()
     };
 
+    // Each table lists (file name, expected error) for one kind of file. "text" has no PEM block, "torn" one without
+    // an end, and "garbage" has one with invalid DER.
     for (name, expected) in [
         ("missing", "could not read the certificate"),
         (".", "Is a directory"),
@@ -690,7 +749,7 @@ fn unusable_file_error_names_its_path() {
         ("huge", "is longer than 16777216 bytes"),
         ("good.key", "it holds no certificate in PEM form"),
     ] {
-        check(certificate(path_of(name)), &path_of(name), expected);
+        assert_load_fails(with_certificate(path_of(name)), &path_of(name), expected);
     }
 
     for (name, expected) in [
@@ -701,7 +760,7 @@ fn unusable_file_error_names_its_path() {
         ("encrypted", "it is encrypted; decrypt it"),
         ("other.key", "does not belong to the certificate"),
     ] {
-        check(with_key(path_of(name)), &path_of(name), expected);
+        assert_load_fails(with_key(path_of(name)), &path_of(name), expected);
     }
 
     for (name, expected) in [
@@ -713,7 +772,7 @@ fn unusable_file_error_names_its_path() {
             "a certificate in it cannot be read: x509: malformed certificate",
         ),
     ] {
-        check(trusted(path_of(name)), &path_of(name), expected);
+        assert_load_fails(with_ca_bundle(path_of(name)), &path_of(name), expected);
     }
 
     for (name, expected) in [
@@ -721,72 +780,74 @@ fn unusable_file_error_names_its_path() {
         ("text", "it holds no revocation list"),
         ("good.crt", "it holds no revocation list"),
     ] {
-        check(revoked(path_of(name)), &path_of(name), expected);
+        assert_load_fails(with_crl(path_of(name)), &path_of(name), expected);
     }
 
-    let clients = Options {
+    let mismatched_client_pair = Options {
         client_certificate: Some(Pair {
             certificate: good.certificate.clone(),
             key: other.key,
         }),
         ..Options::default()
     };
-    let error = Tls::load("test", clients).unwrap_err();
+    let error = Tls::load("test", mismatched_client_pair).unwrap_err();
     assert!(matches!(error, Error::KeyMismatch { .. }), "{error}");
 }
 
 #[tokio::test]
 async fn file_groups_reload_independently() {
-    let (folder, ca, options) = mutual_tls();
+    let (folder, ca, options) = set_up_mutual_tls();
     let pair = options.certificate.clone().unwrap();
     let bundle = options.trusted_ca.clone().unwrap();
-    let server = load(&options);
-    let first = server.status();
-    assert_eq!(
-        (first.reloads, first.failures, first.failing),
-        (0, 0, false)
-    );
-    let client_pair = ca.sign(folder.path(), "client", &Leaf::default());
-    let old_client = load(&client_options(&options, Some(client_pair)));
+    let server = load_tls(&options);
+    let initial_status = server.status();
+    assert_eq!(initial_status.reloads, 0);
+    assert_eq!(initial_status.failures, 0);
+    assert!(!initial_status.failing);
+    let client_pair = ca.sign(folder.path(), "client", &LeafSpec::default());
+    let old_client = load_tls(&client_options(&options, Some(client_pair)));
     assert_accepted(&server, &old_client).await;
 
-    // A certificate without its key is not loaded. If it stays so, that is reported once.
-    let later = Leaf {
+    // A new certificate without its key is not loaded. Each `refresh` is one poll. The first tolerates the mismatch,
+    // because files are written one after the other, and the second reports one failure.
+    let renewed_leaf = LeafSpec {
         expiry_year: 2101,
-        ..Leaf::default()
+        ..LeafSpec::default()
     };
-    let next = ca.sign(folder.path(), "next", &later);
-    fs::copy(&next.certificate, &pair.certificate).unwrap();
+    let renewed_pair = ca.sign(folder.path(), "next", &renewed_leaf);
+    fs::copy(&renewed_pair.certificate, &pair.certificate).unwrap();
     for (polls, failures) in [(1, 0), (2, 1), (3, 1)] {
         server.refresh();
         let status = server.status();
-        assert_eq!(status.failures, failures, "look {polls}");
+        assert_eq!(status.failures, failures, "poll {polls}");
         assert_eq!(status.failing, failures > 0);
-        assert_eq!(status.not_after, first.not_after);
+        assert_eq!(status.not_after, initial_status.not_after);
     }
     assert_accepted(&server, &old_client).await;
 
-    // Meanwhile the CA bundle gets the new CA too, and is reloaded regardless.
+    // While the certificate is still unusable, a CA bundle with an additional CA is reloaded.
     let new_ca = Ca::new("new");
-    let both = format!("{}{}", ca.0.pem(), new_ca.0.pem());
+    let both = format!("{}{}", ca.signer.pem(), new_ca.signer.pem());
     fs::write(&bundle, both).unwrap();
     server.refresh();
     let status = server.status();
-    assert_ne!(status.bundle_sha256, first.bundle_sha256);
-    assert_eq!((status.reloads, status.failing), (1, true));
-    let client_pair = new_ca.sign(folder.path(), "new-client", &Leaf::default());
-    let new_client = load(&Options {
+    assert_ne!(status.bundle_sha256, initial_status.bundle_sha256);
+    assert_eq!(status.reloads, 1);
+    assert!(status.failing);
+    let client_pair = new_ca.sign(folder.path(), "new-client", &LeafSpec::default());
+    let new_client = load_tls(&Options {
         trusted_ca: Some(ca.write(&folder.path().join("old.crt"))),
         ..client_options(&options, Some(client_pair))
     });
     assert_accepted(&server, &new_client).await;
     assert_accepted(&server, &old_client).await;
 
-    // The key follows.
-    fs::copy(&next.key, &pair.key).unwrap();
+    // When the matching key arrives, the renewed certificate is loaded.
+    fs::copy(&renewed_pair.key, &pair.key).unwrap();
     server.refresh();
     let status = server.status();
-    assert_eq!((status.reloads, status.failing), (2, false));
+    assert_eq!(status.reloads, 2);
+    assert!(!status.failing);
     assert_eq!(status.not_after, Some(4_133_980_800), "2101-01-01");
 
     // Removing the old CA rejects the certificates that it signed.
@@ -795,7 +856,8 @@ async fn file_groups_reload_independently() {
     assert_accepted(&server, &new_client).await;
     assert_refused(&server, &old_client, "signed by unknown authority").await;
 
-    // Files that are gone or empty change nothing.
+    // A missing bundle and an empty key leave the previous ones in use. Errors are reported when a second `refresh`
+    // confirms them, which adds two failures to the earlier one.
     let before = server.status();
     fs::remove_file(&bundle).unwrap();
     fs::write(&pair.key, "").unwrap();
@@ -803,22 +865,24 @@ async fn file_groups_reload_independently() {
     server.refresh();
     let status = server.status();
     assert_eq!(status.bundle_sha256, before.bundle_sha256);
-    assert_eq!((status.failures, status.failing), (3, true));
+    assert_eq!(status.failures, 3);
+    assert!(status.failing);
     assert_accepted(&server, &new_client).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changed_files_are_reloaded_in_background() {
-    let (folder, ca, options) = mutual_tls();
-    let server = load(&options);
+    let (folder, ca, options) = set_up_mutual_tls();
+    let server = load_tls(&options);
     let reloader = tokio::spawn(Arc::clone(&server).reload_on_change());
-    let later = Leaf {
+    let renewed_leaf = LeafSpec {
         expiry_year: 2102,
-        ..Leaf::default()
+        ..LeafSpec::default()
     };
-    ca.sign(folder.path(), "server", &later);
+    // This overwrites the server's certificate and key.
+    ca.sign(folder.path(), "server", &renewed_leaf);
     let reloaded = async {
-        // 2102-01-01.
+        // The renewed certificate expires on 2102-01-01.
         while server.status().not_after != Some(4_165_516_800) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -830,10 +894,10 @@ async fn changed_files_are_reloaded_in_background() {
 
 #[tokio::test]
 async fn common_key_types_are_accepted() {
-    let (folder, ca, options) = mutual_tls();
-    let client = load(&client_options(
+    let (folder, ca, options) = set_up_mutual_tls();
+    let client = load_tls(&client_options(
         &options,
-        Some(ca.sign(folder.path(), "client", &Leaf::default())),
+        Some(ca.sign(folder.path(), "client", &LeafSpec::default())),
     ));
     for (name, key) in [
         (
@@ -849,9 +913,12 @@ async fn common_key_types_are_accepted() {
             KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).unwrap(),
         ),
     ] {
-        let certificate = Leaf::default().params().signed_by(&key, &ca.0).unwrap();
+        let certificate = LeafSpec::default()
+            .params()
+            .signed_by(&key, &ca.signer)
+            .unwrap();
         let pair = write_pair(folder.path(), name, &certificate.pem(), &key);
-        let server = load(&Options {
+        let server = load_tls(&Options {
             certificate: Some(pair),
             ..options.clone()
         });

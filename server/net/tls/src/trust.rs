@@ -17,19 +17,19 @@ use x509::{MIN_RSA_BITS, Malformed, PublicKey, Usage, X509};
 
 use crate::{
     chain::{Invalid, Pool, Verification},
-    files::{Anchors, Revoked},
+    files::{Anchors, RevocationLists},
     go_errors::record_rejection,
 };
 
 /// Which trusted certificates are allowed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Allowed {
-    /// All.
+    /// Every trusted certificate.
     #[default]
     All,
-    /// Those with one of these common names.
+    /// Certificates with one of these common names.
     CommonNames(Vec<String>),
-    /// Those whose certificate is valid for one of these host names or addresses.
+    /// Certificates that are valid for one of these host names or addresses.
     Hostnames(Vec<String>),
 }
 
@@ -39,7 +39,7 @@ pub enum ExpectedName {
     /// The host that was dialed.
     #[default]
     Host,
-    /// This name, whatever host was dialed. The host came from a source that could be spoofed.
+    /// Only this name, whatever host was dialed. It is used when the host comes from a source that could be spoofed.
     Only(ServerName<'static>),
     /// This name or the host that was dialed.
     Either(ServerName<'static>),
@@ -89,30 +89,30 @@ impl Allowed {
 /// Why a certificate is refused.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Rejection {
-    /// It cannot be parsed.
+    /// The certificate cannot be parsed.
     #[error("tls: failed to parse certificate: {0}")]
     Malformed(#[from] Malformed),
-    /// It is not trusted.
+    /// The certificate has no valid chain to a trusted CA, or is for another host.
     #[error("tls: failed to verify certificate: {0}")]
     Invalid(#[from] Invalid),
-    /// It is trusted, but not on the allowlist.
+    /// The certificate is trusted, but not on the allowlist.
     #[error("client certificate authentication failed")]
     NotAllowed,
-    /// Its key is too short for the TLS library.
+    /// The certificate's RSA key, of this many bits, is too short for the TLS library.
     #[error("tls: the certificate's RSA key has {0} bits, and at least {MIN_RSA_BITS} are needed")]
     ShortKey(usize),
-    /// It was revoked.
+    /// The certificate with this serial number was revoked.
     #[error("transport: certificate serial {0} revoked")]
     Revoked(String),
 }
 
 impl Rejection {
     /// Records the reason for the log. The peer gets the alert that Go sends, or a more specific one.
-    fn into_alert(self, certificate: &CertificateDer<'_>) -> Error {
+    fn record_and_convert(self, certificate: &CertificateDer<'_>) -> Error {
         record_rejection(self.to_string(), X509::read(certificate).ok());
         Error::InvalidCertificate(match self {
-            Self::Invalid(Invalid::Time(_)) => CertificateError::Expired,
-            Self::Invalid(Invalid::Authority(_)) => CertificateError::UnknownIssuer,
+            Self::Invalid(Invalid::OutsideValidity(_)) => CertificateError::Expired,
+            Self::Invalid(Invalid::UnknownAuthority(_)) => CertificateError::UnknownIssuer,
             Self::Invalid(Invalid::Host(_)) => CertificateError::NotValidForName,
             Self::Revoked(_) => CertificateError::Revoked,
             // This error sends the alert "bad certificate".
@@ -170,7 +170,7 @@ fn revoked_error(certificate: &X509) -> Rejection {
     Rejection::Revoked(hex::encode(certificate.serial()))
 }
 
-/// The methods that the TLS library's traits for both ends have in common. They use the field `algorithms`.
+/// Implements the signature methods that rustls requires of client and server verifiers, using `self.algorithms`.
 macro_rules! handshake_signature_methods {
     () => {
         fn verify_tls12_signature(
@@ -201,7 +201,7 @@ macro_rules! handshake_signature_methods {
 #[derive(Debug)]
 pub(crate) struct ClientVerifier {
     pub anchors: Arc<Anchors>,
-    pub revoked: Option<Arc<Revoked>>,
+    pub revoked: Option<Arc<RevocationLists>>,
     pub allowed: Allowed,
     pub algorithms: WebPkiSupportedAlgorithms,
 }
@@ -220,15 +220,14 @@ impl ClientVerifier {
         let peer = PeerChain::read(leaf, intermediates)?;
         let verification = peer.verification(&self.anchors, Usage::Client, now, &self.algorithms);
         verification.check_leaf(&peer.leaf)?;
-        verification.chain(&peer.leaf)?;
+        verification.build_trusted_chain(&peer.leaf)?;
         check_allowed(&self.allowed, &peer.leaf)?;
-        // As in etcd, check every certificate that was sent, regardless of its issuer.
+        // As in etcd, look up every presented certificate in the revocation lists, regardless of its issuer.
         let mut presented = std::iter::once(&peer.leaf).chain(peer.intermediates.all());
-        match self
-            .revoked
-            .as_ref()
-            .and_then(|list| presented.find(|certificate| list.has_serial(certificate)))
-        {
+        let Some(crls) = &self.revoked else {
+            return Ok(());
+        };
+        match presented.find(|certificate| crls.has_serial(certificate)) {
             Some(revoked) => Err(revoked_error(revoked)),
             None => Ok(()),
         }
@@ -247,20 +246,20 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         self.verify(end_entity, intermediates, now)
-            .map_err(|rejection| rejection.into_alert(end_entity))?;
+            .map_err(|rejection| rejection.record_and_convert(end_entity))?;
         Ok(ClientCertVerified::assertion())
     }
 
     handshake_signature_methods!();
 }
 
-/// Verifies server certificates. Without anchors all are trusted: servers use self-signed certificates, and TLS only
-/// encrypts.
+/// Verifies server certificates. Without `anchors`, every certificate is trusted and TLS only encrypts, as members with
+/// self-signed certificates need.
 #[derive(Debug)]
 pub(crate) struct ServerVerifier {
     pub anchors: Option<Arc<Anchors>>,
     pub expected_name: ExpectedName,
-    pub revoked: Option<Arc<Revoked>>,
+    pub revoked: Option<Arc<RevocationLists>>,
     pub allowed: Allowed,
     pub algorithms: WebPkiSupportedAlgorithms,
 }
@@ -284,10 +283,10 @@ impl ServerVerifier {
         let verification = peer.verification(anchors, Usage::Server, now, &self.algorithms);
         verification.check_leaf(&peer.leaf)?;
         self.expected_name.check(&peer.leaf, host)?;
-        let chain = verification.chain(&peer.leaf)?;
+        let chain = verification.build_trusted_chain(&peer.leaf)?;
         check_allowed(&self.allowed, &peer.leaf)?;
-        match self.revoked.as_ref().and_then(|list| list.find(&chain)) {
-            Some(matching) => Err(revoked_error(matching)),
+        match self.revoked.as_ref().and_then(|crls| crls.find(&chain)) {
+            Some(revoked) => Err(revoked_error(revoked)),
             None => Ok(()),
         }
     }
@@ -303,13 +302,14 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         self.verify(end_entity, intermediates, server_name, now)
-            .map_err(|rejection| rejection.into_alert(end_entity))?;
+            .map_err(|rejection| rejection.record_and_convert(end_entity))?;
         Ok(ServerCertVerified::assertion())
     }
 
     handshake_signature_methods!();
 }
 
+/// The public key of a peer's certificate, for checking its handshake signature. A short RSA key is rejected.
 fn parse_public_key(certificate: &CertificateDer<'_>) -> Result<PublicKey, Error> {
     X509::read(certificate)
         .map_err(Rejection::from)
@@ -317,7 +317,7 @@ fn parse_public_key(certificate: &CertificateDer<'_>) -> Result<PublicKey, Error
             Some(bits) => Err(Rejection::ShortKey(bits)),
             None => Ok(parsed.key),
         })
-        .map_err(|rejection| rejection.into_alert(certificate))
+        .map_err(|rejection| rejection.record_and_convert(certificate))
 }
 
 /// Checks that the peer has its certificate's private key. The library's own check parses the certificate by stricter
@@ -332,7 +332,8 @@ fn check_tls13_signature(
     verify_tls13_signature_with_raw_key(message, &key, signed, algorithms)
 }
 
-/// The same for TLS 1.2, where a scheme does not name the curve.
+/// Checks that a TLS 1.2 peer has its certificate's private key. In TLS 1.2 a signature scheme does not name the curve,
+/// so the algorithm is chosen among the scheme's candidates by the key's type.
 fn check_tls12_signature(
     algorithms: &WebPkiSupportedAlgorithms,
     message: &[u8],
@@ -340,11 +341,11 @@ fn check_tls12_signature(
     signed: &DigitallySignedStruct,
 ) -> Result<HandshakeSignatureValid, Error> {
     let key = parse_public_key(certificate)?;
-    let mut for_scheme = algorithms
+    let mut scheme_mappings = algorithms
         .mapping
         .iter()
         .filter(|(scheme, _)| *scheme == signed.scheme);
-    let Some((_, candidates)) = for_scheme.next() else {
+    let Some((_, candidates)) = scheme_mappings.next() else {
         return Err(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme.into());
     };
     let is_valid = candidates

@@ -1,21 +1,21 @@
 //! Subject alternative names (SANs), host name matching, and the name constraints of CAs.
 //!
-//! The rules are those of Go's `crypto/x509`. Unlike other libraries it treats `*.internal` as a wildcard, and matches
-//! an IPv4 address with its IPv6 form. It also accepts host names that are invalid in DNS if they are equal.
+//! The rules are those of Go's `crypto/x509`. Unlike other libraries, it allows a wildcard before a single label, as in
+//! `*.internal`, and matches an IPv4 address with its IPv6 form. A name that is invalid in DNS matches an equal SAN.
 
 use std::net::IpAddr;
 
 use x509_cert::der::{AnyRef, Decode, Reader, SliceReader, Tag, Tagged};
 
-use crate::{Malformed, context_tag, read_optional, read_sequence, reader};
+use crate::{Malformed, constructed_tag, der_reader, read_optional, read_sequence};
 
 /// Kinds of names in DER, by the numbers of their tags.
-const EMAIL: u32 = 1;
-const HOST: u32 = 2;
-const URI: u32 = 6;
-const ADDRESS: u32 = 7;
+const EMAIL_TAG: u32 = 1;
+const HOST_TAG: u32 = 2;
+const URI_TAG: u32 = 6;
+const ADDRESS_TAG: u32 = 7;
 
-/// From this many names on, an error gives only their number.
+/// From this many names on, an error gives their count instead of listing them.
 const MAX_LISTED_NAMES: usize = 100;
 
 /// The alternative names of a certificate.
@@ -30,35 +30,36 @@ pub struct AltNames {
 }
 
 impl AltNames {
-    /// Parses the extension.
+    /// Parses the subject alternative name extension. Names of other kinds are ignored.
     pub fn read(extension: &mut SliceReader<'_>) -> Result<Self, Malformed> {
-        let mut found = Self::default();
+        let mut alt_names = Self::default();
         let mut names = read_sequence(extension, "invalid subject alternative names")?;
         while !names.is_finished() {
             let name = AnyRef::decode(&mut names)
                 .map_err(|_| Malformed("invalid subject alternative name"))?;
             match (tag_number(name.tag()), name.value()) {
-                (Some(EMAIL), text) => found
+                (Some(EMAIL_TAG), text) => alt_names
                     .emails
                     .push(parse_ascii(text, "SAN rfc822Name is malformed")?),
-                (Some(HOST), text) => found
+                (Some(HOST_TAG), text) => alt_names
                     .hosts
                     .push(parse_ascii(text, "SAN dNSName is malformed")?),
-                (Some(URI), text) => {
+                (Some(URI_TAG), text) => {
                     let error_text = "SAN uniformResourceIdentifier is malformed";
                     if text.iter().any(u8::is_ascii_control) {
                         return Err(Malformed(error_text));
                     }
-                    found.uris.push(parse_ascii(text, error_text)?);
+                    alt_names.uris.push(parse_ascii(text, error_text)?);
                 }
-                (Some(ADDRESS), bytes) => {
-                    let address = address(bytes).ok_or(Malformed("cannot parse IP address"))?;
-                    found.addresses.push(address);
+                (Some(ADDRESS_TAG), bytes) => {
+                    let address =
+                        parse_ip_address(bytes).ok_or(Malformed("cannot parse IP address"))?;
+                    alt_names.addresses.push(address);
                 }
                 _ => {}
             }
         }
-        Ok(found)
+        Ok(alt_names)
     }
 
     /// Whether there is no name of a known kind.
@@ -76,12 +77,12 @@ impl AltNames {
             let mut sans = self.addresses.iter().map(IpAddr::to_canonical);
             return sans.any(|san| san == address.to_canonical());
         }
-        let is_valid = is_valid_hostname(host.strip_suffix('.').unwrap_or(host), false);
+        let is_valid_host = is_valid_hostname(host.strip_suffix('.').unwrap_or(host));
         self.hosts.iter().any(|san| {
-            if is_valid && is_valid_hostname(san, true) {
+            if is_valid_host && is_valid_pattern(san) {
                 matches_pattern(san, host)
             } else {
-                // Names that are invalid in DNS are common where DNS is not used.
+                // Names that are invalid in DNS are common where DNS is not used. They must match exactly.
                 !matches!(host, "" | ".") && san.eq_ignore_ascii_case(host)
             }
         })
@@ -120,28 +121,29 @@ impl AltNames {
     }
 }
 
-/// Whether a name is valid in DNS. Underscores are allowed, because they are common. The first label of a pattern may
-/// be a wildcard.
-fn is_valid_hostname(name: &str, is_pattern: bool) -> bool {
+/// Whether a name is valid in DNS. Underscores are allowed, because they are common.
+fn is_valid_hostname(name: &str) -> bool {
     let is_label = |label: &str| {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
         !label.is_empty() && !label.starts_with('-') && label.bytes().all(is_allowed)
     };
-    let labels = match name.split_once('.') {
-        Some(("*", rest)) if is_pattern => rest,
-        _ => name,
-    };
-    labels.split('.').all(is_label)
+    name.split('.').all(is_label)
 }
 
-/// Whether a valid pattern matches a valid name.
+/// Whether a SAN is a valid host name, optionally with a wildcard as its first label.
+fn is_valid_pattern(pattern: &str) -> bool {
+    is_valid_hostname(pattern.strip_prefix("*.").unwrap_or(pattern))
+}
+
+/// Whether a valid pattern matches a valid name. A wildcard stands for exactly one label.
 fn matches_pattern(pattern: &str, host: &str) -> bool {
     let host = host.strip_suffix('.').unwrap_or(host);
-    let same = |pattern: &str, host: &str| pattern.eq_ignore_ascii_case(host);
     match (pattern.strip_prefix("*."), host.split_once('.')) {
-        (Some(pattern), Some((_, host))) => same(pattern, host),
+        (Some(pattern_parent), Some((_, host_parent))) => {
+            pattern_parent.eq_ignore_ascii_case(host_parent)
+        }
         (Some(_), None) => false,
-        (None, _) => same(pattern, host),
+        (None, _) => pattern.eq_ignore_ascii_case(host),
     }
 }
 
@@ -152,10 +154,11 @@ pub struct NameConstraints {
     excluded: Subtrees,
 }
 
+/// One list of a name constraints extension, permitted or excluded, by kind of name.
 #[derive(Clone, Debug, Default)]
 struct Subtrees {
     hosts: Vec<String>,
-    /// The bytes of addresses, and of their masks.
+    /// IP networks, each as (address bytes, mask bytes).
     networks: Vec<(Vec<u8>, Vec<u8>)>,
     emails: Vec<String>,
     uris: Vec<String>,
@@ -167,22 +170,25 @@ impl NameConstraints {
         let error_text = "invalid NameConstraints extension";
         let mut parts = read_sequence(extension, error_text)?;
         let permitted =
-            read_optional(&mut parts, context_tag(0, true), error_text)?.unwrap_or_default();
+            read_optional(&mut parts, constructed_tag(0), error_text)?.unwrap_or_default();
         let excluded =
-            read_optional(&mut parts, context_tag(1, true), error_text)?.unwrap_or_default();
+            read_optional(&mut parts, constructed_tag(1), error_text)?.unwrap_or_default();
         if !parts.is_finished() || !extension.is_finished() {
             return Err(Malformed(error_text));
         }
         if permitted.is_empty() && excluded.is_empty() {
             return Err(Malformed("empty name constraints extension"));
         }
-        let (permitted, knows_permitted) = Subtrees::read(permitted)?;
-        let (excluded, knows_excluded) = Subtrees::read(excluded)?;
-        let found = Self {
+        let (permitted, are_permitted_types_known) = Subtrees::read(permitted)?;
+        let (excluded, are_excluded_types_known) = Subtrees::read(excluded)?;
+        let constraints = Self {
             permitted,
             excluded,
         };
-        Ok((found, knows_permitted && knows_excluded))
+        Ok((
+            constraints,
+            are_permitted_types_known && are_excluded_types_known,
+        ))
     }
 
     /// Checks all names of a certificate below the CA.
@@ -199,9 +205,10 @@ impl NameConstraints {
                 let masked = bytes.iter().zip(mask).map(|(byte, mask)| byte & mask);
                 network.len() == bytes.len() && masked.eq(network.iter().copied())
             };
-            let lists = (&self.permitted.networks, &self.excluded.networks);
+            let permitted_and_excluded = (&self.permitted.networks, &self.excluded.networks);
+            // Permitted and excluded networks are matched by the same rule.
             check_name(
-                lists,
+                permitted_and_excluded,
                 "IP address",
                 &address.to_string(),
                 is_in_network,
@@ -213,134 +220,160 @@ impl NameConstraints {
             if !is_domain(host) {
                 return Err(format!("x509: cannot parse dnsName {host:?}"));
             }
-            let lists = (&self.permitted.hosts, &self.excluded.hosts);
-            check_domain(lists, "DNS name", host, host)?;
+            let permitted_and_excluded = (&self.permitted.hosts, &self.excluded.hosts);
+            check_domain(permitted_and_excluded, "DNS name", host, host)?;
         }
 
         for uri in &names.uris {
             let host = uri_host(uri).ok_or_else(|| {
                 format!("URI {uri:?} has no host that constraints could be compared with")
             })?;
-            let lists = (&self.permitted.uris, &self.excluded.uris);
-            check_domain(lists, "URI", uri, host)?;
+            let permitted_and_excluded = (&self.permitted.uris, &self.excluded.uris);
+            check_domain(permitted_and_excluded, "URI", uri, host)?;
         }
 
         for email in &names.emails {
             let parts = split_mailbox(email);
             let (local_part, domain) =
                 parts.ok_or_else(|| format!("cannot parse rfc822Name {email:?}"))?;
-            let matches_email =
-                |constraint: &str, is_excluded: bool| match split_mailbox(constraint) {
-                    Some((user, constraint_domain)) => {
-                        user == local_part && constraint_domain.eq_ignore_ascii_case(domain)
-                    }
-                    None => matches_constraint(constraint, domain, is_excluded),
+            // A constraint is either a whole mailbox or a domain.
+            let matches_email = |constraint: &str, matches_domain: fn(&str, &str) -> bool| {
+                let Some((constraint_local_part, constraint_domain)) = split_mailbox(constraint)
+                else {
+                    return matches_domain(constraint, domain);
                 };
-            let lists = (&self.permitted.emails, &self.excluded.emails);
-            let permitted = |constraint: &String| matches_email(constraint, false);
-            let excluded = |constraint: &String| matches_email(constraint, true);
-            check_name(lists, "email address", email, permitted, excluded)?;
+                constraint_local_part == local_part
+                    && constraint_domain.eq_ignore_ascii_case(domain)
+            };
+            let permitted_and_excluded = (&self.permitted.emails, &self.excluded.emails);
+            let matches_permitted =
+                |constraint: &String| matches_email(constraint, is_within_domain);
+            let matches_excluded =
+                |constraint: &String| matches_email(constraint, matches_exclusion);
+            check_name(
+                permitted_and_excluded,
+                "email address",
+                email,
+                matches_permitted,
+                matches_excluded,
+            )?;
         }
         Ok(())
     }
 }
 
 impl Subtrees {
+    /// Parses a list of constraints. Also returns false if one of them has a type of name that is not supported.
     fn read(list: &[u8]) -> Result<(Self, bool), Malformed> {
         let error_text = "invalid NameConstraints extension";
-        let mut found = Self::default();
+        let mut parsed = Self::default();
         let mut are_all_known = true;
-        let mut subtrees = reader(list, error_text)?;
+        let mut subtrees = der_reader(list, error_text)?;
 
         while !subtrees.is_finished() {
             let mut subtree = read_sequence(&mut subtrees, error_text)?;
-            let base = AnyRef::decode(&mut subtree).map_err(|_| Malformed(error_text))?;
-            let text = || parse_ascii(base.value(), "invalid constraint value");
-            match tag_number(base.tag()) {
-                Some(HOST) => found.hosts.push(parse_constraint(text()?)?),
-                Some(URI) => found.uris.push(parse_constraint(text()?)?),
-                Some(EMAIL) => {
+            let constraint_name =
+                AnyRef::decode(&mut subtree).map_err(|_| Malformed(error_text))?;
+            let text = || parse_ascii(constraint_name.value(), "invalid constraint value");
+            match tag_number(constraint_name.tag()) {
+                Some(HOST_TAG) => parsed.hosts.push(parse_domain_constraint(text()?)?),
+                Some(URI_TAG) => parsed.uris.push(parse_domain_constraint(text()?)?),
+                Some(EMAIL_TAG) => {
                     let text = text()?;
                     let is_mailbox = text.contains('@');
                     if is_mailbox && split_mailbox(&text).is_none() {
                         return Err(Malformed("failed to parse rfc822Name constraint"));
                     }
-                    found.emails.push(if is_mailbox {
+                    parsed.emails.push(if is_mailbox {
                         text
                     } else {
-                        parse_constraint(text)?
+                        parse_domain_constraint(text)?
                     });
                 }
-                Some(ADDRESS) => {
-                    let bytes = base.value();
+                Some(ADDRESS_TAG) => {
+                    // An address followed by its mask: 4 + 4 bytes for IPv4, and 16 + 16 for IPv6.
+                    let bytes = constraint_name.value();
                     let (network, mask) = bytes.split_at(bytes.len() / 2);
                     if !matches!(bytes.len(), 8 | 32) || !is_mask(mask) {
                         return Err(Malformed("invalid IP constraint"));
                     }
                     let network = network.iter().zip(mask).map(|(byte, mask)| byte & mask);
-                    found.networks.push((network.collect(), mask.to_vec()));
+                    parsed.networks.push((network.collect(), mask.to_vec()));
                 }
                 _ => are_all_known = false,
             }
         }
-        Ok((found, are_all_known))
+        Ok((parsed, are_all_known))
     }
 }
 
-/// Compares a name with lists of what is permitted and excluded. An empty list permits everything.
+/// Checks a name against the permitted and the excluded constraints. An empty `permitted` list permits everything. The
+/// two predicates differ for wildcard names, which are excluded more readily than they are permitted.
 fn check_name<T>(
     (permitted, excluded): (&Vec<T>, &Vec<T>),
     kind: &str,
     name: &str,
-    is_permitted: impl Fn(&T) -> bool,
-    is_excluded: impl Fn(&T) -> bool,
+    matches_permitted: impl Fn(&T) -> bool,
+    matches_excluded: impl Fn(&T) -> bool,
 ) -> Result<(), String> {
-    if !permitted.is_empty() && !permitted.iter().any(is_permitted) {
+    if !permitted.is_empty() && !permitted.iter().any(matches_permitted) {
         return Err(format!(
             "{kind} {name:?} is not permitted by any constraint"
         ));
     }
-    if excluded.iter().any(is_excluded) {
+    if excluded.iter().any(matches_excluded) {
         Err(format!("{kind} {name:?} is excluded by a constraint"))
     } else {
         Ok(())
     }
 }
 
+/// Checks the `domain` of a SAN against domain constraints. `kind` and `name` are for the error text.
 fn check_domain(
-    lists: (&Vec<String>, &Vec<String>),
+    permitted_and_excluded: (&Vec<String>, &Vec<String>),
     kind: &str,
-    name: &str,
+    full_name: &str,
     domain: &str,
 ) -> Result<(), String> {
-    let permitted = |constraint: &String| matches_constraint(constraint, domain, false);
-    let excluded = |constraint: &String| matches_constraint(constraint, domain, true);
-    check_name(lists, kind, name, permitted, excluded)
+    let matches_permitted = |constraint: &String| is_within_domain(constraint, domain);
+    let matches_excluded = |constraint: &String| matches_exclusion(constraint, domain);
+    check_name(
+        permitted_and_excluded,
+        kind,
+        full_name,
+        matches_permitted,
+        matches_excluded,
+    )
+}
+
+/// Whether an excluded subtree covers a domain. A wildcard is also excluded if it would match the excluded name.
+fn matches_exclusion(constraint: &str, domain: &str) -> bool {
+    if domain.starts_with('*')
+        && let Some((_, constraint_parent)) = constraint.split_once('.')
+        && let Some((_, domain_parent)) = domain.split_once('.')
+        && constraint_parent.eq_ignore_ascii_case(domain_parent)
+    {
+        return true;
+    }
+    is_within_domain(constraint, domain)
 }
 
 /// Whether a domain equals a constraint or is a subdomain of it. A constraint with a leading dot matches only
-/// subdomains. A wildcard counts as excluded if it would match an excluded name.
-fn matches_constraint(constraint: &str, domain: &str, is_excluded: bool) -> bool {
+/// subdomains.
+fn is_within_domain(constraint: &str, domain: &str) -> bool {
     let constraint = constraint.to_ascii_lowercase();
     let domain = domain.to_ascii_lowercase();
-    if is_excluded && domain.starts_with('*') {
-        let parent = |name: &str| name.split_once('.').map(|(_, rest)| rest.to_owned());
-        if parent(&constraint).is_some_and(|constraint_parent| {
-            parent(&domain).is_some_and(|domain_parent| domain_parent == constraint_parent)
-        }) {
-            return true;
-        }
-    }
     match domain.strip_suffix(constraint.as_str()) {
-        Some(before) => {
+        Some(prefix) => {
             let needs_no_boundary = constraint.is_empty() || constraint.starts_with('.');
-            needs_no_boundary || before.is_empty() || before.ends_with('.')
+            needs_no_boundary || prefix.is_empty() || prefix.ends_with('.')
         }
         None => false,
     }
 }
 
-fn parse_constraint(domain: String) -> Result<String, Malformed> {
+/// Validates a domain constraint, which may begin with a dot.
+fn parse_domain_constraint(domain: String) -> Result<String, Malformed> {
     if domain != "." && is_domain(domain.strip_prefix('.').unwrap_or(&domain)) {
         Ok(domain)
     } else {
@@ -348,17 +381,16 @@ fn parse_constraint(domain: String) -> Result<String, Malformed> {
     }
 }
 
-/// The local part and domain of an email address. Go also parses quoted local parts. Here they are invalid, which only
-/// rejects more.
+/// The local part and domain of an email address. Unlike Go, this rejects quoted local parts, which is safe.
 fn split_mailbox(email: &str) -> Option<(&str, &str)> {
-    let (user, domain) = email.split_once('@')?;
+    let (local_part, domain) = email.split_once('@')?;
     let is_allowed =
         |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-/=?^_`{|}~".contains(&byte);
     let is_atom = |atom: &str| !atom.is_empty() && atom.bytes().all(is_allowed);
-    (user.split('.').all(is_atom) && is_domain(domain)).then_some((user, domain))
+    (local_part.split('.').all(is_atom) && is_domain(domain)).then_some((local_part, domain))
 }
 
-/// Whether a name can be compared with constraints: labels of visible characters.
+/// Whether a name can be compared with constraints: it is empty, or consists of labels of visible characters.
 fn is_domain(name: &str) -> bool {
     let is_label = |label: &str| !label.is_empty() && label.bytes().all(|b| b.is_ascii_graphic());
     name.is_empty() || name.split('.').all(is_label)
@@ -378,14 +410,17 @@ fn uri_host(uri: &str) -> Option<&str> {
     (is_name && is_domain(host)).then_some(host)
 }
 
+/// Whether a network mask consists of ones followed only by zeros.
 fn is_mask(mask: &[u8]) -> bool {
-    let ones: u32 = mask.iter().map(|byte| byte.leading_ones()).sum();
-    let set: u32 = mask.iter().map(|byte| byte.count_ones()).sum();
-    let full_bytes = mask.iter().take_while(|byte| **byte == 0xff).count();
-    ones == set && mask.iter().skip(full_bytes + 1).all(|byte| *byte == 0)
+    // After the bytes that are all ones, one byte may begin with ones, and all later bytes must be zero.
+    let mut rest = mask.iter().skip_while(|byte| **byte == 0xff);
+    let is_boundary_valid = rest
+        .next()
+        .is_none_or(|byte| byte.leading_ones() == byte.count_ones());
+    is_boundary_valid && rest.all(|byte| *byte == 0)
 }
 
-/// The number of a context-specific tag.
+/// The number of a primitive context-specific tag; `None` for any other tag.
 fn tag_number(tag: Tag) -> Option<u32> {
     match tag {
         Tag::ContextSpecific {
@@ -403,7 +438,7 @@ fn parse_ascii(bytes: &[u8], error_text: &'static str) -> Result<String, Malform
     }
 }
 
-fn address(bytes: &[u8]) -> Option<IpAddr> {
+fn parse_ip_address(bytes: &[u8]) -> Option<IpAddr> {
     <[u8; 4]>::try_from(bytes)
         .map(IpAddr::from)
         .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))

@@ -16,24 +16,26 @@ use state::{AuthInfo, Error, Published, Reply};
 use super::{NodeBackend, expect_reply};
 use crate::{child_spans, interceptor::value_length, shared::Snapshot, telemetry, watches};
 
-/// A value that a put keeps is in memory about this often, on its way into RocksDB.
-const COPIES_OF_KEPT_VALUES: usize = 4;
+/// A put with `ignore_value` copies the stored value. About this many copies are in memory on its way into RocksDB.
+const COPIES_PER_IGNORE_VALUE_PUT: usize = 4;
 
 impl NodeBackend {
-    /// Refuses a transaction that would copy too many bytes of stored values. Its entry is short, but every member would
-    /// need memory for all of them at once, and again after each restart.
-    async fn check_kept_values_size(
+    /// Refuses a transaction whose `ignore_value` puts would copy too many bytes of stored values. Its raft entry is
+    /// small, but every member would need memory for all those values at once, and again after each restart.
+    async fn check_ignore_value_bytes(
         &self,
         caller: &Caller,
         request: &TxnRequest,
         keys: Vec<Bytes>,
     ) -> Result<(), Error> {
-        // The refusal says something about the keys. Apply checks the permissions again, with those for leases.
+        // Check the permissions first, because the refusal reveals the sizes of the values. The empty list skips the
+        // keys that are attached to leases: apply checks everything again.
         let may_write = |state: &Published<Snapshot>, user: &AuthInfo| {
             state.auth.check_txn(user, request, &|_| Vec::new())
         };
         let published = self.check_permission(caller, may_write).await?;
-        let mut remaining_bytes = self.shared.budget.max_response_bytes() / COPIES_OF_KEPT_VALUES;
+        let mut remaining_bytes =
+            self.shared.budget.max_response_bytes() / COPIES_PER_IGNORE_VALUE_PUT;
         let fits = self.read_blocking(published, move |state| {
             for key in keys {
                 let bytes = value_length(state, key)?.unwrap_or(0);
@@ -44,25 +46,29 @@ impl NodeBackend {
             }
             Ok(true)
         });
-        fits.await?.then_some(()).ok_or(Error::KeptValuesTooLarge)
+        if fits.await? {
+            Ok(())
+        } else {
+            Err(Error::KeptValuesTooLarge)
+        }
     }
 }
 
 /// The keys of the puts with `ignore_value`, in all branches.
-fn keys_with_kept_values(request: &TxnRequest) -> Vec<Bytes> {
+fn keys_of_ignore_value_puts(request: &TxnRequest) -> Vec<Bytes> {
     let mut keys = Vec::new();
     for op in request.success.iter().chain(&request.failure) {
         match &op.request {
             Some(Request::RequestPut(put)) if put.ignore_value => keys.push(put.key.clone()),
-            Some(Request::RequestTxn(nested)) => keys.extend(keys_with_kept_values(nested)),
+            Some(Request::RequestTxn(nested)) => keys.extend(keys_of_ignore_value_puts(nested)),
             _ => {}
         }
     }
     keys
 }
 
-impl api::Keys for NodeBackend {
-    type Watch = watches::Handle;
+impl api::KvBackend for NodeBackend {
+    type Watch = watches::WatchStream;
 
     async fn range(
         &self,
@@ -72,7 +78,7 @@ impl api::Keys for NodeBackend {
         let _span = child_spans::range(&request);
         let began = self.shared.now();
         if !request.serializable {
-            let _counted = self
+            let _budget_hold = self
                 .shared
                 .budget
                 .hold_request(request.key.len() + request.range_end.len());
@@ -80,7 +86,7 @@ impl api::Keys for NodeBackend {
         }
 
         let read_began = self.shared.now();
-        let response = self.read_for(caller, request).await;
+        let response = self.read_as_caller(caller, request).await;
         let ended = self.shared.now();
         let counters = &self.shared.counters;
         counters.record_range(ended.saturating_sub(read_began), response.is_ok());
@@ -90,10 +96,10 @@ impl api::Keys for NodeBackend {
     }
 
     async fn read(&self, request: RangeRequest) -> Result<RangeResponse, Error> {
-        // The response is counted only when it is sent. If the budget is full, reserve an estimate until then, so that
-        // others wait.
+        // The memory budget counts a response only when it is sent. If the budget is full, reserve an estimate until
+        // then, so that other reads wait. The size is not known yet, so the request size limit stands in for it.
         let estimate = self.shared.settings.max_request_bytes;
-        let _held = self.shared.budget.wait_for_responses(estimate).await;
+        let _reservation = self.shared.budget.wait_for_response_memory(estimate).await;
         let began = self.shared.now();
         let max_bytes = self.shared.budget.max_response_bytes();
         let read = self.read_blocking(self.published(), move |published| {
@@ -106,6 +112,7 @@ impl api::Keys for NodeBackend {
     }
 
     fn count_slow_read(&self) {
+        // etcd counts slow reads in its metric of slow applies.
         self.shared.counters.count_slow_apply();
     }
 
@@ -116,7 +123,7 @@ impl api::Keys for NodeBackend {
             put: Some(request),
             ..InternalRaftRequest::default()
         };
-        let proposed = span.run(self.propose_for(caller, proposal));
+        let proposed = span.run(self.propose_as_caller(caller, proposal));
         expect_reply!(proposed.await?, Put)
     }
 
@@ -130,7 +137,7 @@ impl api::Keys for NodeBackend {
             delete_range: Some(request),
             ..InternalRaftRequest::default()
         };
-        let proposed = span.run(self.propose_for(caller, proposal));
+        let proposed = span.run(self.propose_as_caller(caller, proposal));
         expect_reply!(proposed.await?, DeleteRange)
     }
 
@@ -138,25 +145,26 @@ impl api::Keys for NodeBackend {
         if mvcc::is_read_only(&request) {
             let _span = child_spans::txn(&request);
             if !mvcc::is_serializable(&request) {
-                let _counted = self.shared.budget.hold_request(request.encoded_len());
+                let _budget_hold = self.shared.budget.hold_request(request.encoded_len());
                 self.wait_linearizable().await?;
             }
             let began = self.shared.now();
-            let response = self.read_for(caller, request).await;
+            let response = self.read_as_caller(caller, request).await;
             let counters = &self.shared.counters;
             let took = self.shared.now().saturating_sub(began);
             counters.record_request(telemetry::READONLY_TXN, took, response.is_ok());
-            return response.map(|(response, ranges)| {
-                counters.record_read_txn(ranges);
+            return response.map(|(response, range_count)| {
+                counters.record_read_txn(range_count);
                 response
             });
         }
 
         self.check_quota(state::cost::txn(&request)).await?;
-        let kept = keys_with_kept_values(&request);
-        if kept.len() > 1 {
-            // Boxed: few calls get here, but the future would enlarge all of them.
-            Box::pin(self.check_kept_values_size(caller, &request, kept)).await?;
+        let ignore_value_keys = keys_of_ignore_value_puts(&request);
+        // A single stored value is no larger than an ordinary put, so it needs no check.
+        if ignore_value_keys.len() > 1 {
+            // Boxed, because this rarely used future would otherwise enlarge the future of every call.
+            Box::pin(self.check_ignore_value_bytes(caller, &request, ignore_value_keys)).await?;
         }
 
         let span = child_spans::txn(&request);
@@ -164,7 +172,7 @@ impl api::Keys for NodeBackend {
             txn: Some(request),
             ..InternalRaftRequest::default()
         };
-        let proposed = span.run(self.propose_for(caller, proposal));
+        let proposed = span.run(self.propose_as_caller(caller, proposal));
         expect_reply!(proposed.await?, Txn)
     }
 
@@ -174,23 +182,24 @@ impl api::Keys for NodeBackend {
         request: CompactionRequest,
     ) -> Result<CompactionResponse, Error> {
         let span = child_spans::compact(&request);
-        let mut compacted = self.shared.compacted.subscribe();
+        let mut compaction_progress = self.shared.compacted.subscribe();
         let proposal = InternalRaftRequest {
             compaction: Some(request),
             ..InternalRaftRequest::default()
         };
-        let proposed = span.clone().run(self.propose_for(caller, proposal));
+        let proposed = span.clone().run(self.propose_as_caller(caller, proposal));
         let response = expect_reply!(proposed.await?, Compaction)?;
         if request.physical {
-            compacted
-                .wait_for(|done| *done >= request.revision)
+            // A physical compaction responds only after its rows are deleted.
+            compaction_progress
+                .wait_for(|finished_revision| *finished_revision >= request.revision)
                 .await
                 .map_err(|_| Error::Stopped)?;
         }
         Ok(response)
     }
 
-    fn watch(&self) -> watches::Handle {
-        watches::Handle::open(&self.shared)
+    fn watch(&self) -> watches::WatchStream {
+        watches::WatchStream::open(&self.shared)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use api::{Backend, Caller, Permissions, backend::ReadPermit};
+use api::{AuthBackend, Backend, Caller, backend::ReadPermit};
 use proto::etcdserverpb::{
     InternalRaftRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseLeasesResponse,
     LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
@@ -15,9 +15,9 @@ use super::{NodeBackend, POLL_INTERVAL, expect_reply};
 use crate::{child_spans, tasks};
 
 impl NodeBackend {
-    /// Waits until an expired lease is revoked, or this member loses leadership.
+    /// Waits until an expired lease is revoked, or this member loses leadership. Returns the error for the client.
     async fn wait_revoked(&self, id: i64) -> Error {
-        let limit = self.shared.settings.request_timeout();
+        let request_timeout = self.shared.settings.request_timeout();
         let revoked = async {
             loop {
                 {
@@ -32,12 +32,14 @@ impl NodeBackend {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(limit, revoked).await.unwrap_or(Error::Timeout)
+        timeout(request_timeout, revoked)
+            .await
+            .unwrap_or(Error::Timeout)
     }
 
     /// On the primary lessor, waits until all committed entries are applied. A follower may apply a grant before this
     /// member does, and its client may already use the lease.
-    pub async fn wait_committed_applied(&self) -> Result<(), Error> {
+    pub async fn wait_until_committed_is_applied(&self) -> Result<(), Error> {
         if !self.shared.lock_lessor().is_primary() {
             return Err(Error::NotLeader);
         }
@@ -55,11 +57,13 @@ impl NodeBackend {
     /// elected. Leases then expire by that member's clock.
     ///
     /// # Errors
-    /// `NotLeader` if this member is not the leader. `NotPrimary` if no quorum confirms it in time.
+    /// `NotLeader` if this member knows that it is not the leader, so the caller may retry at the leader. `NotPrimary`
+    /// if it still considers itself the leader, but no quorum confirms that in time.
     pub async fn check_still_leader(&self) -> Result<(), Error> {
         if !self.shared.is_leader() {
             Err(Error::NotLeader)
-        } else if self.shared.is_active() {
+        } else if self.shared.has_raft_ticked_recently() {
+            // Raft has not been stalled, so no election can have gone unnoticed.
             Ok(())
         } else {
             self.confirm_leadership().await
@@ -79,14 +83,15 @@ impl NodeBackend {
 
     /// Confirms leadership before an unknown lease is reported as not found. A new leader may have granted the lease
     /// while this member still considers itself the leader.
-    async fn confirm_unknown_lease(&self, id: i64) -> Result<(), Error> {
+    async fn confirm_leadership_if_lease_unknown(&self, id: i64) -> Result<(), Error> {
         if self.shared.lock_lessor().contains(id) {
             return Ok(());
         }
         self.confirm_leadership().await
     }
 
-    /// Whether a lease is renewed without waiting for the apply backlog. It could expire behind one large write.
+    /// Whether a lease is renewed without waiting for unapplied entries. While waiting for a large write, it could
+    /// expire.
     fn can_renew_without_waiting(&self, id: i64) -> bool {
         self.shared.settings.fast_lease_keep_alive && self.shared.lock_lessor().contains(id)
     }
@@ -95,45 +100,54 @@ impl NodeBackend {
     pub async fn renew_locally(&self, id: i64) -> Result<i64, Error> {
         self.check_still_leader().await?;
         if !self.can_renew_without_waiting(id) {
-            self.wait_committed_applied().await?;
-            self.confirm_unknown_lease(id).await?;
+            self.wait_until_committed_is_applied().await?;
+            self.confirm_leadership_if_lease_unknown(id).await?;
         }
 
-        // Clear the checkpoint, or the next leader would expire the lease too early.
-        let must_clear = self.shared.lock_lessor().must_forget_checkpoint(id);
-        if must_clear {
-            Box::pin(tasks::checkpoint(&self.shared, vec![(id, 0)])).await?;
+        // Clear the lease's checkpoint. Otherwise the next leader would start from it, and expire the lease too early.
+        let must_clear_checkpoint = self.shared.lock_lessor().has_checkpoint_to_clear(id);
+        if must_clear_checkpoint {
+            let no_remaining_ttl = 0;
+            Box::pin(tasks::checkpoint(
+                &self.shared,
+                vec![(id, no_remaining_ttl)],
+            ))
+            .await?;
         }
 
-        let renewed = {
+        let renewed_ttl = {
             let mut lessor = self.shared.lock_lessor();
             if !lessor.is_primary() {
                 return Err(Error::NotLeader);
             }
             lessor.renew(id, self.shared.now())?
         };
-        match renewed {
+        match renewed_ttl {
             Some(ttl) => {
-                let renewed = &self.shared.counters.leases_renewed;
-                renewed.fetch_add(1, Ordering::Relaxed);
+                let counter = &self.shared.counters.leases_renewed;
+                counter.fetch_add(1, Ordering::Relaxed);
                 Ok(ttl)
             }
+            // The lease has expired, and its revocation is not applied yet.
             None => Err(self.wait_revoked(id).await),
         }
     }
 
     async fn check_may_renew(&self, caller: &Caller, id: i64) -> Result<(), Error> {
-        let permit = self.permit_lease(caller, &[id], may_write).await?;
+        let permit = self
+            .check_lease_key_permissions(caller, &[id], check_write_key)
+            .await?;
+        // Fail if users or roles changed while the keys were checked.
         self.recheck_permit(permit)
     }
 
     /// Renews a lease locally, if the caller may write its keys.
-    async fn renew_for(&self, caller: &Caller, id: i64) -> Result<i64, Error> {
-        // Check first: the wait below can only succeed on the leader.
+    async fn renew_locally_as_caller(&self, caller: &Caller, id: i64) -> Result<i64, Error> {
+        // Check leadership first, because the wait below can only succeed on the leader.
         self.check_still_leader().await?;
         if self.is_auth_enabled() && !self.can_renew_without_waiting(id) {
             // The keys of a new lease are known once all committed entries are applied.
-            self.wait_committed_applied().await?;
+            self.wait_until_committed_is_applied().await?;
         }
         self.check_may_renew(caller, id).await?;
         self.renew_locally(id).await
@@ -145,8 +159,8 @@ impl NodeBackend {
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Error> {
         self.check_still_leader().await?;
-        self.wait_committed_applied().await?;
-        self.confirm_unknown_lease(request.id).await?;
+        self.wait_until_committed_is_applied().await?;
+        self.confirm_leadership_if_lease_unknown(request.id).await?;
 
         let ttl = {
             let lessor = self.shared.lock_lessor();
@@ -174,7 +188,8 @@ impl NodeBackend {
         })
     }
 
-    /// The client and the peer URLs for the leader, if it is another member. The leader manages leases.
+    /// The peer client and the leader's peer URLs, for forwarding a request. `None` unless another member is the
+    /// leader.
     fn remote_leader(&self) -> Option<(peer::Client, Vec<String>)> {
         let transport = self.shared.transport()?;
         let urls = self.shared.leader_urls()?;
@@ -182,15 +197,15 @@ impl NodeBackend {
     }
 }
 
-fn may_read(auth: &Auth, user: &AuthInfo, key: &[u8]) -> Result<(), Error> {
+fn check_read_key(auth: &Auth, user: &AuthInfo, key: &[u8]) -> Result<(), Error> {
     auth.check_read(user, key, b"")
 }
 
-fn may_write(auth: &Auth, user: &AuthInfo, key: &[u8]) -> Result<(), Error> {
+fn check_write_key(auth: &Auth, user: &AuthInfo, key: &[u8]) -> Result<(), Error> {
     auth.check_write(user, key, b"")
 }
 
-impl api::Leases for NodeBackend {
+impl api::LeaseBackend for NodeBackend {
     async fn lease_grant(
         &self,
         caller: &Caller,
@@ -198,7 +213,7 @@ impl api::Leases for NodeBackend {
     ) -> Result<LeaseGrantResponse, Error> {
         self.check_quota(state::cost::LEASE).await?;
         while request.id == 0 {
-            // As in etcd, use a request ID without its sign bit. It is unique.
+            // The client has left the ID to the server. etcd uses a unique request ID without its sign bit.
             request.id = (self.shared.next_id() & i64::MAX as u64) as i64;
         }
         let span = child_spans::lease_grant(&request);
@@ -207,7 +222,7 @@ impl api::Leases for NodeBackend {
             lease_grant: Some(request),
             ..InternalRaftRequest::default()
         };
-        let proposed = span.run(self.propose_for(caller, proposal));
+        let proposed = span.run(self.propose_as_caller(caller, proposal));
         expect_reply!(proposed.await?, LeaseGrant)
     }
 
@@ -222,23 +237,24 @@ impl api::Leases for NodeBackend {
             lease_revoke: Some(request),
             ..InternalRaftRequest::default()
         };
-        let proposed = span.run(self.propose_for(caller, proposal));
+        let proposed = span.run(self.propose_as_caller(caller, proposal));
         match proposed.await? {
             Reply::LeaseRevoke(response, revoked) => Ok((response, *revoked)),
-            // As in `expect_reply`.
+            // Cannot happen while request IDs are unique. `Stopped` reports to the client that the outcome is unknown.
             _ => Err(Error::Stopped),
         }
     }
 
     async fn lease_keep_alive(&self, caller: &Caller, id: i64) -> Result<i64, Error> {
         let _span = child_spans::lease_renew(id);
-        self.retry_until_leader(|| async move {
+        self.retry_while_leaderless(|| async move {
             match self.remote_leader() {
                 Some((client, urls)) => {
                     self.check_may_renew(caller, id).await?;
                     Box::pin(client.renew_lease(&urls, id)).await
                 }
-                None => self.renew_for(caller, id).await,
+                // This member is the leader, or there is none. In that case the call fails and is retried.
+                None => self.renew_locally_as_caller(caller, id).await,
             }
         })
         .await
@@ -251,18 +267,21 @@ impl api::Leases for NodeBackend {
     ) -> Result<LeaseTimeToLiveResponse, Error> {
         self.require_user(caller).await?;
         let permit = if request.keys {
-            self.permit_lease(caller, &[request.id], may_read).await?
+            self.check_lease_key_permissions(caller, &[request.id], check_read_key)
+                .await?
         } else {
+            // The response has no keys, so there is no permission to check again.
             ReadPermit(None)
         };
         let mut response = self
-            .retry_until_leader(|| async move {
+            .retry_while_leaderless(|| async move {
                 match self.remote_leader() {
                     Some((client, urls)) => client.lease_time_to_live(&urls, request).await,
                     None => self.time_to_live_locally(request).await,
                 }
             })
             .await?;
+        // Fail if users or roles changed during the request.
         self.recheck_permit(permit)?;
         // Drop the leader's header, so that the response gets this member's.
         response.header = None;
@@ -271,9 +290,12 @@ impl api::Leases for NodeBackend {
 
     async fn lease_leases(&self, caller: &Caller) -> Result<LeaseLeasesResponse, Error> {
         let mut expiries = self.shared.lock_lessor().expiries();
+        // The leases are listed in the order in which they expire.
         expiries.sort_unstable();
         let ids: Vec<i64> = expiries.into_iter().map(|(_, id)| id).collect();
-        let permit = self.permit_lease(caller, &ids, may_read).await?;
+        let permit = self
+            .check_lease_key_permissions(caller, &ids, check_read_key)
+            .await?;
         self.recheck_permit(permit)?;
         Ok(LeaseLeasesResponse {
             header: None,

@@ -38,14 +38,15 @@ impl NodeBackend {
     /// The hash of this member's keys at a revision; 0 is the current one.
     pub async fn hash_at(&self, revision: i64) -> Result<MemberHash, Error> {
         let began = Instant::now();
-        let hash = move |published: &Published<Snapshot>| {
+        let compute_hash = move |published: &Published<Snapshot>| {
+            // The hash reads the whole store, which would evict the clients' data from the block cache.
             let view = published.view.map_snapshot(Snapshot::without_cache_fill);
             view.hash_kv(revision).map(|hash| (hash, view.revision()))
         };
-        let (hash, current) = self.read_blocking(self.published(), hash).await?;
+        let (hash, current_revision) = self.read_blocking(self.published(), compute_hash).await?;
         self.shared.counters.record_hash(began.elapsed());
         Ok(MemberHash {
-            current,
+            current: current_revision,
             hash: hash.hash,
             compact_revision: hash.compact_revision,
             revision: hash.revision,
@@ -61,40 +62,42 @@ async fn defragment(shared: Arc<Shared>) -> Result<(), Error> {
 
     info!("starting defragment");
     counters.defragmenting.fetch_add(1, Ordering::Relaxed);
-    let done = tokio::task::spawn_blocking(move || engine.defragment()).await;
+    let result = tokio::task::spawn_blocking(move || engine.defragment()).await;
     counters.defragmenting.fetch_sub(1, Ordering::Relaxed);
     counters.record_defragmentation(began.elapsed());
-    if let Err(error) = done.map_err(|_| Error::Stopped)? {
+    if let Err(error) = result.map_err(|_| Error::Stopped)? {
         shared.fail_node(error);
         return Err(Error::Stopped);
     }
 
-    let (done, accounted) = oneshot::channel();
+    // Only the apply thread writes the state, so it updates the database size.
+    let (done, size_updated) = oneshot::channel();
     let input = ApplyInput::Defragmented(done);
     shared.to_apply.send(input).map_err(|_| Error::Stopped)?;
-    accounted.await.map_err(|_| Error::Stopped)?;
+    size_updated.await.map_err(|_| Error::Stopped)?;
     info!(took = ?began.elapsed(), "finished defragment");
     Ok(())
 }
 
-impl api::Administration for NodeBackend {
+impl api::MaintenanceBackend for NodeBackend {
     async fn alarm(&self, caller: &Caller, request: AlarmRequest) -> Result<AlarmResponse, Error> {
         let proposal = InternalRaftRequest {
             alarm: Some(request),
             ..InternalRaftRequest::default()
         };
-        expect_reply!(self.propose_for(caller, proposal).await?, Alarm)
+        expect_reply!(self.propose_as_caller(caller, proposal).await?, Alarm)
     }
 
     async fn status(&self) -> Result<StatusResponse, Error> {
         let shared = &self.shared;
         let published = self.published();
-        let member = self.member_state();
+        let own_state = self.member_state();
 
         let mut errors = Vec::new();
-        if member.leader == 0 {
+        if own_state.leader == 0 {
             errors.push(Error::NoLeader.text().to_owned());
         }
+        // The type `None` selects all alarms.
         for alarm in published.alarms.of(AlarmType::None) {
             let name = state::alarm_name(alarm.alarm);
             errors.push(format!("memberID:{}  alarm:{name}", alarm.member_id));
@@ -102,22 +105,23 @@ impl api::Administration for NodeBackend {
 
         Ok(StatusResponse {
             header: Some(ResponseHeader {
-                revision: member.revision,
+                revision: own_state.revision,
                 ..ResponseHeader::default()
             }),
             version: version::SERVER.to_string(),
             db_size: published.view.size(),
-            leader: member.leader,
+            leader: own_state.leader,
             raft_index: shared.raft.committed.load(Ordering::Acquire),
-            raft_term: member.term,
+            raft_term: own_state.term,
             raft_applied_index: published.applied.index,
             errors,
             db_size_in_use: published.view.size_in_use(),
-            is_learner: member.is_learner,
+            is_learner: own_state.is_learner,
             storage_version: published
                 .storage_version
                 .map(|version| version.to_string())
                 .unwrap_or_default(),
+            // A negative setting disables the quota, and is reported as it is.
             db_size_quota: state::cost::quota(shared.settings.quota_bytes)
                 .unwrap_or(shared.settings.quota_bytes),
             downgrade_info: Some(DowngradeInfo {
@@ -191,14 +195,14 @@ impl api::Administration for NodeBackend {
     }
 
     async fn defragment(&self) -> Result<(), Error> {
-        // The client may disconnect early. As in etcd the defragmentation continues, and the reclaimed space must still
-        // be accounted for.
+        // Spawn a task, so that the work continues if the client disconnects, as in etcd. The reclaimed space must
+        // still be subtracted from the database size.
         let done = tokio::spawn(defragment(self.shared.clone())).await;
         done.map_err(|_| Error::Stopped)?
     }
 
     async fn downgrade(&self, request: DowngradeRequest) -> Result<String, Error> {
-        Ok(self.change_downgrade(&request).await?.major_minor())
+        Ok(self.handle_downgrade_request(&request).await?.major_minor())
     }
 
     async fn move_leader(&self, target: u64) -> Result<(), Error> {
@@ -220,12 +224,14 @@ impl api::Administration for NodeBackend {
 
         let input = RaftInput::Transfer(target);
         shared.to_raft.send(input)?;
-        let moved = async {
+        let wait_for_transfer = async {
             while shared.leader() != target {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        let limit = shared.settings.request_timeout();
-        timeout(limit, moved).await.map_err(|_| Error::Timeout)
+        let request_timeout = shared.settings.request_timeout();
+        timeout(request_timeout, wait_for_transfer)
+            .await
+            .map_err(|_| Error::Timeout)
     }
 }

@@ -1,13 +1,13 @@
 //! The members of the cluster.
 
-use api::{Backend, Caller, Permissions};
+use api::{AuthBackend, Backend, Caller};
 use proto::etcdserverpb::{Member, MemberAddRequest, MemberUpdateRequest};
 use state::Error;
 
 use super::NodeBackend;
 use crate::membership;
 
-impl api::Membership for NodeBackend {
+impl api::ClusterBackend for NodeBackend {
     async fn member_add(&self, request: MemberAddRequest) -> Result<(Member, Vec<Member>), Error> {
         membership::add(&self.shared, request).await
     }
@@ -22,7 +22,7 @@ impl api::Membership for NodeBackend {
 
     async fn member_promote(&self, caller: &Caller, id: u64) -> Result<Vec<Member>, Error> {
         let promote = || membership::promote(&self.shared, id, caller.token());
-        self.retry_until_leader(promote).await
+        self.retry_while_leaderless(promote).await
     }
 
     async fn member_list(&self, caller: &Caller, linearizable: bool) -> Result<Vec<Member>, Error> {

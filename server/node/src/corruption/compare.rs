@@ -10,7 +10,7 @@ pub(super) const WHOLE_CLUSTER: u64 = 0;
 
 /// A peer and its response.
 #[derive(Clone, Debug)]
-pub(super) struct Peer {
+pub(super) struct PeerHash {
     pub id: u64,
     pub urls: Vec<String>,
     pub response: Result<MemberHash, HashError>,
@@ -18,12 +18,12 @@ pub(super) struct Peer {
 
 /// This member's hash, and its current revision at that time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct OwnHash {
+pub(super) struct LeaderHash {
     pub hash: KeyValueHash,
     pub current: i64,
 }
 
-impl OwnHash {
+impl LeaderHash {
     pub fn new(hash: MemberHash) -> Self {
         Self {
             current: hash.current,
@@ -55,7 +55,7 @@ pub(super) enum InitialVerdict {
 }
 
 /// Compares a starting member with a peer.
-pub(super) fn compare_initial(own: &KeyValueHash, peer: &Peer) -> InitialVerdict {
+pub(super) fn compare_initial(own: &KeyValueHash, peer: &PeerHash) -> InitialVerdict {
     match &peer.response {
         Ok(other) if other.hash == own.hash => InitialVerdict::Equal,
         Ok(other) if other.compact_revision == own.compact_revision => InitialVerdict::Differs,
@@ -71,7 +71,7 @@ pub(super) fn compare_initial(own: &KeyValueHash, peer: &Peer) -> InitialVerdict
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Finding {
     /// The leader's own hash changed for the same revisions.
-    OwnChanged {
+    LeaderHashChanged {
         member: u64,
         before: KeyValueHash,
         after: KeyValueHash,
@@ -92,7 +92,7 @@ impl Finding {
     /// The member to raise the alarm for.
     pub fn member(&self) -> u64 {
         match self {
-            Self::OwnChanged { member, .. }
+            Self::LeaderHashChanged { member, .. }
             | Self::RevisionAhead { member, .. }
             | Self::CompactedAhead { member, .. }
             | Self::Differs { member, .. } => *member,
@@ -101,23 +101,23 @@ impl Finding {
 }
 
 /// Evaluates the leader's check of all keys. `before` is its own hash when it queried the peers. `after` is its hash
-/// after it applied all entries committed by then.
+/// after their responses arrived and it caught up with all committed entries.
 pub(super) fn compare_keys(
     leader: u64,
-    before: &OwnHash,
-    after: &OwnHash,
-    peers: &[Peer],
+    before: &LeaderHash,
+    after: &LeaderHash,
+    peers: &[PeerHash],
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let old = before.hash;
-    let new = after.hash;
-    let same_revisions =
-        (old.revision, old.compact_revision) == (new.revision, new.compact_revision);
-    if same_revisions && old.hash != new.hash {
-        findings.push(Finding::OwnChanged {
+    let hash_before = before.hash;
+    let hash_after = after.hash;
+    let same_revisions = hash_before.revision == hash_after.revision
+        && hash_before.compact_revision == hash_after.compact_revision;
+    if same_revisions && hash_before.hash != hash_after.hash {
+        findings.push(Finding::LeaderHashChanged {
             member: leader,
-            before: old,
-            after: new,
+            before: hash_before,
+            after: hash_after,
         });
     }
 
@@ -126,6 +126,8 @@ pub(super) fn compare_keys(
             continue;
         };
         let member = peer.id;
+        // The leader had caught up at `after`, so no healthy peer can be further. The peers hashed the revision of
+        // `before`, so their hashes are compared with that one.
         if response.current > after.current {
             findings.push(Finding::RevisionAhead {
                 member,
@@ -133,17 +135,19 @@ pub(super) fn compare_keys(
                 other: response.current,
             });
         }
-        if response.compact_revision > new.compact_revision {
+        if response.compact_revision > hash_after.compact_revision {
             findings.push(Finding::CompactedAhead {
                 member,
-                own: new.compact_revision,
+                own: hash_after.compact_revision,
                 other: response.compact_revision,
             });
         }
-        if response.compact_revision == old.compact_revision && response.hash != old.hash {
+        if response.compact_revision == hash_before.compact_revision
+            && response.hash != hash_before.hash
+        {
             findings.push(Finding::Differs {
                 member,
-                own: old,
+                own: hash_before,
                 other: response,
             });
         }
@@ -171,8 +175,9 @@ pub(super) enum CompactionVerdict {
 pub(super) fn compare_compaction(
     leader: u64,
     own: &KeyValueHash,
-    peers: &[Peer],
+    peers: &[PeerHash],
 ) -> CompactionVerdict {
+    // The IDs of the members, grouped by their hash.
     let mut groups = BTreeMap::from([(own.hash, vec![leader])]);
     let mut compared = 0;
     for peer in peers {
@@ -194,17 +199,17 @@ pub(super) fn compare_compaction(
         };
     }
 
-    let members = peers.len() + 1;
-    let quorum = members / 2 + 1;
-    let majority = groups
+    let member_count = peers.len() + 1;
+    let quorum = member_count / 2 + 1;
+    let majority_hash = groups
         .iter()
         .find(|(_, ids)| ids.len() >= quorum)
         .map(|(hash, _)| *hash);
-    if let Some(hash) = majority {
+    if let Some(hash) = majority_hash {
         groups.remove(&hash);
     }
 
-    let alarms = match majority {
+    let alarms = match majority_hash {
         Some(_) => groups.values().flatten().copied().collect(),
         None => vec![WHOLE_CLUSTER],
     };
@@ -222,7 +227,7 @@ mod tests {
 
     const LEADER: u64 = 1;
 
-    fn hash(hash: u32, compact_revision: i64, revision: i64) -> KeyValueHash {
+    fn kv_hash(hash: u32, compact_revision: i64, revision: i64) -> KeyValueHash {
         KeyValueHash {
             hash,
             compact_revision,
@@ -230,12 +235,12 @@ mod tests {
         }
     }
 
-    fn own(hash: KeyValueHash, current: i64) -> OwnHash {
-        OwnHash { hash, current }
+    fn own_hash(hash: KeyValueHash, current: i64) -> LeaderHash {
+        LeaderHash { hash, current }
     }
 
-    fn peer(id: u64, hash: u32, compact_revision: i64, current: i64) -> Peer {
-        Peer {
+    fn peer(id: u64, hash: u32, compact_revision: i64, current: i64) -> PeerHash {
+        PeerHash {
             id,
             urls: Vec::new(),
             response: Ok(MemberHash {
@@ -247,8 +252,8 @@ mod tests {
         }
     }
 
-    fn failed(id: u64, error: HashError) -> Peer {
-        Peer {
+    fn failed_peer(id: u64, error: HashError) -> PeerHash {
+        PeerHash {
             id,
             urls: Vec::new(),
             response: Err(error),
@@ -257,46 +262,50 @@ mod tests {
 
     #[test]
     fn initial_check_classifies_peer_responses() {
-        let own = hash(7, 5, 10);
-        let check =
-            |peer: Peer, expected| assert_eq!(compare_initial(&own, &peer), expected, "{peer:?}");
-        // A peer has an ID, a hash, a compact revision and a current revision.
+        // Arguments: kv_hash(hash, compact revision, hashed revision).
+        let own = kv_hash(7, 5, 10);
+        let check = |peer: PeerHash, expected| {
+            assert_eq!(compare_initial(&own, &peer), expected, "{peer:?}")
+        };
+        // Arguments: peer(ID, hash, compact revision, current revision).
         check(peer(2, 7, 5, 12), InitialVerdict::Equal);
         // As in etcd, equal hashes pass even if the compact revisions differ.
         check(peer(2, 7, 6, 12), InitialVerdict::Equal);
         check(peer(2, 8, 5, 12), InitialVerdict::Differs);
         check(peer(2, 8, 6, 12), InitialVerdict::OtherCompaction);
         check(
-            failed(2, HashError::FutureRevision),
+            failed_peer(2, HashError::FutureRevision),
             InitialVerdict::PeerBehind,
         );
         check(
-            failed(2, HashError::Compacted),
+            failed_peer(2, HashError::Compacted),
             InitialVerdict::PeerCompacted,
         );
         check(
-            failed(2, HashError::ClusterMismatch),
+            failed_peer(2, HashError::ClusterMismatch),
             InitialVerdict::OtherCluster,
         );
         check(
-            failed(2, HashError::NoAnswer(String::new())),
+            failed_peer(2, HashError::NoAnswer(String::new())),
             InitialVerdict::Unreachable,
         );
     }
 
     #[test]
     fn healthy_members_raise_no_alarm() {
-        // The hash 7, compacted at revision 5, at revision 10. A peer has its ID before these three.
-        let before = own(hash(7, 5, 10), 10);
-        // Requests and a compaction came in between.
-        let after = own(hash(9, 6, 14), 14);
-        let none = HashError::NoAnswer(String::new());
+        // Arguments: kv_hash(hash, compact revision, hashed revision), then the leader's current revision.
+        let before = own_hash(kv_hash(7, 5, 10), 10);
+        // Requests and a compaction were applied during the check.
+        let after = own_hash(kv_hash(9, 6, 14), 14);
+        let no_answer = HashError::NoAnswer(String::new());
+        // Arguments: peer(ID, hash, compact revision, current revision). The hashes of peers 3 and 4 are not
+        // comparable, because their compact revisions differ from the 5 in `before`.
         let peers = [
             peer(2, 7, 5, 14),
             peer(3, 8, 6, 11),
             peer(4, 8, 4, 10),
-            failed(5, none),
-            failed(6, HashError::FutureRevision),
+            failed_peer(5, no_answer),
+            failed_peer(6, HashError::FutureRevision),
         ];
         assert_eq!(compare_keys(LEADER, &before, &after, &peers), []);
         assert_eq!(compare_keys(LEADER, &before, &before, &[]), []);
@@ -304,80 +313,93 @@ mod tests {
 
     #[test]
     fn key_check_finds_differing_members() {
-        // The hash 7, compacted at revision 5, at revision 10. A peer has its ID before these three.
-        let before = own(hash(7, 5, 10), 10);
-        let found = |after: OwnHash, peers: &[Peer]| -> Vec<u64> {
+        // The leader has hash 7, compact revision 5 and current revision 10.
+        let before = own_hash(kv_hash(7, 5, 10), 10);
+        let flagged_members = |after: LeaderHash, peers: &[PeerHash]| -> Vec<u64> {
             compare_keys(LEADER, &before, &after, peers)
                 .iter()
                 .map(Finding::member)
                 .collect()
         };
-        assert_eq!(found(before, &[peer(2, 8, 5, 10)]), [2]);
-        assert_eq!(found(before, &[peer(2, 7, 5, 11)]), [2]);
-        assert_eq!(found(before, &[peer(2, 8, 6, 10)]), [2]);
-        // The leader's own finding comes first, then all findings of each member.
-        let changed = own(hash(8, 5, 10), 10);
+        // Arguments: peer(ID, hash, compact revision, current revision). Member 2 is flagged for another hash, for a
+        // revision ahead of the leader's, and for a compaction ahead of the leader's.
+        assert_eq!(flagged_members(before, &[peer(2, 8, 5, 10)]), [2]);
+        assert_eq!(flagged_members(before, &[peer(2, 7, 5, 11)]), [2]);
+        assert_eq!(flagged_members(before, &[peer(2, 8, 6, 10)]), [2]);
+        // The leader's own finding comes first. Member 3 is flagged twice: for its revision and for its hash.
+        let changed = own_hash(kv_hash(8, 5, 10), 10);
         let peers = [peer(2, 7, 5, 10), peer(3, 9, 5, 11)];
-        assert_eq!(found(changed, &peers), [LEADER, 3, 3]);
-        assert!(found(own(hash(8, 5, 11), 11), &peers[..1]).is_empty());
+        assert_eq!(flagged_members(changed, &peers), [LEADER, 3, 3]);
+        // The leader's hash may change together with its revision.
+        assert!(flagged_members(own_hash(kv_hash(8, 5, 11), 11), &peers[..1]).is_empty());
     }
 
     #[test]
     fn compaction_check_needs_every_hash() {
-        let own = hash(7, 5, 10);
+        // The leader and the agreeing peers have hash 7 at compact revision 5.
+        let own = kv_hash(7, 5, 10);
         let agreeing = |id| peer(id, 7, 5, 12);
-        let judge = |peers: &[Peer]| compare_compaction(LEADER, &own, peers);
+        let verdict_for = |peers: &[PeerHash]| compare_compaction(LEADER, &own, peers);
         assert_eq!(
-            judge(&[agreeing(2), agreeing(3)]),
+            verdict_for(&[agreeing(2), agreeing(3)]),
             CompactionVerdict::Agreed
         );
         // One member has another compact revision, and one returns no hash.
-        let other = peer(2, 9, 4, 12);
-        let none = failed(3, HashError::Compacted);
+        let other_compaction = peer(2, 9, 4, 12);
+        let without_hash = failed_peer(3, HashError::Compacted);
         let incomplete = CompactionVerdict::Incomplete { compared: 0 };
-        assert_eq!(judge(&[other.clone(), none.clone()]), incomplete);
+        assert_eq!(
+            verdict_for(&[other_compaction.clone(), without_hash.clone()]),
+            incomplete
+        );
         let incomplete = CompactionVerdict::Incomplete { compared: 1 };
-        assert_eq!(judge(&[agreeing(2), none]), incomplete);
+        assert_eq!(verdict_for(&[agreeing(2), without_hash]), incomplete);
     }
 
     #[test]
     fn a_majority_identifies_the_corrupt_members() {
-        let own = hash(7, 5, 10);
-        let check = |peers: &[Peer], expected: &[u64], hashes: &[u32]| {
-            let CompactionVerdict::Differ { alarms, groups } =
-                compare_compaction(LEADER, &own, peers)
-            else {
-                panic!("{peers:?}");
+        // The leader has hash 7.
+        let own = kv_hash(7, 5, 10);
+        let check =
+            |peers: &[PeerHash], expected_alarms: &[u64], expected_minority_hashes: &[u32]| {
+                let CompactionVerdict::Differ { alarms, groups } =
+                    compare_compaction(LEADER, &own, peers)
+                else {
+                    panic!("{peers:?}");
+                };
+                assert_eq!(alarms, expected_alarms, "{peers:?}");
+                let minority_hashes: Vec<u32> = groups.iter().map(|(hash, _)| *hash).collect();
+                assert_eq!(minority_hashes, expected_minority_hashes, "{peers:?}");
             };
-            assert_eq!(alarms, expected, "{peers:?}");
-            let found: Vec<u32> = groups.iter().map(|(hash, _)| *hash).collect();
-            assert_eq!(found, hashes, "{peers:?}");
-        };
 
-        // Each check has the peers, the members that get an alarm, and the hashes outside the majority.
-        let with_hash = |id, hash| peer(id, hash, 5, 12);
-        let unreachable = |id| failed(id, HashError::NoAnswer(String::new()));
+        // Arguments: check(peers, IDs of the members that get an alarm, hashes outside the majority). The leader has
+        // hash 7.
+        let (compact_revision, current_revision) = (5, 12);
+        let with_hash = |id, hash| peer(id, hash, compact_revision, current_revision);
+        let unreachable = |id| failed_peer(id, HashError::NoAnswer(String::new()));
         check(&[with_hash(2, 7), with_hash(3, 8)], &[3], &[8]);
-        // The leader itself.
+        // Both peers agree on hash 8, so the leader with its hash 7 is the corrupt member.
         check(&[with_hash(2, 8), with_hash(3, 8)], &[LEADER], &[7]);
+        // Without a majority, the alarm is for the whole cluster.
         check(&[with_hash(2, 8)], &[WHOLE_CLUSTER], &[7, 8]);
         check(
             &[with_hash(2, 8), with_hash(3, 9)],
             &[WHOLE_CLUSTER],
             &[7, 8, 9],
         );
-        // Members that cannot be compared count for the quorum, and not for a side.
+        // An unreachable member counts for the size of the majority, but supports neither hash.
         check(
             &[with_hash(2, 8), unreachable(3)],
             &[WHOLE_CLUSTER],
             &[7, 8],
         );
-        let five = [
+        // The leader and two peers are a majority of five.
+        let four_peers = [
             with_hash(2, 7),
             with_hash(3, 7),
             with_hash(4, 8),
             with_hash(5, 9),
         ];
-        check(&five, &[4, 5], &[8, 9]);
+        check(&four_peers, &[4, 5], &[8, 9]);
     }
 }

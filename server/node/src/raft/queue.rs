@@ -1,11 +1,12 @@
-//! The way of an input to raft, and which thread runs its round.
+//! The queue of raft's inputs, and the choice of the thread that runs each round: one pass from inputs to outputs.
 //!
 //! The raft thread takes all queued inputs in one round, which is cheapest under load. For a lone client, each wake-up
 //! of that thread is only a delay. So while the load is light, the thread that has an input runs the round itself. Such
 //! a round does no I/O.
 //!
-//! Crossbeam's channels yield the core a few times before they sleep. On a busy machine, that lets a batch gather. With
-//! those of the standard library, a get on three members costs nearly twice the CPU.
+//! The queue is a crossbeam channel, whose receiver yields the core a few times before it sleeps. On a busy machine
+//! that lets a batch gather. With the standard library's channel, a read in a three-member cluster costs nearly twice
+//! the CPU.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -24,28 +25,29 @@ use super::{Raft, RaftInput};
 
 /// Maximum number of inputs in one round, so that ticks and outputs are not delayed.
 const INPUTS_PER_ROUND: usize = 4096;
-/// The load is light after a whole tick in which no round had more requests than this, new or unfinished. Above it,
-/// rounds for single inputs cost up to twice the CPU of batches.
-const LIGHT_LOAD: usize = 4;
+/// The load counts as light if no round had more new or unfinished requests than this for a whole tick. Under a higher
+/// load, one round for each input costs up to twice the CPU of batching.
+const MAX_LIGHT_LOAD_REQUESTS: usize = 4;
 
-/// The inputs of raft. Their senders bound them by their own budgets.
+/// The inputs of raft. The queue itself is unbounded: each sender is limited by its own budget.
 pub(crate) struct RaftQueue {
     sender: Sender<RaftInput>,
-    /// The inputs that were sent and are not yet handled. The raft thread receives one before it has the lock.
-    unhandled: AtomicUsize,
-    is_light: AtomicBool,
+    /// The number of inputs that were sent and are not yet handled. The channel's length would miss the input that the
+    /// raft thread has received while it still waits for the lock.
+    unhandled_count: AtomicUsize,
+    is_load_light: AtomicBool,
     /// `None` before and after the raft thread runs.
     raft: Mutex<Option<Box<Raft>>>,
 }
 
 impl RaftQueue {
-    /// The queue, and its end for [`run`].
+    /// Returns the queue, and its receiver for [`run`].
     pub fn new() -> (Self, Receiver<RaftInput>) {
         let (sender, inputs) = unbounded();
         let queue = Self {
             sender,
-            unhandled: AtomicUsize::new(0),
-            is_light: AtomicBool::new(false),
+            unhandled_count: AtomicUsize::new(0),
+            is_load_light: AtomicBool::new(false),
             raft: Mutex::new(None),
         };
         (queue, inputs)
@@ -56,22 +58,23 @@ impl RaftQueue {
     /// # Errors
     /// The raft thread has stopped.
     pub fn send(&self, input: RaftInput) -> Result<(), Error> {
-        self.unhandled.fetch_add(1, Ordering::SeqCst);
+        self.unhandled_count.fetch_add(1, Ordering::SeqCst);
         self.sender.send(input).map_err(|_| Error::Stopped)
     }
 
-    /// Runs the round for an input in this thread while the load is light, and queues it otherwise. The caller must hold
-    /// no lock that a round takes.
+    /// Runs the round for an input in this thread while the load is light, and queues it otherwise. The caller must
+    /// hold no lock that a round takes.
     ///
     /// # Errors
     /// The raft thread has stopped.
-    pub fn run_or_send(&self, input: RaftInput) -> Result<(), Error> {
-        if self.is_light.load(Ordering::Relaxed)
+    pub fn handle_inline_or_send(&self, input: RaftInput) -> Result<(), Error> {
+        if self.is_load_light.load(Ordering::Relaxed)
             && let Some(mut raft) = self.raft.try_lock()
-            && let Some(raft) = raft.as_mut().filter(|raft| !raft.pending.stop)
+            && let Some(raft) = raft.as_mut().filter(|raft| !raft.pending.must_stop)
             // The input must not overtake an earlier one.
-            && self.unhandled.load(Ordering::SeqCst) == 0
+            && self.unhandled_count.load(Ordering::SeqCst) == 0
         {
+            // This is another thread than raft's, so the round must not wait for a disk.
             raft.pending.may_block = false;
             self.run_round(raft, |raft| raft.take_inputs([input]));
             return Ok(());
@@ -83,14 +86,14 @@ impl RaftQueue {
     fn run_round(&self, raft: &mut Raft, begin: impl FnOnce(&mut Raft)) {
         let round = AssertUnwindSafe(|| {
             begin(raft);
-            if raft.load() > LIGHT_LOAD {
+            if raft.current_load() > MAX_LIGHT_LOAD_REQUESTS {
                 raft.pending.was_busy = true;
-                self.is_light.store(false, Ordering::Relaxed);
+                self.is_load_light.store(false, Ordering::Relaxed);
             }
             raft.finish_round();
         });
         if catch_unwind(round).is_err() {
-            raft.pending.stop = true;
+            raft.pending.must_stop = true;
             raft.shared.fail_node("the raft thread panicked");
         }
     }
@@ -106,11 +109,14 @@ pub(crate) fn run(raft: Raft, inputs: &Receiver<RaftInput>) {
     let mut batch = Vec::new();
 
     loop {
+        // Wait for one input, or until the next tick is due.
         batch.extend(inputs.recv_deadline(last_tick + tick));
         let mut locked = queue.raft.lock();
-        if let Some(raft) = locked.as_mut().filter(|raft| !raft.pending.stop) {
+        if let Some(raft) = locked.as_mut().filter(|raft| !raft.pending.must_stop) {
             batch.extend(inputs.try_iter().take(INPUTS_PER_ROUND));
-            queue.unhandled.fetch_sub(batch.len(), Ordering::SeqCst);
+            queue
+                .unhandled_count
+                .fetch_sub(batch.len(), Ordering::SeqCst);
             raft.pending.may_block = true;
             queue.run_round(raft, |raft| {
                 raft.take_inputs(batch.drain(..));
@@ -118,16 +124,17 @@ pub(crate) fn run(raft: Raft, inputs: &Receiver<RaftInput>) {
                     raft.record_late_heartbeat(last_tick.elapsed(), tick);
                     last_tick = Instant::now();
                     raft.tick(tick);
-                    // A single member writes and applies small batches in this thread, which saves it more wake-ups.
-                    let is_light =
-                        !std::mem::take(&mut raft.pending.was_busy) && !raft.is_only_voter();
-                    queue.is_light.store(is_light, Ordering::Relaxed);
+                    // A cluster of one never counts as lightly loaded, so its rounds stay in the raft thread. Only that
+                    // thread may write and apply small batches itself, which saves two wake-ups instead of one.
+                    let was_busy = std::mem::take(&mut raft.pending.was_busy);
+                    let is_load_light = !was_busy && !raft.is_only_member();
+                    queue.is_load_light.store(is_load_light, Ordering::Relaxed);
                 }
             });
         }
 
         // Dropping raft ends the log and fetch threads.
-        if locked.take_if(|raft| raft.pending.stop).is_some() {
+        if locked.take_if(|raft| raft.pending.must_stop).is_some() {
             return;
         }
     }

@@ -7,10 +7,10 @@ use std::{
 
 use tokio::sync::oneshot;
 
-/// A request without a response is retried after this time, because one of the two was lost.
+/// A request without a response is retried after this time, because the request or its response was lost.
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A read that waits for its index.
+/// The channel on which a waiting read gets its read index.
 pub(crate) type Reader = oneshot::Sender<u64>;
 
 /// The pending rounds, by request ID.
@@ -18,6 +18,7 @@ pub(crate) type Reader = oneshot::Sender<u64>;
 pub(super) struct Rounds(HashMap<u64, Round>);
 
 struct Round {
+    /// When the ReadIndex request was first sent, and when it was last sent.
     began: Instant,
     sent_at: Instant,
     /// The leader that got the request. 0 if there was none: the driver then holds the request for the next leader.
@@ -27,14 +28,14 @@ struct Round {
 
 impl Rounds {
     /// Records a request that is being sent.
-    pub fn begin(&mut self, number: u64, readers: Vec<Reader>, leader: u64, now: Instant) {
+    pub fn begin(&mut self, request_id: u64, readers: Vec<Reader>, leader: u64, now: Instant) {
         let round = Round {
             began: now,
             sent_at: now,
             leader,
             readers,
         };
-        self.0.insert(number, round);
+        self.0.insert(request_id, round);
     }
 
     /// The number of requests without a response.
@@ -43,42 +44,44 @@ impl Rounds {
     }
 
     /// Removes an answered round. Returns its start time and its readers.
-    pub fn take_round(&mut self, number: u64) -> Option<(Instant, Vec<Reader>)> {
-        let round = self.0.remove(&number)?;
+    pub fn take_round(&mut self, request_id: u64) -> Option<(Instant, Vec<Reader>)> {
+        let round = self.0.remove(&request_id)?;
         Some((round.began, round.readers))
     }
 
-    /// Returns the timed-out requests to retry, and the number of their readers. Drops rounds that have no readers
-    /// left.
-    pub fn take_overdue(&mut self, leader: u64, now: Instant) -> (Vec<u64>, usize) {
-        let mut numbers = Vec::new();
-        let mut readers = 0;
-        self.0.retain(|number, round| {
+    /// Restarts the timeout of the timed-out ReadIndex requests. Returns the IDs to send again, and the number of
+    /// delayed readers. Drops requests that have no readers left.
+    pub fn retry_overdue(&mut self, leader: u64, now: Instant) -> (Vec<u64>, usize) {
+        let mut rounds_to_retry = Vec::new();
+        let mut delayed_readers = 0;
+        self.0.retain(|request_id, round| {
             round.readers.retain(|reader| !reader.is_closed());
             if !round.readers.is_empty() && now.duration_since(round.sent_at) >= RETRY_TIMEOUT {
-                readers += round.readers.len();
+                delayed_readers += round.readers.len();
                 round.sent_at = now;
+                // Leader 0 means none. If there was none then and is none now, the driver still holds the request.
                 if round.leader != 0 || leader != 0 {
-                    numbers.push(*number);
+                    rounds_to_retry.push(*request_id);
                 }
                 round.leader = leader;
             }
             !round.readers.is_empty()
         });
-        (numbers, readers)
+        (rounds_to_retry, delayed_readers)
     }
 
     /// Returns the requests to retry at once after a leader change. The previous leader will not answer them.
-    pub fn take_after_leader_change(&mut self, leader: u64, now: Instant) -> Vec<u64> {
-        let mut numbers = Vec::new();
-        for (number, round) in &mut self.0 {
+    pub fn retry_after_leader_change(&mut self, leader: u64, now: Instant) -> Vec<u64> {
+        let mut rounds_to_retry = Vec::new();
+        for (request_id, round) in &mut self.0 {
+            // A request that was made without a leader needs no retry, because the driver sends it itself.
             if round.leader != 0 {
                 round.sent_at = now;
-                numbers.push(*number);
+                rounds_to_retry.push(*request_id);
             }
             round.leader = leader;
         }
-        numbers
+        rounds_to_retry
     }
 }
 
@@ -86,43 +89,48 @@ impl Rounds {
 mod tests {
     use super::*;
 
-    const MOMENT: Duration = Duration::from_millis(10);
+    const SHORT_TIME: Duration = Duration::from_millis(10);
+    const NO_LEADER: u64 = 0;
 
     #[test]
     fn leader_change_retries_at_once() {
         let mut rounds = Rounds::default();
         let (reader, _receiver) = oneshot::channel();
         let mut now = Instant::now();
-        // Round 1 is sent to the leader 7, which is then replaced by 8.
+        // Request 1 is sent to leader 7. `retry_overdue` returns (requests to retry, number of delayed readers).
         rounds.begin(1, vec![reader], 7, now);
-        now += MOMENT;
-        assert_eq!(rounds.take_overdue(7, now), (vec![], 0));
-        assert_eq!(rounds.take_after_leader_change(8, now), vec![1_u64]);
-        // Only once: afterwards the usual timeout applies.
-        now += RETRY_TIMEOUT - MOMENT;
-        assert_eq!(rounds.take_overdue(8, now), (vec![], 0));
-        now += MOMENT;
-        assert_eq!(rounds.take_overdue(8, now), (vec![1], 1));
+        now += SHORT_TIME;
+        assert_eq!(rounds.retry_overdue(7, now), (vec![], 0));
+        // Member 8 becomes the leader, and the round is retried at once.
+        assert_eq!(rounds.retry_after_leader_change(8, now), vec![1_u64]);
+        // That retry restarts the timeout.
+        now += RETRY_TIMEOUT - SHORT_TIME;
+        assert_eq!(rounds.retry_overdue(8, now), (vec![], 0));
+        now += SHORT_TIME;
+        assert_eq!(rounds.retry_overdue(8, now), (vec![1], 1));
+        // An answered round is not retried after the next leader change.
         assert!(rounds.take_round(1).is_some());
-        assert!(rounds.take_after_leader_change(9, now).is_empty());
+        assert!(rounds.retry_after_leader_change(9, now).is_empty());
     }
 
     #[test]
     fn leaderless_round_is_not_sent_twice() {
         let mut rounds = Rounds::default();
-        let [(early, _receiver), (late, _late_receiver)] = [oneshot::channel(), oneshot::channel()];
+        let [(first_reader, _receiver), (second_reader, _late_receiver)] =
+            [oneshot::channel(), oneshot::channel()];
         let mut now = Instant::now();
         // Round 1 is sent to the leader 7. Round 2 begins without a leader.
-        rounds.begin(1, vec![early], 7, now);
-        rounds.begin(2, vec![late], 0, now);
+        rounds.begin(1, vec![first_reader], 7, now);
+        rounds.begin(2, vec![second_reader], NO_LEADER, now);
         now += RETRY_TIMEOUT;
-        // The first request went to a leader that is gone. The driver already holds the other.
-        assert_eq!(rounds.take_overdue(0, now), (vec![1], 2));
+        // Both readers are overdue. Round 1 is retried, because its leader is gone. The driver has queued round 2.
+        assert_eq!(rounds.retry_overdue(NO_LEADER, now), (vec![1], 2));
         now += RETRY_TIMEOUT;
-        assert_eq!(rounds.take_overdue(0, now), (vec![], 2));
-        assert!(rounds.take_after_leader_change(8, now).is_empty());
+        // The driver now holds both rounds, and sends them itself when member 8 is elected.
+        assert_eq!(rounds.retry_overdue(NO_LEADER, now), (vec![], 2));
+        assert!(rounds.retry_after_leader_change(8, now).is_empty());
         // After another leader change, both are retried.
-        let mut retried = rounds.take_after_leader_change(9, now);
+        let mut retried = rounds.retry_after_leader_change(9, now);
         retried.sort_unstable();
         assert_eq!(retried, vec![1_u64, 2]);
     }
@@ -132,9 +140,13 @@ mod tests {
         let mut rounds = Rounds::default();
         let (reader, receiver) = oneshot::channel();
         let now = Instant::now();
-        rounds.begin(1, vec![reader], 7, now);
+        let leader = 7;
+        rounds.begin(1, vec![reader], leader, now);
         drop(receiver);
-        assert_eq!(rounds.take_overdue(7, now + RETRY_TIMEOUT), (vec![], 0));
+        assert_eq!(
+            rounds.retry_overdue(leader, now + RETRY_TIMEOUT),
+            (vec![], 0)
+        );
         assert!(rounds.take_round(1).is_none());
     }
 }

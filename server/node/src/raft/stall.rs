@@ -2,23 +2,23 @@
 
 use std::{fs, path::PathBuf};
 
-/// The name of the thread.
+/// The name of the apply thread, by which it is found in `/proc`.
 const APPLY_THREAD_NAME: &str = "apply";
 /// The threads of this process.
 const THREADS_FOLDER: &str = "/proc/self/task";
 
 /// Monitors the apply thread.
 ///
-/// An entry can take arbitrarily long, so a timeout does not work. A thread that computes is running. A thread that
-/// reads, or waits for locks, keeps sleeping and waking up. Only a thread that is blocked on a single operation does
-/// neither.
+/// Applying an entry can take arbitrarily long, so a timeout does not work. The detector counts context switches
+/// instead. A busy thread is either running, or keeps sleeping and waking up for reads and locks. Only a thread that is
+/// blocked on a single operation does neither.
 #[derive(Debug, Default)]
 pub(crate) struct StallDetector {
-    /// Its folder in `/proc`, after the first lookup.
+    /// The apply thread's folder in `/proc`, after the first lookup.
     thread: Option<PathBuf>,
-    /// Its number of context switches at the last sample.
-    switches: Option<u64>,
-    /// Consecutive samples with that same number.
+    /// The thread's number of context switches at the last sample.
+    switch_count: Option<u64>,
+    /// The number of consecutive samples in which `switch_count` did not change.
     stalled_samples: u32,
 }
 
@@ -28,23 +28,23 @@ impl StallDetector {
     pub fn sample(&mut self) -> u32 {
         let thread = self.thread.get_or_insert_with(find_apply_thread);
         let status = fs::read_to_string(thread.join("status")).unwrap_or_default();
-        let switches = context_switches(&status);
-        self.stalled_samples = if switches.is_some() && switches == self.switches {
+        let switch_count = context_switches(&status);
+        self.stalled_samples = if switch_count.is_some() && switch_count == self.switch_count {
             self.stalled_samples.saturating_add(1)
         } else {
             0
         };
-        self.switches = switches;
+        self.switch_count = switch_count;
         self.stalled_samples
     }
 
     /// Restarts the detection, for example when the thread is idle.
     pub fn reset(&mut self) {
-        self.switches = None;
+        self.switch_count = None;
     }
 }
 
-/// The folder of the thread; an empty path when there is none.
+/// The apply thread's folder in `/proc`; an empty path when there is none.
 fn find_apply_thread() -> PathBuf {
     let is_apply_thread = |thread: &PathBuf| {
         let name = fs::read_to_string(thread.join("comm"));
@@ -58,7 +58,7 @@ fn find_apply_thread() -> PathBuf {
         .unwrap_or_default()
 }
 
-/// The context switches of a thread, voluntary or not. `None` while it is running.
+/// The context switches of a thread, voluntary or not. `None` while it is running, which is progress too.
 fn context_switches(status: &str) -> Option<u64> {
     let field = |name: &str| {
         status
@@ -80,13 +80,15 @@ mod tests {
 
     use super::*;
 
-    /// Samples a thread that runs `work` 50 times. Returns the longest run of samples without progress.
+    /// Runs `work` in a thread until its channel is closed, and samples that thread 50 times. Returns the longest run
+    /// of samples without progress.
     fn longest_stall(work: impl Fn(&mpsc::Receiver<()>) + Send + 'static) -> u32 {
-        let (end, ended) = mpsc::channel();
+        let (stop_sender, stop_receiver) = mpsc::channel();
         let thread = thread::Builder::new()
             .name(APPLY_THREAD_NAME.to_owned())
-            .spawn(move || work(&ended))
+            .spawn(move || work(&stop_receiver))
             .unwrap();
+        // Let the thread set its name, by which the detector finds it, and begin its work.
         thread::sleep(Duration::from_millis(100));
         let mut detector = StallDetector::default();
         let sample = |_| {
@@ -94,27 +96,28 @@ mod tests {
             detector.sample()
         };
         let longest_stall = (0..50).map(sample).max().unwrap();
-        drop(end);
+        drop(stop_sender);
         thread.join().unwrap();
         longest_stall
     }
 
     #[test]
     fn only_a_blocked_thread_counts_as_stalled() {
-        let ended =
-            |end: &mpsc::Receiver<()>| end.try_recv() == Err(mpsc::TryRecvError::Disconnected);
-        let blocked = longest_stall(|end| {
-            let _ = end.recv();
+        let is_stopped =
+            |stop: &mpsc::Receiver<()>| stop.try_recv() == Err(mpsc::TryRecvError::Disconnected);
+        let blocked = longest_stall(|stop| {
+            let _ = stop.recv();
         });
+        // `longest_stall` takes 50 samples. All but the first, which has no predecessor, show no progress.
         assert_eq!(blocked, 49);
-        let computing = longest_stall(move |end| {
-            while !ended(end) {
+        let computing = longest_stall(move |stop| {
+            while !is_stopped(stop) {
                 hint::spin_loop();
             }
         });
         assert!(computing < 10, "{computing}");
-        let sleeping = longest_stall(move |end| {
-            while !ended(end) {
+        let sleeping = longest_stall(move |stop| {
+            while !is_stopped(stop) {
                 thread::sleep(Duration::from_millis(5));
             }
         });

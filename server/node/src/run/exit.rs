@@ -11,7 +11,7 @@ use tracing::{Level, enabled, error, warn};
 
 use crate::{guard, shared::StopReason};
 
-/// Maximum number of characters of an error in the termination message. The kubelet reads 4 KiB.
+/// Maximum number of characters of an error in the termination message, which must fit in the kubelet's 4 KiB.
 const MAX_TERMINATION_CHARS: usize = 1500;
 
 /// Reports invalid flags as etcd does, and returns the exit code. The error goes to the configured `log`, or to the
@@ -19,11 +19,14 @@ const MAX_TERMINATION_CHARS: usize = 1500;
 pub fn report_invalid_flags(problem: &str, log: Option<&Log>) -> ExitCode {
     let initialized = match log {
         Some(log) => logging::init(log),
-        None => logging::init_default(false),
+        None => {
+            let verbose = false;
+            logging::init_default(verbose)
+        }
     };
     match (initialized, log) {
         (Ok(()), _) if enabled!(Level::WARN) => warn!(error = problem, "failed to verify flags"),
-        // At this log level etcd exits silently.
+        // The log level hides warnings. etcd would exit silently, but Cairn logs an error.
         (Ok(()), _) => error!(error = problem, "failed to verify flags"),
         // The configured log is unusable, so report that in the default one.
         (Err(error), Some(_)) => return report_invalid_flags(&format_error(&error), None),
@@ -39,7 +42,8 @@ pub(super) fn report_outcome(config: &Config, outcome: anyhow::Result<StopReason
         Ok(StopReason::Removed) => {
             error!("the member has been permanently removed from the cluster");
             match &config.guard {
-                // Under the operator, a plain exit would restart the member. etcd's launchers expect success.
+                // Under the operator, a plain exit would only restart the member, so it reports a refusal. Without
+                // the operator it exits with success, as etcd does.
                 Some(guard) => report_refusal(guard, &Refusal::Removed),
                 None => ExitCode::SUCCESS,
             }
@@ -76,6 +80,7 @@ fn report_failure(config: &Config, Failure { why, fault }: Failure) -> ExitCode 
     }
 
     let message = || why.chars().take(MAX_TERMINATION_CHARS).collect();
+    // Only a member under the operator has a guard. Damaged data or a failed disk makes it refuse to run again.
     match (&config.guard, fault) {
         (Some(guard), Fault::Data) => report_refusal(guard, &Refusal::Damaged(message())),
         (Some(guard), Fault::FailedDisk) => report_refusal(guard, &Refusal::DiskFailed(message())),

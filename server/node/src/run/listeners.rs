@@ -1,4 +1,5 @@
-//! The ports of a member, for clients, peers and metrics. All are bound at once, and each is served when it can answer.
+//! The ports of a member, for clients, peers and metrics. All are bound at the start, and each is served once the
+//! member can answer on it.
 
 use api::Serves;
 use axum::Router;
@@ -8,10 +9,10 @@ use spans::Tracer;
 use tokio::{sync::watch, task::JoinSet};
 use tracing::info;
 
-use super::has_profiles;
+use super::is_pprof_enabled;
 use crate::{debug, node::Node, security::MemberTls, startup_router::StartupRouter};
 
-/// A socket, with its plain URL, its TLS URL, or both.
+/// The sockets of one address, with its plain URL, its TLS URL, or both.
 pub(super) struct Listener {
     sockets: BoundSockets,
     plain_url: Option<Url>,
@@ -108,7 +109,7 @@ pub(super) struct ClientRoutes {
 
 impl ClientRoutes {
     pub fn new(config: &Config, node: &Node, tracer: Option<Tracer>) -> anyhow::Result<Self> {
-        let pprof_routes = if has_profiles(config) {
+        let pprof_routes = if is_pprof_enabled(config) {
             listen::pprof::router()
         } else {
             Router::new()
@@ -125,12 +126,13 @@ impl ClientRoutes {
                 .merge(listen::clients::router()),
         };
 
-        let build_routes = |serves| -> anyhow::Result<Routes> {
-            let router = router_config.router(node.backend(), serves)?;
-            let hot_calls = router_config.hot_calls(node.backend(), serves);
+        let build_routes = |traffic_kind| -> anyhow::Result<Routes> {
+            let router = router_config.router(node.backend(), traffic_kind)?;
+            let hot_calls = router_config.hot_calls(node.backend(), traffic_kind);
             Ok(Routes {
                 router: http2_debug::wrap(router),
-                // Hot calls would bypass the layer that prints headers.
+                // Hot calls skip the router, and with it the debug layer that prints headers. So debugging disables
+                // them.
                 hot: hot_calls.filter(|_| !http2_debug::is_enabled()),
                 budget: Some(node.budget()),
             })
@@ -143,10 +145,10 @@ impl ClientRoutes {
     }
 }
 
-/// The tasks that serve the ports. Dropping it aborts them.
+/// The tasks that serve the ports. Dropping this value aborts them.
 pub(super) struct Servers<'a> {
     tasks: JoinSet<()>,
-    stopped: watch::Receiver<bool>,
+    stop_receiver: watch::Receiver<bool>,
     stop: watch::Sender<bool>,
     tls: &'a MemberTls,
     options: Options,
@@ -154,26 +156,30 @@ pub(super) struct Servers<'a> {
 
 impl<'a> Servers<'a> {
     pub fn new(tls: &'a MemberTls, options: Options) -> Self {
-        let (stop, stopped) = watch::channel(false);
+        let (stop, stop_receiver) = watch::channel(false);
         Self {
             tasks: JoinSet::new(),
-            stopped,
+            stop_receiver,
             stop,
             tls,
             options,
         }
     }
 
-    pub fn serve_metrics(&mut self, listeners: Vec<(Url, BoundSockets)>, router: &StartupRouter) {
+    pub fn serve_metrics(
+        &mut self,
+        listeners: Vec<(Url, BoundSockets)>,
+        startup_router: &StartupRouter,
+    ) {
         for (url, sockets) in listeners {
             info!(address = %url, "serving metrics");
             self.tasks.spawn(listen::serve(
                 sockets,
                 "metrics",
                 self.tls.metrics_tls_mode(&url),
-                router.router(),
+                startup_router.router(),
                 self.options,
-                self.stopped.clone(),
+                self.stop_receiver.clone(),
             ));
         }
     }
@@ -196,7 +202,7 @@ impl<'a> Servers<'a> {
                 tls_mode,
                 node.peer_router(),
                 options,
-                self.stopped.clone(),
+                self.stop_receiver.clone(),
             );
             self.tasks.spawn_on(server, node.peer_runtime());
         }
@@ -208,17 +214,17 @@ impl<'a> Servers<'a> {
         config: &Config,
         routes: &ClientRoutes,
     ) {
-        for (listener, serves) in listeners {
+        for (listener, traffic_kind) in listeners {
             let tls_mode = self
                 .tls
                 .client_tls_mode(listener.plain_url.is_some(), listener.tls_url.is_some());
-            let (routes, traffic) = match serves {
+            let (routes, traffic) = match traffic_kind {
                 Serves::All => (&routes.all, "grpc+http"),
                 Serves::Grpc => (&routes.grpc, "grpc"),
                 Serves::Http => (&routes.http, "http"),
             };
             let options = Options {
-                pings: listen::PingRule::of(serves, config.keepalive_min_time),
+                pings: listen::PingRule::of(traffic_kind, config.keepalive_min_time),
                 ..self.options
             };
             self.tasks.spawn(listen::serve(
@@ -227,7 +233,7 @@ impl<'a> Servers<'a> {
                 tls_mode,
                 routes.clone(),
                 options,
-                self.stopped.clone(),
+                self.stop_receiver.clone(),
             ));
 
             info!("ready to serve client requests");
@@ -250,7 +256,7 @@ impl<'a> Servers<'a> {
 
     /// Stops all servers, and waits until they have ended.
     pub async fn shut_down(&mut self) {
-        // Cannot fail: `stopped` is a receiver.
+        // Sending cannot fail, because `self.stop_receiver` still exists.
         let _ = self.stop.send(true);
         while self.tasks.join_next().await.is_some() {}
     }

@@ -15,18 +15,18 @@ use tokio::{
 
 use crate::{pace::Pace, shared::Shared};
 
-/// A receiver must take this much within [`STALL_TIMEOUT`].
+/// The size of a chunk. A receiver must read one within [`STALL_TIMEOUT`].
 const CHUNK_BYTES: usize = 8 * SnapshotFile::BLOB_BYTES;
 /// Bytes that are queued together, so that they wake the receiver once.
 const BATCH_BYTES: usize = 4 * CHUNK_BYTES;
 /// Maximum number of queued chunks.
 pub(super) const MAX_QUEUED_CHUNKS: usize = 4 * BATCH_BYTES / CHUNK_BYTES;
 
-/// A writer for a blocking thread of the runtime.
+/// Writes a snapshot's bytes to a channel, in chunks. It must run in a blocking thread of the runtime.
 pub(super) struct ChunkWriter {
     batch: BytesMut,
     chunks: mpsc::Sender<io::Result<Bytes>>,
-    /// If the writer gives way to clients.
+    /// Set if the writer pauses to keep the latency of clients low.
     pace: Option<(Arc<Shared>, Pace)>,
 }
 
@@ -39,6 +39,7 @@ impl ChunkWriter {
         }
     }
 
+    /// Makes the writer pause between batches while clients are slow.
     pub fn paced(self, shared: &Arc<Shared>) -> Self {
         let pace = Some((Arc::clone(shared), Pace::new(shared)));
         Self { pace, ..self }
@@ -49,7 +50,7 @@ impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let free = BATCH_BYTES - self.batch.len();
         self.batch.reserve(free);
-        // More would move the batch to a larger buffer.
+        // Take only what fits, because more would move the batch to a larger buffer.
         let taken = bytes.len().min(free);
         self.batch.extend_from_slice(&bytes[..taken]);
         if self.batch.len() == BATCH_BYTES {
@@ -69,8 +70,8 @@ impl Write for ChunkWriter {
         };
         let sent = match &mut self.pace {
             Some((shared, pace)) => {
-                pace.rest(shared);
-                pace.wait(send)
+                pace.pause_after_step(shared);
+                pace.run_untimed(send)
             }
             None => send(),
         };

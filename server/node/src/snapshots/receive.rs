@@ -27,13 +27,13 @@ use crate::{raft::RaftInput, shared::Shared};
 
 /// Bytes of a received snapshot that are written at once.
 const WRITE_BYTES: usize = 256 << 10;
-/// Received chunks that wait for the disk.
+/// Maximum number of received chunks that wait for the disk.
 const MAX_UNWRITTEN_CHUNKS: usize = 4;
 /// Bytes received between two checks of the free space.
 const SPACE_CHECK_BYTES: u64 = 16 << 20;
 
 /// Receives a snapshot from a peer. The data is durable, complete and verified before raft gets the message, because
-/// afterwards the WAL depends on it.
+/// raft then discards the WAL, and a restart needs the snapshot.
 pub(crate) async fn receive(
     shared: &Shared,
     message: Message,
@@ -42,7 +42,7 @@ pub(crate) async fn receive(
 ) -> Result<(), String> {
     let snapshots = &shared.snapshots;
     let counters = &shared.counters.snapshots;
-    let mut metrics_guard = counters.receive(message.from.unwrap_or_default());
+    let mut metrics_guard = counters.begin_receive(message.from.unwrap_or_default());
     let Ok(_permit) = snapshots.receiving.try_acquire() else {
         return Err("another snapshot is being received".to_owned());
     };
@@ -54,6 +54,7 @@ pub(crate) async fn receive(
     let began = Instant::now();
     let saved = save(&snapshots.folder, index, form, body).await;
     let SavedSnapshot { bytes, sync } = saved.map_err(|error| {
+        // After a failed sync the state of the disk is unknown, so the node must stop.
         if let SaveError::NotSynced(_) = error {
             shared.fail_node(error.to_string());
         }
@@ -63,8 +64,8 @@ pub(crate) async fn receive(
     counters.record_saved(took, sync);
     info!(index, bytes, ?form, ?took, "saved a received snapshot");
 
-    let (done, accepted) = oneshot::channel();
-    let input = RaftInput::Received(Box::new(message), done);
+    let (ack, accepted) = oneshot::channel();
+    let input = RaftInput::SnapshotReceived(Box::new(message), ack);
     let shutting_down = || "this member is shutting down".to_owned();
     shared.to_raft.send(input).map_err(|_| shutting_down())?;
     accepted.await.map_err(|_| shutting_down())??;
@@ -72,34 +73,36 @@ pub(crate) async fn receive(
     Ok(())
 }
 
+/// Stores a snapshot's body in `folder`. This task forwards the chunks, and a blocking thread writes them.
 async fn save(
     folder: &Path,
     index: u64,
     form: SnapshotForm,
     mut body: SnapshotBody,
 ) -> Result<SavedSnapshot, SaveError> {
-    let (chunks, receiver) = mpsc::channel::<Bytes>(MAX_UNWRITTEN_CHUNKS);
+    let (chunk_sender, receiver) = mpsc::channel::<Bytes>(MAX_UNWRITTEN_CHUNKS);
     let folder = folder.to_owned();
 
-    let saved = tokio::task::spawn_blocking(move || {
+    let writer = tokio::task::spawn_blocking(move || {
         let path = received_path(&folder, index, form);
-        let part = partial_path(&path);
+        let temp_path = partial_path(&path);
         let mut source = BodyReader::new(receiver);
-        let mut save = || -> Result<SavedSnapshot, SaveError> {
+        let mut write_and_rename = || -> Result<SavedSnapshot, SaveError> {
+            // Creating the folder includes a sync.
             OsVfs::new()
                 .create_dir(&folder)
-                .map_err(SaveError::of_sync)?;
+                .map_err(SaveError::from_sync_error)?;
             let saved = match form {
-                SnapshotForm::Database => save_database(&folder, &part, index, &mut source),
-                SnapshotForm::EngineFiles => save_files(&folder, &part, index, &mut source),
+                SnapshotForm::Database => save_database(&folder, &temp_path, index, &mut source),
+                SnapshotForm::EngineFiles => save_files(&folder, &temp_path, index, &mut source),
             }?;
-            rename_durably(&folder, &part, &path)?;
+            rename_durably(&folder, &temp_path, &path)?;
             Ok(saved)
         };
-        let saved = save();
-        if saved.is_err() && part.exists() {
+        let saved = write_and_rename();
+        if saved.is_err() && temp_path.exists() {
             // This frees the space again if the snapshot filled the disk.
-            remove(&part)?;
+            remove(&temp_path)?;
         }
         saved
     });
@@ -107,18 +110,19 @@ async fn save(
     let forwarded: io::Result<()> = async {
         while let Some(chunk) = body.next().await {
             let chunk = chunk?;
-            if !chunk.is_empty() && chunks.send(chunk).await.is_err() {
-                // The writer has failed, and its error is more useful.
+            if !chunk.is_empty() && chunk_sender.send(chunk).await.is_err() {
+                // The writer has failed. Return `Ok`, so that its error is the one reported below.
                 return Ok(());
             }
         }
-        let _ = chunks.send(Bytes::new()).await;
+        // An empty chunk marks the end of the body.
+        let _ = chunk_sender.send(Bytes::new()).await;
         Ok(())
     }
     .await;
-    drop(chunks);
+    drop(chunk_sender);
 
-    let saved = saved.await.map_err(io::Error::other)?;
+    let saved = writer.await.map_err(io::Error::other)?;
     forwarded?;
     saved
 }
@@ -162,17 +166,17 @@ impl Read for BodyReader {
     }
 }
 
-/// Writes a database to `part`, and checks that it ends with entry `index`.
+/// Writes a database to `temp_path`, and checks that it ends with entry `index`.
 fn save_database(
     folder: &Path,
-    part: &Path,
+    temp_path: &Path,
     index: u64,
     source: &mut BodyReader,
 ) -> Result<SavedSnapshot, SaveError> {
-    let mut file = ReceivedFile::new(File::create(part)?);
+    let mut file = ReceivedFile::new(File::create(temp_path)?);
     let mut bytes = 0;
-    let mut checked_at = 0;
-    let mut sum = digest::Context::new(&digest::SHA256);
+    let mut bytes_at_last_check = 0;
+    let mut checksum = digest::Context::new(&digest::SHA256);
     let mut chunk = vec![0; WRITE_BYTES];
 
     loop {
@@ -181,65 +185,69 @@ fn save_database(
             break;
         }
         bytes += length as u64;
-        sum.update(&chunk[..length]);
+        checksum.update(&chunk[..length]);
         file.append(&chunk[..length])?;
-        if bytes >= checked_at + SPACE_CHECK_BYTES {
-            checked_at = bytes;
-            check_space(folder, bytes)?;
+        if bytes >= bytes_at_last_check + SPACE_CHECK_BYTES {
+            bytes_at_last_check = bytes;
+            check_space_to_install(folder, bytes)?;
         }
     }
 
-    // The file may wait here for some time, and bbolt has no row checksums.
-    file.append(sum.finish().as_ref())?;
+    // Append a checksum: the file may wait here for some time, and bbolt has no row checksums of its own.
+    file.append(checksum.finish().as_ref())?;
     failpoint::SNAP_BEFORE_BODY_SYNC.hit();
     let sync = file.finish()?;
-    check_space(folder, bytes)?;
-    database::check_sent(part, index)?;
+    check_space_to_install(folder, bytes)?;
+    database::check_received(temp_path, index)?;
     Ok(SavedSnapshot { bytes, sync })
 }
 
-/// Writes a peer's engine files to the folder `part`, and checks that they end with entry `index`.
+/// Writes a peer's engine files to the folder `temp_path`, and checks that they end with entry `index`.
 fn save_files(
     folder: &Path,
-    part: &Path,
+    temp_path: &Path,
     index: u64,
     source: &mut BodyReader,
 ) -> Result<SavedSnapshot, SaveError> {
-    if part.exists() {
-        remove(part)?;
+    if temp_path.exists() {
+        remove(temp_path)?;
     }
-    fs::create_dir(part)?;
-    let saved = engine_files::receive(source, part, |remaining| {
+    fs::create_dir(temp_path)?;
+    let saved = engine_files::receive(source, temp_path, |remaining| {
         check_space_for_files(folder, remaining)
     })?;
-    let found = engine_files::check(part)?.applied.index;
-    if found != index {
-        let problem = format!("its files end with entry {found}, but should end with {index}");
+    let last_index = engine_files::check(temp_path)?.applied.index;
+    if last_index != index {
+        let problem = format!("its files end with entry {last_index}, but should end with {index}");
         return Err(anyhow::anyhow!(problem).into());
     }
     Ok(saved)
 }
 
 /// Durably renames a received snapshot to its final name.
-fn rename_durably(folder: &Path, part: &Path, path: &Path) -> Result<(), SaveError> {
+fn rename_durably(folder: &Path, temp_path: &Path, path: &Path) -> Result<(), SaveError> {
     failpoint::SNAP_BEFORE_RENAME.hit();
     if path.is_dir() {
-        // The same snapshot was received before, and raft did not accept it.
+        // These engine files were received before, and raft did not accept them. A rename replaces a file, but no
+        // folder.
         remove(path)?;
     }
-    fs::rename(part, path)?;
+    fs::rename(temp_path, path)?;
     failpoint::SNAP_DB_RENAME_BEFORE_DIR_SYNC.hit();
     failpoint::SNAP_DB_DIR_SYNC_ERROR
         .fail()
         .and_then(|()| sync_folder(folder))
-        .map_err(SaveError::of_sync)?;
+        .map_err(SaveError::from_sync_error)?;
     failpoint::SNAP_AFTER_DIR_SYNC.hit();
     Ok(())
 }
 
-/// Checks that the remaining `remaining` bytes of engine files fit on the disk.
+/// Checks that the `remaining` bytes of engine files fit on the disk.
 fn check_space_for_files(folder: &Path, remaining: u64) -> anyhow::Result<()> {
-    let (free, needed) = (free_bytes(folder)?, room::for_files(remaining));
+    let (free, needed) = (
+        free_bytes(folder)?,
+        room::free_bytes_for_engine_files(remaining),
+    );
     ensure!(
         free >= needed,
         "not enough disk space for its files: {free} bytes are free, and {needed} are needed. Free space on this \
@@ -248,10 +256,10 @@ fn check_space_for_files(folder: &Path, remaining: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that an engine built from a database of `bytes` fits on the disk. The database and the current engine, which
-/// serves reads until then, stay there meanwhile.
-fn check_space(folder: &Path, bytes: u64) -> anyhow::Result<()> {
-    let (free, needed) = (free_bytes(folder)?, room::to_install(bytes));
+/// Checks that an engine built from a database of `bytes` fits on the disk. Neither the database nor the current
+/// engine can be deleted before the new one is complete.
+fn check_space_to_install(folder: &Path, bytes: u64) -> anyhow::Result<()> {
+    let (free, needed) = (free_bytes(folder)?, room::free_bytes_to_install(bytes));
     ensure!(
         free >= needed,
         "not enough disk space to install it: {free} bytes are free after receiving {bytes}, and {needed} are \

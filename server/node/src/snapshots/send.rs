@@ -23,7 +23,7 @@ pub(crate) struct DatabaseStream {
 }
 
 /// Streams the database file of a state from a blocking thread. Its length is known when this returns. The thread holds
-/// the state and the permit `permit` until the last chunk is read, the receiver is dropped, or the receiver stalls.
+/// the state and the `permit` until the last chunk is read, the receiver is dropped, or the receiver stalls.
 pub(crate) async fn stream_database(
     shared: &Arc<Shared>,
     published: Arc<Published<Snapshot>>,
@@ -31,7 +31,7 @@ pub(crate) async fn stream_database(
 ) -> io::Result<DatabaseStream> {
     let shared = Arc::clone(shared);
     let (chunks, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
-    let (planned, plan) = oneshot::channel();
+    let (length_sender, length_receiver) = oneshot::channel();
     tokio::task::spawn_blocking(move || {
         let _permit = permit;
         let began = Instant::now();
@@ -39,12 +39,12 @@ pub(crate) async fn stream_database(
         let layout = match snapshot::plan_by_size(&view) {
             Ok(layout) => layout,
             Err(error) => {
-                let _ = planned.send(Err(error));
+                let _ = length_sender.send(Err(error));
                 return;
             }
         };
         let bytes = layout.file_bytes();
-        if planned.send(Ok(bytes)).is_err() {
+        if length_sender.send(Ok(bytes)).is_err() {
             return;
         }
         let written = database::write(
@@ -54,7 +54,7 @@ pub(crate) async fn stream_database(
         );
         report_result(&shared, &chunks, began, written);
     });
-    let bytes = plan.await.map_err(io::Error::other)??;
+    let bytes = length_receiver.await.map_err(io::Error::other)??;
     Ok(DatabaseStream {
         bytes,
         chunks: receiver,
@@ -74,7 +74,7 @@ fn report_result(
             shared.counters.snapshots.record_created(took);
             info!(?took, "made a snapshot");
         }
-        // The reader gets the error, unless it is gone. A stalled reader notices that the end is missing.
+        // Pass the error on if the channel has space. Otherwise the reader notices that the snapshot is incomplete.
         Err(error) => {
             info!(%error, "aborted a snapshot");
             let _ = chunks.try_send(Err(error));
@@ -86,22 +86,22 @@ fn report_result(
 pub(crate) async fn open(
     shared: &Arc<Shared>,
     message: Message,
-    best: SnapshotForm,
+    best_form: SnapshotForm,
 ) -> Result<OutgoingSnapshot, String> {
     let to = message.to.unwrap_or_default();
     let state = shared
         .snapshots
-        .open_offer(to, snapshot_index(&message))
+        .begin_transfer(to, snapshot_index(&message))
         .ok_or("its state is no longer held")?;
     shared.counters.snapshots.record_send_start(to);
-    if best == SnapshotForm::EngineFiles {
-        match open_files(shared, &message).await {
+    if best_form == SnapshotForm::EngineFiles {
+        match send_checkpoint(shared, &message).await {
             Ok(snapshot) => {
                 let index = snapshot_index(&snapshot.message);
                 shared.snapshots.switch_to_engine_files(to, index);
                 return Ok(snapshot);
             }
-            // A disk without hard links, for example.
+            // This fails on a file system without hard links, for example. Fall back to a database file.
             Err(error) => warn!(
                 error = format_error(&error),
                 "could not send the engine's files; sending a database instead"
@@ -109,7 +109,8 @@ pub(crate) async fn open(
         }
     }
 
-    let stream = stream_database(shared, state, None)
+    let client_permit = None;
+    let stream = stream_database(shared, state, client_permit)
         .await
         .map_err(|error| error.to_string())?;
     Ok(OutgoingSnapshot {
@@ -119,50 +120,53 @@ pub(crate) async fn open(
     })
 }
 
-/// Creates a checkpoint of the engine, and sends its files from a blocking thread. The engine may have applied newer
+/// Creates a RocksDB checkpoint, and sends its files from a blocking thread. The engine may have applied newer
 /// entries by then, so the message is updated to the checkpoint's state.
-async fn open_files(shared: &Arc<Shared>, message: &Message) -> anyhow::Result<OutgoingSnapshot> {
+async fn send_checkpoint(
+    shared: &Arc<Shared>,
+    message: &Message,
+) -> anyhow::Result<OutgoingSnapshot> {
     let to = message.to.unwrap_or_default();
     let index = snapshot_index(message);
     let term = message.term.unwrap_or_default();
     let shared = Arc::clone(shared);
     let (chunks, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
-    let (opened, snapshot) = oneshot::channel();
+    let (snapshot_sender, snapshot_receiver) = oneshot::channel();
 
     tokio::task::spawn_blocking(move || {
         let began = Instant::now();
-        let open = || -> anyhow::Result<_> {
+        let create_checkpoint = || -> anyhow::Result<_> {
             let checkpoint = shared.engine.load_full().checkpoint()?;
             let state = engine_files::read_checkpoint(&checkpoint)?;
             let applied = state.applied;
             ensure!(applied.index >= index, "the engine lacks entries");
-            // The receiver would get entries of a term that it does not know.
+            // If the checkpoint's term is later than the message's, the peer would get entries of an unknown term.
             ensure!(applied.term <= term, "the leader has changed");
             ensure!(state.members.get(to).is_some(), "the member was removed");
             Ok((checkpoint, state::raft_snapshot(&state)))
         };
 
-        let checkpoint = match open() {
+        let checkpoint = match create_checkpoint() {
             Ok((checkpoint, snapshot)) => {
-                if opened.send(Ok(snapshot)).is_err() {
+                if snapshot_sender.send(Ok(snapshot)).is_err() {
                     return;
                 }
                 checkpoint
             }
             Err(error) => {
-                let _ = opened.send(Err(error));
+                let _ = snapshot_sender.send(Err(error));
                 return;
             }
         };
 
         let sent = engine_files::send(&checkpoint, ChunkWriter::new(&chunks));
         report_result(&shared, &chunks, began, sent);
-        // The receiver waits for the end of the stream.
+        // End the stream first, because the peer waits for that. The removal is slow, so as not to block the disk.
         drop(chunks);
         checkpoint.remove_slowly();
     });
 
-    let snapshot = snapshot.await.context("its thread ended")??;
+    let snapshot = snapshot_receiver.await.context("its thread ended")??;
     let message = Message {
         snapshot: Some(snapshot),
         ..message.clone()

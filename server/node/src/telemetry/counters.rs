@@ -50,35 +50,50 @@ pub(super) const REQUESTS: [&str; 30] = [
 ];
 
 /// The number of types at the start of [`REQUESTS`] that read or write keys.
-const KEY_REQUESTS: usize = 5;
+const KEY_REQUEST_TYPE_COUNT: usize = 5;
 
 /// Durations of successful and of failed requests.
 #[derive(Debug)]
-pub(super) struct Outcomes<const N: usize> {
+pub(super) struct DurationsByOutcome<const N: usize> {
     pub(super) succeeded: Histogram<N>,
     pub(super) failed: Histogram<N>,
 }
 
-/// Counters and histograms of events.
+impl<const N: usize> DurationsByOutcome<N> {
+    fn observe(&self, time: Duration, success: bool) {
+        let histogram = if success {
+            &self.succeeded
+        } else {
+            &self.failed
+        };
+        histogram.observe_seconds(time);
+    }
+}
+
+/// Counters and histograms of events. The parameter of each `Histogram` is its number of buckets.
 #[derive(Debug)]
 pub(crate) struct Counters {
     pub(super) fsync: Histogram<14>,
-    pub(super) log_write: Histogram<14>,
-    pub(super) log_bytes: AtomicU64,
+    pub(super) wal_write_duration: Histogram<14>,
+    pub(super) wal_bytes: AtomicU64,
     pub(super) commit: Histogram<14>,
     pub(super) flush: Histogram<14>,
-    /// By request type and success.
+    /// Apply durations, by request type and success.
     pub(super) applies: Mutex<BTreeMap<(&'static str, bool), Histogram<20>>>,
     pub late_heartbeats: AtomicU64,
     pub(super) defragment: Histogram<13>,
+    /// The number of running defragmentations.
     pub defragmenting: AtomicU64,
+    /// Durations of `HashKV` calls.
     pub(super) hash: Histogram<15>,
-    pub(super) hash_all: Histogram<15>,
-    pub(super) requests: [Outcomes<14>; REQUESTS.len()],
-    pub(super) range: Outcomes<20>,
+    /// Durations of `Hash` calls, which cover the whole state.
+    pub(super) full_hash_duration: Histogram<15>,
+    /// Request durations, in the order of [`REQUESTS`].
+    pub(super) requests: [DurationsByOutcome<14>; REQUESTS.len()],
+    pub(super) range: DurationsByOutcome<20>,
     pub failed_proposals: AtomicU64,
-    pub slow_reads: AtomicU64,
-    pub failed_reads: AtomicU64,
+    pub timed_out_read_indexes: AtomicU64,
+    pub failed_read_indexes: AtomicU64,
     pub(super) slow_applies: AtomicU64,
     pub promotions: AtomicU64,
     pub(super) failed_promotions: Mutex<BTreeMap<&'static str, u64>>,
@@ -92,12 +107,13 @@ pub(crate) struct Counters {
     pub(super) deletes: AtomicU64,
     pub ranges: AtomicU64,
     pub(super) txns: AtomicU64,
-    pub(super) compaction_pause: Histogram<13>,
-    pub(super) compaction_total: Histogram<14>,
+    pub(super) compaction_step_duration: Histogram<13>,
+    pub(super) compaction_duration: Histogram<14>,
+    /// When the last compaction finished, in seconds since 1970.
     pub(super) compacted_at: AtomicI64,
     pub compacted_rows: AtomicU64,
     pub limits_file_unusable: AtomicBool,
-    pub snapshots: snapshots::Snapshots,
+    pub snapshots: snapshots::SnapshotMetrics,
     /// The traffic of members that were removed since the start. As in etcd their series stay, so that sums do not
     /// decrease.
     pub(super) removed_peers: Mutex<Vec<peer::Traffic>>,
@@ -106,10 +122,11 @@ pub(crate) struct Counters {
 impl Default for Counters {
     fn default() -> Self {
         let zero = || AtomicU64::new(0);
+        // The arguments of `Histogram::new` are the bound of the first bucket, and the factor between two bounds.
         Self {
             fsync: Histogram::seconds(),
-            log_write: Histogram::seconds(),
-            log_bytes: zero(),
+            wal_write_duration: Histogram::seconds(),
+            wal_bytes: zero(),
             commit: Histogram::seconds(),
             flush: Histogram::seconds(),
             applies: Mutex::default(),
@@ -117,18 +134,18 @@ impl Default for Counters {
             defragment: Histogram::new(0.1, 2.0),
             defragmenting: zero(),
             hash: Histogram::new(0.01, 2.0),
-            hash_all: Histogram::new(0.01, 2.0),
-            requests: std::array::from_fn(|_| Outcomes {
+            full_hash_duration: Histogram::new(0.01, 2.0),
+            requests: std::array::from_fn(|_| DurationsByOutcome {
                 succeeded: Histogram::seconds(),
                 failed: Histogram::seconds(),
             }),
-            range: Outcomes {
+            range: DurationsByOutcome {
                 succeeded: Histogram::new(0.0001, 2.0),
                 failed: Histogram::new(0.0001, 2.0),
             },
             failed_proposals: zero(),
-            slow_reads: zero(),
-            failed_reads: zero(),
+            timed_out_read_indexes: zero(),
+            failed_read_indexes: zero(),
             slow_applies: zero(),
             promotions: zero(),
             failed_promotions: Mutex::default(),
@@ -142,12 +159,12 @@ impl Default for Counters {
             deletes: zero(),
             ranges: zero(),
             txns: zero(),
-            compaction_pause: Histogram::new(1.0, 2.0),
-            compaction_total: Histogram::new(100.0, 2.0),
+            compaction_step_duration: Histogram::new(1.0, 2.0),
+            compaction_duration: Histogram::new(100.0, 2.0),
             compacted_at: AtomicI64::new(0),
             compacted_rows: zero(),
             limits_file_unusable: AtomicBool::new(false),
-            snapshots: snapshots::Snapshots::default(),
+            snapshots: snapshots::SnapshotMetrics::default(),
             removed_peers: Mutex::default(),
         }
     }
@@ -160,6 +177,7 @@ impl Counters {
         if let Some(traffic) = traffic {
             self.removed_peers.lock().push(peer::Traffic {
                 active: false,
+                // A connection that was still active is lost by the removal.
                 lost: traffic.lost + u64::from(traffic.active),
                 ..traffic
             });
@@ -168,8 +186,8 @@ impl Counters {
 
     /// Records a WAL write: its size, its duration, and the duration of its sync.
     pub fn record_wal_write(&self, bytes: u64, write: Duration, sync: Option<Duration>) {
-        self.log_bytes.fetch_add(bytes, Relaxed);
-        self.log_write.observe_seconds(write);
+        self.wal_bytes.fetch_add(bytes, Relaxed);
+        self.wal_write_duration.observe_seconds(write);
         if let Some(sync) = sync {
             self.fsync.observe_seconds(sync);
         }
@@ -180,7 +198,7 @@ impl Counters {
         self.commit.observe_seconds(time);
     }
 
-    /// Records a synchronous engine flush. It counts as a backend commit, and as the disk part of one.
+    /// Records a synchronous engine flush, both in etcd's metric of backend commits and in that of their write phase.
     pub fn record_flush(&self, time: Duration) {
         self.commit.observe_seconds(time);
         self.flush.observe_seconds(time);
@@ -193,7 +211,7 @@ impl Counters {
 
     /// Records a hash of the whole state.
     pub fn record_full_hash(&self, time: Duration) {
-        self.hash_all.observe_seconds(time);
+        self.full_hash_duration.observe_seconds(time);
     }
 
     /// Records a HashKV.
@@ -201,22 +219,17 @@ impl Counters {
         self.hash.observe_seconds(time);
     }
 
-    /// Records a request by its type. `success` means that it was executed, whatever its response was.
-    pub fn record_request(&self, request_type: &str, time: Duration, success: bool) {
-        let mut known = REQUESTS.iter().zip(&self.requests);
-        if let Some((_, outcomes)) = known.find(|(known, _)| **known == request_type) {
-            if success {
-                &outcomes.succeeded
-            } else {
-                &outcomes.failed
-            }
-            .observe_seconds(time);
+    /// Records a request by its type. `was_executed` means that it was executed, whatever its response was.
+    pub fn record_request(&self, request_type: &str, time: Duration, was_executed: bool) {
+        let position = REQUESTS.iter().position(|name| *name == request_type);
+        if let Some(position) = position {
+            self.requests[position].observe(time, was_executed);
         }
     }
 
     /// The number of successful requests for keys since the start, and their total seconds.
-    pub fn request_totals(&self) -> (u64, f64) {
-        self.requests[..KEY_REQUESTS]
+    pub fn key_request_count_and_seconds(&self) -> (u64, f64) {
+        self.requests[..KEY_REQUEST_TYPE_COUNT]
             .iter()
             .map(|outcomes| &outcomes.succeeded)
             .fold((0, 0.0), |(count, sum), histogram| {
@@ -227,13 +240,7 @@ impl Counters {
     /// Records a range read.
     pub fn record_range(&self, time: Duration, success: bool) {
         self.ranges.fetch_add(1, Relaxed);
-        let outcomes = &self.range;
-        if success {
-            &outcomes.succeeded
-        } else {
-            &outcomes.failed
-        }
-        .observe_seconds(time);
+        self.range.observe(time, success);
     }
 
     /// Counts a slow batch or a slow read.
@@ -251,19 +258,19 @@ impl Counters {
     }
 
     /// Records an applied batch. The batch is one write, so each of its requests gets the batch's duration.
-    pub fn record_batch(&self, counts: &state::Counts, took: Duration, slow: bool) {
+    pub fn record_batch(&self, counts: &state::Counts, took: Duration, is_slow: bool) {
         if !counts.requests.is_empty() {
             let mut applies = self.applies.lock();
             for requests in &counts.requests {
                 let key = (requests.op, requests.succeeded);
-                let times = applies
+                let histogram = applies
                     .entry(key)
                     .or_insert_with(|| Histogram::new(0.0001, 2.0));
-                times.observe_times(took.as_secs_f64(), requests.count);
+                histogram.observe_repeatedly(took.as_secs_f64(), requests.count);
             }
         }
 
-        if slow {
+        if is_slow {
             self.count_slow_apply();
         }
 
@@ -277,9 +284,9 @@ impl Counters {
         add(&self.deletes, counts.deletes);
         add(&self.ranges, counts.ranges);
         add(&self.txns, counts.txns);
-        add(&self.leases_granted, counts.granted.len() as u64);
+        add(&self.leases_granted, counts.granted_ttls.len() as u64);
         add(&self.leases_revoked, counts.revoked);
-        for ttl in &counts.granted {
+        for ttl in &counts.granted_ttls {
             self.lease_ttl.observe(*ttl as f64);
         }
     }
@@ -287,16 +294,18 @@ impl Counters {
     /// Records a read-only transaction and its ranges.
     pub fn record_read_txn(&self, ranges: u64) {
         self.ranges.fetch_add(ranges, Relaxed);
+        // As in etcd, a transaction with a single range is not counted as a transaction.
         if ranges > 1 {
             self.txns.fetch_add(1, Relaxed);
         }
     }
 
-    /// Records a compaction step. The last step has the `total` duration.
+    /// Records how long a compaction step blocked the apply thread. The last step has the compaction's `total`
+    /// duration.
     pub fn record_compaction_step(&self, pause: Duration, total: Option<Duration>) {
-        self.compaction_pause.observe_millis(pause);
+        self.compaction_step_duration.observe_millis(pause);
         if let Some(total) = total {
-            self.compaction_total.observe_millis(total);
+            self.compaction_duration.observe_millis(total);
             let now = SystemTime::now()
                 .duration_since(UNIX_EPOCH)
                 .unwrap_or_default()

@@ -7,7 +7,7 @@ use metrics::Text;
 
 use crate::shared::Shared;
 
-/// Maximum number of accounts with series of their own: prefixes first, then the busiest clients.
+/// Maximum number of key prefixes and clients with series of their own: prefixes first, then the busiest clients.
 const MAX_ACCOUNTS: usize = 200;
 
 /// The name of a metric, its help text, and how to read its value.
@@ -74,13 +74,14 @@ const AUDIT_METRICS: [Family<audit::Counts>; 3] = [
     ),
 ];
 
+/// Writes the metrics of the limiter and the audit stream, if they are configured.
 pub(super) fn write(shared: &Shared, text: &mut Text) {
     if let Some(limiter) = shared.limiter() {
         let usage: Vec<_> = limiter
             .usage()
             .into_iter()
             .take(MAX_ACCOUNTS)
-            .map(|account| (labels(&account), account))
+            .map(|account| (account_labels(&account), account))
             .collect();
         write_families(&ACCOUNT_METRICS, &usage, text);
 
@@ -117,8 +118,9 @@ pub(super) fn write(shared: &Shared, text: &mut Text) {
     }
 }
 
+/// Writes each metric for each series. A series is given as its labels and the record that holds its values.
 fn write_families<T>(families: &[Family<T>], series: &[(String, T)], text: &mut Text) {
-    for (name, help, value) in families {
+    for (name, help, read_value) in families {
         let kind = if name.ends_with("_total") {
             "counter"
         } else {
@@ -126,14 +128,15 @@ fn write_families<T>(families: &[Family<T>], series: &[(String, T)], text: &mut 
         };
         text.family(name, kind, help);
         for (labels, source) in series {
-            if let Some(value) = value(source) {
+            if let Some(value) = read_value(source) {
                 text.value(name, labels, value as f64);
             }
         }
     }
 }
 
-fn labels(account: &Usage) -> String {
+/// The labels of an account's series. Its name is escaped as the Prometheus text format requires.
+fn account_labels(account: &Usage) -> String {
     let name = account
         .subject
         .name()

@@ -16,7 +16,8 @@ struct Transfers {
     in_flight: Vec<Instant>,
     successes: u64,
     failures: u64,
-    time: Option<Histogram<10>>,
+    /// The durations of successful transfers. `None` until the first one.
+    durations: Option<Histogram<10>>,
 }
 
 impl Transfers {
@@ -27,8 +28,10 @@ impl Transfers {
         }
         self.successes += 1;
         if let Some(began) = began {
-            let time = self.time.get_or_insert_with(|| Histogram::new(0.1, 2.0));
-            time.observe_seconds(began.elapsed());
+            let durations = self
+                .durations
+                .get_or_insert_with(|| Histogram::new(0.1, 2.0));
+            durations.observe_seconds(began.elapsed());
         }
     }
 }
@@ -36,12 +39,13 @@ impl Transfers {
 /// Transfers by the peer's ID.
 type TransfersByPeer = Mutex<BTreeMap<u64, Transfers>>;
 
-/// Counters and histograms of snapshots and probes.
+/// Metrics of snapshots and of peer probes. The parameter of each `Histogram` is its number of buckets.
 #[derive(Debug)]
-pub(crate) struct Snapshots {
-    created: Histogram<17>,
-    synced: Histogram<14>,
-    saved: Histogram<10>,
+pub(crate) struct SnapshotMetrics {
+    /// Durations of creating a snapshot, of syncing a received one, and of saving a received one.
+    create_duration: Histogram<17>,
+    sync_duration: Histogram<14>,
+    save_duration: Histogram<10>,
     /// 1 while a snapshot is being installed, otherwise 0.
     pub installing: AtomicU64,
     sends: TransfersByPeer,
@@ -49,12 +53,12 @@ pub(crate) struct Snapshots {
     round_trips: Mutex<BTreeMap<u64, Histogram<16>>>,
 }
 
-impl Default for Snapshots {
+impl Default for SnapshotMetrics {
     fn default() -> Self {
         Self {
-            created: Histogram::new(0.01, 2.0),
-            synced: Histogram::seconds(),
-            saved: Histogram::new(0.1, 2.0),
+            create_duration: Histogram::new(0.01, 2.0),
+            sync_duration: Histogram::seconds(),
+            save_duration: Histogram::new(0.1, 2.0),
             installing: AtomicU64::new(0),
             sends: TransfersByPeer::default(),
             receives: TransfersByPeer::default(),
@@ -63,16 +67,16 @@ impl Default for Snapshots {
     }
 }
 
-impl Snapshots {
+impl SnapshotMetrics {
     /// Records a snapshot that was created for a client or a member.
     pub fn record_created(&self, time: Duration) {
-        self.created.observe_seconds(time);
+        self.create_duration.observe_seconds(time);
     }
 
     /// Records a received snapshot. `sync` is a part of `time`.
     pub fn record_saved(&self, time: Duration, sync: Duration) {
-        self.saved.observe_seconds(time);
-        self.synced.observe_seconds(sync);
+        self.save_duration.observe_seconds(time);
+        self.sync_duration.observe_seconds(sync);
     }
 
     /// Records the start of a transfer to a member.
@@ -81,7 +85,7 @@ impl Snapshots {
         sends.entry(to).or_default().in_flight.push(Instant::now());
     }
 
-    /// Records the end of a transfer to a member. It may have failed before it started.
+    /// Records the end of a transfer to a member. One that failed early has no recorded start.
     pub fn record_send_end(&self, to: u64, success: bool) {
         let mut sends = self.sends.lock();
         let transfers = sends.entry(to).or_default();
@@ -91,7 +95,7 @@ impl Snapshots {
 
     /// Counts an incoming snapshot as in progress until the guard is dropped. It then counts as a failure, unless
     /// `success` was set.
-    pub fn receive(&self, from: u64) -> ReceiveGuard<'_> {
+    pub fn begin_receive(&self, from: u64) -> ReceiveGuard<'_> {
         let began = Instant::now();
         let mut receives = self.receives.lock();
         receives.entry(from).or_default().in_flight.push(began);
@@ -103,7 +107,7 @@ impl Snapshots {
         }
     }
 
-    /// Clears the transfers to a removed member. As in etcd, its series stay.
+    /// Clears the running transfers to a removed member. As in etcd, that member's series are still reported.
     pub fn record_removed_peer(&self, id: u64) {
         if let Some(transfers) = self.sends.lock().get_mut(&id) {
             transfers.in_flight.clear();
@@ -122,7 +126,7 @@ impl Snapshots {
 
 /// A guard for a snapshot that is being received.
 pub(crate) struct ReceiveGuard<'a> {
-    metrics: &'a Snapshots,
+    metrics: &'a SnapshotMetrics,
     from: u64,
     began: Instant,
     /// Whether the snapshot was accepted.
@@ -139,21 +143,21 @@ impl Drop for ReceiveGuard<'_> {
 }
 
 /// Writes the metrics of snapshots and probes.
-pub(crate) fn write(snapshots: &Snapshots, text: &mut Text) {
+pub(crate) fn write(snapshots: &SnapshotMetrics, text: &mut Text) {
     text.histogram(
         "etcd_disk_backend_snapshot_duration_seconds",
         "The latency distribution of backend snapshots.",
-        &snapshots.created,
+        &snapshots.create_duration,
     );
     text.histogram(
         "etcd_snap_db_fsync_duration_seconds",
         "The latency distributions of fsyncing .snap.db file",
-        &snapshots.synced,
+        &snapshots.sync_duration,
     );
     text.histogram(
         "etcd_snap_db_save_total_duration_seconds",
         "The total latency distributions of v3 snapshot save",
-        &snapshots.saved,
+        &snapshots.save_duration,
     );
     text.gauge(
         "etcd_server_snapshot_apply_in_progress_total",
@@ -174,15 +178,18 @@ pub(crate) fn write(snapshots: &Snapshots, text: &mut Text) {
     }
 }
 
+/// Writes the metrics of one direction. `direction` goes into the metric names, `label` is the label for the peer's ID,
+/// and `direction_plural` goes into the help texts.
 fn write_transfers(
     by_peer: &TransfersByPeer,
-    verb: &str,
+    direction: &str,
     label: &str,
-    plural: &str,
+    direction_plural: &str,
     text: &mut Text,
 ) {
     let by_peer = by_peer.lock();
     let peer_label = |id: &u64| format!("{label}=\"{id:x}\"");
+    // Writes one metric with a series for each peer that has a value. Without any, the metric is omitted.
     let mut write_family =
         |suffix: &str, kind: &str, help: &str, value: fn(&Transfers) -> Option<f64>| {
             let values: Vec<(&u64, f64)> = by_peer
@@ -192,7 +199,7 @@ fn write_transfers(
             if values.is_empty() {
                 return;
             }
-            let name = format!("etcd_network_snapshot_{verb}_{suffix}");
+            let name = format!("etcd_network_snapshot_{direction}_{suffix}");
             text.family(&name, kind, help);
             for (id, value) in values {
                 text.value(&name, &peer_label(id), value);
@@ -202,32 +209,32 @@ fn write_transfers(
     write_family(
         "success",
         "counter",
-        &format!("Total number of successful snapshot {plural}"),
+        &format!("Total number of successful snapshot {direction_plural}"),
         |transfers| (transfers.successes > 0).then_some(transfers.successes as f64),
     );
     write_family(
         "failures",
         "counter",
-        &format!("Total number of snapshot {verb} failures"),
+        &format!("Total number of snapshot {direction} failures"),
         |transfers| (transfers.failures > 0).then_some(transfers.failures as f64),
     );
     write_family(
         "inflights_total",
         "gauge",
-        &format!("Total number of inflight snapshot {plural}"),
+        &format!("Total number of inflight snapshot {direction_plural}"),
         |transfers| Some(transfers.in_flight.len() as f64),
     );
 
-    let timed: Vec<(&u64, &Histogram<10>)> = by_peer
+    let durations: Vec<(&u64, &Histogram<10>)> = by_peer
         .iter()
-        .filter_map(|(id, transfers)| Some((id, transfers.time.as_ref()?)))
+        .filter_map(|(id, transfers)| Some((id, transfers.durations.as_ref()?)))
         .collect();
-    if !timed.is_empty() {
-        let name = format!("etcd_network_snapshot_{verb}_total_duration_seconds");
-        let help = format!("Total latency distributions of v3 snapshot {plural}");
+    if !durations.is_empty() {
+        let name = format!("etcd_network_snapshot_{direction}_total_duration_seconds");
+        let help = format!("Total latency distributions of v3 snapshot {direction_plural}");
         text.family(&name, "histogram", &help);
-        for (id, time) in timed {
-            text.histogram_values(&name, &peer_label(id), time);
+        for (id, histogram) in durations {
+            text.histogram_values(&name, &peer_label(id), histogram);
         }
     }
 }

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use metrics::Text;
 use tls::{Tls, TlsState};
 
-/// Writes the metrics of all listeners. A member without any TLS reports only its client connections.
+/// Writes the TLS metrics of all listeners, and the number of client connections. Without TLS, only that number
+/// remains.
 pub(crate) fn write(listeners: &[Arc<Tls>], text: &mut Text) {
     let states: Vec<Arc<TlsState>> = listeners.iter().map(|tls| tls.status()).collect();
+    // A listener without a certificate or a CA bundle gets no series.
     let is_used = |state: &&TlsState| state.not_after.is_some() || state.bundle_sha256.is_some();
     let states: Vec<&TlsState> = states.iter().map(Arc::as_ref).filter(is_used).collect();
     let label = |state: &TlsState| format!("listener=\"{}\"", state.name);
@@ -33,6 +35,7 @@ pub(crate) fn write(listeners: &[Arc<Tls>], text: &mut Text) {
     let mut not_after = Vec::new();
     for &state in &states {
         let server = state.not_after.map(|time| (label(state), time as f64));
+        // A separate client certificate, for calls to peers, gets a series of its own.
         let client = state.client_not_after.map(|time| {
             let name = state.name;
             (format!("listener=\"{name}-calls\""), time as f64)
@@ -82,6 +85,7 @@ pub(crate) fn write(listeners: &[Arc<Tls>], text: &mut Text) {
     );
 }
 
+/// Writes a metric with one series for each row of labels and value. Without rows, the metric is omitted.
 fn write_family(text: &mut Text, name: &str, kind: &str, help: &str, rows: Vec<(String, f64)>) {
     if !rows.is_empty() {
         text.family(name, kind, help);

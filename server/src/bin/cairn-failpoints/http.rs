@@ -31,7 +31,7 @@ pub(crate) fn serve(address: &str) -> io::Result<()> {
         .enable_all()
         .build()?;
 
-    let accept = async move {
+    let accept_loop = async move {
         let listener = tokio::net::TcpListener::from_std(listener)?;
         loop {
             // Ignore a connection that broke before it was accepted.
@@ -47,8 +47,8 @@ pub(crate) fn serve(address: &str) -> io::Result<()> {
     thread::Builder::new()
         .name("failpoints".to_owned())
         .spawn(move || {
-            let ended: io::Result<()> = LocalSet::new().block_on(&runtime, accept);
-            if let Err(error) = ended {
+            let result: io::Result<()> = LocalSet::new().block_on(&runtime, accept_loop);
+            if let Err(error) = result {
                 eprintln!("the failpoint HTTP server stopped: {error}");
             }
         })?;
@@ -56,16 +56,17 @@ pub(crate) fn serve(address: &str) -> io::Result<()> {
 }
 
 async fn serve_connection(stream: TcpStream) {
-    // Held until the response is sent: the failpoint that it sets may kill the process at once.
-    let crash_delay = Rc::new(Cell::new(None));
+    // Holds a guard that delays a crash until the response is sent. The failpoint that the request sets may fire at
+    // once.
+    let crash_delay_guard = Rc::new(Cell::new(None));
     let service = service_fn(|request| {
-        let crash_delay = Rc::clone(&crash_delay);
+        let crash_delay_guard = Rc::clone(&crash_delay_guard);
         async move {
             let (method, name, body) = match read_request(request).await {
                 Ok(request) => request,
                 Err(response) => return Ok(response),
             };
-            crash_delay.set(Some(CrashDelay::begin()));
+            crash_delay_guard.set(Some(CrashDelay::begin()));
             Ok::<_, Infallible>(handle(&method, &name, &body))
         }
     });
@@ -92,6 +93,7 @@ async fn read_request(
         .map(|body| String::from_utf8_lossy(&body.to_bytes()).into_owned());
     match body {
         Ok(body) => Ok((head.method, name, body)),
+        // The text is gofail's.
         Err(_) => Err(error_response(
             StatusCode::BAD_REQUEST,
             "failed ReadAll in PUT",
@@ -119,6 +121,7 @@ fn handle(method: &Method, name: &str, body: &str) -> HttpResponse {
     }
 }
 
+/// Sets one failpoint, or, for the name `failpoints`, all those that the body lists.
 fn put(name: &str, body: &str) -> HttpResponse {
     let pairs = if name.eq_ignore_ascii_case("failpoints") {
         failpoint::split(body)
@@ -141,6 +144,7 @@ fn put(name: &str, body: &str) -> HttpResponse {
     text_response(StatusCode::NO_CONTENT, String::new())
 }
 
+/// Lists all failpoints for an empty name. Otherwise shows one failpoint's terms, or how often it fired.
 fn get(name: &str) -> HttpResponse {
     let refuse = |code, error: Error| error_response(code, &format!("failed to GET: {error}"));
     if name.is_empty() {

@@ -20,7 +20,7 @@ fn main() -> ExitCode {
         current: Some(0),
         maximum: Some(0),
     };
-    // A failure at worst leaves a core file.
+    // If the limit cannot be set, a crash at worst leaves a core file.
     let _ = setrlimit(Resource::Core, no_core);
     if let Err(problem) = apply_environment() {
         eprintln!("cairn-failpoints cannot start: {problem}");

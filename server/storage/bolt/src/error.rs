@@ -1,9 +1,9 @@
-//! What can go wrong, in words an operator can act on.
+//! The crate's errors. Their messages say what an administrator can do.
 
 use std::io;
 
 /// How much of a key a message shows.
-const SHOWN_BYTES: usize = 40;
+const SHOWN_KEY_BYTES: usize = 40;
 
 /// Why a file cannot be written or read.
 #[derive(Debug, thiserror::Error)]
@@ -11,7 +11,7 @@ pub enum Error {
     /// An operating system call failed.
     #[error("bolt: cannot {action}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
         /// The operating system's error.
         source: io::Error,
@@ -28,9 +28,9 @@ pub enum Error {
          again, or take a new snapshot"
     )]
     Truncated {
-        /// Bytes that the meta page counts.
+        /// The length that the meta page requires.
         needed: u64,
-        /// Bytes that there are.
+        /// The actual length of the file.
         found: u64,
     },
     /// A page that no bbolt writer produces.
@@ -47,14 +47,13 @@ pub enum Error {
     /// The file is intact, but holds something that this crate does not support.
     #[error("bolt: {0}. etcd writes no such file: check where it is from")]
     Unsupported(String),
-    /// A bucket or row that such a file cannot hold, or that is not in order. Nothing of it was
-    /// written.
+    /// A bucket or row is out of order, or exceeds a limit of the format. It was not written.
     #[error("bolt: refused: {0}")]
     Refused(String),
-    /// The second pass differs from the first; the file that was begun is of no use.
+    /// The rows given to the `Writer` differ from those given to the `Planner`. The partly written file is unusable.
     #[error("bolt: the rows are not those that were planned: {0}. Restart with the first pass")]
     PlanDiffers(String),
-    /// An earlier call failed; the file that was begun is of no use.
+    /// An earlier call failed. The partly written file is unusable.
     #[error("bolt: an earlier write failed. Restart with the first pass")]
     Failed,
 }
@@ -73,13 +72,13 @@ impl Error {
     }
 }
 
-/// A key as messages show it.
+/// Formats a key for an error message: escaped, quoted, and shortened if it is long.
 pub(crate) fn format_key(key: &[u8]) -> String {
-    match key.get(..SHOWN_BYTES) {
-        Some(begin) if key.len() > SHOWN_BYTES => {
+    match key.get(..SHOWN_KEY_BYTES) {
+        Some(prefix) if key.len() > SHOWN_KEY_BYTES => {
             format!(
                 "{:?}.. ({} bytes)",
-                begin.escape_ascii().to_string(),
+                prefix.escape_ascii().to_string(),
                 key.len()
             )
         }

@@ -1,8 +1,8 @@
 //! bbolt files: the format of etcd's `member/snap/db` and of its snapshots.
 //!
 //! Owns: the bytes of such a file. [`Planner`] and [`Writer`] write one as a stream. That takes two passes over the
-//! same rows, since the meta pages come first and say where the rest ends. The first pass can skip a bucket whose size
-//! is known. [`Database`] reads a file from any writer, trusts nothing in it, and can check all of it.
+//! same rows, since the meta pages come first and hold the file's length. The first pass can skip a bucket whose size
+//! is known. [`Database`] reads any bbolt file, trusts nothing in it, and can check all of it.
 //!
 //! Must never know: what a bucket or a row means to etcd, the store, async runtimes, clocks.
 //!

@@ -1,6 +1,6 @@
-//! Opens a file and reads its rows, with positional reads. Nothing in the file is trusted: a page must have the number
-//! that it was reached by, and each branch must stay within the range of its parent. So no page is read twice for one
-//! bucket, and no walk is longer than the file.
+//! Opens a file and reads its rows, with positional reads. Nothing in the file is trusted: each page must carry its own
+//! page number, and its keys must lie in the range that its parent gives it. So no page is read twice for one bucket,
+//! and no walk is longer than the file.
 
 use std::{fs::File, io, os::unix::fs::FileExt};
 
@@ -10,21 +10,22 @@ use crate::{
     Error,
     error::format_key,
     format::{
-        BRANCH_PAGE, BUCKET_HEADER, BucketHeader, HEADER, LEAF_PAGE, MAX_BRANCH_BYTES, MAX_BUCKETS,
-        MAX_PAGE_BYTES, META, META_PAGES, MIN_PAGE_BYTES, Meta, NO_FREELIST, PageHeader,
+        BRANCH_PAGE, BUCKET_HEADER_BYTES, BucketHeader, LEAF_PAGE, MAX_BRANCH_BYTES, MAX_BUCKETS,
+        MAX_PAGE_BYTES, META_BYTES, META_PAGES, MIN_PAGE_BYTES, Meta, NO_FREELIST,
+        PAGE_HEADER_BYTES, PageHeader,
     },
     node::{Node, Row, data_end, elements_end},
 };
 
-/// Maximum depth of a tree. Even with two children for each branch, no file holds a deeper one.
+/// Maximum depth of a tree. A deeper one would exceed the maximum file size, even with only two children per branch.
 const MAX_DEPTH: usize = 48;
 
 /// A source that can be read at offsets.
 pub trait ReadAt {
-    /// Its length now.
+    /// The current length of the source, in bytes.
     fn file_bytes(&self) -> io::Result<u64>;
 
-    /// Fills `buffer` from `offset` on, or fails, also when the file ends before.
+    /// Fills all of `buffer` from `offset` on. Fails if the source ends before that.
     fn read_at_exactly(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
 }
 
@@ -44,9 +45,9 @@ impl ReadAt for [u8] {
     }
 
     fn read_at_exactly(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        let begin = usize::try_from(offset).ok();
-        let found = begin
-            .and_then(|begin| self.get(begin..))
+        let start = usize::try_from(offset).ok();
+        let found = start
+            .and_then(|start| self.get(start..))
             .and_then(|rest| rest.get(..buffer.len()))
             .ok_or(io::ErrorKind::UnexpectedEof)?;
         buffer.copy_from_slice(found);
@@ -84,11 +85,10 @@ impl<R: ReadAt + ?Sized> ReadAt for &R {
     }
 }
 
-/// A bbolt file, as of its last committed transaction. Nothing may write to the file meanwhile: stop the etcd that it
-/// belongs to.
+/// A bbolt file, as of its last committed transaction. Nothing may write to the file while it is open: stop its etcd.
 ///
-/// Any page size is supported, and so is a freelist that is not stored in the file (as with etcd). Memory is bounded by
-/// the pages of one path through a tree; a leaf needs the length of its rows, at most 2 GiB.
+/// Any page size is supported, and so is a freelist that is not stored in the file (as with etcd). Only the pages of
+/// one path through a tree are in memory, but a single leaf can take up to 2 GiB.
 #[derive(Debug)]
 pub struct Database<R> {
     file: R,
@@ -96,8 +96,8 @@ pub struct Database<R> {
 }
 
 impl<R: ReadAt> Database<R> {
-    /// Reads the meta pages and takes the newer valid one. Refuses a file that is shorter than that
-    /// one says; the other pages are not looked at.
+    /// Reads the meta pages and uses the newer valid one. Refuses a file that is shorter than that meta page says. No
+    /// other page is read.
     pub fn open(file: R) -> Result<Self, Error> {
         let found = file
             .file_bytes()
@@ -108,8 +108,9 @@ impl<R: ReadAt> Database<R> {
             return Err(Error::Truncated { needed, found });
         }
         let database = Self { file, meta };
+        // bbolt alternates between the two meta pages, so the transaction ID identifies the page for error messages.
         let meta_page = meta.transaction % META_PAGES;
-        database.check_in_bounds(meta_page, "root", meta.root.root, 1)?;
+        database.check_in_bounds(meta_page, "root", meta.root_bucket.root, 1)?;
         if meta.freelist != NO_FREELIST {
             database.check_in_bounds(meta_page, "freelist", meta.freelist, 1)?;
         }
@@ -124,9 +125,9 @@ impl<R: ReadAt> Database<R> {
     /// The names of all buckets, in order. Refuses more than [`MAX_BUCKETS`].
     pub fn buckets(&self) -> Result<Vec<Vec<u8>>, Error> {
         let mut names = Vec::new();
-        let mut walk = self.root(&mut visit_nothing)?;
+        let mut walk = self.walk_root_bucket(&mut visit_nothing)?;
         while let Some(row) = walk.next(&mut visit_nothing)? {
-            bucket_of_root(&row)?;
+            parse_bucket_header(&row)?;
             if names.len() == MAX_BUCKETS {
                 let problem = format!("the file has more than {MAX_BUCKETS} buckets");
                 return Err(Error::Unsupported(problem));
@@ -140,10 +141,10 @@ impl<R: ReadAt> Database<R> {
     ///
     /// Keys and values share the memory of their page, so keeping one keeps the whole page.
     pub fn rows(&self, bucket: &[u8]) -> Result<Rows<'_, R>, Error> {
-        let mut root = self.root(&mut visit_nothing)?;
+        let mut root_walk = self.walk_root_bucket(&mut visit_nothing)?;
         let mut walk = None;
-        while let Some(row) = root.next(&mut visit_nothing)? {
-            let header = bucket_of_root(&row)?;
+        while let Some(row) = root_walk.next(&mut visit_nothing)? {
+            let header = parse_bucket_header(&row)?;
             if row.key == bucket {
                 walk = Some(Walk::new(self, &row, header, &mut visit_nothing)?);
                 break;
@@ -155,9 +156,12 @@ impl<R: ReadAt> Database<R> {
         })
     }
 
-    /// Walks the buckets, and calls `visit` for each page.
-    pub(crate) fn root(&self, visit: &mut impl PageVisitor) -> Result<Walk<'_, R>, Error> {
-        Walk::from_page(self, self.meta.root.root, visit)
+    /// Starts a walk over the root bucket, whose rows are the buckets. `visit` is called for each page.
+    pub(crate) fn walk_root_bucket(
+        &self,
+        visit: &mut impl PageVisitor,
+    ) -> Result<Walk<'_, R>, Error> {
+        Walk::from_page(self, self.meta.root_bucket.root, visit)
     }
 
     pub(crate) fn meta(&self) -> &Meta {
@@ -172,10 +176,11 @@ impl<R: ReadAt> Database<R> {
             .map_err(Error::io("read a page"))
     }
 
-    /// Refuses pages beyond the end that the meta page names. `from` is the page that names them.
+    /// Checks that the `pages` pages from `id` on are past the meta pages and below the high-water mark. The error
+    /// blames the page `referrer`, and calls the reference `what`.
     pub(crate) fn check_in_bounds(
         &self,
-        from: u64,
+        referrer: u64,
         what: &str,
         id: u64,
         pages: u64,
@@ -188,12 +193,12 @@ impl<R: ReadAt> Database<R> {
             1 => format!("its {what} is page {id}, of pages {META_PAGES} to {end}"),
             _ => format!("its {what} has {pages} pages from {id} on, of {META_PAGES} to {end}"),
         };
-        Err(Error::damaged(from, problem))
+        Err(Error::damaged(referrer, problem))
     }
 
-    /// Reads the header of a page and checks that it is the page's own.
-    pub(crate) fn header(&self, page: u64, begin: &[u8]) -> Result<PageHeader, Error> {
-        let Some(header) = PageHeader::get(begin) else {
+    /// Parses the header at the start of `bytes`, and checks that it has the number `page` and stays within the file.
+    pub(crate) fn header(&self, page: u64, bytes: &[u8]) -> Result<PageHeader, Error> {
+        let Some(header) = PageHeader::parse(bytes) else {
             return Err(Error::damaged(page, "is too short"));
         };
         if header.id != page {
@@ -206,10 +211,10 @@ impl<R: ReadAt> Database<R> {
         Ok(header)
     }
 
-    /// Reads a leaf or branch, which page `from` names: one page, and more only as far as its
-    /// elements reach.
-    pub(crate) fn node(&self, from: u64, page: u64) -> Result<Node, Error> {
-        self.check_in_bounds(from, "child", page, 1)?;
+    /// Reads the leaf or branch at `page`, which the page `referrer` points to. Overflow pages are read only as far as
+    /// the elements reach.
+    pub(crate) fn node(&self, referrer: u64, page: u64) -> Result<Node, Error> {
+        self.check_in_bounds(referrer, "child", page, 1)?;
         let mut data = vec![0; self.page_bytes()];
         self.read(page, 0, &mut data)?;
         let header = self.header(page, &data)?;
@@ -218,25 +223,25 @@ impl<R: ReadAt> Database<R> {
             return Err(Error::damaged(page, problem));
         }
 
-        let span = (1 + u64::from(header.overflow)) * u64::from(self.meta.page_bytes);
-        let elements = elements_end(&header);
-        if elements as u64 > span {
+        let capacity_bytes = (1 + u64::from(header.overflow)) * u64::from(self.meta.page_bytes);
+        let elements_end_offset = elements_end(&header);
+        if elements_end_offset as u64 > capacity_bytes {
             let problem = format!("has no room for {} elements", header.count);
             return Err(Error::damaged(page, problem));
         }
 
-        self.read_up_to(page, elements, &mut data)?;
-        let end = data_end(page, &header, &data, span)?;
+        self.read_up_to(page, elements_end_offset, &mut data)?;
+        let end = data_end(page, &header, &data, capacity_bytes)?;
         if header.kind == BRANCH_PAGE && end > MAX_BRANCH_BYTES {
             return Err(Error::damaged(page, format!("is a branch of {end} bytes")));
         }
-        // A leaf ends where its last row does, which is little more than MAX_ROW_BYTES.
+        // The cast is safe: `data_end` limits every row, so `end` is at most slightly above MAX_ROW_BYTES (2 GiB).
         let end = end as usize;
         self.read_up_to(page, end, &mut data)?;
         Node::new(page, header, data.into())
     }
 
-    /// Lengthens what was read of a page.
+    /// Extends `data`, which holds the start of `page`, to `end` bytes.
     fn read_up_to(&self, page: u64, end: usize, data: &mut Vec<u8>) -> Result<(), Error> {
         let loaded = data.len();
         if end > loaded {
@@ -247,17 +252,18 @@ impl<R: ReadAt> Database<R> {
     }
 }
 
-/// The newer of the valid meta pages. The second one is at the offset of the page size, which only the first one holds.
-/// If the first is invalid, all sizes are tried.
+/// Returns the newer of the valid meta pages. The second one starts one page size into the file, and that size is read
+/// from the first one. If the first is invalid, every supported size is tried.
 fn newest_meta<R: ReadAt>(file: &R, file_bytes: u64) -> Result<Meta, Error> {
+    // The outer error is an I/O failure. The inner one says why there is no valid meta page at `offset`.
     let meta_at = |offset: u64| -> Result<Result<Meta, String>, Error> {
-        let mut page = [0; HEADER + META];
+        let mut page = [0; PAGE_HEADER_BYTES + META_BYTES];
         if file_bytes < offset + page.len() as u64 {
             return Ok(Err("behind the end of the file".to_owned()));
         }
         file.read_at_exactly(&mut page, offset)
             .map_err(Error::io("read a meta page"))?;
-        Ok(Meta::get(&page[HEADER..]).and_then(|meta| {
+        Ok(Meta::parse(&page[PAGE_HEADER_BYTES..]).and_then(|meta| {
             if offset == 0 || offset == u64::from(meta.page_bytes) {
                 Ok(meta)
             } else {
@@ -269,7 +275,7 @@ fn newest_meta<R: ReadAt>(file: &R, file_bytes: u64) -> Result<Meta, Error> {
         }))
     };
 
-    let first = match meta_at(0)? {
+    let first_problem = match meta_at(0)? {
         Ok(first) => {
             let second = meta_at(u64::from(first.page_bytes))?;
             let newer = second
@@ -288,20 +294,20 @@ fn newest_meta<R: ReadAt>(file: &R, file_bytes: u64) -> Result<Meta, Error> {
         offset *= 2;
     }
     Err(Error::NoMeta(format!(
-        "the first: {first}; no second one at any page size"
+        "the first: {first_problem}; no second one at any page size"
     )))
 }
 
-/// The bucket in a row of the root. The root holds only buckets.
-pub(crate) fn bucket_of_root(row: &Row) -> Result<BucketHeader, Error> {
-    let header = BucketHeader::get(&row.value).filter(|_| row.is_bucket);
+/// Parses the bucket header in `row`. Fails if the row is not a bucket, which every row of the root bucket must be.
+pub(crate) fn parse_bucket_header(row: &Row) -> Result<BucketHeader, Error> {
+    let header = BucketHeader::parse(&row.value).filter(|_| row.is_bucket);
     header.ok_or_else(|| {
         let key = format_key(&row.key);
         Error::damaged(row.page, format!("its row {key} is no bucket"))
     })
 }
 
-/// Is called for each page that a walk reaches, before the page's content is walked.
+/// A callback for each page that a walk reaches, before the page's content is walked.
 pub(crate) trait PageVisitor: FnMut(&Node) -> Result<(), Error> {}
 impl<F: FnMut(&Node) -> Result<(), Error>> PageVisitor for F {}
 
@@ -313,17 +319,17 @@ fn visit_nothing(_: &Node) -> Result<(), Error> {
 #[derive(Debug)]
 pub(crate) struct Walk<'a, R> {
     database: &'a Database<R>,
-    /// From the root down.
-    stack: Vec<Step>,
+    /// The path from the root to the current page.
+    stack: Vec<PathNode>,
 }
 
 #[derive(Debug)]
-struct Step {
+struct PathNode {
     node: Node,
-    /// The element that is next.
-    next: usize,
-    /// All keys in the page are less than this one.
-    high: Option<Bytes>,
+    /// The position of the next element to visit.
+    next_position: usize,
+    /// The exclusive upper bound for the keys in this page, if it has one.
+    upper_key: Option<Bytes>,
 }
 
 impl<'a, R: ReadAt> Walk<'a, R> {
@@ -332,6 +338,7 @@ impl<'a, R: ReadAt> Walk<'a, R> {
         page: u64,
         visit: &mut impl PageVisitor,
     ) -> Result<Self, Error> {
+        // The caller has checked the root's bounds, so the referring page (0) is never reported.
         let node = database.node(0, page)?;
         visit(&node)?;
         if node.is_branch() && node.count() == 0 {
@@ -341,18 +348,18 @@ impl<'a, R: ReadAt> Walk<'a, R> {
     }
 
     fn from_node(database: &'a Database<R>, node: Node) -> Self {
-        let step = Step {
+        let current = PathNode {
             node,
-            next: 0,
-            high: None,
+            next_position: 0,
+            upper_key: None,
         };
         Self {
             database,
-            stack: vec![step],
+            stack: vec![current],
         }
     }
 
-    /// A walk over the bucket in that row.
+    /// Starts a walk over the bucket that `row` holds.
     pub(crate) fn new(
         database: &'a Database<R>,
         row: &Row,
@@ -360,7 +367,8 @@ impl<'a, R: ReadAt> Walk<'a, R> {
         visit: &mut impl PageVisitor,
     ) -> Result<Self, Error> {
         if header.root == 0 {
-            let node = Node::inline(row.page, row.value.slice(BUCKET_HEADER..))?;
+            // An inline bucket has no page of its own: its leaf follows the header in the row's value.
+            let node = Node::inline(row.page, row.value.slice(BUCKET_HEADER_BYTES..))?;
             return Ok(Self::from_node(database, node));
         }
         database.check_in_bounds(row.page, "bucket's root", header.root, 1)?;
@@ -370,77 +378,87 @@ impl<'a, R: ReadAt> Walk<'a, R> {
     /// The next row, in the order of keys.
     pub(crate) fn next(&mut self, visit: &mut impl PageVisitor) -> Result<Option<Row>, Error> {
         loop {
-            let Some(step) = self.stack.last_mut() else {
+            let Some(current) = self.stack.last_mut() else {
                 return Ok(None);
             };
-            let i = step.next;
-            if i == step.node.count() {
+            let i = current.next_position;
+            if i == current.node.count() {
                 self.stack.pop();
                 continue;
             }
-            step.next += 1;
-            if !step.node.is_branch() {
-                return Ok(Some(step.node.row(i)));
+            current.next_position += 1;
+            if !current.node.is_branch() {
+                return Ok(Some(current.node.row(i)));
             }
-            let high = if i + 1 < step.node.count() {
-                Some(step.node.key(i + 1))
+            // A child's keys are below the next child's first key. The last child inherits the branch's bound.
+            let upper_key = if i + 1 < current.node.count() {
+                Some(current.node.key(i + 1))
             } else {
-                step.high.clone()
+                current.upper_key.clone()
             };
-            let low = step.node.key(i);
-            let child = step.node.child(i);
-            self.descend(child, &low, high, visit)?;
+            let lower_key = current.node.key(i);
+            let child = current.node.child(i);
+            self.descend(child, &lower_key, upper_key, visit)?;
         }
     }
 
     /// Skips all rows but the last, and reads only the pages on the path to it.
     fn skip_to_last(&mut self, visit: &mut impl PageVisitor) -> Result<(), Error> {
-        while let Some(step) = self.stack.last_mut() {
-            let Some(last) = step.node.count().checked_sub(1) else {
+        while let Some(current) = self.stack.last_mut() {
+            let Some(last) = current.node.count().checked_sub(1) else {
                 return Ok(());
             };
-            if !step.node.is_branch() {
-                step.next = last;
+            if !current.node.is_branch() {
+                current.next_position = last;
                 return Ok(());
             }
-            step.next = last + 1;
-            let low = step.node.key(last);
-            let child = step.node.child(last);
-            let high = step.high.clone();
-            self.descend(child, &low, high, visit)?;
+            // Mark the branch as finished, because its last child is entered right here.
+            current.next_position = last + 1;
+            let lower_key = current.node.key(last);
+            let child = current.node.child(last);
+            let upper_key = current.upper_key.clone();
+            self.descend(child, &lower_key, upper_key, visit)?;
         }
         Ok(())
     }
 
+    /// Reads the child `page`, checks that its keys are in `lower_key..upper_key`, and makes it the current page.
     fn descend(
         &mut self,
         page: u64,
-        low: &[u8],
-        high: Option<Bytes>,
+        lower_key: &[u8],
+        upper_key: Option<Bytes>,
         visit: &mut impl PageVisitor,
     ) -> Result<(), Error> {
-        let from = self.stack.last().map_or(0, |step| step.node.page());
-        if self.stack.iter().any(|step| step.node.page() == page) {
+        let parent = self
+            .stack
+            .last()
+            .map_or(0, |current| current.node.page_id());
+        if self
+            .stack
+            .iter()
+            .any(|current| current.node.page_id() == page)
+        {
             let problem = format!("names page {page}, which is its own ancestor");
-            return Err(Error::damaged(from, problem));
+            return Err(Error::damaged(parent, problem));
         }
         if self.stack.len() == MAX_DEPTH {
             let problem = format!("is below {MAX_DEPTH} others");
             return Err(Error::damaged(page, problem));
         }
-        let node = self.database.node(from, page)?;
+        let node = self.database.node(parent, page)?;
         visit(&node)?;
-        node.check_range(low, high.as_deref())?;
-        self.stack.push(Step {
+        node.check_range(lower_key, upper_key.as_deref())?;
+        self.stack.push(PathNode {
             node,
-            next: 0,
-            high,
+            next_position: 0,
+            upper_key,
         });
         Ok(())
     }
 }
 
-/// The rows of one bucket, keys and values. After an error there is no other item.
+/// An iterator over the keys and values of one bucket. It ends after the first error.
 #[derive(Debug)]
 pub struct Rows<'a, R> {
     walk: Option<Walk<'a, R>>,
@@ -467,7 +485,7 @@ impl<R: ReadAt> Iterator for Rows<'_, R> {
         Some(item)
     }
 
-    /// Does not read those before it.
+    /// Jumps to the last row without reading the rows before it.
     fn last(mut self) -> Option<Self::Item> {
         match self.walk.as_mut()?.skip_to_last(&mut visit_nothing) {
             Ok(()) => self.next(),

@@ -1,5 +1,5 @@
-//! What was written is read again, what is damaged is refused. `e2e/tests/durability/bolt.rs` has real bbolt on
-//! the other side.
+//! Tests that written files can be read again, and that damaged ones are refused. `e2e/tests/durability/bolt.rs` tests
+//! against the real bbolt.
 
 mod damage;
 mod refusals;
@@ -12,7 +12,7 @@ use crate::{Database, Error, Plan, Planner, ReadAt, Writer};
 
 /// Rows of one bucket.
 type Bucket = BTreeMap<Vec<u8>, Vec<u8>>;
-/// All of a file.
+/// The buckets of a file, by name.
 type Content = BTreeMap<Vec<u8>, Bucket>;
 
 fn bucket<const N: usize>(rows: [(&str, &str); N]) -> Bucket {
@@ -20,10 +20,10 @@ fn bucket<const N: usize>(rows: [(&str, &str); N]) -> Bucket {
     rows.into_iter().map(row).collect()
 }
 
-/// So many rows, with values of that length.
-fn many(rows: usize, value: usize) -> Bucket {
-    let row = |i| (format!("key{i:06}").into_bytes(), vec![i as u8; value]);
-    (0..rows).map(row).collect()
+/// `count` rows with the keys `key000000`, `key000001` and so on, and with values of `value_len` bytes.
+fn numbered_rows(count: usize, value_len: usize) -> Bucket {
+    let row = |i| (format!("key{i:06}").into_bytes(), vec![i as u8; value_len]);
+    (0..count).map(row).collect()
 }
 
 fn plan(content: &Content) -> Plan {
@@ -37,7 +37,7 @@ fn plan(content: &Content) -> Plan {
     planner.finish().unwrap()
 }
 
-fn write_as(plan: Plan, content: &Content, out: &mut Vec<u8>) -> Result<(), Error> {
+fn write_with_plan(plan: Plan, content: &Content, out: &mut Vec<u8>) -> Result<(), Error> {
     let mut writer = Writer::new(plan, out)?;
     for (name, rows) in content {
         writer.bucket(name)?;
@@ -52,7 +52,7 @@ fn write(content: &Content) -> Vec<u8> {
     let plan = plan(content);
     let length = plan.file_bytes();
     let mut file = Vec::new();
-    write_as(plan, content, &mut file).unwrap();
+    write_with_plan(plan, content, &mut file).unwrap();
     assert_eq!(file.len() as u64, length);
     file
 }

@@ -1,4 +1,4 @@
-//! Converts between a state and etcd's database file.
+//! Converts between a member's state and etcd's database file.
 
 use std::{
     fs::File,
@@ -33,7 +33,7 @@ pub fn write<S: Read>(rows: &S, plan: Plan, sink: impl Write) -> io::Result<()> 
     snapshot::write(&State(rows), plan, sink)
 }
 
-/// The folder and the options of a member's engines.
+/// The folder and the options of a member's engines: the current one, and any that is being built or was replaced.
 #[derive(Clone, Debug)]
 pub struct Engines {
     folder: PathBuf,
@@ -46,7 +46,7 @@ impl Engines {
         Self {
             folder,
             options: engine::Options {
-                max_open_files: files::for_engine(),
+                max_open_files: files::descriptors_for_engine(),
                 ..engine::Options::default()
             },
         }
@@ -77,25 +77,30 @@ impl Engines {
     /// # Errors
     /// The database is not etcd's, or the disk fails.
     pub fn import(&self, source: &Source) -> anyhow::Result<RocksEngine> {
-        let engine = self.draft(source.applied.index, source)?;
+        let engine = self.build_from(source.applied.index, source)?;
         engine.make_current()?;
         Ok(engine)
     }
 
-    /// Deletes the current engine, and builds one that the caller brings to entry `index` and then makes current. It is
-    /// empty without a source.
+    /// Deletes the current engine and builds a new one from `source`, or an empty one without a source. The caller
+    /// applies entries to it up to `index`, and then makes it current.
     ///
     /// # Errors
     /// See [`Engines::import`].
-    pub fn draft_alone(&self, index: u64, source: Option<&Source>) -> anyhow::Result<RocksEngine> {
+    pub fn clear_and_build(
+        &self,
+        index: u64,
+        source: Option<&Source>,
+    ) -> anyhow::Result<RocksEngine> {
         engine::clear(&self.folder).context("could not delete the old engine")?;
         match source {
-            Some(source) => self.draft(index, source),
+            Some(source) => self.build_from(index, source),
             None => Ok(RocksEngine::build(&self.folder, index, &self.options)?),
         }
     }
 
-    fn draft(&self, index: u64, source: &Source) -> anyhow::Result<RocksEngine> {
+    /// Builds an engine from `source`, without making it current. `index` is the last entry that it will hold.
+    fn build_from(&self, index: u64, source: &Source) -> anyhow::Result<RocksEngine> {
         let options = &self.options;
         Ok(match &source.content {
             Content::Database(database) => {
@@ -106,17 +111,17 @@ impl Engines {
             }
             Content::Files => {
                 let engine = RocksEngine::adopt(&self.folder, index, &source.path, options)?;
-                without_free_space(engine)?
+                reset_free_space(engine)?
             }
         })
     }
 
-    /// Deletes the current engine to free its space, then imports. The current engine must be closed, and of no use to
-    /// any later start.
+    /// Deletes the current engine to free its space, and then imports. The current engine must be closed, and no later
+    /// start may need it: a crash in between leaves no engine.
     ///
     /// # Errors
     /// See [`Engines::import`].
-    pub fn import_alone(&self, source: &Source) -> anyhow::Result<RocksEngine> {
+    pub fn clear_and_import(&self, source: &Source) -> anyhow::Result<RocksEngine> {
         engine::clear(&self.folder).context("could not delete the old engine")?;
         self.import(source)
     }
@@ -130,8 +135,8 @@ impl Engines {
     }
 }
 
-/// Resets the free space in `dbSize`, as an import does. It is the only value in an engine that depends on the member.
-fn without_free_space(engine: RocksEngine) -> anyhow::Result<RocksEngine> {
+/// Resets the free space that `dbSize` reports, as a defragmentation does. The sender's value does not apply here.
+fn reset_free_space(engine: RocksEngine) -> anyhow::Result<RocksEngine> {
     let engine = Arc::new(engine);
     Store::open(Arc::clone(&engine))?.record_defragmentation()?;
     Arc::into_inner(engine).context("the new engine is in use already")
@@ -161,8 +166,8 @@ impl Source {
             let applied = engine_files::verify(path).with_context(|| damage_error(path))?;
             (Content::Files, applied)
         } else {
-            let database = open(path)?;
-            verify(&database, path)?;
+            let database = open_database(path)?;
+            verify_checksum_or_pages(&database, path)?;
             let applied = require_applied(&database)?;
             (Content::Database(database), applied)
         };
@@ -183,13 +188,13 @@ impl Source {
 }
 
 /// Checks that the database received in `file` can replace the state: its pages are consistent, and it ends with entry
-/// `index`. Its checksum was computed here, so it proves nothing about the sender. Memory use is two bits for each
-/// page, plus the largest page.
+/// `index`. The checksum is ignored, because this member computed it and it cannot reveal damage at the sender. Memory
+/// use is two bits for each page, plus the largest page.
 ///
 /// # Errors
 /// The database fails either check.
-pub fn check_sent(file: &Path, index: u64) -> anyhow::Result<()> {
-    let database = open(file)?;
+pub fn check_received(file: &Path, index: u64) -> anyhow::Result<()> {
+    let database = open_database(file)?;
     database.check()?;
     check_last_index(require_applied(&database)?, index)
 }
@@ -221,32 +226,33 @@ impl BucketSource for Buckets<'_> {
     }
 }
 
-/// What an etcd's `member/snap/db` holds.
+/// The result of inspecting etcd's `member/snap/db`.
 pub enum EtcdDatabase {
-    /// A state.
+    /// The database holds a state, which ends with this applied entry.
     State(Applied),
-    /// No state: the etcd ended before it applied an entry. The text says how this was recognized.
+    /// The database holds no state: etcd stopped before it applied an entry. The text says how this was recognized.
     Nothing(&'static str),
     /// The file is damaged, with the reason.
     Damaged(anyhow::Error),
 }
 
-/// Reads the applied index of etcd's database `file`, and no other rows.
+/// Finds out whether etcd's database `file` holds a state, without reading all its rows.
 ///
 /// # Errors
 /// Another process has the file open, or the disk fails.
 pub fn inspect_etcd(file: &Path) -> anyhow::Result<EtcdDatabase> {
-    let opened = lock(file)?;
-    if opened.metadata()?.len() == 0 {
+    let locked_file = open_and_lock(file)?;
+    if locked_file.metadata()?.len() == 0 {
         return Ok(EtcdDatabase::Nothing("it is empty"));
     }
 
     let inspect = || -> anyhow::Result<EtcdDatabase> {
-        let database = Database::open(opened)?;
+        let database = Database::open(locked_file)?;
         let applied = read_applied(&database)?;
         if let Some(applied) = applied.filter(|applied| applied.index > 0) {
             return Ok(EtcdDatabase::State(applied));
         }
+        // Without an applied index, the database counts as empty only if it also has no keys.
         match database.rows(b"key")?.next().transpose()? {
             None => Ok(EtcdDatabase::Nothing("no entry was applied to it")),
             Some(_) => require_applied(&database).map(EtcdDatabase::State),
@@ -254,14 +260,14 @@ pub fn inspect_etcd(file: &Path) -> anyhow::Result<EtcdDatabase> {
     };
 
     inspect().or_else(|error| {
-        let cause = error
+        let io_error = error
             .chain()
             .find_map(|cause| cause.downcast_ref::<io::Error>());
-        // A truncated file is damaged. Any other I/O error is the disk's.
-        if cause.is_none_or(|cause| cause.kind() == io::ErrorKind::UnexpectedEof) {
+        // A format error or a truncated file means damage. Any other I/O error is a failure of the disk.
+        if io_error.is_none_or(|io_error| io_error.kind() == io::ErrorKind::UnexpectedEof) {
             Ok(EtcdDatabase::Damaged(error))
         } else {
-            Err(error).with_context(|| read_error(file))
+            Err(error).with_context(|| read_error_text(file))
         }
     })
 }
@@ -271,9 +277,10 @@ pub fn inspect_etcd(file: &Path) -> anyhow::Result<EtcdDatabase> {
 /// # Errors
 /// The file is damaged or unreadable.
 pub fn cluster_of(file: &Path) -> anyhow::Result<(Members, Option<Version>)> {
-    let database = open(file)?;
+    let database = open_database(file)?;
     let rows = |bucket: &[u8]| -> Result<Vec<_>, bolt::Error> { database.rows(bucket)?.collect() };
     let read = || -> anyhow::Result<_> {
+        // Only the current members are needed, so the list of removed ones is left empty.
         let members = Members::load(rows(b"members")?.into_iter(), std::iter::empty());
         let version = state::cluster_version_of(&rows(b"cluster")?);
         Ok((members.map_err(anyhow::Error::msg)?, version))
@@ -289,7 +296,7 @@ pub struct DatabaseSummary {
     pub buckets: usize,
     /// The number of rows in all buckets.
     pub rows: u64,
-    /// Whether it has a checksum. Otherwise only the consistency of its pages was checked.
+    /// Whether the file has a checksum. A file without one had only the consistency of its pages checked.
     pub has_checksum: bool,
 }
 
@@ -298,8 +305,8 @@ pub struct DatabaseSummary {
 /// # Errors
 /// The file is damaged or unreadable.
 pub fn check(file: &Path) -> anyhow::Result<DatabaseSummary> {
-    let database = open(file)?;
-    let has_checksum = verify(&database, file)?;
+    let database = open_database(file)?;
+    let has_checksum = verify_checksum_or_pages(&database, file)?;
     let buckets = database.buckets()?;
     let mut rows = 0;
     for bucket in &buckets {
@@ -321,7 +328,7 @@ pub fn check(file: &Path) -> anyhow::Result<DatabaseSummary> {
 ///
 /// # Errors
 /// The file is damaged. The error says what to do.
-fn verify(database: &Database<File>, path: &Path) -> anyhow::Result<bool> {
+fn verify_checksum_or_pages(database: &Database<File>, path: &Path) -> anyhow::Result<bool> {
     let has_checksum = File::open(path)
         .and_then(|file| has_intact_sum(&file))
         .with_context(|| damage_error(path))?;
@@ -343,27 +350,28 @@ fn require_applied(database: &Database<File>) -> anyhow::Result<Applied> {
     read_applied(database)?.context("it has no applied index; is it an etcd database?")
 }
 
+/// The last applied entry according to the `meta` bucket, if it records one.
 fn read_applied(database: &Database<File>) -> anyhow::Result<Option<Applied>> {
     let meta: Result<Vec<_>, _> = database.rows(b"meta")?.collect();
     Ok(state::applied_of(&meta?))
 }
 
-fn open(path: &Path) -> anyhow::Result<Database<File>> {
-    Database::open(lock(path)?).with_context(|| read_error(path))
+fn open_database(path: &Path) -> anyhow::Result<Database<File>> {
+    Database::open(open_and_lock(path)?).with_context(|| read_error_text(path))
 }
 
 /// Opens a database for reading and locks it. A running etcd holds an exclusive lock, so a shared one detects it. NFS
 /// refuses an exclusive lock on a file that is open for reading (EBADF).
-fn lock(path: &Path) -> anyhow::Result<File> {
+fn open_and_lock(path: &Path) -> anyhow::Result<File> {
     let open = || -> anyhow::Result<File> {
         let file = File::open(path)?;
         file.try_lock_shared()
             .context("another process has it open; end that etcd first")?;
         Ok(file)
     };
-    open().with_context(|| read_error(path))
+    open().with_context(|| read_error_text(path))
 }
 
-fn read_error(path: &Path) -> String {
+fn read_error_text(path: &Path) -> String {
     format!("could not read etcd's database {}", path.display())
 }

@@ -1,7 +1,7 @@
 //! Sends and receives a snapshot as engine files, between two Cairn members.
 //!
-//! The receiver stores the files in a folder next to the databases from etcd members, with a list of checksums. The
-//! files may wait there for some time, and RocksDB verifies a block only when it reads it.
+//! The receiver stores the files in a folder under `member/snap`, with a list of checksums. The list detects damage
+//! that occurs before the install, which RocksDB would notice only when it reads the affected block.
 
 use std::{
     fs::{self, File},
@@ -19,19 +19,19 @@ use state::{Applied, Machine, Published};
 
 use crate::{ReceivedFile, SaveError, SavedSnapshot};
 
-/// The list of checksums, in the format of the list that comes before the files.
+/// The file that lists the received files, with one line "checksum length name" for each.
 const CHECKSUMS_FILE: &str = "CAIRN_SUMS";
-/// Cache of an engine whose rows are read once.
+/// The block cache size for an engine whose rows are read only once.
 const CACHE_BYTES: usize = 8 << 20;
-/// Options for a state machine that applies no entries.
-const READ_ONLY: state::Options = state::Options {
+/// Options for a state machine that is only inspected, so their values do not matter.
+const INSPECTION_OPTIONS: state::Options = state::Options {
     member_id: 0,
     // No quota.
     quota_bytes: -1,
     max_learners: usize::MAX,
     min_lease_ttl: 1,
 };
-/// Maximum time that the sender waits after one chunk.
+/// The sender pauses after each chunk to leave disk time for requests, but never longer than this.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// Opens a folder with an engine's files. Nothing in it is changed.
@@ -51,7 +51,7 @@ pub fn read_checkpoint(
     checkpoint: &Checkpoint,
 ) -> anyhow::Result<Arc<Published<engine::RocksSnapshot>>> {
     let engine = Arc::new(open(checkpoint.folder())?);
-    Ok(Machine::open(engine, READ_ONLY)?.published())
+    Ok(Machine::open(engine, INSPECTION_OPTIONS)?.published())
 }
 
 /// Writes the files of a checkpoint in the format of [`peer::read_list`].
@@ -69,8 +69,8 @@ pub fn send(checkpoint: &Checkpoint, mut sink: impl Write) -> io::Result<()> {
     peer::write_list(&files, &mut sink)?;
     for file in &files {
         let mut source = File::open(checkpoint.folder().join(&file.name))?;
-        peer::write_content(&mut source, file.bytes, &mut sink, |took| {
-            thread::sleep(took.min(MAX_PAUSE));
+        peer::write_content(&mut source, file.bytes, &mut sink, |read_time| {
+            thread::sleep(read_time.min(MAX_PAUSE));
         })?;
     }
     sink.flush()
@@ -90,15 +90,18 @@ pub fn receive(
     const SPACE_CHECK_BYTES: u64 = 16 << 20;
 
     let files = peer::read_list(source)?;
-    let unknown = files.iter().find(|file| !engine::is_file_name(&file.name));
+    let unknown = files
+        .iter()
+        .find(|file| !engine::is_checkpoint_file(&file.name));
     if let Some(unknown) = unknown {
         return Err(anyhow::anyhow!("{} is no file of an engine", unknown.name).into());
     }
 
     let bytes = files.iter().map(|file| file.bytes).sum();
     let mut remaining = bytes;
+    // The initial value forces a check before the first chunk.
     let mut remaining_at_last_check = u64::MAX;
-    let mut sync = Duration::ZERO;
+    let mut sync_time = Duration::ZERO;
     let mut checksums = Vec::new();
     for file in &files {
         let mut target = ReceivedFile::new(File::create_new(folder.join(&file.name))?);
@@ -110,7 +113,7 @@ pub fn receive(
             remaining -= chunk.len() as u64;
             target.append(chunk)
         })?;
-        sync += target.finish()?;
+        sync_time += target.finish()?;
         checksums.push((file, checksum));
     }
     ensure_end(source)?;
@@ -122,12 +125,16 @@ pub fn receive(
     failpoint::SNAP_BEFORE_BODY_SYNC.hit();
     let mut list = File::create_new(folder.join(CHECKSUMS_FILE))?;
     list.write_all(text.as_bytes())?;
-    list.sync_all().map_err(SaveError::of_sync)?;
+    list.sync_all().map_err(SaveError::from_sync_error)?;
+    // If the files are invalid, only this snapshot is refused. Any other error counts as a failed sync, which is fatal.
     engine::complete_checkpoint(folder).map_err(|error| match error.kind() {
         ErrorKind::InvalidData => error.into(),
-        _ => SaveError::of_sync(error),
+        _ => SaveError::from_sync_error(error),
     })?;
-    Ok(SavedSnapshot { bytes, sync })
+    Ok(SavedSnapshot {
+        bytes,
+        sync: sync_time,
+    })
 }
 
 /// Refuses data after the announced files. A truncated body fails in the read itself.
@@ -173,13 +180,14 @@ pub fn verify(folder: &Path) -> anyhow::Result<Applied> {
         fs::read_to_string(folder.join(CHECKSUMS_FILE)).context("could not read its checksums")?;
     ensure!(!checksums.is_empty(), "its list of checksums is empty");
     for line in checksums.lines() {
-        let mut parts = line.splitn(3, ' ');
-        let mut part = || parts.next().context("its list of checksums is damaged");
-        let checksum = part()?;
-        let bytes = part()?;
-        let name = part()?;
+        let mut fields = line.splitn(3, ' ');
+        let mut next_field = || fields.next().context("its list of checksums is damaged");
+        let checksum = next_field()?;
+        let bytes = next_field()?;
+        let name = next_field()?;
+        // This also keeps the path inside `folder`.
         ensure!(
-            engine::is_file_name(name),
+            engine::is_checkpoint_file(name),
             "its list of checksums names {name:?}"
         );
 
@@ -188,7 +196,7 @@ pub fn verify(folder: &Path) -> anyhow::Result<Applied> {
         let (actual_checksum, actual_bytes) =
             checksum_and_length(&file).with_context(|| name.to_owned())?;
         ensure!(
-            (checksum, bytes) == (&format!("{actual_checksum:08x}"), &actual_bytes.to_string()),
+            checksum == format!("{actual_checksum:08x}") && bytes == actual_bytes.to_string(),
             "{name} differs from its checksum"
         );
     }
@@ -226,7 +234,7 @@ mod tests {
     fn send_engine_files(root: &Path) -> Vec<u8> {
         let engine = RocksEngine::open(&root.join("engine"), &engine::Options::default());
         let engine = Arc::new(engine.unwrap());
-        let mut machine = Machine::open(Arc::clone(&engine), READ_ONLY).unwrap();
+        let mut machine = Machine::open(Arc::clone(&engine), INSPECTION_OPTIONS).unwrap();
         let entry = Entry {
             index: Some(1),
             term: Some(1),
@@ -261,16 +269,17 @@ mod tests {
         let sent = send_engine_files(root);
         let mut damaged = sent.clone();
         *damaged.last_mut().unwrap() ^= 1;
-        let mut foreign = Vec::new();
+        // A list with a name that `engine::is_checkpoint_file` does not accept.
+        let mut unknown_file = Vec::new();
         let name = "CURRENT".to_owned();
-        peer::write_list(&[ListedFile { name, bytes: 0 }], &mut foreign).unwrap();
+        peer::write_list(&[ListedFile { name, bytes: 0 }], &mut unknown_file).unwrap();
 
         // The stream, the free bytes of the disk, and a part of the expected error.
         for (sent, free, expected) in [
             (&sent[..sent.len() - 1], u64::MAX, "fill whole buffer"),
             (&[&sent[..], b"x"].concat(), u64::MAX, "more than its files"),
             (&damaged, u64::MAX, "differs from its checksum"),
-            (&foreign, u64::MAX, "is no file of an engine"),
+            (&unknown_file, u64::MAX, "is no file of an engine"),
             (&sent, 10, "no room for"),
         ] {
             let error = receive_with_free_bytes(root, sent, free)

@@ -1,4 +1,4 @@
-//! What a state needs beside its rows, on its way from etcd or to it.
+//! The raft metadata that a state needs, besides its rows, when it is taken over from etcd or handed to etcd.
 
 use std::{path::Path, sync::Arc};
 
@@ -7,8 +7,8 @@ use engine::RocksEngine;
 use mvcc::Engine;
 use state::{Machine, Published, takeover};
 
-/// Adds the term and raft's configuration to a state that lacks them. An earlier Cairn imported the database of etcd
-/// 3.4 without them. `term_of` looks up an entry in the log.
+/// Adds the applied entry's term and raft's membership to a state that lacks them. Earlier versions of Cairn imported
+/// the database of etcd 3.4 without them. `term_of` returns the term of an entry in the log.
 ///
 /// # Errors
 /// The engine fails.
@@ -24,7 +24,7 @@ pub fn complete_state(
     if is_complete || state.applied.index == 0 {
         return Ok(());
     }
-    // Without the entry, the log does not continue the state. The caller reports that.
+    // If the log lacks the applied entry, it does not match the state. The caller reports that.
     let Some(term) = term_of(state.applied.index) else {
         return Ok(());
     };
@@ -34,7 +34,8 @@ pub fn complete_state(
             .members,
     );
     takeover::set_term_and_members(Arc::clone(engine), term, &members)?;
-    Ok(engine.flush_all(true)?)
+    let wait = true;
+    Ok(engine.flush_all(wait)?)
 }
 
 /// Writes etcd's `.snap` file, which etcd 3.6 reads its members from.

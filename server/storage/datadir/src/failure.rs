@@ -1,5 +1,5 @@
 //! Classifies why a member cannot start or continue. The fault decides what happens next: damaged data is reported to
-//! the operator, a full disk to the administrator.
+//! the Kubernetes operator, and a full disk to the administrator.
 
 use std::{error::Error, io};
 
@@ -18,7 +18,7 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// Converts an error whose own message is complete.
+    /// Converts an error whose message already includes its causes.
     pub fn of(error: &(dyn Error + 'static)) -> Self {
         Self {
             why: error.to_string(),
@@ -47,28 +47,30 @@ impl From<&anyhow::Error> for Failure {
 #[error("{0}")]
 pub struct Damaged(pub String);
 
+/// The first specific fault in a chain of errors, or [`Fault::Other`] if there is none.
 fn first_fault<'a>(errors: impl Iterator<Item = &'a (dyn Error + 'static)>) -> Fault {
     let mut faults = errors.map(fault_of);
     let first = faults.find(|fault| *fault != Fault::Other);
     first.unwrap_or(Fault::Other)
 }
 
-/// Classifies one error, without its causes. Two cases do not count as damaged data. If members differ, it is unknown
-/// which one is wrong. An intact but invalid row is more likely a bug than a disk fault, and then the other members
-/// have it too.
+/// Classifies one error, without its causes.
+///
+/// Two cases do not count as damaged data. When this member's data diverges from another's, it is unknown which one is
+/// wrong. And an intact but invalid row is more likely a bug than a disk fault, so the other members have it too.
 fn fault_of(error: &(dyn Error + 'static)) -> Fault {
     if let Some(error) = error.downcast_ref::<io::Error>() {
         return match error.get_ref() {
-            // An error chain skips the error inside an `io::Error`, and continues with its source.
+            // An error chain skips the error that an `io::Error` wraps, so classify that one here.
             Some(inner) => fault_of(inner),
             None => engine::fault_of(error),
         };
     }
-    let log = error.downcast_ref::<wal::Error>();
-    let raft = error.downcast_ref::<consensus::Error>();
+    let wal_error = error.downcast_ref::<wal::Error>();
+    let raft_error = error.downcast_ref::<consensus::Error>();
     let is_damage = error.is::<Damaged>()
-        || log.is_some_and(wal::Error::is_damage)
-        || matches!(raft, Some(consensus::Error::LogLost { .. }));
+        || wal_error.is_some_and(wal::Error::is_damage)
+        || matches!(raft_error, Some(consensus::Error::LogLost { .. }));
     match (error.downcast_ref::<OpenError>(), find_engine_error(error)) {
         _ if is_damage => Fault::Data,
         (Some(OpenError::Damaged { .. }), _) => Fault::Data,
@@ -93,8 +95,9 @@ fn find_engine_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a EngineE
     if let Some(CopyError::<bolt::Error>::Store(error)) = error.downcast_ref() {
         return from_store_error(error);
     }
-    let store = error.downcast_ref().and_then(from_store_error);
-    store.or_else(|| error.downcast_ref())
+    // Last, try an `mvcc::Error` that wraps an engine error, and then the engine error itself.
+    let in_store_error = error.downcast_ref().and_then(from_store_error);
+    in_store_error.or_else(|| error.downcast_ref())
 }
 
 #[cfg(test)]
@@ -152,6 +155,7 @@ mod tests {
             let error = error.context("could not start");
             assert_eq!(Failure::from(&error).fault, Fault::Data, "{error:#}");
         }
+        // An invalid row is not classified as damaged data.
         let other = state::Fatal::Store("a row makes no sense".to_owned());
         assert_eq!(Failure::of(&other).fault, Fault::Other);
     }

@@ -15,7 +15,7 @@ pub fn sync_folder(folder: &Path) -> io::Result<()> {
 }
 
 /// Durably creates a directory that only its owner can access, as etcd does.
-pub fn make_private(folder: &Path) -> anyhow::Result<()> {
+pub fn create_private_folder(folder: &Path) -> anyhow::Result<()> {
     OsVfs::new()
         .create_dir(folder)
         .with_context(|| format!("could not make the data directory {}", folder.display()))

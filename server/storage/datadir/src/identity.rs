@@ -1,12 +1,12 @@
-//! The identity file, which says whose data a directory holds.
+//! The identity file, which records the member and cluster that a data directory belongs to.
 
 use std::{fs, io::ErrorKind, path::Path};
 
 use anyhow::{Context, bail};
 use contract::{IDENTITY_FILE, Identity};
 
-/// Maximum size of a record or an identity file.
-const MAX_RECORD_BYTES: u64 = 64 << 10;
+/// Maximum size of a bootstrap record or an identity file.
+const MAX_SMALL_FILE_BYTES: u64 = 64 << 10;
 
 /// Reads the identity of a data directory, if it has one.
 pub fn read_identity(data_dir: &Path) -> anyhow::Result<Option<Identity>> {
@@ -30,7 +30,7 @@ pub fn read_small_file(path: &Path) -> anyhow::Result<Option<String>> {
     match fs::metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error).with_context(context),
-        Ok(metadata) if metadata.len() > MAX_RECORD_BYTES => {
+        Ok(metadata) if metadata.len() > MAX_SMALL_FILE_BYTES => {
             bail!("{} is longer than 64 KiB", path.display())
         }
         Ok(_) => {}

@@ -1,9 +1,9 @@
 //! A member's data directory.
 //!
-//! Owns: the names of its files and folders, durable changes to them, the conversions between an engine, etcd's database
-//! and received snapshots, and which errors mean damage.
+//! Owns: the names of its files and folders, durable changes to them, the conversions between the storage engine,
+//! etcd's database and received snapshots, and which errors mean damage.
 //!
-//! Must never know: whether a member runs on it. The node and the offline commands use it alike.
+//! Must never know: whether a member is running. The server and the offline commands use this crate alike.
 //!
 //! Start reading in `paths.rs`, then `database.rs`.
 
@@ -18,7 +18,7 @@ pub mod received;
 mod received_file;
 
 pub use etcd::{complete_state, write_snap};
-pub use folders::{folder_of, free_bytes, make_private, sync_folder, write_synced};
+pub use folders::{create_private_folder, folder_of, free_bytes, sync_folder, write_synced};
 pub use identity::{read_identity, read_small_file};
 pub use paths::{DataPaths, LOG, has_data, has_log, owner};
 pub use received_file::{ReceivedFile, SaveError, SavedSnapshot};

@@ -11,15 +11,16 @@ use wal::{Metadata, OsVfs, Vfs};
 
 use crate::database::Engines;
 
-/// Folder names below the data directory. `member` and `wal` are etcd's.
-const MEMBER: &str = "member";
+/// The folder below the data directory that holds all of a member's data, as in etcd.
+const MEMBER_FOLDER: &str = "member";
 /// The folder of the WAL.
 pub const LOG: &str = "wal";
-const ENGINE: &str = "engine";
+/// The folder of the storage engines.
+const ENGINE_FOLDER: &str = "engine";
 /// The folder for etcd's database and for received snapshots.
-const SNAPSHOTS: &str = "snap";
+const SNAPSHOTS_FOLDER: &str = "snap";
 /// etcd's database.
-const DATABASE: &str = "db";
+const DATABASE_FILE: &str = "db";
 
 /// The paths in a data directory.
 pub struct DataPaths {
@@ -30,10 +31,10 @@ pub struct DataPaths {
 }
 
 impl DataPaths {
-    /// The paths that the flags name.
+    /// The paths that follow from `--data-dir` and `--wal-dir`.
     pub fn of(config: &Config) -> Self {
         Self {
-            folder: config.data_dir.join(MEMBER),
+            folder: config.data_dir.join(MEMBER_FOLDER),
             log: log_folder(config),
         }
     }
@@ -43,24 +44,24 @@ impl DataPaths {
         &self.folder
     }
 
-    /// The member's engines.
+    /// Access to the member's current storage engine, and to those that are being built or were replaced.
     pub fn engines(&self) -> Engines {
         Engines::new(self.engine())
     }
 
     /// The folder of the engines.
     pub fn engine(&self) -> PathBuf {
-        self.folder.join(ENGINE)
+        self.folder.join(ENGINE_FOLDER)
     }
 
     /// The folder for etcd's database and for received snapshots.
     pub fn snapshot_folder(&self) -> PathBuf {
-        self.folder.join(SNAPSHOTS)
+        self.folder.join(SNAPSHOTS_FOLDER)
     }
 
-    /// The path of etcd's database, if etcd left one.
+    /// The path of etcd's database. The file exists only if an etcd left it there.
     pub fn database(&self) -> PathBuf {
-        self.snapshot_folder().join(DATABASE)
+        self.snapshot_folder().join(DATABASE_FILE)
     }
 }
 
@@ -73,7 +74,7 @@ pub fn has_data(config: &Config) -> anyhow::Result<bool> {
 }
 
 fn log_folder(config: &Config) -> PathBuf {
-    let default_folder = || config.data_dir.join(MEMBER).join(LOG);
+    let default_folder = || config.data_dir.join(MEMBER_FOLDER).join(LOG);
     config.wal_dir.clone().unwrap_or_else(default_folder)
 }
 

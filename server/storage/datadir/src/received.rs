@@ -31,11 +31,13 @@ pub fn list_received(folder: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut snapshots = Vec::new();
     for path in list_folder(folder)? {
         let name = path.file_name().and_then(|name| name.to_str());
-        let index = name.and_then(|name| {
-            let database = name.strip_suffix(DATABASE_SUFFIX);
-            database.or_else(|| name.strip_suffix(ENGINE_FILES_SUFFIX))
+        let hex_index = name.and_then(|name| {
+            name.strip_suffix(DATABASE_SUFFIX)
+                .or_else(|| name.strip_suffix(ENGINE_FILES_SUFFIX))
         });
-        if let Some(Ok(index)) = index.map(|index| u64::from_str_radix(index, 16)) {
+        if let Some(hex_index) = hex_index
+            && let Ok(index) = u64::from_str_radix(hex_index, 16)
+        {
             snapshots.push((index, path));
         }
     }
@@ -54,13 +56,13 @@ pub fn delete_received_in(folder: &Path, applied: u64) -> io::Result<()> {
 }
 
 /// Deletes the partial snapshots that an earlier process left.
-pub fn remove_parts(folder: &Path) -> io::Result<()> {
+pub fn remove_partial(folder: &Path) -> io::Result<()> {
     list_partial(folder)?
         .iter()
         .try_for_each(|part| remove(part))
 }
 
-/// Lists partial snapshots.
+/// Lists incomplete snapshots: Cairn's own, and the temporary files that an etcd left.
 pub fn list_partial(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let is_partial = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().as_encoded_bytes();

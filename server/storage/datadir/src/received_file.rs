@@ -1,5 +1,5 @@
-//! Writes a file of a received snapshot, and syncs it in pieces. The sync of a whole file would hold up every log on
-//! that disk: 70 ms for a table, and seconds for a database.
+//! Writes a file of a received snapshot, and syncs it in pieces. Syncing a whole file at once would delay every WAL on
+//! that disk: by 70 ms for a RocksDB table file, and by seconds for a database.
 
 use std::{
     fs::File,
@@ -7,12 +7,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Bytes between two syncs. This costs 7 % of the speed, and 1 MiB would cost a quarter.
+/// Bytes between two syncs. This interval slows the transfer by 7 %; syncing every 1 MiB would slow it by 25 %.
 const SYNC_BYTES: usize = 4 << 20;
 
 /// A received snapshot that is durable.
 pub struct SavedSnapshot {
-    /// Its size.
+    /// Its size in bytes.
     pub bytes: u64,
     /// How long its syncs took.
     pub sync: Duration,
@@ -42,8 +42,9 @@ impl From<anyhow::Error> for SaveError {
 }
 
 impl SaveError {
-    /// Classifies a sync error. A full disk has lost no data.
-    pub fn of_sync(error: io::Error) -> Self {
+    /// Classifies the error of a sync. A full disk loses no other data, so it fails only this snapshot and is not
+    /// fatal.
+    pub fn from_sync_error(error: io::Error) -> Self {
         match error.kind() {
             ErrorKind::StorageFull => error.into(),
             _ => Self::NotSynced(error),
@@ -70,7 +71,7 @@ impl ReceivedFile {
 
     /// Writes bytes, and syncs when enough are unsynced.
     ///
-    /// The system reports a lost write only once, so the error of a sync is as fatal here as at the end.
+    /// A failed sync is fatal here too, because the system reports a lost write only once and `finish` would miss it.
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), SaveError> {
         self.file.write_all(bytes)?;
         self.unsynced_bytes += bytes.len();
@@ -80,7 +81,7 @@ impl ReceivedFile {
         Ok(())
     }
 
-    /// Makes the whole file durable, and returns the time of all its syncs.
+    /// Makes the whole file durable, and returns the total duration of its syncs.
     pub fn finish(mut self) -> Result<Duration, SaveError> {
         self.sync()?;
         Ok(self.sync_time)
@@ -88,7 +89,7 @@ impl ReceivedFile {
 
     fn sync(&mut self) -> Result<(), SaveError> {
         let began = Instant::now();
-        self.file.sync_all().map_err(SaveError::of_sync)?;
+        self.file.sync_all().map_err(SaveError::from_sync_error)?;
         self.sync_time += began.elapsed();
         self.unsynced_bytes = 0;
         Ok(())
@@ -107,12 +108,13 @@ mod tests {
 
     #[test]
     fn failed_sync_is_fatal_unlike_full_disk() {
-        // It accepts writes and refuses syncs.
+        // /dev/null accepts writes and fails syncs. The first sync happens when SYNC_BYTES are written.
         let mut file = open("/dev/null");
         file.append(&vec![0; SYNC_BYTES - 1]).unwrap();
         let error = file.append(&[0]).unwrap_err();
         assert!(matches!(error, SaveError::NotSynced(_)));
 
+        // /dev/full fails every write as a full disk does.
         let error = open("/dev/full").append(&[0]).unwrap_err();
         assert!(matches!(error, SaveError::Refused(_)));
     }

@@ -1,8 +1,8 @@
-//! Holds each kind of request to the cost that `server/README.md` states under "What a request costs".
+//! Checks that no request costs more than `server/README.md` states under "What a request costs".
 //!
-//! A seeded run brings a store into one awkward shape after another, and sends random requests in between. RocksDB counts
-//! the entries that each request visits and the bytes that it reads. The limits come from a model that knows every change,
-//! and no clock is involved.
+//! A seeded run applies one awkward write pattern (a `Shape`) after another, and sends random requests in between.
+//! RocksDB counts the entries that each request visits and the bytes that it reads. The limits come from a model that
+//! knows every change, and no clock is involved.
 
 #![allow(clippy::unwrap_used)]
 
@@ -29,14 +29,14 @@ use self::{
 };
 use crate::{Options, RocksEngine, RocksSnapshot};
 
-const SEEDS: u64 = 3;
-/// How often a run gives each shape to a random prefix.
+const SEED_COUNT: u64 = 3;
+/// How many times a run applies each shape, each time to a random prefix.
 const ROUNDS_PER_SEED: usize = 2;
 /// After each shape: this many single writes, each followed by reads.
 const WRITES_PER_SHAPE: usize = 4;
 const READS_PER_WRITE: usize = 15;
 
-/// A store on RocksDB beside its model.
+/// One seeded run: a store on RocksDB, and the model that receives the same writes.
 struct Run {
     store: Store<RocksEngine>,
     model: Model,
@@ -49,7 +49,7 @@ struct Run {
 fn requests_cost_what_they_return() {
     set_perf_stats(PerfStatsLevel::EnableCount);
     let first_seed = std::env::var("CAIRN_SEED").map_or(1, |seed| seed.parse().unwrap());
-    for seed in first_seed..first_seed + SEEDS {
+    for seed in first_seed..first_seed + SEED_COUNT {
         let folder = tempfile::tempdir().unwrap();
         let engine = RocksEngine::open(folder.path(), &Options::default()).unwrap();
         let mut run = Run {
@@ -88,7 +88,7 @@ fn measure<T>(request: impl FnOnce() -> T) -> (T, Cost) {
             .sum()
     };
     let cost = Cost {
-        // A cursor's step from a row counts as skipping it.
+        // RocksDB counts each step from a row as a skip, so these counters include the visited rows.
         entries: sum(&[InternalKeySkippedCount, InternalDeleteSkippedCount]),
         bytes: sum(&[GetReadBytes, MultigetReadBytes, IterReadBytes]),
     };
@@ -96,17 +96,23 @@ fn measure<T>(request: impl FnOnce() -> T) -> (T, Cost) {
 }
 
 impl Run {
-    /// The newest state, with all its rows in RocksDB, which counts no work on queued batches.
+    /// The newest state, with all its rows in RocksDB. Reads of queued batches would not show in RocksDB's counters.
     fn drained_view(&mut self) -> View<RocksSnapshot> {
         self.store.engine().drain().unwrap();
         self.store.renew_snapshot().unwrap();
         self.store.view()
     }
 
-    /// The first scan that meets a run of tombstones pays for it. The limits are for all later ones.
+    /// Scans each family once, so that the engine records its runs of tombstones (see `gaps.rs`). The first scan steps
+    /// over every tombstone, so the cost limits apply only to later scans.
     fn visit_tombstones_once(&mut self) {
         let view = self.drained_view();
-        for family in [Family::Cur, Family::Hist, Family::Key, Family::LeaseKey] {
+        for family in [
+            Family::Current,
+            Family::History,
+            Family::Key,
+            Family::LeaseKey,
+        ] {
             let mut cursor = view.snapshot().scan(family, b"", None).unwrap();
             while cursor.is_valid() {
                 cursor.next().unwrap();
@@ -114,7 +120,8 @@ impl Run {
         }
     }
 
-    /// Fails if a request has visited more than `max_entries`, or has read long values beyond `value_bytes`.
+    /// Fails if a request has visited more than `max_entries`, or has read more than `value_bytes` of long values in
+    /// total.
     fn assert_within(&self, request: &str, cost: Cost, max_entries: usize, value_bytes: usize) {
         let limit = law::limit(cost, max_entries, value_bytes);
         assert!(
@@ -124,13 +131,13 @@ impl Run {
         );
     }
 
-    /// The bounds of a random prefix.
-    fn random_prefix(&mut self) -> (String, String) {
+    /// The key and the range end of a random prefix. '0' is the byte after '/'.
+    fn random_prefix_range(&mut self) -> (String, String) {
         let prefix = PREFIXES.choose(&mut self.rng).unwrap();
         (format!("{prefix}/"), format!("{prefix}0"))
     }
 
-    /// A readable revision: the current one, the one before it, or an older one.
+    /// A readable revision. Mostly it is current or recent, and sometimes too old for the changes in memory.
     fn random_revision(&mut self, view: &View<RocksSnapshot>) -> i64 {
         let max_age = *[0, 0, 1, 100, 5000, 100_000].choose(&mut self.rng).unwrap();
         let age = self.rng.random_range(max_age / 2..=max_age);
@@ -147,8 +154,10 @@ impl Run {
         } else {
             Write::Delete(key.clone())
         };
-        let max_entries = self.model.write_entries(&key);
+        // The limits depend on the state before the write. A write may read the old value to learn its size.
+        let max_entries = self.model.max_write_entries(&key);
         let old_value_bytes = self.model.value_bytes(&key);
+        // Drain the queue, so that RocksDB's counters see all reads of the write.
         self.drained_view();
         let ((), cost) = measure(|| self.write(vec![write]));
         self.assert_within(
@@ -159,6 +168,8 @@ impl Run {
         );
     }
 
+    /// Checks the cost of one random read: 10 % list a lease's keys, 20 % read history as a watch does, 70 % are
+    /// ranges.
     fn check_read(&mut self) {
         let view = self.drained_view();
         match self.rng.random_range(0..10) {
@@ -176,13 +187,14 @@ impl Run {
     }
 
     fn check_history(&mut self, view: &View<RocksSnapshot>) {
+        // The limit holds only for changes that the store still has in memory.
         let from = self
             .random_revision(view)
             .max(self.model.first_recent_revision());
         if from <= view.compact_revision() {
             return;
         }
-        let (prefix, _) = self.random_prefix();
+        let (prefix, _range_end) = self.random_prefix_range();
         let select = |_, key: &[u8]| {
             if key.starts_with(prefix.as_bytes()) {
                 Selection::EventWithPrevious
@@ -206,7 +218,7 @@ impl Run {
     }
 
     fn check_range(&mut self, view: &View<RocksSnapshot>) {
-        let (lower, upper) = self.random_prefix();
+        let (lower, upper) = self.random_prefix_range();
         let mut request = RangeRequest {
             key: lower.clone().into(),
             range_end: upper.into(),
@@ -218,7 +230,7 @@ impl Run {
             // A later page of a list.
             0 => request.key = self.random_key(lower.trim_end_matches('/')).into(),
             1 => request.count_only = true,
-            // The holder of a lock.
+            // The query for the holder of a lock: the current keys, the oldest first.
             2 => {
                 request.revision = view.revision();
                 request.set_sort_target(SortTarget::Create);
@@ -234,7 +246,7 @@ impl Run {
             "{request:?}\nafter {}",
             self.description
         );
-        let max_entries = self.model.range_entries(&request);
+        let max_entries = self.model.max_range_entries(&request);
         self.assert_within(
             &format!("{request:?}"),
             cost,

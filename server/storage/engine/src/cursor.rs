@@ -3,7 +3,7 @@
 use std::ptr::NonNull;
 
 use mvcc::{Cursor, EngineError, Family};
-use rocksdb::{DB, DBRawIterator, ErrorKind, ReadOptions};
+use rocksdb::{DB, DBRawIterator, ReadOptions};
 
 use crate::{
     gaps::{End, Lookup},
@@ -11,7 +11,8 @@ use crate::{
     snapshot::{DbSnapshot, family_error},
 };
 
-/// A scan steps over this many tombstones and old versions before it looks for a gap. The jump costs about as much.
+/// A scan steps over this many tombstones and old versions before it looks for a known range without rows (a *gap*, see
+/// `gaps.rs`). Jumping over a gap costs about as much as these steps.
 pub(crate) const MAX_SKIPPED_ENTRIES: u64 = 64;
 
 /// The cursor of an empty range.
@@ -32,11 +33,11 @@ impl Cursor for NoRows {
     }
 }
 
-/// An iterator of RocksDB.
+/// A [`Cursor`] on a RocksDB iterator.
 pub(crate) struct RocksCursor<'a> {
-    rows: DBRawIterator<'a>,
+    iterator: DBRawIterator<'a>,
     family: Family,
-    /// The key and the value that `rows` is on. Each question to RocksDB costs a noticeable part of a move.
+    /// The key and the value that `iterator` is on. They are cached to save a call into RocksDB on each access.
     row: Option<[NonNull<[u8]>; 2]>,
     /// Whether the last move stopped at the limit of skipped entries, if the options set one. More rows may follow.
     hit_skip_limit: bool,
@@ -55,7 +56,7 @@ impl<'a> RocksCursor<'a> {
             options.set_iterate_upper_bound(upper);
         }
         let mut cursor = Self {
-            rows: db.raw_iterator_cf_opt(handle(db, family)?, options),
+            iterator: db.raw_iterator_cf_opt(handle(db, family)?, options),
             family,
             row: None,
             hit_skip_limit: false,
@@ -65,14 +66,15 @@ impl<'a> RocksCursor<'a> {
     }
 
     fn seek(&mut self, key: &[u8]) -> Result<(), EngineError> {
-        self.rows.seek(key);
+        self.iterator.seek(key);
         self.update_row()
     }
 
+    /// The current key and value. Both are empty if the cursor is not on a row.
     #[allow(unsafe_code)]
     fn row(&self) -> [&[u8]; 2] {
-        // SAFETY: RocksDB keeps both slices until the iterator moves or is dropped. Either needs `self` exclusively, and
-        // each move is followed by `update_row`.
+        // SAFETY: RocksDB keeps both slices until the iterator moves or is dropped. Either needs `self` exclusively,
+        // and each move is followed by `update_row`.
         self.row
             .map_or([&[]; 2], |row| row.map(|part| unsafe { part.as_ref() }))
     }
@@ -80,15 +82,16 @@ impl<'a> RocksCursor<'a> {
     /// Updates `row` after a move. An iterator that hit an error looks like one at its end; only its status differs.
     fn update_row(&mut self) -> Result<(), EngineError> {
         self.row = self
-            .rows
+            .iterator
             .item()
             .map(|(key, value)| [key.into(), value.into()]);
         self.hit_skip_limit = false;
         if self.is_valid() {
             return Ok(());
         }
-        match self.rows.status() {
-            Err(cause) if cause.kind() == ErrorKind::Incomplete => {
+        match self.iterator.status() {
+            // Only the text tells this limit from other incomplete reads, which must not pass for the end of the rows.
+            Err(cause) if cause.as_ref().contains("Too many internal keys skipped") => {
                 self.hit_skip_limit = true;
                 Ok(())
             }
@@ -116,7 +119,7 @@ impl Cursor for RocksCursor<'_> {
         if !self.is_valid() {
             return Ok(());
         }
-        self.rows.next();
+        self.iterator.next();
         self.update_row()
     }
 }
@@ -124,11 +127,12 @@ impl Cursor for RocksCursor<'_> {
 /// A cursor that jumps over the known gaps of deleted rows, and records new ones. See `gaps.rs`.
 pub(crate) struct GapCursor<'a> {
     snapshot: &'a DbSnapshot,
-    /// It stops after [`MAX_SKIPPED_ENTRIES`].
-    limited: RocksCursor<'a>,
-    /// A cursor without that limit. If there is one, it has the current row, which it found behind a new gap.
-    unlimited: Option<RocksCursor<'a>>,
-    /// The lowest key that the last move could have found.
+    /// The cursor for normal steps. It gives up after [`MAX_SKIPPED_ENTRIES`] tombstones and old versions.
+    skip_limited: RocksCursor<'a>,
+    /// A cursor without that limit, opened to cross an unknown run of tombstones. While it is set, it has the current
+    /// row.
+    no_skip_limit: Option<RocksCursor<'a>>,
+    /// The scan has passed all rows below this key. The search for the next row resumes here.
     position: Vec<u8>,
     upper: End,
 }
@@ -145,55 +149,63 @@ impl<'a> GapCursor<'a> {
         options.set_max_skippable_internal_keys(MAX_SKIPPED_ENTRIES);
         let mut cursor = Self {
             snapshot,
-            limited: RocksCursor::open(&snapshot.database().db, options, family, lower, upper)?,
-            unlimited: None,
+            skip_limited: RocksCursor::open(
+                &snapshot.database().db,
+                options,
+                family,
+                lower,
+                upper,
+            )?,
+            no_skip_limit: None,
             position: lower.to_vec(),
             upper: upper.map_or(End::Unbounded, |upper| End::Before(upper.to_vec())),
         };
-        if cursor.limited.hit_skip_limit {
+        if cursor.skip_limited.hit_skip_limit {
             cursor.cross_gaps()?;
         }
         Ok(cursor)
     }
 
-    /// Finds the first row from `position` on, after the limited cursor has stopped before it.
+    /// Finds the first row from `position` on, after the limited cursor has given up on too many skipped entries.
     #[cold]
     fn cross_gaps(&mut self) -> Result<(), EngineError> {
         let database = self.snapshot.database();
-        let family = self.limited.family;
+        let family = self.skip_limited.family;
         loop {
             let lookup = database
                 .gaps(family)
                 .look_up(&self.position, self.snapshot.generation);
             match lookup {
                 Lookup::Empty(end) => {
+                    // Jump over the known gap. More tombstones may follow it, and then the loop continues.
                     if !self.advance_to(end) {
                         return Ok(());
                     }
-                    self.limited.seek(&self.position)?;
-                    if !self.limited.hit_skip_limit {
+                    self.skip_limited.seek(&self.position)?;
+                    if !self.skip_limited.hit_skip_limit {
                         return Ok(());
                     }
                 }
-                Lookup::Unknown { end, search } => {
+                Lookup::Unknown { end, permit } => {
                     // Step over all tombstones up to the next row, the next known gap, or the end of the scan.
                     let mut end = end.min(self.upper.clone());
                     let options = self.snapshot.options();
-                    let rows = RocksCursor::open(
+                    let cursor = RocksCursor::open(
                         &database.db,
                         options,
                         family,
                         &self.position,
                         end.key(),
                     )?;
-                    if rows.is_valid() {
-                        end = End::Before(rows.key().to_vec());
-                        self.unlimited = Some(rows);
+                    if cursor.is_valid() {
+                        end = End::Before(cursor.key().to_vec());
+                        self.no_skip_limit = Some(cursor);
                     }
-                    if let Some(search) = search {
-                        search.record(end.clone());
+                    if let Some(permit) = permit {
+                        permit.record(end.clone());
                     }
-                    if self.unlimited.is_some() || !self.advance_to(end) {
+                    // Stop at a row or at the end of the scan. Otherwise a known gap begins at `end`.
+                    if self.no_skip_limit.is_some() || !self.advance_to(end) {
                         return Ok(());
                     }
                 }
@@ -210,8 +222,9 @@ impl<'a> GapCursor<'a> {
         is_within_scan
     }
 
+    /// The cursor that is on the current row.
     fn current(&self) -> &RocksCursor<'a> {
-        self.unlimited.as_ref().unwrap_or(&self.limited)
+        self.no_skip_limit.as_ref().unwrap_or(&self.skip_limited)
     }
 }
 
@@ -233,18 +246,19 @@ impl Cursor for GapCursor<'_> {
             return Ok(());
         }
         // The lowest key above the current one is that key with a zero byte.
-        let current = self.unlimited.as_ref().unwrap_or(&self.limited);
+        let current = self.no_skip_limit.as_ref().unwrap_or(&self.skip_limited);
         self.position.clear();
         self.position.extend_from_slice(current.key());
         self.position.push(0);
 
-        match self.unlimited.take() {
-            // The scan is over if that key is its upper bound.
+        match self.no_skip_limit.take() {
+            // After crossing a run, return to the cursor with the skip limit, so that the next run is noticed too. That
+            // is needless if the scan has reached its upper bound.
             Some(_) if self.upper.key() == Some(&self.position[..]) => return Ok(()),
-            Some(_) => self.limited.seek(&self.position)?,
-            None => self.limited.next()?,
+            Some(_) => self.skip_limited.seek(&self.position)?,
+            None => self.skip_limited.next()?,
         }
-        if self.limited.hit_skip_limit {
+        if self.skip_limited.hit_skip_limit {
             self.cross_gaps()?;
         }
         Ok(())

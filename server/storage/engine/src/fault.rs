@@ -24,7 +24,7 @@ pub fn fault_of(error: &io::Error) -> Fault {
     classify(|errno| found == Some(errno))
 }
 
-/// The same from the error's text, which is all that RocksDB passes on.
+/// The fault that an error message indicates. RocksDB passes on only the text of an operating system error.
 pub(crate) fn fault_of_message(message: &str) -> Fault {
     classify(|errno| {
         let text = io::Error::from(errno).to_string();

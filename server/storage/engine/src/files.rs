@@ -21,12 +21,13 @@ use crate::{
     trash,
 };
 
-/// The folder of checkpoints, beside the databases. It is named like a database at an index that no log reaches, so the
-/// next start removes it after a crash. Earlier versions do that too.
+/// The folder of checkpoints, beside the databases. Those are named by a raft index in hex, and a start removes the
+/// unused ones. This name looks like an index that no log reaches, so even older Cairn versions remove it after a
+/// crash.
 const CHECKPOINTS: &str = "8000000000000000";
 const CURRENT: &str = "CURRENT";
-const MANIFEST: &str = "MANIFEST-";
-const TABLE: &str = ".sst";
+const MANIFEST_PREFIX: &str = "MANIFEST-";
+const TABLE_SUFFIX: &str = ".sst";
 
 /// A state of the engine as files. Dropping it removes them.
 #[derive(Debug)]
@@ -50,7 +51,7 @@ impl Checkpoint {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             // Skips RocksDB's write-ahead log, which is empty: the engine writes none.
-            if is_file_name(&name) {
+            if is_checkpoint_file(&name) {
                 files.push((name, entry.metadata()?.len()));
             }
         }
@@ -58,10 +59,10 @@ impl Checkpoint {
         Ok(files)
     }
 
-    /// Removes the files, and pauses after each one that the engine has replaced. After a long transfer those are
-    /// gigabytes, and freeing them at once could block the disk.
+    /// Removes the files, and pauses after each one whose last hard link this was, because only that frees space. After
+    /// a long transfer those are gigabytes, and freeing them at once could block the disk.
     pub fn remove_slowly(self) {
-        // Dropping it removes what fails here.
+        // Errors are ignored, because dropping `self` removes the remaining files.
         for (name, bytes) in self.files().unwrap_or_default() {
             let path = self.folder.join(name);
             let is_last_link = path.metadata().is_ok_and(|file| file.nlink() == 1);
@@ -80,16 +81,17 @@ impl Drop for Checkpoint {
 }
 
 /// Whether a file of this name can be part of a checkpoint.
-pub fn is_file_name(name: &str) -> bool {
+pub fn is_checkpoint_file(name: &str) -> bool {
     let number = name
-        .strip_prefix(MANIFEST)
-        .or_else(|| name.strip_suffix(TABLE));
+        .strip_prefix(MANIFEST_PREFIX)
+        .or_else(|| name.strip_suffix(TABLE_SUFFIX));
     number.is_some_and(|number| {
         !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())
     })
 }
 
-/// Durably turns a folder with the files of a checkpoint into one that [`RocksEngine::open_files`] can open.
+/// Durably adds RocksDB's file `CURRENT` to the files of a checkpoint, so that [`RocksEngine::open_files`] can open
+/// them.
 ///
 /// # Errors
 /// `InvalidData` when the files are not those of one checkpoint, and I/O errors.
@@ -97,7 +99,7 @@ pub fn complete_checkpoint(folder: &Path) -> io::Result<()> {
     let mut manifests = Vec::new();
     for entry in fs::read_dir(folder)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        if name.starts_with(MANIFEST) {
+        if name.starts_with(MANIFEST_PREFIX) {
             manifests.push(name);
         }
     }
@@ -118,18 +120,18 @@ impl RocksEngine {
     /// # Errors
     /// I/O errors; some file systems have no hard links.
     pub fn checkpoint(&self) -> Result<Checkpoint, OpenError> {
-        static NUMBER: AtomicU64 = AtomicU64::new(0);
+        static NEXT_CHECKPOINT_NUMBER: AtomicU64 = AtomicU64::new(0);
         let database = self.path();
         let checkpoints = database.parent().unwrap_or(database).join(CHECKPOINTS);
-        layout::create_private(&checkpoints)?;
-        let folder = checkpoints.join(NUMBER.fetch_add(1, Relaxed).to_string());
+        layout::create_private_folder(&checkpoints)?;
+        let folder = checkpoints.join(NEXT_CHECKPOINT_NUMBER.fetch_add(1, Relaxed).to_string());
         self.flush_all(true)?;
         let created = checkpoint::Checkpoint::new(self.db()).and_then(|checkpoint| {
-            // Keeps RocksDB from flushing again by itself: all flushes must go through `flush`.
+            // The log size `u64::MAX` keeps RocksDB from flushing by itself: only `flush` covers all families.
             checkpoint.create_checkpoint_with_log_size(&folder, u64::MAX)
         });
         let created = created.map_err(|cause| engine_error("make a checkpoint", &cause));
-        // Dropping it removes a partial checkpoint after an error.
+        // Create the guard before checking for an error, so that its drop removes a partial checkpoint.
         let checkpoint = Checkpoint { folder };
         created.map(|()| checkpoint).map_err(OpenError::from)
     }
@@ -139,26 +141,27 @@ impl RocksEngine {
     /// # Errors
     /// Files that are damaged or missing.
     pub fn open_files(folder: &Path, options: &Options) -> Result<Self, OpenError> {
-        Self::open_read_only(folder.to_owned(), None, options)
+        let lock_file = None;
+        Self::open_read_only(folder.to_owned(), lock_file, options)
     }
 
-    /// Opens a database made of the `files` of a checkpoint, beside the one in use in `folder`, for the state at log
-    /// entry `index`; see [`RocksEngine::make_current`]. The files stay where they are, and share their disk space with the
-    /// new database.
+    /// Opens a database made of the files of a checkpoint, beside the one in use in `folder`, for the state at log
+    /// entry `index`; see [`RocksEngine::make_current`]. The files stay where they are, and share their disk space with
+    /// the new database.
     ///
     /// # Errors
     /// As [`RocksEngine::build`].
     pub fn adopt(
         folder: &Path,
         index: u64,
-        files: &Path,
+        checkpoint_folder: &Path,
         options: &Options,
     ) -> Result<Self, OpenError> {
-        let database = layout::create_spare_folder(folder, index)?;
-        for entry in fs::read_dir(files).map_err(io_error("list", files))? {
-            let path = entry.map_err(io_error("list", files))?.path();
+        let database = layout::create_unused_database(folder, index)?;
+        for entry in fs::read_dir(checkpoint_folder).map_err(io_error("list", checkpoint_folder))? {
+            let path = entry.map_err(io_error("list", checkpoint_folder))?.path();
             let name = path.file_name().and_then(|name| name.to_str());
-            if let Some(name) = name.filter(|name| *name == CURRENT || is_file_name(name)) {
+            if let Some(name) = name.filter(|name| *name == CURRENT || is_checkpoint_file(name)) {
                 let target = database.join(name);
                 link_or_copy(&path, &target).map_err(io_error("link or copy", &path))?;
             }
@@ -168,9 +171,9 @@ impl RocksEngine {
     }
 }
 
-/// Hard-links a durable file. Copies it instead if RocksDB may change it, or if the file system has no hard links.
+/// Hard-links a file that is already durable. Copies it if RocksDB may change it, or if hard links are unsupported.
 fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
-    let is_table = from.extension().is_some_and(|end| end == "sst");
+    let is_table = from.extension().is_some_and(|extension| extension == "sst");
     if is_table && fs::hard_link(from, to).is_ok() {
         return Ok(());
     }
@@ -188,12 +191,12 @@ mod tests {
 
     fn put(engine: &RocksEngine, key: &'static str, value: &'static str) {
         let mut batch = WriteBatch::default();
-        batch.put(Family::Cur, key, value);
+        batch.put(Family::Current, key, value);
         engine.write(batch).unwrap();
     }
 
     fn row(engine: &impl Read, key: &str) -> Option<bytes::Bytes> {
-        engine.get(Family::Cur, key.as_bytes()).unwrap()
+        engine.get(Family::Current, key.as_bytes()).unwrap()
     }
 
     #[test]
@@ -213,6 +216,7 @@ mod tests {
         sender.flush_all(true).unwrap();
         sender.defragment().unwrap();
 
+        // Copy the files, as a transfer to another member would. They open only after `complete_checkpoint`.
         fs::create_dir(&received).unwrap();
         for (name, bytes) in checkpoint.files().unwrap() {
             let copied = fs::copy(checkpoint.folder().join(&name), received.join(&name));
@@ -223,20 +227,22 @@ mod tests {
         assert!(!folder.exists());
         assert!(RocksEngine::open_files(&received, &options).is_err());
         complete_checkpoint(&received).unwrap();
-        let read = RocksEngine::open_files(&received, &options).unwrap();
-        assert_eq!(row(&read, "a").unwrap(), "1");
-        assert_eq!(read.verify().unwrap(), 1);
-        drop(read);
+        let read_only = RocksEngine::open_files(&received, &options).unwrap();
+        assert_eq!(row(&read_only, "a").unwrap(), "1");
+        assert_eq!(read_only.verify().unwrap(), 1);
+        drop(read_only);
 
         let old = RocksEngine::open(&receiver_folder, &options).unwrap();
         put(&old, "a", "old");
-        // After a crash before the switch, this step is repeated.
+        // Adopt the files as the state at log entry 9. Without `make_current`, as after a crash, each attempt starts
+        // afresh.
         for _ in 0..2 {
             let built = RocksEngine::adopt(&receiver_folder, 9, &received, &options).unwrap();
             assert_eq!(row(&built, "a").unwrap(), "1");
             put(&built, "b", "lost");
             assert_eq!(row(&old, "a").unwrap(), "old");
         }
+        // After the switch, the database no longer depends on the received files.
         let new = RocksEngine::adopt(&receiver_folder, 9, &received, &options).unwrap();
         new.make_current().unwrap();
         put(&new, "b", "2");
@@ -265,7 +271,7 @@ mod tests {
     #[test]
     fn only_checkpoint_file_names_are_accepted() {
         for name in ["MANIFEST-000005", "000012.sst", "1234567.sst"] {
-            assert!(is_file_name(name), "{name}");
+            assert!(is_checkpoint_file(name), "{name}");
         }
         for name in [
             "CURRENT",
@@ -276,8 +282,9 @@ mod tests {
             "../1.sst",
             "CAIRN_FORMAT",
         ] {
-            assert!(!is_file_name(name), "{name}");
+            assert!(!is_checkpoint_file(name), "{name}");
         }
+        // A folder without a manifest is not a checkpoint.
         let folder = tempfile::tempdir().unwrap();
         assert_eq!(
             complete_checkpoint(folder.path()).unwrap_err().kind(),

@@ -10,16 +10,16 @@ use std::{
 
 use mvcc::EngineError;
 
-/// The version of the layout that this build reads and writes. A database of a newer one is
-/// refused: its rows may mean something else.
+/// The database format that this build reads and writes. A newer one is refused: its rows may mean something else.
 pub const FORMAT_VERSION: u32 = 1;
 
-const POINTER: &str = "CURRENT";
-const FORMAT: &str = "CAIRN_FORMAT";
-const OWNER: &str = "CAIRN_OWNER";
-/// The first database of a folder. Later ones are named after the index they were imported at.
-const FIRST: &str = "0000000000000000";
-const NAME_LENGTH: usize = 16;
+/// The file that names the database in use.
+const CURRENT_FILE: &str = "CURRENT";
+const FORMAT_FILE: &str = "CAIRN_FORMAT";
+const OWNER_FILE: &str = "CAIRN_OWNER";
+/// The name of a folder's first database. Later ones are named after the raft index they were imported at, in hex.
+const FIRST_DATABASE: &str = "0000000000000000";
+const DATABASE_NAME_LENGTH: usize = 16;
 /// Mode of new folders: only their owner has access, as in etcd.
 const FOLDER_MODE: u32 = 0o700;
 /// Permission bits of the group and of others, and the setgid bit: new files in a setgid folder belong to its group.
@@ -178,7 +178,7 @@ pub(crate) fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Err
 }
 
 /// Creates a folder and its missing parents, accessible by their owner only.
-pub(crate) fn create_private(folder: &Path) -> Result<(), OpenError> {
+pub(crate) fn create_private_folder(folder: &Path) -> Result<(), OpenError> {
     let created = DirBuilder::new()
         .recursive(true)
         .mode(FOLDER_MODE)
@@ -186,8 +186,8 @@ pub(crate) fn create_private(folder: &Path) -> Result<(), OpenError> {
     created.map_err(io_error("create the folder", folder))
 }
 
-/// Removes permissions that earlier versions left on the engine's folder. The group of a setgid folder keeps its access:
-/// Kubernetes sets that bit for a pod's `fsGroup`, and a later pod may run as another user of the group.
+/// Removes permissions that earlier versions left on the engine's folder. The group of a setgid folder keeps its
+/// access: Kubernetes sets that bit for a pod's `fsGroup`, and a later pod may run as another user of the group.
 fn restrict_access(folder: &Path) -> Result<(), OpenError> {
     let metadata = fs::metadata(folder).map_err(io_error("look at", folder))?;
     let mode = metadata.mode() & 0o7777;
@@ -226,8 +226,8 @@ fn write_atomically(path: &Path, folder: &Path, content: &str) -> Result<(), Ope
     sync_folder(folder)
 }
 
-fn read_line(path: &Path) -> Result<Option<String>, OpenError> {
-    // Invalid UTF-8 is not ours. The caller knows what the file should hold, and rejects it.
+fn read_one_line_file(path: &Path) -> Result<Option<String>, OpenError> {
+    // Cairn never writes invalid UTF-8, so such bytes are converted lossily and the caller rejects the content.
     match fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()) {
         Ok(text) => Ok(Some(text.strip_suffix('\n').unwrap_or(&text).to_owned())),
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -237,39 +237,40 @@ fn read_line(path: &Path) -> Result<Option<String>, OpenError> {
 
 /// The folder of the database in use. If `folder` is new, creates it and its first database.
 ///
-/// The order survives a crash at any step: a database folder without a pointer to it is empty, and is reused.
-pub(crate) fn database(folder: &Path) -> Result<PathBuf, OpenError> {
-    create_private(folder)?;
+/// A crash at any step is harmless: a database folder that `CURRENT` does not name yet is empty, and is reused.
+pub(crate) fn ensure_database(folder: &Path) -> Result<PathBuf, OpenError> {
+    create_private_folder(folder)?;
     restrict_access(folder)?;
     if let Some(database) = current_database(folder)? {
         return Ok(database);
     }
+    // The folder may be new, so make its own name durable.
     if let Some(parent) = folder.parent() {
         sync_folder(parent)?;
     }
-    let database = folder.join(FIRST);
+    let database = folder.join(FIRST_DATABASE);
     create_database_folder(&database)?;
-    point_to(folder, FIRST)?;
+    write_current_file(folder, FIRST_DATABASE)?;
     Ok(database)
 }
 
 /// Makes a database folder, in the format of this build.
 fn create_database_folder(database: &Path) -> Result<(), OpenError> {
-    create_private(database)?;
+    create_private_folder(database)?;
     let format = format!("{FORMAT_VERSION}\n");
-    write_atomically(&database.join(FORMAT), database, &format)
+    write_atomically(&database.join(FORMAT_FILE), database, &format)
 }
 
-/// Makes a database the one in use. Its name and all its content must be durable.
-fn point_to(folder: &Path, name: &str) -> Result<(), OpenError> {
-    write_atomically(&folder.join(POINTER), folder, &format!("{name}\n"))
+/// Names a database in the file `CURRENT`. The database's folder name and all its content must be durable already.
+fn write_current_file(folder: &Path, name: &str) -> Result<(), OpenError> {
+    write_atomically(&folder.join(CURRENT_FILE), folder, &format!("{name}\n"))
 }
 
-/// Creates an empty folder for a database that is built beside the one in use. First removes what an earlier attempt
-/// left.
+/// Creates a folder, with only a format file, for a database that is built beside the one in use for the raft `index`.
+/// First removes what an earlier attempt left.
 ///
 /// A crash at any step leaves a folder that the pointer does not name, which [`remove_unused`] removes.
-pub(crate) fn create_spare_folder(folder: &Path, index: u64) -> Result<PathBuf, OpenError> {
+pub(crate) fn create_unused_database(folder: &Path, index: u64) -> Result<PathBuf, OpenError> {
     let database = folder.join(format!("{index:016x}"));
     if current_database(folder)?.as_ref() == Some(&database) {
         return Err(OpenError::InUse { path: database });
@@ -290,7 +291,7 @@ pub(crate) fn switch_to(database: &Path) -> Result<(), OpenError> {
             // The database's name must be durable before the pointer that refers to it.
             sync_folder(folder)?;
             failpoint::ENGINE_BEFORE_SWITCH.hit();
-            point_to(folder, name)?;
+            write_current_file(folder, name)?;
             failpoint::ENGINE_AFTER_SWITCH.hit();
             Ok(())
         }
@@ -352,9 +353,10 @@ pub fn spare_bytes(folder: &Path) -> Result<u64, OpenError> {
 /// # Errors
 /// I/O errors.
 pub fn clear(folder: &Path) -> Result<(), OpenError> {
-    let is_first_in_use = current_database(folder)?.is_some_and(|used| used.ends_with(FIRST));
-    // Any name but the current one. No log reaches the index `u64::MAX`.
-    switch_to(&create_spare_folder(
+    let is_first_in_use =
+        current_database(folder)?.is_some_and(|used| used.ends_with(FIRST_DATABASE));
+    // Databases are named by raft index. Take index 0, or if that is in use `u64::MAX`, which no log reaches.
+    switch_to(&create_unused_database(
         folder,
         if is_first_in_use { u64::MAX } else { 0 },
     )?)?;
@@ -384,16 +386,16 @@ fn remove(database: &Path) -> Result<(), OpenError> {
     }
 }
 
-/// Whether it is the name of a database.
+/// Whether `name` is that of a database folder: 16 lowercase hex digits.
 fn is_database_name(name: &str) -> bool {
     let hex = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
-    name.len() == NAME_LENGTH && name.bytes().all(hex)
+    name.len() == DATABASE_NAME_LENGTH && name.bytes().all(hex)
 }
 
 /// The database that the pointer names, in a format that this build knows.
 fn current_database(folder: &Path) -> Result<Option<PathBuf>, OpenError> {
-    let pointer = folder.join(POINTER);
-    let Some(name) = read_line(&pointer)? else {
+    let pointer = folder.join(CURRENT_FILE);
+    let Some(name) = read_one_line_file(&pointer)? else {
         return Ok(None);
     };
     if !is_database_name(&name) {
@@ -408,7 +410,7 @@ fn current_database(folder: &Path) -> Result<Option<PathBuf>, OpenError> {
 }
 
 /// The folder of the database in use, which must already exist.
-pub(crate) fn existing_folder(folder: &Path) -> Result<PathBuf, OpenError> {
+pub(crate) fn existing_database(folder: &Path) -> Result<PathBuf, OpenError> {
     current_database(folder)?.ok_or_else(|| OpenError::Missing {
         path: folder.to_owned(),
     })
@@ -419,16 +421,16 @@ pub(crate) fn existing_folder(folder: &Path) -> Result<PathBuf, OpenError> {
 /// # Errors
 /// When it cannot be read.
 pub fn owner(folder: &Path) -> Result<Option<String>, OpenError> {
-    read_line(&folder.join(OWNER))
+    read_one_line_file(&folder.join(OWNER_FILE))
 }
 
 /// Whether there is an engine in `folder`.
 pub fn exists(folder: &Path) -> bool {
-    folder.join(POINTER).exists()
+    folder.join(CURRENT_FILE).exists()
 }
 
-/// Checks whether the engine in `folder` could be opened, and changes nothing. A caller can thus leave a data directory
-/// that it cannot use untouched.
+/// Checks whether the engine in `folder` could be opened. It changes nothing, so a caller can refuse a data directory
+/// before touching it.
 ///
 /// # Errors
 /// A format that this build does not know.
@@ -436,29 +438,29 @@ pub fn check(folder: &Path) -> Result<(), OpenError> {
     current_database(folder).map(|_| ())
 }
 
-/// Permanently records the owner of the engine in `folder`: a log must never be applied on top of another member's
-/// state. `owner` is one line.
+/// Permanently records which member owns the engine in `folder`, so that a raft log is never applied to another
+/// member's state. `owner` is one line.
 ///
 /// # Errors
 /// [`OpenError::Foreign`] when it has another owner; nothing is changed then.
 pub fn record_owner(folder: &Path, owner: &str) -> Result<(), OpenError> {
-    create_private(folder)?;
-    let path = folder.join(OWNER);
-    match read_line(&path)? {
+    create_private_folder(folder)?;
+    let path = folder.join(OWNER_FILE);
+    match read_one_line_file(&path)? {
         Some(found) if found == owner => Ok(()),
         Some(found) => Err(OpenError::Foreign {
             path: folder.to_owned(),
             found,
             wanted: owner.to_owned(),
         }),
-        // Before the first row is written: a crash leaves an engine without rows, or an owner.
+        // The owner is recorded before the first row is written, so a crash never leaves rows without an owner.
         None => write_atomically(&path, folder, &format!("{owner}\n")),
     }
 }
 
 fn check_format(database: &Path) -> Result<(), OpenError> {
-    let path = database.join(FORMAT);
-    let found = read_line(&path)?.unwrap_or_default();
+    let path = database.join(FORMAT_FILE);
+    let found = read_one_line_file(&path)?.unwrap_or_default();
     match found.parse() {
         Ok(version) if version > FORMAT_VERSION => Err(OpenError::Newer {
             path: database.to_owned(),
@@ -479,10 +481,10 @@ mod tests {
     #[test]
     fn new_folder_reopens_same_database() {
         let folder = tempfile::tempdir().unwrap();
-        let inner = folder.path().join("member/engine");
-        let database = super::database(&inner).unwrap();
-        assert!(database.ends_with(FIRST));
-        assert_eq!(super::database(&inner).unwrap(), database);
+        let engine_folder = folder.path().join("member/engine");
+        let database = ensure_database(&engine_folder).unwrap();
+        assert!(database.ends_with(FIRST_DATABASE));
+        assert_eq!(ensure_database(&engine_folder).unwrap(), database);
     }
 
     #[test]
@@ -490,8 +492,9 @@ mod tests {
         let outer = tempfile::tempdir().unwrap();
         let folder = outer.path().join("engine");
         let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o7777;
-        let database = super::database(&folder).unwrap();
+        let database = ensure_database(&folder).unwrap();
         assert_eq!((mode(&folder), mode(&database)), (0o700, 0o700));
+        // (mode before opening, mode after); 0o2000 is the setgid bit.
         for (before, after) in [
             (0o755, 0o700),
             (0o777, 0o700),
@@ -499,7 +502,7 @@ mod tests {
             (0o2770, 0o2770),
         ] {
             fs::set_permissions(&folder, Permissions::from_mode(before)).unwrap();
-            super::database(&folder).unwrap();
+            ensure_database(&folder).unwrap();
             assert_eq!(mode(&folder), after, "{before:o}");
         }
     }
@@ -507,14 +510,15 @@ mod tests {
     #[test]
     fn crash_before_pointer_is_recovered() {
         let folder = tempfile::tempdir().unwrap();
-        let database = super::database(folder.path()).unwrap();
-        fs::remove_file(folder.path().join(POINTER)).unwrap();
-        fs::remove_file(database.join(FORMAT)).unwrap();
-        assert_eq!(super::database(folder.path()).unwrap(), database);
+        let database = ensure_database(folder.path()).unwrap();
+        fs::remove_file(folder.path().join(CURRENT_FILE)).unwrap();
+        fs::remove_file(database.join(FORMAT_FILE)).unwrap();
+        assert_eq!(ensure_database(folder.path()).unwrap(), database);
     }
 
     #[test]
     fn unknown_format_is_refused_with_advice() {
+        // (file, its content, expected part of the error)
         for (file, content, expected) in [
             (
                 "0000000000000000/CAIRN_FORMAT",
@@ -531,9 +535,9 @@ mod tests {
             ("CURRENT", "", "holds \"\""),
         ] {
             let folder = tempfile::tempdir().unwrap();
-            super::database(folder.path()).unwrap();
+            ensure_database(folder.path()).unwrap();
             fs::write(folder.path().join(file), content).unwrap();
-            let error = super::database(folder.path()).unwrap_err().to_string();
+            let error = ensure_database(folder.path()).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
             let kept = fs::read_to_string(folder.path().join(file)).unwrap();
             assert_eq!(kept, content, "the refused file was changed");
@@ -543,20 +547,21 @@ mod tests {
     #[test]
     fn invalid_utf8_is_refused_with_advice() {
         let folder = tempfile::tempdir().unwrap();
-        super::database(folder.path()).unwrap();
+        ensure_database(folder.path()).unwrap();
         for file in ["0000000000000000/CAIRN_FORMAT", "CURRENT"] {
             let path = folder.path().join(file);
             let before = fs::read(&path).unwrap();
             fs::write(&path, b"\xb0\n").unwrap();
-            let error = super::database(folder.path()).unwrap_err().to_string();
+            let error = ensure_database(folder.path()).unwrap_err().to_string();
             assert!(error.contains("restore the data directory"), "{error}");
             assert!(error.contains(file), "{error}");
             fs::write(&path, before).unwrap();
         }
     }
 
-    /// The databases in a folder, the one in use with a star.
-    fn databases(folder: &Path) -> String {
+    /// Lists the databases in a folder without leading zeros, so database 0 has an empty name. A star marks the one in
+    /// use: "* 1f" is database 0 in use beside 1f, and " 1f*" is the reverse.
+    fn describe_databases(folder: &Path) -> String {
         let used = current_database(folder).unwrap().unwrap();
         let paths = fs::read_dir(folder).unwrap().map(|e| e.unwrap().path());
         let mut names: Vec<String> = paths
@@ -579,22 +584,29 @@ mod tests {
     fn switch_replaces_the_current_database() {
         let temp = tempfile::tempdir().unwrap();
         let folder = temp.path();
-        let first = database(folder).unwrap();
-        let next = create_spare_folder(folder, 0x1f).unwrap();
-        assert_eq!(databases(folder), "* 1f");
-        fs::write(next.join("left"), "").unwrap();
-        assert_eq!(create_spare_folder(folder, 0x1f).unwrap(), next);
-        assert!(!next.join("left").exists(), "an earlier attempt is left");
-        assert_eq!(database(folder).unwrap(), first);
+        let first = ensure_database(folder).unwrap();
+        let next = create_unused_database(folder, 0x1f).unwrap();
+        assert_eq!(describe_databases(folder), "* 1f");
+        // A second attempt at the same index starts from an empty folder.
+        fs::write(next.join("leftover"), "").unwrap();
+        assert_eq!(create_unused_database(folder, 0x1f).unwrap(), next);
+        assert!(
+            !next.join("leftover").exists(),
+            "an earlier attempt's file remains"
+        );
+        assert_eq!(ensure_database(folder).unwrap(), first);
+        // After the switch, the new database cannot be built again, and the old one can be removed.
         switch_to(&next).unwrap();
-        assert_eq!(databases(folder), " 1f*");
-        let error = create_spare_folder(folder, 0x1f).unwrap_err().to_string();
+        assert_eq!(describe_databases(folder), " 1f*");
+        let error = create_unused_database(folder, 0x1f)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("is the database in use"), "{error}");
         remove_unused(folder).unwrap();
-        assert_eq!(databases(folder), "1f*");
-        assert_eq!(database(folder).unwrap(), next);
+        assert_eq!(describe_databases(folder), "1f*");
+        assert_eq!(ensure_database(folder).unwrap(), next);
         assert!(switch_to(&folder.join("elsewhere")).is_err());
-        assert_eq!(databases(folder), "1f*");
+        assert_eq!(describe_databases(folder), "1f*");
     }
 
     #[test]
@@ -603,15 +615,21 @@ mod tests {
         let folder = temp.path();
         record_owner(folder, "member 1").unwrap();
         remove_unused(folder).unwrap();
-        let first = database(folder).unwrap();
-        let next = create_spare_folder(folder, 7).unwrap();
+        let first = ensure_database(folder).unwrap();
+        let next = create_unused_database(folder, 7).unwrap();
         discard(&first);
-        assert_eq!(databases(folder), "* 7", "the one in use is gone");
+        // A star marks the database in use, and database 0 has an empty name.
+        assert_eq!(
+            describe_databases(folder),
+            "* 7",
+            "the database in use must stay"
+        );
+        // Files and folders that are not named like a database are never removed.
         fs::write(folder.join("a file of the operator"), "").unwrap();
         fs::create_dir(folder.join("a folder")).unwrap();
         discard(&next);
         remove_unused(folder).unwrap();
-        assert_eq!(databases(folder), "* a folder");
+        assert_eq!(describe_databases(folder), "* a folder");
         record_owner(folder, "member 1").unwrap();
     }
 
@@ -619,29 +637,31 @@ mod tests {
     fn clearing_leaves_only_an_empty_database() {
         let temp = tempfile::tempdir().unwrap();
         let folder = temp.path();
-        let first = database(folder).unwrap();
+        let first = ensure_database(folder).unwrap();
         fs::write(first.join("rows"), vec![1; 100_000]).unwrap();
-        create_spare_folder(folder, 7).unwrap();
+        create_unused_database(folder, 7).unwrap();
+        // The empty database alternates between the indexes `u64::MAX` and 0. A star marks the one in use.
         for name in ["ffffffffffffffff*", "*", "ffffffffffffffff*"] {
             clear(folder).unwrap();
-            assert_eq!(databases(folder), name);
+            assert_eq!(describe_databases(folder), name);
         }
         assert_eq!(spare_bytes(folder).unwrap(), 0);
-        let next = create_spare_folder(folder, 7).unwrap();
+        let next = create_unused_database(folder, 7).unwrap();
         fs::write(next.join("rows"), vec![1; 100_000]).unwrap();
         assert!(spare_bytes(folder).unwrap() >= 100_000);
         switch_to(&next).unwrap();
-        assert_eq!(databases(folder), "7* ffffffffffffffff");
+        assert_eq!(describe_databases(folder), "7* ffffffffffffffff");
     }
 
-    /// A crash between any two steps of a switch: the files are what the steps before it leave.
+    /// Simulates a crash between any two steps of a switch, by creating the files that the earlier steps leave.
     #[test]
     fn crash_during_switch_leaves_one_database() {
-        // A folder without its files, with its format only, with rows too.
+        // The steps: 0 an empty folder, 1 its temporary format file, 2 that file, 3 a temporary `CURRENT`, 4 the
+        // switch.
         for step in 0..5 {
             let temp = tempfile::tempdir().unwrap();
             let folder = temp.path();
-            let first = database(folder).unwrap();
+            let first = ensure_database(folder).unwrap();
             let next = folder.join("0000000000000009");
             fs::create_dir(&next).unwrap();
             if step >= 1 {
@@ -651,7 +671,7 @@ mod tests {
                 create_database_folder(&next).unwrap();
             }
             if step >= 3 {
-                // The draft of the pointer, torn.
+                // The temporary `CURRENT` is only partly written.
                 fs::write(folder.join("CURRENT.tmp"), "00000").unwrap();
             }
             if step >= 4 {
@@ -662,13 +682,14 @@ mod tests {
                 4 => (next, first),
                 _ => (first, next),
             };
-            assert_eq!(database(folder).unwrap(), used, "step {step}");
+            assert_eq!(ensure_database(folder).unwrap(), used, "step {step}");
             remove_unused(folder).unwrap();
-            assert_eq!(database(folder).unwrap(), used, "step {step}");
+            assert_eq!(ensure_database(folder).unwrap(), used, "step {step}");
             assert!(used.exists() && !other.exists(), "step {step}");
+            // If the crash came before the switch, a second attempt must succeed.
             if other.ends_with("0000000000000009") {
-                switch_to(&create_spare_folder(folder, 9).unwrap()).unwrap();
-                assert_eq!(database(folder).unwrap(), other);
+                switch_to(&create_unused_database(folder, 9).unwrap()).unwrap();
+                assert_eq!(ensure_database(folder).unwrap(), other);
             }
         }
     }
@@ -676,17 +697,18 @@ mod tests {
     #[test]
     fn second_owner_is_refused() {
         let folder = tempfile::tempdir().unwrap();
-        let engine = folder.path().join("engine");
-        check(&engine).unwrap();
-        assert!(!engine.exists(), "the check created the folder");
+        let engine_folder = folder.path().join("engine");
+        check(&engine_folder).unwrap();
+        assert!(!engine_folder.exists(), "the check created the folder");
+        // Recording the same owner again succeeds.
         for _ in 0..2 {
-            record_owner(&engine, "member 1 of cluster 2").unwrap();
+            record_owner(&engine_folder, "member 1 of cluster 2").unwrap();
         }
-        let error = record_owner(&engine, "member 3 of cluster 2").unwrap_err();
+        let error = record_owner(&engine_folder, "member 3 of cluster 2").unwrap_err();
         assert!(error.to_string().contains("is that of member 1"), "{error}");
-        record_owner(&engine, "member 1 of cluster 2").unwrap();
-        super::database(&engine).unwrap();
-        check(&engine).unwrap();
+        record_owner(&engine_folder, "member 1 of cluster 2").unwrap();
+        ensure_database(&engine_folder).unwrap();
+        check(&engine_folder).unwrap();
     }
 
     #[test]
@@ -694,7 +716,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("engine");
         fs::write(&file, "").unwrap();
-        let error = super::database(&file).unwrap_err().to_string();
+        let error = ensure_database(&file).unwrap_err().to_string();
         assert!(error.starts_with("could not create the folder"), "{error}");
     }
 }

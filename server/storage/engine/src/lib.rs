@@ -11,8 +11,8 @@
 //! ```
 //!
 //! With the pointer `CURRENT`, a database can be built beside the one in use and replace it with one rename
-//! ([`RocksEngine::build`], [`RocksEngine::make_current`]). A database that the pointer does not name is removed when its
-//! last reader is dropped, or by the next start.
+//! ([`RocksEngine::build`], [`RocksEngine::make_current`]). A database that the pointer does not name is removed when
+//! its last reader is dropped, or by the next start.
 //!
 //! RocksDB runs without its own write-ahead log and with atomic flush. So a crash loses only whole batches from the
 //! end, and the raft log replays them. Only this crate may flush RocksDB, and always all families: flushing a single
@@ -20,10 +20,10 @@
 //!
 //! Must never know: what a row means, raft, sockets, flags.
 //!
-//! Start reading in `rocks.rs`, then `queue.rs` for the way of a batch, and `backlog.rs` for what slows it down.
-//! `layout.rs` is the folder, `manifest.rs` the repair after a power cut, `files.rs` checkpoints that move an engine to
-//! another member, and `trash.rs` the deletion of files. `gaps.rs` keeps deleted rows from slowing scans down, and the
-//! test in `cost.rs` holds each request to the work that it may cost.
+//! Start reading in `rocks.rs`. `queue.rs` follows a batch into RocksDB, and `backlog.rs` slows writes down.
+//! `layout.rs` manages the folder, `manifest.rs` repairs it after a power cut, `files.rs` makes the checkpoints that
+//! move an engine to another member, and `trash.rs` deletes files. `gaps.rs` keeps deleted rows from slowing scans
+//! down, and the test in `cost.rs` checks how much work each kind of request causes.
 
 mod backlog;
 #[cfg(test)]
@@ -43,7 +43,7 @@ mod trash;
 mod worker;
 
 pub use fault::fault_of;
-pub use files::{Checkpoint, complete_checkpoint, is_file_name};
+pub use files::{Checkpoint, complete_checkpoint, is_checkpoint_file};
 pub use layout::{
     FORMAT_VERSION, OpenError, check, clear, exists, owner, record_owner, spare_bytes,
 };

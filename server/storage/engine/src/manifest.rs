@@ -1,9 +1,9 @@
 //! Repairs the torn end of RocksDB's manifest, which RocksDB would report as corruption.
 //!
-//! RocksDB appends changes to its set of files to the manifest, and then syncs it. A power cut in between may leave any
-//! subset of the written sectors, and RocksDB refuses to open a manifest in which a record has lost some. An unsynced
-//! record never took effect, so it is cut off. The test is that of the raft log: a whole sector of the record never
-//! reached the disk. Everything else is left to RocksDB: it accepts a file that ends inside a record as torn, and
+//! The manifest lists a database's files. RocksDB appends a record for each change, and then syncs it. A power cut in
+//! between may leave any subset of the written sectors, and RocksDB refuses to open a manifest with a missing sector.
+//! An unsynced record never took effect, so it is cut off. As in the raft log, a record counts as torn if one of its
+//! sectors never reached the disk. Everything else is left to RocksDB: it accepts a file that ends inside a record, and
 //! reports real damage.
 
 use std::{
@@ -13,17 +13,18 @@ use std::{
 };
 
 /// The unit that a disk writes atomically, in bytes.
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 /// Records do not reach across the borders of blocks of this many bytes; longer ones are split.
-const BLOCK: usize = 32 << 10;
-/// Checksum, length, type.
-const HEADER: usize = 4 + 2 + 1;
+const BLOCK_BYTES: usize = 32 << 10;
+/// The bytes of a record's header: its checksum, its length and its type.
+const HEADER_BYTES: usize = 4 + 2 + 1;
+/// The types of records: a whole record, or the first, a middle or the last part of a split one.
 const FULL: u8 = 1;
 const FIRST: u8 = 2;
 const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
 /// What RocksDB adds to a checksum that it stores.
-const MASK: u32 = 0xa282_ead8;
+const CRC_MASK_DELTA: u32 = 0xa282_ead8;
 
 /// Cuts a torn end off the manifest in use.
 ///
@@ -46,6 +47,7 @@ pub(crate) fn find_torn(database: &Path) -> io::Result<Option<PathBuf>> {
     Ok(torn_end(database)?.map(|(manifest, _)| manifest))
 }
 
+/// The manifest in use and the length to cut it to, if its end is torn.
 fn torn_end(database: &Path) -> io::Result<Option<(PathBuf, usize)>> {
     let Some(manifest) = current_manifest(database)? else {
         return Ok(None);
@@ -77,10 +79,11 @@ fn current_manifest(database: &Path) -> io::Result<Option<PathBuf>> {
 fn torn_offset(bytes: &[u8]) -> Option<usize> {
     let mut offset = 0;
     let mut complete_end = 0;
-    let mut is_split = false;
+    let mut is_inside_split_record = false;
     loop {
-        let block_rest = BLOCK - offset % BLOCK;
-        if block_rest < HEADER {
+        let block_rest = BLOCK_BYTES - offset % BLOCK_BYTES;
+        // RocksDB pads the end of a block that has no room for a header.
+        if block_rest < HEADER_BYTES {
             offset += block_rest;
         }
         if offset >= bytes.len() {
@@ -89,53 +92,63 @@ fn torn_offset(bytes: &[u8]) -> Option<usize> {
         }
         match parse_record(bytes, offset) {
             Record::Valid(kind, end) => {
-                match (kind, is_split) {
+                match (kind, is_inside_split_record) {
                     (FULL, false) | (LAST, true) => complete_end = end,
                     (FIRST, false) | (MIDDLE, true) => {}
+                    // Parts out of order are damage, which RocksDB reports.
                     _ => return None,
                 }
-                is_split = matches!(kind, FIRST | MIDDLE);
+                is_inside_split_record = matches!(kind, FIRST | MIDDLE);
                 offset = end;
             }
             Record::Torn => return Some(complete_end),
-            Record::Other => return None,
+            Record::TruncatedOrDamaged => return None,
         }
     }
 }
 
 enum Record {
-    /// Its type and its end.
+    /// An intact record, with its type and its end offset.
     Valid(u8, usize),
+    /// A record of which a whole sector never reached the disk.
     Torn,
-    Other,
+    /// A truncated or damaged record, which is left to RocksDB.
+    TruncatedOrDamaged,
 }
 
 fn parse_record(bytes: &[u8], offset: usize) -> Record {
-    let header = offset..offset + HEADER;
+    let header = offset..offset + HEADER_BYTES;
+    // The header has four bytes of checksum, the low and the high byte of the length, and the type.
     let Some(&[a, b, c, d, low, high, kind]) = bytes.get(header.clone()) else {
-        return Record::Other;
+        return Record::TruncatedOrDamaged;
     };
     let end = header.end + usize::from(u16::from_le_bytes([low, high]));
-    let Some(checksummed) = bytes.get(offset + 6..end) else {
-        return Record::Other;
+    // The checksum covers the type, which is the header's last byte, and the data.
+    let Some(checksummed) = bytes.get(header.end - 1..end) else {
+        return Record::TruncatedOrDamaged;
     };
-    let sum = crc32c::crc32c(checksummed)
-        .rotate_right(15)
-        .wrapping_add(MASK);
+    let sum = masked_crc(checksummed);
     let is_intact = sum == u32::from_le_bytes([a, b, c, d]);
     if is_intact && (FULL..=LAST).contains(&kind) {
         Record::Valid(kind, end)
     } else if !is_intact && has_empty_sector(&bytes[..end], offset) {
         Record::Torn
     } else {
-        Record::Other
+        Record::TruncatedOrDamaged
     }
 }
 
-/// Whether the bytes from `offset` on are all zero within at least one sector.
+/// The checksum in the form that RocksDB stores.
+fn masked_crc(bytes: &[u8]) -> u32 {
+    crc32c::crc32c(bytes)
+        .rotate_right(15)
+        .wrapping_add(CRC_MASK_DELTA)
+}
+
+/// Whether any sector is all zeros, looking only at its part within `bytes[offset..]`.
 fn has_empty_sector(bytes: &[u8], mut offset: usize) -> bool {
     while offset < bytes.len() {
-        let next = (offset / SECTOR + 1) * SECTOR;
+        let next = (offset / SECTOR_BYTES + 1) * SECTOR_BYTES;
         if bytes[offset..next.min(bytes.len())]
             .iter()
             .all(|byte| *byte == 0)
@@ -153,14 +166,12 @@ mod tests {
 
     use super::*;
 
-    fn append(bytes: &mut Vec<u8>, kind: u8, data: &[u8]) {
-        if BLOCK - bytes.len() % BLOCK < HEADER {
-            bytes.resize(bytes.len().next_multiple_of(BLOCK), 0);
+    fn append_record(bytes: &mut Vec<u8>, kind: u8, data: &[u8]) {
+        if BLOCK_BYTES - bytes.len() % BLOCK_BYTES < HEADER_BYTES {
+            bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
         }
         let checksummed = [&[kind], data].concat();
-        let sum = crc32c::crc32c(&checksummed)
-            .rotate_right(15)
-            .wrapping_add(MASK);
+        let sum = masked_crc(&checksummed);
         bytes.extend_from_slice(&sum.to_le_bytes());
         bytes.extend_from_slice(&(data.len() as u16).to_le_bytes());
         bytes.extend_from_slice(&checksummed);
@@ -169,7 +180,7 @@ mod tests {
     fn manifest() -> Vec<u8> {
         let mut bytes = Vec::new();
         for length in [100, 1000, 30] {
-            append(&mut bytes, FULL, &vec![7; length]);
+            append_record(&mut bytes, FULL, &vec![7; length]);
         }
         bytes
     }
@@ -178,9 +189,9 @@ mod tests {
     fn intact_manifest_is_not_truncated() {
         let mut bytes = manifest();
         assert_eq!(torn_offset(&bytes), None);
-        let rest = BLOCK - bytes.len() - HEADER;
-        append(&mut bytes, FIRST, &vec![7; rest]);
-        append(&mut bytes, LAST, &[7; 3000]);
+        let rest = BLOCK_BYTES - bytes.len() - HEADER_BYTES;
+        append_record(&mut bytes, FIRST, &vec![7; rest]);
+        append_record(&mut bytes, LAST, &[7; 3000]);
         assert_eq!(torn_offset(&bytes), None);
         assert_eq!(torn_offset(&[]), None);
     }
@@ -189,19 +200,24 @@ mod tests {
     fn lost_sector_truncates_the_tail() {
         let mut bytes = manifest();
         let synced = bytes.len();
-        append(&mut bytes, FULL, &[7; 2000]);
-        append(&mut bytes, FULL, &[7; 100]);
-        let mut cut = 0;
-        for sector in synced / SECTOR..bytes.len().div_ceil(SECTOR) {
+        append_record(&mut bytes, FULL, &[7; 2000]);
+        append_record(&mut bytes, FULL, &[7; 100]);
+        let mut damaged_sectors = 0;
+        // Lose each sector of the two unsynced records in turn. The cut is before the record that lost it.
+        for sector in synced / SECTOR_BYTES..bytes.len().div_ceil(SECTOR_BYTES) {
             let mut damaged = bytes.clone();
-            let range = (sector * SECTOR).max(synced)..((sector + 1) * SECTOR).min(bytes.len());
+            let range =
+                (sector * SECTOR_BYTES).max(synced)..((sector + 1) * SECTOR_BYTES).min(bytes.len());
             damaged[range].fill(0);
             let end = torn_offset(&damaged).unwrap();
-            assert!(end == synced || end == synced + HEADER + 2000, "{end}");
-            cut += 1;
+            assert!(
+                end == synced || end == synced + HEADER_BYTES + 2000,
+                "{end}"
+            );
+            damaged_sectors += 1;
         }
-        assert!(cut > 3);
-        // RocksDB knows a file that ends inside of a record.
+        assert!(damaged_sectors > 3);
+        // A file that ends inside a record is not cut, because RocksDB handles that itself.
         assert_eq!(torn_offset(&bytes[..synced + 600]), None);
         assert_eq!(torn_offset(&bytes[..synced + 3]), None);
     }
@@ -210,10 +226,14 @@ mod tests {
     fn torn_split_record_is_dropped_entirely() {
         let mut bytes = manifest();
         let synced = bytes.len();
-        append(&mut bytes, FIRST, &vec![7; BLOCK - synced - HEADER]);
+        append_record(
+            &mut bytes,
+            FIRST,
+            &vec![7; BLOCK_BYTES - synced - HEADER_BYTES],
+        );
         let last = bytes.len();
-        append(&mut bytes, LAST, &[7; 3000]);
-        bytes[last..last + SECTOR].fill(0);
+        append_record(&mut bytes, LAST, &[7; 3000]);
+        bytes[last..last + SECTOR_BYTES].fill(0);
         assert_eq!(torn_offset(&bytes), Some(synced));
     }
 

@@ -5,52 +5,56 @@ use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
 };
 
-use crate::backlog::STOP_FILES;
+use crate::backlog::STOP_BACKLOG;
 
 /// The default size of the block cache.
 const DEFAULT_CACHE_BYTES: usize = 64 << 20;
 /// Bytes of the memtables of all families together; past it RocksDB flushes all families.
 pub const MEMTABLE_BYTES: usize = 64 << 20;
-/// Writes slow down when all but one of this many memtables of a family wait for their flush, and stop at the last. With
-/// RocksDB's two, any flush that begins during another one stops all writes until that has ended.
+/// Writes slow down when all but one of this many memtables of a family wait for their flush, and stop when all do.
+/// With RocksDB's default of two, any flush that begins during another one stops all writes until that has ended.
 const MAX_MEMTABLES: i32 = 4;
 /// A family is merged when it has this many new files.
 const FILES_PER_MERGE: i32 = 4;
-/// The same for family `hist`. Each file has keys from all over, so a merge rewrites most of the family, and few requests
-/// read it.
-const HIST_FILES_PER_MERGE: i32 = 12;
-/// More bits would cost more than the reads that they save.
+/// Family `hist` is merged less often, at this many new files. Its merges are expensive, because each file spans all
+/// keys. Its extra files cost little, because few requests read it.
+const HISTORY_FILES_PER_MERGE: i32 = 12;
+/// The size of the Bloom filters. More bits would cost more than the reads that they save.
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
-/// The size of a memtable's filter, as a part of [`MEMTABLE_BYTES`]: ten bits for each of its keys, if they are small.
+/// The size of a memtable's filter, as a part of [`MEMTABLE_BYTES`]. With small rows, that is ten bits for each key.
 const MEMTABLE_FILTER_RATIO: f64 = 0.005;
-/// The options that the crate has no setter for.
+/// The options for which the `rocksdb` crate has no setter.
 /// - Blocks of deleted files leave the cache. They would otherwise fill it, however small the store is.
 /// - An insert into a memtable searches from the previous one, because the rows of a write are sorted.
-/// - A memtable is flushed at 1000 range tombstones. After each new one, the next read sorts them all.
+/// - A memtable is flushed at 1000 range tombstones, because the first read after each new one sorts them all.
 const OPTIONS_AS_TEXT: &str = "uncache_aggressiveness=300;\
     memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.0;\
     memtable_max_range_deletions=1000";
 /// The block size of the families that are read in long scans. A list of 1000 keys crosses a quarter as many blocks as
 /// with RocksDB's 4 KiB, and each block costs a search and a cache lookup.
 const SCANNED_BLOCK_BYTES: usize = 16 << 10;
-/// One flush and two merges. The second merge runs only when files pile up, so a long one does not hold up all families.
+/// One flush and two merges. The second merge runs only when files pile up, so a long one does not hold up all
+/// families.
 const BACKGROUND_JOBS: i32 = 3;
-/// The most that a merge below level 0 reads. With RocksDB's 1.6 GB, it could keep its thread for a minute.
+/// Maximum input of a merge below level 0. With RocksDB's default of 1.6 GB, one merge could hold its thread for a
+/// minute.
 const MAX_MERGE_BYTES: u64 = 512 << 20;
 /// The size of the files that a merge writes. Above the last level, RocksDB lets them grow to twice that.
 const TABLE_BYTES: u64 = 32 << 20;
-/// Bytes that a flush or a merge writes, and that a merge reads, in one request to the disk. A sync of the log is several
-/// requests, and each may wait behind one of these. RocksDB's own sizes are 1 and 2 MiB.
-const WRITE_REQUEST_BYTES: u64 = 256 << 10;
-const READ_REQUEST_BYTES: usize = 512 << 10;
-/// The ceiling of background writes. After a quiet second or two RocksDB allows a twentieth of it, which must be enough for a
-/// burst of writes: the rate rises only by 5 % in a hundred refill periods.
+/// The sizes of the disk I/Os of flushes and merges. They are below RocksDB's 1 and 2 MiB, because a sync of the raft
+/// log is several I/Os, and each may wait behind one of these.
+const DISK_WRITE_BYTES: u64 = 256 << 10;
+const DISK_READ_BYTES: usize = 512 << 10;
+/// The ceiling of the auto-tuned rate of background writes. After a quiet second or two RocksDB lowers the rate to a
+/// twentieth of this, and raises it again only by 5 % in a hundred refill periods. So that twentieth must suffice for a
+/// burst.
 const BACKGROUND_BYTES_PER_SECOND: i64 = 20 * (64 << 20);
-/// At the lowest rate, one period still has room for a whole write.
+/// The period of the rate limiter. Even at the lowest rate, one period allows a whole disk write.
 const REFILL_PERIOD_MICROS: i64 = 20_000;
+/// The rate limiter serves merges before flushes once in this many times. This is RocksDB's default.
 const FAIRNESS: i32 = 10;
 /// How many of RocksDB's own text logs are kept. They are rarely needed.
-const INFO_LOGS: usize = 2;
+const KEPT_INFO_LOG_COUNT: usize = 2;
 const INFO_LOG_BYTES: usize = 4 << 20;
 
 /// Resource limits that the caller sets.
@@ -71,22 +75,28 @@ impl Default for Options {
     }
 }
 
+/// The options of the database and of each family. With `direct_io`, flushes and merges bypass the page cache.
 pub(crate) fn database_options(
     options: &Options,
-    direct: bool,
+    direct_io: bool,
 ) -> (rocksdb::Options, Vec<ColumnFamilyDescriptor>) {
-    let mut db = rocksdb::Options::default();
-    db.set_atomic_flush(true);
-    db.set_max_open_files(options.max_open_files.unwrap_or(-1));
-    db.set_db_write_buffer_size(MEMTABLE_BYTES);
-    db.set_max_background_jobs(BACKGROUND_JOBS);
-    db.set_use_direct_io_for_flush_and_compaction(direct);
-    db.set_writable_file_max_buffer_size(WRITE_REQUEST_BYTES);
-    db.set_compaction_readahead_size(READ_REQUEST_BYTES);
-    db.set_bytes_per_sync(1 << 20);
-    db.set_auto_tuned_ratelimiter(BACKGROUND_BYTES_PER_SECOND, REFILL_PERIOD_MICROS, FAIRNESS);
-    db.set_keep_log_file_num(INFO_LOGS);
-    db.set_max_log_file_size(INFO_LOG_BYTES);
+    let mut db_options = rocksdb::Options::default();
+    db_options.set_atomic_flush(true);
+    let unlimited = -1;
+    db_options.set_max_open_files(options.max_open_files.unwrap_or(unlimited));
+    db_options.set_db_write_buffer_size(MEMTABLE_BYTES);
+    db_options.set_max_background_jobs(BACKGROUND_JOBS);
+    db_options.set_use_direct_io_for_flush_and_compaction(direct_io);
+    db_options.set_writable_file_max_buffer_size(DISK_WRITE_BYTES);
+    db_options.set_compaction_readahead_size(DISK_READ_BYTES);
+    db_options.set_bytes_per_sync(1 << 20);
+    db_options.set_auto_tuned_ratelimiter(
+        BACKGROUND_BYTES_PER_SECOND,
+        REFILL_PERIOD_MICROS,
+        FAIRNESS,
+    );
+    db_options.set_keep_log_file_num(KEPT_INFO_LOG_COUNT);
+    db_options.set_max_log_file_size(INFO_LOG_BYTES);
     let cache = Cache::new_lru_cache(options.cache_bytes);
     let mut families: Vec<_> = Family::ALL
         .into_iter()
@@ -97,13 +107,13 @@ pub(crate) fn database_options(
         rocksdb::DEFAULT_COLUMN_FAMILY_NAME,
         rocksdb::Options::default(),
     ));
-    (db, families)
+    (db_options, families)
 }
 
 /// The number of files in level 0 at which a family is merged.
 pub(crate) fn files_per_merge(family: Family) -> i32 {
     match family {
-        Family::Hist => HIST_FILES_PER_MERGE,
+        Family::History => HISTORY_FILES_PER_MERGE,
         _ => FILES_PER_MERGE,
     }
 }
@@ -120,29 +130,30 @@ fn family_options(family: Family, cache: &Cache) -> rocksdb::Options {
     table.set_pin_top_level_index_and_filter(true);
     table.set_format_version(6);
 
-    if matches!(family, Family::Cur | Family::Key) {
+    if matches!(family, Family::Current | Family::Key) {
         table.set_block_size(SCANNED_BLOCK_BYTES);
     }
-    if family == Family::Cur {
-        // Every put asks whether its key is there.
+    if family == Family::Current {
+        // Every put looks up whether its key exists.
         table.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
     }
 
-    // A test shows that the text is understood.
+    // Parsing cannot fail: the test `text_options_are_valid` checks the text.
     let mut options = rocksdb::Options::default()
         .get_options_from_string(OPTIONS_AS_TEXT)
         .unwrap_or_default();
-    if family == Family::Cur {
-        // Most keys are not in the memtable, and a search of it misses the processor's caches at every step.
+    if family == Family::Current {
+        // Filter lookups first: most keys are not in the memtable, and searching it misses the CPU caches at every
+        // step.
         options.set_memtable_whole_key_filtering(true);
         options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
     }
 
-    let files = files_per_merge(family);
-    options.set_level_zero_file_num_compaction_trigger(files);
+    let merge_trigger = files_per_merge(family);
+    options.set_level_zero_file_num_compaction_trigger(merge_trigger);
     // With equal triggers RocksDB does not slow writes down. `backlog.rs` does.
-    options.set_level_zero_slowdown_writes_trigger(files + STOP_FILES);
-    options.set_level_zero_stop_writes_trigger(files + STOP_FILES);
+    options.set_level_zero_slowdown_writes_trigger(merge_trigger + STOP_BACKLOG);
+    options.set_level_zero_stop_writes_trigger(merge_trigger + STOP_BACKLOG);
 
     options.set_max_compaction_bytes(MAX_MERGE_BYTES);
     options.set_target_file_size_base(TABLE_BYTES);

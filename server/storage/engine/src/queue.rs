@@ -1,8 +1,8 @@
 //! The batches that are written and not yet in RocksDB.
 //!
-//! Inserting into RocksDB's skip lists costs more than all the rest of applying a put. So a write only queues its batch,
-//! and readers see the queue over a snapshot of RocksDB. Another thread inserts all queued batches with one sorted write.
-//! It is atomic, so RocksDB still holds a prefix of whole batches at any time.
+//! Inserting into RocksDB's skip lists costs more than all the rest of applying a put. So a write only queues its
+//! batch, and readers see the queue over a snapshot of RocksDB. A background thread drains the queue with one sorted
+//! write. That write is atomic, so RocksDB still holds a prefix of whole batches at any time.
 
 use std::sync::Arc;
 
@@ -17,14 +17,14 @@ use crate::{
     snapshot::DbSnapshot,
 };
 
-/// From here on the queue is worth a wake-up. In a larger write, each row lies closer to the one before, and costs less.
-/// But each read searches each queued batch.
-const DUE: Size = Size {
+/// At this size the background thread is woken to drain the queue. A larger write to RocksDB costs less for each row,
+/// because its sorted rows lie closer together. But a longer queue slows reads, which search every queued batch.
+const DRAIN_THRESHOLD: Size = Size {
     batches: 32,
     bytes: 2 << 20,
 };
-/// From here on a write waits for RocksDB.
-const FULL: Size = Size {
+/// At this size a write blocks until the queue is drained into RocksDB.
+const MAX_SIZE: Size = Size {
     batches: 256,
     bytes: 8 << 20,
 };
@@ -50,16 +50,19 @@ pub(crate) struct Queue {
 }
 
 struct State {
+    /// The last snapshot of RocksDB, with the queued batches on top.
     rows: Layered<DbSnapshot>,
+    /// The memory of the queued batches.
     bytes: usize,
-    /// The part of the queue that is not being inserted.
-    waiting: Size,
+    /// The size of the batches that were queued since the last drain began.
+    since_last_drain: Size,
 }
 
 impl Queue {
     pub fn new(database: Arc<Database>) -> Self {
+        let first_generation = 0;
         let rows = Layered {
-            base: DbSnapshot::of(&database, 0),
+            base: DbSnapshot::of(&database, first_generation),
             batches: Arc::default(),
         };
         Self {
@@ -67,7 +70,7 @@ impl Queue {
             state: Mutex::new(State {
                 rows,
                 bytes: 0,
-                waiting: Size::default(),
+                since_last_drain: Size::default(),
             }),
             draining: Mutex::new(()),
             backlog: Backlog::default(),
@@ -83,7 +86,7 @@ impl Queue {
     }
 
     /// The state after the last batch.
-    pub fn rows(&self) -> Layered<DbSnapshot> {
+    pub fn snapshot(&self) -> Layered<DbSnapshot> {
         self.state.lock().rows.clone()
     }
 
@@ -92,44 +95,46 @@ impl Queue {
         self.state.lock().bytes
     }
 
-    /// Queues a batch, and returns whether [`Queue::drain`] is due. Waits while the queue is full, and pauses while
-    /// RocksDB is far behind.
+    /// Queues a batch, and returns whether [`Queue::drain`] is due. First drains a full queue on this thread, and
+    /// sleeps if RocksDB's merges are far behind.
     pub fn push(&self, batch: Arc<WriteBatch>) -> Result<bool, EngineError> {
         if self.is_full() {
             let draining = self.draining.lock();
+            // Another thread may have drained the queue while this one waited for the lock.
             if self.is_full() {
-                self.insert_all(&draining)?;
+                self.drain_locked(&draining)?;
             }
         }
         let bytes = batch.memory_bytes();
         self.backlog.pause(&self.database.db, bytes);
         let mut state = self.state.lock();
         state.bytes += bytes;
-        state.waiting.bytes += bytes;
-        state.waiting.batches += 1;
+        state.since_last_drain.bytes += bytes;
+        state.since_last_drain.batches += 1;
         let earlier = state.rows.batches.iter().cloned();
         state.rows.batches = earlier.chain([batch]).collect();
-        Ok(state.waiting.reaches(DUE))
+        Ok(state.since_last_drain.reaches(DRAIN_THRESHOLD))
     }
 
     fn is_full(&self) -> bool {
         let state = self.state.lock();
         let batches = state.rows.batches.len();
         let bytes = state.bytes;
-        Size { batches, bytes }.reaches(FULL)
+        Size { batches, bytes }.reaches(MAX_SIZE)
     }
 
     /// Inserts all batches into RocksDB that were queued before the call. After an error they stay queued.
     pub fn drain(&self) -> Result<(), EngineError> {
-        self.insert_all(&self.draining.lock())
+        self.drain_locked(&self.draining.lock())
     }
 
-    fn insert_all(&self, _draining: &MutexGuard<'_, ()>) -> Result<(), EngineError> {
+    /// Writes all queued batches to RocksDB atomically. The guard proves that the caller holds the `draining` lock.
+    fn drain_locked(&self, _draining: &MutexGuard<'_, ()>) -> Result<(), EngineError> {
         let db = &self.database.db;
         self.backlog.update(db);
         let (batches, bytes, generation) = {
             let mut state = self.state.lock();
-            state.waiting = Size::default();
+            state.since_last_drain = Size::default();
             let generation = state.rows.base.generation + 1;
             (Arc::clone(&state.rows.batches), state.bytes, generation)
         };
@@ -137,52 +142,60 @@ impl Queue {
             return Ok(());
         }
 
-        let mut rows = rocksdb::WriteBatch::with_capacity_bytes(bytes);
+        let mut db_batch = rocksdb::WriteBatch::with_capacity_bytes(bytes);
         for family in Family::ALL {
             let handle = handle(db, family)?;
             let mut changes = last_changes(&batches, family);
             if !changes.is_empty() {
+                // This must precede the write, or a scan of the new snapshot could skip a new row in a stale gap.
                 let puts = changes
                     .iter()
                     .filter_map(|(key, value)| value.map(|_| *key));
                 self.database.gaps(family).before_write(generation, puts);
             }
-            // Range tombstones would slow the lookups in the other families.
-            if family == Family::Hist {
+            // Only family `hist` gets range tombstones. In other families they would slow down lookups.
+            if family == Family::History {
                 let deleted: Vec<_> = changes
                     .extract_if(.., |(_, value)| value.is_none())
                     .map(|(key, _)| key)
                     .collect();
-                deletions::add(db, handle, &deleted, &mut rows);
+                deletions::add(db, handle, &deleted, &mut db_batch);
             }
             for (key, value) in changes {
                 match value {
-                    Some(value) => rows.put_cf(handle, key, value),
-                    None => rows.delete_cf(handle, key),
+                    Some(value) => db_batch.put_cf(handle, key, value),
+                    None => db_batch.delete_cf(handle, key),
                 }
             }
         }
 
         let mut options = WriteOptions::default();
-        // The raft log is the log.
+        // After a crash the raft log replays the batches, so RocksDB needs no log of its own.
         options.disable_wal(true);
-        db.write_opt(rows, &options)
+        db.write_opt(db_batch, &options)
             .map_err(|cause| engine_error("write a batch", &cause))?;
 
+        // Readers switch to a snapshot with the inserted batches. Batches that were queued meanwhile stay on top of it.
         let base = DbSnapshot::of(&self.database, generation);
         let mut state = self.state.lock();
-        let batches = state.rows.batches[batches.len()..].into();
-        let before = std::mem::replace(&mut state.rows, Layered { base, batches });
+        let remaining = state.rows.batches[batches.len()..].into();
+        let old_rows = std::mem::replace(
+            &mut state.rows,
+            Layered {
+                base,
+                batches: remaining,
+            },
+        );
         state.bytes -= bytes;
         // Releasing a snapshot takes RocksDB's mutex, which a write must not wait for.
         drop(state);
-        drop(before);
+        drop(old_rows);
         Ok(())
     }
 }
 
 impl Drop for Queue {
-    /// RocksDB flushes when it is closed. What fails here is replayed from the raft log.
+    /// Drains the queue, so that RocksDB flushes its batches on close. If that fails, the raft log replays them.
     fn drop(&mut self) {
         let _ = self.drain();
     }

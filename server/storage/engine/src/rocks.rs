@@ -32,7 +32,7 @@ use crate::{
     worker::Worker,
 };
 
-/// What RocksDB locks in the folder of a database.
+/// The file that RocksDB locks in the folder of a database.
 const LOCK: &str = "LOCK";
 /// What to do about a file that is damaged.
 const DAMAGE_ADVICE: &str = "A file of this member's engine is damaged, so the member exits rather than \
@@ -42,20 +42,20 @@ const DAMAGE_ADVICE: &str = "A file of this member's engine is damaged, so the m
 
 /// [`mvcc::Engine`] on RocksDB.
 ///
-/// When an engine and all its snapshots are dropped while another database is in use, its database is removed from the
-/// disk: it was replaced, or was built and never switched to.
+/// When an engine and all its snapshots are dropped while `CURRENT` names another database, its database is removed
+/// from the disk: it was replaced, or was built and never switched to.
 pub struct RocksEngine {
     /// Drains the queue.
-    writer: Worker,
-    /// RocksDB's own background flush does not fit: the call waits for the previous flush, and fails with `TryAgain`
-    /// while writes are stopped.
+    drainer: Worker,
+    /// Runs background flushes. RocksDB's own non-waiting flush is not used: it still waits for the previous flush, and
+    /// fails with `TryAgain` while writes are stopped.
     flusher: Worker,
     queue: Arc<Queue>,
-    /// Nanoseconds that batches took to write, together.
+    /// The total time spent writing batches, in nanoseconds.
     write_nanos: AtomicU64,
 }
 
-/// An open database. The fields are dropped in this order: the database is closed, then its folder may go.
+/// An open database. The order of the fields matters: `db` is closed before `location` may remove its folder.
 pub(crate) struct Database {
     pub db: DB,
     gaps: [Gaps; Family::ALL.len()],
@@ -70,25 +70,26 @@ impl Database {
 
 /// Where a database is on disk.
 enum Location {
-    Served(PathBuf),
-    /// It is read-only. The lock keeps writers out, if there can be any.
-    Read(
+    /// The database is open for writing. On drop, its folder is removed unless it is the one in use.
+    Writable(PathBuf),
+    /// The database is read-only. The file's lock keeps writers out; a checkpoint needs none.
+    ReadOnly(
         PathBuf,
-        #[expect(dead_code, reason = "the lock is held by being there")] Option<File>,
+        #[expect(dead_code, reason = "keeping the file open holds the lock")] Option<File>,
     ),
 }
 
 impl Location {
     fn path(&self) -> &Path {
         match self {
-            Self::Served(path) | Self::Read(path, _) => path,
+            Self::Writable(path) | Self::ReadOnly(path, _) => path,
         }
     }
 }
 
 impl Drop for Location {
     fn drop(&mut self) {
-        if let Self::Served(path) = self {
+        if let Self::Writable(path) = self {
             layout::discard(path);
         }
     }
@@ -104,7 +105,7 @@ impl RocksEngine {
         let to_drain = Arc::clone(&queue);
         let to_flush = Arc::clone(&queue);
         Self {
-            writer: Worker::new("engine-write", move || to_drain.drain()),
+            drainer: Worker::new("engine-write", move || to_drain.drain()),
             flusher: Worker::new("engine-flush", move || flush(&to_flush)),
             queue,
             write_nanos: AtomicU64::new(0),
@@ -117,20 +118,20 @@ impl RocksEngine {
     /// A folder in a newer format, a damaged one, one that another process has open, and I/O errors. Nothing is changed
     /// then.
     pub fn open(folder: &Path, options: &Options) -> Result<Self, OpenError> {
-        let engine = Self::open_database(layout::database(folder)?, options)?;
-        // No other process uses the folder now: it would hold the lock of the database in use.
+        let engine = Self::open_database(layout::ensure_database(folder)?, options)?;
+        // Opening took the database's lock, so no other process uses the folder, and removing is safe.
         layout::remove_unused(folder)?;
         Ok(engine)
     }
 
     /// Opens a new, empty database beside the one in use in `folder`, for the state at log entry `index`; see
-    /// [`RocksEngine::make_current`]. Removes what an earlier attempt at this entry left. The new database is removed too if
-    /// it is dropped before the switch.
+    /// [`RocksEngine::make_current`]. Removes what an earlier attempt at this entry left. The new database is removed
+    /// too if it is dropped before the switch.
     ///
     /// # Errors
     /// When the database in use is that of the same entry, and I/O errors.
     pub fn build(folder: &Path, index: u64, options: &Options) -> Result<Self, OpenError> {
-        Self::open_built(layout::create_spare_folder(folder, index)?, options)
+        Self::open_built(layout::create_unused_database(folder, index)?, options)
     }
 
     /// Opens a database that is not in use yet.
@@ -157,17 +158,18 @@ impl RocksEngine {
     /// # Errors
     /// As [`RocksEngine::open`]; also when a power cut tore the manifest, which the next start repairs.
     pub fn open_to_read(folder: &Path, options: &Options) -> Result<Self, OpenError> {
-        let path = layout::existing_folder(folder)?;
-        let lock = path.join(LOCK);
-        let lock_file = File::open(&lock).and_then(|file| {
+        let path = layout::existing_database(folder)?;
+        let lock_path = path.join(LOCK);
+        let lock_file = File::open(&lock_path).and_then(|file| {
             fcntl_lock(&file, FlockOperation::NonBlockingLockShared)?;
             Ok(file)
         });
         let lock_file = lock_file.map_err(|cause| match cause.kind() {
+            // `fcntl` reports a lock that another process holds as either EAGAIN or EACCES.
             io::ErrorKind::WouldBlock | io::ErrorKind::PermissionDenied => {
                 OpenError::Busy { path: path.clone() }
             }
-            _ => layout::io_error("lock", &lock)(cause),
+            _ => layout::io_error("lock", &lock_path)(cause),
         })?;
         if let Some(torn) = manifest::find_torn(&path).map_err(layout::io_error("read", &path))? {
             return Err(OpenError::Torn { path: torn });
@@ -180,10 +182,13 @@ impl RocksEngine {
         lock_file: Option<File>,
         options: &Options,
     ) -> Result<Self, OpenError> {
-        let (db, families) = database_options(options, false);
-        let db = DB::open_cf_descriptors_read_only(&db, &path, families, false)
-            .map_err(open_error(&path))?;
-        let location = Location::Read(path, lock_file);
+        let direct_io = false;
+        let (db_options, families) = database_options(options, direct_io);
+        let error_if_log_exists = false;
+        let db =
+            DB::open_cf_descriptors_read_only(&db_options, &path, families, error_if_log_exists)
+                .map_err(open_error(&path))?;
+        let location = Location::ReadOnly(path, lock_file);
         Ok(Self::new(db, location))
     }
 
@@ -209,14 +214,15 @@ impl RocksEngine {
     fn open_database(path: PathBuf, options: &Options) -> Result<Self, OpenError> {
         manifest::truncate_torn_end(&path)
             .map_err(layout::io_error("repair the manifest in", &path))?;
-        // Not every file system takes direct I/O; where it does, flushes and compactions stay out
-        // of the page cache and out of the way of the log's fsyncs.
+        // Try direct I/O first, which keeps flushes and merges out of the page cache and out of the way of the raft
+        // log's syncs. If the file system refuses it, open again without.
         let db = match open(&path, options, true) {
+            // The pattern matches both "Direct I/O" and "direct I/O".
             Err(cause) if cause.to_string().contains("irect I/O") => open(&path, options, false),
             opened => opened,
         };
         let db = db.map_err(open_error(&path))?;
-        let location = Location::Served(path);
+        let location = Location::Writable(path);
         Ok(Self::new(db, location))
     }
 
@@ -233,8 +239,8 @@ impl RocksEngine {
         self.drain().map(|()| self.db())
     }
 
-    /// Waits until RocksDB has all batches that were written so far. Until the next write, a new snapshot then holds
-    /// no batches in memory, and no rows that they replace on the disk.
+    /// Waits until RocksDB has all batches that were written so far. Until the next write, a new snapshot then pins
+    /// neither queued batches nor the stored rows that they replace.
     ///
     /// # Errors
     /// RocksDB accepts no more writes.
@@ -262,13 +268,13 @@ impl RocksEngine {
         Duration::from_nanos(self.write_nanos.load(Relaxed))
     }
 
-    /// The number of files that wait for a merge beyond the usual ones, in the family that has the most.
+    /// The number of level-0 files beyond those that trigger a merge, in the family that has the most.
     pub fn unmerged_files(&self) -> i32 {
         backlog::count_files(self.db())
     }
 
-    /// Whether merges were behind at a recent write or drain. Writes that can wait should then, before all are slowed
-    /// down.
+    /// Whether RocksDB's merges were behind at a recent write or drain. Background jobs such as a compaction should
+    /// then pause, before the engine has to slow down all writes.
     pub fn is_behind(&self) -> bool {
         self.backlog().is_behind()
     }
@@ -282,7 +288,7 @@ impl RocksEngine {
         let count = self
             .db()
             .property_int_value(rocksdb::properties::NUM_SNAPSHOTS);
-        // A figure for metrics: a missing one is 0.
+        // The count only feeds a metric, so a missing value is reported as 0.
         count.ok().flatten().unwrap_or_default()
     }
 
@@ -293,8 +299,8 @@ impl RocksEngine {
     }
 }
 
-/// A property of each family. Such figures steer flushes and pauses, and feed metrics. RocksDB's own limits hold without
-/// them, so a family whose figure is missing is left out.
+/// Reads a RocksDB property of each family, and leaves a family out if that fails. The values only steer flushes and
+/// pauses, and feed metrics; RocksDB's own memtable and file limits still apply without them.
 pub(crate) fn family_properties(db: &DB, property: &str) -> impl Iterator<Item = (Family, u64)> {
     Family::ALL.into_iter().filter_map(move |family| {
         let value = db.property_int_value_cf(handle(db, family).ok()?, property);
@@ -302,12 +308,12 @@ pub(crate) fn family_properties(db: &DB, property: &str) -> impl Iterator<Item =
     })
 }
 
-fn open(path: &Path, options: &Options, direct: bool) -> Result<DB, rocksdb::Error> {
-    let (mut db, families) = database_options(options, direct);
-    db.create_if_missing(true);
-    db.create_missing_column_families(true);
-    trash::limit_deletions(&mut db, path);
-    DB::open_cf_descriptors(&db, path, families)
+fn open(path: &Path, options: &Options, direct_io: bool) -> Result<DB, rocksdb::Error> {
+    let (mut db_options, families) = database_options(options, direct_io);
+    db_options.create_if_missing(true);
+    db_options.create_missing_column_families(true);
+    trash::limit_deletions(&mut db_options, path);
+    DB::open_cf_descriptors(&db_options, path, families)
 }
 
 fn open_error(path: &Path) -> impl FnOnce(rocksdb::Error) -> EngineError {
@@ -324,7 +330,7 @@ pub(crate) fn handle(db: &DB, family: Family) -> Result<&ColumnFamily, EngineErr
 /// An error with RocksDB's message, which names the file. If the data is damaged, it also says what to do.
 pub(crate) fn engine_error(action: impl Into<String>, cause: &rocksdb::Error) -> EngineError {
     let message = cause.to_string();
-    // A missing file was lost, or the reference to it is damaged.
+    // A missing file counts as damage too: either the file was lost, or its name is corrupt.
     let is_damage = cause.kind() == ErrorKind::Corruption || message.contains("No such file");
     let (cause, fault) = if is_damage {
         (format!("{message}. {DAMAGE_ADVICE}"), Fault::Data)
@@ -348,13 +354,14 @@ fn flush(queue: &Queue) -> Result<(), EngineError> {
         .collect();
     let mut options = FlushOptions::default();
     options.set_wait(true);
+    // The failpoints have etcd's names, and a flush is the counterpart of etcd's backend commit.
     failpoint::BEFORE_COMMIT.hit();
     let flushed = db.flush_cfs_opt(&families?, &options);
     failpoint::AFTER_COMMIT.hit();
     flushed.map_err(|cause| engine_error("flush all families", &cause))
 }
 
-/// These reads wait for RocksDB. Those of a snapshot do not.
+/// Reads of the engine first drain the queue into RocksDB, which may block. Reads of a snapshot never do.
 impl Read for RocksEngine {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         get(self.drained_db()?, family, key, &ReadOptions::default())
@@ -379,16 +386,16 @@ impl Engine for RocksEngine {
     type Snapshot = RocksSnapshot;
 
     fn snapshot(&self) -> Result<RocksSnapshot, EngineError> {
-        Ok(RocksSnapshot(self.queue.rows()))
+        Ok(RocksSnapshot(self.queue.snapshot()))
     }
 
     fn write(&self, batch: impl Into<Arc<WriteBatch>>) -> Result<(), EngineError> {
         let began = Instant::now();
-        let is_due = self.queue.push(batch.into())?;
+        let is_drain_due = self.queue.push(batch.into())?;
         let took = u64::try_from(began.elapsed().as_nanos()).unwrap_or(u64::MAX);
         self.write_nanos.fetch_add(took, Relaxed);
-        if is_due {
-            self.writer.request()?;
+        if is_drain_due {
+            self.drainer.request()?;
         }
         Ok(())
     }
@@ -419,10 +426,10 @@ impl Engine for RocksEngine {
         failpoint::DEFRAG_BEFORE_COPY.hit();
         self.drain()?;
         let mut options = CompactOptions::default();
-        // A file that holds no deleted row at the last level would be skipped otherwise. Plain `Force` would rewrite
-        // the files that this call has just written.
+        // Rewrite each file of the last level once, so that it drops deleted rows. By default RocksDB skips the files
+        // that no newer file overlaps, and plain `Force` also rewrites those that this call has just written.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        // RocksDB's own compactions go on beside it: writes must not wait for this one.
+        // Let RocksDB's automatic compactions continue meanwhile, so that writes need not wait for this one.
         options.set_exclusive_manual_compaction(false);
         for family in Family::ALL {
             let handle = handle(self.db(), family)?;
@@ -439,21 +446,21 @@ mod tests {
 
     use std::{collections::BTreeMap, fs, path::PathBuf};
 
-    use mvcc::conformance::{self, Bench};
+    use mvcc::conformance::{self, EngineFactory};
     use tempfile::TempDir;
 
     use super::*;
 
-    /// Folders of one run, and how many there are yet.
+    /// Creates the engines of one test, each in a new numbered folder below `root`.
     struct OnDisk {
         root: TempDir,
-        folders: usize,
+        folder_count: usize,
     }
 
     impl OnDisk {
-        fn folder(&mut self) -> PathBuf {
-            self.folders += 1;
-            self.root.path().join(self.folders.to_string())
+        fn new_folder(&mut self) -> PathBuf {
+            self.folder_count += 1;
+            self.root.path().join(self.folder_count.to_string())
         }
     }
 
@@ -471,31 +478,32 @@ mod tests {
         Ok(files)
     }
 
-    /// Copies the files of one moment. RocksDB may merge files meanwhile, so it reads until two readings are equal.
+    /// Copies a consistent state of a folder. RocksDB may merge files meanwhile, so the folder is read until two
+    /// readings are equal.
     fn copy(from: &Path, to: &Path) {
-        let steady = || {
+        let read_if_unchanged = || {
             let first = read_all(from).ok()?;
             read_all(from).ok().filter(|second| *second == first)
         };
-        for (path, content) in (0..1000).find_map(|_| steady()).unwrap() {
+        for (path, content) in (0..1000).find_map(|_| read_if_unchanged()).unwrap() {
             let target = to.join(path.strip_prefix(from).unwrap());
             fs::create_dir_all(target.parent().unwrap()).unwrap();
             fs::write(target, content).unwrap();
         }
     }
 
-    impl Bench for OnDisk {
+    impl EngineFactory for OnDisk {
         type Engine = RocksEngine;
 
         fn open(&mut self) -> RocksEngine {
-            RocksEngine::open(&self.folder(), &Options::default()).unwrap()
+            RocksEngine::open(&self.new_folder(), &Options::default()).unwrap()
         }
 
         /// Copies the files while the engine still runs, which is what a killed process leaves. Closing the engine
         /// first would let it flush.
         fn crash(&mut self, engine: RocksEngine) -> RocksEngine {
             let old = engine.db().path().parent().unwrap().to_owned();
-            let new = self.folder();
+            let new = self.new_folder();
             copy(&old, &new);
             drop(engine);
             RocksEngine::open(&new, &Options::default()).unwrap()
@@ -505,7 +513,7 @@ mod tests {
     fn on_disk() -> OnDisk {
         OnDisk {
             root: tempfile::tempdir().unwrap(),
-            folders: 0,
+            folder_count: 0,
         }
     }
 
@@ -516,8 +524,8 @@ mod tests {
 
     #[test]
     fn a_second_process_is_refused() {
-        let mut bench = on_disk();
-        let folder = bench.folder();
+        let mut factory = on_disk();
+        let folder = factory.new_folder();
         let _first = RocksEngine::open(&folder, &Options::default()).unwrap();
         let second = RocksEngine::open(&folder, &Options::default());
         let error = second.err().unwrap().to_string();
@@ -527,34 +535,37 @@ mod tests {
 
     #[test]
     fn a_snapshot_keeps_its_database_open() {
-        let mut bench = on_disk();
-        let engine = bench.open();
+        let mut factory = on_disk();
+        let engine = factory.open();
         assert_eq!(engine.write_time(), Duration::ZERO);
         let mut batch = WriteBatch::default();
-        batch.put(Family::Cur, "a", "1");
+        batch.put(Family::Current, "a", "1");
         engine.write(batch).unwrap();
         assert!(engine.write_time() > Duration::ZERO);
         let snapshot = engine.snapshot().unwrap();
         assert_eq!(engine.open_snapshots(), 1);
+        // The drain gives the queue a new RocksDB snapshot, while `snapshot` still holds the old one.
         engine.drain().unwrap();
         assert_eq!(engine.open_snapshots(), 2);
         drop(engine);
-        let row = snapshot.get(Family::Cur, b"a").unwrap();
+        let row = snapshot.get(Family::Current, b"a").unwrap();
         assert_eq!(row.as_deref(), Some(&b"1"[..]));
     }
 
-    /// Each batch moves a row and counts. A reader that saw a batch twice, or in part, would find another row.
+    /// Each batch replaces the only row with a new one, and writes its key to the row "only_key". A reader that saw a
+    /// batch twice, or in part, would find a row that does not match "only_key".
     #[test]
     fn snapshots_stay_consistent_while_queue_drains() {
         const BATCHES: u32 = 5000;
-        let mut bench = on_disk();
-        let engine = bench.open();
-        let check = || {
+        let mut factory = on_disk();
+        let engine = factory.open();
+        let check_snapshot = || {
             let rows = engine.snapshot().unwrap();
+            // The queue is full at 256 batches.
             assert!(rows.0.batches.len() <= 256);
-            let count = rows.get(Family::Meta, b"count").unwrap();
-            let mut cursor = rows.scan(Family::Cur, b"", None).unwrap();
-            assert_eq!(cursor.key(), count.unwrap_or_default());
+            let only_key = rows.get(Family::Meta, b"only_key").unwrap();
+            let mut cursor = rows.scan(Family::Current, b"", None).unwrap();
+            assert_eq!(cursor.key(), only_key.unwrap_or_default());
             cursor.next().unwrap();
             assert!(!cursor.is_valid(), "a deleted row is visible");
         };
@@ -562,35 +573,35 @@ mod tests {
             let writer = scope.spawn(|| {
                 for number in (0..BATCHES).rev() {
                     let mut batch = WriteBatch::default();
-                    batch.delete(Family::Cur, (number + 1).to_be_bytes());
-                    batch.put(Family::Cur, number.to_be_bytes(), "");
-                    batch.put(Family::Meta, "count", number.to_be_bytes());
+                    batch.delete(Family::Current, (number + 1).to_be_bytes());
+                    batch.put(Family::Current, number.to_be_bytes(), "");
+                    batch.put(Family::Meta, "only_key", number.to_be_bytes());
                     engine.write(batch).unwrap();
                 }
             });
             while !writer.is_finished() {
-                check();
+                check_snapshot();
             }
         });
-        check();
+        check_snapshot();
         engine.drain().unwrap();
         assert_eq!(engine.queue.bytes(), 0);
     }
 
-    /// Incompressible bytes.
-    fn noise(bytes: usize) -> Vec<u8> {
-        let numbers = (0..bytes as u32).map(|n| n.wrapping_mul(2_654_435_761).rotate_left(n % 31));
+    /// Incompressible bytes, from a multiplicative hash of their position.
+    fn noise(length: usize) -> Vec<u8> {
+        let numbers = (0..length as u32).map(|n| n.wrapping_mul(2_654_435_761).rotate_left(n % 31));
         numbers.map(|n| (n >> 24) as u8).collect()
     }
 
-    /// One thread requests flushes while another writes faster than RocksDB flushes. RocksDB's own background flush
-    /// would wait for the previous one, and fail while writes are stopped.
+    /// One thread requests flushes while another writes faster than RocksDB flushes. Each request must return at once,
+    /// unlike RocksDB's own background flush, which waits for the previous one and fails while writes are stopped.
     #[test]
     fn background_flush_never_blocks_caller() {
         const ROW_BYTES: usize = 1 << 20;
         const ROWS: u32 = 300;
-        let mut bench = on_disk();
-        let engine = bench.open();
+        let mut factory = on_disk();
+        let engine = factory.open();
         let value = noise(ROW_BYTES);
 
         std::thread::scope(|scope| {
@@ -601,24 +612,28 @@ mod tests {
                     engine.write(batch).unwrap();
                 }
             });
-            let mut longest = Duration::ZERO;
+            let mut longest_call = Duration::ZERO;
             while !writer.is_finished() {
                 let began = Instant::now();
                 engine.flush_all(false).unwrap();
-                longest = longest.max(began.elapsed());
+                longest_call = longest_call.max(began.elapsed());
                 std::thread::sleep(Duration::from_millis(1));
             }
-            // A flush of full memtables takes longer than this.
-            assert!(longest < Duration::from_millis(200), "{longest:?}");
+            // A flush of full memtables takes longer than this, so no call has waited for one.
+            assert!(
+                longest_call < Duration::from_millis(200),
+                "{longest_call:?}"
+            );
         });
 
+        // One more background flush must make the last row durable.
         let last = (ROWS - 1).to_be_bytes();
         engine.flush_all(false).unwrap();
         let began = Instant::now();
         while engine.persisted(Family::Key, &last).unwrap().is_none() {
             assert!(
                 began.elapsed() < Duration::from_secs(60),
-                "it was not flushed"
+                "the last row was not flushed"
             );
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -626,8 +641,9 @@ mod tests {
 
     #[test]
     fn closed_engine_reopens_immediately() {
-        let mut bench = on_disk();
-        let folder = bench.folder();
+        let mut factory = on_disk();
+        let folder = factory.new_folder();
+        // Each engine is dropped while its background flush may still run.
         for round in 0..5 {
             let engine = RocksEngine::open(&folder, &Options::default()).unwrap();
             let mut batch = WriteBatch::default();
@@ -641,41 +657,47 @@ mod tests {
         }
     }
 
-    fn row(engine: &impl Read) -> Option<Bytes> {
-        engine.get(Family::Cur, b"a").unwrap()
+    fn read_row(engine: &impl Read) -> Option<Bytes> {
+        engine.get(Family::Current, b"a").unwrap()
     }
 
     fn with_row(engine: RocksEngine, value: &'static str) -> RocksEngine {
         let mut batch = WriteBatch::default();
-        batch.put(Family::Cur, "a", value);
+        batch.put(Family::Current, "a", value);
         engine.write(batch).unwrap();
         engine
     }
 
     #[test]
     fn built_engine_replaces_the_current_one() {
-        let mut bench = on_disk();
-        let folder = bench.folder();
+        let mut factory = on_disk();
+        let folder = factory.new_folder();
         layout::record_owner(&folder, "member 1").unwrap();
         let options = Options::default();
         let old = with_row(RocksEngine::open(&folder, &options).unwrap(), "old");
         old.flush_all(true).unwrap();
         let old_path = old.db().path().to_owned();
 
+        // Build a new database for log entry 12. A crash before the switch must leave the old one in use.
         let new = with_row(RocksEngine::build(&folder, 12, &options).unwrap(), "new");
-        assert_eq!(row(&old).unwrap(), "old");
-        let crashed = bench.folder();
-        copy(&folder, &crashed);
+        assert_eq!(read_row(&old).unwrap(), "old");
+        let copy_before_switch = factory.new_folder();
+        copy(&folder, &copy_before_switch);
 
+        // After the switch, the old database stays on disk for as long as a snapshot reads it.
         new.make_current().unwrap();
         let snapshot = old.snapshot().unwrap();
         drop(old);
-        assert_eq!(row(&snapshot).unwrap(), "old", "a reader lost its engine");
+        assert_eq!(
+            read_row(&snapshot).unwrap(),
+            "old",
+            "a snapshot must outlive its engine"
+        );
         assert!(old_path.exists());
 
-        // What a process leaves that died now, with both open.
-        let switched = bench.folder();
-        copy(&folder, &switched);
+        // This copy is what a crash leaves after the switch, with both databases open.
+        let copy_after_switch = factory.new_folder();
+        copy(&folder, &copy_after_switch);
         drop(snapshot);
         assert!(
             !old_path.exists(),
@@ -683,9 +705,14 @@ mod tests {
         );
         drop(new);
 
-        for (folder, expected) in [(folder, "new"), (switched, "new"), (crashed, "old")] {
+        // Each folder opens with the expected database, removes the other one, and keeps its owner.
+        for (folder, expected) in [
+            (folder, "new"),
+            (copy_after_switch, "new"),
+            (copy_before_switch, "old"),
+        ] {
             let engine = RocksEngine::open(&folder, &options).unwrap();
-            assert_eq!(row(&engine).unwrap(), expected);
+            assert_eq!(read_row(&engine).unwrap(), expected);
             let databases = fs::read_dir(&folder)
                 .unwrap()
                 .filter(|entry| entry.as_ref().unwrap().path().is_dir());
@@ -701,25 +728,27 @@ mod tests {
 
     #[test]
     fn dropped_built_engine_leaves_no_files() {
-        let mut bench = on_disk();
-        let folder = bench.folder();
+        let mut factory = on_disk();
+        let folder = factory.new_folder();
         let options = Options::default();
         let old = with_row(RocksEngine::open(&folder, &options).unwrap(), "old");
+        // Build a database for log entry 12 twice. The second must not find the row of the first.
         for _ in 0..2 {
             let built = RocksEngine::build(&folder, 12, &options).unwrap();
-            assert_eq!(row(&built), None, "it is not empty");
+            assert_eq!(read_row(&built), None, "a new database must be empty");
             let built = with_row(built, "new");
             let path = built.db().path().to_owned();
             built.flush_all(true).unwrap();
             drop(built);
             assert!(!path.exists());
         }
+        // The database in use stays on disk, also when a snapshot is the last to release it.
         let snapshot = old.snapshot().unwrap();
         drop(old);
         drop(snapshot);
         let old = RocksEngine::open(&folder, &options).unwrap();
         assert!(old.db().path().exists());
-        // The first database is that of entry 0.
+        // The database in use is that of entry 0, so no other can be built for that entry.
         assert!(matches!(
             RocksEngine::build(&folder, 0, &options),
             Err(OpenError::InUse { .. })
@@ -728,11 +757,11 @@ mod tests {
 
     #[test]
     fn damaged_row_is_an_error() {
-        let mut bench = on_disk();
-        let folder = bench.folder();
+        let mut factory = on_disk();
+        let folder = factory.new_folder();
         let engine = RocksEngine::open(&folder, &Options::default()).unwrap();
         let mut batch = WriteBatch::default();
-        // Bytes that do not compress, so that the damage lands in them.
+        // Bytes from a multiplicative hash, which do not compress, so that the damage lands in them.
         let value: Vec<u8> = (0..20_000_u32)
             .map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8)
             .collect();
@@ -742,6 +771,7 @@ mod tests {
         let path = engine.db().path().to_owned();
         drop(engine);
 
+        // Flip one bit in the middle of the table file that holds the row.
         let tables = fs::read_dir(&path)
             .unwrap()
             .map(|entry| entry.unwrap().path());

@@ -12,7 +12,7 @@ use crate::{
     rocks::{Database, engine_error, handle},
 };
 
-/// What a scan of all revisions reads at once, if it bypasses the cache. Each block would otherwise be a system call.
+/// The read-ahead of a long scan of family `key` that bypasses the cache. Each block would otherwise be a system call.
 const READ_AHEAD_BYTES: usize = 256 << 10;
 
 /// An immutable state of the engine. Clones share it; the last one releases it.
@@ -51,11 +51,11 @@ impl Read for RocksSnapshot {
 // The macro writes the unsafe code that ties the snapshot to the database it borrows from, so that
 // the two can move together.
 #[allow(unsafe_code)]
-mod held {
+mod cell {
     use super::{Arc, Database, Snapshot, self_cell};
 
     self_cell! {
-        pub(super) struct Held {
+        pub(super) struct SnapshotWithDatabase {
             owner: Arc<Database>,
             #[covariant]
             dependent: Snapshot,
@@ -66,7 +66,7 @@ mod held {
 /// A snapshot of RocksDB. It keeps the database open.
 #[derive(Clone)]
 pub(crate) struct DbSnapshot {
-    held: Arc<held::Held>,
+    cell: Arc<cell::SnapshotWithDatabase>,
     /// The number of writes to RocksDB that it includes; see `gaps.rs`.
     pub generation: u64,
     fills_cache: bool,
@@ -74,9 +74,11 @@ pub(crate) struct DbSnapshot {
 
 impl DbSnapshot {
     pub fn of(database: &Arc<Database>, generation: u64) -> Self {
-        let held = held::Held::new(Arc::clone(database), |database| database.db.snapshot());
+        let cell = cell::SnapshotWithDatabase::new(Arc::clone(database), |database| {
+            database.db.snapshot()
+        });
         Self {
-            held: Arc::new(held),
+            cell: Arc::new(cell),
             generation,
             fills_cache: true,
         }
@@ -85,12 +87,12 @@ impl DbSnapshot {
     pub fn options(&self) -> ReadOptions {
         let mut options = ReadOptions::default();
         options.fill_cache(self.fills_cache);
-        options.set_snapshot(self.held.borrow_dependent());
+        options.set_snapshot(self.cell.borrow_dependent());
         options
     }
 
     pub fn database(&self) -> &Database {
-        self.held.borrow_owner()
+        self.cell.borrow_owner()
     }
 
     fn db(&self) -> &DB {
@@ -113,27 +115,29 @@ impl Read for DbSnapshot {
         lower: &[u8],
         upper: Option<&[u8]>,
     ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
-        // A snapshot that does not fill the cache is read once, so it gains nothing from gaps.
+        // Remembering runs of deleted rows (`gaps.rs`) helps only repeated scans, and a snapshot that does not fill the
+        // cache is read once. RocksDB must not get an empty range at all.
         if self.fills_cache && !is_empty_range(lower, upper) {
             return Ok(Box::new(GapCursor::open(self, family, lower, upper)?));
         }
 
         let mut options = self.options();
-        // Hashes read from the first revision, and snapshots up to the last.
-        let is_long = family == Family::Key && (lower.is_empty() || upper.is_none());
-        if is_long {
+        // A scan with an open end is long: HashKV reads from the first revision, and an export reads up to the last.
+        let is_long_scan = family == Family::Key && (lower.is_empty() || upper.is_none());
+        if is_long_scan {
             options.set_readahead_size(READ_AHEAD_BYTES);
         }
         scan(self.db(), options, family, lower, upper)
     }
 }
 
+/// Returns a function that converts a RocksDB error, and names the failed action and its family.
 pub(crate) fn family_error(
-    what: &'static str,
+    operation: &'static str,
     family: Family,
 ) -> impl FnOnce(rocksdb::Error) -> EngineError {
     move |cause| {
-        let action = format!("{what} of family {}", family.name());
+        let action = format!("{operation} of family {}", family.name());
         engine_error(action, &cause)
     }
 }
@@ -156,7 +160,8 @@ pub(crate) fn multi_get(
     keys: &[&[u8]],
     options: &ReadOptions,
 ) -> Result<Vec<Option<Bytes>>, EngineError> {
-    let rows = db.batched_multi_get_cf_opt(handle(db, family)?, keys.iter(), false, options);
+    let is_sorted = false;
+    let rows = db.batched_multi_get_cf_opt(handle(db, family)?, keys.iter(), is_sorted, options);
     rows.into_iter()
         .map(|row| {
             let row = row.map_err(family_error("read rows", family))?;

@@ -1,33 +1,33 @@
-//! Frees table files in pieces. A merge makes hundreds of megabytes obsolete at once. A file system that is mounted with
-//! `discard` tells the disk about each freed range, and the syncs of the log wait behind that.
+//! Frees table files in pieces. A merge makes hundreds of megabytes obsolete at once. A file system that is mounted
+//! with `discard` tells the disk about each freed range, and the syncs of the log wait behind that.
 //!
 //! RocksDB does the work: it renames each file to `*.trash`, and one thread shortens and deletes those. A file that a
-//! checkpoint links to stays whole. What a stop or a crash leaves is deleted by the next start, also of an earlier
-//! version.
+//! checkpoint links to stays whole. The next start deletes the trash that a stop or a crash leaves, even if an earlier
+//! version of Cairn is started.
 
 use std::{path::Path, time::Duration};
 
 use librocksdb_sys::rocksdb_options_t;
 use rocksdb::{AsRawPtr, Options};
 
-/// This takes a sixth of the time of a disk that discards 64 MiB in 40 ms.
+/// The rate at which files are freed. A disk that discards 64 MiB in 40 ms is then busy for a sixth of the time.
 const BYTES_PER_SECOND: i64 = 256 << 20;
 /// Bytes that are freed at once. A table has up to 64 MiB.
 const PIECE_BYTES: u64 = 4 << 20;
-/// While the trash exceeds this share of all files, further ones are deleted at once. A defragmentation replaces a whole
-/// family in one step, so half of all files is normal.
-const MAX_SHARE: f64 = 0.75;
+/// While the trash exceeds this share of all files, further files are deleted whole and without delay. A
+/// defragmentation replaces a whole family in one step, so half of all files is normal.
+const MAX_TRASH_SHARE: f64 = 0.75;
 /// The magic numbers of ext4, XFS, Btrfs, F2FS and OverlayFS.
 const LOCAL_FILE_SYSTEMS: [u32; 5] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010, 0x794c_7630];
 
-/// The pause after freeing `bytes` that RocksDB does not know of.
+/// The pause that keeps to the same rate after freeing `bytes` outside of RocksDB.
 pub(crate) fn pause_after(bytes: u64) -> Duration {
     Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND as f64)
 }
 
-/// Whether a file's number of links can be trusted. Some FUSE and network file systems always report one, and RocksDB
-/// would then shorten the file of a checkpoint.
-fn counts_links(folder: &Path) -> bool {
+/// Whether a file's number of hard links can be trusted. Some FUSE and network file systems always report a single
+/// link, and RocksDB would then shorten a file that a checkpoint still uses.
+fn has_reliable_link_counts(folder: &Path) -> bool {
     rustix::fs::statfs(folder).is_ok_and(|disk| LOCAL_FILE_SYSTEMS.contains(&(disk.f_type as u32)))
 }
 
@@ -43,14 +43,19 @@ pub(crate) fn limit_deletions(options: &mut Options, folder: &Path) {
             max_share: f64,
         );
     }
-    let piece_bytes = if counts_links(folder) { PIECE_BYTES } else { 0 };
+    // Shortening a file is safe only if RocksDB can tell that no checkpoint links to it.
+    let piece_bytes = if has_reliable_link_counts(folder) {
+        PIECE_BYTES
+    } else {
+        0
+    };
     // SAFETY: `options` is borrowed exclusively, and the function does not keep the pointer.
     unsafe {
         cairn_limit_deletions(
             options.as_raw_ptr(),
             BYTES_PER_SECOND,
             piece_bytes,
-            MAX_SHARE,
+            MAX_TRASH_SHARE,
         )
     }
 }
@@ -70,7 +75,7 @@ mod tests {
     use mvcc::{Engine, Family, Read, WriteBatch};
     use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 
-    use super::{PIECE_BYTES, counts_links};
+    use super::{PIECE_BYTES, has_reliable_link_counts};
     use crate::{Options, RocksEngine};
 
     fn files(database: &Path, extension: &str) -> Vec<PathBuf> {
@@ -81,6 +86,7 @@ mod tests {
             .collect()
     }
 
+    /// Polls a condition for up to a minute, and returns whether it became true.
     fn eventually(mut holds: impl FnMut() -> bool) -> bool {
         (0..6000).any(|_| {
             sleep(Duration::from_millis(10));
@@ -97,10 +103,10 @@ mod tests {
         let engine = RocksEngine::open(folder, &Options::default()).unwrap();
         let mut batch = WriteBatch::default();
         batch.put(Family::Key, "a", "b");
-        // Three pieces that do not compress.
+        // A value of three times `PIECE_BYTES` that does not compress.
         let random = RandomState::new();
-        let words = (0..3 * PIECE_BYTES / 8).flat_map(|n| random.hash_one(n).to_le_bytes());
-        batch.put(Family::Key, "long", words.collect::<Vec<u8>>());
+        let random_bytes = (0..3 * PIECE_BYTES / 8).flat_map(|n| random.hash_one(n).to_le_bytes());
+        batch.put(Family::Key, "long", random_bytes.collect::<Vec<u8>>());
         engine.write(batch).unwrap();
         engine.flush_all(true).unwrap();
         engine
@@ -116,7 +122,7 @@ mod tests {
         inotify::add_watch(&renames, &table, WatchFlags::MOVE_SELF).unwrap();
 
         engine.defragment().unwrap();
-        // RocksDB may report the end of a merge before it has removed the inputs.
+        // RocksDB may report the end of a merge before it has renamed the inputs to `*.trash`, so poll for that.
         let was_renamed = eventually(|| rustix::io::read(&renames, &mut [0; 1024]).is_ok());
         assert!(was_renamed);
         wait_for_empty_trash(engine.path());
@@ -130,14 +136,15 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let engine = engine_with_a_table(folder.path());
         let [table] = files(engine.path(), "sst").try_into().unwrap();
-        let held = File::open(&table).unwrap();
-        let is_short = || held.metadata().unwrap().len() <= PIECE_BYTES;
+        // An open handle shows the file's last length, even after it is deleted.
+        let open_table = File::open(&table).unwrap();
+        let is_short = || open_table.metadata().unwrap().len() <= PIECE_BYTES;
         assert!(!is_short());
 
         engine.defragment().unwrap();
         assert!(eventually(|| !table.exists()));
         wait_for_empty_trash(engine.path());
-        assert_eq!(is_short(), counts_links(folder.path()));
+        assert_eq!(is_short(), has_reliable_link_counts(folder.path()));
     }
 
     #[test]
@@ -145,10 +152,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let engine = engine_with_a_table(folder.path());
         let checkpoint = engine.checkpoint().unwrap();
-        let links = checkpoint.folder().to_owned();
+        let checkpoint_folder = checkpoint.folder().to_owned();
         checkpoint.remove_slowly();
-        assert!(!links.exists());
-        assert_eq!(engine.verify().unwrap(), 2);
+        assert!(!checkpoint_folder.exists());
+        assert_eq!(engine.verify().unwrap(), 2, "both rows must be readable");
     }
 
     #[test]

@@ -13,16 +13,16 @@ use parking_lot::Mutex;
 
 type Job = Arc<dyn Fn() -> Result<(), EngineError> + Send + Sync>;
 
-/// Runs a job in the background. Its thread starts with the first request, because most tools never make one.
+/// Runs a job in the background. Its thread starts with the first request, which most command-line tools never make.
 pub(crate) struct Worker {
     name: &'static str,
     job: Job,
-    running: Mutex<Option<Running>>,
-    failed: Arc<OnceLock<EngineError>>,
+    started: Mutex<Option<StartedThread>>,
+    failure: Arc<OnceLock<EngineError>>,
 }
 
-struct Running {
-    /// Holds one request, which stands for all that were made before the job begins again.
+struct StartedThread {
+    /// Has room for one request. Further requests before the next run of the job are merged into that one.
     requests: SyncSender<()>,
     thread: JoinHandle<()>,
 }
@@ -35,53 +35,53 @@ impl Worker {
         Self {
             name,
             job: Arc::new(job),
-            running: Mutex::new(None),
-            failed: Arc::default(),
+            started: Mutex::new(None),
+            failure: Arc::default(),
         }
     }
 
     /// Requests a run of the job, and returns at once.
     ///
     /// # Errors
-    /// The error of an earlier run, which no other follows. Or the system cannot start a thread.
+    /// An earlier run has failed, which stops the worker for good. Or the system cannot start a thread.
     pub fn request(&self) -> Result<(), EngineError> {
-        let mut running = self.running.lock();
-        let running = match &mut *running {
-            Some(running) => running,
+        let mut started = self.started.lock();
+        let started = match &mut *started {
+            Some(started) => started,
             none => none.insert(self.start()?),
         };
-        match running.requests.try_send(()) {
+        match started.requests.try_send(()) {
             Ok(()) | Err(TrySendError::Full(())) => Ok(()),
             Err(TrySendError::Disconnected(())) => {
                 let panicked = || EngineError::new(format!("run {}", self.name), "it panicked");
-                Err(self.failed.get().cloned().unwrap_or_else(panicked))
+                Err(self.failure.get().cloned().unwrap_or_else(panicked))
             }
         }
     }
 
-    fn start(&self) -> Result<Running, EngineError> {
+    fn start(&self) -> Result<StartedThread, EngineError> {
         let (requests, inbox) = sync_channel(1);
         let job = Arc::clone(&self.job);
-        let failed = Arc::clone(&self.failed);
+        let failure = Arc::clone(&self.failure);
         let run = move || {
             if let Err(error) = inbox.iter().try_for_each(|()| job()) {
-                failed.get_or_init(|| error);
+                failure.get_or_init(|| error);
             }
         };
         let thread = thread::Builder::new()
             .name(self.name.into())
             .spawn(run)
             .map_err(|cause| EngineError::new("start a thread", cause))?;
-        Ok(Running { requests, thread })
+        Ok(StartedThread { requests, thread })
     }
 }
 
 impl Drop for Worker {
-    /// Waits for the job: it shares the database, which is closed next.
+    /// Waits for the running job, because it uses the database, which is closed next.
     fn drop(&mut self) {
-        if let Some(Running { requests, thread }) = self.running.get_mut().take() {
+        if let Some(StartedThread { requests, thread }) = self.started.get_mut().take() {
             drop(requests);
-            // It can only have panicked, and the database is closed either way.
+            // `join` fails only if the job panicked, and the database is closed either way.
             let _ = thread.join();
         }
     }

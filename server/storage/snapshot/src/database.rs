@@ -6,10 +6,10 @@ use bolt::{Plan, Planner, Writer};
 use mvcc::{Family, Read, View};
 use state::{BucketSink, CopyError};
 
-/// The longest key of bucket `key`: a revision with the mark of a tombstone.
-const MAX_REVISION_BYTES: usize = 18;
+/// The longest key in bucket `key`: a revision of 17 bytes and the mark of a tombstone.
+const MAX_ROW_KEY_BYTES: usize = 18;
 
-/// A state that can be read repeatedly, and yields the same rows each time.
+/// A source of etcd's buckets that can be read repeatedly, and yields the same rows each time.
 pub trait Rows {
     /// Passes all buckets with their rows to `sink`.
     ///
@@ -21,7 +21,7 @@ pub trait Rows {
 /// The state in an engine.
 #[derive(Clone, Copy, Debug)]
 pub struct State<'a, S>(
-    /// A snapshot of it.
+    /// A snapshot of the engine.
     pub &'a S,
 );
 
@@ -34,48 +34,49 @@ impl<S: Read> Rows for State<'_, S> {
 /// Lays out a database file from the lengths of the rows.
 ///
 /// # Errors
-/// Errors of the state, and rows that such a file cannot hold.
+/// Reading `rows` fails, or a row does not fit into such a file.
 pub fn plan<R: Rows>(rows: &R) -> io::Result<Plan> {
     let mut sink = DatabasePlanner::begin();
     rows.copy_to(&mut sink).map_err(io::Error::other)?;
     sink.finish()
 }
 
-/// Lays out the database file of a store without reading its keys, from the size that the store has counted. Up to 5 % of
-/// the file are free pages.
+/// Lays out the database file of a store from the size that the store has counted, without reading its keys. Up to
+/// 5 % of the file is then free pages.
 ///
 /// # Errors
 /// See [`plan`].
 pub fn plan_by_size<S: Read>(view: &View<S>) -> io::Result<Plan> {
     let mut sink = DatabasePlanner {
-        version_bytes: Some(view.max_version_bytes().map_err(io::Error::other)?),
+        key_bucket_bytes: Some(view.max_version_bytes().map_err(io::Error::other)?),
         ..DatabasePlanner::begin()
     };
     state::export(view.snapshot(), &mut sink).map_err(io::Error::other)?;
     sink.finish()
 }
 
-/// Writes the file as it was laid out.
+/// Writes the database file in the layout that `plan` describes.
 ///
 /// # Errors
-/// Errors of the state or of `file`.
+/// Reading `rows` or writing `file` fails.
 pub fn write<R: Rows>(rows: &R, plan: Plan, file: impl Write) -> io::Result<()> {
     let mut sink = DatabaseWriter::begin(plan, file)?;
     rows.copy_to(&mut sink).map_err(io::Error::other)?;
     sink.finish()
 }
 
+/// The first pass over the rows: it computes the layout of the file from their lengths.
 pub(crate) struct DatabasePlanner {
     planner: Planner,
-    /// The bytes to reserve for bucket `key`, instead of taking its rows.
-    version_bytes: Option<u64>,
+    /// If set, this many bytes are reserved for bucket `key`, and its rows are not read.
+    key_bucket_bytes: Option<u64>,
 }
 
 impl DatabasePlanner {
     pub fn begin() -> Self {
         Self {
             planner: Planner::new(),
-            version_bytes: None,
+            key_bucket_bytes: None,
         }
     }
 
@@ -84,23 +85,24 @@ impl DatabasePlanner {
     }
 
     fn reserved_bytes(&self, bucket: &str) -> Option<u64> {
-        self.version_bytes.filter(|_| bucket == Family::Key.name())
+        self.key_bucket_bytes
+            .filter(|_| bucket == Family::Key.name())
     }
 }
 
 impl BucketSink for DatabasePlanner {
     type Error = bolt::Error;
 
-    fn bucket(&mut self, name: &str) -> Result<(), bolt::Error> {
+    fn begin_bucket(&mut self, name: &str) -> Result<(), bolt::Error> {
         match self.reserved_bytes(name) {
             Some(bytes) => self
                 .planner
-                .reserve_bucket(name.as_bytes(), bytes, MAX_REVISION_BYTES),
+                .reserve_bucket(name.as_bytes(), bytes, MAX_ROW_KEY_BYTES),
             None => self.planner.bucket(name.as_bytes()),
         }
     }
 
-    fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), bolt::Error> {
+    fn add_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), bolt::Error> {
         self.planner.row(key, value.len())
     }
 
@@ -109,15 +111,19 @@ impl BucketSink for DatabasePlanner {
     }
 }
 
-pub(crate) struct DatabaseWriter<W: Write>(Writer<W>);
+/// The second pass over the rows: it writes them in the planned layout.
+pub(crate) struct DatabaseWriter<W: Write> {
+    writer: Writer<W>,
+}
 
 impl<W: Write> DatabaseWriter<W> {
     pub fn begin(plan: Plan, file: W) -> io::Result<Self> {
-        Writer::new(plan, file).map(Self).map_err(io::Error::other)
+        let writer = Writer::new(plan, file).map_err(io::Error::other)?;
+        Ok(Self { writer })
     }
 
     pub fn finish(self) -> io::Result<()> {
-        let mut file = self.0.finish().map_err(io::Error::other)?;
+        let mut file = self.writer.finish().map_err(io::Error::other)?;
         file.flush()
     }
 }
@@ -125,11 +131,11 @@ impl<W: Write> DatabaseWriter<W> {
 impl<W: Write> BucketSink for DatabaseWriter<W> {
     type Error = bolt::Error;
 
-    fn bucket(&mut self, name: &str) -> Result<(), bolt::Error> {
-        self.0.bucket(name.as_bytes())
+    fn begin_bucket(&mut self, name: &str) -> Result<(), bolt::Error> {
+        self.writer.bucket(name.as_bytes())
     }
 
-    fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), bolt::Error> {
-        self.0.row(key, value)
+    fn add_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), bolt::Error> {
+        self.writer.row(key, value)
     }
 }

@@ -1,8 +1,8 @@
-//! Errors, in words an operator can act on. Where etcdutl has a message for one, it is used.
+//! Errors, with messages that say what to do. Where etcdutl has the same error, its message is used.
 
 use std::{io, path::PathBuf};
 
-/// Why a snapshot cannot be read or restored. Nothing was changed then.
+/// Why a snapshot cannot be read or restored. A failed restore leaves its target unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The member list of the new cluster is inconsistent.
@@ -26,12 +26,12 @@ pub enum Error {
     NoSpace {
         /// The folder.
         path: PathBuf,
-        /// Bytes that the data take.
+        /// The bytes that the restored data needs.
         needed: u64,
         /// Bytes that are free.
         free: u64,
     },
-    /// The file is no snapshot, or is damaged.
+    /// The file is not a snapshot, or is damaged.
     #[error("{} {problem}", path.display())]
     Snapshot {
         /// The file.
@@ -45,9 +45,9 @@ pub enum Error {
     /// An operating system call failed.
     #[error("could not {action} {}: {source}", path.display())]
     Disk {
-        /// What was tried.
+        /// The operation that failed, as a verb.
         action: &'static str,
-        /// On which file or folder.
+        /// The file or folder of that operation.
         path: PathBuf,
         /// The operating system's error.
         source: io::Error,
@@ -58,6 +58,7 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns a function for `map_err` that adds the action and the path to an I/O error.
     pub(crate) fn disk(
         action: &'static str,
         path: impl Into<PathBuf>,

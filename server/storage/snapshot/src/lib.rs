@@ -26,11 +26,11 @@ pub use error::Error;
 pub use snapshot::{Snapshot, has_intact_sum};
 use state::{Applied, Member, Members, NewCluster, ids};
 pub use status::Status;
-use target::Draft;
+use target::StagingDir;
 pub use target::{read_snap, write_snap};
 use wal::Metadata;
 
-/// The term of the entry that a restored state stands for.
+/// The raft term at which a restored cluster begins.
 const TERM: u64 = 1;
 
 /// The new cluster that starts from a snapshot: its members, and which of them this data is for. Give all members the
@@ -49,26 +49,26 @@ pub struct InitialCluster {
 /// A member of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialMember {
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Where other members reach it.
+    /// The URLs at which other members reach it.
     pub peer_urls: Vec<String>,
 }
 
-/// Where the data go.
+/// The directories that a restore creates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
     /// The data directory. It must not exist or must be empty.
     pub data_dir: PathBuf,
-    /// The folder of the log; within the data directory if `None`.
+    /// The WAL directory; within the data directory if `None`.
     pub wal_dir: Option<PathBuf>,
 }
 
 /// Changes to revisions, as etcdutl's `--bump-revision` and `--mark-compacted` make them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Revisions {
-    /// By how much the newest revision rises. Clients that saw later revisions of the old cluster
-    /// then see no revision twice.
+    /// How much to add to the newest revision, so that clients that saw later revisions of the old cluster see no
+    /// revision twice.
     pub bump: u64,
     /// Whether history up to the newest revision is compacted, so that watchers of the old cluster
     /// get an error instead of missing events.
@@ -86,12 +86,12 @@ pub struct Restored {
     pub revision: i64,
 }
 
-/// Creates a data directory from a snapshot or from an etcd's `member/snap/db`. Both etcd 3.7 and Cairn can start on
-/// it.
+/// Creates a data directory from `database`, which is a snapshot or an etcd's `member/snap/db`. Both etcd 3.7 and Cairn
+/// can start on the new directory.
 ///
 /// The snapshot is checked first: against its SHA-256 if it has one, otherwise page by page. The directory gets its
-/// content with one rename, after everything is durable. After an interruption, call this again: it removes what the
-/// last call left.
+/// content with one rename, after everything is durable. After an interruption, call this again: it removes the
+/// leftovers of the interrupted call.
 ///
 /// # Errors
 /// What is wrong and what to do. The target is unchanged.
@@ -101,25 +101,25 @@ pub fn restore(
     revisions: &Revisions,
     target: &Target,
 ) -> Result<Restored, Error> {
-    // The quick checks come first.
-    cluster.check()?;
+    // The arguments are checked first, because verifying the snapshot reads the whole file.
+    cluster.validate_and_derive_ids()?;
     target.check()?;
     let snapshot = Snapshot::open(database)?;
     snapshot.verify()?;
     restore_rows(&snapshot, cluster, revisions, target)
 }
 
-/// Does the same with any state, which must not change meanwhile: it is read twice.
+/// Like [`restore`], but from any source of rows. The rows are read twice, so they must not change meanwhile.
 ///
 /// # Errors
-/// As [`restore`].
+/// The same as for [`restore`].
 pub fn restore_rows<R: Rows>(
     rows: &R,
     cluster: &InitialCluster,
     revisions: &Revisions,
     target: &Target,
 ) -> Result<Restored, Error> {
-    let (local_id, members) = cluster.check()?;
+    let (local_id, members) = cluster.validate_and_derive_ids()?;
     target.check()?;
 
     let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
@@ -129,7 +129,7 @@ pub fn restore_rows<R: Rows>(
     };
     let new_cluster = NewCluster {
         applied: Applied {
-            // As if the log had one entry for each member, as that of any new cluster.
+            // The log of any new cluster begins with one conf change for each member.
             index: ids.len() as u64,
             term: TERM,
         },
@@ -138,7 +138,7 @@ pub fn restore_rows<R: Rows>(
         mark_compacted: revisions.mark_compacted,
     };
 
-    let revision = Draft::begin(target)?.write_and_install(rows, &new_cluster, metadata)?;
+    let revision = StagingDir::begin(target)?.write_and_install(rows, &new_cluster, metadata)?;
     Ok(Restored {
         member_id: metadata.node_id,
         cluster_id: metadata.cluster_id,
@@ -148,7 +148,7 @@ pub fn restore_rows<R: Rows>(
 
 impl InitialCluster {
     /// Validates the member list. Returns the ID of the member that the data is for, and all members.
-    fn check(&self) -> Result<(u64, Members), Error> {
+    fn validate_and_derive_ids(&self) -> Result<(u64, Members), Error> {
         let invalid = |problem: String| Err(Error::InitialCluster(problem));
 
         let mut local_id = None;
@@ -160,7 +160,8 @@ impl InitialCluster {
             if peer_urls.is_empty() {
                 return invalid(format!("member {name:?} has no peer URL"));
             }
-            let id = ids::member_id(&peer_urls, &self.token, None);
+            let added_at = None; // Only members that join later have a time in their ID.
+            let id = ids::member_id(&peer_urls, &self.token, added_at);
             if *name == self.name && local_id.replace(id).is_some() {
                 return invalid(format!("two members are called {name:?}"));
             }
@@ -181,7 +182,8 @@ impl InitialCluster {
             ));
         };
 
-        let mut pairs: Vec<String> = members
+        // No two members may share a URL. The error shows the members as `name=url`, as `--initial-cluster` does.
+        let mut flag_entries: Vec<String> = members
             .iter()
             .flat_map(|member| {
                 member
@@ -190,7 +192,7 @@ impl InitialCluster {
                     .map(|url| format!("{}={url}", member.name))
             })
             .collect();
-        pairs.sort_unstable();
+        flag_entries.sort_unstable();
         let mut urls: Vec<&String> = members
             .iter()
             .flat_map(|member| &member.peer_urls)
@@ -199,7 +201,7 @@ impl InitialCluster {
         if let Some(duplicate) = urls.windows(2).find(|pair| pair[0] == pair[1]) {
             return invalid(format!(
                 "initial cluster {} has duplicate url: give {} to one member only",
-                pairs.join(","),
+                flag_entries.join(","),
                 duplicate[0]
             ));
         }

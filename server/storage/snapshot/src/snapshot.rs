@@ -15,19 +15,19 @@ use crate::{Error, Rows};
 
 /// The size of a SHA-256, and the smallest page size. With these, etcd's tools infer from a file's length whether it
 /// has a checksum.
-const SUM_BYTES: u64 = 32;
+const CHECKSUM_BYTES: u64 = 32;
 const MIN_PAGE_BYTES: u64 = 512;
-/// Bytes that are read and summed at once.
-const SUM_CHUNK: usize = 1 << 20;
-/// How compressed files begin, with the program that decompresses them.
-const COMPRESSED: [(&[u8], &str); 4] = [
+/// How many bytes are read at a time to compute the checksum.
+const READ_CHUNK_BYTES: usize = 1 << 20;
+/// The first bytes of compressed files, each with the program that decompresses them.
+const COMPRESSION_MAGICS: [(&[u8], &str); 4] = [
     (b"\x1f\x8b", "gunzip"),
     (b"\x28\xb5\x2f\xfd", "unzstd"),
     (b"BZh", "bunzip2"),
     (b"\xfd7zXZ", "unxz"),
 ];
 
-/// An open snapshot file. It is only read, and locked against an etcd that would write to it.
+/// A snapshot file, open for reading. A shared lock keeps an etcd from writing to it.
 #[derive(Debug)]
 pub struct Snapshot {
     path: PathBuf,
@@ -60,11 +60,11 @@ impl Snapshot {
                         .to_owned(),
                 ));
             }
-            // Some file systems have no locks.
+            // Some file systems do not support locks. The file is then read without one.
             Ok(()) | Err(std::fs::TryLockError::Error(_)) => {}
         }
 
-        if let Some(program) = decompressor(&file).map_err(Error::disk("read", path))? {
+        if let Some(program) = detect_decompressor(&file).map_err(Error::disk("read", path))? {
             return Err(unusable(format!(
                 "is compressed: decompress it with {program} first"
             )));
@@ -83,21 +83,21 @@ impl Snapshot {
         })
     }
 
-    /// The database in it.
+    /// The bbolt database in the file.
     pub fn database(&self) -> &Database<File> {
         &self.database
     }
 
-    /// Reads the whole file and compares it with its SHA-256. Without one all pages are checked, and a
-    /// value that has changed is not noticed.
+    /// Reads the whole file and compares it with its SHA-256. If it has none, only the structure of the pages is
+    /// checked, which does not detect a changed value.
     ///
     /// # Errors
     /// What is damaged, and what to do.
     pub fn verify(&self) -> Result<(), Error> {
-        match sum(&self.file).map_err(Error::disk("read", &self.path))? {
-            Sum::Missing => self.check_pages(),
-            Sum::Intact => Ok(()),
-            Sum::Differs { expected, found } => Err(self.snapshot_error(format!(
+        match verify_checksum(&self.file).map_err(Error::disk("read", &self.path))? {
+            ChecksumResult::Missing => self.check_pages(),
+            ChecksumResult::Intact => Ok(()),
+            ChecksumResult::Differs { expected, found } => Err(self.snapshot_error(format!(
                 "is damaged: expected sha256 {}, got {}. Copy it again or use another snapshot",
                 format_bytes(&expected),
                 format_bytes(&found)
@@ -105,7 +105,7 @@ impl Snapshot {
         }
     }
 
-    /// Whether there is a SHA-256 at its end.
+    /// Whether the file ends with a SHA-256.
     ///
     /// # Errors
     /// I/O errors.
@@ -116,17 +116,17 @@ impl Snapshot {
     /// Checks that all pages are consistent.
     ///
     /// # Errors
-    /// The first inconsistent page, and what to do.
+    /// A page is inconsistent.
     pub fn check_pages(&self) -> Result<(), Error> {
         self.database
             .check()
             .map_err(|error| self.snapshot_error(describe_error(&error)))
     }
 
-    /// Checks each row by itself: whether a server could start with it. Returns how many there are.
+    /// Checks that a server could load each row. Relations between rows are not checked. Returns the number of rows.
     ///
     /// # Errors
-    /// The first one that is wrong, and what to do.
+    /// The first invalid row, and what to do.
     pub fn check_rows(&self) -> Result<u64, Error> {
         state::check_rows(self)
             .map_err(|error| self.snapshot_error(format!("cannot be restored: {error}")))
@@ -148,10 +148,11 @@ impl Rows for Snapshot {
                 let name = String::from_utf8_lossy(&bucket).into_owned();
                 return Err(CopyError::Bucket(name));
             };
-            sink.bucket(name).map_err(CopyError::Outside)?;
+            sink.begin_bucket(name).map_err(CopyError::SinkOrSource)?;
             for row in self.database.rows(&bucket).map_err(damaged)? {
                 let (key, value) = row.map_err(damaged)?;
-                sink.row(&key, &value).map_err(CopyError::Outside)?;
+                sink.add_row(&key, &value)
+                    .map_err(CopyError::SinkOrSource)?;
             }
         }
         Ok(())
@@ -173,13 +174,13 @@ impl BucketSource for Snapshot {
     }
 }
 
-/// Bytes as etcd's tools print them.
+/// Formats bytes as etcd's tools print them, in Go's notation: `[1 2 3]`.
 fn format_bytes(bytes: &[u8]) -> String {
     let bytes: Vec<String> = bytes.iter().map(u8::to_string).collect();
     format!("[{}]", bytes.join(" "))
 }
 
-/// Describes why a file cannot be used, without the name of the crate that found it.
+/// Describes why a file cannot be used. The prefix "bolt: " is removed, because it means nothing to users.
 fn describe_error(error: &bolt::Error) -> String {
     let error = error.to_string();
     let error = error.strip_prefix("bolt: ").unwrap_or(&error);
@@ -187,21 +188,21 @@ fn describe_error(error: &bolt::Error) -> String {
 }
 
 /// The program that decompresses the file, if it is compressed.
-fn decompressor(file: &File) -> io::Result<Option<&'static str>> {
+fn detect_decompressor(file: &File) -> io::Result<Option<&'static str>> {
     let mut head = [0; 8];
     match file.read_exact_at(&mut head, 0) {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
         read => read?,
     }
-    Ok(COMPRESSED
+    Ok(COMPRESSION_MAGICS
         .iter()
         .find(|(magic, _)| head.starts_with(magic))
         .map(|(_, program)| *program))
 }
 
 /// The result of comparing a file with its checksum.
-enum Sum {
-    /// It has no checksum: it is a copy of an etcd's `member/snap/db`, or was truncated.
+enum ChecksumResult {
+    /// The file has no checksum: it is a copy of an etcd's `member/snap/db`, or was truncated.
     Missing,
     /// The checksum matches.
     Intact,
@@ -209,48 +210,49 @@ enum Sum {
     Differs { expected: Vec<u8>, found: Vec<u8> },
 }
 
-/// Whether a database file ends in the SHA-256 of the bytes before it.
+/// Verifies the SHA-256 at the end of a database file. Returns `false` if the file has none.
 ///
 /// # Errors
 /// I/O errors, and [`ErrorKind::InvalidData`] if the checksum does not match.
 pub fn has_intact_sum(file: &File) -> io::Result<bool> {
-    match sum(file)? {
-        Sum::Missing => Ok(false),
-        Sum::Intact => Ok(true),
-        Sum::Differs { .. } => Err(io::Error::new(
+    match verify_checksum(file)? {
+        ChecksumResult::Missing => Ok(false),
+        ChecksumResult::Intact => Ok(true),
+        ChecksumResult::Differs { .. } => Err(io::Error::new(
             ErrorKind::InvalidData,
             "its content does not match the checksum at its end",
         )),
     }
 }
 
-/// Infers from a file's length whether it has a checksum, as etcd's tools do: pages have at least 512 bytes.
+/// Whether a file has a checksum. Like etcd's tools, this infers it from the length: whole pages plus 32 bytes. Every
+/// page size is a multiple of the smallest one.
 fn has_sum(file: &File) -> io::Result<bool> {
-    Ok(file.metadata()?.len() % MIN_PAGE_BYTES == SUM_BYTES)
+    Ok(file.metadata()?.len() % MIN_PAGE_BYTES == CHECKSUM_BYTES)
 }
 
-/// Compares a file with its sum.
-fn sum(file: &File) -> io::Result<Sum> {
+/// Compares a file's content with the SHA-256 at its end.
+fn verify_checksum(file: &File) -> io::Result<ChecksumResult> {
     if !has_sum(file)? {
-        return Ok(Sum::Missing);
+        return Ok(ChecksumResult::Missing);
     }
-    let end = file.metadata()?.len() - SUM_BYTES;
+    let content_length = file.metadata()?.len() - CHECKSUM_BYTES;
     let mut context = digest::Context::new(&digest::SHA256);
-    let mut chunk = vec![0; SUM_CHUNK];
+    let mut chunk = vec![0; READ_CHUNK_BYTES];
     let mut offset = 0;
-    while offset < end {
-        let length = (end - offset).min(SUM_CHUNK as u64) as usize;
+    while offset < content_length {
+        let length = (content_length - offset).min(READ_CHUNK_BYTES as u64) as usize;
         file.read_exact_at(&mut chunk[..length], offset)?;
         context.update(&chunk[..length]);
         offset += length as u64;
     }
-    let mut expected = vec![0; SUM_BYTES as usize];
-    file.read_exact_at(&mut expected, end)?;
+    let mut expected = vec![0; CHECKSUM_BYTES as usize];
+    file.read_exact_at(&mut expected, content_length)?;
     let found = context.finish();
     Ok(if expected == found.as_ref() {
-        Sum::Intact
+        ChecksumResult::Intact
     } else {
-        Sum::Differs {
+        ChecksumResult::Differs {
             expected,
             found: found.as_ref().to_vec(),
         }

@@ -12,14 +12,14 @@ use state::{BucketSink, CopyError};
 
 use crate::{Error, Rows, Snapshot};
 
-/// What is in a snapshot. All values are those of etcdutl for the same file.
+/// A summary of a snapshot. All values equal those that etcdutl reports for the same file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// CRC-32C of all buckets: two snapshots with the same hash have the same content.
+    /// CRC-32C of all buckets. Snapshots with the same content have the same hash.
     pub hash: u32,
     /// The newest revision; 0 without keys.
     pub revision: i64,
-    /// Keys that exist at that revision.
+    /// The number of keys that exist at that revision.
     pub keys: usize,
     /// Length of the database in bytes, without the checksum.
     pub bytes: u64,
@@ -28,37 +28,38 @@ pub struct Status {
 }
 
 impl Snapshot {
-    /// Reads all rows. Takes some 32 bytes of memory for each key.
+    /// Reads all rows to compute the status. This takes about 32 bytes of memory for each key.
     ///
     /// # Errors
-    /// What is damaged, and what to do.
+    /// The snapshot is damaged.
     pub fn status(&self) -> Result<Status, Error> {
-        let mut summary = Summary {
-            hash: 0,
+        let mut builder = StatusBuilder {
+            crc: 0,
             revision: 0,
             version: None,
             bucket: Bucket::Other,
-            hashers: [RandomState::new(), RandomState::new()],
-            keys: HashSet::new(),
+            // To save memory, each key is stored as two independent 64-bit hashes.
+            key_hashers: [RandomState::new(), RandomState::new()],
+            key_hashes: HashSet::new(),
             problem: None,
         };
         let damaged = |problem: String| self.snapshot_error(format!("is damaged: {problem}"));
-        self.copy_to(&mut summary)
+        self.copy_to(&mut builder)
             .map_err(|error: CopyError<Infallible>| damaged(error.to_string()))?;
-        match summary.problem {
+        match builder.problem {
             Some(problem) => Err(damaged(problem)),
             None => Ok(Status {
-                hash: summary.hash,
-                revision: summary.revision,
-                keys: summary.keys.len(),
+                hash: builder.crc,
+                revision: builder.revision,
+                keys: builder.key_hashes.len(),
                 bytes: self.database().used_bytes(),
-                version: summary.version,
+                version: builder.version,
             }),
         }
     }
 }
 
-/// The only field of a KeyValue that counts here.
+/// A `KeyValue` with only its key, so that decoding does not copy the value.
 #[derive(Clone, PartialEq, Message)]
 struct KeyOnly {
     #[prost(bytes = "vec", tag = "1")]
@@ -72,23 +73,26 @@ enum Bucket {
     Other,
 }
 
-struct Summary {
-    hash: u32,
+/// Computes a [`Status`] from the rows that it receives.
+struct StatusBuilder {
+    crc: u32,
     revision: i64,
     version: Option<String>,
+    /// The bucket whose rows are being received.
     bucket: Bucket,
-    /// Keys are identified by a 128-bit hash, which never collides by chance.
-    hashers: [RandomState; 2],
-    keys: HashSet<[u64; 2]>,
-    /// The first row that is not understood.
+    /// Two independent 64-bit hashers. To save memory, keys are identified by their combined 128-bit hash.
+    key_hashers: [RandomState; 2],
+    /// The hashes of the keys that exist after the rows so far.
+    key_hashes: HashSet<[u64; 2]>,
+    /// The error for the first row that cannot be parsed.
     problem: Option<String>,
 }
 
-impl BucketSink for Summary {
+impl BucketSink for StatusBuilder {
     type Error = Infallible;
 
-    fn bucket(&mut self, name: &str) -> Result<(), Infallible> {
-        self.hash = crc32c::crc32c_append(self.hash, name.as_bytes());
+    fn begin_bucket(&mut self, name: &str) -> Result<(), Infallible> {
+        self.crc = crc32c::crc32c_append(self.crc, name.as_bytes());
         self.bucket = match name {
             "key" => Bucket::Key,
             "meta" => Bucket::Meta,
@@ -97,21 +101,21 @@ impl BucketSink for Summary {
         Ok(())
     }
 
-    fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Infallible> {
-        self.hash = crc32c::crc32c_append(self.hash, key);
-        self.hash = crc32c::crc32c_append(self.hash, value);
+    fn add_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Infallible> {
+        self.crc = crc32c::crc32c_append(self.crc, key);
+        self.crc = crc32c::crc32c_append(self.crc, value);
         match self.bucket {
             Bucket::Key => match (RowKey::decode(key), KeyOnly::decode(value)) {
                 (Some(row), Ok(kv)) => {
                     self.revision = row.revision.main;
                     let key_hash = self
-                        .hashers
+                        .key_hashers
                         .each_ref()
                         .map(|hasher| hasher.hash_one(&kv.key));
                     if row.tombstone {
-                        self.keys.remove(&key_hash)
+                        self.key_hashes.remove(&key_hash)
                     } else {
-                        self.keys.insert(key_hash)
+                        self.key_hashes.insert(key_hash)
                     };
                 }
                 _ => {

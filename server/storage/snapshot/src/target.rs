@@ -1,4 +1,4 @@
-//! Creates the data directory: it is a draft until everything in it is durable, and is then renamed.
+//! Creates the data directory. It is staged under a temporary name, and renamed once it is durable.
 
 use std::{
     fs::{self, File, TryLockError},
@@ -22,61 +22,68 @@ use crate::{
 };
 
 /// Where etcd and Cairn look for data, below the data directory.
-const MEMBER: &str = "member";
+const MEMBER_DIR: &str = "member";
 /// The name of that folder until it is complete. Servers ignore it.
-const DRAFT: &str = "member.restoring";
-/// What a new file system has at its root.
+const STAGING_DIR: &str = "member.restoring";
+/// A new file system has this folder at its root, and still counts as empty.
 const LOST_FOUND: &str = "lost+found";
-/// The log, usually below [`MEMBER`].
-const LOG: &str = "wal";
+/// The folder of the write-ahead log, usually below [`MEMBER_DIR`].
+const WAL_DIR: &str = "wal";
 /// The suffix of a log outside the data directory, until it is complete.
-const LOG_DRAFT: &str = ".restoring";
-/// How the name of the only segment of a restored log begins.
-const RESTORED_SEGMENT: &str = "0000000000000001-";
+const WAL_STAGING_SUFFIX: &str = ".restoring";
+/// A restored log has a single segment, whose file name begins with this sequence number.
+const RESTORED_SEGMENT_PREFIX: &str = "0000000000000001-";
 /// Mode of all files.
 const FILE_MODE: u32 = 0o600;
-/// Bytes that go to the database file together.
+/// The size of the buffers for writing the database and for comparing files.
 const BUFFER_BYTES: usize = 1 << 20;
 /// Maximum size of a `.snap` file, which is read into memory. It holds the members, and the keys of the v2 API.
 const MAX_SNAP_BYTES: u64 = 1 << 30;
 
 impl Target {
-    /// Refuses folders that hold anything but what an interrupted restore may have left.
+    /// Checks that the target folders are empty, apart from the leftovers of an interrupted restore.
     ///
     /// # Errors
     /// What is in the way, and what to do.
     pub fn check(&self) -> Result<(), Error> {
         let names = list_names(&self.data_dir)?;
-        if names.iter().any(|name| name != DRAFT && name != LOST_FOUND) {
+        if names
+            .iter()
+            .any(|name| name != STAGING_DIR && name != LOST_FOUND)
+        {
             return Err(Error::Occupied {
                 what: "data-dir",
                 path: self.data_dir.clone(),
+                // This begins with etcdutl's wording.
                 problem: "not empty or could not be read: name a directory that does not exist yet"
                     .to_owned(),
             });
         }
-        let Some(log) = self.external_wal_dir() else {
+        let Some(wal_dir) = self.external_wal_dir() else {
             return Ok(());
         };
-        match list_names(log)?.as_slice() {
+        match list_names(wal_dir)?.as_slice() {
             [] => Ok(()),
-            // A restore may have crashed between placing the log and placing the data. `Draft::place_log` decides.
-            [only] if only.to_string_lossy().starts_with(RESTORED_SEGMENT) => Ok(()),
-            _ => Err(wal_dir_exists_error(log)),
+            // A restore may have crashed between installing the WAL and the data. `StagingDir::install_wal` checks
+            // whether this segment is such a leftover.
+            [only] if only.to_string_lossy().starts_with(RESTORED_SEGMENT_PREFIX) => Ok(()),
+            _ => Err(wal_dir_exists_error(wal_dir)),
         }
     }
 
-    /// The folder of the log, unless it is the usual one.
+    /// The configured WAL directory; `None` if there is none, or if it is the default one in the data directory.
     fn external_wal_dir(&self) -> Option<&Path> {
-        let usual = self.data_dir.join(MEMBER).join(LOG);
-        self.wal_dir.as_deref().filter(|log| *log != usual)
+        let default_wal_dir = self.data_dir.join(MEMBER_DIR).join(WAL_DIR);
+        self.wal_dir
+            .as_deref()
+            .filter(|wal_dir| *wal_dir != default_wal_dir)
     }
 }
 
-fn wal_dir_exists_error(log: &Path) -> Error {
+fn wal_dir_exists_error(wal_dir: &Path) -> Error {
     Error::Occupied {
         what: "wal-dir",
-        path: log.to_owned(),
+        path: wal_dir.to_owned(),
         problem: "exists: name a directory that does not exist yet".to_owned(),
     }
 }
@@ -89,6 +96,7 @@ fn have_same_content(first: &Path, second: &Path) -> io::Result<bool> {
         let first_bytes = first.fill_buf()?;
         let second_bytes = second.fill_buf()?;
         let length = first_bytes.len().min(second_bytes.len());
+        // Stop at the end of either file or at a difference. The files are equal only if both have ended.
         if length == 0 || first_bytes[..length] != second_bytes[..length] {
             return Ok(first_bytes.is_empty() && second_bytes.is_empty());
         }
@@ -111,31 +119,34 @@ fn list_names(folder: &Path) -> Result<Vec<std::ffi::OsString>, Error> {
 }
 
 /// A data directory under construction. If it is dropped before it is complete, it removes everything that it created.
-pub(crate) struct Draft<'a> {
+pub(crate) struct StagingDir<'a> {
     target: &'a Target,
     vfs: Arc<OsVfs>,
-    folder: PathBuf,
+    /// The temporary name of `member/`, which is renamed when it is complete.
+    staged_member_dir: PathBuf,
     /// Locks the folder, so that no two restores write to it.
     _lock: File,
-    /// Where the log is written.
-    log: PathBuf,
+    /// The temporary WAL directory: inside `staged_member_dir`, or next to an external WAL directory.
+    staged_wal_dir: PathBuf,
     /// Whether a log outside the data directory has been renamed into place.
-    is_log_placed: bool,
-    /// Whether the data directory was made, too.
+    is_wal_installed: bool,
+    /// Whether this restore created the data directory, and so must remove it after a failure.
     created_data_dir: bool,
-    is_installed: bool,
+    is_member_dir_installed: bool,
 }
 
-impl<'a> Draft<'a> {
-    /// Begins, and removes what an interrupted restore has left.
+impl<'a> StagingDir<'a> {
+    /// Creates and locks the staging folder, and removes the leftovers of an interrupted restore.
     pub fn begin(target: &'a Target) -> Result<Self, Error> {
         let vfs = Arc::new(OsVfs::new());
-        let folder = target.data_dir.join(DRAFT);
+        let staged_member_dir = target.data_dir.join(STAGING_DIR);
         let created_data_dir = !target.data_dir.exists();
-        let failed = |action| Error::disk(action, &*folder);
-        vfs.create_dir(&folder).map_err(failed("create"))?;
+        let failed = |action| Error::disk(action, &*staged_member_dir);
+        vfs.create_dir(&staged_member_dir)
+            .map_err(failed("create"))?;
 
-        let lock = File::open(&folder).map_err(failed("open"))?;
+        let lock = File::open(&staged_member_dir).map_err(failed("open"))?;
+        // Other errors are ignored, because some file systems do not support locks.
         if let Err(TryLockError::WouldBlock) = lock.try_lock() {
             return Err(Error::Occupied {
                 what: "data-dir",
@@ -144,79 +155,83 @@ impl<'a> Draft<'a> {
             });
         }
 
-        let log = match target.external_wal_dir() {
-            None => folder.join(LOG),
-            Some(log) => {
-                let mut draft = log.as_os_str().to_owned();
-                draft.push(LOG_DRAFT);
-                PathBuf::from(draft)
+        let staged_wal_dir = match target.external_wal_dir() {
+            None => staged_member_dir.join(WAL_DIR),
+            Some(wal_dir) => {
+                let mut path = wal_dir.as_os_str().to_owned();
+                path.push(WAL_STAGING_SUFFIX);
+                PathBuf::from(path)
             }
         };
 
-        // The folder itself stays, since it is what is locked.
-        let leftovers = list_names(&folder)?
+        // Only the content of the folder is removed, because the lock is on the folder itself.
+        let leftovers = list_names(&staged_member_dir)?
             .into_iter()
-            .map(|name| folder.join(name));
-        for path in leftovers.chain([log.clone()]) {
+            .map(|name| staged_member_dir.join(name));
+        for path in leftovers.chain([staged_wal_dir.clone()]) {
             remove(&path).map_err(Error::disk("remove", &*path))?;
         }
 
         Ok(Self {
             target,
             vfs,
-            folder,
+            staged_member_dir,
             _lock: lock,
-            log,
-            is_log_placed: false,
+            staged_wal_dir,
+            is_wal_installed: false,
             created_data_dir,
-            is_installed: false,
+            is_member_dir_installed: false,
         })
     }
 
-    /// Writes everything and puts it in place. Returns the newest revision.
+    /// Writes the database, the `.snap` file and the WAL, then renames them into place. Returns the newest revision.
     pub fn write_and_install<R: Rows>(
         mut self,
         rows: &R,
         new_cluster: &NewCluster,
         metadata: Metadata,
     ) -> Result<i64, Error> {
-        let snap = self.folder.join("snap");
+        let snap_dir = self.staged_member_dir.join("snap");
         let create_dir = |folder: &Path| {
             self.vfs
                 .create_dir(folder)
                 .map_err(Error::disk("create", folder))
         };
-        create_dir(&snap)?;
-        if let Some(parent) = self.log.parent() {
+        create_dir(&snap_dir)?;
+        if let Some(parent) = self.staged_wal_dir.parent() {
             create_dir(parent)?;
         }
 
-        let revision = self.write_database(rows, new_cluster, &snap.join("db"))?;
+        let revision = self.write_database(rows, new_cluster, &snap_dir.join("db"))?;
         failpoint::RESTORE_AFTER_DATABASE.hit();
 
         let snapshot = state::bootstrap_snapshot(&new_cluster.members, new_cluster.applied);
-        write_snap(&snapshot, &snap).map_err(Error::disk("write to", &*snap))?;
-        self.sync(&snap)?;
-        self.sync(&self.folder)?;
+        write_snap(&snapshot, &snap_dir).map_err(Error::disk("write to", &*snap_dir))?;
+        self.sync(&snap_dir)?;
+        self.sync(&self.staged_member_dir)?;
 
-        self.write_log(new_cluster, metadata)?;
+        self.write_wal(new_cluster, metadata)?;
         failpoint::RESTORE_BEFORE_RENAME.hit();
 
-        if let Some(log) = self.target.external_wal_dir() {
-            // Before the data. Both etcd and Cairn refuse to start on a log without its snapshot, but etcd would treat
-            // data without a log as a new cluster.
-            self.place_log(log)?;
-            self.sync(log.parent().unwrap_or(log))?;
+        if let Some(wal_dir) = self.target.external_wal_dir() {
+            // The log is installed before the data. After a crash in between, etcd and Cairn refuse to start on a log
+            // without its snapshot, whereas etcd would treat data without a log as a new cluster.
+            self.install_wal(wal_dir)?;
+            self.sync(wal_dir.parent().unwrap_or(wal_dir))?;
             failpoint::RESTORE_AFTER_LOG_RENAME.hit();
         }
 
-        self.rename(&self.folder, &self.target.data_dir.join(MEMBER))?;
-        self.is_installed = true;
+        self.rename(
+            &self.staged_member_dir,
+            &self.target.data_dir.join(MEMBER_DIR),
+        )?;
+        self.is_member_dir_installed = true;
         failpoint::RESTORE_BEFORE_DIR_SYNC.hit();
         self.sync(&self.target.data_dir)?;
         Ok(revision)
     }
 
+    /// Writes the database in two passes, one to plan its layout and one to fill it. Returns the newest revision.
     fn write_database<R: Rows>(
         &self,
         rows: &R,
@@ -237,7 +252,7 @@ impl<'a> Draft<'a> {
         Ok(revision)
     }
 
-    /// Refuses a disk that is too small before it is filled.
+    /// Checks that the database and the log will fit, before anything fills the disk.
     fn check_free_space(&self, database_bytes: u64) -> Result<(), Error> {
         let free_in = |folder: &Path| {
             self.vfs
@@ -246,12 +261,20 @@ impl<'a> Draft<'a> {
         };
         // The segment with the snapshot record is created before the first segment is deleted.
         let log_bytes = 2 * wal::SEGMENT_BYTES;
-        let (needed, wal_parent) = match self.target.external_wal_dir().and(self.log.parent()) {
-            None => (database_bytes + log_bytes, None),
-            Some(parent) => (database_bytes, Some(parent)),
-        };
-        let requirements = [(&*self.folder, needed)].into_iter();
-        for (folder, needed) in requirements.chain(wal_parent.map(|parent| (parent, log_bytes))) {
+        let mut requirements = Vec::new();
+        match self
+            .target
+            .external_wal_dir()
+            .and(self.staged_wal_dir.parent())
+        {
+            None => requirements.push((&*self.staged_member_dir, database_bytes + log_bytes)),
+            // An external log may be on another disk.
+            Some(wal_parent) => requirements.extend([
+                (&*self.staged_member_dir, database_bytes),
+                (wal_parent, log_bytes),
+            ]),
+        }
+        for (folder, needed) in requirements {
             let free = free_in(folder)?;
             if free < needed {
                 return Err(Error::NoSpace {
@@ -265,45 +288,52 @@ impl<'a> Draft<'a> {
     }
 
     /// Writes a log that begins with the snapshot.
-    fn write_log(&self, new_cluster: &NewCluster, metadata: Metadata) -> Result<(), Error> {
+    fn write_wal(&self, new_cluster: &NewCluster, metadata: Metadata) -> Result<(), Error> {
         let options = wal::Options {
+            // Nothing more is appended here, so no next segment is prepared.
             prepare_ahead: false,
             ..wal::Options::default()
         };
-        let mark = SnapshotMark {
+        let snapshot_mark = SnapshotMark {
             index: new_cluster.applied.index,
             term: new_cluster.applied.term,
         };
         let hard_state = HardState {
-            term: Some(mark.term),
+            term: Some(snapshot_mark.term),
             vote: Some(0),
-            commit: Some(mark.index),
+            commit: Some(snapshot_mark.index),
         };
-        let mut log = Wal::create(Arc::clone(&self.vfs), &self.log, metadata, options)?;
-        log.restart_at(mark, new_cluster.members.conf_state(), &hard_state)?;
-        log.release(mark.index)?;
+        let mut restored_wal = Wal::create(
+            Arc::clone(&self.vfs),
+            &self.staged_wal_dir,
+            metadata,
+            options,
+        )?;
+        restored_wal.restart_at(snapshot_mark, new_cluster.members.conf_state(), &hard_state)?;
+        // `restart_at` has begun a second segment. This deletes the first one.
+        restored_wal.release(snapshot_mark.index)?;
         Ok(())
     }
 
-    /// Renames the new log to `log`. If an interrupted restore has put the same bytes there, they stay instead. Any other
-    /// log belongs to a member, and is refused.
-    fn place_log(&mut self, log: &Path) -> Result<(), Error> {
-        let existing = list_names(log)?;
+    /// Renames the staged WAL to `wal_dir`. If an interrupted restore has already put an identical log there,
+    /// that one is kept. Any other log there belongs to a member, and is an error.
+    fn install_wal(&mut self, wal_dir: &Path) -> Result<(), Error> {
+        let existing = list_names(wal_dir)?;
         if existing.is_empty() {
-            self.rename(&self.log, log)?;
-            self.is_log_placed = true;
+            self.rename(&self.staged_wal_dir, wal_dir)?;
+            self.is_wal_installed = true;
             return Ok(());
         }
-        if existing != list_names(&self.log)? {
-            return Err(wal_dir_exists_error(log));
+        if existing != list_names(&self.staged_wal_dir)? {
+            return Err(wal_dir_exists_error(wal_dir));
         }
         for name in existing {
-            let same = have_same_content(&self.log.join(&name), &log.join(&name));
-            if !same.map_err(Error::disk("read", log))? {
-                return Err(wal_dir_exists_error(log));
+            let is_same = have_same_content(&self.staged_wal_dir.join(&name), &wal_dir.join(&name));
+            if !is_same.map_err(Error::disk("read", wal_dir))? {
+                return Err(wal_dir_exists_error(wal_dir));
             }
         }
-        remove(&self.log).map_err(Error::disk("remove", &*self.log))
+        remove(&self.staged_wal_dir).map_err(Error::disk("remove", &*self.staged_wal_dir))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<(), Error> {
@@ -317,28 +347,26 @@ impl<'a> Draft<'a> {
     }
 }
 
-impl Drop for Draft<'_> {
+impl Drop for StagingDir<'_> {
     fn drop(&mut self) {
-        if self.is_installed {
+        if self.is_member_dir_installed {
             return;
         }
-        // The next restore removes what cannot be removed now.
-        let _ = remove(&self.log);
-        if let Some(log) = self
-            .target
-            .external_wal_dir()
-            .filter(|_| self.is_log_placed)
+        // Errors are ignored, because the next restore removes the leftovers.
+        let _ = remove(&self.staged_wal_dir);
+        if self.is_wal_installed
+            && let Some(wal_dir) = self.target.external_wal_dir()
         {
-            let _ = remove(log);
+            let _ = remove(wal_dir);
         }
-        let _ = remove(&self.folder);
+        let _ = remove(&self.staged_member_dir);
         if self.created_data_dir {
             let _ = fs::remove_dir(&self.target.data_dir);
         }
     }
 }
 
-/// Copies the rows with the changes that make them those of a new cluster.
+/// Copies the rows to `sink`, rewritten for the new cluster. Returns the newest revision. `path` is only for errors.
 fn copy_rows<R: Rows, K: BucketSink<Error = bolt::Error>>(
     rows: &R,
     new_cluster: &NewCluster,
@@ -346,15 +374,18 @@ fn copy_rows<R: Rows, K: BucketSink<Error = bolt::Error>>(
     path: &Path,
 ) -> Result<i64, Error> {
     let failed = |error: CopyError<bolt::Error>| match error {
-        CopyError::Outside(bolt::Error::Io { source, .. }) => Error::disk("write", path)(source),
+        CopyError::SinkOrSource(bolt::Error::Io { source, .. }) => {
+            Error::disk("write", path)(source)
+        }
         error => Error::Rows(error.to_string()),
     };
-    let mut rewriting_sink = new_cluster.into_sink(sink);
+    let mut rewriting_sink = new_cluster.rewriting_sink(sink);
     rows.copy_to(&mut rewriting_sink)
         .map_err(|error| failed(error.flatten()))?;
     rewriting_sink.finish().map_err(failed)
 }
 
+/// Removes a file or a whole folder. It is no error if the path does not exist.
 fn remove(path: &Path) -> io::Result<()> {
     let removed = if path.is_dir() {
         fs::remove_dir_all(path)
@@ -377,7 +408,7 @@ fn create_private_file(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-/// Writes etcd's `.snap` file into `folder`: an etcd looks for one for each snapshot that its log names.
+/// Writes etcd's `.snap` file into `folder`. etcd expects such a file for each snapshot record in its log.
 ///
 /// # Errors
 /// I/O errors.
@@ -404,9 +435,12 @@ pub fn read_snap(mark: SnapshotMark, folder: &Path) -> io::Result<Option<raftpb:
     let path = snap_path(mark, folder);
     let bytes = match fs::metadata(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Ok(file) if file.len() > MAX_SNAP_BYTES => return Err(ErrorKind::FileTooLarge.into()),
+        Ok(metadata) if metadata.len() > MAX_SNAP_BYTES => {
+            return Err(ErrorKind::FileTooLarge.into());
+        }
         _ => fs::read(&path)?,
     };
+    // A file that does not decode is treated like one with a wrong CRC.
     let framed = snappb::Snapshot::decode(&bytes[..]).unwrap_or_default();
     let data = framed
         .data

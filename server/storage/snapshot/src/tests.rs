@@ -40,12 +40,12 @@ fn file_names(folder: &Path) -> Vec<String> {
     names
 }
 
-/// The database file of a state without keys.
+/// Writes the database file of a state without keys into `folder`, and returns its path.
 fn write_empty_snapshot(folder: &Path) -> PathBuf {
     let engine = std::sync::Arc::new(MemEngine::default());
     let options = state::Options {
         member_id: 0,
-        quota_bytes: -1,
+        quota_bytes: -1, // No quota.
         max_learners: 1,
         min_lease_ttl: 1,
     };
@@ -74,8 +74,10 @@ fn restore_creates_directory_and_refuses_to_overwrite() {
     assert_eq!(file_names(&target.data_dir), ["member"]);
     assert_eq!(file_names(&target.data_dir.join("member")), ["snap", "wal"]);
     let snap = file_names(&target.data_dir.join("member/snap"));
+    // The name is `<term>-<index>`: term 1, and one entry for each of the two members.
     assert_eq!(snap, ["0000000000000001-0000000000000002.snap", "db"]);
 
+    // A second restore into the same directory is refused.
     let error = restore(
         &database,
         &initial_cluster(),
@@ -95,19 +97,25 @@ fn status_counts_keys_and_check_finds_unknown_bucket() {
     assert!(!snapshot.has_sum().unwrap());
     let status = snapshot.status().unwrap();
     assert_eq!((status.keys, status.revision), (0, 0));
-    let rows = snapshot.check_rows().unwrap();
+    let row_count = snapshot.check_rows().unwrap();
 
+    // A copy with an unknown bucket is a valid bbolt file, but its rows cannot be restored.
     let path = folder.path().join("foreign.db");
     let file = fs::File::create(&path).unwrap();
-    let foreign = WithUnknownBucket(&snapshot);
-    write(&foreign, plan(&foreign).unwrap(), file).unwrap();
+    let with_unknown_bucket = WithUnknownBucket(&snapshot);
+    write(
+        &with_unknown_bucket,
+        plan(&with_unknown_bucket).unwrap(),
+        file,
+    )
+    .unwrap();
     let snapshot = Snapshot::open(&path).unwrap();
     snapshot.verify().unwrap();
     let error = snapshot.check_rows().unwrap_err().to_string();
-    assert!(error.contains("bucket \"zoo\""), "{rows}: {error}");
+    assert!(error.contains("bucket \"zoo\""), "{row_count}: {error}");
 }
 
-/// A state with a bucket more.
+/// A snapshot with the additional bucket "zoo", which no etcd has.
 struct WithUnknownBucket<'a>(&'a Snapshot);
 
 impl Rows for WithUnknownBucket<'_> {
@@ -116,9 +124,9 @@ impl Rows for WithUnknownBucket<'_> {
         sink: &mut K,
     ) -> Result<(), state::CopyError<K::Error>> {
         self.0.copy_to(sink)?;
-        sink.bucket("zoo")
-            .and_then(|()| sink.row(b"a", b"b"))
-            .map_err(state::CopyError::Outside)
+        sink.begin_bucket("zoo")
+            .and_then(|()| sink.add_row(b"a", b"b"))
+            .map_err(state::CopyError::SinkOrSource)
     }
 }
 
@@ -128,6 +136,7 @@ fn restore_with_separate_log_removes_leftovers() {
     let folder = folder.path();
     let database = write_empty_snapshot(folder);
     let target = target_with_separate_log(folder);
+    // An interrupted restore has left its temporary ".restoring" folders for the data and for the log.
     let leftover = target.data_dir.join("member.restoring/snap");
     fs::create_dir_all(&leftover).unwrap();
     fs::write(leftover.join("db"), "half").unwrap();
@@ -152,16 +161,18 @@ fn restore_reuses_only_an_identical_log() {
     let folder = folder.path();
     let database = write_empty_snapshot(folder);
     let target = target_with_separate_log(folder);
-    let run =
+    let try_restore =
         |cluster: &InitialCluster| restore(&database, cluster, &Revisions::default(), &target);
-    run(&initial_cluster()).unwrap();
+    // Imitate a crash after the log was installed, but before the data was: restore, then remove the data.
+    try_restore(&initial_cluster()).unwrap();
     let segment = folder.join("log/wal/0000000000000001-0000000000000002.wal");
-    let placed = fs::read(&segment).unwrap();
+    let installed_log = fs::read(&segment).unwrap();
     fs::remove_dir_all(&target.data_dir).unwrap();
 
+    // With `bytes` as the existing log, the restore must fail and leave that log as it is.
     let assert_refused = |cluster: &InitialCluster, bytes: &[u8]| {
         fs::write(&segment, bytes).unwrap();
-        let error = run(cluster).unwrap_err().to_string();
+        let error = try_restore(cluster).unwrap_err().to_string();
         assert!(
             error.contains("wal-dir") && error.contains("exists"),
             "{error}"
@@ -170,19 +181,21 @@ fn restore_reuses_only_an_identical_log() {
         assert_eq!(file_names(&folder.join("log")), ["wal"]);
         assert!(fs::read(&segment).unwrap() == bytes);
     };
+    // Another token gives other IDs, and so a different log.
     let other_cluster = InitialCluster {
         token: "other".to_owned(),
         ..initial_cluster()
     };
-    assert_refused(&other_cluster, &placed);
-    // A member has run on it.
-    let mut used = placed.clone();
+    assert_refused(&other_cluster, &installed_log);
+    // A changed or longer log may have been written by a member, so it must not be reused.
+    let mut used = installed_log.clone();
     *used.last_mut().unwrap() ^= 1;
     assert_refused(&initial_cluster(), &used);
-    assert_refused(&initial_cluster(), &[&placed[..], b"more"].concat());
+    assert_refused(&initial_cluster(), &[&installed_log[..], b"more"].concat());
 
-    fs::write(&segment, &placed).unwrap();
-    run(&initial_cluster()).unwrap();
+    // The identical log is accepted.
+    fs::write(&segment, &installed_log).unwrap();
+    try_restore(&initial_cluster()).unwrap();
     assert_eq!(file_names(&target.data_dir), ["member"]);
     assert_eq!(file_names(&folder.join("log")), ["wal"]);
 }
@@ -204,6 +217,7 @@ fn bad_input_is_refused_and_leaves_nothing() {
         assert!(error.contains(expected), "{error}");
         assert!(!target.data_dir.exists(), "{expected}");
     };
+    // Bad files: empty, arbitrary bytes, a gzip header, a truncated database, and a wrong SHA-256 of 32 bytes.
     assert_refused(b"", "is empty");
     assert_refused(&[7; 9000], "this is no bbolt file");
     assert_refused(b"\x1f\x8b\x08\0\0\0\0\0\0\0", "gunzip");
@@ -211,17 +225,18 @@ fn bad_input_is_refused_and_leaves_nothing() {
     let with_wrong_checksum = [&intact[..], &[7; 32]].concat();
     assert_refused(&with_wrong_checksum, "expected sha256 [7 7 ");
 
-    let assert_refused = |cluster: &InitialCluster, expected: &str| {
+    let assert_cluster_refused = |cluster: &InitialCluster, expected: &str| {
         let error = restore(&database, cluster, &Revisions::default(), &target)
             .unwrap_err()
             .to_string();
         assert!(error.contains(expected), "{error}");
         assert!(!target.data_dir.exists(), "{expected}");
     };
+    // Bad member lists: the local member is missing, or two members share a URL.
     let mut cluster = initial_cluster();
     cluster.name = "c".to_owned();
-    assert_refused(&cluster, "couldn't find local member \"c\"");
+    assert_cluster_refused(&cluster, "couldn't find local member \"c\"");
     let mut cluster = initial_cluster();
     cluster.members[0].peer_urls = vec!["http://b:1".to_owned()];
-    assert_refused(&cluster, "a=http://b:1,b=http://b:1 has duplicate url");
+    assert_cluster_refused(&cluster, "a=http://b:1,b=http://b:1 has duplicate url");
 }

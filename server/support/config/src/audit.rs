@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use crate::{Error, FlagValues, LogRotation, Url, values};
 
-/// The flags that need an output.
+/// The flags that make sense only with an audit log or a collector.
 const DEPENDENT_FLAGS: [&str; 5] = [
     "cairn-audit-log-rotation",
     "cairn-audit-otlp-ca-file",
@@ -16,7 +16,7 @@ const DEPENDENT_FLAGS: [&str; 5] = [
 /// The settings of the audit stream. It has at least one output.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Audit {
-    /// Where its lines are written.
+    /// The file or stream that audit records are written to.
     pub log: Option<AuditLog>,
     /// A collector that speaks OTLP over gRPC.
     pub collector: Option<Url>,
@@ -58,9 +58,10 @@ impl Audit {
         let collector = parse_collector(&flags.text("cairn-audit-otlp-endpoint"))?;
 
         if log.is_none() && collector.is_none() {
-            // A user that sets one of these expects an audit stream.
-            let is_set = |name: &&str| flags.text(name) != crate::flags::default_of(name);
-            return match DEPENDENT_FLAGS.into_iter().find(is_set) {
+            // Refuse other audit flags without an output: the user expects an audit stream, and would get none.
+            let differs_from_default =
+                |name: &&str| flags.text(name) != crate::flags::default_of(name);
+            return match DEPENDENT_FLAGS.into_iter().find(differs_from_default) {
                 Some(name) => Err(Error::Invalid(format!(
                     "--{name} needs an output: set --cairn-audit-log or --cairn-audit-otlp-endpoint"
                 ))),
@@ -69,7 +70,10 @@ impl Audit {
         }
 
         let collector_ca = flags.path("cairn-audit-otlp-ca-file");
-        if collector_ca.is_some() && collector.as_ref().is_none_or(|url| url.scheme() != "https") {
+        let is_https = collector
+            .as_ref()
+            .is_some_and(|url| url.scheme() == "https");
+        if collector_ca.is_some() && !is_https {
             return Err(Error::Invalid(
                 "--cairn-audit-otlp-ca-file needs an https URL in --cairn-audit-otlp-endpoint"
                     .to_owned(),

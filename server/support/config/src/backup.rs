@@ -18,7 +18,7 @@ use crate::{
 
 pub(crate) const BACKUP: &str = "backup";
 
-/// More frequent bases cost more than a longer replay.
+/// The minimum time between two full backups (bases). More frequent ones cost more than replaying a longer log.
 const MIN_BASE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A parsed `cairn backup` command.
@@ -38,7 +38,7 @@ pub struct Backup {
     pub json: bool,
     /// A file that also gets the result in JSON, or the error.
     pub result_file: Option<PathBuf>,
-    /// Whether all members of the cluster are used, and not only the endpoints.
+    /// Whether the backup may be read from any member of the cluster (`--cluster`), and not only from the endpoints.
     pub all_members: bool,
     /// The sub-command to run.
     pub task: BackupTask,
@@ -47,24 +47,24 @@ pub struct Backup {
 /// The sub-commands of `cairn backup`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BackupTask {
-    /// Archive the cluster's log continuously, and write a base periodically.
+    /// Archive the cluster's log continuously, and write a full backup (base) periodically.
     Run(Client, Box<BackupRun>),
-    /// Write one base.
+    /// Write one full backup.
     Now(Client),
     /// Show what can be restored.
     List,
-    /// Test-restore bases.
+    /// Check full backups by a test restore.
     Verify {
-        /// The history; the newest one when empty.
+        /// The ID of the history to read, as `cairn backup list` shows it; the newest one when empty.
         history: String,
-        /// Whether all its bases are verified, and not only the newest.
+        /// Whether all full backups of the history are verified, and not only the newest.
         all: bool,
     },
     /// Show the changes of a key.
     Log {
         /// The key.
         key: String,
-        /// The history; the newest one when empty.
+        /// The ID of the history to read; the newest one when empty.
         history: String,
     },
     /// Restore to a point in time.
@@ -74,7 +74,7 @@ pub enum BackupTask {
 /// The settings of the archiver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupRun {
-    /// Time between two bases.
+    /// Time between two full backups (bases).
     pub base_interval: Duration,
     /// How long point-in-time restore stays possible.
     pub keep: Duration,
@@ -82,7 +82,7 @@ pub struct BackupRun {
     pub keep_bases: [usize; 5],
     /// Whether each new base is verified.
     pub verify: bool,
-    /// The time in which each object is read once, to find damage; never if zero.
+    /// Each object of the archive is read once in this interval, to find damage; zero disables that.
     pub scrub_interval: Duration,
     /// Where metrics and status are served.
     pub listen: Option<Url>,
@@ -93,7 +93,7 @@ pub struct BackupRun {
 pub struct BackupRestore {
     /// The restore point as given: a time, `revision=N` or `index=N`; the newest when empty.
     pub to: String,
-    /// The history; when empty, the only one that contains the restore point.
+    /// The ID of the history to restore from; when empty, the only one that contains the restore point.
     pub history: String,
     /// Whether users and roles are taken from the newest restore point.
     pub keep_users: bool,
@@ -118,7 +118,7 @@ pub enum RestoreOutput {
         initial_cluster: BTreeMap<String, BTreeSet<String>>,
         /// The cluster token. The cluster ID is derived from it and the members.
         token: String,
-        /// Under an operator: the UID of the object that the cluster belongs to.
+        /// Set by the operator: the UID of the `EtcdCluster` that the data directory is for.
         cluster_uid: Option<String>,
     },
 }
@@ -318,75 +318,78 @@ pub(crate) struct RestoreArgs {
 /// Parses the arguments after `backup`.
 pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Command, EarlyExit> {
     clap_parser::parse(args, |args: BackupArgs, matches| {
-        Ok(Command::Backup(Box::new(args.into_backup(matches, env)?)))
+        Ok(Command::Backup(Box::new(args.into_command(matches, env)?)))
     })
 }
 
 impl BackupArgs {
-    fn into_backup(self, matches: &ArgMatches, env: &Environment) -> Result<Backup, String> {
+    fn into_command(self, matches: &ArgMatches, env: &Environment) -> Result<Backup, String> {
         let client = || Client::from_clap(matches, env);
-        let (common, task) = match self {
+        let (common_settings, task) = match self {
             Self::Run { writer, run } => {
-                let common = writer.into_backup()?;
+                let common_settings = writer.into_command()?;
                 let settings = Box::new(run.into_settings()?);
-                (common, BackupTask::Run(client()?, settings))
+                (common_settings, BackupTask::Run(client()?, settings))
             }
             Self::Now {
                 writer,
                 format,
                 result_file,
             } => {
-                let mut common = writer.into_backup()?;
-                common.json = format.is_json()?;
-                common.result_file = result_file.and_then(non_empty_path);
-                (common, BackupTask::Now(client()?))
+                let mut common_settings = writer.into_command()?;
+                common_settings.json = format.is_json()?;
+                common_settings.result_file = result_file.and_then(non_empty_path);
+                (common_settings, BackupTask::Now(client()?))
             }
             Self::List { archive, format } => {
-                let mut common = archive.into_backup()?;
-                common.json = format.is_json()?;
-                (common, BackupTask::List)
+                let mut common_settings = archive.into_command()?;
+                common_settings.json = format.is_json()?;
+                (common_settings, BackupTask::List)
             }
             Self::Verify {
                 reader,
                 history,
                 all,
             } => {
-                let common = reader.into_backup()?;
-                let history = given_or_newest("history", history)?;
-                (common, BackupTask::Verify { history, all })
+                let common_settings = reader.into_command()?;
+                let history = value_or_newest("history", history)?;
+                (common_settings, BackupTask::Verify { history, all })
             }
             Self::Log {
                 reader,
                 history,
                 key,
             } => {
-                let common = reader.into_backup()?;
-                let history = given_or_newest("history", history)?;
+                let common_settings = reader.into_command()?;
+                let history = value_or_newest("history", history)?;
                 let key = key
                     .filter(|key| !key.is_empty())
                     .ok_or("--key is missing")?;
-                (common, BackupTask::Log { key, history })
+                (common_settings, BackupTask::Log { key, history })
             }
             Self::Restore {
                 reader,
                 restore,
                 result_file,
             } => {
-                let mut common = reader.into_backup()?;
-                common.result_file = result_file.and_then(non_empty_path);
+                let mut common_settings = reader.into_command()?;
+                common_settings.result_file = result_file.and_then(non_empty_path);
                 (
-                    common,
+                    common_settings,
                     BackupTask::Restore(Box::new(restore.into_settings()?)),
                 )
             }
         };
-        Ok(Backup { task, ..common })
+        Ok(Backup {
+            task,
+            ..common_settings
+        })
     }
 }
 
 impl ArchiveArgs {
-    /// The settings that all commands have. The caller sets the task and its own flags.
-    fn into_backup(self) -> Result<Backup, String> {
+    /// Converts the flags that all commands have. The other fields get placeholders, which the caller overwrites.
+    fn into_command(self) -> Result<Backup, String> {
         let archive = self
             .archive
             .filter(|archive| !archive.is_empty())
@@ -404,16 +407,17 @@ impl ArchiveArgs {
             json: false,
             result_file: None,
             all_members: false,
+            // A placeholder, which `BackupArgs::into_command` replaces.
             task: BackupTask::List,
         })
     }
 }
 
 impl WriterArgs {
-    fn into_backup(self) -> Result<Backup, String> {
-        // A script passes an empty value when its variable is missing.
+    fn into_command(self) -> Result<Backup, String> {
+        // A script passes an empty value when its variable is unset. That must not silently turn encryption off.
         let has_empty_key_file = self.archive.encryption_key_file.as_deref() == Some("");
-        let common = self.archive.into_backup()?;
+        let common_settings = self.archive.into_command()?;
         if has_empty_key_file && !self.allow_unencrypted {
             return Err(
                 "--encryption-key-file is empty: give the file, or --allow-unencrypted".to_owned(),
@@ -423,24 +427,25 @@ impl WriterArgs {
             allow_unencrypted: self.allow_unencrypted,
             all_members: self.cluster,
             scratch_dir: self.scratch.scratch_dir.and_then(non_empty_path),
-            ..common
+            ..common_settings
         })
     }
 }
 
 impl ReaderArgs {
-    fn into_backup(self) -> Result<Backup, String> {
-        let common = self.archive.into_backup()?;
+    fn into_command(self) -> Result<Backup, String> {
+        let common_settings = self.archive.into_command()?;
         Ok(Backup {
             json: self.format.is_json()?,
             scratch_dir: self.scratch.scratch_dir.and_then(non_empty_path),
-            ..common
+            ..common_settings
         })
     }
 }
 
 impl FormatArgs {
     fn is_json(&self) -> Result<bool, String> {
+        // `--output` is an alias of `--write-out`, and wins over it.
         let (flag, format) = match &self.output {
             Some(format) => ("output", format),
             None => ("write-out", &self.write_out),
@@ -488,8 +493,8 @@ impl RunArgs {
 
 impl RestoreArgs {
     fn into_settings(self) -> Result<BackupRestore, String> {
-        let to = given_or_newest("to", self.to)?;
-        let history = given_or_newest("history", self.history)?;
+        let to = value_or_newest("to", self.to)?;
+        let history = value_or_newest("history", self.history)?;
 
         let snapshot = self.snapshot.and_then(non_empty_path);
         let data_dir = self.data_dir.and_then(non_empty_path);
@@ -524,9 +529,9 @@ impl RestoreArgs {
     }
 }
 
-/// The value of `--to` or `--history`; empty, which means the newest, without the flag. An empty value is refused,
-/// because an unset variable in a script must not select the newest.
-fn given_or_newest(flag: &str, value: Option<String>) -> Result<String, String> {
+/// Checks the value of `--to` or `--history`. Without the flag it returns an empty text, which means "the newest". A
+/// flag with an empty value is refused, because an unset variable in a script must not select the newest.
+fn value_or_newest(flag: &str, value: Option<String>) -> Result<String, String> {
     if value.as_deref() == Some("") {
         return Err(format!(
             "--{flag} is empty: give a value, or leave the flag out for the newest"
@@ -540,13 +545,14 @@ mod tests {
     use super::*;
     use crate::Error;
 
-    fn run(args: &[&str], env: &[(&str, &str)]) -> Result<Command, Error> {
-        crate::tests::run(&[&[BACKUP], args].concat(), env, "")
+    fn parse_backup(args: &[&str], env: &[(&str, &str)]) -> Result<Command, Error> {
+        crate::tests::parse_with_env(&[&[BACKUP], args].concat(), env)
     }
 
-    fn client(args: &[&str], env: &[(&str, &str)]) -> Client {
+    /// The connection settings that `cairn backup now` gets from these flags and variables.
+    fn parse_client(args: &[&str], env: &[(&str, &str)]) -> Client {
         let all = [&["now", "--archive=/a"], args].concat();
-        match run(&all, env) {
+        match parse_backup(&all, env) {
             Ok(Command::Backup(backup)) => match backup.task {
                 BackupTask::Now(client) => client,
                 task => panic!("{task:?}"),
@@ -557,29 +563,32 @@ mod tests {
 
     #[test]
     fn client_flags_override_etcdctl_variables() {
-        let plain = client(&[], &[]);
-        assert_eq!(plain.endpoints, ["127.0.0.1:2379"]);
-        assert_eq!(
-            (plain.credentials, plain.ca, plain.certificate),
-            (None, None, None)
-        );
+        let defaults = parse_client(&[], &[]);
+        assert_eq!(defaults.endpoints, ["127.0.0.1:2379"]);
+        assert_eq!(defaults.credentials, None);
+        assert_eq!(defaults.ca, None);
+        assert_eq!(defaults.certificate, None);
+
+        // Variables fill in what the flags do not set.
         let env = [
             ("ETCDCTL_ENDPOINTS", "a:1, b:2"),
             ("ETCDCTL_USER", "ann"),
             ("ETCDCTL_PASSWORD", "x"),
         ];
-        let given = client(&["--cacert=c"], &env);
+        let given = parse_client(&["--cacert=c"], &env);
         assert_eq!(given.endpoints, ["a:1", "b:2"]);
         assert!(given.credentials.is_some());
         assert_eq!(given.ca, Some("c".into()));
+        // The password is hidden from debug output.
         assert!(!format!("{given:?}").contains("\"x\""));
         // Flags take precedence over variables.
-        let given = client(&["--endpoints", "c:3"], &env);
+        let given = parse_client(&["--endpoints", "c:3"], &env);
         assert_eq!(given.endpoints, ["c:3"]);
     }
 
     #[test]
     fn missing_or_invalid_flags_are_refused() {
+        // (arguments after `backup`, part of the expected error)
         for (args, expected) in [
             (&["now"][..], "--archive"),
             (&["later", "--archive=/a"], "no command"),
@@ -621,7 +630,7 @@ mod tests {
                 "--dial-timeout",
             ),
         ] {
-            match run(args, &[]) {
+            match parse_backup(args, &[]) {
                 Err(Error::Command(text)) => assert!(text.contains(expected), "{args:?}: {text}"),
                 other => panic!("{args:?}: {other:?}"),
             }
@@ -631,7 +640,10 @@ mod tests {
     #[test]
     fn help_is_printed_without_required_flags() {
         for args in [&[][..], &["--help"], &["help"], &["restore", "--help"]] {
-            assert!(matches!(run(args, &[]), Ok(Command::Print(_))), "{args:?}");
+            assert!(
+                matches!(parse_backup(args, &[]), Ok(Command::Print(_))),
+                "{args:?}"
+            );
         }
     }
 
@@ -639,21 +651,23 @@ mod tests {
     fn help_and_errors_hide_secrets() {
         let env = [("ETCDCTL_PASSWORD", "secret"), ("ETCDCTL_USER", "a:secret")];
         for flag in ["--help", "--pasword=secret", "--dial-timeout=x"] {
-            let outcome = run(&["now", "--user=a:secret", flag], &env);
+            let outcome = parse_backup(&["now", "--user=a:secret", flag], &env);
             assert!(!format!("{outcome:?}").contains("secret"), "{outcome:?}");
         }
     }
 
     #[test]
     fn flags_follow_go_syntax() {
+        // As in Go: the last value wins, a value may start with a dash, `F` and `0` are false, and `0x10` is 16.
         let line = "run --archive=first --archive -a --verify=F --cluster --allow-unencrypted=false --help=false \
                     --keep 1h30m --keep-daily=0x10 --scratch-dir= --endpoints=a:1,b:2 --endpoints c:3 \
                     --former-encryption-key-file=x,y --former-encryption-key-file=z --insecure-transport=0 --";
         let args: Vec<&str> = line.split(' ').collect();
-        let Ok(Command::Backup(backup)) = run(&args, &[]) else {
-            panic!("{:?}", run(&args, &[]))
+        let Ok(Command::Backup(backup)) = parse_backup(&args, &[]) else {
+            panic!("{:?}", parse_backup(&args, &[]))
         };
         assert_eq!(backup.archive, "-a");
+        // `--cluster` sets `all_members`, and `--insecure-transport=0` sets `client.secure`.
         assert!(backup.all_members && !backup.allow_unencrypted);
         assert_eq!(backup.scratch_dir, None);
         assert_eq!(backup.former_key_files, ["x,y", "z"].map(PathBuf::from));
@@ -664,15 +678,17 @@ mod tests {
         assert_eq!(client.endpoints, ["a:1", "b:2", "c:3"]);
         assert!(client.secure && !settings.verify);
         assert_eq!(settings.keep, Duration::from_secs(90 * 60));
+        // The counts are newest, hourly, daily, weekly and monthly.
         assert_eq!(settings.keep_bases, [0, 0, 16, 0, 0]);
     }
 
     #[test]
     fn shorthand_takes_attached_value() {
-        let json = run(&["list", "--archive=/a", "-wjson"], &[]).unwrap();
+        let json = parse_backup(&["list", "--archive=/a", "-wjson"], &[]).unwrap();
         let Command::Backup(backup) = json else {
             panic!("{json:?}")
         };
-        assert_eq!((backup.task, backup.json), (BackupTask::List, true));
+        assert_eq!(backup.task, BackupTask::List);
+        assert!(backup.json);
     }
 }

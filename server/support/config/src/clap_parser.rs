@@ -1,4 +1,4 @@
-//! Parses Cairn's own sub-commands with clap. They accept the same syntax as the commands that stand for etcd's tools,
+//! Parses Cairn's own sub-commands with clap. They accept the same syntax as the commands that replace etcd's tools,
 //! so that one set of client flags works for all.
 
 use clap::{
@@ -10,11 +10,11 @@ use clap::{
 use crate::{Command, EarlyExit, Error, commands::take_subcommand, spelling::suggest, values};
 
 const HELP_TEMPLATE: &str = "{about}\n\nUsage:\n  {usage}\n\n{all-args}{after-help}";
-/// The ID of the positional arguments of a command that takes none.
-const STRAY: &str = "stray";
+/// The ID of a hidden clap argument that collects the positional arguments of a command that takes none.
+const STRAY_ARGUMENTS: &str = "stray";
 
-/// Parses the arguments after the name of the command `T`. `convert` checks the result, and also gets the matches of
-/// the innermost command.
+/// Parses the arguments after the name of the command `T`. `convert` validates the parsed value and makes a [`Command`]
+/// of it. It also gets clap's matches of the innermost sub-command, such as `now` in `backup now`.
 pub(crate) fn parse<T: Parser>(
     mut args: Vec<String>,
     convert: impl FnOnce(T, &ArgMatches) -> Result<Command, String>,
@@ -26,29 +26,33 @@ pub(crate) fn parse<T: Parser>(
     parser.build();
 
     // Flags may stand before the name of a nested command, but clap needs the name first.
-    let mut innermost = parser.clone();
+    let mut leaf_command = parser.clone();
     if parser.has_subcommands() {
         let name = take_subcommand(&definition, &parser.render_help().to_string(), &mut args)?;
-        innermost = parser.find_subcommand(&name).cloned().unwrap_or(innermost);
+        leaf_command = parser
+            .find_subcommand(&name)
+            .cloned()
+            .unwrap_or(leaf_command);
         args.insert(0, name);
     }
-    let path = innermost.get_bin_name().unwrap_or_default().to_owned();
-    let refuse =
-        |problem: String| Error::Command(format!("Error: {problem}\nSee '{path} --help'."));
+    let command_path = leaf_command.get_bin_name().unwrap_or_default().to_owned();
+    let command_error =
+        |problem: String| Error::Command(format!("Error: {problem}\nSee '{command_path} --help'."));
 
     let matches = parser
         .try_get_matches_from(args)
-        .map_err(|error| refuse(describe(&error)))?;
-    let innermost_matches = matches.subcommand().map_or(&matches, |(_, nested)| nested);
-    if innermost_matches.get_flag("help") {
-        return Err(EarlyExit::Help(innermost.render_help().to_string()));
+        .map_err(|error| command_error(describe_error(&error)))?;
+    let leaf_matches = matches.subcommand().map_or(&matches, |(_, nested)| nested);
+    if leaf_matches.get_flag("help") {
+        return Err(EarlyExit::Help(leaf_command.render_help().to_string()));
     }
-    if let Ok(Some(stray)) = innermost_matches.try_get_one::<String>(STRAY) {
-        return Err(refuse(format!("unexpected argument {stray:?}")).into());
+    if let Ok(Some(stray)) = leaf_matches.try_get_one::<String>(STRAY_ARGUMENTS) {
+        return Err(command_error(format!("unexpected argument {stray:?}")).into());
     }
 
-    let parsed = T::from_arg_matches(&matches).map_err(|error| refuse(describe(&error)))?;
-    Ok(convert(parsed, innermost_matches).map_err(refuse)?)
+    let parsed =
+        T::from_arg_matches(&matches).map_err(|error| command_error(describe_error(&error)))?;
+    Ok(convert(parsed, leaf_matches).map_err(command_error)?)
 }
 
 /// Whether the command line has this flag.
@@ -65,7 +69,11 @@ fn with_go_syntax(command: clap::Command) -> clap::Command {
         .help("Print this help");
     // Stray arguments are refused after parsing, so that `--help` wins over them.
     let takes_only_flags = !command.has_subcommands() && command.get_positionals().next().is_none();
-    let stray = takes_only_flags.then(|| Arg::new(STRAY).action(ArgAction::Append).hide(true));
+    let stray = takes_only_flags.then(|| {
+        Arg::new(STRAY_ARGUMENTS)
+            .action(ArgAction::Append)
+            .hide(true)
+    });
 
     command
         .args_override_self(true)
@@ -85,6 +93,7 @@ fn with_go_values(arg: Arg) -> Arg {
         return arg.allow_hyphen_values(is_flag);
     }
 
+    // The argument is a boolean flag: give it an optional value, which must follow an equals sign.
     let is_on_by_default = arg.get_default_values() == ["true"];
     arg.action(ArgAction::Set)
         .value_parser(|text: &str| values::parse_bool(text).ok_or("give true or false"))
@@ -96,8 +105,8 @@ fn with_go_values(arg: Arg) -> Arg {
         .hide_default_value(!is_on_by_default)
 }
 
-/// The problem in one line.
-fn describe(error: &clap::Error) -> String {
+/// Reduces a clap error to one line.
+fn describe_error(error: &clap::Error) -> String {
     let context = |kind| error.get(kind).map(ToString::to_string);
     match (error.kind(), context(ContextKind::InvalidArg)) {
         // The operator recognizes a server that is too old for a flag by the words "unknown flag".

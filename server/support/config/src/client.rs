@@ -25,13 +25,13 @@ pub struct Client {
     pub certificate: Option<KeyPair>,
     /// The CA bundle that verifies the members' certificates.
     pub ca: Option<PathBuf>,
-    /// Whether any certificate is trusted.
+    /// Whether verification of the members' certificates is skipped.
     pub insecure_skip_verify: bool,
     /// How the client authenticates, apart from its certificate.
     pub credentials: Option<Credentials>,
     /// The timeout for connecting.
     pub dial_timeout: Duration,
-    /// The timeout for a short call.
+    /// The value of `--command-timeout`, which limits short-running commands.
     pub command_timeout: Duration,
     /// The interval between pings.
     pub keepalive_time: Duration,
@@ -42,14 +42,14 @@ pub struct Client {
 /// How a client authenticates.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Credentials {
-    /// It logs in, and again when its token has expired.
+    /// The client logs in with a password, and again whenever its token has expired.
     Password {
         /// The user.
         name: String,
         /// The user's password.
         password: String,
     },
-    /// It sends this token, which is printable ASCII.
+    /// The client sends this token, which is printable ASCII.
     Token(String),
 }
 
@@ -134,28 +134,28 @@ pub(crate) fn clap_args() -> impl Iterator<Item = clap::Arg> {
 }
 
 /// The flags of a command, with etcdctl's environment variables as the fallback.
-pub(crate) struct ClientSettings<'a> {
+pub(crate) struct ClientFlagReader<'a> {
     pub matches: &'a Matches,
     pub env: &'a Environment,
 }
 
-impl ClientSettings<'_> {
-    /// The variable of a flag that the command line does not set.
+impl ClientFlagReader<'_> {
+    /// The value of a flag's environment variable; `None` if the command line sets the flag, because the flag wins.
     fn variable(&self, name: &str) -> Option<&String> {
-        let variable = format!("{VARIABLE_PREFIX}{}", name.to_uppercase().replace('-', "_"));
+        let variable_name = format!("{VARIABLE_PREFIX}{}", name.to_uppercase().replace('-', "_"));
         self.env
-            .get(&variable)
+            .get(&variable_name)
             .filter(|_| !self.matches.is_set(name))
     }
 
-    /// Whether the flag or its variable is set. As in etcdctl, an empty variable is not.
+    /// Whether the flag or its variable is set. An empty variable counts as unset, as it does for etcdctl.
     pub fn is_set(&self, name: &str) -> bool {
         self.matches.is_set(name) || self.variable(name).is_some_and(|value| !value.is_empty())
     }
 
     pub fn text(&self, name: &str) -> String {
-        let variable = self.variable(name).filter(|value| !value.is_empty());
-        variable.map_or_else(|| self.matches.text(name), String::clone)
+        let variable_value = self.variable(name).filter(|value| !value.is_empty());
+        variable_value.map_or_else(|| self.matches.text(name), String::clone)
     }
 
     fn path(&self, name: &str) -> Option<PathBuf> {
@@ -172,6 +172,7 @@ impl ClientSettings<'_> {
             .ok_or_else(|| format!("--{name} must be a duration such as 5s"))
     }
 
+    /// Reads a duration that must not be zero.
     fn timeout(&self, name: &str) -> Result<Duration, String> {
         match self.duration(name)? {
             Duration::ZERO => Err(format!("--{name} must be a duration such as 5s")),
@@ -180,17 +181,17 @@ impl ClientSettings<'_> {
     }
 
     fn endpoints(&self) -> Result<Vec<String>, String> {
-        // The default endpoint could be a member of another cluster.
+        // Do not silently fall back to the default endpoint, which could be a member of another cluster.
         if !self.text("discovery-srv").is_empty() && !self.is_set("endpoints") {
             return Err(
                 "--discovery-srv is not supported: give the members in --endpoints".to_owned(),
             );
         }
-        let given = match self.variable("endpoints") {
+        let untrimmed = match self.variable("endpoints") {
             Some(endpoints) => endpoints.split(',').map(str::to_owned).collect(),
             None => self.matches.list("endpoints"),
         };
-        let endpoints: Vec<String> = given
+        let endpoints: Vec<String> = untrimmed
             .iter()
             .map(|endpoint| endpoint.trim().to_owned())
             .filter(|endpoint| !endpoint.is_empty())
@@ -203,9 +204,9 @@ impl ClientSettings<'_> {
 
     fn credentials(&self) -> Result<Option<Credentials>, String> {
         let token = self.text("auth-jwt-token").trim().to_owned();
-        // As in etcdctl a token wins over a user, but a variable does not win over a flag.
-        let is_overridden = self.matches.is_set("user") && !self.matches.is_set("auth-jwt-token");
-        if !token.is_empty() && !is_overridden {
+        // A token wins over a user, as in etcdctl. But a token from a variable does not win over the `--user` flag.
+        let user_flag_wins = self.matches.is_set("user") && !self.matches.is_set("auth-jwt-token");
+        if !token.is_empty() && !user_flag_wins {
             if !token.chars().all(|c| c.is_ascii_graphic()) {
                 return Err(
                     "--auth-jwt-token must be one token, without spaces or line breaks".to_owned(),
@@ -222,7 +223,7 @@ impl ClientSettings<'_> {
             (user, "") => user.split_once(':').ok_or(
                 "--user needs a password: give --user NAME:PASSWORD, or set ETCDCTL_PASSWORD",
             )?,
-            // The name may have colons.
+            // With a separate password, all of `--user` is the name, even if it has colons.
             (user, password) => (user, password),
         };
         Ok(Some(Credentials::Password {
@@ -258,7 +259,7 @@ impl ClientSettings<'_> {
 impl Client {
     /// Reads the [`CLIENT_FLAGS`], with environment variables as the fallback.
     pub(crate) fn from_pflags(matches: &Matches, env: &Environment) -> Result<Self, Error> {
-        ClientSettings { matches, env }
+        ClientFlagReader { matches, env }
             .client()
             .map_err(|problem| Error::Command(format!("Error: {problem}")))
     }
@@ -274,7 +275,7 @@ impl Client {
                 matches.set(flag, value.to_string_lossy().into_owned());
             }
         }
-        ClientSettings {
+        ClientFlagReader {
             matches: &matches,
             env,
         }
@@ -287,9 +288,10 @@ mod tests {
     use super::*;
     use crate::Command;
 
-    /// Parses client flags with clap and with pflags, which must agree. The names in `env` have no prefix.
-    fn client(line: &str, env: &[(&str, &str)]) -> Result<Client, Error> {
-        let parse = |command: &str| {
+    /// Parses client flags with both parsers, which must agree: clap for `cairn usage`, and `pflags.rs` for
+    /// `cairn get`. The names in `env` are written without `ETCDCTL_`.
+    fn parse_client(line: &str, env: &[(&str, &str)]) -> Result<Client, Error> {
+        let parse_as = |command: &str| {
             let args = [command]
                 .into_iter()
                 .chain(line.split_whitespace())
@@ -303,8 +305,8 @@ mod tests {
                 other => panic!("{other:?}"),
             })
         };
-        let client = parse("usage");
-        assert_eq!(client.clone().ok(), parse("get").ok(), "{line}");
+        let client = parse_as("usage");
+        assert_eq!(client.clone().ok(), parse_as("get").ok(), "{line}");
         client
     }
 
@@ -316,6 +318,8 @@ mod tests {
         };
         let token = Credentials::Token("secret".to_owned());
         let token_variable = [("AUTH_JWT_TOKEN", "secret\n")];
+        // (flags, variables without `ETCDCTL_`, expected credentials). A user is split at its first colon, unless the
+        // password is given separately. Flags win over variables.
         for (line, env, expected) in [
             ("--user=a:b:secret", &[][..], user("a", "b:secret")),
             ("--user=a:b --password=secret", &[], user("a:b", "secret")),
@@ -333,7 +337,8 @@ mod tests {
             ("", &token_variable, token.clone()),
             ("--user=a:secret", &token_variable, user("a", "secret")),
         ] {
-            let client = client(line, env).unwrap();
+            let client = parse_client(line, env).unwrap();
+            // Debug output hides passwords and tokens.
             assert!(!format!("{client:?}").contains("secret"));
             assert_eq!(client.credentials, Some(expected), "{line} {env:?}");
         }
@@ -346,21 +351,24 @@ mod tests {
             ("--cacert=c", true),
             ("--insecure-transport=false", true),
         ] {
-            assert_eq!(client(line, &[]).unwrap().secure, secure, "{line}");
+            assert_eq!(parse_client(line, &[]).unwrap().secure, secure, "{line}");
         }
     }
 
     #[test]
     fn invalid_variables_are_refused() {
+        // (variable without `ETCDCTL_`, its value, part of the expected error)
         for (name, value, expected) in [
             ("DISCOVERY_SRV", "example.test", "--endpoints"),
             ("ENDPOINTS", "", "--endpoints is empty"),
             ("INSECURE_TRANSPORT", "no", "true or false"),
             ("AUTH_JWT_TOKEN", "Bearer a", "one token"),
         ] {
-            let error = client("", &[(name, value)]).unwrap_err().to_string();
+            let error = parse_client("", &[(name, value)]).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
-        assert!(client("", &[("DIAL_TIMEOUT", "")]).is_ok());
+
+        // Apart from `ETCDCTL_ENDPOINTS`, an empty variable counts as unset.
+        assert!(parse_client("", &[("DIAL_TIMEOUT", "")]).is_ok());
     }
 }

@@ -22,7 +22,7 @@ const HELP: &str = "help";
 /// The same as `--version`.
 pub(crate) const VERSION: &str = "version";
 
-const NAMES: [&str; 15] = [
+const COMMAND_NAMES: [&str; 15] = [
     BACKUP,
     CHECK,
     COMPLETION,
@@ -46,7 +46,7 @@ pub(crate) fn dispatch(
     env: &Environment,
     read_file: impl ReadFile,
 ) -> Result<Command, EarlyExit> {
-    let name = take_name(&mut args)?;
+    let name = take_command_name(&mut args)?;
     if let Some(command) = keys::COMMANDS
         .iter()
         .find(|command| Some(command.name) == name)
@@ -71,52 +71,54 @@ pub(crate) fn dispatch(
     }
 }
 
-/// Removes the name of the sub-command from the arguments. `help COMMAND` becomes `COMMAND --help`. `None` means a
-/// server.
+/// Removes the name of the sub-command from the arguments, and returns it; `None` if the arguments start a server.
+/// `help COMMAND` becomes `COMMAND --help`.
 ///
 /// # Errors
-/// A word that is meant as a command and is none.
-fn take_name(args: &mut Vec<String>) -> Result<Option<&'static str>, Error> {
+/// An argument looks like a command, but no such command exists.
+fn take_command_name(args: &mut Vec<String>) -> Result<Option<&'static str>, Error> {
     let mut wants_help = false;
-    let mut found = None;
-    while let Some(index) = find_positional(args, &NAMES, any_command_takes_value) {
-        match NAMES.into_iter().find(|name| *name == args[index]) {
+    let mut command_name = None;
+    while let Some(index) = find_positional(args, &COMMAND_NAMES, any_command_takes_value) {
+        match COMMAND_NAMES.into_iter().find(|name| *name == args[index]) {
             Some(HELP) => {
                 wants_help = true;
                 args.remove(index);
             }
             Some(name) => {
-                found = Some(name);
+                command_name = Some(name);
                 args.remove(index);
                 break;
             }
             None => {
-                refuse_typo(&args[index], index == 0)?;
+                let is_first_argument = index == 0;
+                check_for_typo(&args[index], is_first_argument)?;
                 break;
             }
         }
     }
 
     if wants_help {
-        // A flag could take the next one as its value, and the command would run.
+        // Drop all flags: the last one could take `--help` as its value, and the command would run.
         args.retain(|arg| !arg.starts_with('-'));
         args.push("--help".to_owned());
     }
-    Ok(found)
+    Ok(command_name)
 }
 
-/// Removes the name of one of `group`'s commands from the arguments after the group's name, and returns it. `usage` is
-/// the group's help.
+/// Removes the name of a sub-command from `args` and returns it, such as `save` for the group `snapshot`. `usage` is
+/// the group's help text.
 pub(crate) fn take_subcommand(
     group: &clap::Command,
     usage: &str,
     args: &mut Vec<String>,
 ) -> Result<String, EarlyExit> {
+    // `cairn GROUP help` means `cairn GROUP --help`.
     if args.first().is_some_and(|word| word == HELP) {
         "--help".clone_into(&mut args[0]);
     }
 
-    let path = format!("cairn {}", group.get_name());
+    let command_path = format!("cairn {}", group.get_name());
     let names: Vec<&str> = group
         .get_subcommands()
         .map(clap::Command::get_name)
@@ -125,14 +127,17 @@ pub(crate) fn take_subcommand(
         if args.is_empty() || args.iter().any(|arg| is_help_flag(arg)) {
             return Err(EarlyExit::Help(usage.to_owned()));
         }
-        return Err(usage_error(&format!("{path} needs a command"), usage));
+        return Err(usage_error(
+            &format!("{command_path} needs a command"),
+            usage,
+        ));
     };
 
     let word = args.remove(index);
     if !names.contains(&word.as_str()) {
-        let hint = suggest(closest(&word, names).map(|name| format!("{path} {name}")));
+        let hint = suggest(closest(&word, names).map(|name| format!("{command_path} {name}")));
         return Err(usage_error(
-            &format!("{path} has no command {word:?}{hint}"),
+            &format!("{command_path} has no command {word:?}{hint}"),
             usage,
         ));
     }
@@ -158,8 +163,9 @@ fn find_positional(
             return Some(index);
         }
         let next = args.get(index + 1)?;
-        let is_value = || !next.starts_with('-') && !commands.contains(&next.as_str());
-        let has_value = !arg.contains('=') && takes_value(arg).unwrap_or_else(is_value);
+        let looks_like_value = || !next.starts_with('-') && !commands.contains(&next.as_str());
+        // `takes_value` returns `None` for an unknown flag.
+        let has_value = !arg.contains('=') && takes_value(arg).unwrap_or_else(looks_like_value);
         index += 1 + usize::from(has_value);
     }
 }
@@ -170,10 +176,11 @@ fn any_command_takes_value(arg: &str) -> Option<bool> {
     let name = arg.trim_start_matches('-');
     match flags::find(name) {
         Some(flag) => Some(flag.kind != Kind::Bool),
+        // `--config-file` is not in the table of flags.
         None if name == "config-file" => Some(true),
         None => COMMAND_TREE
             .get_subcommands()
-            // These two find their `start` by etcd's rules, which ignore the types of flags.
+            // Skip `gateway` and `grpc-proxy`: they find their sub-command `start` by themselves, by etcd's rules.
             .filter(|command| ![GATEWAY, GRPC_PROXY].contains(&command.get_name()))
             .find_map(|command| takes_value(command, arg)),
     }
@@ -182,13 +189,13 @@ fn any_command_takes_value(arg: &str) -> Option<bool> {
 /// Whether `arg`, such as `--user` or `-w`, is followed by its value. `None` if neither `command` nor one of its
 /// sub-commands has this flag.
 fn takes_value(command: &clap::Command, arg: &str) -> Option<bool> {
-    let is_named = |flag: &&clap::Arg| match arg.strip_prefix("--") {
+    let matches_arg = |flag: &&clap::Arg| match arg.strip_prefix("--") {
         Some(name) => flag.get_long() == Some(name),
         None => flag
             .get_short()
             .is_some_and(|letter| arg.chars().eq(['-', letter])),
     };
-    match command.get_arguments().find(is_named) {
+    match command.get_arguments().find(matches_arg) {
         Some(flag) => Some(flag.get_action().takes_values()),
         None => command
             .get_subcommands()
@@ -196,9 +203,10 @@ fn takes_value(command: &clap::Command, arg: &str) -> Option<bool> {
     }
 }
 
-/// Refuses a word that is not a command. Among flags it may be a stray value instead, which the server reports as etcd
-/// does.
-fn refuse_typo(word: &str, is_first: bool) -> Result<(), Error> {
+/// Returns an error, with suggestions, for a word that is not a command. Returns `Ok` if the word follows flags and
+/// resembles no command: it may be a stray value, and the server's parser reports those in etcd's words.
+fn check_for_typo(word: &str, is_first_argument: bool) -> Result<(), Error> {
+    // The word may be a nested command without its group, such as `restore`.
     let mut suggestions: Vec<String> = [SNAPSHOT, BACKUP]
         .into_iter()
         .filter_map(|name| COMMAND_TREE.find_subcommand(name))
@@ -206,9 +214,9 @@ fn refuse_typo(word: &str, is_first: bool) -> Result<(), Error> {
         .map(|group| format!("cairn {} {word}", group.get_name()))
         .collect();
     if suggestions.is_empty() {
-        suggestions.extend(closest(word, NAMES).map(|name| format!("cairn {name}")));
+        suggestions.extend(closest(word, COMMAND_NAMES).map(|name| format!("cairn {name}")));
     }
-    if suggestions.is_empty() && !is_first {
+    if suggestions.is_empty() && !is_first_argument {
         return Ok(());
     }
     Err(Error::Command(format!(
@@ -228,6 +236,7 @@ mod tests {
 
     #[test]
     fn flags_may_stand_anywhere() {
+        // Some flag values are also names of commands (`save`, `list`, `get`), and must not be taken for them.
         for (flags, command) in [
             ("--endpoints a:1 --debug --user=a:b", "snapshot save f"),
             (
@@ -245,6 +254,7 @@ mod tests {
             ("--prefix p/ --allow-delete", "mcp"),
             ("-w json --data-dir d", "check"),
         ] {
+            // The flags may stand after the command, before it, or after its first word.
             let expected = parse(&format!("{command} {flags}")).unwrap();
             let (first, rest) = command.split_once(' ').unwrap_or((command, ""));
             for line in [
@@ -258,7 +268,7 @@ mod tests {
 
     #[test]
     fn flag_value_is_not_a_command() {
-        for name in NAMES {
+        for name in COMMAND_NAMES {
             let parsed = parse(&format!("--name {name} -data-dir {name}"));
             assert!(matches!(parsed, Ok(Command::Run(_))), "{parsed:?}");
         }
@@ -273,7 +283,7 @@ mod tests {
                 .get_subcommands();
             commands.map(move |command| format!("{group} {}", command.get_name()))
         });
-        let top_level = NAMES
+        let top_level = COMMAND_NAMES
             .into_iter()
             .filter(|name| ![HELP, VERSION].contains(name))
             .map(str::to_owned);
@@ -290,6 +300,7 @@ mod tests {
 
         assert_eq!(parse("backup help now"), parse("backup now -h"));
         assert_eq!(parse("help mcp --endpoints a:1"), parse("mcp -h"));
+        // These print the help of the whole program.
         for line in [
             "help",
             "help help",
@@ -304,6 +315,7 @@ mod tests {
 
     #[test]
     fn typo_gets_a_suggestion() {
+        // (command line, part of the expected error)
         for (line, expected) in [
             ("snapshto save f", "mean 'cairn snapshot'?"),
             ("--endpoints a:1 snap save f", "mean 'cairn snapshot'?"),

@@ -21,8 +21,8 @@ impl AutoCompaction {
         Self::parse(&flags.text("auto-compaction-mode"), &flags.text(RETENTION))
     }
 
-    /// `None` keeps everything. A bare number counts hours or revisions. As in etcd, a duration in revision mode counts
-    /// as its number of nanoseconds.
+    /// Returns `None` if auto-compaction is off. A bare number counts hours or revisions, depending on the mode. etcd
+    /// reads a duration in revision mode as its number of nanoseconds, so Cairn does too.
     fn parse(mode: &str, retention: &str) -> Result<Option<Self>, Error> {
         let too_long = || Error::Invalid(format!("--{RETENTION}[{retention}] is out of range"));
         let by_revision = match mode {
@@ -52,6 +52,7 @@ impl AutoCompaction {
                     ))
                 })?;
                 if by_revision {
+                    // etcd reads a duration in this mode as one revision for each nanosecond.
                     let nanos = i64::try_from(period.as_nanos()).map_err(|_| too_long())?;
                     Self::Revisions(nanos)
                 } else {
@@ -60,8 +61,11 @@ impl AutoCompaction {
             }
         };
 
-        let disabled = [Self::Periodic(Duration::ZERO), Self::Revisions(0)];
-        Ok((!disabled.contains(&policy)).then_some(policy))
+        // A retention of zero disables auto-compaction.
+        match policy {
+            Self::Periodic(Duration::ZERO) | Self::Revisions(0) => Ok(None),
+            _ => Ok(Some(policy)),
+        }
     }
 }
 
@@ -81,6 +85,7 @@ mod tests {
             ("periodic", "1h", seconds(3600)),
             ("periodic", "1m30s", seconds(90)),
             ("revision", "1000", Some(AutoCompaction::Revisions(1000))),
+            // One microsecond is 1000 nanoseconds, which count as revisions.
             ("revision", "1us", Some(AutoCompaction::Revisions(1000))),
         ] {
             assert_eq!(AutoCompaction::parse(mode, retention), Ok(expected));

@@ -49,8 +49,8 @@ pub(crate) fn parse(args: Vec<String>) -> Result<Command, EarlyExit> {
 
 /// A description of all commands and flags, whichever parser reads them.
 ///
-/// For a flag that stands before its command, the first command with that flag decides whether a value follows. So
-/// `mcp`, whose `--prefix` has a value, must come before `get`.
+/// The parser also uses this tree, to learn whether a flag before the command's name takes a value. The first command
+/// with that flag decides, so `mcp`, whose `--prefix` takes a value, must come before `get`, whose `--prefix` does not.
 pub(crate) static COMMAND_TREE: LazyLock<clap::Command> = LazyLock::new(|| {
     let write_out = Arg::new("write-out")
         .long("write-out")
@@ -64,7 +64,7 @@ pub(crate) static COMMAND_TREE: LazyLock<clap::Command> = LazyLock::new(|| {
         .action(ArgAction::SetTrue)
         .help("Print the version.");
 
-    with_server_flags("cairn")
+    command_with_server_flags("cairn")
         .arg(version)
         .subcommands([
             snapshot::COMMANDS.to_clap(),
@@ -74,11 +74,14 @@ pub(crate) static COMMAND_TREE: LazyLock<clap::Command> = LazyLock::new(|| {
         ])
         .subcommands(keys::COMMANDS.map(CommandSpec::to_clap))
         .subcommands([
-            start_group(tcp_gateway::COMMAND).about("Forward client connections to members"),
-            start_group(grpc_proxy::COMMAND)
+            group_with_start_command(tcp_gateway::COMMAND)
+                .about("Forward client connections to members"),
+            group_with_start_command(grpc_proxy::COMMAND)
                 .about("Cache reads, and coalesce watches and lease renewals"),
-            with_server_flags(CHECK).about(CHECK_SUMMARY).arg(write_out),
-            with_server_flags(EXPORT)
+            command_with_server_flags(CHECK)
+                .about(CHECK_SUMMARY)
+                .arg(write_out),
+            command_with_server_flags(EXPORT)
                 .about(EXPORT_SUMMARY)
                 .arg(new_directory),
             CompletionArgs::command(),
@@ -87,11 +90,12 @@ pub(crate) static COMMAND_TREE: LazyLock<clap::Command> = LazyLock::new(|| {
 });
 
 /// A group whose only command is `start`.
-fn start_group(start: CommandSpec) -> clap::Command {
+fn group_with_start_command(start: CommandSpec) -> clap::Command {
     clap::Command::new(start.group).subcommand(start.to_clap())
 }
 
-fn with_server_flags(name: &'static str) -> clap::Command {
+/// A command with this name that takes all flags that the server accepts.
+fn command_with_server_flags(name: &'static str) -> clap::Command {
     let config_file = Arg::new("config-file")
         .long("config-file")
         .help(CONFIG_FILE_HELP)
@@ -107,8 +111,8 @@ fn with_server_flags(name: &'static str) -> clap::Command {
 
 fn server_flag_to_clap(flag: &Flag) -> Arg {
     let note = match flag.effect {
-        Effect::Never => " No effect in Cairn.",
-        Effect::Full | Effect::Refused => "",
+        Effect::Ignored => " No effect in Cairn.",
+        Effect::Works | Effect::Refused => "",
     };
     let arg = Arg::new(flag.name)
         .long(flag.name)
@@ -127,10 +131,10 @@ mod tests {
     use std::{io::Write, process::Stdio};
 
     use super::*;
-    use crate::tests::run;
+    use crate::tests::parse_args;
 
     fn script(shell: &str) -> String {
-        match run(&["completion", shell], &[], "") {
+        match parse_args(&["completion", shell]) {
             Ok(Command::Print(script)) => script,
             other => panic!("{shell}: {other:?}"),
         }
@@ -139,6 +143,7 @@ mod tests {
     /// The words that bash offers when the user presses Tab at the end of `line`.
     fn complete_in_bash(script: &str, line: &str) -> String {
         let words: Vec<String> = line.split(' ').map(|word| format!("'{word}'")).collect();
+        // Set the variables that bash sets on Tab, call the script's completion function, and print its result.
         let press_tab = format!(
             r#"COMP_WORDS=({}); COMP_CWORD={}
             _cairn cairn "${{COMP_WORDS[-1]}}" "${{COMP_WORDS[-2]}}"
@@ -161,6 +166,7 @@ mod tests {
     #[test]
     fn bash_completes_commands_flags_and_values() {
         let script = script("bash");
+        // (typed text, offered completion)
         for (line, expected) in [
             ("cairn ba", "backup"),
             ("cairn --cairn-wal", "--cairn-wal-segment-bytes"),
@@ -168,6 +174,7 @@ mod tests {
             ("cairn backup re", "restore"),
             ("cairn backup now --cluster --endp", "--endpoints"),
             ("cairn backup run --keep-d", "--keep-daily"),
+            // `list` reads only the archive, so it has no `--endpoints`.
             ("cairn backup list --endp", ""),
             ("cairn mcp --allow-", "--allow-delete"),
             ("cairn --endpoints a:1 snapshot sa", "save"),
@@ -182,6 +189,7 @@ mod tests {
             assert_eq!(complete_in_bash(&script, line), expected, "{line}");
         }
 
+        // For a key, only flags are offered, and no placeholder such as `<key>`.
         let offered = complete_in_bash(&script, "cairn get ");
         assert!(
             offered.split(' ').all(|word| word.starts_with('-')),
@@ -202,7 +210,7 @@ mod tests {
     #[test]
     fn missing_or_unknown_shell_is_refused() {
         for args in [&["completion"][..], &["completion", "csh"]] {
-            let error = run(args, &[], "").unwrap_err().to_string();
+            let error = parse_args(args).unwrap_err().to_string();
             assert!(error.contains("zsh"), "{error}");
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     Error,
-    experimental::KEY_IN_FILES,
+    experimental::IRREGULAR_FILE_KEY,
     flags::{Kind, find},
     sources::removal_hint,
     values,
@@ -12,10 +12,10 @@ use crate::{
 };
 
 /// Sections of the file whose keys are flags under other names.
-const CLIENT_TLS: &str = "client-transport-security";
-const PEER_TLS: &str = "peer-transport-security";
-const SOCKETS: &str = "socket-options";
-/// etcd ignores this key in the file, and its sample file sets it to an obsolete value.
+const CLIENT_TLS_SECTION: &str = "client-transport-security";
+const PEER_TLS_SECTION: &str = "peer-transport-security";
+const SOCKET_SECTION: &str = "socket-options";
+/// etcd ignores this key in the file, so Cairn does too: etcd's sample file sets it to a value that the flag refuses.
 const IGNORED_KEY: &str = "discovery-fallback";
 /// Flags that keep their default when the file sets them to an empty value, as URL flags do.
 const DEFAULT_IF_EMPTY: [&str; 7] = [
@@ -28,13 +28,13 @@ const DEFAULT_IF_EMPTY: [&str; 7] = [
     "peer-cert-allowed-hostname",
 ];
 /// The file's discovery section. It has the format of etcd's client configuration.
-const DISCOVERY: &str = "discovery-config";
+const DISCOVERY_SECTION: &str = "discovery-config";
 
 /// The allowed common names of clients. Only the file can set them; there is no flag.
 pub(crate) const CLIENT_ALLOWED_CN: &str = "client-transport-security.allowed-cn";
 
-/// Reads a config file: YAML, or JSON, which is YAML too. Keys are the names of flags, in any case, as in Go's
-/// JSON.
+/// Reads a config file in YAML or JSON, and returns the values by flag name. Keys are the names of flags. Their case is
+/// ignored, as Go's JSON decoder does.
 pub(crate) fn parse(
     path: &str,
     bytes: &[u8],
@@ -43,27 +43,28 @@ pub(crate) fn parse(
     let invalid = |problem: String| Error::Invalid(format!("the config file {path}: {problem}"));
     let entries = match yaml::parse(bytes).map_err(invalid)? {
         None => Vec::new(),
-        Some(Node::Section(entries)) => entries,
+        Some(Node::Mapping(entries)) => entries,
         Some(other) => return Err(invalid(format!("{other} is no setting: write name: value"))),
     };
 
-    let mut settings = Settings {
+    let mut settings = FileSettings {
         path,
         values: BTreeMap::new(),
         warnings,
     };
     for (key, value) in entries {
         let key = key.to_ascii_lowercase();
-        let prefix = match key.as_str() {
-            DISCOVERY => {
+        // The keys of a section are flags with a prefix. A key outside of these sections is a flag by itself.
+        let flag_prefix = match key.as_str() {
+            DISCOVERY_SECTION => {
                 for (key, value) in discovery_flags(&value) {
                     settings.set(&key, value)?;
                 }
                 continue;
             }
-            CLIENT_TLS => "",
-            PEER_TLS => "peer-",
-            SOCKETS => "socket-",
+            CLIENT_TLS_SECTION => "",
+            PEER_TLS_SECTION => "peer-",
+            SOCKET_SECTION => "socket-",
             _ => {
                 settings.set(&key, &value)?;
                 continue;
@@ -71,19 +72,20 @@ pub(crate) fn parse(
         };
 
         let entries = match value {
-            Node::Section(entries) => entries,
+            Node::Mapping(entries) => entries,
             // A section whose settings are all commented out.
             null if null.is_null() => continue,
             other => return Err(invalid(format!("invalid {key}: {other} is not a section"))),
         };
         for (key, value) in entries {
             let key = key.to_ascii_lowercase();
-            let key = match (prefix, key.as_str()) {
+            // The allowlists have irregular flag names. The empty prefix is that of the client section.
+            let key = match (flag_prefix, key.as_str()) {
                 ("", "allowed-cn") => CLIENT_ALLOWED_CN.to_owned(),
                 ("peer-", "allowed-cn") => "peer-cert-allowed-cn".to_owned(),
                 ("peer-", "allowed-hostname") => "peer-cert-allowed-hostname".to_owned(),
                 ("", "allowed-hostname") => "client-cert-allowed-hostname".to_owned(),
-                (prefix, key) => format!("{prefix}{key}"),
+                (flag_prefix, key) => format!("{flag_prefix}{key}"),
             };
             settings.set(&key, &value)?;
         }
@@ -91,17 +93,18 @@ pub(crate) fn parse(
     Ok(settings.values)
 }
 
-/// What a file has set so far.
-struct Settings<'a> {
+/// The flag values and the warnings that a config file has produced so far.
+struct FileSettings<'a> {
     path: &'a str,
     values: BTreeMap<&'static str, String>,
     warnings: &'a mut Vec<String>,
 }
 
-impl Settings<'_> {
+impl FileSettings<'_> {
     /// Sets a flag, unless the value is null. As in etcd, the last value of a duplicate key wins.
     fn set(&mut self, key: &str, value: &Node) -> Result<(), Error> {
         let path = self.path;
+        // `problem` continues the sentence, so it begins with a colon or a comma.
         let invalid = |problem| {
             Error::Invalid(format!(
                 "the config file {path}: the value of {key:?}{problem}"
@@ -111,10 +114,15 @@ impl Settings<'_> {
             return Ok(());
         }
 
-        let (irregular_key, its_flag) = KEY_IN_FILES;
-        let key = if key == irregular_key { its_flag } else { key };
+        // One key is spelled differently from its flag.
+        let (irregular_key, its_flag_name) = IRREGULAR_FILE_KEY;
+        let key = if key == irregular_key {
+            its_flag_name
+        } else {
+            key
+        };
         let flag = find(key).filter(|flag| flag.name != IGNORED_KEY);
-        let (name, kind) = match flag {
+        let (flag_name, kind) = match flag {
             Some(flag) => (flag.name, flag.kind),
             None if key == CLIENT_ALLOWED_CN => (CLIENT_ALLOWED_CN, Kind::Text),
             None => {
@@ -127,7 +135,7 @@ impl Settings<'_> {
 
         let text = to_flag_value(kind, value).ok_or_else(|| invalid(format!(": {value}")))?;
         let is_url_list = matches!(kind, Kind::Urls | Kind::Origins);
-        if text.is_empty() && (is_url_list || DEFAULT_IF_EMPTY.contains(&name)) {
+        if text.is_empty() && (is_url_list || DEFAULT_IF_EMPTY.contains(&flag_name)) {
             return Ok(());
         }
         if let Some(problem) = values::value_error(kind, &text) {
@@ -140,7 +148,7 @@ impl Settings<'_> {
             return Err(invalid(format!(", {text:?}: {problem}{hint}")));
         }
 
-        if self.values.insert(name, text).is_some() {
+        if self.values.insert(flag_name, text).is_some() {
             let warning =
                 format!("{key:?} occurs twice in the config file; the last value is used");
             self.warnings.push(warning);
@@ -153,8 +161,8 @@ impl Settings<'_> {
 fn discovery_flags(section: &Node) -> Vec<(String, &Node)> {
     let look_up = |path: &[&str]| path.iter().try_fold(section, |node, key| node.get(key));
 
-    // The path in the section, and the name of the flag without `discovery-`.
-    let settings: [(&[&str], &str); 13] = [
+    // (path of keys in the section, name of the flag without `discovery-`)
+    let paths_and_flags: [(&[&str], &str); 13] = [
         (&["token"], "token"),
         (&["client", "endpoints"], "endpoints"),
         (&["client", "dial-timeout"], "dial-timeout"),
@@ -175,13 +183,14 @@ fn discovery_flags(section: &Node) -> Vec<(String, &Node)> {
         (&["client", "auth", "username"], "user"),
         (&["client", "auth", "password"], "password"),
     ];
-    settings
+    paths_and_flags
         .into_iter()
         .filter_map(|(path, name)| Some((format!("discovery-{name}"), look_up(path)?)))
         .collect()
 }
 
-/// Converts a value of the file to command-line notation. In the file, a numeric duration counts nanoseconds.
+/// Converts a value of the file to command-line notation; `None` for a mapping or a nested list. In the file, an
+/// unquoted number for a duration counts nanoseconds.
 fn to_flag_value(kind: Kind, value: &Node) -> Option<String> {
     let scalar = match value {
         Node::Scalar(scalar) => scalar,
@@ -192,12 +201,14 @@ fn to_flag_value(kind: Kind, value: &Node) -> Option<String> {
             });
             return Some(items.collect::<Option<Vec<&str>>>()?.join(","));
         }
-        Node::Section(_) => return None,
+        Node::Mapping(_) => return None,
     };
     let converted = match kind {
         Kind::Bool => scalar.as_boolean().map(str::to_owned),
         Kind::Int | Kind::Uint | Kind::Uint32 => scalar.as_number(),
-        Kind::Duration if scalar.is_plain => scalar.as_number().map(|nanos| format!("{nanos}ns")),
+        Kind::Duration if scalar.is_unquoted => {
+            scalar.as_number().map(|nanos| format!("{nanos}ns"))
+        }
         _ => None,
     };
     Some(converted.unwrap_or_else(|| scalar.text.clone()))

@@ -22,7 +22,7 @@ pub struct Srv {
     pub service_name: String,
 }
 
-/// Keys in another cluster.
+/// The settings of etcd's v3 discovery, where the initial members register under keys in another cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registry {
     /// The discovery token, which identifies this cluster's keys.
@@ -37,9 +37,9 @@ pub struct Registry {
     pub keepalive_time: Duration,
     /// The keepalive response timeout.
     pub keepalive_timeout: Duration,
-    /// Whether an endpoint without a scheme uses no TLS, unless a TLS file below is set.
+    /// Whether endpoints without a scheme use plaintext. Setting `certificate` or `ca` enables TLS regardless.
     pub insecure_transport: bool,
-    /// Whether any certificate is trusted.
+    /// Whether verification of the discovery cluster's certificates is skipped.
     pub insecure_skip_verify: bool,
     /// This member's client certificate.
     pub certificate: Option<KeyPair>,
@@ -62,7 +62,7 @@ impl fmt::Debug for Secret {
 }
 
 impl Discovery {
-    /// Reads the discovery flags; `None` when the flags list the members.
+    /// Reads the discovery flags; `None` without discovery, when `--initial-cluster` gives the members.
     pub(crate) fn from_flags(flags: &FlagValues<'_>) -> Result<Option<Self>, Error> {
         let invalid = |problem: &str| Err(Error::Invalid(problem.to_owned()));
         if flags.text("discovery-fallback") == "proxy" {
@@ -74,9 +74,9 @@ impl Discovery {
         let domain = flags.text("discovery-srv");
         let has_member_list =
             flags.is_set("initial-cluster") && !flags.text("initial-cluster").is_empty();
-        let endpoints = flags.text("discovery-endpoints");
+        let endpoint_list = flags.text("discovery-endpoints");
         let mut endpoints: Vec<String> = if flags.is_set("discovery-endpoints") {
-            endpoints.split(',').map(str::to_owned).collect()
+            endpoint_list.split(',').map(str::to_owned).collect()
         } else {
             Vec::new()
         };

@@ -12,8 +12,8 @@ use crate::{
 };
 
 const PREFIX: &str = "experimental-";
-/// The only key of etcd's config file that differs from its flag, and that flag.
-pub(crate) const KEY_IN_FILES: (&str, &str) = (
+/// (key, flag): the only key of etcd's config file that is spelled differently from its flag.
+pub(crate) const IRREGULAR_FILE_KEY: (&str, &str) = (
     "experimental-snapshot-catch-up-entries",
     "experimental-snapshot-catchup-entries",
 );
@@ -39,7 +39,7 @@ const RENAMED: &[Flag] = &[
     flag("experimental-watch-progress-notify-interval", Duration),
 ];
 
-/// Flags that became feature gates.
+/// Flags that became feature gates, each with the name of its gate.
 const GATED: &[(Flag, &str)] = &[
     (
         flag("experimental-compact-hash-check-enabled", Bool),
@@ -67,54 +67,61 @@ const GATED: &[(Flag, &str)] = &[
     ),
 ];
 
-/// `--help` does not list these flags, and [`replace`] removes them before any default is read.
+/// An experimental flag. It needs no help text or default: `--help` omits it, and [`replace`] removes it early.
 const fn flag(name: &'static str, kind: Kind) -> Flag {
     Flag {
         name,
         kind,
         default: "",
-        effect: Effect::Full,
+        effect: Effect::Works,
         about: "",
         section: "",
     }
 }
 
-/// All of these flags.
+/// All `--experimental-*` flags.
 pub(crate) fn flags() -> impl Iterator<Item = &'static Flag> {
     RENAMED.iter().chain(GATED.iter().map(|(flag, _)| flag))
 }
 
 /// Moves each value to the flag or gate that replaced it, with a warning. If both are set, the new one wins.
-pub(crate) fn replace(given: &mut BTreeMap<&'static str, String>, warnings: &mut Vec<String>) {
-    let mut warn = |old: &str, new: &str, is_overridden: bool| {
-        let effect = if is_overridden {
+pub(crate) fn replace(values: &mut BTreeMap<&'static str, String>, warnings: &mut Vec<String>) {
+    let mut warn_deprecated = |old_flag: &str, new_flag: &str, new_flag_wins: bool| {
+        let effect = if new_flag_wins {
             "is ignored, because it is overridden by"
         } else {
             "is deprecated; use"
         };
-        warnings.push(format!("--{old} {effect} --{new}"));
+        warnings.push(format!("--{old_flag} {effect} --{new_flag}"));
     };
 
     for flag in RENAMED {
-        let Some(value) = given.remove(flag.name) else {
+        let Some(value) = values.remove(flag.name) else {
             continue;
         };
-        let new = &flag.name[PREFIX.len()..];
-        warn(flag.name, new, given.contains_key(new));
-        given.entry(new).or_insert(value);
+        let new_flag = &flag.name[PREFIX.len()..];
+        warn_deprecated(flag.name, new_flag, values.contains_key(new_flag));
+        values.entry(new_flag).or_insert(value);
     }
 
     for (flag, gate) in GATED {
-        let Some(value) = given.remove(flag.name) else {
+        let Some(value) = values.remove(flag.name) else {
             continue;
         };
-        let lists = given.entry(gates::FLAG).or_default();
-        match gates::value_in(lists, gate) {
-            Some(enabled) => warn(flag.name, &format!("feature-gates={gate}={enabled}"), true),
-            None => {
-                warn(flag.name, &format!("feature-gates={gate}={value}"), false);
-                *lists = gates::append_list(lists, &format!("{gate}={value}"));
-            }
+        let feature_gates = values.entry(gates::FLAG).or_default();
+        let explicit_value = gates::value_in(feature_gates, gate);
+        let new_flag_wins = explicit_value.is_some();
+        let setting = match explicit_value {
+            Some(enabled) => format!("{gate}={enabled}"),
+            None => format!("{gate}={value}"),
+        };
+        warn_deprecated(
+            flag.name,
+            &format!("feature-gates={setting}"),
+            new_flag_wins,
+        );
+        if !new_flag_wins {
+            *feature_gates = gates::append_list(feature_gates, &setting);
         }
     }
 }

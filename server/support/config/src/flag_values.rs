@@ -46,10 +46,10 @@ impl FlagValues<'_> {
     }
 
     pub fn is_gate_enabled(&self, name: &str) -> bool {
-        let lists = self.text(gates::FLAG);
+        let feature_gates = self.text(gates::FLAG);
         gates::GATES
             .iter()
-            .any(|gate| gate.name == name && gate.is_enabled(&lists))
+            .any(|gate| gate.name == name && gate.is_enabled(&feature_gates))
     }
 
     pub fn urls(&self, name: &str) -> Result<Vec<Url>, Error> {
@@ -66,11 +66,12 @@ impl FlagValues<'_> {
             .collect()
     }
 
-    /// An allowlist. A flag that is set but empty allows nothing, rather than everything. Launchers pass an empty value
-    /// when a variable is missing.
+    /// Reads a list of allowed names, where an empty list allows everything. A script passes an empty value when its
+    /// variable is unset, and that must not open access.
     pub fn allowlist(&self, name: &str) -> Vec<String> {
         let items = self.list(name);
         if items.is_empty() && self.is_set(name) {
+            // A list with only the empty name allows nothing.
             vec![String::new()]
         } else {
             items
@@ -81,7 +82,7 @@ impl FlagValues<'_> {
         values::non_empty_path(self.text(name))
     }
 
-    /// URLs as etcd formats them, without duplicates. IDs are derived from this text.
+    /// URLs as etcd formats them, sorted and without duplicates. Member and cluster IDs are derived from this text.
     pub fn url_texts(&self, name: &str) -> Result<Vec<String>, Error> {
         let urls: BTreeSet<Url> = self.urls(name)?.into_iter().collect();
         Ok(urls.iter().map(Url::to_string).collect())

@@ -27,14 +27,14 @@ pub enum Kind {
     OneOf(&'static [&'static str]),
 }
 
-/// What a flag does in this version.
+/// Whether a flag of etcd has an effect in Cairn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// It works as in etcd.
-    Full,
-    /// It is accepted and ignored: what it tunes does not exist in Cairn.
-    Never,
-    /// It is rejected. etcd lists it in its help, but rejects it too.
+    /// The flag works as in etcd.
+    Works,
+    /// The flag is accepted and ignored: what it tunes does not exist in Cairn.
+    Ignored,
+    /// The flag is rejected. etcd lists it in its help, but rejects it too.
     Refused,
 }
 
@@ -55,7 +55,7 @@ pub struct Flag {
     pub section: &'static str,
 }
 
-use Effect::{Full, Never, Refused};
+use Effect::{Ignored, Refused, Works};
 use Kind::{Bool, Duration, Gates, Int, Level, OneOf, Origins, Text, Uint, Uint32, Urls};
 
 macro_rules! flags {
@@ -74,252 +74,253 @@ macro_rules! flags {
     };
 }
 
-// Each row has the name, the type, the default and the effect, then the help text.
+// Each row has the name, the type, the default, the effect in Cairn (`Works`: as in etcd, `Ignored`: ignored, `Refused`:
+// rejected), and the help text.
 flags! {
     /// All of etcd's flags, in the order of `--help`.
     FLAGS:
     "Member" {
-        "name" Text, "default", Full,
+        "name" Text, "default", Works,
             "Name of this member. It must be unique in the cluster.";
-        "data-dir" Text, "", Full,
+        "data-dir" Text, "", Works,
             "Path to the data directory; NAME.etcd when empty, where NAME is --name.";
-        "wal-dir" Text, "", Full,
+        "wal-dir" Text, "", Works,
             "Path to the write-ahead log (WAL) directory; inside the data directory when empty.";
-        "snapshot-count" Uint, "10000", Never,
+        "snapshot-count" Uint, "10000", Ignored,
             "Number of log entries between two raft snapshots in etcd.";
-        "heartbeat-interval" Uint, "100", Full,
+        "heartbeat-interval" Uint, "100", Works,
             "Interval between the leader's heartbeats, in milliseconds.";
-        "election-timeout" Uint, "1000", Full,
+        "election-timeout" Uint, "1000", Works,
             "Time without a leader before a member starts a leader election, in milliseconds.";
-        "initial-election-tick-advance" Bool, "true", Full,
+        "initial-election-tick-advance" Bool, "true", Works,
             "Shorten the first election timeout after a start, so that a leader is elected sooner.";
-        "listen-peer-urls" Urls, "http://localhost:2380", Full,
+        "listen-peer-urls" Urls, "http://localhost:2380", Works,
             "Comma-separated URLs to listen on for traffic from other members.";
-        "listen-client-urls" Urls, "http://localhost:2379", Full,
+        "listen-client-urls" Urls, "http://localhost:2379", Works,
             "Comma-separated URLs to listen on for gRPC clients, and for HTTP unless --listen-client-http-urls is set.";
-        "listen-client-http-urls" Urls, "", Full,
+        "listen-client-http-urls" Urls, "", Works,
             "Comma-separated URLs to listen on for HTTP clients. If set, --listen-client-urls serves only gRPC.";
-        "max-snapshots" Uint, "5", Never,
+        "max-snapshots" Uint, "5", Ignored,
             "Maximum number of snapshot files that etcd keeps.";
-        "max-wals" Uint, "5", Never,
+        "max-wals" Uint, "5", Ignored,
             "Maximum number of WAL files that etcd keeps.";
-        "memory-mlock" Bool, "false", Full,
+        "memory-mlock" Bool, "false", Works,
             "Lock the process's memory in RAM, so that it is never swapped out.";
-        "quota-backend-bytes" Int, "0", Full,
+        "quota-backend-bytes" Int, "0", Works,
             "Storage quota in bytes. Beyond it the NOSPACE alarm is raised and writes are rejected; 0 means 2 GiB.";
-        "backend-bbolt-freelist-type" Text, "map", Never,
+        "backend-bbolt-freelist-type" Text, "map", Ignored,
             "Type of the free page list in etcd's bbolt database.";
-        "backend-batch-interval" Duration, "0s", Never,
+        "backend-batch-interval" Duration, "0s", Ignored,
             "Maximum time between two commits of etcd's bbolt database.";
-        "backend-batch-limit" Int, "0", Never,
+        "backend-batch-limit" Int, "0", Ignored,
             "Maximum number of operations between two commits of etcd's bbolt database.";
-        "max-txn-ops" Uint, "128", Full,
+        "max-txn-ops" Uint, "128", Works,
             "Maximum number of operations in one transaction.";
-        "max-request-bytes" Uint, "1572864", Full,
+        "max-request-bytes" Uint, "1572864", Works,
             "Maximum size of a client request, in bytes.";
-        "max-concurrent-streams" Uint32, "4294967295", Full,
+        "max-concurrent-streams" Uint32, "4294967295", Works,
             "Maximum number of concurrent gRPC streams on one client connection.";
-        "grpc-keepalive-min-time" Duration, "5s", Full,
+        "grpc-keepalive-min-time" Duration, "5s", Works,
             "Minimum interval between a client's keepalive pings. Clients that ping more often are disconnected.";
-        "grpc-keepalive-interval" Duration, "2h0m0s", Full,
+        "grpc-keepalive-interval" Duration, "2h0m0s", Works,
             "Idle time after which the server sends a keepalive ping to a client.";
-        "grpc-keepalive-timeout" Duration, "20s", Full,
+        "grpc-keepalive-timeout" Duration, "20s", Works,
             "Time to wait for a client's response to a keepalive ping before closing the connection.";
-        "socket-reuse-port" Bool, "false", Full,
+        "socket-reuse-port" Bool, "false", Works,
             "Set SO_REUSEPORT on listeners, so that several processes can listen on one port.";
-        "socket-reuse-address" Bool, "false", Full,
+        "socket-reuse-address" Bool, "false", Works,
             "Set SO_REUSEADDR on listeners, to bind a port with connections in TIME_WAIT. Cairn always sets it.";
-        "enable-grpc-gateway" Bool, "true", Full,
+        "enable-grpc-gateway" Bool, "true", Works,
             "Serve the API as JSON over HTTP, under /v3/.";
-        "raft-read-timeout" Duration, "5s", Full,
+        "raft-read-timeout" Duration, "5s", Works,
             "Close a peer connection that receives no data for this long; at least 5s.";
-        "raft-write-timeout" Duration, "5s", Full,
+        "raft-write-timeout" Duration, "5s", Works,
             "Close a peer connection whose writes block for this long; at least 5s.";
-        "feature-gates" Gates, "", Full,
+        "feature-gates" Gates, "", Works,
             "Feature gates to enable or disable, such as LeaseCheckpoint=true,CompactHashCheck=false.";
     }
     "Clustering" {
-        "initial-advertise-peer-urls" Urls, "http://localhost:2380", Full,
+        "initial-advertise-peer-urls" Urls, "http://localhost:2380", Works,
             "Comma-separated peer URLs of this member to advertise to the other members.";
-        "initial-cluster" Text, "default=http://localhost:2380", Full,
+        "initial-cluster" Text, "default=http://localhost:2380", Works,
             "Names and peer URLs of the members at bootstrap, as name=URL,name=URL.";
-        "initial-cluster-state" OneOf(&["new", "existing"]), "new", Full,
+        "initial-cluster-state" OneOf(&["new", "existing"]), "new", Works,
             "'new' to bootstrap a cluster, 'existing' to join one.";
-        "initial-cluster-token" Text, "etcd-cluster", Full,
+        "initial-cluster-token" Text, "etcd-cluster", Works,
             "Token from which the cluster ID is derived at bootstrap. It distinguishes clusters with the same URLs.";
-        "advertise-client-urls" Urls, "http://localhost:2379", Full,
+        "advertise-client-urls" Urls, "http://localhost:2379", Works,
             "Comma-separated client URLs of this member to advertise in the member list.";
         "discovery" Text, "", Refused,
             "URL of a v2 discovery service. Use --discovery-token and --discovery-endpoints instead.";
-        "discovery-token" Text, "", Full,
+        "discovery-token" Text, "", Works,
             "Token under which the initial members register with the v3 discovery service (another cluster).";
-        "discovery-endpoints" Text, "", Full,
+        "discovery-endpoints" Text, "", Works,
             "Comma-separated endpoints of the v3 discovery service.";
-        "discovery-dial-timeout" Duration, "2s", Full,
+        "discovery-dial-timeout" Duration, "2s", Works,
             "Timeout for connecting to the discovery service.";
-        "discovery-request-timeout" Duration, "5s", Full,
+        "discovery-request-timeout" Duration, "5s", Works,
             "Timeout for each request to the discovery service.";
-        "discovery-keepalive-time" Duration, "2s", Full,
+        "discovery-keepalive-time" Duration, "2s", Works,
             "Idle time after which a keepalive ping is sent to the discovery service. Values below 10s count as 10s.";
-        "discovery-keepalive-timeout" Duration, "6s", Full,
+        "discovery-keepalive-timeout" Duration, "6s", Works,
             "Time to wait for the discovery service's response to a keepalive ping.";
-        "discovery-insecure-transport" Bool, "true", Full,
+        "discovery-insecure-transport" Bool, "true", Works,
             "Connect to the discovery service without TLS.";
-        "discovery-insecure-skip-tls-verify" Bool, "false", Full,
+        "discovery-insecure-skip-tls-verify" Bool, "false", Works,
             "Skip verification of the discovery service's certificate. This is insecure.";
-        "discovery-cert" Text, "", Full,
+        "discovery-cert" Text, "", Works,
             "Path to the client certificate for connections to the discovery service.";
-        "discovery-key" Text, "", Full,
+        "discovery-key" Text, "", Works,
             "Path to the private key of --discovery-cert.";
-        "discovery-cacert" Text, "", Full,
+        "discovery-cacert" Text, "", Works,
             "Path to the CA bundle that verifies the discovery service's certificate.";
-        "discovery-user" Text, "", Full,
+        "discovery-user" Text, "", Works,
             "User name for authenticating to the discovery service.";
-        "discovery-password" Text, "", Full,
+        "discovery-password" Text, "", Works,
             "Password of --discovery-user.";
-        "discovery-fallback" OneOf(&["exit", "proxy"]), "exit", Full,
+        "discovery-fallback" OneOf(&["exit", "proxy"]), "exit", Works,
             "Action when v2 discovery fails. Only 'exit' is still accepted.";
         "discovery-proxy" Text, "", Refused,
             "HTTP proxy for a v2 discovery service.";
-        "discovery-srv" Text, "", Full,
+        "discovery-srv" Text, "", Works,
             "DNS domain whose SRV records list the initial members.";
-        "discovery-srv-name" Text, "", Full,
+        "discovery-srv-name" Text, "", Works,
             "Suffix of the service name in the SRV records of --discovery-srv.";
-        "strict-reconfig-check" Bool, "true", Full,
+        "strict-reconfig-check" Bool, "true", Works,
             "Reject membership changes that could cause a loss of quorum.";
-        "pre-vote" Bool, "true", Full,
+        "pre-vote" Bool, "true", Works,
             "Enable raft's pre-vote phase, so that a rejoining member does not force a leader election.";
-        "auto-compaction-retention" Text, "0", Full,
+        "auto-compaction-retention" Text, "0", Works,
             "History that auto-compaction keeps: a duration or hours in periodic mode, revisions in revision mode; 0 disables it.";
-        "auto-compaction-mode" Text, "periodic", Full,
+        "auto-compaction-mode" Text, "periodic", Works,
             "Meaning of --auto-compaction-retention: 'periodic' for a time, 'revision' for a number of revisions.";
-        "v2-deprecation" OneOf(&["write-only", "write-only-skip-check", "write-only-drop-data", "gone"]), "write-only", Never,
+        "v2-deprecation" OneOf(&["write-only", "write-only-skip-check", "write-only-drop-data", "gone"]), "write-only", Ignored,
             "Deprecation stage of etcd's v2 store.";
     }
     "Security" {
-        "cert-file" Text, "", Full,
+        "cert-file" Text, "", Works,
             "Path to the server certificate for client connections.";
-        "key-file" Text, "", Full,
+        "key-file" Text, "", Works,
             "Path to the private key of --cert-file.";
-        "client-cert-auth" Bool, "false", Full,
+        "client-cert-auth" Bool, "false", Works,
             "Require clients to present a certificate signed by a CA in --trusted-ca-file.";
-        "client-cert-file" Text, "", Full,
+        "client-cert-file" Text, "", Works,
             "Path to the certificate that the member presents as a client of itself; --cert-file when empty.";
-        "client-key-file" Text, "", Full,
+        "client-key-file" Text, "", Works,
             "Path to the private key of --client-cert-file.";
-        "client-crl-file" Text, "", Full,
+        "client-crl-file" Text, "", Works,
             "Path to the certificate revocation list (CRL) for client certificates.";
-        "client-cert-allowed-hostname" Text, "", Full,
+        "client-cert-allowed-hostname" Text, "", Works,
             "Comma-separated host names. If set, a client certificate must be valid for one of them.";
-        "trusted-ca-file" Text, "", Full,
+        "trusted-ca-file" Text, "", Works,
             "Path to the CA bundle that verifies client certificates. If set, clients must present a certificate.";
-        "auto-tls" Bool, "false", Full,
+        "auto-tls" Bool, "false", Works,
             "Generate a self-signed certificate for client connections.";
-        "peer-cert-file" Text, "", Full,
+        "peer-cert-file" Text, "", Works,
             "Path to the certificate for peer connections.";
-        "peer-key-file" Text, "", Full,
+        "peer-key-file" Text, "", Works,
             "Path to the private key of --peer-cert-file.";
-        "peer-client-cert-auth" Bool, "false", Full,
+        "peer-client-cert-auth" Bool, "false", Works,
             "Require other members to present a certificate signed by a CA in --peer-trusted-ca-file.";
-        "peer-client-cert-file" Text, "", Full,
+        "peer-client-cert-file" Text, "", Works,
             "Path to the client certificate for outgoing peer connections; --peer-cert-file when empty.";
-        "peer-client-key-file" Text, "", Full,
+        "peer-client-key-file" Text, "", Works,
             "Path to the private key of --peer-client-cert-file.";
-        "peer-trusted-ca-file" Text, "", Full,
+        "peer-trusted-ca-file" Text, "", Works,
             "Path to the CA bundle that verifies the certificates of other members.";
-        "peer-cert-allowed-cn" Text, "", Full,
+        "peer-cert-allowed-cn" Text, "", Works,
             "Comma-separated common names. If set, a peer certificate must have one of them.";
-        "peer-cert-allowed-hostname" Text, "", Full,
+        "peer-cert-allowed-hostname" Text, "", Works,
             "Comma-separated host names. If set, a peer certificate must be valid for one of them.";
-        "peer-auto-tls" Bool, "false", Full,
+        "peer-auto-tls" Bool, "false", Works,
             "Generate a self-signed certificate for peer connections.";
-        "self-signed-cert-validity" Uint, "1", Full,
+        "self-signed-cert-validity" Uint, "1", Works,
             "Validity of the certificates that --auto-tls and --peer-auto-tls generate, in years.";
-        "peer-crl-file" Text, "", Full,
+        "peer-crl-file" Text, "", Works,
             "Path to the certificate revocation list (CRL) for peer certificates.";
-        "cipher-suites" Text, "", Full,
+        "cipher-suites" Text, "", Works,
             "Comma-separated TLS 1.2 cipher suites, by Go's names; all supported suites when empty.";
-        "cors" Origins, "*", Full,
+        "cors" Origins, "*", Works,
             "Comma-separated origins of web pages that may send requests (CORS); * allows all.";
-        "host-whitelist" Text, "*", Full,
+        "host-whitelist" Text, "*", Works,
             "Comma-separated host names that HTTP requests without TLS may have in their Host header; * allows all.";
-        "tls-min-version" Text, "TLS1.2", Full,
+        "tls-min-version" Text, "TLS1.2", Works,
             "Minimum TLS version: TLS1.2 or TLS1.3.";
-        "tls-max-version" Text, "", Full,
+        "tls-max-version" Text, "", Works,
             "Maximum TLS version: TLS1.2 or TLS1.3; no limit when empty.";
     }
     "Auth" {
-        "auth-token" Text, "simple", Full,
+        "auth-token" Text, "simple", Works,
             "Type of auth tokens: 'simple', or 'jwt' with options, such as jwt,sign-method=RS256,priv-key=FILE,ttl=10m.";
-        "bcrypt-cost" Uint, "10", Full,
+        "bcrypt-cost" Uint, "10", Works,
             "Cost of bcrypt password hashes. Each increment doubles the work.";
-        "auth-token-ttl" Uint, "300", Full,
+        "auth-token-ttl" Uint, "300", Works,
             "Time after which an unused simple auth token expires, in seconds.";
     }
     "Profiling and Monitoring" {
-        "enable-pprof" Bool, "false", Full,
+        "enable-pprof" Bool, "false", Works,
             "Serve profiles at /debug/pprof/.";
-        "metrics" Text, "basic", Full,
+        "metrics" Text, "basic", Works,
             "Detail of metrics: 'basic', or 'extensive' to add gRPC latency histograms.";
-        "listen-metrics-urls" Urls, "", Full,
+        "listen-metrics-urls" Urls, "", Works,
             "Comma-separated additional URLs to listen on for metrics and health checks.";
     }
     "Logging" {
-        "logger" Text, "zap", Full,
+        "logger" Text, "zap", Works,
             "Logger to use. Only 'zap' is accepted.";
-        "log-outputs" Text, "default", Full,
+        "log-outputs" Text, "default", Works,
             "Comma-separated log destinations: stderr, stdout, systemd/journal or file paths.";
-        "log-level" Level, "info", Full,
+        "log-level" Level, "info", Works,
             "Log level: debug, info, warn, error, panic or fatal.";
-        "log-format" Text, "json", Full,
+        "log-format" Text, "json", Works,
             "Log format: 'json', or the human-readable 'console'.";
-        "enable-log-rotation" Bool, "false", Full,
+        "enable-log-rotation" Bool, "false", Works,
             "Rotate the log file in --log-outputs, as --log-rotation-config-json specifies.";
-        "log-rotation-config-json" Text, "{\"maxsize\": 100, \"maxage\": 0, \"maxbackups\": 0, \"localtime\": false, \"compress\": false}", Full,
+        "log-rotation-config-json" Text, "{\"maxsize\": 100, \"maxage\": 0, \"maxbackups\": 0, \"localtime\": false, \"compress\": false}", Works,
             "Log rotation settings: maxsize (megabytes), maxage (days), maxbackups (files), localtime and compress.";
-        "warning-unary-request-duration" Duration, "300ms", Full,
+        "warning-unary-request-duration" Duration, "300ms", Works,
             "Log a warning for unary requests that take longer than this.";
     }
     "Distributed tracing" {
-        "enable-distributed-tracing" Bool, "false", Full,
+        "enable-distributed-tracing" Bool, "false", Works,
             "Send traces of requests to an OpenTelemetry collector.";
-        "distributed-tracing-address" Text, "localhost:4317", Full,
+        "distributed-tracing-address" Text, "localhost:4317", Works,
             "Address of the OpenTelemetry collector (OTLP over gRPC), as host:port.";
-        "distributed-tracing-service-name" Text, "etcd", Full,
+        "distributed-tracing-service-name" Text, "etcd", Works,
             "Service name in traces. Use the same one for all members.";
-        "distributed-tracing-instance-id" Text, "", Full,
+        "distributed-tracing-instance-id" Text, "", Works,
             "Instance ID in traces. Use a different one for each member.";
-        "distributed-tracing-sampling-rate" Int, "0", Full,
+        "distributed-tracing-sampling-rate" Int, "0", Works,
             "Number of requests to trace per million.";
     }
     "Features" {
-        "corrupt-check-time" Duration, "0s", Full,
+        "corrupt-check-time" Duration, "0s", Works,
             "Interval of the corruption check, which compares the keys of all members; 0 disables it.";
-        "compact-hash-check-time" Duration, "1m0s", Full,
+        "compact-hash-check-time" Duration, "1m0s", Works,
             "Interval for comparing the members' compaction hashes. Requires the feature gate CompactHashCheck.";
-        "compaction-batch-limit" Int, "1000", Never,
+        "compaction-batch-limit" Int, "1000", Ignored,
             "Maximum number of revisions that etcd deletes in one compaction batch.";
-        "peer-skip-client-san-verification" Bool, "false", Full,
+        "peer-skip-client-san-verification" Bool, "false", Works,
             "Do not check that a peer certificate's SANs match the address that the connection comes from.";
-        "watch-progress-notify-interval" Duration, "10m0s", Full,
+        "watch-progress-notify-interval" Duration, "10m0s", Works,
             "Interval between progress notifications to idle watchers that requested them.";
-        "warning-apply-duration" Duration, "100ms", Full,
+        "warning-apply-duration" Duration, "100ms", Works,
             "Log a warning for reads and writes that take longer than this to apply.";
-        "bootstrap-defrag-threshold-megabytes" Uint, "0", Never,
+        "bootstrap-defrag-threshold-megabytes" Uint, "0", Ignored,
             "Minimum space to reclaim, in megabytes, for etcd to defragment at startup.";
-        "max-learners" Int, "1", Full,
+        "max-learners" Int, "1", Works,
             "Maximum number of learner members in the cluster.";
-        "compaction-sleep-interval" Duration, "10ms", Never,
+        "compaction-sleep-interval" Duration, "10ms", Ignored,
             "Pause between two compaction batches in etcd.";
-        "downgrade-check-time" Duration, "5s", Full,
+        "downgrade-check-time" Duration, "5s", Works,
             "Interval for checking whether a cluster downgrade has finished.";
-        "snapshot-catchup-entries" Uint, "5000", Full,
+        "snapshot-catchup-entries" Uint, "5000", Works,
             "Number of log entries to keep, so that a lagging member can catch up without a snapshot.";
     }
     "Unsafe feature" {
-        "force-new-cluster" Bool, "false", Full,
+        "force-new-cluster" Bool, "false", Works,
             "Start a single-member cluster from this member's data. Use it only when all other members are lost.";
-        "unsafe-no-fsync" Bool, "false", Full,
+        "unsafe-no-fsync" Bool, "false", Works,
             "Disable fsync. A power failure can then lose or corrupt all data.";
     }
 }
@@ -329,39 +330,39 @@ flags! {
     /// etcd's.
     OWN:
     "Cairn" {
-        "cairn-bootstrap-record" Text, "", Full,
+        "cairn-bootstrap-record" Text, "", Works,
             "Set by the operator: path to the bootstrap record, which allows a member without data to start.";
-        "cairn-bootstrap-marks" Text, "", Full,
+        "cairn-bootstrap-marks" Text, "", Works,
             "Set by the operator: a directory with the pod's lifetime, where used bootstrap records are marked.";
-        "cairn-pod-uid" Text, "", Full,
+        "cairn-pod-uid" Text, "", Works,
             "Set by the operator: UID of this member's pod.";
-        "cairn-cluster-uid" Text, "", Full,
+        "cairn-cluster-uid" Text, "", Works,
             "Set by the operator: UID of the EtcdCluster that this member belongs to.";
-        "cairn-termination-log" Text, "/dev/termination-log", Full,
+        "cairn-termination-log" Text, "/dev/termination-log", Works,
             "Path to the file from which the kubelet reads why the member exited.";
-        "cairn-wal-segment-bytes" Uint, "67108864", Full,
+        "cairn-wal-segment-bytes" Uint, "67108864", Works,
             "Size of one write-ahead log (WAL) file, in bytes.";
-        "cairn-client-memory-bytes" Uint, "0", Full,
+        "cairn-client-memory-bytes" Uint, "0", Works,
             "Memory budget in bytes for pending requests, responses and watch events; 0 means a quarter of the available memory.";
-        "cairn-drop-v2-keys" Bool, "false", Full,
+        "cairn-drop-v2-keys" Bool, "false", Works,
             "Take over the data of etcd 3.4 or 3.5 although keys were written through its v2 API. Those keys are lost.";
-        "cairn-oidc-file" Text, "", Full,
+        "cairn-oidc-file" Text, "", Works,
             "Path to a file with the OIDC issuers whose tokens log users in. It is reloaded when it changes.";
-        "cairn-limits-file" Text, "", Full,
+        "cairn-limits-file" Text, "", Works,
             "Path to a file with limits for users and prefixes. It is reloaded when it changes.";
-        "cairn-audit-log" Text, "", Full,
+        "cairn-audit-log" Text, "", Works,
             "Path to a file for the audit stream, or 'stdout'.";
-        "cairn-audit-log-rotation" Text, r#"{"maxsize": 100, "maxbackups": 10}"#, Full,
+        "cairn-audit-log-rotation" Text, r#"{"maxsize": 100, "maxbackups": 10}"#, Works,
             "When the audit file is rotated and which old files are kept, in the format of --log-rotation-config-json.";
-        "cairn-audit-otlp-endpoint" Text, "", Full,
+        "cairn-audit-otlp-endpoint" Text, "", Works,
             "URL of a collector that receives the audit stream as OTLP logs over gRPC.";
-        "cairn-audit-otlp-ca-file" Text, "", Full,
+        "cairn-audit-otlp-ca-file" Text, "", Works,
             "Path to the CA bundle that verifies that collector; the system's if empty.";
-        "cairn-audit-reads" Bool, "false", Full,
+        "cairn-audit-reads" Bool, "false", Works,
             "Record reads and watches too. Changes, logins, snapshots and denied calls are always recorded.";
-        "cairn-audit-values" Bool, "false", Full,
+        "cairn-audit-values" Bool, "false", Works,
             "Record the values of writes.";
-        "cairn-audit-required" Bool, "false", Full,
+        "cairn-audit-required" Bool, "false", Works,
             "Refuse calls while an output of the audit stream is too far behind, instead of dropping their records.";
     }
 }
@@ -371,7 +372,7 @@ pub fn all_flags() -> impl Iterator<Item = &'static Flag> {
     FLAGS.iter().chain(OWN)
 }
 
-/// The accepted flags: all except those that exist only in etcd's help, and the experimental ones of etcd 3.6.
+/// The flags that the server accepts: all current ones that are not refused, plus the experimental ones of etcd 3.6.
 pub(crate) fn accepted_flags() -> impl Iterator<Item = &'static Flag> {
     let current = all_flags().filter(|flag| flag.effect != Refused);
     current.chain(crate::experimental::flags())

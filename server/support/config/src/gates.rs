@@ -5,11 +5,12 @@ use crate::values::parse_bool;
 /// The flag of feature gates.
 pub(crate) const FLAG: &str = "feature-gates";
 
-/// Gates that set all gates of a stage, except those that are set explicitly.
+/// `AllAlpha` and `AllBeta` switch a whole stage, except the gates that are set by name.
 const ALL_ALPHA: &str = "AllAlpha";
 const ALL_BETA: &str = "AllBeta";
-const ALPHA: &str = "ALPHA";
-const BETA: &str = "BETA";
+// The stages of gates.
+const ALPHA_STAGE: &str = "ALPHA";
+const BETA_STAGE: &str = "BETA";
 /// Members compare their keys with others' before they serve.
 pub(crate) const INITIAL_CORRUPT_CHECK: &str = "InitialCorruptCheck";
 /// The leader checkpoints the remaining TTLs of leases.
@@ -18,7 +19,7 @@ pub(crate) const LEASE_CHECKPOINT: &str = "LeaseCheckpoint";
 pub(crate) const COMPACT_HASH_CHECK: &str = "CompactHashCheck";
 /// A known lease is renewed without waiting for pending entries to be applied.
 pub(crate) const FAST_LEASE_KEEP_ALIVE: &str = "FastLeaseKeepAlive";
-/// It used to persist the remaining TTLs of leases, which is now always done.
+/// In etcd, it persists the remaining TTLs of leases. Cairn always does that.
 pub(crate) const LEASE_CHECKPOINT_PERSIST: &str = "LeaseCheckpointPersist";
 /// Leases are still revoked while an apply backlog causes other requests to be rejected.
 pub(crate) const PRIORITY_REQUEST: &str = "PriorityRequest";
@@ -26,15 +27,16 @@ pub(crate) const PRIORITY_REQUEST: &str = "PriorityRequest";
 pub(crate) const SET_MEMBER_LOCAL_ADDR: &str = "SetMemberLocalAddr";
 /// The health service reports NOT_SERVING during defragmentation.
 pub(crate) const STOP_SERVICE_ON_DEFRAG: &str = "StopGRPCServiceOnDefrag";
+/// It tunes a buffer of etcd's backend, and has no effect in Cairn.
 pub(crate) const TXN_SHARED_BUFFER: &str = "TxnModeWriteWithSharedBuffer";
 
-/// Separates the lists of a flag that is given several times.
+/// `--feature-gates` may be given several times. Its values are stored in one string, joined by this character.
 const LIST_SEPARATOR: char = '\n';
 
 /// One of etcd's feature gates.
 pub(crate) struct Gate {
     pub name: &'static str,
-    /// [`ALPHA`] or [`BETA`].
+    /// [`ALPHA_STAGE`] or [`BETA_STAGE`].
     stage: &'static str,
     /// Whether it has an effect in Cairn.
     pub has_effect: bool,
@@ -42,15 +44,15 @@ pub(crate) struct Gate {
 
 /// etcd's feature gates, except `AllAlpha` and `AllBeta`.
 pub(crate) const GATES: &[Gate] = &[
-    Gate::new(COMPACT_HASH_CHECK, ALPHA),
-    Gate::new(FAST_LEASE_KEEP_ALIVE, BETA),
-    Gate::new(INITIAL_CORRUPT_CHECK, ALPHA),
-    Gate::new(LEASE_CHECKPOINT, ALPHA),
-    Gate::new(LEASE_CHECKPOINT_PERSIST, ALPHA).without_effect(),
-    Gate::new(PRIORITY_REQUEST, ALPHA),
-    Gate::new(SET_MEMBER_LOCAL_ADDR, ALPHA),
-    Gate::new(STOP_SERVICE_ON_DEFRAG, ALPHA),
-    Gate::new(TXN_SHARED_BUFFER, BETA).without_effect(),
+    Gate::new(COMPACT_HASH_CHECK, ALPHA_STAGE),
+    Gate::new(FAST_LEASE_KEEP_ALIVE, BETA_STAGE),
+    Gate::new(INITIAL_CORRUPT_CHECK, ALPHA_STAGE),
+    Gate::new(LEASE_CHECKPOINT, ALPHA_STAGE),
+    Gate::new(LEASE_CHECKPOINT_PERSIST, ALPHA_STAGE).without_effect(),
+    Gate::new(PRIORITY_REQUEST, ALPHA_STAGE),
+    Gate::new(SET_MEMBER_LOCAL_ADDR, ALPHA_STAGE),
+    Gate::new(STOP_SERVICE_ON_DEFRAG, ALPHA_STAGE),
+    Gate::new(TXN_SHARED_BUFFER, BETA_STAGE).without_effect(),
 ];
 
 impl Gate {
@@ -70,35 +72,35 @@ impl Gate {
     }
 
     pub fn is_enabled_by_default(&self) -> bool {
-        self.stage == BETA
+        self.stage == BETA_STAGE
     }
 
-    /// Whether valid `lists` enable the gate. `AllAlpha` and `AllBeta` do not override a gate that is set by name, or
-    /// by an earlier list.
-    pub fn is_enabled(&self, lists: &str) -> bool {
-        let stage_gate = if self.stage == BETA {
+    /// Whether the values of `--feature-gates` enable this gate. A setting by name wins. Otherwise the first list with
+    /// `AllAlpha` or `AllBeta` for the gate's stage decides, and otherwise the default.
+    pub fn is_enabled(&self, flag_values: &str) -> bool {
+        let stage_gate = if self.stage == BETA_STAGE {
             ALL_BETA
         } else {
             ALL_ALPHA
         };
-        value_in(lists, self.name)
-            .or_else(|| {
-                lists
-                    .split(LIST_SEPARATOR)
-                    .find_map(|list| value_in(list, stage_gate))
-            })
+        let set_by_name = value_in(flag_values, self.name);
+        let set_by_stage = flag_values
+            .split(LIST_SEPARATOR)
+            .find_map(|list| value_in(list, stage_gate));
+        set_by_name
+            .or(set_by_stage)
             .unwrap_or(self.is_enabled_by_default())
     }
 }
 
 /// Appends a list of gates to the earlier lists.
-pub(crate) fn append_list(lists: &str, list: &str) -> String {
-    format!("{lists}{LIST_SEPARATOR}{list}")
+pub(crate) fn append_list(flag_values: &str, list: &str) -> String {
+    format!("{flag_values}{LIST_SEPARATOR}{list}")
 }
 
-/// The value that the lists give a gate. The last one wins.
-pub(crate) fn value_in(lists: &str, gate: &str) -> Option<bool> {
-    lists
+/// The value that `--feature-gates` gives a gate by name. If the name occurs several times, the last one wins.
+pub(crate) fn value_in(flag_values: &str, gate: &str) -> Option<bool> {
+    flag_values
         .rsplit([',', LIST_SEPARATOR])
         .filter_map(|pair| pair.split_once('='))
         .find(|(name, _)| name.trim() == gate)
@@ -106,14 +108,14 @@ pub(crate) fn value_in(lists: &str, gate: &str) -> Option<bool> {
 }
 
 /// All gates, including `AllAlpha` and `AllBeta`: name, stage, and whether the gate is enabled.
-pub(crate) fn list_all(lists: &str) -> Vec<(&'static str, &'static str, bool)> {
-    // No other gate affects these.
-    let stage_gates = [(ALL_ALPHA, ALPHA), (ALL_BETA, BETA)]
-        .map(|(name, stage)| (name, stage, value_in(lists, name) == Some(true)));
-    let features = GATES
+pub(crate) fn list_all(flag_values: &str) -> Vec<(&'static str, &'static str, bool)> {
+    // `AllAlpha` and `AllBeta` are enabled only if they are set by name.
+    let all_alpha_and_beta = [(ALL_ALPHA, ALPHA_STAGE), (ALL_BETA, BETA_STAGE)]
+        .map(|(name, stage)| (name, stage, value_in(flag_values, name) == Some(true)));
+    let named_gates = GATES
         .iter()
-        .map(|gate| (gate.name, gate.stage, gate.is_enabled(lists)));
-    stage_gates.into_iter().chain(features).collect()
+        .map(|gate| (gate.name, gate.stage, gate.is_enabled(flag_values)));
+    all_alpha_and_beta.into_iter().chain(named_gates).collect()
 }
 
 /// The error in a list of gates such as `Name=true,Other=false`, if any.
@@ -126,11 +128,11 @@ pub(crate) fn list_error(text: &str) -> Option<String> {
         let Some((name, value)) = pair.split_once('=') else {
             return Some(format!("missing bool value for {pair}"));
         };
-        let known = GATES.iter().map(|gate| gate.name);
-        if !known
-            .chain([ALL_ALPHA, ALL_BETA])
-            .any(|known| known == name.trim())
-        {
+        let mut known_names = GATES
+            .iter()
+            .map(|gate| gate.name)
+            .chain([ALL_ALPHA, ALL_BETA]);
+        if !known_names.any(|known| known == name.trim()) {
             return Some(format!("unrecognized feature gate: {}", name.trim()));
         }
         if parse_bool(value.trim()).is_none() {
@@ -155,7 +157,9 @@ mod tests {
     #[test]
     fn listing_includes_stage_gates() {
         let all = list_all("AllAlpha=true,InitialCorruptCheck=false");
+        // The two additional gates are AllAlpha and AllBeta.
         assert_eq!(all.len(), GATES.len() + 2);
+        // (name, stage, whether it is enabled)
         for expected in [
             ("AllAlpha", "ALPHA", true),
             ("AllBeta", "BETA", false),
@@ -169,28 +173,31 @@ mod tests {
 
     #[test]
     fn named_gate_overrides_its_stage() {
-        let check = |gates: &str, name: &str, expected: bool| {
+        let assert_gate = |gates: &str, name: &str, is_enabled: bool| {
             let gate = GATES.iter().find(|gate| gate.name == name).unwrap();
-            assert_eq!(gate.is_enabled(gates), expected, "{gates} {name}");
+            assert_eq!(gate.is_enabled(gates), is_enabled, "{gates} {name}");
         };
-        check("", "InitialCorruptCheck", false);
-        check("", "FastLeaseKeepAlive", true);
-        check("InitialCorruptCheck=true", "InitialCorruptCheck", true);
-        check("InitialCorruptCheck=true", "CompactHashCheck", false);
-        check("AllAlpha=true", "CompactHashCheck", true);
-        check("AllAlpha=true", "FastLeaseKeepAlive", true);
-        check("AllBeta=false", "FastLeaseKeepAlive", false);
-        for both in [
+        // (value of --feature-gates, gate, whether it is enabled). Only beta gates are enabled by default.
+        assert_gate("", "InitialCorruptCheck", false);
+        assert_gate("", "FastLeaseKeepAlive", true);
+        assert_gate("InitialCorruptCheck=true", "InitialCorruptCheck", true);
+        assert_gate("InitialCorruptCheck=true", "CompactHashCheck", false);
+        assert_gate("AllAlpha=true", "CompactHashCheck", true);
+        assert_gate("AllAlpha=true", "FastLeaseKeepAlive", true);
+        assert_gate("AllBeta=false", "FastLeaseKeepAlive", false);
+        for stage_and_gate in [
             "AllAlpha=true, CompactHashCheck=false",
             "CompactHashCheck=f,AllAlpha=1",
         ] {
-            check(both, "CompactHashCheck", false);
-            check(both, "InitialCorruptCheck", true);
+            assert_gate(stage_and_gate, "CompactHashCheck", false);
+            assert_gate(stage_and_gate, "InitialCorruptCheck", true);
         }
 
+        // A second --feature-gates can change a gate by name, but its AllAlpha does not undo that of the first.
         let two_lists = append_list("AllAlpha=true", "AllAlpha=false,CompactHashCheck=false");
-        check(&two_lists, "CompactHashCheck", false);
-        check(&two_lists, "InitialCorruptCheck", true);
+        assert_gate(&two_lists, "CompactHashCheck", false);
+        assert_gate(&two_lists, "InitialCorruptCheck", true);
+        // The listing still shows the last value of AllAlpha itself.
         assert!(list_all(&two_lists).contains(&("AllAlpha", "ALPHA", false)));
     }
 }

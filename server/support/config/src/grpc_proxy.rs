@@ -38,16 +38,16 @@ pub struct GrpcProxy {
     /// Whether to accept discovered members without TLS, and without a test connection.
     pub insecure_discovery: bool,
     /// The settings for connections to members.
-    pub calls: Calls,
+    pub calls: MemberConnections,
     /// The address advertised to clients; none when empty.
     pub advertise_client_url: String,
     /// The key prefix under which proxies register themselves; none when empty.
     pub resolver_prefix: String,
-    /// The TTL of a proxy's registration, in seconds; 0 without a prefix.
+    /// The TTL of a proxy's registration, in seconds; 0 if `resolver_prefix` is empty.
     pub resolver_ttl: i64,
     /// The prefix added to all keys.
     pub namespace: String,
-    /// The key prefix that records the owners of keys; empty disables leasing.
+    /// The key prefix of etcd's leasing protocol, which records the client that may cache each key; empty disables it.
     pub leasing_prefix: String,
     /// Whether profiles are served.
     pub enable_pprof: bool,
@@ -70,22 +70,22 @@ pub struct ListenTls {
     pub crl: Option<PathBuf>,
     /// TLS 1.2 cipher suites by Go's names; all supported ones when empty.
     pub cipher_suites: Vec<String>,
-    /// Whether TLS 1.2 is disabled.
-    pub min_is_13: bool,
-    /// Whether TLS 1.3 is disabled.
-    pub max_is_12: bool,
+    /// Whether the minimum version is TLS 1.3.
+    pub min_is_tls13: bool,
+    /// Whether the maximum version is TLS 1.2.
+    pub max_is_tls12: bool,
     /// The validity of self-signed certificates, in years.
     pub self_signed_years: u32,
 }
 
 /// The settings for connections to members.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Calls {
+pub struct MemberConnections {
     /// The client certificate.
     pub certificate: Option<KeyPair>,
     /// The CA bundle that verifies the members' certificates.
     pub ca: Option<PathBuf>,
-    /// Whether any certificate is trusted.
+    /// Whether verification of the members' certificates is skipped.
     pub insecure_skip_verify: bool,
     /// The interval for refreshing the member list; never when zero.
     pub auto_sync_interval: Duration,
@@ -279,12 +279,12 @@ pub(crate) const COMMAND: CommandSpec = CommandSpec {
 /// The maximum size of a gRPC message: Go holds its length in a signed 32-bit integer.
 const MAX_MESSAGE_BYTES: usize = i32::MAX as usize;
 /// The maximum request size when the flag is 0, as in etcd's client.
-const DEFAULT_MAX_SEND: usize = 2 << 20;
+const DEFAULT_MAX_SEND_BYTES: usize = 2 << 20;
 
 /// Parses the arguments after `grpc-proxy`.
 pub(crate) fn parse(args: &[String]) -> Result<Command, EarlyExit> {
     let matches = COMMAND.parse_start(args)?;
-    check(&matches).map_err(Error::Command)?;
+    check_flag_combinations(&matches).map_err(Error::Command)?;
 
     let streams = matches.integer("max-concurrent-streams");
     Ok(Command::GrpcProxy(Box::new(GrpcProxy {
@@ -314,7 +314,7 @@ pub(crate) fn parse(args: &[String]) -> Result<Command, EarlyExit> {
 }
 
 /// Checks that the flags are consistent, in etcd's order and with its messages.
-fn check(matches: &Matches) -> Result<(), String> {
+fn check_flag_combinations(matches: &Matches) -> Result<(), String> {
     let prefix = matches.text("resolver-prefix");
     let ttl = matches.integer("resolver-ttl");
     if !prefix.is_empty() && ttl < 1 {
@@ -343,6 +343,7 @@ fn check(matches: &Matches) -> Result<(), String> {
             ));
         }
     }
+    // The version names sort correctly as text: "TLS1.2" < "TLS1.3".
     if !max.is_empty() && min > max {
         return Err(format!(
             "min version ({min}) is greater than max version ({max})"
@@ -357,13 +358,13 @@ fn check(matches: &Matches) -> Result<(), String> {
 /// A certificate and its key. Both or neither must be set.
 fn parse_key_pair(
     matches: &Matches,
-    certificate: &str,
-    key: &str,
+    certificate_flag: &str,
+    key_flag: &str,
 ) -> Result<Option<KeyPair>, Error> {
-    match (matches.path(certificate), matches.path(key)) {
+    match (matches.path(certificate_flag), matches.path(key_flag)) {
         (None, None) => Ok(None),
         (Some(certificate), Some(key)) => Ok(Some(KeyPair { certificate, key })),
-        // As in etcd, the missing one is printed as an empty string.
+        // Only one is set. etcd's message prints the missing path as an empty string.
         (certificate, key) => {
             let text = |path: Option<PathBuf>| path.unwrap_or_default().display().to_string();
             Err(Error::Command(format!(
@@ -395,21 +396,22 @@ fn read_listen_tls(matches: &Matches) -> Result<Option<ListenTls>, Error> {
         trusted_ca,
         crl: matches.path("client-crl-file"),
         cipher_suites: matches.list("listen-cipher-suites"),
-        min_is_13: matches.text("tls-min-version") == TLS13,
-        max_is_12: matches.text("tls-max-version") == TLS12,
+        min_is_tls13: matches.text("tls-min-version") == TLS13,
+        max_is_tls12: matches.text("tls-max-version") == TLS12,
         self_signed_years: u32::try_from(years).unwrap_or(u32::MAX),
     }))
 }
 
-fn read_member_connections(matches: &Matches) -> Result<Calls, Error> {
-    let limit = |name, default: usize| {
+fn read_member_connections(matches: &Matches) -> Result<MemberConnections, Error> {
+    // Zero or a negative number selects the default.
+    let message_size_limit = |name, default: usize| {
         let number = matches.integer(name);
         match usize::try_from(number) {
             Ok(0) | Err(_) => default,
             Ok(number) => number.min(MAX_MESSAGE_BYTES),
         }
     };
-    Ok(Calls {
+    Ok(MemberConnections {
         certificate: parse_key_pair(matches, "cert", "key")?,
         ca: matches.path("cacert"),
         insecure_skip_verify: matches.bool("insecure-skip-tls-verify"),
@@ -417,8 +419,8 @@ fn read_member_connections(matches: &Matches) -> Result<Calls, Error> {
         keepalive_time: matches.duration("dial-keepalive-time"),
         keepalive_timeout: matches.duration("dial-keepalive-timeout"),
         permit_without_stream: matches.bool("permit-without-stream"),
-        max_send_bytes: limit("max-send-bytes", DEFAULT_MAX_SEND),
-        max_recv_bytes: limit("max-recv-bytes", MAX_MESSAGE_BYTES),
+        max_send_bytes: message_size_limit("max-send-bytes", DEFAULT_MAX_SEND_BYTES),
+        max_recv_bytes: message_size_limit("max-recv-bytes", MAX_MESSAGE_BYTES),
     })
 }
 
@@ -426,12 +428,12 @@ fn read_member_connections(matches: &Matches) -> Result<Calls, Error> {
 mod tests {
     use super::*;
 
-    fn run(args: &[&str]) -> Result<Command, Error> {
-        crate::tests::run(&[&[GRPC_PROXY, START], args].concat(), &[], "")
+    fn parse_start(args: &[&str]) -> Result<Command, Error> {
+        crate::tests::parse_args(&[&[GRPC_PROXY, START], args].concat())
     }
 
-    fn proxy(args: &[&str]) -> GrpcProxy {
-        match run(args) {
+    fn parse_proxy(args: &[&str]) -> GrpcProxy {
+        match parse_start(args) {
             Ok(Command::GrpcProxy(proxy)) => *proxy,
             other => panic!("{args:?}: {other:?}"),
         }
@@ -439,20 +441,19 @@ mod tests {
 
     #[test]
     fn defaults_match_etcd() {
-        let defaults = proxy(&[]);
+        let defaults = parse_proxy(&[]);
         assert_eq!(defaults.endpoints, ["127.0.0.1:2379"]);
         assert_eq!(defaults.keepalive_interval, Duration::from_secs(7200));
         assert_eq!(defaults.max_concurrent_streams, u32::MAX);
         assert_eq!(defaults.calls.max_send_bytes, 1_572_864);
         assert_eq!(defaults.calls.max_recv_bytes, MAX_MESSAGE_BYTES);
-        assert_eq!(
-            (defaults.listen_tls, defaults.calls.certificate),
-            (None, None)
-        );
+        assert_eq!(defaults.listen_tls, None);
+        assert_eq!(defaults.calls.certificate, None);
     }
 
     #[test]
     fn numbers_follow_go_syntax() {
+        // (value of the flag, limit in bytes). A leading 0 means octal. Zero or less selects the default of 2 MiB.
         for (text, bytes) in [
             ("0x10", 16),
             ("010", 8),
@@ -461,11 +462,11 @@ mod tests {
             ("-1", 2 << 20),
         ] {
             let flag = format!("--max-send-bytes={text}");
-            assert_eq!(proxy(&[&flag]).calls.max_send_bytes, bytes, "{text}");
+            assert_eq!(parse_proxy(&[&flag]).calls.max_send_bytes, bytes, "{text}");
         }
         for text in ["", "x", "1.5", "--1", "08", "99999999999999999999"] {
             assert!(
-                run(&[&format!("--max-send-bytes={text}")]).is_err(),
+                parse_start(&[&format!("--max-send-bytes={text}")]).is_err(),
                 "{text}"
             );
         }
@@ -473,24 +474,29 @@ mod tests {
 
     #[test]
     fn tls_needs_certificate_or_auto_tls() {
-        let from_files = proxy(&["--cert-file=c", "--key-file=k", "--tls-max-version=TLS1.2"])
-            .listen_tls
-            .unwrap();
-        assert!(from_files.certificate.is_some() && from_files.max_is_12);
+        let from_files =
+            parse_proxy(&["--cert-file=c", "--key-file=k", "--tls-max-version=TLS1.2"])
+                .listen_tls
+                .unwrap();
+        assert!(from_files.certificate.is_some() && from_files.max_is_tls12);
 
-        let self_signed = proxy(&["--auto-tls", "--self-signed-cert-validity=3"])
+        let self_signed = parse_proxy(&["--auto-tls", "--self-signed-cert-validity=3"])
             .listen_tls
             .unwrap();
         assert_eq!(self_signed.certificate, None);
         assert_eq!(self_signed.self_signed_years, 3);
 
+        // Half of a key pair is refused, and so is a CA bundle without a certificate file.
         for args in [
             &["--cert-file=c"][..],
             &["--key=k"],
             &["--trusted-ca-file=a"],
             &["--trusted-ca-file=a", "--auto-tls"],
         ] {
-            assert!(matches!(run(args), Err(Error::Command(_))), "{args:?}");
+            assert!(
+                matches!(parse_start(args), Err(Error::Command(_))),
+                "{args:?}"
+            );
         }
     }
 }

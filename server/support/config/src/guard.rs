@@ -4,16 +4,16 @@ use std::path::PathBuf;
 
 use crate::{Error, FlagValues};
 
-/// The settings of the bootstrap guard.
+/// The settings of the bootstrap guard, which stops a member with a lost volume from creating a second cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Guard {
-    /// The file with the record that the operator wrote for this member.
+    /// The file with the bootstrap record: the operator's instruction on how this member starts.
     pub record: PathBuf,
     /// A directory that lives as long as the pod. Records that were used are marked there.
     pub marks: PathBuf,
     /// UID of the pod.
     pub pod_uid: String,
-    /// UID of the object that the cluster belongs to.
+    /// UID of the `EtcdCluster` that the member belongs to.
     pub cluster_uid: String,
     /// The container's termination log; written only if the file exists.
     pub termination_log: PathBuf,

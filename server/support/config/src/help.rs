@@ -66,8 +66,8 @@ pub fn help() -> String {
             text += &format!("\n{section}:\n");
         }
         let note = match flag.effect {
-            Effect::Full => "",
-            Effect::Never => "  (accepted for compatibility; no effect in Cairn)",
+            Effect::Works => "",
+            Effect::Ignored => "  (accepted for compatibility; no effect in Cairn)",
             Effect::Refused => "  (removed; not accepted)",
         };
         let Flag {

@@ -2,7 +2,7 @@
 
 use crate::{
     Client, Command, EarlyExit, Environment, Error,
-    client::{CLIENT_FLAGS, ClientSettings},
+    client::{CLIENT_FLAGS, ClientFlagReader},
     pflags::{CommandSpec, FlagSpec, Matches, bool_flag, int_flag, text_flag},
 };
 
@@ -11,7 +11,8 @@ pub(crate) const PUT: &str = "put";
 pub(crate) const DEL: &str = "del";
 pub(crate) const WATCH: &str = "watch";
 
-/// A command that reads or writes keys. Its arguments are checked when it runs, because each mistake has its own exit code.
+/// A command that reads or writes keys. Its arguments are checked only when it runs: etcdctl has a different exit code
+/// for each kind of mistake, and a parse error cannot carry that code.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyCommand {
     /// How to connect to the members.
@@ -26,7 +27,7 @@ pub struct KeyCommand {
     pub task: KeyTask,
 }
 
-/// One of the commands.
+/// Which of the key commands to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyTask {
     /// `cairn get`.
@@ -39,7 +40,7 @@ pub enum KeyTask {
     Watch(WatchFlags),
 }
 
-/// The flags of `cairn get`, under their names.
+/// The flags of `cairn get`. Each field is named after its flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the help describes each flag")]
 pub struct GetFlags {
@@ -60,7 +61,7 @@ pub struct GetFlags {
     pub stream: bool,
 }
 
-/// The flags of `cairn put`, under their names.
+/// The flags of `cairn put`. Each field is named after its flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the help describes each flag")]
 pub struct PutFlags {
@@ -70,7 +71,7 @@ pub struct PutFlags {
     pub prev_kv: bool,
 }
 
-/// The flags of `cairn del`, under their names.
+/// The flags of `cairn del`. Each field is named after its flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the help describes each flag")]
 pub struct DelFlags {
@@ -80,7 +81,7 @@ pub struct DelFlags {
     pub range: bool,
 }
 
-/// The flags of `cairn watch`, under their names.
+/// The flags of `cairn watch`, and its environment variables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the help describes each flag")]
 pub struct WatchFlags {
@@ -107,6 +108,7 @@ const WRITE_OUT: FlagSpec = text_flag(
 .with_default("simple")
 .with_shorthand('w');
 
+/// `get`, `put`, `del` and `watch`. They are top-level commands, so their `group` is empty.
 pub(crate) const COMMANDS: [CommandSpec; 4] = [
     CommandSpec {
         group: "",
@@ -219,6 +221,7 @@ pub(crate) fn parse(
     args: &[String],
     env: &Environment,
 ) -> Result<Command, EarlyExit> {
+    // For `watch`, the arguments after `--` are a program to run for each event.
     let separator = args.iter().position(|arg| arg == "--");
     let (args, program) = match separator {
         Some(index) if command.name == WATCH => (&args[..index], Some(args[index + 1..].to_vec())),
@@ -226,7 +229,7 @@ pub(crate) fn parse(
     };
     let matches = command.parse(args)?;
 
-    let settings = ClientSettings {
+    let settings = ClientFlagReader {
         matches: &matches,
         env,
     };

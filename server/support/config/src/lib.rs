@@ -2,11 +2,11 @@
 //!
 //! Owns: every flag of etcd 3.7 with its default, Go's syntax for flags and values, the precedence of sources, and the
 //! checks that need only the values. There are three parsers, because etcd's messages are part of compatibility:
-//! `sources.rs` for the server, `pflags.rs` for the commands that stand for etcd's tools, and clap for Cairn's own.
+//! `sources.rs` for the server, `pflags.rs` for the commands that replace etcd's tools, and clap for Cairn's own.
 //!
 //! Must never know: files (the caller reads them), sockets, or what a value is used for.
 //!
-//! Start reading in `flags.rs`, the table, then `dispatch` in `commands.rs`.
+//! Start reading at the table of flags in `flags.rs`. Then read `dispatch` in `commands.rs`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -57,13 +57,13 @@ pub use compaction::AutoCompaction;
 pub use discovery::{Discovery, Registry, Secret, Srv};
 use flag_values::FlagValues;
 pub use flags::{Effect, FLAGS, Flag, Kind, OWN};
-pub use grpc_proxy::{Calls, GrpcProxy, ListenTls};
+pub use grpc_proxy::{GrpcProxy, ListenTls, MemberConnections};
 pub use guard::Guard;
 pub use help::help;
 pub use keys::{DelFlags, GetFlags, KeyCommand, KeyTask, PutFlags, WatchFlags};
 pub use logging::{JOURNAL, Log, LogRotation};
 pub use mcp::{Mcp, McpHttp, McpOAuth};
-pub use security::{KeyPair, Security, TlsLimits, is_secure};
+pub use security::{KeyPair, Security, SharedTlsSettings, is_secure};
 pub use server::Config;
 pub use snapshot::{Snapshot, SnapshotRestore, SnapshotTask};
 pub use tcp_gateway::TcpGateway;
@@ -73,7 +73,7 @@ pub use tracing::Tracing;
 /// Why the configuration was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The command line cannot be parsed: exit code 2.
+    /// The server's command line cannot be parsed: exit code 2.
     #[error("{0}")]
     Usage(String),
     /// The values are invalid: exit code 1.
@@ -82,7 +82,7 @@ pub enum Error {
     /// The values are invalid, but the log settings are valid, so the error goes to that log.
     #[error("{0}")]
     Logged(String, Box<Log>),
-    /// The command line of a sub-command cannot be parsed: exit code 1. The text is complete.
+    /// The command line of a sub-command cannot be parsed: exit code 1. The text is printed as it is.
     #[error("{0}")]
     Command(String),
 }
@@ -118,7 +118,7 @@ pub enum Command {
     Mcp(Box<Mcp>),
     /// Get, put, delete or watch keys.
     Keys(Box<KeyCommand>),
-    /// Show what clients use of running members.
+    /// Show the resource usage of each client and key prefix, as running members report it.
     Usage {
         /// How to connect to the members.
         client: Box<Client>,

@@ -4,16 +4,16 @@ use serde_json::Value;
 
 use crate::{Error, FlagValues, values};
 
-/// The output that etcd does not allow together with others.
-const DEFAULT: &str = "default";
+/// The default value of `--log-outputs`. etcd does not allow it together with other outputs.
+const DEFAULT_OUTPUT: &str = "default";
 /// The output that is systemd's journal.
 pub const JOURNAL: &str = "systemd/journal";
-/// Outputs that are not files. As in etcd, the journal is not among them.
-const STREAM_OUTPUTS: [&str; 3] = [DEFAULT, "stderr", "stdout"];
+/// The outputs that log rotation does not count as files. etcd counts the journal as a file, so Cairn does too.
+const STREAM_OUTPUTS: [&str; 3] = [DEFAULT_OUTPUT, "stderr", "stdout"];
 /// The default size limit of a log file, in megabytes.
-const DEFAULT_MEGABYTES: u64 = 100;
-/// A larger limit exceeds any disk, so it is a mistake. It would also overflow in bytes.
-const MAX_MEGABYTES: u64 = 1 << 40;
+const DEFAULT_FILE_MEGABYTES: u64 = 100;
+/// The largest accepted size limit of a log file. It exceeds any disk, and still fits a `u64` as bytes.
+const MAX_FILE_MEGABYTES: u64 = 1 << 40;
 
 /// The log settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,11 +33,11 @@ pub struct Log {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogRotation {
     /// Maximum size of a file, in megabytes.
-    pub megabytes: u64,
+    pub max_megabytes: u64,
     /// Days to keep old files; `None` for no limit.
-    pub days: Option<u32>,
+    pub max_days: Option<u32>,
     /// Number of old files to keep; `None` for no limit.
-    pub backups: Option<usize>,
+    pub max_backups: Option<usize>,
     /// Whether the names of old files use local time instead of UTC.
     pub local_time: bool,
     /// Whether old files are compressed.
@@ -53,6 +53,7 @@ impl Log {
         }
         let outputs = parse_outputs(flags)?;
         Ok(Self {
+            // The parser has already refused an invalid level.
             level: values::parse_log_level(&flags.text("log-level"))
                 .unwrap_or("info")
                 .to_owned(),
@@ -80,9 +81,9 @@ fn parse_outputs(flags: &FlagValues<'_>) -> Result<Vec<String>, Error> {
             outputs.push(output.to_owned());
         }
     }
-    if outputs.len() > 1 && outputs.iter().any(|output| output == DEFAULT) {
+    if outputs.len() > 1 && outputs.iter().any(|output| output == DEFAULT_OUTPUT) {
         return invalid(format!(
-            "multi logoutput for {DEFAULT:?} is not supported yet: name stderr in --log-outputs \
+            "multi logoutput for {DEFAULT_OUTPUT:?} is not supported yet: name stderr in --log-outputs \
              instead"
         ));
     }
@@ -101,12 +102,13 @@ impl LogRotation {
         if !flags.bool("enable-log-rotation") {
             return Ok(None);
         }
-        let files = outputs
+        let file_count = outputs
             .iter()
             .filter(|output| !STREAM_OUTPUTS.contains(&output.as_str()))
             .count();
-        // As in etcd, several outputs without a file are accepted: there is nothing to rotate.
-        if files > 1 || (files == 0 && outputs.len() == 1) {
+        // As in etcd, a single stream is refused, but several streams without a file pass. The message has etcd's
+        // misspelling of the flag.
+        if file_count > 1 || (file_count == 0 && outputs.len() == 1) {
             return invalid(
                 "--log-outputs requires a single file path when --log-rotate-config-json is \
                  defined: give one file, or leave out --enable-log-rotation"
@@ -116,13 +118,14 @@ impl LogRotation {
         Self::parse(&flags.text("log-rotation-config-json")).map(Some)
     }
 
+    /// Parses the JSON of `--log-rotation-config-json`, such as `{"maxsize": 100, "compress": true}`.
     pub(crate) fn parse(text: &str) -> Result<Self, Error> {
         let parsed: Value = serde_json::from_str(text).map_err(|error| {
             Error::Invalid(format!("improperly formatted log rotation config: {error}"))
         })?;
         let fields = match parsed {
             Value::Object(fields) => fields,
-            // As in Go's library, `null` sets nothing.
+            // As in Go's JSON decoder, `null` sets nothing.
             Value::Null => serde_json::Map::new(),
             other => {
                 return invalid(format!(
@@ -133,18 +136,18 @@ impl LogRotation {
 
         let mut rotation = Self::default();
         for (name, value) in fields.iter().filter(|(_, value)| !value.is_null()) {
-            // Go's library ignores the case of names, and ignores unknown names.
+            // Go's JSON decoder ignores the case of names, and ignores unknown names.
             match name.to_ascii_lowercase().as_str() {
-                "maxsize" => rotation.megabytes = parse_size(name, value)?,
-                "maxage" => rotation.days = parse_limit(name, value)?,
-                "maxbackups" => rotation.backups = parse_limit(name, value)?,
+                "maxsize" => rotation.max_megabytes = parse_size(name, value)?,
+                "maxage" => rotation.max_days = parse_limit(name, value)?,
+                "maxbackups" => rotation.max_backups = parse_limit(name, value)?,
                 "localtime" => rotation.local_time = parse_bool(name, value)?,
                 "compress" => rotation.compress = parse_bool(name, value)?,
                 _ => {}
             }
         }
-        if rotation.megabytes == 0 {
-            rotation.megabytes = DEFAULT_MEGABYTES;
+        if rotation.max_megabytes == 0 {
+            rotation.max_megabytes = DEFAULT_FILE_MEGABYTES;
         }
         Ok(rotation)
     }
@@ -158,23 +161,26 @@ fn parse_number(name: &str, value: &Value) -> Result<i64, Error> {
     })
 }
 
-/// Rejects a negative size, with which etcd writes no log at all.
+/// Parses `maxsize`. A huge size is rejected, and so is a negative one, with which etcd writes no log at all.
 fn parse_size(name: &str, value: &Value) -> Result<u64, Error> {
     let size = u64::try_from(parse_number(name, value)?).ok();
-    match size.filter(|size| *size <= MAX_MEGABYTES) {
+    match size.filter(|size| *size <= MAX_FILE_MEGABYTES) {
         Some(size) => Ok(size),
         None => invalid(format!(
             "invalid log rotation config: {name} is {value}: give megabytes, or 0 for \
-             {DEFAULT_MEGABYTES}"
+             {DEFAULT_FILE_MEGABYTES}"
         )),
     }
 }
 
-/// Zero or less means no limit.
+/// Parses `maxage` or `maxbackups`. Zero or less means no limit, which is `None`.
 fn parse_limit<N: TryFrom<i64>>(name: &str, value: &Value) -> Result<Option<N>, Error> {
     let number = parse_number(name, value)?;
+    if number <= 0 {
+        return Ok(None);
+    }
     // A value too large for the type also means no limit.
-    Ok((number > 0).then(|| N::try_from(number).ok()).flatten())
+    Ok(N::try_from(number).ok())
 }
 
 fn parse_bool(name: &str, value: &Value) -> Result<bool, Error> {
@@ -196,9 +202,10 @@ mod tests {
     #[test]
     fn rotation_config_parses_as_in_etcd() {
         let default = LogRotation {
-            megabytes: 100,
+            max_megabytes: 100,
             ..LogRotation::default()
         };
+        // Zero, negative and null values select the defaults, and unknown names are ignored.
         for text in [
             "{}",
             "null",
@@ -207,17 +214,19 @@ mod tests {
             assert_eq!(LogRotation::parse(text), Ok(default.clone()), "{text}");
         }
 
+        // The case of names is ignored.
         let text = r#"{"MaxSize": 1, "maxage": 2, "maxbackups": 3, "localtime": true,
                        "compress": true}"#;
-        let all = LogRotation {
-            megabytes: 1,
-            days: Some(2),
-            backups: Some(3),
+        let all_fields_set = LogRotation {
+            max_megabytes: 1,
+            max_days: Some(2),
+            max_backups: Some(3),
             local_time: true,
             compress: true,
         };
-        assert_eq!(LogRotation::parse(text), Ok(all));
+        assert_eq!(LogRotation::parse(text), Ok(all_fields_set));
 
+        // (invalid JSON, part of the expected error)
         for (text, expected) in [
             ("", "improperly formatted log rotation config: "),
             (

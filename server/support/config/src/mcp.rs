@@ -23,17 +23,18 @@ pub(crate) const MCP: &str = "mcp";
 pub struct Mcp {
     /// How to connect to the store.
     pub client: Client,
-    /// What all keys of the tools begin with. It ends with a slash.
+    /// The prefix of all keys that the MCP tools see and change. It ends with a slash.
     pub prefix: String,
     /// Whether the tool `delete` exists.
     pub allow_delete: bool,
-    /// Over stdio, the name under which a later process can repeat this one's claims.
+    /// Identifies the agent over stdio. With the same ID, a restarted process can retry a request idempotently.
     pub caller_id: Option<String>,
     /// The HTTP listener; stdio when `None`.
     pub http: Option<McpHttp>,
 }
 
-/// The HTTP listener of `cairn mcp`. Beyond loopback it has a certificate, and `trusted_ca`, `require_user` or `oauth`.
+/// The HTTP listener of `cairn mcp`. Unless it listens on loopback, it has a certificate and identifies its clients by
+/// `trusted_ca`, `require_user` or `oauth`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct McpHttp {
     /// The address to listen on.
@@ -55,7 +56,7 @@ pub struct McpHttp {
 /// The settings of `cairn mcp` as an OAuth resource server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct McpOAuth {
-    /// The file of issuers.
+    /// The file that lists the trusted OIDC issuers.
     pub file: PathBuf,
     /// The URL that clients use for the MCP endpoint.
     pub resource: String,
@@ -154,6 +155,7 @@ pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Command, Ear
 
 fn parse_http(args: &McpArgs, matches: &ArgMatches) -> Result<Option<McpHttp>, String> {
     let Some(listen_addr) = &args.listen_addr else {
+        // Over stdio, refuse any flag for HTTP. clap's IDs have underscores instead of dashes.
         return match HTTP_FLAGS
             .iter()
             .find(|name| is_set(matches, &name.replace('-', "_")))
@@ -205,7 +207,8 @@ fn check_exposure(http: &McpHttp) -> Result<(), String> {
         return Err("--trusted-ca-file needs TLS: also give --cert-file and --key-file".to_owned());
     }
     let has_identity = http.require_user || http.trusted_ca.is_some() || http.oauth.is_some();
-    if !(address.ip().is_loopback() || http.certificate.is_some() && has_identity) {
+    let is_protected = http.certificate.is_some() && has_identity;
+    if !address.ip().is_loopback() && !is_protected {
         return Err(format!(
             "other machines can reach {address}, so clients need TLS and an identity. Give --cert-file and \
              --key-file, and also --require-user (passwords of etcd users), --oidc-file (OAuth tokens) or \
@@ -221,7 +224,8 @@ fn check_exposure(http: &McpHttp) -> Result<(), String> {
     Ok(())
 }
 
-/// Also returns the host of the resource's URL, which clients send as `Host`.
+/// Reads the OAuth flags; `None` if none is set. Also returns the host of `--resource-url`, which clients send as
+/// `Host`.
 fn parse_oauth(args: &McpArgs) -> Result<Option<(McpOAuth, String)>, String> {
     let has_oauth_flags = args.oidc_file.is_some()
         || args.resource_url.is_some()
@@ -243,11 +247,11 @@ fn parse_oauth(args: &McpArgs) -> Result<Option<(McpOAuth, String)>, String> {
          https unless on loopback, and without a query or a fragment",
     )?;
 
-    // Many issuers give a token for any audience to each of their users, so the audience alone admits too many.
+    // A list of users is required: many issuers give any of their users a token for any audience.
     let users: Vec<String> = list_items(&args.allowed_users).collect();
-    let is_pattern =
+    let is_valid_pattern =
         |user: &String| !user.is_empty() && !user.strip_suffix('*').unwrap_or(user).contains('*');
-    if users.is_empty() || !users.iter().all(is_pattern) {
+    if users.is_empty() || !users.iter().all(is_valid_pattern) {
         return Err(
             "--oidc-file needs --allowed-users with the users that may call, such as corp:ann,kubernetes:*; \
              a * can stand only at the end"
@@ -264,9 +268,10 @@ fn parse_oauth(args: &McpArgs) -> Result<Option<(McpOAuth, String)>, String> {
     Ok(Some((oauth, host)))
 }
 
-/// Issuers show scopes as a list with spaces, so spaces separate them too. RFC 6749 has the allowed characters.
+/// Splits `--scopes` at commas and at spaces, because issuers show scopes separated by spaces. RFC 6749 defines the
+/// allowed characters.
 fn parse_scopes(lists: &[String]) -> Result<Vec<String>, String> {
-    let check = |scope: &str| {
+    let check_scope = |scope: &str| {
         if scope.contains(|c: char| !c.is_ascii_graphic() || "\"\\".contains(c)) {
             return Err(format!(
                 "--scopes has {scope:?}: give scopes in ASCII, without quotes and backslashes"
@@ -278,26 +283,28 @@ fn parse_scopes(lists: &[String]) -> Result<Vec<String>, String> {
         .iter()
         .flat_map(|list| list.split(','))
         .flat_map(str::split_whitespace)
-        .map(check)
+        .map(check_scope)
         .collect()
 }
 
-/// The host of a valid resource identifier, without its port. An IPv6 address keeps its brackets.
+/// The host of `--resource-url`, without its port; `None` if the URL is not valid as an OAuth resource identifier. An
+/// IPv6 address keeps its brackets.
 fn resource_host(resource: &str) -> Option<String> {
     let url = Url::parse(resource).ok()?;
     let host = url.host_str()?;
     let is_loopback = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
     let is_secure = url.scheme() == "https" || url.scheme() == "http" && is_loopback;
-    let is_plain = |c: char| c.is_ascii_graphic() && !"?#@*\"\\".contains(c);
+    let is_allowed_char = |c: char| c.is_ascii_graphic() && !"?#@*\"\\".contains(c);
     let host = if host.contains(':') {
         format!("[{host}]")
     } else {
         host.to_owned()
     };
-    (is_secure && resource.chars().all(is_plain)).then_some(host)
+    (is_secure && resource.chars().all(is_allowed_char)).then_some(host)
 }
 
-/// No name but localhost is accepted, so that it is known here whether the address is loopback.
+/// Parses `--listen-addr`. The only accepted host name is localhost: for others, only DNS could say whether they are
+/// loopback.
 fn parse_address(text: &str) -> Option<SocketAddr> {
     let (host, port) = split_host_port(text)?;
     let ip: IpAddr = match host {
@@ -317,7 +324,7 @@ fn check_host(host: String) -> Result<String, String> {
     Ok(host)
 }
 
-/// Adds the default port, because an origin without one would match every port.
+/// Validates an item of `--allowed-origins`, and adds the default port: an origin without one would match every port.
 fn parse_origin(origin: String) -> Result<String, String> {
     let parse = || {
         let url = Url::parse(&origin).ok()?;

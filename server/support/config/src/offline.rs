@@ -22,8 +22,10 @@ pub(crate) fn parse_export(
     }
     let index = sources::first_positional(&args).ok_or_else(|| usage_error(EXPORT_USAGE))?;
     let output = args.remove(index).into();
+    // The remaining arguments are server flags, which locate the data.
     match dispatch(args, env, read_file)? {
         Command::Run(config) => Ok(Command::Export { config, output }),
+        // A flag such as `--version` replaces the command.
         other => Ok(other),
     }
 }
@@ -44,7 +46,8 @@ pub(crate) fn parse_check(
         Some(_) => return Err(usage_error(CHECK_USAGE)),
     };
 
-    // Require the flag: a server's default directory is unlikely to be the intended one.
+    // Require --data-dir or its variable: a server's default directory is unlikely to be the intended one. `--version`
+    // reads no data, so it needs neither.
     let has_data_dir = env.contains_key("ETCD_DATA_DIR")
         || server_args
             .iter()

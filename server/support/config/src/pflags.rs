@@ -1,5 +1,5 @@
-//! The flags of the commands that stand for etcd's tools. etcd parses them with the Go library pflag, so the rules,
-//! messages and exit code differ from the server's. Flags need two dashes, and the usage follows each error.
+//! The flags of the commands that replace etcd's tools. etcd parses them with the Go library pflag, so their rules differ
+//! from the server's: flags need two dashes, the usage text is printed after each error, and the exit code is 1.
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -30,7 +30,7 @@ pub(crate) enum ValueType {
 }
 
 impl ValueType {
-    /// Its name in the usage.
+    /// The name of the type in the usage text, as pflag prints it.
     fn name(self) -> &'static str {
         match self {
             Self::Text => "string",
@@ -45,6 +45,7 @@ impl ValueType {
 
     /// Checks the syntax of a value. The error has the text of the Go function that parses this type.
     fn check(self, value: &str) -> Result<(), String> {
+        // (name of the Go function, the problem if the value is invalid)
         let (function, problem) = match self {
             Self::Text | Self::List => return Ok(()),
             Self::Duration => return parse_duration(value).map(drop),
@@ -125,12 +126,12 @@ impl FlagSpec {
         }
     }
 
-    /// Its default, unless that is the zero value, which help texts leave out.
+    /// The default to show in help texts; `None` for the zero value of the type, which pflag leaves out.
     fn shown_default(&self) -> Option<&'static str> {
         Some(self.default).filter(|default| !matches!(*default, "" | "false" | "0" | "0s"))
     }
 
-    /// The same flag for clap.
+    /// Converts the definition to a clap argument.
     pub fn to_clap(self) -> Arg {
         let arg = Arg::new(self.name)
             .long(self.name)
@@ -147,7 +148,7 @@ impl FlagSpec {
             .value_parser(move |value: &str| self.value_type.check(value))
     }
 
-    /// Its line in the usage: the syntax, and the description.
+    /// The two columns of the flag's line in the usage text: the syntax, and the description.
     fn usage_columns(&self) -> (String, String) {
         let shorthand = self
             .shorthand
@@ -187,7 +188,7 @@ impl GroupSpec {
         Ok((command.name, command.parse(&args)?))
     }
 
-    /// The same commands for clap.
+    /// Converts the definitions to a clap command with sub-commands.
     pub fn to_clap(self) -> clap::Command {
         clap::Command::new(self.name)
             .about(self.summary)
@@ -221,12 +222,12 @@ pub(crate) struct CommandSpec {
     pub group: &'static str,
     /// The command's name, such as `start`.
     pub name: &'static str,
-    /// Its positional arguments, as the usage shows them; none when empty.
+    /// The command's positional arguments, as the usage text shows them; empty if it takes none.
     pub positionals: &'static str,
     /// Flags that it has in common with other commands. The usage lists them after its own.
     pub global_flags: &'static [FlagSpec],
     pub summary: &'static str,
-    /// In alphabetical order.
+    /// The command's own flags, in alphabetical order.
     pub flags: &'static [FlagSpec],
 }
 
@@ -235,17 +236,18 @@ impl CommandSpec {
     pub fn parse(&self, args: &[String]) -> Result<Matches, EarlyExit> {
         Matches::parse(args, &[self.flags, self.global_flags].concat())
             .map_err(|problem| usage_error(&problem, &self.usage()))?
-            .or_help(|| self.help())
+            .exit_if_help_requested(|| self.help())
     }
 
-    /// Parses the arguments after the name of a group whose only command is this one, `start`.
+    /// Parses the arguments after `gateway` or `grpc-proxy`, whose only sub-command is `start`.
     pub fn parse_start(&self, args: &[String]) -> Result<Matches, EarlyExit> {
         // etcd prints the problem before and after the usage.
         let refuse = |problem: String, usage: String| {
             Error::Command(format!("Error: {problem}\n{usage}\n{problem}"))
         };
+
         let Some(index) = find_start(args) else {
-            // The group itself accepts only the help flag.
+            // Without `start`, print the group's help. Any flag except `--help` is an error.
             Matches::parse(args, &[]).map_err(|problem| refuse(problem, self.group_usage()))?;
             let help = format!("{} related command\n\n{}", self.group, self.group_usage());
             return Err(EarlyExit::Help(help));
@@ -254,10 +256,10 @@ impl CommandSpec {
         let args = [&args[..index], &args[index + 1..]].concat();
         Matches::parse(&args, self.flags)
             .map_err(|problem| refuse(problem, self.usage()))?
-            .or_help(|| self.help())
+            .exit_if_help_requested(|| self.help())
     }
 
-    /// The same command for clap.
+    /// Converts the definition to a clap command.
     pub fn to_clap(self) -> clap::Command {
         let positionals = (!self.positionals.is_empty()).then(|| {
             Arg::new("arguments")
@@ -284,27 +286,27 @@ impl CommandSpec {
 
     /// The usage of the command, with all flags.
     fn usage(&self) -> String {
-        let mut own: Vec<_> = self.flags.iter().map(FlagSpec::usage_columns).collect();
-        let global: Vec<_> = self
+        let mut own_rows: Vec<_> = self.flags.iter().map(FlagSpec::usage_columns).collect();
+        let global_rows: Vec<_> = self
             .global_flags
             .iter()
             .map(FlagSpec::usage_columns)
             .collect();
         // `--help` is listed in alphabetical order too.
         let help_index = self.flags.iter().filter(|flag| flag.name < "help").count();
-        own.insert(
+        own_rows.insert(
             help_index,
             ("  -h, --help".to_owned(), format!("help for {}", self.name)),
         );
-        let width = own
+        let width = own_rows
             .iter()
-            .chain(&global)
+            .chain(&global_rows)
             .map(|(syntax, _)| syntax.len())
             .fold(0, usize::max);
 
         let path = format!("{} {} {}", self.group, self.name, self.positionals);
         let mut text = format!("Usage:\n  cairn {} [flags]\n", path.trim());
-        for (heading, lines) in [("Flags", own), (GLOBAL_FLAGS, global)] {
+        for (heading, lines) in [("Flags", own_rows), (GLOBAL_FLAGS, global_rows)] {
             if !lines.is_empty() {
                 text += &format!("\n{heading}:\n");
             }
@@ -323,7 +325,7 @@ impl CommandSpec {
 /// The heading in help texts for the flags that commands have in common.
 pub(crate) const GLOBAL_FLAGS: &str = "Global Flags";
 
-/// These flags for clap, under the heading [`GLOBAL_FLAGS`].
+/// Converts flags to clap arguments, which the help lists under the heading [`GLOBAL_FLAGS`].
 pub(crate) fn to_global_args(flags: &[FlagSpec]) -> impl Iterator<Item = Arg> {
     flags
         .iter()
@@ -334,9 +336,8 @@ pub(crate) fn usage_error(problem: &str, usage: &str) -> EarlyExit {
     Error::Command(format!("Error: {problem}\n\n{usage}")).into()
 }
 
-/// The index of `start`, if it is the first positional argument. Flags may come before it. Like etcd's library, this
-/// assumes that each flag without `=` is followed by a value, which is wrong for boolean flags. `start` must follow
-/// that value.
+/// The index of `start`, if it is the first positional argument. Flags may come before it. etcd's parser assumes here
+/// that each flag without `=` is followed by a value, even a boolean flag, so Cairn does too.
 fn find_start(args: &[String]) -> Option<usize> {
     let mut index = 0;
     loop {
@@ -345,6 +346,7 @@ fn find_start(args: &[String]) -> Option<usize> {
         match arg.as_str() {
             "--" => return None,
             _ if is_flag && !arg.contains('=') => {
+                // The flag and its value leave no argument that could be `start`.
                 if args.len() - index <= 2 {
                     return None;
                 }
@@ -395,7 +397,7 @@ impl Matches {
         Ok(matches)
     }
 
-    /// Parses `--name=value`, or `--name`, whose value may be the next of `rest`.
+    /// Parses `--name=value` or `--name`. The second form takes its value from `rest`, unless the flag is boolean.
     fn parse_long_flag(
         &mut self,
         arg: &str,
@@ -430,18 +432,19 @@ impl Matches {
         Ok(())
     }
 
-    /// Parses `-wjson`, `-w=json`, or `-w`, whose value may be the next of `rest`.
+    /// Parses `-wjson`, `-w=json` or `-w`. The last form takes its value from `rest`, unless the flag is boolean.
     fn parse_shorthand(
         &mut self,
         arg: &str,
         rest: &mut impl Iterator<Item = String>,
     ) -> Result<(), String> {
         let letters = &arg["-".len()..];
-        let known = self.specs.iter().find_map(|flag| {
+        let matching_flag = self.specs.iter().find_map(|flag| {
             let letter = flag.shorthand?;
             Some((*flag, letter, letters.strip_prefix(letter)?))
         });
-        let Some((flag, letter, attached_value)) = known else {
+        let Some((flag, letter, attached_value)) = matching_flag else {
+            // No flag has this letter. Only `-h` is accepted without a definition.
             if let Some(letter) = letters.chars().find(|letter| *letter != 'h') {
                 return Err(format!("unknown shorthand flag: {letter:?} in {arg}"));
             }
@@ -461,7 +464,7 @@ impl Matches {
     }
 
     /// Ends parsing with `help` if the command line asks for it.
-    fn or_help(self, help: impl FnOnce() -> String) -> Result<Self, EarlyExit> {
+    fn exit_if_help_requested(self, help: impl FnOnce() -> String) -> Result<Self, EarlyExit> {
         if self.wants_help {
             return Err(EarlyExit::Help(help()));
         }

@@ -23,7 +23,7 @@ pub struct KeyPair {
     pub key: PathBuf,
 }
 
-/// The TLS settings of one side: clients or peers.
+/// The TLS settings of either client connections or peer connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Security {
     /// The certificate of listeners.
@@ -41,18 +41,18 @@ pub struct Security {
     /// Host names that are allowed; all when empty.
     pub allowed_hostnames: Vec<String>,
     /// Whether listeners use a self-signed certificate. Never set together with `certificate`.
-    pub self_signed_pair: bool,
+    pub auto_tls: bool,
     /// Whether to skip checking a certificate's SANs against the remote address.
     pub skip_san_check: bool,
 }
 
 /// TLS settings shared by client and peer connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TlsLimits {
+pub struct SharedTlsSettings {
     /// Whether only TLS 1.3 is enabled.
-    pub min_is_13: bool,
+    pub min_is_tls13: bool,
     /// Whether only TLS 1.2 is enabled.
-    pub max_is_12: bool,
+    pub max_is_tls12: bool,
     /// TLS 1.2 cipher suites by Go's names; all supported ones when empty.
     pub cipher_suites: Vec<String>,
     /// The validity of self-signed certificates, in years.
@@ -63,7 +63,7 @@ pub struct TlsLimits {
 pub(crate) const TLS12: &str = "TLS1.2";
 pub(crate) const TLS13: &str = "TLS1.3";
 
-/// How flags and messages name one side.
+/// How flag names and messages refer to client connections or to peer connections.
 #[derive(Clone, Copy)]
 struct Side {
     /// The prefix of flag names.
@@ -113,47 +113,49 @@ impl Security {
         warnings: &mut Vec<String>,
     ) -> Result<Self, Error> {
         let Side { prefix, name } = side;
-        let flag = |name: &str| format!("{prefix}{name}");
+        // `prefix` is "" or "peer-", and `name` is "client" or "peer".
+        let flag_name = |suffix: &str| format!("{prefix}{suffix}");
         // These flags use the side's name, not its prefix.
         let hostnames_flag = format!("{name}-cert-allowed-hostname");
         let crl_flag = format!("{name}-crl-file");
         let mut security = Self {
             certificate: parse_key_pair(
                 flags,
-                &flag("cert-file"),
-                &flag("key-file"),
+                &flag_name("cert-file"),
+                &flag_name("key-file"),
                 PairKind::Main,
             )?,
             client_certificate: parse_key_pair(
                 flags,
-                &flag("client-cert-file"),
-                &flag("client-key-file"),
+                &flag_name("client-cert-file"),
+                &flag_name("client-key-file"),
                 PairKind::Outgoing,
             )?,
-            trusted_ca: flags.path(&flag("trusted-ca-file")),
-            client_cert_auth: flags.bool(&flag("client-cert-auth")),
+            trusted_ca: flags.path(&flag_name("trusted-ca-file")),
+            client_cert_auth: flags.bool(&flag_name("client-cert-auth")),
             crl: flags.path(&crl_flag),
             allowed_cns: Vec::new(),
             allowed_hostnames: flags.allowlist(&hostnames_flag),
-            self_signed_pair: flags.bool(&flag("auto-tls")),
+            auto_tls: flags.bool(&flag_name("auto-tls")),
             skip_san_check: false,
         };
 
-        if security.self_signed_pair && security.certificate.is_some() {
+        if security.auto_tls && security.certificate.is_some() {
             warnings.push(format!("ignoring {name} auto TLS since certs given"));
-            security.self_signed_pair = false;
+            security.auto_tls = false;
         }
         security.check_auto_tls(side)?;
         Ok(security)
     }
 
-    fn check_allowlists(&self, names: &str) -> Result<(), Error> {
+    /// Refuses allowed common names together with allowed host names. The error message cites `setting_names`.
+    fn check_allowlists(&self, setting_names: &str) -> Result<(), Error> {
         if self.allowed_cns.is_empty() || self.allowed_hostnames.is_empty() {
             return Ok(());
         }
         invalid(format!(
             "AllowedCNs and AllowedHostnames are mutually exclusive (cns={:?}, hostnames={:?}): \
-             give one of {names}",
+             give one of {setting_names}",
             self.allowed_cns, self.allowed_hostnames
         ))
     }
@@ -167,7 +169,7 @@ impl Security {
             || self.client_certificate.is_some()
             || !self.allowed_cns.is_empty()
             || !self.allowed_hostnames.is_empty();
-        if self.self_signed_pair && is_restricted {
+        if self.auto_tls && is_restricted {
             return invalid(format!(
                 "--{prefix}auto-tls accepts any client, but other flags restrict access: give \
                  --{prefix}cert-file and --{prefix}key-file, or only --{prefix}auto-tls for {name} \
@@ -178,17 +180,18 @@ impl Security {
     }
 
     /// Whether listeners have a certificate.
-    pub fn can_listen(&self) -> bool {
-        self.certificate.is_some() || self.self_signed_pair
+    pub fn has_server_certificate(&self) -> bool {
+        self.certificate.is_some() || self.auto_tls
     }
 
     /// Adds etcd's warnings for a listener without TLS.
     fn warn_plaintext_listener(&self, url: &Url, side: Side, warnings: &mut Vec<String>) {
+        // etcd words these warnings differently for peers and for clients.
         let (scheme, auth) = match side.name {
             "peer" => ("HTTP", "--peer-client-cert-auth"),
             _ => ("http or unix", "--client-cert-auth"),
         };
-        if self.can_listen() {
+        if self.has_server_certificate() {
             warnings.push(format!(
                 "scheme is {scheme} while key and cert files are present; ignoring key and cert \
                  files ({url})"
@@ -206,20 +209,23 @@ impl Security {
 /// What a key pair is for. This selects etcd's error text.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PairKind {
+    /// A listener's key pair, or that of the discovery client.
     Main,
     /// The separate pair of a member for its outgoing connections.
     Outgoing,
 }
 
+/// Reads the two flags of a certificate and its key. Both or neither must be set.
 pub(crate) fn parse_key_pair(
     flags: &FlagValues<'_>,
-    cert: &str,
-    key: &str,
+    cert_flag: &str,
+    key_flag: &str,
     kind: PairKind,
 ) -> Result<Option<KeyPair>, Error> {
-    let (certificate, key_file) = match (flags.path(cert), flags.path(key)) {
+    let (certificate, key_file) = match (flags.path(cert_flag), flags.path(key_flag)) {
         (None, None) => return Ok(None),
         (Some(certificate), Some(key)) => return Ok(Some(KeyPair { certificate, key })),
+        // Only one of the two is set. Keep the paths for the error message.
         (certificate, key) => (certificate.unwrap_or_default(), key.unwrap_or_default()),
     };
     let problem = match kind {
@@ -229,13 +235,13 @@ pub(crate) fn parse_key_pair(
         }
     };
     invalid(format!(
-        "{problem}[key: {}, cert: {}]: give --{cert} and --{key} together",
+        "{problem}[key: {}, cert: {}]: give --{cert_flag} and --{key_flag} together",
         key_file.display(),
         certificate.display()
     ))
 }
 
-impl TlsLimits {
+impl SharedTlsSettings {
     pub(crate) fn from_flags(flags: &FlagValues<'_>) -> Result<Self, Error> {
         let min = flags.text("tls-min-version");
         let max = flags.text("tls-max-version");
@@ -245,6 +251,7 @@ impl TlsLimits {
                 "unexpected TLS version {unknown:?} (must be one of: {TLS12}, {TLS13})"
             ));
         }
+        // The version names sort correctly as text: "TLS1.2" < "TLS1.3".
         if !max.is_empty() && min > max {
             return invalid(format!(
                 "min version ({min}) is greater than max version ({max}): change \
@@ -262,8 +269,8 @@ impl TlsLimits {
         }
 
         let self_signed_years = flags.number("self-signed-cert-validity")?;
-        let self_signed_pair = flags.bool("auto-tls") || flags.bool("peer-auto-tls");
-        if self_signed_pair && self_signed_years == 0 {
+        let auto_tls = flags.bool("auto-tls") || flags.bool("peer-auto-tls");
+        if auto_tls && self_signed_years == 0 {
             return invalid(
                 "selfSignedCertValidity is invalid,it should be greater than 0: give \
                  --self-signed-cert-validity in years"
@@ -272,15 +279,15 @@ impl TlsLimits {
         }
 
         Ok(Self {
-            min_is_13: min == TLS13,
-            max_is_12: max == TLS12,
+            min_is_tls13: min == TLS13,
+            max_is_tls12: max == TLS12,
             cipher_suites,
             self_signed_years,
         })
     }
 }
 
-/// Checks that each TLS listener has a certificate.
+/// Checks that each TLS listener has a certificate, and adds warnings about TLS flags that do not work as they seem to.
 pub(crate) fn check(config: &mut Config) -> Result<(), Error> {
     let mut warnings = Vec::new();
     for url in config
@@ -292,7 +299,7 @@ pub(crate) fn check(config: &mut Config) -> Result<(), Error> {
             config
                 .client_tls
                 .warn_plaintext_listener(url, CLIENT, &mut warnings);
-        } else if !config.client_tls.can_listen() {
+        } else if !config.client_tls.has_server_certificate() {
             return invalid(format!(
                 "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with \
                  HTTPS scheme"
@@ -305,7 +312,7 @@ pub(crate) fn check(config: &mut Config) -> Result<(), Error> {
             config
                 .peer_tls
                 .warn_plaintext_listener(url, PEER, &mut warnings);
-        } else if !config.peer_tls.can_listen() {
+        } else if !config.peer_tls.has_server_certificate() {
             return invalid(format!(
                 "cannot listen on TLS for {}: KeyFile and CertFile are not presented: give \
                  --peer-cert-file and --peer-key-file",
@@ -315,7 +322,7 @@ pub(crate) fn check(config: &mut Config) -> Result<(), Error> {
     }
 
     for url in &config.listen_metrics {
-        if is_secure(url) && !config.client_tls.can_listen() {
+        if is_secure(url) && !config.client_tls.has_server_certificate() {
             return invalid(format!(
                 "client TLS key/cert (--cert-file, --key-file) must be provided for metrics \
                  secure url {url}"

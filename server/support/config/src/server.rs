@@ -10,7 +10,7 @@ use std::{
 
 use crate::{
     Audit, AuthToken, AutoCompaction, Command, Discovery, Effect, Environment, Error, FlagValues,
-    Guard, Log, ReadFile, Security, TlsLimits, Tracing, Url, config_file, experimental,
+    Guard, Log, ReadFile, Security, SharedTlsSettings, Tracing, Url, config_file, experimental,
     flags::{all_flags, default_of},
     gates, security, sources, values,
 };
@@ -21,14 +21,14 @@ const MAX_ELECTION_MS: u64 = 50_000;
 const MIN_PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The token TTL when the flag is 0.
 const DEFAULT_TOKEN_TTL: Duration = Duration::from_secs(300);
-/// Larger requests delay other requests. The value is etcd's.
-const RECOMMENDED_REQUEST_BYTES: usize = 10 << 20;
-/// A smaller segment is little more than its header. With a larger one, a start reads too much.
-const SEGMENT_BYTES: RangeInclusive<u64> = (64 << 10)..=(1 << 30);
-/// Less does not hold one large request and its response.
+/// etcd's recommended maximum of `--max-request-bytes`. Larger requests delay other requests.
+const RECOMMENDED_MAX_REQUEST_BYTES: usize = 10 << 20;
+/// The allowed sizes of a WAL segment. A smaller one is little more than its header; a larger one slows down a start.
+const SEGMENT_BYTES_RANGE: RangeInclusive<u64> = (64 << 10)..=(1 << 30);
+/// The smallest memory budget for clients. A smaller one would not hold one large request and its response.
 const MIN_CLIENT_MEMORY: u64 = 64 << 20;
 
-/// Setting the first flag requires the second.
+/// The names of two flags that belong together: if the first is set, the second must be set too.
 const LISTEN_CLIENT: &str = "listen-client-urls";
 const ADVERTISE_CLIENT: &str = "advertise-client-urls";
 
@@ -80,17 +80,17 @@ pub struct Config {
     /// TLS for peer connections.
     pub peer_tls: Security,
     /// TLS settings shared by client and peer connections.
-    pub tls: TlsLimits,
+    pub tls: SharedTlsSettings,
     /// The advertised peer URLs.
     pub advertise_peer: Vec<String>,
     /// The advertised client URLs.
     pub advertise_client: Vec<String>,
     /// The initial members: name to peer URLs.
     pub initial_cluster: BTreeMap<String, BTreeSet<String>>,
-    /// Why `--initial-cluster` could not be parsed. As in etcd, a member with data ignores this.
-    pub bad_cluster: Option<Error>,
-    /// How the initial members are discovered when the flags do not list them. Until then [`Config::initial_cluster`]
-    /// is empty or holds only this member.
+    /// Why `--initial-cluster` could not be parsed. Only a member without data fails with this error, as in etcd.
+    pub initial_cluster_error: Option<Error>,
+    /// How the initial members are discovered when the flags do not list them. Before discovery has run,
+    /// [`Config::initial_cluster`] is empty or holds only this member.
     pub discovery: Option<Discovery>,
     /// Whether the cluster exists and this member joins it.
     pub join: bool,
@@ -107,9 +107,9 @@ pub struct Config {
     /// The storage quota, in bytes.
     pub quota_bytes: i64,
     /// An apply or a read that takes longer is logged.
-    pub warning_apply: Duration,
+    pub slow_apply_threshold: Duration,
     /// A unary call that takes longer is logged.
-    pub warning_unary_request: Duration,
+    pub slow_unary_threshold: Duration,
     /// Maximum number of operations in one transaction.
     pub max_txn_ops: usize,
     /// Maximum size of a request, in bytes.
@@ -131,7 +131,7 @@ pub struct Config {
     pub initial_corrupt_check: bool,
     /// The interval of the periodic corruption check; zero disables it.
     pub corrupt_check_time: Duration,
-    /// The interval for comparing the members' compaction hashes.
+    /// The interval for comparing the members' compaction hashes; `None` if its feature gate is off.
     pub compact_hash_check_time: Option<Duration>,
     /// How much history auto-compaction keeps; `None` keeps all.
     pub auto_compaction: Option<AutoCompaction>,
@@ -173,15 +173,15 @@ pub struct Config {
     pub audit: Option<Audit>,
     /// Whether to start as a single-member cluster with this member's data.
     pub force_new_cluster: bool,
-    /// Whether the data of an old etcd is taken over without the keys of its v2 API.
+    /// Whether to discard keys of the v2 API when starting on the data directory of an old etcd.
     pub drop_v2_keys: bool,
     /// Whether fsync is disabled.
     pub unsafe_no_fsync: bool,
-    /// Under an operator: the guard that stops a member with a lost disk from bootstrapping again.
+    /// Set by the operator: the guard that stops a member with a lost volume from bootstrapping again.
     pub guard: Option<Guard>,
-    /// The config file, if there is one. Flags and variables are then ignored.
+    /// The path of the config file, if there is one. Flags and environment variables are then ignored.
     pub file: Option<String>,
-    /// The environment variables that were used, with their values as they may be logged.
+    /// The name and redacted value of each environment variable that was used, for the log.
     pub variables: Vec<(String, String)>,
     /// Warnings to log, such as flags without effect and unrecognized variables.
     pub warnings: Vec<String>,
@@ -193,20 +193,23 @@ pub(crate) fn parse(
     env: &Environment,
     read_file: impl ReadFile,
 ) -> Result<Command, Error> {
-    let mut line = sources::parse_command_line(args.into_iter())?;
-    if line.help {
+    let mut command_line = sources::parse_command_line(args.into_iter())?;
+    if command_line.help {
         return Ok(Command::Help);
     }
-    if line.version {
+    if command_line.version {
         return Ok(Command::Version);
     }
 
     // A config file replaces all flags and variables.
-    let file = [line.config_file.as_ref(), env.get("ETCD_CONFIG_FILE")]
-        .into_iter()
-        .flatten()
-        .find(|path| !path.is_empty())
-        .cloned();
+    let file = [
+        command_line.config_file.as_ref(),
+        env.get("ETCD_CONFIG_FILE"),
+    ]
+    .into_iter()
+    .flatten()
+    .find(|path| !path.is_empty())
+    .cloned();
     let mut warnings = Vec::new();
     let mut variables = Vec::new();
     let mut values = match &file {
@@ -215,15 +218,15 @@ pub(crate) fn parse(
                 .map_err(|error| Error::Invalid(format!("the config file {path}: {error}")))?;
             let mut values = config_file::parse(path, &bytes, &mut warnings)?;
             if values.contains_key(LISTEN_CLIENT) {
-                // An advertise URL is required only if the listen URLs are set by a flag.
+                // Unlike on the command line, listen URLs in a file do not require advertise URLs. Fill in the default.
                 let default = || default_of(ADVERTISE_CLIENT).to_owned();
                 values.entry(ADVERTISE_CLIENT).or_insert_with(default);
             }
             values
         }
         None => {
-            variables = sources::read_environment(&mut line, env, &mut warnings)?;
-            line.values
+            variables = sources::read_environment(&mut command_line, env, &mut warnings)?;
+            command_line.values
         }
     };
     experimental::replace(&mut values, &mut warnings);
@@ -250,12 +253,13 @@ impl Config {
     ) -> Result<Self, Error> {
         warn_ineffective_flags(flags, &mut warnings);
         let (heartbeat, election_ticks) = read_raft_timing(flags)?;
-        check_flag_combinations(flags)?;
+        check_gate_and_client_flags(flags)?;
 
         let name = flags.text("name");
         let advertise_peer = flags.url_texts("initial-advertise-peer-urls")?;
         let discovery = Discovery::from_flags(flags)?;
-        let (initial_cluster, bad_cluster) =
+        // An invalid --initial-cluster is no error yet, because a member with data does not need the flag.
+        let (initial_cluster, initial_cluster_error) =
             match read_initial_cluster(flags, discovery.as_ref(), &advertise_peer) {
                 Ok(members) => (members, None),
                 Err(error) => (Members::new(), Some(error)),
@@ -263,7 +267,7 @@ impl Config {
 
         let mut config = Self {
             initial_cluster,
-            bad_cluster,
+            initial_cluster_error,
             data_dir: flags
                 .path("data-dir")
                 .unwrap_or_else(|| format!("{name}.etcd").into()),
@@ -285,7 +289,7 @@ impl Config {
             extensive_metrics: flags.text("metrics") == "extensive",
             client_tls: Security::client(flags, &mut warnings)?,
             peer_tls: Security::peer(flags, &mut warnings)?,
-            tls: TlsLimits::from_flags(flags)?,
+            tls: SharedTlsSettings::from_flags(flags)?,
             advertise_peer,
             advertise_client: flags.url_texts("advertise-client-urls")?,
             join: flags.text("initial-cluster-state") == "existing",
@@ -301,8 +305,8 @@ impl Config {
             auth_token_ttl: read_token_ttl(flags)?,
             quota_bytes: flags.number("quota-backend-bytes")?,
             max_txn_ops: flags.number("max-txn-ops")?,
-            warning_apply: flags.duration("warning-apply-duration"),
-            warning_unary_request: flags.duration_or_default("warning-unary-request-duration"),
+            slow_apply_threshold: flags.duration("warning-apply-duration"),
+            slow_unary_threshold: flags.duration_or_default("warning-unary-request-duration"),
             max_request_bytes: flags.number("max-request-bytes")?,
             max_concurrent_streams: read_max_streams(flags)?,
             max_learners: flags.number("max-learners")?,
@@ -338,6 +342,7 @@ impl Config {
             drop_v2_keys: flags.bool("cairn-drop-v2-keys"),
             unsafe_no_fsync: flags.bool("unsafe-no-fsync"),
             guard: Guard::from_flags(flags)?,
+            // The caller fills in where the values came from.
             file: None,
             variables: Vec::new(),
             warnings,
@@ -356,7 +361,7 @@ impl Config {
     /// The text is invalid.
     pub fn begin(&mut self, join: bool, cluster_text: &str, token: &str) -> Result<(), Error> {
         self.initial_cluster = parse_members(cluster_text)?;
-        self.bad_cluster = None;
+        self.initial_cluster_error = None;
         self.join = join;
         self.discovery = None;
         token.clone_into(&mut self.cluster_token);
@@ -374,8 +379,9 @@ impl Config {
 
     /// Whether two initial members share a peer URL, which prevents bootstrapping.
     pub fn has_duplicate_url(&self) -> bool {
-        let urls = || self.initial_cluster.values().flatten();
-        urls().count() > urls().collect::<BTreeSet<_>>().len()
+        let urls: Vec<&String> = self.initial_cluster.values().flatten().collect();
+        let distinct_urls: BTreeSet<&String> = urls.iter().copied().collect();
+        distinct_urls.len() < urls.len()
     }
 
     /// The URLs of this member in `--initial-cluster`.
@@ -383,7 +389,7 @@ impl Config {
     /// # Errors
     /// The flag is invalid or does not list this member. The texts are etcd's.
     pub fn listed(&self) -> Result<&BTreeSet<String>, Error> {
-        if let Some(error) = &self.bad_cluster {
+        if let Some(error) = &self.initial_cluster_error {
             return Err(error.clone());
         }
         let name = &self.name;
@@ -400,26 +406,27 @@ impl Config {
     /// # Errors
     /// The mismatch, with etcd's text.
     pub fn check_bootstrap(&self) -> Result<(), Error> {
-        let listed = self.listed()?;
+        let listed_urls = self.listed()?;
         let advertised: BTreeSet<String> = self.advertise_peer.iter().cloned().collect();
-        if *listed != advertised {
+        if *listed_urls != advertised {
             let name = &self.name;
-            let join = |urls: &BTreeSet<String>| urls.iter().cloned().collect::<Vec<_>>().join(",");
+            let join_urls =
+                |urls: &BTreeSet<String>| urls.iter().cloned().collect::<Vec<_>>().join(",");
             return Err(Error::Invalid(format!(
                 "--initial-cluster has {name}={} but missing from \
                  --initial-advertise-peer-urls={}",
-                join(listed),
-                join(&advertised)
+                join_urls(listed_urls),
+                join_urls(&advertised)
             )));
         }
         Ok(())
     }
 
     fn warn_large_requests(&mut self) {
-        if self.max_request_bytes > RECOMMENDED_REQUEST_BYTES {
+        if self.max_request_bytes > RECOMMENDED_MAX_REQUEST_BYTES {
             self.warnings.push(format!(
                 "exceeded recommended request limit: --max-request-bytes is {}, the recommended \
-                 maximum is {RECOMMENDED_REQUEST_BYTES}",
+                 maximum is {RECOMMENDED_MAX_REQUEST_BYTES}",
                 self.max_request_bytes
             ));
         }
@@ -435,7 +442,7 @@ impl Config {
         ];
         for url in listeners.into_iter().flatten().filter(|url| is_http(url)) {
             let host = url.host_str().unwrap_or_default();
-            if !can_bind(host) {
+            if !is_ip_or_localhost(host) {
                 return Err(Error::Invalid(format!(
                     "expected IP in URL for binding ({url}): {host:?} is not an IP address; listen on \
                      an IP address or on 0.0.0.0"
@@ -507,7 +514,7 @@ fn read_raft_timing(flags: &FlagValues<'_>) -> Result<(Duration, usize), Error> 
     Ok((Duration::from_millis(heartbeat_ms), election_ticks))
 }
 
-fn check_flag_combinations(flags: &FlagValues<'_>) -> Result<(), Error> {
+fn check_gate_and_client_flags(flags: &FlagValues<'_>) -> Result<(), Error> {
     if flags.is_gate_enabled(gates::LEASE_CHECKPOINT_PERSIST)
         && !flags.is_gate_enabled(gates::LEASE_CHECKPOINT)
     {
@@ -541,9 +548,11 @@ fn read_initial_cluster(
         None if flags.is_set("initial-cluster") => parse_members(&flags.text("initial-cluster")),
         // As in etcd, `--discovery-srv-name` without a domain leaves the list empty.
         None if flags.is_set("discovery-srv-name") => Ok(Members::new()),
+        // The SRV records list all members, including this one.
         Some(Discovery::Srv(_)) => Ok(Members::new()),
         None | Some(Discovery::Registry(_)) => {
-            // As in etcd, a member with an empty name is not in the default list, and cannot bootstrap.
+            // The default list has only this member. Like etcd, Cairn lists an empty name as "default". A member with
+            // an empty name therefore does not find itself in the list, and cannot bootstrap.
             let name = match flags.text("name").as_str() {
                 "" => default_of("name").to_owned(),
                 name => name.to_owned(),
@@ -576,10 +585,10 @@ fn read_max_streams(flags: &FlagValues<'_>) -> Result<u32, Error> {
 
 fn read_segment_bytes(flags: &FlagValues<'_>) -> Result<u64, Error> {
     let bytes = flags.number("cairn-wal-segment-bytes")?;
-    if SEGMENT_BYTES.contains(&bytes) {
+    if SEGMENT_BYTES_RANGE.contains(&bytes) {
         return Ok(bytes);
     }
-    let (min, max) = SEGMENT_BYTES.into_inner();
+    let (min, max) = SEGMENT_BYTES_RANGE.into_inner();
     Err(Error::Invalid(format!(
         "--cairn-wal-segment-bytes is {bytes}; give {min} to {max}"
     )))
@@ -617,9 +626,9 @@ fn is_http(url: &Url) -> bool {
 
 /// Whether a host is `localhost` or an IP address, with an optional zone. As in Go, unusual notations such as `127.1`
 /// are rejected.
-fn can_bind(host: &str) -> bool {
-    let (address, interface) = host.split_once('%').unwrap_or((host, ""));
-    let is_address = match interface {
+fn is_ip_or_localhost(host: &str) -> bool {
+    let (address, zone) = host.split_once('%').unwrap_or((host, ""));
+    let is_address = match zone {
         "" => address.parse::<IpAddr>().is_ok(),
         _ => address.parse::<Ipv6Addr>().is_ok(),
     };
@@ -636,7 +645,7 @@ fn is_same_address(one: &Url, other: &Url) -> bool {
     address(one) == address(other)
 }
 
-/// Deprecated flags with etcd's warnings. As in etcd, the warning does not depend on the value.
+/// (flag, etcd's warning) for each deprecated flag. The warning is logged whenever the flag is set, whatever its value.
 const DEPRECATED: [(&str, &str); 2] = [
     (
         "max-snapshots",
@@ -653,7 +662,7 @@ const DEPRECATED: [(&str, &str); 2] = [
 fn warn_ineffective_flags(flags: &FlagValues<'_>, warnings: &mut Vec<String>) {
     let deprecated = DEPRECATED.iter().filter(|(name, _)| flags.is_set(name));
     warnings.extend(deprecated.map(|(_, warning)| (*warning).to_owned()));
-    for flag in all_flags().filter(|flag| flag.effect == Effect::Never) {
+    for flag in all_flags().filter(|flag| flag.effect == Effect::Ignored) {
         if flags.text(flag.name) != flag.default {
             warnings.push(format!(
                 "--{} has no effect in Cairn; you can remove it",
@@ -661,15 +670,15 @@ fn warn_ineffective_flags(flags: &FlagValues<'_>, warnings: &mut Vec<String>) {
             ));
         }
     }
-    let lists = flags.text(gates::FLAG);
+    let feature_gates = flags.text(gates::FLAG);
     for gate in gates::GATES.iter().filter(|gate| !gate.has_effect) {
-        if gate.is_enabled(&lists) != gate.is_enabled_by_default() {
+        if gate.is_enabled(&feature_gates) != gate.is_enabled_by_default() {
             warnings.push(format!("the feature gate {} has no effect", gate.name));
         }
     }
 }
 
-/// Reads a peer connection timeout. It has a minimum, so that it stays above the link's heartbeat interval.
+/// Reads a peer connection timeout, and raises it to the minimum, so that an idle stream's heartbeats arrive in time.
 fn read_peer_timeout(flags: &FlagValues<'_>, flag: &str, warnings: &mut Vec<String>) -> Duration {
     let given = flags.duration(flag);
     if given < MIN_PEER_TIMEOUT {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{
     Client, Command, Config, EarlyExit, Environment, Error,
-    client::{CLIENT_FLAGS, ClientSettings, NO_EFFECT},
+    client::{CLIENT_FLAGS, ClientFlagReader, NO_EFFECT},
     pflags::{
         CommandSpec, FlagSpec, GroupSpec, Matches, ValueType, bool_flag, duration_flag, flag,
         text_flag,
@@ -70,9 +70,9 @@ const MEMBER_FLAGS: [&str; 6] = [
     "wal-dir",
 ];
 
-/// etcdutl waits this long for a lock on the file. Cairn takes none.
+/// etcdutl waits this long for a lock on the file. Cairn does not lock the file, so the flag has no effect.
 const TIMEOUT: FlagSpec = duration_flag("timeout", NO_EFFECT);
-/// As in etcd's tools, only `status` has formats.
+/// The output format. As in etcd's tools, all commands accept it, but only `status` uses it.
 const WRITE_OUT: FlagSpec = text_flag("write-out", NO_EFFECT)
     .with_default("simple")
     .with_shorthand('w');
@@ -174,7 +174,7 @@ pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Command, Ear
         "save" => {
             let client = Box::new(Client::from_pflags(&matches, env)?);
             // Saving has no timeout unless one was set explicitly.
-            let settings = ClientSettings {
+            let settings = ClientFlagReader {
                 matches: &matches,
                 env,
             };
@@ -187,6 +187,7 @@ pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Command, Ear
             write_out: matches.text("write-out"),
         },
         "verify" => SnapshotTask::Verify,
+        // The only other sub-command is `restore`.
         _ => SnapshotTask::Restore(Box::new(SnapshotRestore {
             member: read_member(&matches)?,
             skip_hash_check: matches.bool("skip-hash-check"),
@@ -222,12 +223,12 @@ fn read_member(matches: &Matches) -> Result<Config, Error> {
 mod tests {
     use super::*;
 
-    fn run(args: &[&str], env: &[(&str, &str)]) -> Result<Command, Error> {
-        crate::tests::run(&[&[SNAPSHOT], args].concat(), env, "")
+    fn parse_snapshot(args: &[&str], env: &[(&str, &str)]) -> Result<Command, Error> {
+        crate::tests::parse_with_env(&[&[SNAPSHOT], args].concat(), env)
     }
 
-    fn snapshot(args: &[&str], env: &[(&str, &str)]) -> Snapshot {
-        match run(args, env) {
+    fn parse_valid(args: &[&str], env: &[(&str, &str)]) -> Snapshot {
+        match parse_snapshot(args, env) {
             Ok(Command::Snapshot(snapshot)) => *snapshot,
             other => panic!("{args:?}: {other:?}"),
         }
@@ -235,19 +236,21 @@ mod tests {
 
     #[test]
     fn restore_defaults_match_etcdutl() {
-        let restore = |args: &[&str]| match snapshot(&[&["restore", "f"], args].concat(), &[]) {
+        let restore = |args: &[&str]| match parse_valid(&[&["restore", "f"], args].concat(), &[]) {
             Snapshot {
                 files,
                 task: SnapshotTask::Restore(restore),
             } if files == ["f"] => *restore,
             other => panic!("{other:?}"),
         };
-        let plain = restore(&[]);
-        assert_eq!(plain.member.data_dir.to_str(), Some("default.etcd"));
-        assert_eq!(plain.member.cluster_token, "etcd-cluster");
-        assert_eq!(plain.member.check_bootstrap(), Ok(()));
-        assert!(!plain.skip_hash_check && !plain.mark_compacted);
-        let given = restore(&[
+        let defaults = restore(&[]);
+        assert_eq!(defaults.member.data_dir.to_str(), Some("default.etcd"));
+        assert_eq!(defaults.member.cluster_token, "etcd-cluster");
+        assert_eq!(defaults.member.check_bootstrap(), Ok(()));
+        assert!(!defaults.skip_hash_check && !defaults.mark_compacted);
+
+        // Without --data-dir, the directory is named after the member.
+        let with_flags = restore(&[
             "--name=a",
             "--initial-cluster=a=http://a:1,b=http://b:1",
             "--initial-advertise-peer-urls=http://a:1",
@@ -257,15 +260,16 @@ mod tests {
             "--mark-compacted",
             "--initial-memory-map-size=9",
         ]);
-        assert_eq!(given.member.data_dir.to_str(), Some("a.etcd"));
-        assert_eq!(given.member.initial_cluster.len(), 2);
-        assert_eq!(given.member.check_bootstrap(), Ok(()));
-        assert_eq!((given.bump_revision, given.mark_compacted), (7, true));
+        assert_eq!(with_flags.member.data_dir.to_str(), Some("a.etcd"));
+        assert_eq!(with_flags.member.initial_cluster.len(), 2);
+        assert_eq!(with_flags.member.check_bootstrap(), Ok(()));
+        assert_eq!(with_flags.bump_revision, 7);
+        assert!(with_flags.mark_compacted);
     }
 
     #[test]
     fn save_has_no_timeout_by_default() {
-        let limit = |args: &[&str], env| match snapshot(args, env).task {
+        let limit = |args: &[&str], env| match parse_valid(args, env).task {
             SnapshotTask::Save { limit, .. } => limit,
             other => panic!("{other:?}"),
         };
@@ -278,6 +282,7 @@ mod tests {
 
     #[test]
     fn invalid_command_or_flag_is_refused() {
+        // (arguments after `snapshot`, part of the expected error)
         for (args, expected) in [
             (&["keep"][..], "no command \"keep\""),
             (&["status", "f", "--nonsense"], "unknown flag: --nonsense"),
@@ -286,7 +291,7 @@ mod tests {
                 "initial-advertise-peer-urls",
             ),
         ] {
-            match run(args, &[]) {
+            match parse_snapshot(args, &[]) {
                 Err(Error::Command(text)) => {
                     assert!(
                         text.starts_with("Error: ") && text.contains(expected),
@@ -297,7 +302,7 @@ mod tests {
             }
         }
         assert!(matches!(
-            run(&["restore", "-h"], &[]),
+            parse_snapshot(&["restore", "-h"], &[]),
             Ok(Command::Print(_))
         ));
     }

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// The prefix of the variables of etcd's flags.
-const PREFIX: &str = "ETCD_";
+const VARIABLE_PREFIX: &str = "ETCD_";
 /// Known variables that have no flag.
 const KNOWN_VARIABLES: &[&str] = &["ETCD_CONFIG_FILE", "ETCD_UNSUPPORTED_ARCH", "ETCD_VERIFY"];
 
@@ -27,16 +27,16 @@ pub(crate) struct CommandLine {
 impl CommandLine {
     /// Records a value of a flag that may have been given before.
     fn set(&mut self, flag: &Flag, value: String) {
-        let before = self
+        let previous_value = self
             .values
             .get(flag.name)
             .map_or(flag.default, String::as_str);
         let value = match flag.kind {
-            Kind::Gates => gates::append_list(before, &value),
-            // As in etcd, a duplicate URL changes nothing. Nor does an empty one, which launchers pass for an empty
-            // variable.
-            Kind::Urls if value.is_empty() || before.split(',').any(|url| url == value) => {
-                before.to_owned()
+            Kind::Gates => gates::append_list(previous_value, &value),
+            // As in etcd, a URL that the flag already has changes nothing. Neither does an empty value, which launchers
+            // pass for an unset variable.
+            Kind::Urls if value.is_empty() || previous_value.split(',').any(|url| url == value) => {
+                previous_value.to_owned()
             }
             _ => value,
         };
@@ -48,11 +48,12 @@ impl CommandLine {
 pub(crate) fn parse_command_line(
     mut args: impl Iterator<Item = String>,
 ) -> Result<CommandLine, Error> {
-    let mut line = CommandLine::default();
+    let mut command_line = CommandLine::default();
     while let Some(arg) = args.next() {
         let refuse_positional =
             |arg: &str| Err(Error::Invalid(format!("{arg:?} is not a valid flag")));
         let name = match arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) {
+            // `--` ends the flags. The server takes no positional arguments, so nothing may follow.
             Some("") if arg == "--" => match args.next() {
                 Some(positional) => return refuse_positional(&positional),
                 None => break,
@@ -71,16 +72,16 @@ pub(crate) fn parse_command_line(
         };
         match name {
             "h" | "help" => {
-                line.help = true;
+                command_line.help = true;
                 break;
             }
             "version" => {
                 let value = value.unwrap_or_else(|| "true".to_owned());
-                line.version =
+                command_line.version =
                     values::parse_bool(&value).ok_or_else(|| bool_error(name, &value))?;
             }
-            "config-file" => line.config_file = Some(require_value(value)?),
-            // These take an optional value.
+            "config-file" => command_line.config_file = Some(require_value(value)?),
+            // Obsolete flags are skipped. They never take the next argument as their value.
             ignored if IGNORED.contains(&ignored) => {}
             name => {
                 let flag = find(name).ok_or_else(|| unknown_flag_error(name))?;
@@ -89,14 +90,14 @@ pub(crate) fn parse_command_line(
                     (_, value) => require_value(value)?,
                 };
                 check_value(flag, &value)?;
-                line.set(flag, value);
+                command_line.set(flag, value);
             }
         }
     }
-    Ok(line)
+    Ok(command_line)
 }
 
-/// Splits `name=value` index the first equals sign, if it has one.
+/// Splits `name=value` at the first equals sign, if it has one.
 pub(crate) fn split_flag(arg: &str) -> (&str, Option<String>) {
     match arg.split_once('=') {
         Some((name, value)) => (name, Some(value.to_owned())),
@@ -119,13 +120,15 @@ pub(crate) fn first_positional(args: &[String]) -> Option<usize> {
     loop {
         let arg = args.get(index)?;
         let name = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-'));
-        let takes_next = match name {
+        let has_separate_value = match name {
             Some("") if arg == "--" => return None,
+            // An argument without a dash is positional, and so is a lone "-".
             None | Some("") => return Some(index),
+            // `--config-file` is not in the table of flags.
             Some("config-file") => true,
             Some(name) => find(name).is_some_and(|flag| flag.kind != Kind::Bool),
         };
-        index += 1 + usize::from(takes_next);
+        index += 1 + usize::from(has_separate_value);
     }
 }
 
@@ -135,7 +138,7 @@ fn bool_error(flag: &str, value: &str) -> Error {
     ))
 }
 
-/// A hint to append to the error for a flag that was removed.
+/// A hint to append to the error for a flag that was removed; empty for any other flag.
 pub(crate) fn removal_hint(name: &str) -> String {
     if FLAGS
         .iter()
@@ -158,33 +161,33 @@ fn check_value(flag: &Flag, value: &str) -> Result<(), Error> {
     }
 }
 
-/// The variable of a flag.
+/// The environment variable of a flag: `ETCD_DATA_DIR` for `data-dir`, and `CAIRN_POD_UID` for `cairn-pod-uid`.
 fn variable_name(flag: &str) -> String {
     let name = flag.to_uppercase().replace('-', "_");
     if flag.starts_with("cairn-") {
         name
     } else {
-        format!("{PREFIX}{name}")
+        format!("{VARIABLE_PREFIX}{name}")
     }
 }
 
 /// Flags whose values are never logged. The user name may include the password.
-const SECRETS: [&str; 2] = ["discovery-password", "discovery-user"];
+const SECRET_FLAGS: [&str; 2] = ["discovery-password", "discovery-user"];
 
 /// Adds values from the environment. Returns the variables that were used, with their values as they may be logged.
 /// Setting both a flag and its variable is an error: one of them is probably a leftover.
 pub(crate) fn read_environment(
-    line: &mut CommandLine,
+    command_line: &mut CommandLine,
     env: &Environment,
     warnings: &mut Vec<String>,
 ) -> Result<Vec<(String, String)>, Error> {
-    let mut used = Vec::new();
+    let mut used_variables = Vec::new();
     for flag in accepted_flags() {
         let name = variable_name(flag.name);
         let Some(value) = env.get(&name).filter(|value| !value.is_empty()) else {
             continue;
         };
-        if line.values.contains_key(flag.name) {
+        if command_line.values.contains_key(flag.name) {
             return Err(Error::Invalid(format!(
                 "conflicting environment variable {name:?} is shadowed by corresponding \
                  command-line flag (either unset environment variable or disable flag)"
@@ -196,22 +199,25 @@ pub(crate) fn read_environment(
             )));
         }
 
-        line.values.insert(flag.name, value.clone());
-        let shown = if SECRETS.contains(&flag.name) {
+        command_line.values.insert(flag.name, value.clone());
+        let logged_value = if SECRET_FLAGS.contains(&flag.name) {
             "***"
         } else {
             value
         };
-        used.push((name, shown.to_owned()));
+        used_variables.push((name, logged_value.to_owned()));
     }
 
-    for name in env.keys().filter(|name| name.starts_with(PREFIX)) {
+    // Warn about `ETCD_` variables that belong to no flag.
+    for name in env.keys().filter(|name| name.starts_with(VARIABLE_PREFIX)) {
         let is_known = accepted_flags().any(|flag| variable_name(flag.name) == *name);
         if !is_known && !KNOWN_VARIABLES.contains(&name.as_str()) {
-            let flag = name[PREFIX.len()..].to_lowercase().replace('_', "-");
+            let flag = name[VARIABLE_PREFIX.len()..]
+                .to_lowercase()
+                .replace('_', "-");
             let hint = removal_hint(&flag);
             warnings.push(format!("unrecognized environment variable {name}{hint}"));
         }
     }
-    Ok(used)
+    Ok(used_variables)
 }

@@ -2,7 +2,8 @@
 
 /// Maximum number of wrong, missing or swapped letters in a typo.
 const MAX_EDITS: usize = 2;
-/// A word needs this many letters for each edit, and to count as an abbreviation. Shorter words resemble too much.
+/// One edit is allowed for each three letters of a word. A shorter word gets no suggestion: it resembles too many
+/// names.
 const LETTERS_PER_EDIT: usize = 3;
 
 /// The name that `word` is most likely a typo or an abbreviation of.
@@ -12,12 +13,16 @@ pub(crate) fn closest<'a>(word: &str, names: impl IntoIterator<Item = &'a str>) 
     names
         .into_iter()
         .map(|name| (strsim::osa_distance(&word, name), name))
-        .filter(|(edits, name)| *edits <= max_edits || max_edits > 0 && name.starts_with(&word))
+        .filter(|(edits, name)| {
+            let is_typo = *edits <= max_edits;
+            let is_abbreviation = max_edits > 0 && name.starts_with(&word);
+            is_typo || is_abbreviation
+        })
         .min()
         .map(|(_, name)| name)
 }
 
-/// The question that follows an error without a final period. It is empty if there are no `suggestions`.
+/// Returns ". Did you mean '…'?", to append to an error message; empty if there are no `suggestions`.
 pub(crate) fn suggest(suggestions: impl IntoIterator<Item = String>) -> String {
     let suggestions: Vec<String> = suggestions.into_iter().collect();
     if suggestions.is_empty() {

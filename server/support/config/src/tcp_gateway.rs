@@ -83,19 +83,20 @@ mod tests {
     use super::*;
     use crate::Error;
 
-    fn run(args: &[&str]) -> Result<Command, Error> {
-        crate::tests::run(&[&[GATEWAY], args].concat(), &[], "")
+    fn parse_gateway(args: &[&str]) -> Result<Command, Error> {
+        crate::tests::parse_args(&[&[GATEWAY], args].concat())
     }
 
     #[test]
     fn flags_and_defaults_match_etcd() {
-        let Ok(Command::TcpGateway(gateway)) = run(&["start"]) else {
+        let Ok(Command::TcpGateway(gateway)) = parse_gateway(&["start"]) else {
             panic!("no gateway")
         };
         assert_eq!(gateway.endpoints, ["127.0.0.1:2379"]);
         assert_eq!(gateway.retry_delay, Duration::from_secs(60));
         assert_eq!(gateway.trusted_ca, None);
 
+        // Repeated lists are joined, and a stray positional argument is ignored.
         let given = [
             "start",
             "--listen-addr=127.0.0.1:1",
@@ -106,7 +107,7 @@ mod tests {
             "--retry-delay=1s500ms",
             "word",
         ];
-        let Ok(Command::TcpGateway(gateway)) = run(&given) else {
+        let Ok(Command::TcpGateway(gateway)) = parse_gateway(&given) else {
             panic!("no gateway")
         };
         assert_eq!(gateway.listen_addr, "127.0.0.1:1");
@@ -121,9 +122,10 @@ mod tests {
             &["--endpoints=a:1", "start"][..],
             &["--endpoints", "a:1", "start"],
             &["--insecure-discovery=true", "start", "--endpoints=a:1"],
+            // The first "start" is the value of the flag, and the second is the command.
             &["--endpoints", "start", "start", "--endpoints=a:1"],
         ] {
-            let Ok(Command::TcpGateway(gateway)) = run(args) else {
+            let Ok(Command::TcpGateway(gateway)) = parse_gateway(args) else {
                 panic!("{args:?}")
             };
             assert_eq!(gateway.endpoints.last().unwrap(), "a:1", "{args:?}");
@@ -132,6 +134,7 @@ mod tests {
 
     #[test]
     fn invalid_flag_error_includes_usage() {
+        // (arguments after `gateway`, the error, which etcd prints before and after the usage)
         for (args, expected) in [
             (&["start", "--nonsense"][..], "unknown flag: --nonsense"),
             (
@@ -153,24 +156,26 @@ mod tests {
                  parsing \"x\": invalid syntax",
             ),
         ] {
-            let Err(Error::Command(message)) = run(args) else {
+            let Err(Error::Command(message)) = parse_gateway(args) else {
                 panic!("{args:?} is taken")
             };
             assert!(
                 message.starts_with(&format!("Error: {expected}\nUsage:\n")),
                 "{message}"
             );
+            // The error is printed again after the usage.
             assert!(message.ends_with(expected), "{message}");
         }
     }
 
     #[test]
     fn boolean_before_start_fails_as_in_etcd() {
+        // etcd takes `start` as the value of the boolean flag. Without a command, that flag is then unknown.
         for args in [
             &["--insecure-discovery", "start", "--endpoints=a:1"][..],
             &["--insecure-discovery", "start"],
         ] {
-            let Err(Error::Command(message)) = run(args) else {
+            let Err(Error::Command(message)) = parse_gateway(args) else {
                 panic!("{args:?} is taken")
             };
             let expected =
@@ -181,13 +186,14 @@ mod tests {
 
     #[test]
     fn missing_start_prints_help() {
+        // The command must be the first word: a `start` after another word does not count.
         for args in [&[][..], &["-h"], &["word"], &["word", "start"]] {
-            let Ok(Command::Print(text)) = run(args) else {
+            let Ok(Command::Print(text)) = parse_gateway(args) else {
                 panic!("{args:?}")
             };
             assert!(text.contains("Available Commands"), "{text}");
         }
-        let Ok(Command::Print(text)) = run(&["start", "--help"]) else {
+        let Ok(Command::Print(text)) = parse_gateway(&["start", "--help"]) else {
             panic!("no help")
         };
         assert!(text.starts_with("start the gateway\n\nUsage:\n  cairn gateway start [flags]"));

@@ -4,8 +4,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use crate::{Command, Config, Error, FLAGS, parse, values};
 
-/// Parses a command line. `file` is the content of any config file that it names.
-pub(crate) fn run(args: &[&str], env: &[(&str, &str)], file: &str) -> Result<Command, Error> {
+/// Parses a command line with these environment variables. `file` is the content of any config file that it names.
+fn parse_all_sources(args: &[&str], env: &[(&str, &str)], file: &str) -> Result<Command, Error> {
     let args = args.iter().map(|&arg| arg.to_owned());
     let env = env
         .iter()
@@ -13,22 +13,39 @@ pub(crate) fn run(args: &[&str], env: &[(&str, &str)], file: &str) -> Result<Com
     parse(args, env, |_| Ok(file.as_bytes().to_vec()))
 }
 
-fn config(args: &[&str]) -> Config {
-    match run(args, &[], "").unwrap() {
+/// Parses a command line without environment variables.
+pub(crate) fn parse_args(args: &[&str]) -> Result<Command, Error> {
+    parse_with_env(args, &[])
+}
+
+pub(crate) fn parse_with_env(args: &[&str], env: &[(&str, &str)]) -> Result<Command, Error> {
+    let no_file = "";
+    parse_all_sources(args, env, no_file)
+}
+
+/// Parses a config file with this content. Its path is `x`.
+fn parse_file(content: &str) -> Result<Command, Error> {
+    parse_all_sources(&["--config-file=x"], &[], content)
+}
+
+/// The server configuration of a command line that must be valid.
+fn config_from_args(args: &[&str]) -> Config {
+    match parse_args(args).unwrap() {
         Command::Run(config) => *config,
         other => panic!("{other:?}"),
     }
 }
 
+/// Asserts that parsing `args` fails with an error that contains `expected`.
 #[track_caller]
 fn assert_refused(args: &[&str], expected: &str) {
-    let error = run(args, &[], "").unwrap_err().to_string();
+    let error = parse_args(args).unwrap_err().to_string();
     assert!(error.contains(expected), "{args:?}: {error}");
 }
 
 #[test]
 fn all_etcd_flags_have_valid_defaults() {
-    // Besides these there are --config-file, --version and --help.
+    // etcd 3.7 has 113 flags, besides --config-file, --version and --help.
     let names: BTreeSet<&str> = FLAGS.iter().map(|flag| flag.name).collect();
     assert_eq!(names.len(), FLAGS.len());
     assert_eq!(FLAGS.len(), 113);
@@ -43,8 +60,9 @@ fn all_etcd_flags_have_valid_defaults() {
 
 #[test]
 fn defaults_match_etcd() {
-    let config = config(&[]);
+    let config = config_from_args(&[]);
     assert_eq!(config.data_dir.to_str(), Some("default.etcd"));
+    // An election timeout of 1000 ms is 10 heartbeats.
     assert_eq!(config.election_ticks, 10);
     assert_eq!(config.heartbeat.as_millis(), 100);
     assert_eq!(config.max_request_bytes, 1_572_864);
@@ -62,22 +80,24 @@ fn check_requires_data_dir_and_valid_format() {
         &["check", "--data-dir", "d", "--write-out=json"],
         &["--data-dir", "d", "check", "-w=json"],
     ] {
-        match run(args, &[], "") {
+        match parse_args(args) {
             Ok(Command::Check { config, json: true }) => {
                 assert_eq!(config.data_dir.to_str(), Some("d"));
             }
             other => panic!("{args:?}: {other:?}"),
         }
     }
-    let simple = run(&["check", "--data-dir=d"], &[], "");
+    let simple = parse_args(&["check", "--data-dir=d"]);
     assert!(matches!(simple, Ok(Command::Check { json: false, .. })));
+
+    // A missing data directory, a missing or unknown format, and an unknown flag are usage errors.
     for args in [
         &["check"][..],
         &["check", "--data-dir=d", "-w"],
         &["check", "--data-dir=d", "-w", "table"],
         &["check", "--data-dir=d", "--nonsense"],
     ] {
-        let refused = run(args, &[], "");
+        let refused = parse_args(args);
         assert!(
             matches!(refused, Err(Error::Usage(_))),
             "{args:?}: {refused:?}"
@@ -87,21 +107,23 @@ fn check_requires_data_dir_and_valid_format() {
 
 #[test]
 fn feature_gates_enable_corruption_checks() {
-    let off = config(&["--compact-hash-check-time=5s"]);
-    assert_eq!(off.compact_hash_check_time, None);
-    assert!(!off.initial_corrupt_check && off.corrupt_check_time.is_zero());
-    let on = config(&[
+    // The interval alone does not enable the hash check.
+    let gates_off = config_from_args(&["--compact-hash-check-time=5s"]);
+    assert_eq!(gates_off.compact_hash_check_time, None);
+    assert!(!gates_off.initial_corrupt_check && gates_off.corrupt_check_time.is_zero());
+
+    let gates_on = config_from_args(&[
         "--feature-gates=InitialCorruptCheck=true,CompactHashCheck=true,LeaseCheckpoint=true,\
          LeaseCheckpointPersist=true",
         "--corrupt-check-time=1m",
     ]);
-    assert!(on.initial_corrupt_check);
+    assert!(gates_on.initial_corrupt_check);
     let minute = Duration::from_secs(60);
-    assert_eq!(on.corrupt_check_time, minute);
-    assert_eq!(on.compact_hash_check_time, Some(minute));
+    assert_eq!(gates_on.corrupt_check_time, minute);
+    assert_eq!(gates_on.compact_hash_check_time, Some(minute));
     let expected = ["the feature gate LeaseCheckpointPersist has no effect"];
-    assert_eq!(on.warnings, expected);
-    assert!(on.lease_checkpoint && !off.lease_checkpoint);
+    assert_eq!(gates_on.warnings, expected);
+    assert!(gates_on.lease_checkpoint && !gates_off.lease_checkpoint);
 }
 
 #[test]
@@ -112,14 +134,19 @@ fn flags_accept_go_syntax() {
         &["--name", "n"],
         &["-name", "n"],
     ] {
-        assert_eq!(config(args).name, "n");
+        assert_eq!(config_from_args(args).name, "n");
     }
-    assert!(!config(&["--pre-vote=false"]).pre_vote);
-    assert!(config(&["--unsafe-no-fsync", "--name", "n"]).unsafe_no_fsync);
-    assert_eq!(config(&["--snapshot=5", "-v", "--"]).name, "default");
-    assert_eq!(run(&["--version"], &[], ""), Ok(Command::Version));
+    assert!(!config_from_args(&["--pre-vote=false"]).pre_vote);
+    assert!(config_from_args(&["--unsafe-no-fsync", "--name", "n"]).unsafe_no_fsync);
+    // Obsolete flags are ignored.
+    assert_eq!(
+        config_from_args(&["--snapshot=5", "-v", "--"]).name,
+        "default"
+    );
+    assert_eq!(parse_args(&["--version"]), Ok(Command::Version));
+    // Go's flag package stops at `--help`, whatever its value, and does not look at later flags.
     for args in [&["-h"][..], &["--version", "--help=false", "--nonsense"]] {
-        assert_eq!(run(args, &[], ""), Ok(Command::Help));
+        assert_eq!(parse_args(args), Ok(Command::Help));
     }
 }
 
@@ -136,12 +163,14 @@ fn malformed_flags_are_refused() {
     );
     assert_refused(&["start"], "\"start\" is not a valid flag");
     assert_refused(&["--", "--name=n"], "\"--name=n\" is not a valid flag");
+    // The obsolete `--snapshot` takes no separate value, so "5" is a stray argument.
     assert_refused(&["--snapshot", "5"], "\"5\" is not a valid flag");
     assert_refused(&["--name"], "flag needs an argument: -name");
     assert_refused(
         &["--heartbeat-interval", "x"],
         "invalid value \"x\" for flag -heartbeat-interval: parse error",
     );
+    // A boolean takes its value only after an equals sign.
     assert_refused(&["--pre-vote", "false"], "\"false\" is not a valid flag");
 }
 
@@ -216,7 +245,8 @@ fn invalid_tracing_settings_are_refused() {
     ] {
         let rate = format!("--distributed-tracing-sampling-rate={rate}");
         assert_refused(&["--enable-distributed-tracing", &rate], expected);
-        assert_eq!(config(&[&rate]).tracing, None);
+        // While tracing is disabled, the rate is not checked.
+        assert_eq!(config_from_args(&[&rate]).tracing, None);
     }
     for address in [
         "http://localhost:4317",
@@ -242,9 +272,10 @@ fn variables_set_flags_unless_both_are_given() {
         ("ETCD_ON_K8S", "yes"),
         ("ETCD_SNAPSHOT_COUNT", "5"),
     ];
-    match run(&[], &env, "").unwrap() {
+    match parse_with_env(&[], &env).unwrap() {
         Command::Run(config) => {
             assert_eq!(config.name, "n");
+            // The variables that were used are recorded for the log, without the password.
             let used = [
                 ("ETCD_SNAPSHOT_COUNT", "5"),
                 ("ETCD_NAME", "n"),
@@ -252,8 +283,12 @@ fn variables_set_flags_unless_both_are_given() {
             ];
             assert_eq!(config.variables.len(), used.len());
             for (name, value) in used {
-                let used = (name.to_owned(), value.to_owned());
-                assert!(config.variables.contains(&used), "{:?}", config.variables);
+                let variable = (name.to_owned(), value.to_owned());
+                assert!(
+                    config.variables.contains(&variable),
+                    "{:?}",
+                    config.variables
+                );
             }
             assert_eq!(
                 config.warnings,
@@ -268,17 +303,19 @@ fn variables_set_flags_unless_both_are_given() {
         other => panic!("{other:?}"),
     }
 
-    let error = run(&["--name=m"], &env, "").unwrap_err().to_string();
+    // A flag together with its variable is refused, and so is an invalid value in a variable.
+    let error = parse_with_env(&["--name=m"], &env).unwrap_err().to_string();
     assert!(error.starts_with("conflicting environment variable \"ETCD_NAME\" is shadowed"));
-    assert!(run(&[], &[("ETCD_PRE_VOTE", "maybe")], "").is_err());
+    assert!(parse_with_env(&[], &[("ETCD_PRE_VOTE", "maybe")]).is_err());
 }
 
 #[test]
 fn config_file_overrides_flags_and_variables() {
+    // A duration without a unit counts nanoseconds. The member names in the flag and in the variable are ignored.
     let file = "name: f\nheartbeat-interval: 50\nwatch-progress-notify-interval: 5000000000\n\
                 log-outputs: [stderr]\nauto-compaction-retention: \"0\"\nnonsense: 1\n\
                 client-transport-security:\n  client-cert-auth: false\n  cert-file:\n";
-    match run(
+    match parse_all_sources(
         &["--name=m", "--config-file=x"],
         &[("ETCD_NAME", "e")],
         file,
@@ -296,12 +333,13 @@ fn config_file_overrides_flags_and_variables() {
         }
         other => panic!("{other:?}"),
     }
-    assert!(run(&["--config-file=x"], &[], "name: [").is_err());
+    assert!(parse_file("name: [").is_err());
 }
 
 #[test]
 fn empty_and_zero_values_match_etcd() {
-    let zeros = config(&[
+    // Zero selects the default, or no limit. An empty value and a trailing comma are accepted.
+    let zeros = config_from_args(&[
         "--max-concurrent-streams=0",
         "--watch-progress-notify-interval=0s",
         "--warning-unary-request-duration=0s",
@@ -310,12 +348,12 @@ fn empty_and_zero_values_match_etcd() {
     ]);
     assert_eq!(zeros.max_concurrent_streams, u32::MAX);
     assert_eq!(zeros.progress_interval.as_secs(), 600);
-    assert_eq!(zeros.warning_unary_request.as_millis(), 300);
+    assert_eq!(zeros.slow_unary_threshold.as_millis(), 300);
     assert_eq!(zeros.check_bootstrap(), Ok(()));
 
-    // What a launcher passes when its variables are not set.
+    // A script passes empty values when its variables are unset. An empty value keeps the earlier one or the default.
     let urls = "http://127.0.0.1:1";
-    let empty = config(&[
+    let empty = config_from_args(&[
         &format!("--listen-client-urls={urls}"),
         "--listen-client-urls=",
         "--advertise-client-urls=",
@@ -325,72 +363,75 @@ fn empty_and_zero_values_match_etcd() {
     assert_eq!(empty.listen_client, [urls.parse::<crate::Url>().unwrap()]);
     assert_eq!(empty.advertise_client, ["http://localhost:2379"]);
     assert_eq!(empty.listen_peer, zeros.listen_peer);
-    assert!(config(&["--name="]).check_bootstrap().is_err());
+    assert!(config_from_args(&["--name="]).check_bootstrap().is_err());
 
     // But an empty allowlist allows nothing.
-    let closed = config(&["--host-whitelist=", "--peer-cert-allowed-cn="]);
-    assert_eq!(closed.host_whitelist, [String::new()].into());
-    assert_eq!(closed.peer_tls.allowed_cns, [""]);
-    let file = "peer-transport-security: {allowed-cn: [], allowed-hostname: ''}";
-    let Ok(Command::Run(open)) = run(&["--config-file=x"], &[], file) else {
-        panic!("no configuration")
-    };
-    assert!(open.peer_tls.allowed_cns.is_empty() && open.peer_tls.allowed_hostnames.is_empty());
+    let allows_nothing = config_from_args(&["--host-whitelist=", "--peer-cert-allowed-cn="]);
+    assert_eq!(allows_nothing.host_whitelist, [String::new()].into());
+    assert_eq!(allows_nothing.peer_tls.allowed_cns, [""]);
 
+    // In a config file, an empty allowlist is the default, which allows everything.
+    let allows_all =
+        config_from_file(b"peer-transport-security: {allowed-cn: [], allowed-hostname: ''}");
+    assert!(
+        allows_all.peer_tls.allowed_cns.is_empty()
+            && allows_all.peer_tls.allowed_hostnames.is_empty()
+    );
+
+    // Other empty values in a config file select the defaults too. Only the recorded path of the file differs.
     let file = "{listen-client-urls: '', cors: '', host-whitelist: '', log-outputs: []}";
-    let Ok(Command::Run(mut empty)) = run(&["--config-file=x"], &[], file) else {
-        panic!("no configuration")
-    };
+    let mut empty = config_from_file(file.as_bytes());
     assert_eq!(empty.file.take().as_deref(), Some("x"));
-    assert_eq!(*empty, config(&[]));
+    assert_eq!(empty, config_from_args(&[]));
 
+    // In a config file, listen URLs do not require advertise URLs.
     let file = "{listen-client-urls: 'http://127.0.0.1:1', initial-cluster-state: '', \
                 log-format: '', tls-min-version: ''}";
-    let Ok(Command::Run(sparse)) = run(&["--config-file=x"], &[], file) else {
-        panic!("no configuration")
-    };
+    let sparse = config_from_file(file.as_bytes());
     assert_eq!(sparse.advertise_client, ["http://localhost:2379"]);
     assert!(!sparse.join && sparse.log.json);
 
-    // A member with data does not need the flag, so the error is deferred.
-    let malformed = config(&["--initial-cluster=x"]);
+    // A malformed --initial-cluster fails only at bootstrap, because a member with data does not need the flag.
+    let malformed = config_from_args(&["--initial-cluster=x"]);
     let bad = malformed.check_bootstrap().unwrap_err().to_string();
     assert!(bad.contains("does not have the form name=URL"), "{bad}");
 }
 
-const KEY_PAIR: [&str; 2] = ["--cert-file=c.pem", "--key-file=k.pem"];
-const HTTPS: [&str; 2] = [
+const KEY_PAIR_FLAGS: [&str; 2] = ["--cert-file=c.pem", "--key-file=k.pem"];
+const HTTPS_FLAGS: [&str; 2] = [
     "--listen-client-urls=https://127.0.0.1:1",
     "--advertise-client-urls=https://127.0.0.1:1",
 ];
 
 #[test]
 fn unsafe_tls_settings_are_refused() {
-    let check = |groups: &[&[&str]], expected: &str| assert_refused(&groups.concat(), expected);
-    check(
-        &[&HTTPS],
+    // Joins groups of flags to one command line, which must fail with the expected error.
+    let assert_groups_refused =
+        |groups: &[&[&str]], expected: &str| assert_refused(&groups.concat(), expected);
+    assert_groups_refused(
+        &[&HTTPS_FLAGS],
         "TLS key/cert (--cert-file, --key-file) must be provided for client url \
          https://127.0.0.1:1 with HTTPS scheme",
     );
-    check(
+    assert_groups_refused(
         &[&["--listen-metrics-urls=https://127.0.0.1:1"]],
         "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url",
     );
-    check(
-        &[&HTTPS, &KEY_PAIR[..1]],
+    assert_groups_refused(
+        &[&HTTPS_FLAGS, &KEY_PAIR_FLAGS[..1]],
         "KeyFile and CertFile must both be present[key: , cert: c.pem]: give --cert-file and \
          --key-file together",
     );
-    check(
+    assert_groups_refused(
         &[&["--peer-key-file=k"]],
         "KeyFile and CertFile must both be present[key: k, cert: ]: give --peer-cert-file and \
          --peer-key-file together",
     );
-    check(
-        &[&KEY_PAIR, &["--client-key-file=k"]],
+    assert_groups_refused(
+        &[&KEY_PAIR_FLAGS, &["--client-key-file=k"]],
         "ClientKeyFile and ClientCertFile must both be present or both absent[key: k, cert: ]",
     );
-    check(
+    assert_groups_refused(
         &[&[
             "--peer-cert-allowed-cn=a",
             "--peer-cert-allowed-hostname=b,c",
@@ -399,80 +440,84 @@ fn unsafe_tls_settings_are_refused() {
          hostnames=[\"b\", \"c\"])",
     );
 
+    // Auto TLS cannot be combined with any flag that restricts access.
     for extra in [
         "--client-cert-auth",
         "--trusted-ca-file=ca",
         "--client-crl-file=crl",
         "--client-cert-allowed-hostname=h",
     ] {
-        check(&[&["--auto-tls", extra]], "--auto-tls accepts any client");
+        assert_groups_refused(&[&["--auto-tls", extra]], "--auto-tls accepts any client");
     }
-    check(
+    assert_groups_refused(
         &[&["--peer-auto-tls", "--peer-cert-allowed-cn=a"]],
         "--peer-auto-tls accepts any client",
     );
-    check(
+    assert_groups_refused(
         &[&["--auto-tls", "--self-signed-cert-validity=0"]],
         "selfSignedCertValidity is invalid,it should be greater than 0",
     );
-    check(
+    assert_groups_refused(
         &[&["--tls-min-version=TLS1.3", "--tls-max-version=TLS1.2"]],
         "min version (TLS1.3) is greater than max version (TLS1.2)",
     );
-    check(
+    assert_groups_refused(
         &[&["--tls-min-version=TLS1.3", "--cipher-suites=X"]],
         "cipher suites cannot be configured when only TLS1.3 is enabled",
     );
 
+    // Allowed common names of clients exist only in the config file. They must be a list, and cannot be combined with
+    // allowed host names.
     let file = "client-transport-security: {allowed-cn: [a], allowed-hostname: [b]}";
-    let error = run(&["--config-file=x"], &[], file)
-        .unwrap_err()
-        .to_string();
+    let error = parse_file(file).unwrap_err().to_string();
     assert!(error.contains("mutually exclusive"), "{error}");
     let file = "client-transport-security: {allowed-cn: {a: b}}";
-    assert!(run(&["--config-file=x"], &[], file).is_err());
+    assert!(parse_file(file).is_err());
 }
 
 #[test]
 fn config_file_sets_allowed_client_cns() {
     let file = "client-transport-security: {cert-file: c, key-file: k, client-cert-auth: true, \
                 trusted-ca-file: ca, allowed-cn: [a, b]}";
-    let Ok(Command::Run(config)) = run(&["--config-file=x"], &[], file) else {
-        panic!("no configuration")
-    };
+    let config = config_from_file(file.as_bytes());
     assert_eq!(config.client_tls.allowed_cns, ["a", "b"]);
     assert!(config.peer_tls.allowed_cns.is_empty());
-    let unknown = config
+    let has_unrecognized_key = config
         .warnings
         .iter()
         .any(|warning| warning.contains("unrecognized"));
-    assert!(!unknown, "{:?}", config.warnings);
+    assert!(!has_unrecognized_key, "{:?}", config.warnings);
 }
 
 #[test]
 fn config_file_sets_sockets_and_ignores_v2_discovery() {
     let file = "socket-options: {reuse-port: true, reuse-address: true}\n\
                 discovery: x\ndiscovery-fallback: proxy\ndiscovery-proxy: x\n";
-    let Ok(Command::Run(config)) = run(&["--config-file=x"], &[], file) else {
-        panic!("no configuration")
-    };
+    let config = config_from_file(file.as_bytes());
     assert!(config.reuse_port);
+    // Each of the three discovery keys gets a warning.
     assert_eq!(config.warnings.len(), 3, "{:?}", config.warnings);
 }
 
 #[test]
 fn log_rotation_requires_single_file() {
-    let rotated = config(&["--enable-log-rotation", "--log-outputs=stderr,a.log,a.log"]);
+    let rotated = config_from_args(&["--enable-log-rotation", "--log-outputs=stderr,a.log,a.log"]);
     assert_eq!(rotated.log.outputs, ["stderr", "a.log"]);
-    assert_eq!(rotated.log.rotation.unwrap().megabytes, 100);
-    assert_eq!(config(&["--log-outputs=a.log,b.log"]).log.rotation, None);
-    let single = "--log-outputs requires a single file path when --log-rotate-config-json is \
+    assert_eq!(rotated.log.rotation.unwrap().max_megabytes, 100);
+    assert_eq!(
+        config_from_args(&["--log-outputs=a.log,b.log"])
+            .log
+            .rotation,
+        None
+    );
+
+    let needs_single_file = "--log-outputs requires a single file path when --log-rotate-config-json is \
                   defined";
     for (args, expected) in [
-        (&["--enable-log-rotation"][..], single),
+        (&["--enable-log-rotation"][..], needs_single_file),
         (
             &["--enable-log-rotation", "--log-outputs=a.log,b.log"],
-            single,
+            needs_single_file,
         ),
         (
             &["--log-outputs=default,a.log"],
@@ -483,14 +528,14 @@ fn log_rotation_requires_single_file() {
             "running with systemd/journal but other '--log-outputs' values",
         ),
     ] {
-        let error = run(args, &[], "").unwrap_err().to_string();
+        let error = parse_args(args).unwrap_err().to_string();
         assert!(error.contains(expected), "{args:?}: {error}");
     }
 }
 
 #[test]
 fn peer_timeouts_are_raised_to_minimum() {
-    let given = config(&["--raft-read-timeout=1s", "--raft-write-timeout=7s"]);
+    let given = config_from_args(&["--raft-read-timeout=1s", "--raft-write-timeout=7s"]);
     assert_eq!(given.raft_read_timeout, Duration::from_secs(5));
     assert_eq!(given.raft_write_timeout, Duration::from_secs(7));
     assert!(
@@ -502,19 +547,19 @@ fn peer_timeouts_are_raised_to_minimum() {
 
 #[test]
 fn extensive_metrics_and_mlock_are_opt_in() {
-    let default = config(&[]);
-    let extensive = config(&["--metrics=extensive", "--memory-mlock"]);
+    let default = config_from_args(&[]);
+    let extensive = config_from_args(&["--metrics=extensive", "--memory-mlock"]);
     assert!(extensive.extensive_metrics && extensive.memory_mlock);
     assert!(!default.extensive_metrics && !default.memory_mlock);
 }
 
 #[test]
 fn client_and_peer_tls_use_separate_flags() {
-    let config = config(&[
-        HTTPS[0],
-        HTTPS[1],
-        KEY_PAIR[0],
-        KEY_PAIR[1],
+    let config = config_from_args(&[
+        HTTPS_FLAGS[0],
+        HTTPS_FLAGS[1],
+        KEY_PAIR_FLAGS[0],
+        KEY_PAIR_FLAGS[1],
         "--client-cert-auth",
         "--trusted-ca-file=ca.pem",
         "--client-crl-file=crl",
@@ -545,15 +590,15 @@ fn client_and_peer_tls_use_separate_flags() {
     assert_eq!(outgoing.certificate.to_str(), Some("pcc"));
     assert_eq!(peer.allowed_cns, ["n"]);
     assert!(peer.skip_san_check && !peer.client_cert_auth && peer.trusted_ca.is_none());
-    assert!(config.tls.max_is_12 && !config.tls.min_is_13);
+    assert!(config.tls.max_is_tls12 && !config.tls.min_is_tls13);
     assert_eq!(config.tls.cipher_suites, ["X", "Y"]);
 }
 
 #[test]
 fn tls_flags_on_plaintext_listeners_warn() {
-    let ignored = config(&[
-        KEY_PAIR[0],
-        KEY_PAIR[1],
+    let ignored = config_from_args(&[
+        KEY_PAIR_FLAGS[0],
+        KEY_PAIR_FLAGS[1],
         "--client-cert-auth",
         "--trusted-ca-file=ca",
         "--auto-tls",
@@ -572,11 +617,10 @@ fn tls_flags_on_plaintext_listeners_warn() {
     ];
     assert_eq!(ignored.warnings, expected);
 
+    // The peer section of a config file sets the same TLS settings.
     let file = "peer-transport-security: {cert-file: c, key-file: k, client-cert-file: cc, \
                 client-key-file: ck, allowed-cn: [a, b], skip-client-san-verification: true}";
-    let Ok(Command::Run(config)) = run(&["--config-file=x"], &[], file) else {
-        panic!("no configuration")
-    };
+    let config = config_from_file(file.as_bytes());
     assert_eq!(config.peer_tls.allowed_cns, ["a", "b"]);
     assert!(config.peer_tls.skip_san_check);
     assert!(config.peer_tls.client_certificate.is_some());
@@ -584,28 +628,28 @@ fn tls_flags_on_plaintext_listeners_warn() {
 
 #[test]
 fn bootstrap_requires_member_in_initial_cluster() {
-    let check = |cluster: &str, expected: &str| {
-        let error = config(&[cluster])
+    let assert_bootstrap_error = |cluster: &str, expected: &str| {
+        let error = config_from_args(&[cluster])
             .check_bootstrap()
             .unwrap_err()
             .to_string();
         assert!(error.contains(expected), "{error}");
     };
-    check(
+    assert_bootstrap_error(
         "--initial-cluster=a=http://a:1",
         "couldn't find local name \"default\" in the initial cluster configuration",
     );
-    check(
+    assert_bootstrap_error(
         "--initial-cluster=default=http://a:1",
         "--initial-cluster has default=http://a:1 but missing from \
          --initial-advertise-peer-urls=http://localhost:2380",
     );
-    assert_eq!(config(&[]).check_bootstrap(), Ok(()));
+    assert_eq!(config_from_args(&[]).check_bootstrap(), Ok(()));
 }
 
 #[test]
 fn member_may_have_several_peer_urls() {
-    let config = config(&[
+    let config = config_from_args(&[
         "--name=a",
         "--initial-cluster=a=http://a:1,b=http://b:1,a=http://a:2",
         "--initial-advertise-peer-urls=http://a:2,http://a:1",
@@ -622,15 +666,15 @@ fn guard_requires_all_its_flags() {
         ("CAIRN_POD_UID", "pod"),
         ("CAIRN_CLUSTER_UID", "cluster"),
     ];
-    let Ok(Command::Run(config)) = run(&[], &env, "") else {
+    let Ok(Command::Run(config)) = parse_with_env(&[], &env) else {
         panic!("no configuration")
     };
     let guard = config.guard.unwrap();
-    assert_eq!(
-        (guard.pod_uid.as_str(), guard.cluster_uid.as_str()),
-        ("pod", "cluster")
-    );
-    let Err(error) = run(&[], &env[..3], "") else {
+    assert_eq!(guard.pod_uid, "pod");
+    assert_eq!(guard.cluster_uid, "cluster");
+
+    // Three of the four variables are not enough.
+    let Err(error) = parse_with_env(&[], &env[..3]) else {
         panic!("three of four are taken")
     };
     assert!(error.to_string().contains("belong together"), "{error}");
@@ -638,8 +682,7 @@ fn guard_requires_all_its_flags() {
 
 #[test]
 fn export_takes_source_and_destination() {
-    let export = |args: &[&str]| run(args, &[], "");
-    match export(&["export", "--data-dir=/from", "/to"]) {
+    match parse_args(&["export", "--data-dir=/from", "/to"]) {
         Ok(Command::Export { config, output }) => {
             assert_eq!(config.data_dir.to_str(), Some("/from"));
             assert_eq!(output.to_str(), Some("/to"));
@@ -647,28 +690,30 @@ fn export_takes_source_and_destination() {
         other => panic!("{other:?}"),
     }
 
+    // `--data-dir` may stand anywhere, and its value is not mistaken for the command, even if it is `export`.
     for args in [
         &["export", "/to", "--data-dir=/from"][..],
         &["--data-dir", "/from", "export", "/to"],
         &["export", "--data-dir", "/from", "/to"],
         &["--data-dir=export", "--data-dir=/from", "export", "/to"],
     ] {
-        let parsed = export(args);
+        let parsed = parse_args(args);
         let Ok(Command::Export { config, output }) = parsed else {
             panic!("{args:?}: {parsed:?}")
         };
-        let paths = (config.data_dir.to_str(), output.to_str());
-        assert_eq!(paths, (Some("/from"), Some("/to")), "{args:?}");
+        assert_eq!(config.data_dir.to_str(), Some("/from"), "{args:?}");
+        assert_eq!(output.to_str(), Some("/to"), "{args:?}");
     }
 
+    // Without a destination, the error shows the usage.
     for args in [&["export"][..], &["export", "--data-dir=/from"]] {
-        let error = export(args).unwrap_err();
+        let error = parse_args(args).unwrap_err();
         assert!(
             error.to_string().contains("cairn export --data-dir"),
             "{error}"
         );
     }
-    assert!(export(&["export", "--nonsense", "/to"]).is_err());
+    assert!(parse_args(&["export", "--nonsense", "/to"]).is_err());
 }
 
 const DISCOVERY_TOKEN: &str = "--discovery-token=t";
@@ -712,9 +757,10 @@ fn conflicting_discovery_flags_are_refused() {
 
 #[test]
 fn discovery_flags_replace_member_list() {
-    let by_srv = config(&["--discovery-srv=example.com", "--initial-cluster="]);
+    let by_srv = config_from_args(&["--discovery-srv=example.com", "--initial-cluster="]);
     assert!(by_srv.initial_cluster.is_empty());
-    let without_domain = config(&["--discovery-srv-name=x"]);
+    // A service name without a domain discovers nothing, and leaves no members to bootstrap with.
+    let without_domain = config_from_args(&["--discovery-srv-name=x"]);
     assert_eq!(without_domain.discovery, None);
     assert!(without_domain.check_bootstrap().is_err());
 
@@ -724,20 +770,17 @@ fn discovery_flags_replace_member_list() {
         "--discovery-user=u",
         "--discovery-password=p",
     ];
-    let by_registry = config(&given);
-    assert_eq!(
-        (
-            by_registry.cluster_token.as_str(),
-            by_registry.check_bootstrap()
-        ),
-        ("t", Ok(()))
-    );
+    let by_registry = config_from_args(&given);
+    // With v3 discovery, its token becomes the cluster token. Its endpoints are sorted, without duplicates.
+    assert_eq!(by_registry.cluster_token, "t");
+    assert_eq!(by_registry.check_bootstrap(), Ok(()));
     let Some(crate::Discovery::Registry(registry)) = &by_registry.discovery else {
         panic!("{:?}", by_registry.discovery)
     };
     assert_eq!(registry.endpoints, ["a:1", "b:1"]);
     assert_eq!(registry.request_timeout, Duration::from_secs(5));
     assert!(registry.insecure_transport && registry.password.0 == "p");
+    // The password is hidden from debug output.
     assert!(!format!("{by_registry:?}").contains("\"p\""));
 }
 
@@ -746,21 +789,18 @@ fn config_file_sets_discovery_section() {
     let file = "discovery-config:\n  token: t\n  client:\n    endpoints: [\"a:1\", \"b:1\"]\n    \
                 request-timeout: 7000000000\n    secure: {insecure-transport: false, cacert: ca}\n    \
                 auth: {username: u, password: p}\n";
-    let Ok(Command::Run(config)) = run(&["--config-file=x"], &[], file) else {
-        panic!("no configuration")
-    };
+    let config = config_from_file(file.as_bytes());
     let Some(crate::Discovery::Registry(registry)) = &config.discovery else {
         panic!("{:?}", config.discovery)
     };
-    assert_eq!(
-        (registry.token.as_str(), registry.user.as_str()),
-        ("t", "u")
-    );
+    assert_eq!(registry.token, "t");
+    assert_eq!(registry.user, "u");
     assert_eq!(registry.endpoints, ["a:1", "b:1"]);
     assert_eq!(registry.request_timeout, Duration::from_secs(7));
     assert!(!registry.insecure_transport && registry.ca.is_some());
 }
 
+/// The server configuration of a config file that must be valid. Its path is `x`.
 fn config_from_file(file: &[u8]) -> Config {
     let args = ["--config-file=x".to_owned()];
     match parse(args.into_iter(), std::iter::empty(), |_| Ok(file.to_vec())) {
@@ -771,7 +811,7 @@ fn config_from_file(file: &[u8]) -> Config {
 
 #[test]
 fn config_file_accepts_generated_notations() {
-    // Helm and other programs in Go.
+    // Helm and other Go programs write large numbers with an exponent. A duration counts nanoseconds.
     let numbers = config_from_file(
         b"quota-backend-bytes: 8.589934592e+09\nmax-request-bytes: 3.145728e+06\n\
           grpc-keepalive-interval: 6e+10\nmax-txn-ops: '1e3'\nmax-learners: 0x2\n",
@@ -779,9 +819,11 @@ fn config_file_accepts_generated_notations() {
     assert_eq!(numbers.quota_bytes, 8_589_934_592);
     assert_eq!(numbers.max_request_bytes, 3_145_728);
     assert_eq!(numbers.keepalive_interval, Duration::from_secs(60));
-    assert_eq!((numbers.max_txn_ops, numbers.max_learners), (1000, 2));
+    assert_eq!(numbers.max_txn_ops, 1000);
+    assert_eq!(numbers.max_learners, 2);
 
-    // PowerShell, and editors on Windows.
+    // Each file sets the same two values: as UTF-16 (PowerShell), as UTF-8 with a byte order mark (editors on Windows),
+    // as JSON with keys in another case, and with a duplicate key.
     let text = "name: m\r\npre-vote: no\r\nclient-transport-security:\r\n";
     let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     for file in [
@@ -791,20 +833,20 @@ fn config_file_accepts_generated_notations() {
         b"name: n\npre-vote: off\nname: m\n".to_vec(),
     ] {
         let config = config_from_file(&file);
-        assert_eq!((config.name.as_str(), config.pre_vote), ("m", false));
+        assert_eq!(config.name, "m");
+        assert!(!config.pre_vote);
     }
 
     // String flags are not parsed as numbers.
     let texts =
         config_from_file(b"name: 0010\ninitial-cluster-token: 1e3\nauto-compaction-retention: 1\n");
-    assert_eq!(
-        (texts.name.as_str(), texts.cluster_token.as_str()),
-        ("0010", "1e3")
-    );
+    assert_eq!(texts.name, "0010");
+    assert_eq!(texts.cluster_token, "1e3");
 }
 
 #[test]
 fn invalid_file_values_are_refused() {
+    // (content of the file, part of the expected error)
     for (file, expected) in [
         (
             "quota-backend-bytes: 8.5",
@@ -821,20 +863,20 @@ fn invalid_file_values_are_refused() {
         ("name=m", "write name: value"),
         ("- name: m", "write name: value"),
     ] {
-        let error = run(&["--config-file=x"], &[], file).unwrap_err();
+        let error = parse_file(file).unwrap_err();
         assert!(error.to_string().contains(expected), "{file}: {error}");
     }
 }
 
 #[test]
 fn urls_follow_go_syntax() {
-    let member = config(&[
+    let member = config_from_args(&[
         "--name=a",
         "--listen-peer-urls=http://[fe80::1%25eth0]:2380,HTTP://127.0.0.1:80",
         "--initial-advertise-peer-urls=HTTP://Host:80,http://[fe80::1%25eth0]:2380",
         "--initial-cluster=a=http://[fe80::1%25eth0]:2380,a=http://Host:80,b=unix://b:1",
     ]);
-    // IDs are derived from these.
+    // Member IDs are derived from the advertised URLs, so only the scheme is normalized. `%25` is an escaped `%`.
     assert_eq!(
         member.advertise_peer,
         ["http://Host:80", "http://[fe80::1%25eth0]:2380"]
@@ -851,6 +893,7 @@ fn urls_follow_go_syntax() {
 
 #[test]
 fn invalid_urls_are_refused() {
+    // (flag without its dashes, part of the expected error)
     for (flag, expected) in [
         (
             "listen-peer-urls=http://127.1:1",
@@ -885,7 +928,7 @@ fn invalid_urls_are_refused() {
             "invalid character \" \" in host name",
         ),
     ] {
-        let error = run(&[&format!("--{flag}")], &[], "").unwrap_err();
+        let error = parse_args(&[&format!("--{flag}")]).unwrap_err();
         assert!(error.to_string().contains(expected), "{flag}: {error}");
     }
 }
@@ -896,7 +939,7 @@ fn experimental_flags_set_their_successors_from_every_source() {
         ("ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK", "true"),
         ("ETCD_EXPERIMENTAL_SNAPSHOT_CATCHUP_ENTRIES", "7"),
     ];
-    let Ok(Command::Run(from_env)) = run(&[], &env, "") else {
+    let Ok(Command::Run(from_env)) = parse_with_env(&[], &env) else {
         panic!("the variables are refused");
     };
     let file =
@@ -906,7 +949,8 @@ fn experimental_flags_set_their_successors_from_every_source() {
         "7",
         "--experimental-initial-corrupt-check",
     ];
-    for parsed in [config(&flags), *from_env, config_from_file(file)] {
+    // Flags, variables and the config file give the same settings and the same warnings.
+    for parsed in [config_from_args(&flags), *from_env, config_from_file(file)] {
         assert!(parsed.initial_corrupt_check);
         assert_eq!(parsed.catch_up_entries, 7);
         let expected = [
@@ -919,7 +963,7 @@ fn experimental_flags_set_their_successors_from_every_source() {
 
 #[test]
 fn successor_overrides_experimental_flag() {
-    let parsed = config(&[
+    let parsed = config_from_args(&[
         "--snapshot-catchup-entries=9",
         "--feature-gates=InitialCorruptCheck=false,LeaseCheckpoint=true",
         "--experimental-snapshot-catchup-entries=7",
@@ -930,6 +974,7 @@ fn successor_overrides_experimental_flag() {
     assert!(
         !parsed.initial_corrupt_check && parsed.lease_checkpoint && parsed.stop_service_on_defrag
     );
+    // Newer flags override two of the three experimental flags. Nothing overrides the one for defragmentation.
     let ignored = parsed
         .warnings
         .iter()
@@ -939,8 +984,11 @@ fn successor_overrides_experimental_flag() {
 
 #[test]
 fn deprecated_flags_get_etcds_warnings() {
-    let deprecated = config(&["--max-snapshots=5", "--v2-deprecation=write-only"]).warnings;
+    let deprecated =
+        config_from_args(&["--max-snapshots=5", "--v2-deprecation=write-only"]).warnings;
     assert_eq!(deprecated.len(), 2, "{deprecated:?}");
+
+    // A value other than the default also gets the warning that the flag has no effect.
     let file = config_from_file(b"max-snapshots: 7\n").warnings;
     assert_eq!(
         file,
@@ -955,12 +1003,14 @@ fn deprecated_flags_get_etcds_warnings() {
 fn public_mcp_listener_needs_tls_and_identity() {
     let parse = |line: &str| {
         let args: Vec<&str> = ["mcp"].into_iter().chain(line.split(' ')).collect();
-        run(&args, &[], "").map_err(|error| error.to_string())
+        parse_args(&args).map_err(|error| error.to_string())
     };
+    // Loopback addresses need neither TLS nor an identity.
     for host in ["127.0.0.2", "localhost", "[::1]", "[::ffff:127.0.0.1]"] {
         parse(&format!("--listen-addr={host}:1")).unwrap();
     }
 
+    // Other addresses need TLS and a client identity. `--user` is only the server's own login at the cluster.
     let tls = "--cert-file=c --key-file=k";
     for host in ["", "0.0.0.0", "[::]", "192.0.2.1"] {
         let listen = format!("--listen-addr={host}:1 --allowed-hosts=h");
@@ -968,12 +1018,14 @@ fn public_mcp_listener_needs_tls_and_identity() {
             let error = parse(&format!("{listen} {extra}")).unwrap_err();
             assert!(error.contains("need TLS and an identity"), "{error}");
         }
+        // An identity without TLS is not enough either.
         parse(&format!("{listen} --trusted-ca-file=t")).unwrap_err();
         for identity in ["--require-user", "--trusted-ca-file=t"] {
             parse(&format!("{listen} {tls} {identity}")).unwrap();
         }
     }
 
+    // Allowed hosts take no wildcard or scheme. Allowed origins need a scheme, and take no wildcard.
     for invalid in [
         "hosts=*",
         "hosts=https://h",

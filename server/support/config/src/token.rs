@@ -6,7 +6,7 @@ use crate::values;
 
 const DEFAULT_JWT_TTL: Duration = Duration::from_secs(300);
 /// The supported signing methods.
-const METHODS: [&str; 13] = [
+const SIGNING_METHODS: [&str; 13] = [
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA",
     "HS256", "HS384", "HS512",
 ];
@@ -34,7 +34,7 @@ pub struct Jwt {
 }
 
 impl AuthToken {
-    /// Parses the flag's value.
+    /// Parses the value of `--auth-token`: a type, then options, such as `jwt,sign-method=RS256,priv-key=FILE`.
     ///
     /// # Errors
     /// The problem, and how to fix it.
@@ -43,8 +43,8 @@ impl AuthToken {
         let mut parts = text.split(',');
         let kind = parts.next().unwrap_or_default();
         let mut options = BTreeMap::new();
-        for part in parts {
-            let pair = part
+        for option in parts {
+            let pair = option
                 .split_once('=')
                 .filter(|(_, value)| !value.contains('='));
             let (key, value) = pair.ok_or_else(|| invalid("options are written as key=value"))?;
@@ -69,8 +69,11 @@ impl Jwt {
         warnings: &mut Vec<String>,
     ) -> Result<Self, String> {
         let method = options.remove("sign-method").unwrap_or_default().to_owned();
-        if !METHODS.contains(&method.as_str()) {
-            return Err(format!("sign-method must be one of {}", METHODS.join(", ")));
+        if !SIGNING_METHODS.contains(&method.as_str()) {
+            return Err(format!(
+                "sign-method must be one of {}",
+                SIGNING_METHODS.join(", ")
+            ));
         }
 
         let mut take_path = |name| values::non_empty_path(options.remove(name)?.to_owned());
@@ -114,6 +117,7 @@ mod tests {
         let mut warnings = Vec::new();
         let mut parse = |text: &str| AuthToken::parse(text, &mut warnings);
         assert_eq!(parse("simple"), Ok(AuthToken::Simple));
+        // `later` is an unknown option, which only causes a warning.
         let text = "jwt,pub-key=/a/pub,priv-key=/a/priv,sign-method=RS256,ttl=10m,later=1";
         let jwt = Jwt {
             method: "RS256".to_owned(),
@@ -123,6 +127,7 @@ mod tests {
         };
         assert_eq!(parse(text), Ok(AuthToken::Jwt(jwt)));
 
+        // (value of the flag, part of the expected error)
         for (text, expected) in [
             ("", "use simple or jwt"),
             ("other", "unknown token type"),

@@ -15,7 +15,7 @@ pub struct Tracing {
     /// The instance ID in spans, which identifies this member; omitted when `None`.
     pub instance_id: Option<String>,
     /// How many of a million calls without a parent span start a trace.
-    pub per_million: u32,
+    pub samples_per_million: u32,
 }
 
 impl Tracing {
@@ -25,6 +25,7 @@ impl Tracing {
             return Ok(None);
         }
 
+        // The messages are etcd's, including the typo. Despite their wording, 0 and a million are both accepted.
         let invalid = |problem: &str| {
             Error::Invalid(format!(
                 "distributed tracing configurition is not valid: ({problem}): give \
@@ -40,21 +41,22 @@ impl Tracing {
                 "tracing sampling rate must be less than {MILLION}"
             ))
         };
-        let rate = u32::try_from(rate).ok().filter(|rate| *rate <= MILLION);
+        let samples_per_million = u32::try_from(rate).ok().filter(|rate| *rate <= MILLION);
 
         let instance_id = flags.text("distributed-tracing-instance-id");
         Ok(Some(Self {
             address: check_address(flags.text("distributed-tracing-address"))?,
             service_name: flags.text("distributed-tracing-service-name"),
             instance_id: Some(instance_id).filter(|id| !id.is_empty()),
-            per_million: rate.ok_or_else(too_high)?,
+            samples_per_million: samples_per_million.ok_or_else(too_high)?,
         }))
     }
 }
 
-/// Validates the address. etcd accepts any text, and with a bad one no span ever arrives.
+/// Checks that the address is a host and a port. etcd accepts any text, and then silently sends no spans.
 fn check_address(text: String) -> Result<String, Error> {
     match values::parse_urls(&format!("http://{text}")) {
+        // A comma in the text would make it several URLs.
         Ok(urls) if urls.len() == 1 => Ok(text),
         _ => Err(Error::Invalid(format!(
             "--distributed-tracing-address={text} is not a collector address: give its host and \

@@ -52,10 +52,10 @@ pub(crate) fn parse_integer<N: TryFrom<i128>>(text: &str) -> Result<N, &'static 
         _ => (10, digits),
     };
 
-    // The base prefix counts as a digit before the first underscore.
-    let mut parts = digits.split('_').skip(usize::from(base != 10));
+    // An underscore must stand between digits, or directly after the base prefix as in `0x_f`.
+    let mut digit_groups = digits.split('_').skip(usize::from(base != 10));
     let digits = digits.replace('_', "");
-    if parts.any(str::is_empty) || digits.starts_with(['+', '-']) {
+    if digit_groups.any(str::is_empty) || digits.starts_with(['+', '-']) {
         return Err(INVALID_SYNTAX);
     }
 
@@ -92,6 +92,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
         let (unit, tail) = tail.split_at(unit_len.unwrap_or(tail.len()));
         let nanos_per_unit = match unit {
             "ns" => 1.0,
+            // The micro sign and the Greek letter mu look alike, and Go accepts both.
             "us" | "µs" | "μs" => 1e3,
             "ms" => 1e6,
             "s" => 1e9,
@@ -102,6 +103,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
         nanos += number.parse::<f64>().ok()? * nanos_per_unit;
         rest = tail;
     }
+    // Go holds a duration as nanoseconds in an i64.
     let fits = !text.is_empty() && nanos <= i64::MAX as f64;
     fits.then(|| Duration::from_nanos(nanos as u64))
 }
@@ -149,7 +151,7 @@ pub(crate) fn non_empty_path(text: String) -> Option<PathBuf> {
     (!text.is_empty()).then(|| PathBuf::from(text))
 }
 
-/// The error for an invalid value of a type, with Go's text; `None` if the value is valid.
+/// Checks a flag's value against its type. Returns Go's error text, or `None` if the value is valid.
 pub(crate) fn value_error(kind: Kind, value: &str) -> Option<String> {
     let parse_error = || "parse error".to_owned();
     match kind {
@@ -157,7 +159,7 @@ pub(crate) fn value_error(kind: Kind, value: &str) -> Option<String> {
         Kind::Bool => parse_bool(value).is_none().then(parse_error),
         Kind::Int => number_error::<i64>(value),
         Kind::Uint => number_error::<u64>(value),
-        // etcd has its own parser for this type.
+        // etcd parses this type with its own code, which has another error text.
         Kind::Uint32 => parse_integer::<u32>(value)
             .err()
             .map(|problem| format!("strconv.ParseUint: parsing {value:?}: {problem}")),
@@ -165,6 +167,7 @@ pub(crate) fn value_error(kind: Kind, value: &str) -> Option<String> {
         Kind::Urls => parse_urls(value).err(),
         Kind::Origins if value == "*" => None,
         Kind::Origins if value.is_empty() => {
+            // The message quotes the empty URL after the colon, as etcd's does.
             Some("URL scheme must be http, https, unix, or unixs: ; give * to allow all".to_owned())
         }
         Kind::Origins => parse_urls(value).err(),
@@ -213,21 +216,21 @@ mod tests {
 
     #[test]
     fn durations_follow_go_syntax() {
-        let check = |text: &str, expected: Option<u64>| {
+        let assert_millis = |text: &str, expected_millis: Option<u64>| {
             assert_eq!(
                 parse_duration(text),
-                expected.map(Duration::from_millis),
+                expected_millis.map(Duration::from_millis),
                 "{text}"
             );
         };
-        check("100ms", Some(100));
-        check("1h30m", Some(5_400_000));
-        check("1.5s", Some(1500));
-        check("10m0s", Some(600_000));
-        check("0", Some(0));
-        check("0s", Some(0));
+        assert_millis("100ms", Some(100));
+        assert_millis("1h30m", Some(5_400_000));
+        assert_millis("1.5s", Some(1500));
+        assert_millis("10m0s", Some(600_000));
+        assert_millis("0", Some(0));
+        assert_millis("0s", Some(0));
         for bad in ["", "5", "5x", "-1s", "s", "1s5", "99999999h"] {
-            check(bad, None);
+            assert_millis(bad, None);
         }
     }
 
@@ -265,7 +268,7 @@ mod tests {
             assert!(parse_urls(bad).is_err(), "{bad}");
         }
 
-        // The text stays as it is: IDs are computed from it.
+        // URLs are not normalized, except for the case of the scheme: member IDs are computed from their text.
         for good in [
             "http://x:80",
             "https://x:443",

@@ -15,8 +15,8 @@ const NO_ANCHOR: usize = 0;
 pub(crate) enum Node {
     Scalar(Scalar),
     List(Vec<Node>),
-    /// The last of duplicate keys wins.
-    Section(Vec<(String, Node)>),
+    /// A YAML mapping. The last of duplicate keys wins.
+    Mapping(Vec<(String, Node)>),
 }
 
 /// A YAML scalar.
@@ -24,30 +24,31 @@ pub(crate) enum Node {
 pub(crate) struct Scalar {
     pub text: String,
     /// Whether it has neither quotes nor a tag, and so may be a number, a boolean or null.
-    pub is_plain: bool,
+    pub is_unquoted: bool,
 }
 
 impl Scalar {
     fn is_null(&self) -> bool {
-        self.is_plain && matches!(self.text.as_str(), "" | "~" | "null" | "Null" | "NULL")
+        self.is_unquoted && matches!(self.text.as_str(), "" | "~" | "null" | "Null" | "NULL")
     }
 
-    /// Its value as a YAML 1.1 boolean, in flag notation.
+    /// Reads the scalar as a YAML 1.1 boolean (`yes`, `off`, …), and returns "true" or "false".
     pub fn as_boolean(&self) -> Option<&'static str> {
         let word = self.text.as_str();
         // A boolean is in lower case, in upper case, or capitalized.
         let (_, rest) = word.split_at_checked(1)?;
         let has_valid_case = word == word.to_ascii_uppercase() || rest == rest.to_ascii_lowercase();
         match word.to_ascii_lowercase().as_str() {
-            "y" | "yes" | "on" | "true" if self.is_plain && has_valid_case => Some("true"),
-            "n" | "no" | "off" | "false" if self.is_plain && has_valid_case => Some("false"),
+            "y" | "yes" | "on" | "true" if self.is_unquoted && has_valid_case => Some("true"),
+            "n" | "no" | "off" | "false" if self.is_unquoted && has_valid_case => Some("false"),
             _ => None,
         }
     }
 
-    /// Its value as a number, in flag notation. Helm and other tools write large numbers as `8.589934592e+09`.
+    /// Reads the scalar as a number, and returns it in decimal. Helm writes large numbers as `8.589934592e+09`.
     pub fn as_number(&self) -> Option<String> {
-        let digits = if self.is_plain {
+        // YAML 1.1 allows underscores in a number, but only without quotes.
+        let digits = if self.is_unquoted {
             self.text.replace('_', "")
         } else {
             self.text.clone()
@@ -55,12 +56,12 @@ impl Scalar {
         if let Ok(number) = crate::values::parse_integer::<i128>(&digits) {
             return Some(number.to_string());
         }
-        let is_number = |byte: u8| byte.is_ascii_digit() || b"+-.eE".contains(&byte);
-        let number: f64 = digits
-            .bytes()
-            .all(is_number)
-            .then(|| digits.parse().ok())??;
-        // The shortest digits that give the same number, and no exponent, as Go writes it.
+        let is_number_byte = |byte: u8| byte.is_ascii_digit() || b"+-.eE".contains(&byte);
+        if !digits.bytes().all(is_number_byte) {
+            return None;
+        }
+        let number: f64 = digits.parse().ok()?;
+        // Like Go, Rust prints the shortest digits that give the same number, without an exponent.
         Some(number.to_string())
     }
 }
@@ -70,9 +71,10 @@ impl Node {
         matches!(self, Self::Scalar(scalar) if scalar.is_null())
     }
 
-    /// The value of a key in a section; `None` if it is missing, which is treated like null.
+    /// The value of a key in a mapping; `None` if it is missing or null. As in etcd, the case of the key is ignored,
+    /// and the last duplicate wins.
     pub fn get(&self, key: &str) -> Option<&Self> {
-        let Self::Section(entries) = self else {
+        let Self::Mapping(entries) = self else {
             return None;
         };
         let has_key = |(name, _): &&(String, Self)| name.eq_ignore_ascii_case(key);
@@ -84,7 +86,7 @@ impl Node {
         match self {
             Self::Scalar(_) => 1,
             Self::List(nodes) => 1 + nodes.iter().map(Self::count_nodes).sum::<usize>(),
-            Self::Section(entries) => {
+            Self::Mapping(entries) => {
                 1 + entries
                     .iter()
                     .map(|(_, node)| node.count_nodes())
@@ -99,16 +101,17 @@ impl fmt::Display for Node {
         match self {
             Self::Scalar(scalar) => write!(f, "{:?}", scalar.text),
             Self::List(_) => f.write_str("a list"),
-            Self::Section(_) => f.write_str("a section"),
+            Self::Mapping(_) => f.write_str("a section"),
         }
     }
 }
 
 /// Decodes a file. PowerShell writes UTF-16, and editors on Windows add a byte order mark to UTF-8.
 fn decode(bytes: &[u8]) -> Result<String, String> {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+    let decode_utf16 = |bytes: &[u8], read_code_unit: fn([u8; 2]) -> u16| {
         let (units, rest) = bytes.as_chunks::<2>();
-        let text: Result<String, _> = char::decode_utf16(units.iter().copied().map(unit)).collect();
+        let text: Result<String, _> =
+            char::decode_utf16(units.iter().copied().map(read_code_unit)).collect();
         match text {
             Ok(text) if rest.is_empty() => Ok(text),
             _ => Err("it begins as UTF-16 but is not valid UTF-16: save it as UTF-8".to_owned()),
@@ -116,13 +119,13 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
     };
     // The byte order marks of UTF-16.
     match bytes {
-        [0xff, 0xfe, rest @ ..] => return utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => return utf16(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] => return decode_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => return decode_utf16(rest, u16::from_be_bytes),
         _ => {}
     }
 
     let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
-    let line = |offset: usize| {
+    let line_number_at = |offset: usize| {
         1 + bytes[..offset]
             .iter()
             .filter(|&&byte| byte == b'\n')
@@ -131,21 +134,22 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
     if let Some(offset) = bytes.iter().position(|&byte| byte == 0) {
         return Err(format!(
             "line {} has a zero byte, as UTF-16 without a byte order mark has: save it as UTF-8",
-            line(offset)
+            line_number_at(offset)
         ));
     }
     match std::str::from_utf8(bytes) {
         Ok(text) => Ok(text.to_owned()),
         Err(error) => Err(format!(
             "line {} has a byte that is not UTF-8: save it as UTF-8",
-            line(error.valid_up_to())
+            line_number_at(error.valid_up_to())
         )),
     }
 }
 
-/// A list or section that is still being parsed.
+/// A list or mapping that is still being parsed.
 struct OpenCollection {
     node: Node,
+    /// The ID of its YAML anchor, or [`NO_ANCHOR`].
     anchor: usize,
     /// The key whose value comes next.
     key: Option<String>,
@@ -158,7 +162,7 @@ struct OpenCollection {
 pub(crate) fn parse(bytes: &[u8]) -> Result<Option<Node>, String> {
     let text = decode(bytes)?;
     let options = options! { emit_comments: false };
-    let mut open: Vec<OpenCollection> = Vec::new();
+    let mut open_collections: Vec<OpenCollection> = Vec::new();
     let mut anchors: HashMap<usize, Node> = HashMap::new();
     let mut root = None;
     let mut node_budget = MAX_NODES;
@@ -166,33 +170,34 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Option<Node>, String> {
     for event in Parser::new_from_str_with_options(&text, options) {
         let (event, span) = event.map_err(|error| error.to_string())?;
         let line = span.start.line();
-        let mut node_count = 1;
+        let mut node_cost = 1;
+        // Each arm yields a completed node, or goes on to the next event.
         let (node, anchor) = match event {
             Event::Scalar(text, style, anchor, tag) => {
-                let is_plain = style == ScalarStyle::Plain && tag.is_none();
+                let is_unquoted = style == ScalarStyle::Plain && tag.is_none();
                 let text = text.into_owned();
-                (Node::Scalar(Scalar { text, is_plain }), anchor)
+                (Node::Scalar(Scalar { text, is_unquoted }), anchor)
             }
             Event::Alias(anchor) => {
                 let node = anchors.get(&anchor).cloned();
                 let cycle_error = || format!("line {line}: an alias within its own node");
                 let node = node.ok_or_else(cycle_error)?;
-                node_count = node.count_nodes();
+                node_cost = node.count_nodes();
                 (node, NO_ANCHOR)
             }
             Event::SequenceStart(_, anchor, _) | Event::MappingStart(_, anchor, _) => {
                 let node = match event {
                     Event::SequenceStart(..) => Node::List(Vec::new()),
-                    _ => Node::Section(Vec::new()),
+                    _ => Node::Mapping(Vec::new()),
                 };
-                open.push(OpenCollection {
+                open_collections.push(OpenCollection {
                     node,
                     anchor,
                     key: None,
                 });
                 continue;
             }
-            Event::SequenceEnd | Event::MappingEnd => match open.pop() {
+            Event::SequenceEnd | Event::MappingEnd => match open_collections.pop() {
                 Some(OpenCollection { node, anchor, .. }) => (node, anchor),
                 None => continue,
             },
@@ -200,33 +205,36 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Option<Node>, String> {
             _ => continue,
         };
 
+        // An alias costs as much as the node that it repeats, so that nested aliases cannot exhaust memory.
         node_budget = node_budget
-            .checked_sub(node_count)
+            .checked_sub(node_cost)
             .ok_or("it is too long, or has too many aliases")?;
         if anchor != NO_ANCHOR {
             anchors.insert(anchor, node.clone());
         }
 
-        let Some(parent) = open.last_mut() else {
+        let Some(parent) = open_collections.last_mut() else {
             root = Some(node).filter(|node| !node.is_null());
             continue;
         };
+        // Add the node to its parent. In a mapping, nodes alternate between key and value, and `<<` is YAML's merge
+        // key.
         match (&mut parent.node, parent.key.take(), node) {
             (Node::List(nodes), _, node) => nodes.push(node),
-            (Node::Section(_), None, Node::Scalar(key)) => parent.key = Some(key.text),
-            (Node::Section(entries), Some(key), node) if key == "<<" => merge(entries, node),
-            (Node::Section(entries), Some(key), node) => entries.push((key, node)),
+            (Node::Mapping(_), None, Node::Scalar(key)) => parent.key = Some(key.text),
+            (Node::Mapping(entries), Some(key), node) if key == "<<" => merge(entries, node),
+            (Node::Mapping(entries), Some(key), node) => entries.push((key, node)),
             (_, _, node) => return Err(format!("line {line}: {node} cannot be a key")),
         }
     }
     Ok(root)
 }
 
-/// Merges the entries of a section, or of a list of sections, into another section.
+/// Merges the entries of a mapping, or of a list of mappings, into `entries`. A scalar has none.
 fn merge(entries: &mut Vec<(String, Node)>, node: Node) {
     match node {
-        Node::Section(more) => entries.extend(more),
-        Node::List(sections) => sections.into_iter().for_each(|node| merge(entries, node)),
+        Node::Mapping(more) => entries.extend(more),
+        Node::List(mappings) => mappings.into_iter().for_each(|node| merge(entries, node)),
         Node::Scalar(_) => {}
     }
 }
@@ -235,6 +243,7 @@ fn merge(entries: &mut Vec<(String, Node)>, node: Node) {
 mod tests {
     use super::*;
 
+    /// Parses a text as the value of a key. The lookup in upper case also checks that case is ignored.
     fn scalar(text: &str) -> Scalar {
         match parse(format!("a: {text}\n").as_bytes())
             .unwrap()
@@ -250,13 +259,16 @@ mod tests {
     fn encodings_and_styles_parse_alike() {
         let expected = parse(b"a: 1\nb: [x, y]\n").unwrap();
         let text = "a: 1\r\nb: [x, y]\r\n";
-        let units =
-            |unit: fn(u16) -> [u8; 2]| -> Vec<u8> { text.encode_utf16().flat_map(unit).collect() };
+        let encode_utf16 = |to_bytes: fn(u16) -> [u8; 2]| -> Vec<u8> {
+            text.encode_utf16().flat_map(to_bytes).collect()
+        };
         for file in [
             text.as_bytes().to_vec(),
+            // Byte order marks: UTF-8, UTF-16 little-endian, UTF-16 big-endian.
             [b"\xef\xbb\xbf", text.as_bytes()].concat(),
-            [&b"\xff\xfe"[..], &units(u16::to_le_bytes)].concat(),
-            [&b"\xfe\xff"[..], &units(u16::to_be_bytes)].concat(),
+            [&b"\xff\xfe"[..], &encode_utf16(u16::to_le_bytes)].concat(),
+            [&b"\xfe\xff"[..], &encode_utf16(u16::to_be_bytes)].concat(),
+            // Comments, a second document, JSON, tabs, and a merge key.
             b"# first\n---\na: 1 # one\nb:\n- x\n- y\n...\n".to_vec(),
             b"---\na: 1\nb: [x, y]\n---\na: 2\n".to_vec(),
             b"{\n\t\"a\": 1,\n\t\"b\": [\"x\", \"y\"]\n}\n".to_vec(),
@@ -264,9 +276,15 @@ mod tests {
             b"z: &z {b: [x, y]}\na: 1\n<<: *z".to_vec(),
         ] {
             let found = parse(&file).unwrap().unwrap();
-            let keys = ["a", "b"].map(|key| found.get(key).map(ToString::to_string));
-            let wanted = ["a", "b"].map(|key| expected.as_ref()?.get(key).map(ToString::to_string));
-            assert_eq!(keys, wanted, "{:?}", String::from_utf8_lossy(&file));
+            let values = ["a", "b"].map(|key| found.get(key).map(ToString::to_string));
+            let expected_values =
+                ["a", "b"].map(|key| expected.as_ref()?.get(key).map(ToString::to_string));
+            assert_eq!(
+                values,
+                expected_values,
+                "{:?}",
+                String::from_utf8_lossy(&file)
+            );
         }
         for nothing in ["", "\n", "# only\n", "---\n", "~", "\u{feff}"] {
             assert_eq!(parse(nothing.as_bytes()), Ok(None), "{nothing:?}");
@@ -275,6 +293,7 @@ mod tests {
 
     #[test]
     fn unreadable_files_get_actionable_errors() {
+        // (content of the file, part of the expected error)
         for (file, expected) in [
             (
                 &b"a: 1\nb: \xe4\n"[..],
@@ -291,7 +310,7 @@ mod tests {
             assert!(error.contains(expected), "{expected}: {error}");
         }
 
-        // Each level repeats the previous one nine times.
+        // The "billion laughs" attack: each level repeats the previous one nine times.
         let mut bomb = "a0: &a0 [x, x, x, x, x, x, x, x, x]\n".to_owned();
         for level in 1..9 {
             let aliases = vec![format!("*a{}", level - 1); 9].join(", ");

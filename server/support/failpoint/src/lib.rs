@@ -1,9 +1,9 @@
 //! Failpoints: named places in the server where a test injects a crash, a delay or an error. They are configured like
 //! etcd's gofail.
 //!
-//! Owns: the table of all failpoints, their configured terms, and the execution of these.
+//! Owns: the table of all failpoints, and their configured actions, which gofail calls "terms".
 //!
-//! Must never know: what happens at a failpoint, HTTP, runtimes, the disk. Only the test program `cairn-failpoints`
+//! Must never know: the code around a failpoint, HTTP, runtimes, the disk. Only the test program `cairn-failpoints`
 //! enables failpoints. Without [`enable`], a failpoint is one relaxed load of a flag that is never set, so the
 //! production server cannot be affected.
 //!
@@ -27,13 +27,13 @@ use std::{
 pub use points::*;
 use terms::Terms;
 
-/// How long a failpoint waits for a pending control response before it kills the process.
+/// How long a crash waits for [`PENDING_RESPONSES`] before it kills the process anyway.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Set only by the test program.
+/// Whether failpoints have any effect. Only the test program `cairn-failpoints` sets it.
 static ENABLED: AtomicBool = AtomicBool::new(false);
-/// The number of control responses that are still being sent.
+/// How many requests that set a failpoint are still waiting for their response. A crash waits until there are none.
 static PENDING_RESPONSES: AtomicUsize = AtomicUsize::new(0);
 
 /// Why a failpoint operation failed. The messages are gofail's.
@@ -59,9 +59,10 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// A named place in the server.
+/// A failpoint: a named place in the server where a test can inject a crash, a delay or an error.
 pub struct Point {
     name: &'static str,
+    /// The configured behavior, in gofail's syntax: `panic`, `2*off->sleep("5s")`. `None` if the failpoint is not set.
     terms: Mutex<Option<Arc<Terms>>>,
 }
 
@@ -69,6 +70,7 @@ pub struct Point {
 enum Effect {
     Nothing,
     Sleep(Duration),
+    /// The operation after the failpoint fails or is skipped. The text is the argument of `return("text")`.
     Return(Option<String>),
 }
 
@@ -85,7 +87,7 @@ impl Point {
         self.name
     }
 
-    /// Evaluates the failpoint: crashes or sleeps if its terms say so.
+    /// Crashes or sleeps if the failpoint is configured to.
     #[inline]
     pub fn hit(&self) {
         if ENABLED.load(Ordering::Relaxed) {
@@ -93,16 +95,16 @@ impl Point {
         }
     }
 
-    /// Like [`Self::hit`], for a step that can fail.
+    /// Like [`Self::hit`], for an operation that can fail. Returns `Ok` unless a test has injected an error.
     ///
     /// # Errors
     /// The terms say `return("text")`. The error has that text.
     #[inline]
     pub fn fail(&self) -> io::Result<()> {
-        if ENABLED.load(Ordering::Relaxed) {
-            return self
-                .execute()
-                .map_or(Ok(()), |text| Err(io::Error::other(text)));
+        if ENABLED.load(Ordering::Relaxed)
+            && let Some(message) = self.execute()
+        {
+            return Err(io::Error::other(message));
         }
         Ok(())
     }
@@ -125,6 +127,7 @@ impl Point {
         }
     }
 
+    /// Runs the configured action; a crash happens within `evaluate`. For `return`, returns the injected error's text.
     #[cold]
     fn execute(&self) -> Option<String> {
         match self.evaluate()? {
@@ -173,33 +176,34 @@ pub fn set_terms(name: &str, terms: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Clears the terms of a failpoint.
+/// Clears the configured actions (gofail's "terms") of a failpoint.
 ///
 /// # Errors
 /// The name is unknown, or the failpoint is not set.
 pub fn clear_terms(name: &str) -> Result<(), Error> {
-    find(name)?.lock().take().map(drop).ok_or(Error::Disabled)
+    let removed_terms = find(name)?.lock().take();
+    removed_terms.map(drop).ok_or(Error::Disabled)
 }
 
-/// The terms of a failpoint, and how often one of them was executed.
+/// The configured actions of a failpoint as text, and the total number of their executions.
 ///
 /// # Errors
 /// The name is unknown, or the failpoint is not set.
 pub fn status(name: &str) -> Result<(String, u64), Error> {
     let terms = find(name)?.lock().clone().ok_or(Error::Disabled)?;
-    Ok((terms.text().to_owned(), terms.count()))
+    Ok((terms.text().to_owned(), terms.execution_count()))
 }
 
 /// Splits `name=terms;name=terms`, the format of the environment variable and of a request.
 ///
 /// # Errors
-/// Returns the first malformed part.
+/// Returns the first assignment that does not have exactly one `=`.
 pub fn split(text: &str) -> Result<Vec<(&str, &str)>, &str> {
     text.split(';')
-        .filter(|part| !part.is_empty())
-        .map(|part| match part.split_once('=') {
+        .filter(|assignment| !assignment.is_empty())
+        .map(|assignment| match assignment.split_once('=') {
             Some((name, terms)) if !terms.contains('=') => Ok((name, terms)),
-            _ => Err(part),
+            _ => Err(assignment),
         })
         .collect()
 }
@@ -221,8 +225,8 @@ impl Drop for CrashDelay {
     }
 }
 
-/// Kills the process at once: nothing is flushed, no destructor runs, and other threads stop as soon as the kernel
-/// stops them.
+/// Kills the process: nothing is flushed, and no destructor runs. It first waits briefly, so that the request that set
+/// the failpoint gets its response.
 fn kill_process(name: &str, text: Option<&str>) -> ! {
     let started = Instant::now();
     while PENDING_RESPONSES.load(Ordering::SeqCst) > 0 && started.elapsed() < RESPONSE_TIMEOUT {
@@ -250,24 +254,25 @@ mod tests {
         }
     }
 
-    /// A single test, because the flag is global to the process.
+    /// This is a single test, because `enable` affects the whole process and cannot be undone.
     #[test]
     fn point_follows_terms_only_when_enabled() {
         let point = &SNAP_DB_DIR_SYNC_ERROR;
         let name = point.name();
+
+        // An unknown name and invalid terms are refused, and the failpoint stays unset.
         assert_eq!(set_terms("nothing", "off"), Err(Error::NotFound));
         assert_eq!(set_terms(name, "nothing"), Err(Error::BadParse));
         assert_eq!(status(name), Err(Error::Disabled));
         assert_eq!(clear_terms(name), Err(Error::Disabled));
 
+        // Before `enable`, terms can be set, but are not executed.
         set_terms(name, r#"1*off->1*return("full")->return"#).unwrap();
         point.fail().unwrap();
-        assert_eq!(
-            status(name).unwrap().1,
-            0,
-            "it did something while disabled"
-        );
+        let (_, execution_count) = status(name).unwrap();
+        assert_eq!(execution_count, 0, "it did something while disabled");
 
+        // Four hits execute `off` once, `return("full")` once, and the final `return` twice.
         enable();
         point.fail().unwrap();
         assert_eq!(point.fail().unwrap_err().to_string(), "full");
@@ -277,6 +282,7 @@ mod tests {
             Ok((r#"1*off->1*return("full")->return"#.to_owned(), 4))
         );
 
+        // `hit` sleeps by itself, while `pause` only returns the duration.
         set_terms(name, "sleep(20)").unwrap();
         let started = Instant::now();
         point.hit();

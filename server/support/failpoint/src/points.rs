@@ -34,16 +34,16 @@ points! {
     RAFT_AFTER_WAL_RELEASE = "raftAfterWALRelease";
     /// One batch of raft's outputs is dispatched.
     RAFT_BEFORE_ADVANCE = "raftBeforeAdvance";
-    /// With `return`, drops the messages from peer streams. As in etcd, this affects more than heartbeats.
+    /// The action `return` drops all messages from peer streams, not only heartbeats, as it does in etcd.
     RAFT_DROP_HEARTBEAT = "raftDropHeartbeat";
 
     /// Before the log is synced.
     WAL_BEFORE_SYNC = "walBeforeSync";
     /// After the log is synced.
     WAL_AFTER_SYNC = "walAfterSync";
-    /// The next segment's file exists, and is not yet filled with zeros.
+    /// The next segment's file exists, and is not yet preallocated with zeros.
     WAL_BEFORE_FILL = "walBeforeFill";
-    /// The next segment is durably filled, under its temporary name.
+    /// The next segment is durably preallocated, under its temporary name.
     WAL_AFTER_FILL = "walAfterFill";
     /// Before a full segment is truncated to its length and synced.
     WAL_BEFORE_CLOSE_SEGMENT = "walBeforeCloseSegment";
@@ -70,13 +70,13 @@ points! {
     BEFORE_APPLY_ONE_ENTRY_NORMAL = "beforeApplyOneEntryNormal";
     /// Before a membership change is applied.
     BEFORE_APPLY_ONE_CONF_CHANGE = "beforeApplyOneConfChange";
-    /// A batch of entries is in the engine, but is not published.
+    /// A batch of entries is in the storage engine, but readers cannot see it yet.
     BEFORE_WRITEBACK_BUF = "beforeWritebackBuf";
-    /// The batch is published, and its callers have their responses.
+    /// Readers can see the batch, and its callers have their responses.
     AFTER_WRITEBACK_BUF = "afterWritebackBuf";
     /// Before the engine is flushed.
     BEFORE_COMMIT = "beforeCommit";
-    /// The flush has started. If the caller waits for it, it has finished.
+    /// After the engine's flush: a synchronous one has finished, a background one has only started.
     AFTER_COMMIT = "afterCommit";
     /// Before a batch that schedules a compaction is written to the engine.
     COMPACT_BEFORE_COMMIT_SCHEDULED = "compactBeforeCommitScheduledCompact";
@@ -88,9 +88,9 @@ points! {
     COMPACT_BEFORE_SET_FINISHED = "compactBeforeSetFinishedCompact";
     /// After the last batch of a compaction is written.
     COMPACT_AFTER_SET_FINISHED = "compactAfterSetFinishedCompact";
-    /// Before any other batch of a compaction is written.
+    /// Before a batch of a compaction, other than the last one, is written.
     COMPACT_BEFORE_COMMIT_BATCH = "compactBeforeCommitBatch";
-    /// After such a batch is written.
+    /// After a batch of a compaction, other than the last one, is written.
     COMPACT_AFTER_COMMIT_BATCH = "compactAfterCommitBatch";
     /// Before the engine is defragmented.
     DEFRAG_BEFORE_COPY = "defragBeforeCopy";
@@ -103,13 +103,13 @@ points! {
     SNAP_BEFORE_RENAME = "snapBeforeRename";
     /// The received database is renamed, but the directory is not synced.
     SNAP_DB_RENAME_BEFORE_DIR_SYNC = "snapDBRenameBeforeDirSync";
-    /// With `return("why")`, that directory sync fails.
+    /// The action `return("message")` fails the directory sync after the rename of a received database.
     SNAP_DB_DIR_SYNC_ERROR = "snapDBDirSyncError";
     /// The received database is durable, and raft is not notified yet.
     SNAP_AFTER_DIR_SYNC = "snapAfterDirSync";
     /// Before a new engine is filled from a received database.
     APPLY_BEFORE_OPEN_SNAPSHOT = "applyBeforeOpenSnapshot";
-    /// The new engine is in use, but its state is not published.
+    /// The new engine is in use, but readers cannot see its state yet.
     APPLY_AFTER_OPEN_SNAPSHOT = "applyAfterOpenSnapshot";
     /// Before received databases that are already installed are removed.
     SNAP_BEFORE_SWEEP = "snapBeforeSweep";
@@ -122,11 +122,11 @@ points! {
     IMPORT_BEFORE_FLUSH = "importBeforeFlush";
     /// A small file of the engine is durable under its temporary name.
     ENGINE_BEFORE_RENAME = "engineBeforeRename";
-    /// That file is renamed, but the directory is not synced.
+    /// The engine's small file is renamed, but the directory is not synced.
     ENGINE_BEFORE_DIR_SYNC = "engineBeforeDirSync";
     /// Before the pointer to the current database is changed.
     ENGINE_BEFORE_SWITCH = "engineBeforeSwitch";
-    /// The pointer is durably changed.
+    /// The pointer to the current database is durably changed.
     ENGINE_AFTER_SWITCH = "engineAfterSwitch";
     /// Before an unused database is removed.
     ENGINE_BEFORE_REMOVE = "engineBeforeRemove";
@@ -161,16 +161,16 @@ points! {
     RESTORE_AFTER_DATABASE = "restoreAfterDatabase";
     /// The restore is complete under its temporary names.
     RESTORE_BEFORE_RENAME = "restoreBeforeRename";
-    /// A log outside of the data directory is renamed, and the data is not.
+    /// A separate WAL directory has its final name, while the restored data still has its temporary one.
     RESTORE_AFTER_LOG_RENAME = "restoreAfterLogRename";
     /// The restored data is renamed, but the directory is not synced.
     RESTORE_BEFORE_DIR_SYNC = "restoreBeforeDirSync";
 
     /// A file of the bootstrap guard is durable under its temporary name.
     GUARD_BEFORE_RENAME = "guardBeforeRename";
-    /// That file is renamed, but the directory is not synced.
+    /// The bootstrap guard's file is renamed, but the directory is not synced.
     GUARD_BEFORE_DIR_SYNC = "guardBeforeDirSync";
-    /// The data is created, and the record is not yet marked as used.
+    /// The member's data is created, and its bootstrap record is not yet marked as used.
     GUARD_BEFORE_MARK = "guardBeforeMark";
 
     /// Before a batch of watch responses is sent to its client.

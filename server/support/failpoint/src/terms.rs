@@ -1,5 +1,5 @@
-//! gofail's terms: `<term> ("->" <term>)*`, each `(<float>"%" | <int>"*")* <act> ["("<value>")"]`. The first term whose
-//! modifiers allow it is executed.
+//! Parses and runs the actions of a failpoint, which gofail calls "terms" (no relation to raft's). The grammar is
+//! `<term> ("->" <term>)*`, where a term is `(<float>"%" | <int>"*")* <action> ["("<value>")"]`.
 
 use std::{
     collections::hash_map::RandomState,
@@ -12,18 +12,20 @@ use jiff::fmt::friendly::SpanParser;
 
 use crate::{Effect, kill_process};
 
-/// The terms of one failpoint.
+/// The configured behavior of one failpoint, such as `2*off->sleep("5s")`.
 pub(crate) struct Terms {
     text: String,
     state: Mutex<State>,
 }
 
 struct State {
-    chain: Vec<Term>,
-    /// How often a term was executed.
-    count: u64,
+    /// The terms between the `->` arrows. The first one whose modifiers allow it is executed.
+    alternatives: Vec<Term>,
+    /// The number of executions of all terms together.
+    execution_count: u64,
 }
 
+/// One term, such as `50.0%3*return("hello")`: two modifiers, the action `return`, and its argument.
 #[derive(Debug, PartialEq)]
 struct Term {
     modifiers: Vec<Modifier>,
@@ -31,11 +33,12 @@ struct Term {
     value: Value,
 }
 
+/// A prefix that limits when a term is executed.
 #[derive(Debug, PartialEq)]
 enum Modifier {
     /// The remaining number of executions.
     Count(u64),
-    /// With this probability, from 0 to 1.
+    /// The probability that the term is executed, from 0 to 1.
     Probability(f64),
 }
 
@@ -48,6 +51,7 @@ enum Action {
     Print,
 }
 
+/// The argument of an action, in parentheses.
 #[derive(Clone, Debug, PartialEq)]
 enum Value {
     None,
@@ -67,11 +71,11 @@ const ACTIONS: [(&str, Action); 5] = [
 
 impl Terms {
     pub fn parse(text: &str) -> Option<Self> {
-        let mut chain = Vec::new();
+        let mut alternatives = Vec::new();
         let mut rest = text;
         loop {
             let (term, after) = Term::parse(rest)?;
-            chain.push(term);
+            alternatives.push(term);
             match after {
                 "" => break,
                 after => rest = after.strip_prefix("->")?,
@@ -79,7 +83,10 @@ impl Terms {
         }
         Some(Self {
             text: text.to_owned(),
-            state: Mutex::new(State { chain, count: 0 }),
+            state: Mutex::new(State {
+                alternatives,
+                execution_count: 0,
+            }),
         })
     }
 
@@ -87,25 +94,26 @@ impl Terms {
         &self.text
     }
 
-    pub fn count(&self) -> u64 {
+    pub fn execution_count(&self) -> u64 {
         self.state
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .count
+            .execution_count
     }
 
-    /// Returns the next action. A `panic` is executed here.
+    /// Executes the first term that may fire, and returns its effect. For `panic`, it kills the process instead.
     pub fn eval(&self, name: &str) -> Effect {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(position) = state.chain.iter_mut().position(Term::should_fire) else {
+        let Some(position) = state.alternatives.iter_mut().position(Term::try_fire) else {
             return Effect::Nothing;
         };
-        state.count += 1;
-        state.chain[position].execute(name)
+        state.execution_count += 1;
+        state.alternatives[position].execute(name)
     }
 }
 
 impl Term {
+    /// Parses the term at the start of `text`, and also returns the text after it.
     fn parse(text: &str) -> Option<(Self, &str)> {
         let (modifiers, text) = parse_modifiers(text);
         let (action, text) = ACTIONS
@@ -120,13 +128,13 @@ impl Term {
             action,
             value,
         };
-        // gofail accepts a sleep without a valid duration, and ignores it.
+        // gofail silently ignores a sleep without a valid duration. Cairn refuses it.
         let is_valid = term.action != Action::Sleep || term.duration().is_some();
         is_valid.then_some((term, text))
     }
 
     /// Evaluates the modifiers in order, as gofail does: a count is decremented before a later probability is drawn.
-    fn should_fire(&mut self) -> bool {
+    fn try_fire(&mut self) -> bool {
         self.modifiers.iter_mut().all(|modifier| match modifier {
             Modifier::Count(0) => false,
             Modifier::Count(remaining) => {
@@ -168,16 +176,17 @@ impl Term {
     }
 }
 
+/// Parses leading modifiers such as `3*` and `50.0%`, and also returns the text after them.
 fn parse_modifiers(mut text: &str) -> (Vec<Modifier>, &str) {
     let mut modifiers = Vec::new();
     loop {
-        let digits = text
+        let number_length = text
             .find(|c: char| !c.is_ascii_digit() && c != '.')
             .unwrap_or(text.len());
-        let (number, rest) = text.split_at(digits);
+        let (number, rest) = text.split_at(number_length);
         let modifier = match rest.chars().next() {
             Some('*') => number.parse().ok().map(Modifier::Count),
-            // gofail requires a decimal point in a probability, so its users write one.
+            // As in gofail, a probability must have a decimal point: `50.0%`, not `50%`.
             Some('%') if number.contains('.') => {
                 let percent = number.parse::<f64>().ok();
                 percent.map(|percent| Modifier::Probability(percent / 100.0))
@@ -188,6 +197,7 @@ fn parse_modifiers(mut text: &str) -> (Vec<Modifier>, &str) {
             return (modifiers, text);
         };
         modifiers.push(modifier);
+        // Skip the `*` or `%`.
         text = &rest[1..];
     }
 }
@@ -229,9 +239,9 @@ fn random() -> f64 {
 mod tests {
     use super::*;
 
-    fn parse_chain(text: &str) -> Option<Vec<Term>> {
+    fn parse_terms(text: &str) -> Option<Vec<Term>> {
         let terms = Terms::parse(text)?;
-        Some(terms.state.into_inner().unwrap().chain)
+        Some(terms.state.into_inner().unwrap().alternatives)
     }
 
     #[test]
@@ -242,11 +252,11 @@ mod tests {
             value,
         };
         assert_eq!(
-            parse_chain("panic"),
+            parse_terms("panic"),
             Some(vec![term(vec![], Action::Panic, Value::None)])
         );
         assert_eq!(
-            parse_chain(r#"50.0%3*return("hello")->sleep(100)->off"#),
+            parse_terms(r#"50.0%3*return("hello")->sleep(100)->off"#),
             Some(vec![
                 term(
                     vec![Modifier::Probability(0.5), Modifier::Count(3)],
@@ -265,7 +275,7 @@ mod tests {
             "print",
             r#"sleep("1m1.5s")"#,
         ] {
-            assert!(parse_chain(valid).is_some(), "{valid}");
+            assert!(parse_terms(valid).is_some(), "{valid}");
         }
 
         for invalid in [
@@ -281,14 +291,16 @@ mod tests {
             "return(",
             r#"return("x)"#,
             "return(x)",
+            // gofail would start a debugger. Cairn does not support that.
             "break",
         ] {
-            assert!(parse_chain(invalid).is_none(), "{invalid}");
+            assert!(parse_terms(invalid).is_none(), "{invalid}");
         }
     }
 
     #[test]
     fn counts_and_probabilities_select_terms() {
+        // The first term fires twice, the second never (0 %), and the third from then on (100 %).
         let terms = Terms::parse("2*return(1)->0.0%return(2)->100.0%return(3)").unwrap();
         let texts: Vec<_> = (0..4)
             .map(|_| match terms.eval("x") {
@@ -297,8 +309,9 @@ mod tests {
             })
             .collect();
         assert_eq!(texts, ["1", "1", "3", "3"]);
-        assert_eq!(terms.count(), 4);
+        assert_eq!(terms.execution_count(), 4);
 
+        // About 500 of 1000 evaluations fire. The range is wide, so that chance does not fail the test.
         let terms = Terms::parse("50.0%return").unwrap();
         let returned = (0..1000).filter(|_| matches!(terms.eval("x"), Effect::Return(_)));
         assert!((200..800).contains(&returned.count()));

@@ -12,7 +12,7 @@ use serde_json::Value;
 /// The socket of the journal.
 const SOCKET_PATH: &str = "/run/systemd/journal/socket";
 /// The `SYSLOG_IDENTIFIER` if the process has no name.
-const PROGRAM: &str = "cairn";
+const DEFAULT_PROGRAM_NAME: &str = "cairn";
 /// syslog priorities.
 const DEBUG: u8 = 7;
 const INFO: u8 = 6;
@@ -49,7 +49,7 @@ impl Journal {
             .map(|name| name.to_string_lossy().into_owned());
         Ok(Self {
             socket,
-            program: program.unwrap_or_else(|| PROGRAM.to_owned()),
+            program: program.unwrap_or_else(|| DEFAULT_PROGRAM_NAME.to_owned()),
         })
     }
 
@@ -57,17 +57,19 @@ impl Journal {
     fn encode_entry(&self, line: &[u8]) -> Vec<u8> {
         let line = line.strip_suffix(b"\n").unwrap_or(line);
         let fields: Value = serde_json::from_slice(line).unwrap_or_default();
-        let text = |name: &str| fields[name].as_str().unwrap_or_default();
-        let priority = match text("level") {
+        let string_field = |name: &str| fields[name].as_str().unwrap_or_default();
+        let priority = match string_field("level") {
             "debug" => DEBUG,
             "warn" => WARNING,
             "error" => ERROR,
             _ => INFO,
         };
-        let package = Path::new(text("caller"))
+        // etcd reports the Go package of the caller. The equivalent here is the folder of the source file.
+        let package = Path::new(string_field("caller"))
             .parent()
             .map(|folder| folder.to_string_lossy().into_owned());
 
+        // 128 bytes are a guess for the other fields and the field names.
         let mut entry = Vec::with_capacity(line.len() + 128);
         encode_field(&mut entry, "PRIORITY", priority.to_string().as_bytes());
         encode_field(&mut entry, "MESSAGE", line);
@@ -127,7 +129,8 @@ mod tests {
             "PRIORITY=4\nMESSAGE={\"level\":\"warn\",\"caller\":\"node/raft.rs:1\",\"msg\":\"m\"}\n\
              PACKAGE=node\nSYSLOG_IDENTIFIER=x\n"
         );
-        // Two lines that are not JSON.
+
+        // A line that is not JSON has priority 6 (info). With a newline in it, its length (3) precedes it in 8 bytes.
         let entry = journal.encode_entry(b"a\nb\n");
         assert!(entry.starts_with(b"PRIORITY=6\nMESSAGE\n\x03\0\0\0\0\0\0\0a\nb\nPACKAGE=\n"));
     }

@@ -45,15 +45,16 @@ pub fn init_default(verbose: bool) -> anyhow::Result<()> {
     } else {
         LevelFilter::INFO
     };
-    // The MCP library logs each request and each mistake of a client, some with their arguments.
+    // Keep only the MCP library's errors: its other levels log each request, sometimes with the arguments.
     let filter = Targets::new()
         .with_default(level)
         .with_target("rmcp", LevelFilter::ERROR);
+    let json = true;
     let layer = tracing_subscriber::fmt::layer().with_writer(io::stderr);
     tracing_subscriber::registry()
         .with(
             layer
-                .event_format(LineFormat::new(true))
+                .event_format(LineFormat::new(json))
                 .with_filter(filter),
         )
         .try_init()
@@ -78,9 +79,11 @@ fn without_password(mut args: Vec<String>) -> Vec<String> {
     for index in 0..args.len() {
         let flag = args[index].trim_start_matches('-');
         match flag.split_once('=') {
+            // `--flag=password`
             Some((name, _)) if name == PASSWORD_FLAG => {
                 args[index] = format!("--{PASSWORD_FLAG}={REDACTED}")
             }
+            // `--flag password`
             None if flag == PASSWORD_FLAG && index + 1 < args.len() => {
                 REDACTED.clone_into(&mut args[index + 1])
             }
@@ -96,7 +99,7 @@ pub fn init(log: &Log) -> anyhow::Result<()> {
         "debug" => LevelFilter::DEBUG,
         "info" => LevelFilter::INFO,
         "warn" => LevelFilter::WARN,
-        // etcd's panic and fatal levels are errors here.
+        // "error", and also etcd's "panic" and "fatal", which tracing does not have.
         _ => LevelFilter::ERROR,
     };
 
@@ -148,7 +151,7 @@ pub fn format_timestamp(time: Timestamp, zone: &TimeZone) -> String {
 /// The format of a line: etcd's JSON or its console format.
 struct LineFormat {
     json: bool,
-    /// The machine's time zone, or the one in `TZ`. As in etcd, it is read once.
+    /// The machine's time zone, or the one in `TZ`. It is read once at the start, as etcd does.
     zone: TimeZone,
 }
 
@@ -179,6 +182,7 @@ where
         };
         let mut fields = Fields::default();
         event.record(&mut fields);
+        // The caller is the path below `src/` and the line, such as `raft.rs:12`.
         let file = metadata.file().unwrap_or_default();
         let file = file.rsplit_once("src/").map_or(file, |(_, file)| file);
         let caller = format!("{file}:{}", metadata.line().unwrap_or_default());
@@ -192,39 +196,42 @@ where
                 writer,
                 "{{\"level\":\"{level}\",\"ts\":\"{time}\",\"caller\":{caller},\"msg\":{message}"
             )?;
-            for (name, value) in &fields.others {
+            for (name, value) in &fields.name_value_pairs {
                 write!(writer, ",{}:{value}", json_string(name))?;
             }
             return writeln!(writer, "}}");
         }
 
+        // The console format: columns separated by tabs, and the other fields as a JSON object, if there are any.
         write!(writer, "{time}\t{level}\t{caller}\t{message}")?;
-        for (index, (name, value)) in fields.others.iter().enumerate() {
+        for (index, (name, value)) in fields.name_value_pairs.iter().enumerate() {
             let separator = if index == 0 { "\t{" } else { ", " };
             write!(writer, "{separator}{}: {value}", json_string(name))?;
         }
-        writeln!(
-            writer,
-            "{}",
-            if fields.others.is_empty() { "" } else { "}" }
-        )
+        let closing_brace = if fields.name_value_pairs.is_empty() {
+            ""
+        } else {
+            "}"
+        };
+        writeln!(writer, "{closing_brace}")
     }
 }
 
-/// A field whose value is a JSON object. Its members are logged as separate fields. A tracing event holds at most 32
-/// fields, and etcd's first line has twice as many.
+/// The name of a field whose value is a JSON object. The object's members are logged as separate fields. This works
+/// around tracing's limit of 32 fields for an event: etcd's startup line has twice as many.
 const FLATTENED_FIELD: &str = "settings";
 
+/// Collects the message and the fields of one log event.
 #[derive(Default)]
 struct Fields {
     message: String,
-    /// Names, and values in JSON.
-    others: Vec<(String, String)>,
+    /// All fields except the message. The values are encoded as JSON.
+    name_value_pairs: Vec<(String, String)>,
 }
 
 impl Fields {
     fn add(&mut self, field: &Field, value: String) {
-        self.others.push((field.name().to_owned(), value));
+        self.name_value_pairs.push((field.name().to_owned(), value));
     }
 }
 
@@ -236,7 +243,7 @@ impl Visit for Fields {
             FLATTENED_FIELD => {
                 let object: Map<String, Value> = serde_json::from_str(&value).unwrap_or_default();
                 for (name, value) in object {
-                    self.others.push((name, value.to_string()));
+                    self.name_value_pairs.push((name, value.to_string()));
                 }
             }
             // Lists of strings are JSON arrays, as in etcd's log.
@@ -262,7 +269,7 @@ impl Visit for Fields {
     }
 }
 
-/// A JSON string.
+/// Quotes and escapes a text as a JSON string.
 fn json_string(text: &str) -> String {
     Value::from(text).to_string()
 }

@@ -1,9 +1,9 @@
 //! Rotates a log file by size, with the rules and file names of lumberjack, the library that etcd uses.
 //!
-//! With tracing-appender, logroller or flexi_logger, users would lose lumberjack's names (`etcd-<time>.log`), so etcd's
-//! old backups would never be deleted, and could not combine `maxage` with `maxbackups`. file-rotate allows both
-//! through a custom scheme. But it compresses inside the logging call, which would stall the raft thread, and it
-//! silently drops lines when it cannot open the file.
+//! No existing crate fits. tracing-appender, logroller and flexi_logger lack lumberjack's file names (`etcd-<time>.log`),
+//! so they would never delete the files that etcd rotated, and they cannot combine `maxage` with `maxbackups`.
+//! file-rotate compresses inside the logging call, which would stall the raft thread, and it silently drops lines when
+//! it cannot open the file.
 
 use std::{
     fs::{self, DirBuilder, File, Metadata, OpenOptions},
@@ -37,13 +37,13 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// A rotating log file. Each write is one line, and no line is split between files.
 ///
-/// Other programs, such as logrotate, may move, remove or truncate it. The next line goes to the file at its path.
+/// Other programs, such as logrotate, may move, remove or truncate it. Later lines then go to the file at its path.
 pub struct RotatingFile {
     path: PathBuf,
     rotation: LogRotation,
     file: File,
     /// The device and the inode of `file`.
-    id: (u64, u64),
+    file_id: (u64, u64),
     /// Wakes the cleanup thread.
     cleanup_requests: SyncSender<()>,
 }
@@ -56,24 +56,24 @@ impl RotatingFile {
     pub fn open(path: &Path, rotation: &LogRotation) -> anyhow::Result<Self> {
         let file = open_for_append(path, FILE_MODE)
             .with_context(|| format!("could not open the log output {}", path.display()))?;
-        let id = device_and_inode(&file.metadata().context("a log output")?);
+        let file_id = device_and_inode(&file.metadata().context("a log output")?);
 
-        // One queued request covers all that arrive before the thread takes it.
-        let (cleanup_requests, inbox) = sync_channel(1);
+        // A capacity of one is enough: a cleanup covers all rotations that happened before it starts.
+        let (cleanup_requests, requests) = sync_channel(1);
         let cleanup = Cleanup {
             path: path.to_owned(),
             rotation: rotation.clone(),
         };
         thread::Builder::new()
             .name("log-rotation".to_owned())
-            .spawn(move || cleanup.run(&inbox))
+            .spawn(move || cleanup.run(&requests))
             .context("could not start the log cleanup thread")?;
 
         let rotating = Self {
             path: path.to_owned(),
             rotation: rotation.clone(),
             file,
-            id,
+            file_id,
             cleanup_requests,
         };
         // Clean up the files of an earlier process.
@@ -86,62 +86,71 @@ impl RotatingFile {
         let _ = self.cleanup_requests.try_send(());
     }
 
-    /// Switches to the file that is at the path now, or creates one. Returns its size.
-    fn follow_path(&mut self) -> io::Result<u64> {
+    /// Reopens the path if another program has moved or removed the open file. Returns the size of the file to write
+    /// to.
+    fn reopen_if_moved(&mut self) -> io::Result<u64> {
         if let Ok(metadata) = fs::metadata(&self.path)
-            && device_and_inode(&metadata) == self.id
+            && device_and_inode(&metadata) == self.file_id
         {
             return Ok(metadata.len());
         }
-        let old = self.file.metadata()?;
-        match open_for_append(&self.path, old.mode()) {
+        let old_metadata = self.file.metadata()?;
+        match open_for_append(&self.path, old_metadata.mode()) {
             Ok(file) => self.switch_to(file),
-            // The lines are not lost while the moved file exists.
-            Err(_) if old.nlink() > 0 => Ok(0),
+            // The path cannot be opened, but the moved file still exists: keep writing there. Size 0 prevents a
+            // rotation.
+            Err(_) if old_metadata.nlink() > 0 => Ok(0),
             Err(error) => Err(error),
         }
     }
 
+    /// Writes further lines to `file`. Returns its size.
     fn switch_to(&mut self, file: File) -> io::Result<u64> {
         let metadata = file.metadata()?;
-        (self.file, self.id) = (file, device_and_inode(&metadata));
+        self.file = file;
+        self.file_id = device_and_inode(&metadata);
         Ok(metadata.len())
     }
 
     /// Renames the current file and creates a new one.
     fn rotate(&mut self) -> io::Result<()> {
-        let old = self.file.metadata()?;
+        let old_metadata = self.file.metadata()?;
         let mut time = Timestamp::now();
-        let name = |time| rotated_name(&self.path, self.rotation.local_time, time);
+        let rotated_path = |time| rotated_name(&self.path, self.rotation.local_time, time);
         // A second rotation in one millisecond would replace the file of the first.
-        while name(time).exists() {
+        while rotated_path(time).exists() {
             time += SignedDuration::from_millis(1);
         }
-        fs::rename(&self.path, name(time))?;
+        fs::rename(&self.path, rotated_path(time))?;
 
-        let new = open_for_append(&self.path, old.mode())?;
+        let new_file = open_for_append(&self.path, old_metadata.mode())?;
         // Keep the permissions of the old file, regardless of the umask.
-        new.set_permissions(fs::Permissions::from_mode(old.mode()))?;
-        // Only root may change the owner. For the process's own file no change is needed.
-        let _ = fchown(&new, Some(old.uid()), Some(old.gid()));
-        self.switch_to(new)?;
+        new_file.set_permissions(fs::Permissions::from_mode(old_metadata.mode()))?;
+        // Only root may change the owner, so a failure is ignored.
+        let _ = fchown(
+            &new_file,
+            Some(old_metadata.uid()),
+            Some(old_metadata.gid()),
+        );
+        self.switch_to(new_file)?;
         self.request_cleanup();
         Ok(())
     }
 
-    /// Removes the beginning of a line that the disk had no space for. Its rest could otherwise go to another file.
+    /// Removes the last `bytes`, the start of a line that did not fit on the disk. Otherwise the rest of that line
+    /// could go to another file.
     fn remove_partial_line(&self, bytes: usize) -> io::Result<()> {
         let size = self.file.metadata()?.len();
         self.file.set_len(size.saturating_sub(bytes as u64))
     }
 }
 
-fn device_and_inode(file: &Metadata) -> (u64, u64) {
-    (file.dev(), file.ino())
+fn device_and_inode(metadata: &Metadata) -> (u64, u64) {
+    (metadata.dev(), metadata.ino())
 }
 
-/// Creates the file and its folders, if they are missing. Without `append`, a write after a truncation would leave zeros
-/// before it.
+/// Opens a log file, and creates it and its folders if they are missing. Without append mode, a write after another
+/// program has truncated the file would go to the old offset, and leave zeros before it.
 fn open_for_append(path: &Path, mode: u32) -> io::Result<File> {
     if let Some(folder) = path.parent() {
         let mut builder = DirBuilder::new();
@@ -153,10 +162,10 @@ fn open_for_append(path: &Path, mode: u32) -> io::Result<File> {
 
 impl Write for RotatingFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let file_bytes = self.follow_path()?;
-        let max_bytes = self.rotation.megabytes.saturating_mul(MEGABYTE);
+        let file_bytes = self.reopen_if_moved()?;
+        let max_bytes = self.rotation.max_megabytes.saturating_mul(MEGABYTE);
         let is_full = file_bytes.saturating_add(line.len() as u64) > max_bytes;
-        // A line above the size limit gets a file of its own.
+        // An empty file is never rotated, so a line above the size limit gets a file of its own.
         if is_full && file_bytes > 0 {
             // If rotation fails, the file grows and the next line retries.
             if let Err(error) = self.rotate() {
@@ -165,6 +174,7 @@ impl Write for RotatingFile {
         }
 
         let written = self.file.write(line)?;
+        // A short write means that the disk is full. Do not leave half a line in the file.
         if written < line.len() && self.remove_partial_line(written).is_ok() {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -176,18 +186,18 @@ impl Write for RotatingFile {
     }
 }
 
-/// The parts of a rotated file's name before and after the time.
+/// The prefix and suffix around the time in the names of rotated files: `etcd.log` gives `etcd-` and `.log`.
 fn split_name(path: &Path) -> (String, String) {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    // As in Go, a name that begins with its only dot is all extension.
+    // As with Go's `filepath.Ext`, the extension includes its dot, even in a file that is named just `.log`.
     match name.rfind('.') {
         Some(dot) => (format!("{}-", &name[..dot]), name[dot..].to_owned()),
         None => (format!("{name}-"), String::new()),
     }
 }
 
-fn rotated_name(path: &Path, local: bool, now: Timestamp) -> PathBuf {
-    let zone = if local {
+fn rotated_name(path: &Path, use_local_time: bool, now: Timestamp) -> PathBuf {
+    let zone = if use_local_time {
         TimeZone::system()
     } else {
         TimeZone::UTC
@@ -197,7 +207,7 @@ fn rotated_name(path: &Path, local: bool, now: Timestamp) -> PathBuf {
     path.with_file_name(format!("{prefix}{time}{suffix}"))
 }
 
-/// A rotated file.
+/// An old log file, with the time of its rotation from its name.
 struct RotatedFile {
     path: PathBuf,
     time: DateTime,
@@ -211,8 +221,8 @@ struct Cleanup {
 }
 
 impl Cleanup {
-    fn run(&self, inbox: &Receiver<()>) {
-        while inbox.recv().is_ok() {
+    fn run(&self, requests: &Receiver<()>) {
+        while requests.recv().is_ok() {
             if let Err(error) = self.clean_up() {
                 // This logs to the same file, which is safe because this thread does not hold its lock.
                 warn!(%error, path = %self.path.display(), "could not clean up rotated logs");
@@ -220,23 +230,27 @@ impl Cleanup {
         }
     }
 
+    /// Goes through the rotated files, newest first. Deletes those beyond the count or age limit, and compresses the
+    /// rest.
     fn clean_up(&self) -> io::Result<()> {
         let rotation = &self.rotation;
-        if rotation.backups.is_none() && rotation.days.is_none() && !rotation.compress {
+        if rotation.max_backups.is_none() && rotation.max_days.is_none() && !rotation.compress {
             return Ok(());
         }
 
         let now = now(rotation.local_time);
-        let mut times_seen: Vec<DateTime> = Vec::new();
+        let mut rotation_times: Vec<DateTime> = Vec::new();
         for file in self.list_rotated()? {
             // A crash can leave a file both plain and compressed. The two count as one.
-            if times_seen.last() != Some(&file.time) {
-                times_seen.push(file.time);
+            if rotation_times.last() != Some(&file.time) {
+                rotation_times.push(file.time);
             }
-            let too_many = rotation.backups.is_some_and(|max| times_seen.len() > max);
-            let too_old = rotation.days.is_some_and(|days| {
+            let too_many = rotation
+                .max_backups
+                .is_some_and(|max| rotation_times.len() > max);
+            let too_old = rotation.max_days.is_some_and(|max_days| {
                 let age = now.duration_since(file.time).unsigned_abs();
-                file.time < now && age > DAY * days
+                file.time < now && age > DAY * max_days
             });
             if too_many || too_old {
                 fs::remove_file(&file.path)?;
@@ -259,11 +273,13 @@ impl Cleanup {
         for entry in fs::read_dir(folder)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            let (plain, compressed) = match name.strip_suffix(GZIP_SUFFIX) {
-                Some(plain) if name.starts_with(&prefix) => (plain.to_owned(), true),
+            let (uncompressed_name, compressed) = match name.strip_suffix(GZIP_SUFFIX) {
+                Some(uncompressed_name) if name.starts_with(&prefix) => {
+                    (uncompressed_name.to_owned(), true)
+                }
                 _ => (name, false),
             };
-            let time = plain
+            let time = uncompressed_name
                 .strip_prefix(&prefix)
                 .and_then(|time| time.strip_suffix(&suffix))
                 .and_then(|time| DateTime::strptime(TIME_PARSE_FORMAT, time).ok());
@@ -281,8 +297,9 @@ impl Cleanup {
     }
 }
 
-fn now(local: bool) -> DateTime {
-    let zone = if local {
+/// The current wall-clock time, in the zone that the names of rotated files use.
+fn now(use_local_time: bool) -> DateTime {
+    let zone = if use_local_time {
         TimeZone::system()
     } else {
         TimeZone::UTC
@@ -302,7 +319,7 @@ fn compress(path: &Path) -> io::Result<()> {
         .truncate(true)
         .mode(metadata.mode())
         .open(&target)?;
-    // Only root may change the owner.
+    // Only root may change the owner, so a failure is ignored.
     let _ = fchown(&compressed, Some(metadata.uid()), Some(metadata.gid()));
 
     let mut encoder = GzEncoder::new(compressed, Compression::default());
@@ -327,18 +344,20 @@ mod tests {
 
     use super::*;
 
-    fn names(folder: &Path) -> Vec<String> {
-        let mut names: Vec<String> = fs::read_dir(folder)
+    fn file_names(folder: &Path) -> Vec<String> {
+        let mut file_names: Vec<String> = fs::read_dir(folder)
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .collect();
-        names.sort();
-        names
+        file_names.sort();
+        file_names
     }
 
     #[test]
     fn rotated_names_match_lumberjack() {
+        let use_local_time = false;
         let now = Timestamp::from_millisecond(1_700_000_000_012).unwrap();
+        // (path of the log, path after a rotation)
         for (path, expected) in [
             ("/a/etcd.log", "/a/etcd-2023-11-14T22-13-20.012.log"),
             ("etcd", "etcd-2023-11-14T22-13-20.012"),
@@ -346,7 +365,7 @@ mod tests {
             ("/a/.log", "/a/-2023-11-14T22-13-20.012.log"),
         ] {
             assert_eq!(
-                rotated_name(Path::new(path), false, now),
+                rotated_name(Path::new(path), use_local_time, now),
                 Path::new(expected)
             );
         }
@@ -357,18 +376,18 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("below").join("x.log");
         let rotation = LogRotation {
-            megabytes: 1,
+            max_megabytes: 1,
             ..LogRotation::default()
         };
         let line = vec![b'x'; 400 << 10];
         let mut log = RotatingFile::open(&path, &rotation).unwrap();
 
-        // Two lines fit into a file, and the third one rotates it.
+        // Two lines of 400 KiB fit into the limit of 1 MiB. The third one rotates the file, so there are two files.
         for _ in 0..3 {
             log.write_all(&line).unwrap();
         }
         let log_folder = folder.path().join("below");
-        assert_eq!(names(&log_folder).len(), 2);
+        assert_eq!(file_names(&log_folder).len(), 2);
         assert_eq!(fs::metadata(&path).unwrap().len(), line.len() as u64);
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, FILE_MODE);
 
@@ -376,11 +395,12 @@ mod tests {
         log.write_all(&vec![b'y'; 2 << 20]).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().len(), 2 << 20);
 
+        // After a restart the oversized file is rotated too, which makes three rotated files and the current one.
         drop(log);
         let mut log = RotatingFile::open(&path, &rotation).unwrap();
         log.write_all(b"after a restart\n").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"after a restart\n");
-        assert_eq!(names(&log_folder).len(), 4);
+        assert_eq!(file_names(&log_folder).len(), 4);
     }
 
     #[test]
@@ -407,7 +427,7 @@ mod tests {
             assert_eq!(fs::read(&path).unwrap(), b"after\n", "change {index}");
         }
 
-        // While the path is unusable, a moved file takes the lines, and a removed one does not.
+        // A directory blocks the path. Lines go to the moved file while it exists, and fail once it is removed.
         fs::rename(&path, &moved).unwrap();
         fs::create_dir(&path).unwrap();
         log.write_all(b"moved\n").unwrap();
@@ -420,24 +440,26 @@ mod tests {
     fn cleanup_compresses_and_expires_rotated_files() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("x.log");
-        let cleanup = |backups, days, compress| Cleanup {
+        let cleanup_with = |max_backups, max_days, compress| Cleanup {
             path: path.clone(),
             rotation: LogRotation {
-                megabytes: 1,
-                days,
-                backups,
+                max_megabytes: 1,
+                max_days,
+                max_backups,
                 local_time: false,
                 compress,
             },
         };
 
         let write = |name: &str| fs::write(folder.path().join(name), name).unwrap();
-        let recent = rotated_name(&path, false, Timestamp::now())
+        let use_local_time = false;
+        let recent_name = rotated_name(&path, use_local_time, Timestamp::now())
             .file_name()
             .unwrap()
             .to_str()
             .unwrap()
             .to_owned();
+        // The first three names are not those of rotated files, so the cleanup must never touch them.
         for name in [
             "x.log",
             "x-1.log",
@@ -445,40 +467,50 @@ mod tests {
             "x-2020-01-02T03-04-05.678.log",
             "x-2020-01-03T03-04-05.678.log.gz",
             "x-2020-01-04T03-04-05.678.log",
-            &recent,
+            &recent_name,
         ] {
             write(name);
         }
 
         // Without limits and compression nothing changes.
-        let all = names(folder.path());
-        cleanup(None, None, false).clean_up().unwrap();
-        assert_eq!(names(folder.path()), all);
+        let all = file_names(folder.path());
+        let (max_backups, max_days, compress) = (None, None, false);
+        cleanup_with(max_backups, max_days, compress)
+            .clean_up()
+            .unwrap();
+        assert_eq!(file_names(folder.path()), all);
 
         // The three newest rotated files are kept, and compressed.
-        cleanup(Some(3), None, true).clean_up().unwrap();
-        let gz = format!("{recent}.gz");
+        let (max_backups, max_days, compress) = (Some(3), None, true);
+        cleanup_with(max_backups, max_days, compress)
+            .clean_up()
+            .unwrap();
+        let recent_compressed = format!("{recent_name}.gz");
         let mut expected = vec![
             "other.log",
             "x-1.log",
             "x-2020-01-03T03-04-05.678.log.gz",
             "x-2020-01-04T03-04-05.678.log.gz",
-            &gz,
+            &recent_compressed,
             "x.log",
         ];
         expected.sort_unstable();
-        assert_eq!(names(folder.path()), expected);
+        assert_eq!(file_names(folder.path()), expected);
+        // Each file was written with its own name as its content.
         let mut text = String::new();
-        let compressed = File::open(folder.path().join(&gz)).unwrap();
+        let compressed = File::open(folder.path().join(&recent_compressed)).unwrap();
         GzDecoder::new(compressed)
             .read_to_string(&mut text)
             .unwrap();
-        assert_eq!(text, recent);
+        assert_eq!(text, recent_name);
 
         // Files older than one day are deleted.
-        cleanup(None, Some(1), false).clean_up().unwrap();
-        let mut expected = vec!["other.log", "x-1.log", &gz, "x.log"];
+        let (max_backups, max_days, compress) = (None, Some(1), false);
+        cleanup_with(max_backups, max_days, compress)
+            .clean_up()
+            .unwrap();
+        let mut expected = vec!["other.log", "x-1.log", &recent_compressed, "x.log"];
         expected.sort_unstable();
-        assert_eq!(names(folder.path()), expected);
+        assert_eq!(file_names(folder.path()), expected);
     }
 }

@@ -1,6 +1,6 @@
 //! Metrics in Prometheus' text format, as Go's library writes them: dashboards and alerts of etcd match bucket bounds by
-//! their text, such as `le="1.048576e+06"`. Values are read where they are kept when the page is written, so there is no
-//! registry.
+//! their text, such as `le="1.048576e+06"`. There is no registry: the code that writes the metrics page reads each value
+//! from its owner.
 //!
 //! Owns: the format, histograms, and the standard metrics of a process.
 //!

@@ -2,14 +2,14 @@
 
 use super::text::Text;
 
-/// Indexes of the fields after the name in `/proc/self/stat`: the numbers in proc(5) minus three.
-const USER_TIME: usize = 11;
-const SYSTEM_TIME: usize = 12;
-const START_TIME: usize = 19;
-const VIRTUAL_BYTES: usize = 20;
-const RESIDENT_PAGES: usize = 21;
+/// Positions in `/proc/self/stat`, counted from 0 after the process name. The field numbers in proc(5) are three higher.
+const USER_TIME_FIELD: usize = 11;
+const SYSTEM_TIME_FIELD: usize = 12;
+const START_TIME_FIELD: usize = 19;
+const VIRTUAL_BYTES_FIELD: usize = 20;
+const RESIDENT_PAGES_FIELD: usize = 21;
 
-/// A page that begins with the metrics of this process.
+/// Starts a page of Prometheus metrics with the standard metrics of this process.
 pub fn process_metrics() -> Text {
     let mut text = Text::default();
     write_process_metrics(&mut text);
@@ -53,7 +53,7 @@ struct Stat(Vec<f64>);
 impl Stat {
     fn read() -> Option<Self> {
         let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-        // The name in parentheses may hold spaces.
+        // Split after the program's name, which is in parentheses and may contain spaces.
         let (_, fields) = stat.rsplit_once(") ")?;
         let fields = fields
             .split(' ')
@@ -61,12 +61,12 @@ impl Stat {
         Some(Self(fields.collect()))
     }
 
-    fn number(&self, index: usize) -> f64 {
+    fn field(&self, index: usize) -> f64 {
         self.0.get(index).copied().unwrap_or_default()
     }
 
     fn cpu_seconds(&self) -> f64 {
-        let ticks = self.number(USER_TIME) + self.number(SYSTEM_TIME);
+        let ticks = self.field(USER_TIME_FIELD) + self.field(SYSTEM_TIME_FIELD);
         ticks / rustix::param::clock_ticks_per_second() as f64
     }
 }
@@ -92,18 +92,18 @@ fn write_stat_metrics(text: &mut Text) {
     text.gauge(
         "process_resident_memory_bytes",
         "Resident memory size in bytes.",
-        stat.number(RESIDENT_PAGES) * page_bytes,
+        stat.field(RESIDENT_PAGES_FIELD) * page_bytes,
     );
     text.gauge(
         "process_virtual_memory_bytes",
         "Virtual memory size in bytes.",
-        stat.number(VIRTUAL_BYTES),
+        stat.field(VIRTUAL_BYTES_FIELD),
     );
-    if let Some(booted) = boot_time() {
+    if let Some(boot_seconds) = boot_time() {
         text.gauge(
             "process_start_time_seconds",
             "Start time of the process since unix epoch in seconds.",
-            booted + stat.number(START_TIME) / ticks_per_second,
+            boot_seconds + stat.field(START_TIME_FIELD) / ticks_per_second,
         );
     }
 }
@@ -115,7 +115,7 @@ fn boot_time() -> Option<f64> {
     line.trim().parse().ok()
 }
 
-/// A soft limit. As in Go, unlimited is the largest number.
+/// Reads the soft resource limit with this name. Go reports "unlimited" as the largest `u64`, so Cairn does too.
 fn soft_limit(name: &str) -> f64 {
     let limits = std::fs::read_to_string("/proc/self/limits").unwrap_or_default();
     let line = limits.lines().find_map(|line| line.strip_prefix(name));
@@ -126,13 +126,13 @@ fn soft_limit(name: &str) -> f64 {
     }
 }
 
-/// Traffic of the whole network namespace, as in Go's collector.
+/// Writes the network traffic. Like Go's collector, it counts the whole network namespace, not only this process.
 fn write_network_metrics(text: &mut Text) {
     let Ok(netstat) = std::fs::read_to_string("/proc/self/net/netstat") else {
         return;
     };
 
-    // The first of these lines has the names of the counters, and the second their values.
+    // Two lines start with "IpExt: ". The first has the names of the counters, and the second their values.
     let mut lines = netstat
         .lines()
         .filter_map(|line| line.strip_prefix("IpExt: "));
@@ -140,12 +140,12 @@ fn write_network_metrics(text: &mut Text) {
         return;
     };
     let pairs = names.split(' ').zip(values.split(' '));
-    let value = |wanted: &str| -> Option<f64> {
-        let (_, value) = pairs.clone().find(|(name, _)| *name == wanted)?;
+    let counter = |counter_name: &str| -> Option<f64> {
+        let (_, value) = pairs.clone().find(|(name, _)| *name == counter_name)?;
         value.parse().ok()
     };
 
-    if let (Some(received), Some(sent)) = (value("InOctets"), value("OutOctets")) {
+    if let (Some(received), Some(sent)) = (counter("InOctets"), counter("OutOctets")) {
         text.counter(
             "process_network_receive_bytes_total",
             "Number of bytes received by the process over the network.",

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-/// Metrics being written.
+/// A page of metrics in Prometheus' text format, which the methods append to.
 #[derive(Default)]
 pub struct Text(pub String);
 
@@ -42,7 +42,7 @@ impl Text {
         self.histogram_values(name, "", histogram);
     }
 
-    /// The values of one histogram of a family.
+    /// Writes the buckets, sum and count of a histogram. Call [`Self::family`] first, to write the header.
     pub fn histogram_values<const N: usize>(
         &mut self,
         name: &str,
@@ -50,11 +50,11 @@ impl Text {
         histogram: &Histogram<N>,
     ) {
         let comma = if labels.is_empty() { "" } else { "," };
-        let mut total = 0;
+        let mut cumulative_count = 0;
         for (bound, bucket) in histogram.bounds.into_iter().zip(&histogram.buckets) {
-            total += bucket.load(Relaxed);
+            cumulative_count += bucket.load(Relaxed);
             let labels = format!("{labels}{comma}le=\"{}\"", format_go_float(bound));
-            self.value(&format!("{name}_bucket"), &labels, total as f64);
+            self.value(&format!("{name}_bucket"), &labels, cumulative_count as f64);
         }
         let count = histogram.count() as f64;
         let labels_inf = format!("{labels}{comma}le=\"+Inf\"");
@@ -79,7 +79,7 @@ pub struct Histogram<const N: usize> {
 impl<const N: usize> Histogram<N> {
     /// Exponential buckets: each bound is `factor` times the previous one.
     pub fn new(first: f64, factor: f64) -> Self {
-        // Multiply step by step, as Go does. The exact bounds are labels of the series.
+        // Multiply step by step, to get the same rounding as Go: the bounds appear in the `le` labels.
         let mut bounds = [first; N];
         for index in 1..N {
             bounds[index] = bounds[index - 1] * factor;
@@ -97,24 +97,24 @@ impl<const N: usize> Histogram<N> {
         }
     }
 
-    /// etcd's usual buckets for durations, in seconds.
+    /// etcd's usual buckets for durations in seconds: the first bound is 1 ms, and each further one is twice as large.
     pub fn seconds() -> Self {
         Self::new(0.001, 2.0)
     }
 
     /// Records a value.
     pub fn observe(&self, value: f64) {
-        self.observe_times(value, 1);
+        self.observe_repeatedly(value, 1);
     }
 
     /// Records the same value several times.
-    pub fn observe_times(&self, value: f64, times: u64) {
+    pub fn observe_repeatedly(&self, value: f64, times: u64) {
         let index = self.bounds.iter().position(|bound| value <= *bound);
         let bucket = index.map_or(&self.overflow, |index| &self.buckets[index]);
         bucket.fetch_add(times, Relaxed);
-        let add = |sum| Some((f64::from_bits(sum) + value * times as f64).to_bits());
-        // The closure never returns `None`.
-        let _ = self.sum.fetch_update(Relaxed, Relaxed, add);
+        let add_to_sum = |sum| Some((f64::from_bits(sum) + value * times as f64).to_bits());
+        // The update cannot fail, because the closure never returns `None`.
+        let _ = self.sum.fetch_update(Relaxed, Relaxed, add_to_sum);
     }
 
     /// Records a duration in seconds.
@@ -134,12 +134,12 @@ impl<const N: usize> Histogram<N> {
 
     /// The number of values.
     pub fn count(&self) -> u64 {
-        let within: u64 = self.buckets.iter().map(|bucket| bucket.load(Relaxed)).sum();
-        within + self.overflow.load(Relaxed)
+        let in_buckets: u64 = self.buckets.iter().map(|bucket| bucket.load(Relaxed)).sum();
+        in_buckets + self.overflow.load(Relaxed)
     }
 }
 
-/// A bound as Go writes it: from 1e+06 on with an exponent.
+/// Formats a bucket bound as Go does: with an exponent below 1e-04 and from 1e+06 on.
 fn format_go_float(value: f64) -> String {
     if value < 1e6 && (value >= 1e-4 || value == 0.0) {
         return format!("{value}");
@@ -177,12 +177,14 @@ mod tests {
 
     #[test]
     fn histogram_buckets_are_cumulative() {
+        // Three buckets, starting at 1 and growing by a factor of 2: the bounds are 1, 2 and 4.
         let histogram = Histogram::<3>::new(1.0, 2.0);
         for value in [0.5, 1.0, 3.0, 100.0] {
             histogram.observe(value);
         }
         let mut text = Text::default();
         text.histogram("h", "help", &histogram);
+        // Skip the HELP and TYPE lines.
         let lines: Vec<&str> = text.0.lines().skip(2).collect();
         assert_eq!(
             lines,

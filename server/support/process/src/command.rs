@@ -3,11 +3,10 @@
 use std::{fmt, process::ExitCode};
 
 use anyhow::Context;
-use tokio::signal::unix::{SignalKind, signal};
 
-use crate::format_error;
+use crate::{format_error, signals::ShutdownSignals};
 
-/// The exit code of any other failure.
+/// The exit code of a failure that has no more specific code.
 pub const FAILED: u8 = 1;
 /// The exit code for an invalid command line, as in Go's flag package.
 pub const USAGE: u8 = 2;
@@ -21,9 +20,9 @@ pub const INTERRUPTED: u8 = 5;
 pub const IO_FAILED: u8 = 6;
 /// etcdctl's exit code for invalid arguments.
 pub const BAD_ARGUMENTS: u8 = 128;
-/// The exit code of a program that SIGINT ended, as shells have it.
+/// The exit code that shells report for a program that was ended by SIGINT.
 pub const SIGNALED: u8 = 130;
-/// The same for SIGPIPE.
+/// The exit code that shells report for a program that was ended by SIGPIPE.
 pub const PIPE_CLOSED: u8 = 141;
 
 /// Why a command failed, with its exit code.
@@ -58,7 +57,7 @@ impl<E: Into<anyhow::Error>> From<E> for CommandError {
 /// standard input.
 ///
 /// # Errors
-/// That of the future, or the runtime cannot start.
+/// The future fails, or the runtime cannot start.
 pub fn block_on<T, E: From<anyhow::Error>>(
     future: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
@@ -76,14 +75,15 @@ pub fn run_to_end(command: impl Future<Output = Result<(), CommandError>>) -> Ex
     let Err(CommandError { code, why }) = block_on(command) else {
         return ExitCode::SUCCESS;
     };
-    // A reader such as `head` closes the pipe when it has enough.
+    // A closed pipe is not worth a message: a reader such as `head` closes it when it has read enough.
     if code != PIPE_CLOSED {
         eprintln!("Error: {}", format_error(&why));
     }
     ExitCode::from(code)
 }
 
-/// Runs one of etcd's proxies until an error, and prints that as etcd does. `verbose` enables debug logging.
+/// Runs a service (`gateway`, `grpc-proxy`) until it fails. Like etcd, it prints the error without a prefix. `verbose`
+/// enables debug logging.
 pub fn run_service<F>(verbose: bool, serve: impl FnOnce() -> F) -> ExitCode
 where
     F: Future<Output = anyhow::Result<()>>,
@@ -98,12 +98,6 @@ where
 
 /// Waits for SIGINT or SIGTERM.
 pub async fn wait_for_signal() -> anyhow::Result<()> {
-    let watch = |kind| signal(kind).context("could not watch for signals");
-    let mut interrupt = watch(SignalKind::interrupt())?;
-    let mut terminate = watch(SignalKind::terminate())?;
-    tokio::select! {
-        _ = interrupt.recv() => {}
-        _ = terminate.recv() => {}
-    }
+    ShutdownSignals::listen()?.recv().await;
     Ok(())
 }

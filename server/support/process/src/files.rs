@@ -1,4 +1,4 @@
-//! The limit of open files and its share for connections. Also the permissions of files and folders.
+//! Divides the limit of open files between connections and storage, and keeps files and folders private.
 
 use std::{fs, os::unix::fs::MetadataExt, path::Path, sync::LazyLock};
 
@@ -9,23 +9,23 @@ use rustix::{
 };
 use tracing::warn;
 
-/// As in etcd, the server does not start with this limit or a lower one.
-const REFUSED_LIMIT: u64 = 150;
-/// File descriptors reserved for the WAL, the engine and other essential files. With a low limit, half of it is
-/// reserved.
-const RESERVED: u64 = 1024;
+/// With this limit of open files or a lower one, the server refuses to start, as etcd does.
+const TOO_FEW_OPEN_FILES: u64 = 150;
+/// File descriptors reserved for the WAL, the engine and other essential files, but never more than half of the limit.
+const RESERVED_DESCRIPTORS: u64 = 1024;
 
 /// With at least this limit, the engine keeps all of its files open.
-const AMPLE_LIMIT: u64 = 10_000;
+const AMPLE_OPEN_FILES: u64 = 10_000;
 
 /// The mode that etcd recommends for a data directory.
 const PRIVATE_MODE: u32 = 0o700;
-/// The letters that Go prints for permission bits, and for the special bits before them.
+/// The letters that Go prints for the permission bits, the highest bit first.
 const PERMISSION_LETTERS: &str = "rwxrwxrwx";
+/// The setuid, setgid and sticky bits, with the letters that Go prints before the permissions.
 const SPECIAL_BITS: [(u32, char); 3] = [(0o4000, 'u'), (0o2000, 'g'), (0o1000, 't')];
 
 /// The limit of open files. The soft limit is raised to the hard limit first, as in Go programs.
-static LIMIT: LazyLock<u64> = LazyLock::new(|| {
+static OPEN_FILES_LIMIT: LazyLock<u64> = LazyLock::new(|| {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
         current: limit.maximum,
@@ -43,37 +43,42 @@ static LIMIT: LazyLock<u64> = LazyLock::new(|| {
 /// # Errors
 /// The limit is still too low for a server.
 pub fn raise_limit() -> anyhow::Result<()> {
+    // The first read of `OPEN_FILES_LIMIT` raises the limit.
     ensure!(
-        *LIMIT > REFUSED_LIMIT,
-        "file descriptor limit of etcd process is too low; please set higher: it is {}, and {RESERVED} \
+        *OPEN_FILES_LIMIT > TOO_FEW_OPEN_FILES,
+        "file descriptor limit of etcd process is too low; please set higher: it is {}, and {RESERVED_DESCRIPTORS} \
          and one for each client are good",
-        *LIMIT
+        *OPEN_FILES_LIMIT
     );
     Ok(())
 }
 
 /// The number of file descriptors for connections.
-pub fn for_connections() -> usize {
-    let free = connection_share(*LIMIT);
-    usize::try_from(free).unwrap_or(usize::MAX)
+pub fn descriptors_for_connections() -> usize {
+    let descriptors = connection_share(*OPEN_FILES_LIMIT);
+    usize::try_from(descriptors).unwrap_or(usize::MAX)
 }
 
-/// Maximum number of open engine files under a low limit: half of the reserved descriptors. The engine can have
-/// hundreds of small files while the WAL is long, and a write that cannot open a file is fatal.
-pub fn for_engine() -> Option<i32> {
-    let engine_share = (*LIMIT - connection_share(*LIMIT)) / 2;
-    (*LIMIT < AMPLE_LIMIT).then(|| i32::try_from(engine_share).unwrap_or(i32::MAX))
+/// Maximum number of files that the engine may keep open: half of the reserved descriptors, or `None` (unlimited) if
+/// the limit is ample. The engine can have hundreds of small files, and a write that cannot open a file is fatal.
+pub fn descriptors_for_engine() -> Option<i32> {
+    let limit = *OPEN_FILES_LIMIT;
+    if limit >= AMPLE_OPEN_FILES {
+        return None;
+    }
+    let reserved = limit - connection_share(limit);
+    Some(i32::try_from(reserved / 2).unwrap_or(i32::MAX))
 }
 
 /// Makes new files and folders accessible by their owner only, whatever the umask was. Call it after unix sockets are
 /// bound: their permissions follow the umask that the server was started with, as in etcd.
-pub fn keep_private() {
+pub fn set_private_umask() {
     umask(Mode::RWXG | Mode::RWXO);
 }
 
 /// Warns in etcd's words if other users have access to a folder. The folder is not changed: a pod's `fsGroup` may need
 /// that access.
-pub fn warn_of_access(folder: &Path) {
+pub fn warn_if_not_private(folder: &Path) {
     // A missing folder is created private. Other errors are reported when it is opened.
     let Ok(metadata) = fs::metadata(folder) else {
         return;
@@ -83,16 +88,17 @@ pub fn warn_of_access(folder: &Path) {
             "directory {folder:?} exist, but the permission is \"{}\". The recommended permission is \"{}\" to \
              prevent possible unprivileged access to the data",
             format_go_mode(metadata.mode(), "d"),
+            // etcd prints the recommended mode without the "d" of a directory.
             format_go_mode(PRIVATE_MODE, "")
         );
         warn!(error, "check file permission");
     }
 }
 
-/// A mode as Go prints it.
-fn format_go_mode(mode: u32, kind: &str) -> String {
+/// Formats a file mode as Go does, such as `drwxr-xr-x`. `type_letter` is "d" for a directory, and "" for a file.
+fn format_go_mode(mode: u32, type_letter: &str) -> String {
     let special = SPECIAL_BITS.iter().filter(|(bit, _)| mode & bit != 0);
-    let mut text: String = kind
+    let mut text: String = type_letter
         .chars()
         .chain(special.map(|(_, letter)| *letter))
         .collect();
@@ -106,8 +112,9 @@ fn format_go_mode(mode: u32, kind: &str) -> String {
     text
 }
 
+/// The file descriptors that connections may use: all but the reserved ones, and at least half of the limit.
 fn connection_share(limit: u64) -> u64 {
-    limit.saturating_sub(RESERVED).max(limit / 2)
+    limit.saturating_sub(RESERVED_DESCRIPTORS).max(limit / 2)
 }
 
 #[cfg(test)]
@@ -127,7 +134,11 @@ mod tests {
 
     #[test]
     fn connection_share_excludes_reserved_files() {
+        // 1024 descriptors are reserved, but never more than half of the limit.
         let shares = [0, 1024, 2048, 4096, u64::MAX].map(connection_share);
-        assert_eq!(shares, [0, 512, 1024, 3072, u64::MAX - RESERVED]);
+        assert_eq!(
+            shares,
+            [0, 512, 1024, 3072, u64::MAX - RESERVED_DESCRIPTORS]
+        );
     }
 }

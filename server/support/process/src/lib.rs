@@ -11,6 +11,7 @@ pub mod allocator;
 pub mod command;
 pub mod files;
 pub mod profile;
+pub mod signals;
 pub mod systemd;
 
 use snafu::CleanedErrorText;

@@ -13,10 +13,10 @@ use std::{
 
 use tracing::{error, info};
 
-/// The variable with systemd's socket. Other launchers do not set it.
-const SOCKET: &str = "NOTIFY_SOCKET";
+/// The environment variable with the path of systemd's socket. It is unset if systemd did not start the process.
+const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 
-/// Sends the readiness notification, and logs etcd's messages.
+/// Sends the readiness notification, and logs that in the same words as etcd.
 pub fn notify_ready() {
     info!("notifying init daemon");
     match notify(b"READY=1") {
@@ -26,7 +26,7 @@ pub fn notify_ready() {
 }
 
 fn notify(state: &[u8]) -> io::Result<()> {
-    let Some(path) = std::env::var_os(SOCKET) else {
+    let Some(path) = std::env::var_os(SOCKET_VARIABLE) else {
         return Ok(());
     };
     // A leading @ means a socket in the abstract namespace.

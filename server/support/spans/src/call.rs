@@ -15,16 +15,16 @@ use opentelemetry_sdk::{
 };
 
 use crate::{
-    Part,
-    part::{self, ChildTracer},
+    Span,
+    span::{self, ChildTracer},
 };
 
-/// The scopes are etcd's, because users search for spans by them.
+/// The instrumentation scopes of spans have etcd's names, because users search for spans by them.
 const CALL_SCOPE: &str =
     "go.opentelemetry.io/contrib/instrumentation/google.golang.org/grpc/otelgrpc";
 const CHILD_SCOPE: &str = "go.etcd.io/etcd";
 
-/// The names of gRPC codes in spans, by number, and whether each is a server error.
+/// (name in spans, whether it is a server error) for each gRPC code. The index is the number of the code.
 const CODES: [(&str, bool); 17] = [
     ("OK", false),
     ("CANCELLED", false),
@@ -38,6 +38,7 @@ const CODES: [(&str, bool); 17] = [
     ("FAILED_PRECONDITION", false),
     ("ABORTED", false),
     ("OUT_OF_RANGE", false),
+    // (name in spans, whether it is a server error)
     ("UNIMPLEMENTED", true),
     ("INTERNAL", true),
     ("UNAVAILABLE", true),
@@ -47,12 +48,12 @@ const CODES: [(&str, bool); 17] = [
 
 /// The address that a client connected to. The listener puts it into the request's extensions, if tracing is enabled.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Local {
+pub struct LocalAddress {
     host: Arc<str>,
     port: Option<u16>,
 }
 
-impl From<SocketAddr> for Local {
+impl From<SocketAddr> for LocalAddress {
     fn from(address: SocketAddr) -> Self {
         Self {
             host: address.ip().to_string().into(),
@@ -61,9 +62,9 @@ impl From<SocketAddr> for Local {
     }
 }
 
-/// A unix socket. As in etcd, whose sockets are named like addresses, a suffix that looks like a port is reported as
-/// one.
-impl From<&Path> for Local {
+/// The address of a unix socket. etcd names its sockets like `host:port` and reports that suffix as a port, so Cairn
+/// does too.
+impl From<&Path> for LocalAddress {
     fn from(path: &Path) -> Self {
         let text = path.to_string_lossy();
         let host_and_port = text
@@ -83,21 +84,25 @@ impl From<&Path> for Local {
 /// Creates spans for calls. Clones are cheap.
 #[derive(Clone, Debug)]
 pub struct Tracer {
-    calls: SdkTracer,
-    children: SdkTracer,
+    /// Creates the span of the call itself.
+    call_tracer: SdkTracer,
+    /// Creates the child spans within a call.
+    child_tracer: SdkTracer,
 }
 
 impl Tracer {
     pub(crate) fn new(provider: &SdkTracerProvider) -> Self {
-        part::enable();
+        // Child spans are skipped by a global flag until the first tracer exists.
+        span::enable();
         Self {
-            calls: provider.tracer(CALL_SCOPE),
-            children: provider.tracer(CHILD_SCOPE),
+            call_tracer: provider.tracer(CALL_SCOPE),
+            child_tracer: provider.tracer(CHILD_SCOPE),
         }
     }
 
     /// Starts the span of a gRPC call; `None` if it is not sampled.
     pub fn call<B>(&self, request: &Request<B>) -> Option<Call> {
+        // The client's span, if the request has a `traceparent` header.
         let parent = TraceContextPropagator::new()
             .extract_with_context(&Context::new(), &Headers(request.headers()));
         let method = request.uri().path().trim_start_matches('/').to_owned();
@@ -105,21 +110,22 @@ impl Tracer {
             KeyValue::new("rpc.method", method.clone()),
             KeyValue::new("rpc.system.name", "grpc"),
         ];
-        if let Some(local) = request.extensions().get::<Local>() {
+        if let Some(local) = request.extensions().get::<LocalAddress>() {
             attributes.push(KeyValue::new("server.address", Arc::clone(&local.host)));
-            let port = local.port.map(i64::from);
-            attributes.extend(port.map(|port| KeyValue::new("server.port", port)));
+            if let Some(port) = local.port {
+                attributes.push(KeyValue::new("server.port", i64::from(port)));
+            }
         }
         let span = self
-            .calls
+            .call_tracer
             .span_builder(method)
             .with_kind(SpanKind::Server)
             .with_attributes(attributes);
-        let span = self.calls.build_with_context(span, &parent);
+        let span = self.call_tracer.build_with_context(span, &parent);
         let context = Context::new().with_span(span);
         // Child spans of an unsampled call are not sampled either, so it needs no context.
         let is_sampled = context.span().span_context().is_sampled();
-        is_sampled.then(|| Call(context.with_value(ChildTracer(self.children.clone()))))
+        is_sampled.then(|| Call(context.with_value(ChildTracer(self.child_tracer.clone()))))
     }
 }
 
@@ -129,11 +135,11 @@ pub struct Call(Context);
 
 impl Call {
     /// The call's own span, as the parent for work done in it.
-    pub fn own_span(&self) -> Part {
-        Part::from_context(self.0.clone())
+    pub fn own_span(&self) -> Span {
+        Span::from_context(self.0.clone())
     }
 
-    /// Records the gRPC code and error message of the response.
+    /// Marks the span as failed if the gRPC code is a server error. A client's mistake is no failure of the span.
     pub fn record_status(&self, code: usize, message: &str) {
         let (_, is_server_error) = describe_code(code);
         if is_server_error {
@@ -141,7 +147,7 @@ impl Call {
         }
     }
 
-    /// Ends the span with this code.
+    /// Ends the span, and records the gRPC code of the response.
     pub fn end(&self, code: usize) {
         let span = self.0.span();
         let (name, _) = describe_code(code);
@@ -150,6 +156,7 @@ impl Call {
     }
 }
 
+/// Returns the name of a gRPC code, and whether it is a server error.
 fn describe_code(code: usize) -> (&'static str, bool) {
     const UNKNOWN: usize = 2;
     CODES.get(code).copied().unwrap_or(CODES[UNKNOWN])

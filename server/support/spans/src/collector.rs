@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use address::{Connector, Dial, Proxies};
+use address::{Connector, DialOptions, Proxies};
 use opentelemetry::KeyValue;
 use opentelemetry_otlp::{
     ExporterBuildError, OTEL_EXPORTER_OTLP_TIMEOUT, OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT,
@@ -23,9 +23,9 @@ use tokio::runtime::{self, Runtime};
 use tonic::transport::{Channel, Endpoint};
 use tracing::{info, warn};
 
-use crate::{Tracer, Work};
+use crate::{Tracer, WorkTracer};
 
-/// The denominator of [`Settings::per_million`].
+/// The denominator of [`Settings::samples_per_million`].
 const MILLION: u32 = 1_000_000;
 /// How long shutdown waits for the last spans to be sent.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -39,9 +39,9 @@ pub struct Settings {
     pub service_name: String,
     /// The instance ID, which distinguishes this member from the others.
     pub instance_id: Option<String>,
-    /// How many of a million calls without a parent span, and of a million pieces of [`Work`], start a trace. A call
-    /// with a parent span is sampled if its parent is.
-    pub per_million: u32,
+    /// The sampling rate: how many of a million calls without a parent span start a trace. It also applies to
+    /// [`WorkTracer`]. A call with a parent span is sampled if its parent is.
+    pub samples_per_million: u32,
 }
 
 /// Why tracing cannot start.
@@ -71,13 +71,13 @@ pub enum Error {
 #[derive(Debug)]
 pub struct Collector {
     provider: SdkTracerProvider,
-    /// Runs the connection.
+    /// Runs the connection to the collector.
     runtime: Runtime,
 }
 
 impl Collector {
-    /// Starts exporting spans. It does not connect yet, so the collector may start later. Starting and ending block, so
-    /// do not call them within a runtime.
+    /// Starts exporting spans. It does not connect yet, so the collector may start later. This function and
+    /// [`Self::shut_down`] block the thread, so do not call them within a runtime.
     ///
     /// # Errors
     /// The address or an OpenTelemetry environment variable is invalid, or the thread cannot be started.
@@ -90,7 +90,8 @@ impl Collector {
             .build()
             .map_err(|source| Error::Runtime { source })?;
 
-        let entered = runtime.enter();
+        // The gRPC channel spawns its task on the current runtime.
+        let runtime_guard = runtime.enter();
         let exporter = SpanExporter::builder()
             .with_tonic()
             .with_channel(channel(&address)?)
@@ -107,11 +108,11 @@ impl Collector {
                 is_unreachable: AtomicBool::new(false),
             })
             .with_sampler(Sampler::ParentBased(Box::new(sampler(
-                settings.per_million,
+                settings.samples_per_million,
             ))))
             .with_resource(resource(settings))
             .build();
-        drop(entered);
+        drop(runtime_guard);
         Ok(Self { provider, runtime })
     }
 
@@ -120,9 +121,9 @@ impl Collector {
         Tracer::new(&self.provider)
     }
 
-    /// The tracer for this process's background work, with this scope.
-    pub fn background_tracer(&self, scope: &'static str) -> Work {
-        Work::new(&self.provider, scope)
+    /// The tracer for this process's background work. `scope` is the instrumentation scope of its spans.
+    pub fn background_tracer(&self, scope: &'static str) -> WorkTracer {
+        WorkTracer::new(&self.provider, scope)
     }
 
     /// Flushes queued spans, for a few seconds at most.
@@ -138,27 +139,27 @@ impl Collector {
     fn end_within(self, limit: Duration) {
         // Spans that were not sent in time are lost.
         let _ = self.provider.shutdown_with_timeout(limit);
-        // Otherwise a hanging DNS query would delay the shutdown.
+        // Do not wait for the runtime's threads: a hanging DNS query would delay the shutdown.
         self.runtime.shutdown_background();
     }
 }
 
-/// A channel that connects on first use. The exporter's own channel cannot use a proxy.
+/// A gRPC channel that connects on first use. It replaces the exporter's default channel, which cannot use a proxy.
 fn channel(address: &str) -> Result<Channel, Error> {
-    // The exporter applies these variables only to its own channel.
-    let millis = [
+    // The exporter applies these environment variables only to its default channel, so they are read here.
+    let timeout_millis = [
         OTEL_EXPORTER_OTLP_TRACES_TIMEOUT,
         OTEL_EXPORTER_OTLP_TIMEOUT,
     ]
     .into_iter()
     .find_map(|name| std::env::var(name).ok()?.parse().ok());
-    let timeout = millis.map_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Duration::from_millis);
+    let timeout = timeout_millis.map_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Duration::from_millis);
 
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|_| Error::Address(address.to_owned()))?;
-    let connector = Connector::new(Dial {
+    let connector = Connector::new(DialOptions {
         timeout,
-        local: None,
+        source_address: None,
         write_timeout: None,
     })
     .with_proxies(Proxies::from_environment().for_grpc());
@@ -167,14 +168,14 @@ fn channel(address: &str) -> Result<Channel, Error> {
         .connect_with_connector_lazy(connector))
 }
 
-fn sampler(per_million: u32) -> Sampler {
-    match per_million {
+fn sampler(samples_per_million: u32) -> Sampler {
+    match samples_per_million {
         0 => Sampler::AlwaysOff,
-        n => Sampler::TraceIdRatioBased(f64::from(n) / f64::from(MILLION)),
+        _ => Sampler::TraceIdRatioBased(f64::from(samples_per_million) / f64::from(MILLION)),
     }
 }
 
-/// As in etcd, the resource has no SDK attributes.
+/// The attributes that identify this process in all its spans. Like etcd, Cairn omits OpenTelemetry's `telemetry.sdk.*`.
 fn resource(settings: &Settings) -> Resource {
     let instance = settings.instance_id.clone();
     Resource::builder_empty()
@@ -194,9 +195,9 @@ struct LoggingExporter {
 
 impl opentelemetry_sdk::trace::SpanExporter for LoggingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        let sent = self.exporter.export(batch).await;
-        let was_unreachable = self.is_unreachable.swap(sent.is_err(), Relaxed);
-        match &sent {
+        let result = self.exporter.export(batch).await;
+        let was_unreachable = self.is_unreachable.swap(result.is_err(), Relaxed);
+        match &result {
             Err(error) if !was_unreachable => warn!(
                 address = self.address,
                 %error,
@@ -208,7 +209,7 @@ impl opentelemetry_sdk::trace::SpanExporter for LoggingExporter {
             }
             _ => {}
         }
-        sent
+        result
     }
 
     fn shutdown_with_timeout(&self, timeout: Duration) -> OTelSdkResult {

@@ -1,5 +1,4 @@
-//! The revision-guided check: each response against the state at its revision, and all responses against real-time
-//! order.
+//! Checks each response against the state at the revision in its header, and all responses against real-time order.
 
 use std::collections::{BTreeMap, HashMap, hash_map::Entry};
 
@@ -11,23 +10,23 @@ use crate::{
     watches,
 };
 
-/// How much was checked.
+/// Counts of what a successful check has covered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     /// Operations that got a response.
     pub answered: usize,
-    /// Those among them that changed something.
+    /// Answered operations that changed at least one key.
     pub writes: usize,
     /// Operations that were definitely not applied.
     pub refused: usize,
     /// Writes without a response that turned out to be applied.
-    pub unknown_done: usize,
+    pub applied_unanswered_writes: usize,
     /// Leases that expired with keys attached.
     pub expired: usize,
     /// Events that watchers received.
     pub events: usize,
     /// Progress notifications that watchers received.
-    pub progress: usize,
+    pub progress_notifications: usize,
     /// The last revision.
     pub revision: i64,
 }
@@ -36,8 +35,8 @@ pub struct Summary {
 /// in a range.
 ///
 /// # Errors
-/// The first violation, in this order: the log itself, responses, their real-time order, writes without a response,
-/// refusals, watchers.
+/// The first violation, in this order: the event log, responses, their real-time order, members that go back in time,
+/// writes without a response, refusals, watchers.
 pub fn check(history: &History) -> Result<Summary, Violation> {
     let log = Log::new(&history.base, &history.log)?;
     let mut checker = Checker {
@@ -48,22 +47,20 @@ pub fn check(history: &History) -> Result<Summary, Violation> {
         writer_by_revision: HashMap::new(),
         summary: Summary::default(),
     };
-    checker.summary.revision = checker.log.last();
+    checker.summary.revision = checker.log.last_revision();
 
-    // Only the log shows whether a revocation caused the revision that deletes a lease's keys. So all other operations
-    // are checked first.
-    let is_revoke =
-        |operation: &Operation| matches!(operation.request, Request::LeaseRevoke { .. });
-    for checks_revokes in [false, true] {
-        let operations = history.operations.iter().enumerate();
-        for (index, operation) in
-            operations.filter(|(_, operation)| is_revoke(operation) == checks_revokes)
-        {
-            checker.check_response(index, operation)?;
-        }
+    // The response to a lease revocation does not show whether it deleted keys. It counts as a write only if no other
+    // operation wrote its revision, so revocations are checked last.
+    let (revocations, other_operations): (Vec<_>, Vec<_>) = history
+        .operations
+        .iter()
+        .enumerate()
+        .partition(|(_, operation)| matches!(operation.request, Request::LeaseRevoke { .. }));
+    for (index, operation) in other_operations.into_iter().chain(revocations) {
+        checker.check_response(index, operation)?;
     }
     checker.check_real_time_order()?;
-    checker.check_monotonic_members()?;
+    checker.check_no_member_goes_back_in_time()?;
 
     let Checker {
         seen_revisions,
@@ -73,6 +70,7 @@ pub fn check(history: &History) -> Result<Summary, Violation> {
         mut summary,
         ..
     } = checker;
+    // Each revision without an acknowledged write must come from an unanswered write or from an expired lease.
     explain(
         history,
         &log,
@@ -89,9 +87,9 @@ pub fn check(history: &History) -> Result<Summary, Violation> {
 
 /// Which revisions were, or may have been, compacted at what time.
 pub(crate) struct Compactions {
-    /// Requested compactions, by the start of the request.
+    /// The revisions of all compactions that were not refused, by the time at which the request was sent.
     requested: SeenRevisions,
-    /// Completed compactions, by the time of the response.
+    /// The revisions of acknowledged compactions, by the time at which the response arrived.
     completed: SeenRevisions,
 }
 
@@ -116,16 +114,16 @@ impl Compactions {
         }
     }
 
-    /// The highest revision that may have been compacted at a time.
-    pub fn possibly_compacted(&self, time: u64) -> i64 {
+    /// The highest revision whose compaction was requested at or before `time`; -1 if there is none.
+    pub fn possibly_compacted_revision(&self, time: u64) -> i64 {
         self.requested
-            .known_before(time.saturating_add(1))
+            .highest_before(time.saturating_add(1))
             .unwrap_or(-1)
     }
 
-    /// The highest revision that was compacted for certain before a time.
-    fn certainly_compacted(&self, time: u64) -> i64 {
-        self.completed.known_before(time).unwrap_or(-1)
+    /// The highest revision whose compaction was acknowledged before `time`; -1 if there is none.
+    fn certainly_compacted_revision(&self, time: u64) -> i64 {
+        self.completed.highest_before(time).unwrap_or(-1)
     }
 }
 
@@ -134,14 +132,18 @@ struct Checker<'a> {
     log: Log<'a>,
     seen_revisions: SeenRevisions,
     compactions: Compactions,
-    /// The operations that wrote each revision.
+    /// For each revision, the index in `history.operations` of the acknowledged write that created it.
     writer_by_revision: HashMap<i64, usize>,
     summary: Summary,
 }
 
 impl Checker<'_> {
     /// Checks a response against the state at its revision.
-    fn check_response(&mut self, index: usize, operation: &Operation) -> Result<(), Violation> {
+    fn check_response(
+        &mut self,
+        operation_index: usize,
+        operation: &Operation,
+    ) -> Result<(), Violation> {
         let response = match &operation.outcome {
             Outcome::Done(response) => response,
             Outcome::Refused(_) => {
@@ -153,32 +155,33 @@ impl Checker<'_> {
 
         self.summary.answered += 1;
         let revision = response.revision;
-        let last = self.log.last();
+        let last_revision = self.log.last_revision();
         let is_write = self.has_written(operation, response);
-        if revision > last && !is_write {
+        // A write beyond the end of the log is reported below, as a lost write.
+        if revision > last_revision && !is_write {
             return Err(Violation::UnknownRevision {
                 operation: format!("{operation:?}"),
                 revision,
-                last,
+                last: last_revision,
             });
         }
 
-        if revision < self.log.base() {
-            // The state before the base is unknown. Serializable reads may still return it.
+        if revision < self.log.base_revision() {
+            // The state before the recording began is unknown. Serializable reads may still return it.
             return if is_serializable(&operation.request) {
                 Ok(())
             } else {
                 Err(Violation::StaleRead {
                     operation: format!("{operation:?}"),
-                    known: self.log.base(),
+                    known: self.log.base_revision(),
                 })
             };
         }
 
         if is_write {
-            self.claim_revision(index, operation, response)
+            self.check_write(operation_index, operation, response)
         } else {
-            self.check_read(operation, response)
+            self.check_non_write(operation, response)
         }
     }
 
@@ -188,31 +191,34 @@ impl Checker<'_> {
         match request {
             Request::Range { .. } | Request::Compact { .. } | Request::LeaseGrant { .. } => false,
             Request::LeaseRevoke { .. } => {
-                // An earlier lease with this ID may have deleted the keys, while this one had none.
+                // A lease ID can be granted again. The deletions at this revision may then belong to an earlier lease,
+                // while this revocation found no keys and only returned the current revision.
                 let revision = response.revision;
-                let known = self.seen_revisions.known_before(operation.start);
                 let (_, events) = self.log.model.execute(request, revision - 1);
-                let logged = self.log.events_at(revision);
-                !events.is_empty()
-                    && are_same_events(&events, logged)
-                    && !self.writer_by_revision.contains_key(&revision)
-                    && known.is_none_or(|known| known < revision)
+                let produces_logged_events =
+                    !events.is_empty() && are_same_events(&events, self.log.events_at(revision));
+                let has_other_writer = self.writer_by_revision.contains_key(&revision);
+                let known_at_start = self.seen_revisions.highest_before(operation.start);
+                let is_new_revision = known_at_start.is_none_or(|known| known < revision);
+                produces_logged_events && !has_other_writer && is_new_revision
             }
             Request::Put { .. } | Request::Delete { .. } | Request::Txn(_) => {
-                has_changed(&response.kind)
+                reports_change(&response.kind)
             }
         }
     }
 
-    fn claim_revision(
+    /// Checks that a write produces exactly the logged events of its revision, and records it as that revision's only
+    /// writer.
+    fn check_write(
         &mut self,
-        index: usize,
+        operation_index: usize,
         operation: &Operation,
         response: &Response,
     ) -> Result<(), Violation> {
         let revision = response.revision;
         self.summary.writes += 1;
-        let (kind, events) = self.log.model.execute(&operation.request, revision - 1);
+        let (expected_body, events) = self.log.model.execute(&operation.request, revision - 1);
         let logged = self.log.events_at(revision);
         match self.writer_by_revision.entry(revision) {
             Entry::Occupied(first) => {
@@ -228,38 +234,41 @@ impl Checker<'_> {
                     found: format!("{logged:?}"),
                 });
             }
-            Entry::Vacant(entry) => entry.insert(index),
+            Entry::Vacant(entry) => entry.insert(operation_index),
         };
-        self.compare_response(operation, response, &kind)
+        self.compare_response(operation, response, &expected_body)
     }
 
-    fn check_read(&self, operation: &Operation, response: &Response) -> Result<(), Violation> {
+    /// Checks an operation whose response reports no change. The model must give the same response, without events.
+    fn check_non_write(&self, operation: &Operation, response: &Response) -> Result<(), Violation> {
         let request = &operation.request;
         if let Request::Range { revision, .. } = request {
+            // etcd refuses a read at a future revision.
             if *revision > response.revision {
                 return self.wrong_response(operation, "a refusal, since that has not happened");
             }
-            if *revision > 0 && *revision < self.log.base() {
+            // The state before the recording began is unknown, so a read of it cannot be checked.
+            if *revision > 0 && *revision < self.log.base_revision() {
                 return Ok(());
             }
         }
-        let (kind, events) = self.log.model.execute(request, response.revision);
+        let (expected_body, events) = self.log.model.execute(request, response.revision);
         if !events.is_empty() {
-            return self.wrong_response(operation, &format!("{kind:?}, with {events:?}"));
+            return self.wrong_response(operation, &format!("{expected_body:?}, with {events:?}"));
         }
-        self.compare_response(operation, response, &kind)
+        self.compare_response(operation, response, &expected_body)
     }
 
     fn compare_response(
         &self,
         operation: &Operation,
         response: &Response,
-        kind: &ResponseKind,
+        expected_body: &ResponseKind,
     ) -> Result<(), Violation> {
-        if response.kind == *kind {
+        if response.kind == *expected_body {
             self.check_not_compacted(operation, response)
         } else {
-            self.wrong_response(operation, &format!("{kind:?}"))
+            self.wrong_response(operation, &format!("{expected_body:?}"))
         }
     }
 
@@ -276,14 +285,20 @@ impl Checker<'_> {
         operation: &Operation,
         response: &Response,
     ) -> Result<(), Violation> {
-        let compacted = self.compactions.certainly_compacted(operation.start);
-        let oldest = match (&operation.request, &response.kind) {
+        let compacted = self
+            .compactions
+            .certainly_compacted_revision(operation.start);
+        let oldest_read = match (&operation.request, &response.kind) {
+            // Only the executed branch of a transaction has read anything.
             (request, ResponseKind::Txn(result)) => {
-                read_revisions(request, Some(result.succeeded)).min()
+                requested_revisions(request, Some(result.succeeded)).min()
             }
-            (request, _) => read_revisions(request, None).min(),
+            (request, _) => requested_revisions(request, None).min(),
         };
-        if oldest.is_some_and(|oldest| oldest < compacted) && !is_serializable(&operation.request) {
+        // A serializable read may reach a lagging member that has not applied the compaction yet.
+        if oldest_read.is_some_and(|oldest_read| oldest_read < compacted)
+            && !is_serializable(&operation.request)
+        {
             Err(Violation::ReadOfCompacted {
                 operation: format!("{operation:?}"),
                 compacted,
@@ -302,34 +317,39 @@ impl Checker<'_> {
                 let end = self.history.operations[*index].end?;
                 Some((end, *revision))
             });
-        let writes = SeenRevisions::new(writes);
+        let acknowledged_writes = SeenRevisions::new(writes);
 
         for (index, operation) in self.history.operations.iter().enumerate() {
             let Outcome::Done(response) = &operation.outcome else {
                 continue;
             };
-            let Some(known) = self.seen_revisions.known_before(operation.start) else {
+            let Some(known) = self.seen_revisions.highest_before(operation.start) else {
                 continue;
             };
 
-            let text = || format!("{operation:?}");
-            if self.writer_by_revision.get(&response.revision) == Some(&index) {
-                let written = writes.known_before(operation.start).unwrap_or_default();
-                if written > response.revision {
+            let describe_operation = || format!("{operation:?}");
+            let is_write = self.writer_by_revision.get(&response.revision) == Some(&index);
+            if is_write {
+                // A write must get a higher revision than any that was acknowledged or seen before it began.
+                let newest_acknowledged = acknowledged_writes
+                    .highest_before(operation.start)
+                    .unwrap_or_default();
+                if newest_acknowledged > response.revision {
                     return Err(Violation::ReorderedWrite {
-                        operation: text(),
-                        known: written,
+                        operation: describe_operation(),
+                        known: newest_acknowledged,
                     });
                 }
                 if known >= response.revision {
                     return Err(Violation::VisibleEarly {
-                        operation: text(),
+                        operation: describe_operation(),
                         known,
                     });
                 }
             } else if known > response.revision && !is_serializable(&operation.request) {
+                // Only a serializable read may return an older revision than one that was seen before it began.
                 return Err(Violation::StaleRead {
-                    operation: text(),
+                    operation: describe_operation(),
                     known,
                 });
             }
@@ -338,7 +358,7 @@ impl Checker<'_> {
     }
 
     /// A member must not return an older state after a newer one.
-    fn check_monotonic_members(&self) -> Result<(), Violation> {
+    fn check_no_member_goes_back_in_time(&self) -> Result<(), Violation> {
         let mut by_member: BTreeMap<u64, Vec<&Operation>> = BTreeMap::new();
         for operation in &self.history.operations {
             by_member
@@ -347,14 +367,14 @@ impl Checker<'_> {
                 .push(operation);
         }
         for (member, operations) in by_member {
-            let returned = SeenRevisions::new(
+            let returned_revisions = SeenRevisions::new(
                 operations
                     .iter()
                     .filter_map(|operation| seen_in_response(operation)),
             );
             for operation in operations {
                 if let Outcome::Done(response) = &operation.outcome
-                    && let Some(known) = returned.known_before(operation.start)
+                    && let Some(known) = returned_revisions.highest_before(operation.start)
                     && known > response.revision
                 {
                     return Err(Violation::BackInTime {
@@ -369,7 +389,7 @@ impl Checker<'_> {
     }
 }
 
-/// The reason of a refusal must be true.
+/// Checks that a request refused as "compacted" or "future revision" names a revision for which that can be true.
 fn check_refusal(
     operation: &Operation,
     seen_revisions: &SeenRevisions,
@@ -383,21 +403,26 @@ fn check_refusal(
     let is_justified = match refusal {
         Refusal::Other => true,
         Refusal::Compacted => {
-            let possible = compactions.possibly_compacted(operation.end.unwrap_or(u64::MAX));
+            let compact_revision =
+                compactions.possibly_compacted_revision(operation.end.unwrap_or(u64::MAX));
             match request {
-                Request::Compact { revision } => *revision <= possible.max(0),
-                _ => read_revisions(request, None).any(|revision| revision < possible),
+                // etcd also refuses to compact at the same revision twice. A read at that revision still succeeds.
+                Request::Compact { revision } => *revision <= compact_revision.max(0),
+                _ => requested_revisions(request, None).any(|revision| revision < compact_revision),
             }
         }
         Refusal::FutureRevision => {
-            let known = seen_revisions
-                .known_before(operation.start)
+            let known_at_start = seen_revisions
+                .highest_before(operation.start)
                 .unwrap_or_default();
-            let newest = match request {
+            let newest_requested = match request {
                 Request::Compact { revision } => Some(*revision),
-                _ => read_revisions(request, None).max(),
+                _ => requested_revisions(request, None).max(),
             };
-            is_serializable(request) || newest.is_some_and(|newest| newest > known)
+            // A serializable read may reach a lagging member, for which any revision can be in the future.
+            is_serializable(request)
+                || newest_requested
+                    .is_some_and(|newest_requested| newest_requested > known_at_start)
         }
     };
 
@@ -410,15 +435,22 @@ fn check_refusal(
     }
 }
 
-/// The revisions that a request reads at, of both branches or of one.
-fn read_revisions(request: &Request, branch: Option<bool>) -> impl Iterator<Item = i64> {
+/// The explicit revisions that a request reads at. For a transaction, `txn_succeeded` selects the executed branch, and
+/// `None` selects both branches.
+fn requested_revisions(
+    request: &Request,
+    txn_succeeded: Option<bool>,
+) -> impl Iterator<Item = i64> {
     let mut revisions = Vec::new();
     match request {
         Request::Range { revision, .. } => revisions.push(*revision),
         Request::Txn(txn) => {
-            let then = (branch != Some(false)).then_some(&txn.then);
-            let otherwise = (branch != Some(true)).then_some(&txn.otherwise);
-            for op in then.into_iter().chain(otherwise).flatten() {
+            let ops: Vec<&TxnOp> = match txn_succeeded {
+                Some(true) => txn.then.iter().collect(),
+                Some(false) => txn.otherwise.iter().collect(),
+                None => txn.then.iter().chain(&txn.otherwise).collect(),
+            };
+            for op in ops {
                 if let TxnOp::Range { revision, .. } = op {
                     revisions.push(*revision);
                 }
@@ -426,6 +458,7 @@ fn read_revisions(request: &Request, branch: Option<bool>) -> impl Iterator<Item
         }
         _ => {}
     }
+    // Revision 0 asks for the current revision, which is never compacted or in the future.
     revisions.into_iter().filter(|revision| *revision > 0)
 }
 
@@ -439,11 +472,12 @@ fn is_serializable(request: &Request) -> bool {
     )
 }
 
-fn has_changed(kind: &ResponseKind) -> bool {
+/// Whether a response shows that its request changed at least one key.
+fn reports_change(kind: &ResponseKind) -> bool {
     match kind {
         ResponseKind::Put { .. } => true,
         ResponseKind::Delete { deleted, .. } => *deleted > 0,
-        ResponseKind::Txn(result) => result.responses.iter().any(has_changed),
+        ResponseKind::Txn(result) => result.responses.iter().any(reports_change),
         ResponseKind::Range { .. } | ResponseKind::Nothing => false,
     }
 }

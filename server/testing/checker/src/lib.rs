@@ -6,8 +6,8 @@
 //! response, so the order is known and needs no search. Histories without recorded events are searched key by key
 //! ([`check_keys`]). Both return the first [`Violation`].
 //!
-//! Must never know: the recorder, whether the members were processes or simulated, clocks, sockets, threads. Times are
-//! nanoseconds on a single clock of the recorder.
+//! Must never know: how a run was recorded, whether the members were processes or simulated, clocks, sockets, threads.
+//! All times are nanoseconds on one clock, that of the test which recorded the run (the recorder).
 //!
 //! Only tests depend on it. Start reading in `record.rs`, then `check.rs`.
 

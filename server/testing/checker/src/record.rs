@@ -5,7 +5,7 @@ use bytes::Bytes;
 /// A whole run.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    /// What the store held before.
+    /// The contents of the store when the recording began.
     pub base: Base,
     /// The clients' operations, in any order.
     pub operations: Vec<Operation>,
@@ -19,9 +19,9 @@ pub struct History {
 /// What a store held when the recording began.
 #[derive(Clone, Debug)]
 pub struct Base {
-    /// Its revision; an empty store has 1.
+    /// The revision of the store. An empty store is at revision 1.
     pub revision: i64,
-    /// Its keys at that revision.
+    /// All keys of the store at that revision.
     pub kvs: Vec<KeyValue>,
 }
 
@@ -45,13 +45,13 @@ pub struct KeyValue {
     pub create_revision: i64,
     /// The revision of its last change.
     pub mod_revision: i64,
-    /// Changes since its creation, the first included.
+    /// The number of puts since the key was created. A new key has version 1.
     pub version: i64,
     /// The lease that it is attached to, 0 for none.
     pub lease: i64,
 }
 
-/// Keys, as etcd's requests name them.
+/// One key or a range of keys, encoded like `key` and `range_end` in etcd's requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct KeyRange {
     /// The key, or the first of several.
@@ -77,15 +77,17 @@ impl KeyRange {
         }
     }
 
-    /// Whether it is a single key.
-    pub fn is_one(&self) -> bool {
+    /// Whether the range names a single key.
+    pub fn is_single_key(&self) -> bool {
         self.end.is_empty()
     }
 
-    /// Whether it holds a key.
+    /// Whether `key` is within the range.
     pub fn contains(&self, key: &[u8]) -> bool {
         match &self.end[..] {
+            // An empty end names a single key.
             [] => key == &self.key[..],
+            // An end of one zero byte means that there is no upper bound.
             [0] => key >= &self.key[..],
             end => key >= &self.key[..] && key < end,
         }
@@ -97,8 +99,8 @@ impl KeyRange {
 pub struct Operation {
     /// The client that sent the request.
     pub client: u64,
-    /// The member that received it. If a restart may take serializable reads back in time, each run of a member has its
-    /// own value.
+    /// Identifies the member that received the request. Reads with the same identifier must never go back in time, so a
+    /// member gets a new identifier after each restart that may lose applied state.
     pub member: u64,
     /// The request.
     pub request: Request,
@@ -148,7 +150,7 @@ pub enum Request {
     Txn(Txn),
     /// Compacts the history before a revision.
     Compact {
-        /// The oldest revision that can be read after it.
+        /// The oldest revision that stays readable after the compaction.
         revision: i64,
     },
     /// Grants a lease.
@@ -203,22 +205,22 @@ pub enum Comparison {
 /// The field of a comparison, and the value to compare it with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// The value; a missing key has none.
+    /// The key's value. A comparison of the value always fails if the key does not exist.
     Value(Bytes),
-    /// The version, 0 without the key.
+    /// The key's version, 0 if the key does not exist.
     Version(i64),
-    /// The revision of the creation, 0 without the key.
+    /// The key's create revision, 0 if the key does not exist.
     CreateRevision(i64),
-    /// The revision of the last change, 0 without the key.
+    /// The key's mod revision, 0 if the key does not exist.
     ModRevision(i64),
-    /// The lease, 0 without.
+    /// The key's lease ID, 0 if the key has no lease or does not exist.
     Lease(i64),
 }
 
 /// One request within a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TxnOp {
-    /// As [`Request::Range`].
+    /// Reads keys, like [`Request::Range`].
     Range {
         /// The keys to read.
         keys: KeyRange,
@@ -229,7 +231,7 @@ pub enum TxnOp {
         /// Whether to return only the count.
         count_only: bool,
     },
-    /// As [`Request::Put`].
+    /// Writes a key, like [`Request::Put`].
     Put {
         /// The key.
         key: Bytes,
@@ -240,7 +242,7 @@ pub enum TxnOp {
         /// Whether to return the previous state of the key.
         prev_kv: bool,
     },
-    /// As [`Request::Delete`].
+    /// Deletes keys, like [`Request::Delete`].
     Delete {
         /// The keys to delete.
         keys: KeyRange,
@@ -263,11 +265,11 @@ pub enum Outcome {
 /// Why a request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// A revision that it names is compacted.
+    /// The request names a revision that is compacted.
     Compacted,
-    /// A revision that it names is in the future.
+    /// The request names a revision that does not exist yet.
     FutureRevision,
-    /// For another reason, which is not checked.
+    /// Any other reason. The checker does not verify it.
     Other,
 }
 
@@ -287,7 +289,7 @@ pub enum ResponseKind {
     Range {
         /// The keys in order; empty for a count-only request.
         kvs: Vec<KeyValue>,
-        /// Whether there are more than the limit allowed.
+        /// Whether the range has more keys than the limit allowed.
         more: bool,
         /// The total number of keys in the range.
         count: i64,
@@ -302,7 +304,7 @@ pub enum ResponseKind {
         /// The number of deleted keys.
         deleted: i64,
         /// The deleted keys, if requested.
-        prevs: Vec<KeyValue>,
+        prev_kvs: Vec<KeyValue>,
     },
     /// The response to a transaction.
     Txn(TxnResult),
@@ -348,14 +350,15 @@ pub struct WatchRecord {
     pub prev_kv: bool,
     /// Its responses, in order. The recorder joins the fragments of a response.
     pub responses: Vec<WatchResponse>,
-    /// The revision that the recorder waited for before it ended the run; 0 if it did not wait.
+    /// The revision up to which the watcher must have received all events, because the test waited for them before it
+    /// ended the run. 0 if the test did not wait.
     pub reached: i64,
 }
 
 /// One response to a watcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchResponse {
-    /// When it came, in nanoseconds.
+    /// When the response arrived, in nanoseconds.
     pub at: u64,
     /// The revision in the header.
     pub revision: i64,
@@ -366,10 +369,10 @@ pub struct WatchResponse {
 /// The body of a watch response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchReport {
-    /// The watcher is created. A resumed watcher starts no later than one revision after its newest event or progress
-    /// notification.
+    /// The watcher is created. A client that resumes a watcher must not skip revisions: it may start at most one
+    /// revision after the newest event or progress notification that it has received.
     Created {
-        /// The requested start revision; 0 for the revision after the header's.
+        /// The requested start revision. 0 means that the watcher starts after the revision in the header.
         from: i64,
     },
     /// New events.
@@ -378,7 +381,7 @@ pub enum WatchReport {
     Progress,
     /// The watcher is canceled, because its next revision is compacted.
     Compacted {
-        /// The oldest revision that it could start at.
+        /// The oldest revision at which a new watcher can start.
         compact_revision: i64,
     },
     /// The watcher is canceled for another reason, or its stream was lost.

@@ -2,7 +2,7 @@
 
 use thiserror::Error;
 
-/// The first behaviour found that etcd cannot show. Operations are printed as they were recorded.
+/// The first recorded behaviour that a correct etcd could not have shown. Operations are printed as they were recorded.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum Violation {
     /// The log of events contradicts itself, or lacks a revision.
@@ -54,15 +54,15 @@ pub enum Violation {
     StaleRead {
         /// The operation with its response.
         operation: String,
-        /// The revision known before.
+        /// The newest revision that any client had seen before the operation began.
         known: i64,
     },
-    /// A write came before one that was acknowledged before it began.
+    /// A write got a lower revision than another write that was acknowledged before it began.
     #[error("reordered: a write of revision {known} was acknowledged before {operation} began")]
     ReorderedWrite {
         /// The write.
         operation: String,
-        /// The revision of the earlier one.
+        /// The revision of the write that was acknowledged first.
         known: i64,
     },
     /// A write was visible before it was sent.
@@ -70,7 +70,7 @@ pub enum Violation {
     VisibleEarly {
         /// The write.
         operation: String,
-        /// The revision known before.
+        /// The newest revision that any client had seen before the write was sent.
         known: i64,
     },
     /// Serializable reads of one member went back in time.
@@ -78,7 +78,7 @@ pub enum Violation {
     BackInTime {
         /// The member.
         member: u64,
-        /// The revision that it had returned before.
+        /// The newer revision that the member had already returned.
         known: i64,
         /// The operation with its response.
         operation: String,
@@ -106,7 +106,7 @@ pub enum Violation {
         lease: i64,
         /// The revision.
         revision: i64,
-        /// How early.
+        /// The time at which the deletion was seen, and the earliest time at which the lease could expire.
         why: String,
     },
     /// A revision was wrongly reported as compacted or in the future.
@@ -132,16 +132,16 @@ pub enum Violation {
         key: String,
         /// The number of operations on the key.
         operations: usize,
-        /// The first operation that no order gets past.
+        /// The operation at which the longest valid order ends, because its response does not fit.
         at: String,
     },
-    /// The search for an order was aborted.
+    /// The search for a linearizable order was aborted, because it had too many states.
     #[error("undecided: the operations on key {key} overlap too much")]
     Undecided {
         /// The key.
         key: String,
     },
-    /// The search by keys does not support this operation.
+    /// [`crate::check_keys`] cannot check this operation, for example because it spans several keys.
     #[error("the search by keys cannot judge {operation}")]
     Unsupported {
         /// The operation.
@@ -182,7 +182,7 @@ pub enum Violation {
         watcher: usize,
         /// The event that came too soon.
         event: String,
-        /// The revision that should have come.
+        /// The revision of the skipped event, which arrived later.
         before: i64,
     },
     /// A watcher missed an event.

@@ -1,4 +1,4 @@
-//! Checks watch responses against the log.
+//! Checks the responses that watchers received against the log of all events.
 
 use crate::{
     Event, History, Summary, Violation, WatchRecord, WatchReport, WatchResponse,
@@ -6,7 +6,7 @@ use crate::{
 };
 
 /// Checks every watcher. Events must be ordered, unique, atomic and complete, with the right previous states. Progress
-/// notifications and compaction errors must be true.
+/// notifications and compaction errors must be justified.
 pub(crate) fn check(
     history: &History,
     log: &Log<'_>,
@@ -25,39 +25,42 @@ pub(crate) fn check(
             compactions,
             expected_events: watched_events.collect(),
             response_index: 0,
-            session: Session::default(),
+            state: WatcherState::default(),
         };
         for (response_index, response) in watch.responses.iter().enumerate() {
             watcher.response_index = response_index;
             watcher.check_response(response, summary)?;
         }
-        watcher.finish()?;
+        watcher.check_nothing_is_missing()?;
     }
     Ok(())
 }
 
-/// A watcher from one creation to the next.
+/// The state of a watcher since the client last created it.
 #[derive(Default)]
-struct Session {
+struct WatcherState {
+    /// Whether the watcher was created and has not been canceled or lost since.
     is_active: bool,
-    /// Its first revision.
-    from: i64,
+    /// The first revision that the watcher must receive.
+    start_revision: i64,
     /// The index of the next expected event in `expected_events`.
-    position: usize,
-    /// No further event may have a lower revision.
-    next: i64,
+    next_event_index: usize,
+    /// The revision after the last event or progress notification. No further event may have a lower revision.
+    next_revision: i64,
 }
 
+/// Checks the responses of one recorded watcher, in order.
 struct Watcher<'a> {
+    /// The index in `History::watches`.
     id: usize,
     watch: &'a WatchRecord,
     log: &'a Log<'a>,
     compactions: &'a Compactions,
-    /// The events of its keys.
+    /// All logged events in the watcher's key range.
     expected_events: Vec<&'a Event>,
     /// The index of the response that is being checked.
     response_index: usize,
-    session: Session,
+    state: WatcherState,
 }
 
 impl Watcher<'_> {
@@ -67,27 +70,25 @@ impl Watcher<'_> {
         summary: &mut Summary,
     ) -> Result<(), Violation> {
         let revision = response.revision;
-        if revision > self.log.last() {
+        if revision > self.log.last_revision() {
             return Err(Violation::UnknownRevision {
                 operation: format!("watcher {}: {response:?}", self.id),
                 revision,
-                last: self.log.last(),
+                last: self.log.last_revision(),
             });
         }
 
         match &response.report {
             WatchReport::Created { from } => {
-                let from = match from {
-                    0 => revision + 1,
-                    from => *from,
-                };
-                self.session = Session {
+                // A watcher without a start revision begins after the revision in the header.
+                let start_revision = if *from == 0 { revision + 1 } else { *from };
+                self.state = WatcherState {
                     is_active: true,
-                    from,
-                    position: self
+                    start_revision,
+                    next_event_index: self
                         .expected_events
-                        .partition_point(|event| event.kv.mod_revision < from),
-                    next: from,
+                        .partition_point(|event| event.kv.mod_revision < start_revision),
+                    next_revision: start_revision,
                 };
                 Ok(())
             }
@@ -96,31 +97,34 @@ impl Watcher<'_> {
                 self.check_events(response, events)
             }
             WatchReport::Progress => {
-                summary.progress += 1;
+                summary.progress_notifications += 1;
                 self.check_progress(revision)
             }
             WatchReport::Compacted { compact_revision } => {
-                let possible = self.compactions.possibly_compacted(response.at);
-                let next = self.session.next;
-                let compacted = *compact_revision;
-                self.session.is_active = false;
-                if compacted <= possible && next < compacted {
+                // The cancellation is valid only if such a compaction was requested, and if the watcher still needs a
+                // revision that it removes.
+                let compaction_was_requested =
+                    *compact_revision <= self.compactions.possibly_compacted_revision(response.at);
+                let next_revision = self.state.next_revision;
+                self.state.is_active = false;
+                if compaction_was_requested && next_revision < *compact_revision {
                     Ok(())
                 } else {
                     Err(Violation::WatchFalseCompacted {
                         watcher: self.id,
-                        next,
-                        compacted,
+                        next: next_revision,
+                        compacted: *compact_revision,
                     })
                 }
             }
             WatchReport::Ended => {
-                self.session.is_active = false;
+                self.state.is_active = false;
                 Ok(())
             }
         }
     }
 
+    /// Checks each event of one response, and then the response as a whole.
     fn check_events(
         &mut self,
         response: &WatchResponse,
@@ -134,6 +138,7 @@ impl Watcher<'_> {
         };
 
         let event_revision = last.kv.mod_revision;
+        // The header must not be older than the newest event.
         if response.revision < event_revision {
             return Err(Violation::WatchOldHeader {
                 watcher: self.id,
@@ -141,7 +146,8 @@ impl Watcher<'_> {
                 event_revision,
             });
         }
-        match self.expected_events.get(self.session.position) {
+        // All events of one revision must arrive in one response.
+        match self.expected_events.get(self.state.next_event_index) {
             Some(event) if event.kv.mod_revision == event_revision => Err(Violation::WatchSplit {
                 watcher: self.id,
                 revision: event_revision,
@@ -150,19 +156,23 @@ impl Watcher<'_> {
         }
     }
 
+    /// Checks that `event` is the next event of the log in the watcher's range, and advances past it.
     fn check_event(&mut self, response: &WatchResponse, event: &Event) -> Result<(), Violation> {
-        let expected = self.expected_events.get(self.session.position).copied();
-        let is_expected = |expected: &Event| {
+        let expected = self
+            .expected_events
+            .get(self.state.next_event_index)
+            .copied();
+        let has_same_key_and_revision = |expected: &Event| {
             expected.kv.mod_revision == event.kv.mod_revision && expected.kv.key == event.kv.key
         };
-        match expected.filter(|expected| is_expected(expected)) {
-            Some(expected) if self.session.is_active => {
+        match expected.filter(|expected| has_same_key_and_revision(expected)) {
+            Some(expected) if self.state.is_active => {
                 if expected.kv != event.kv || expected.kind != event.kind {
                     return Err(self.wrong_event(event));
                 }
-                self.session.position += 1;
-                self.session.next = event.kv.mod_revision + 1;
-                self.check_previous(response, event)
+                self.state.next_event_index += 1;
+                self.state.next_revision = event.kv.mod_revision + 1;
+                self.check_prev_kv(response, event)
             }
             _ => Err(self.classify_unexpected(event, expected)),
         }
@@ -171,48 +181,51 @@ impl Watcher<'_> {
     /// Classifies an event that is not the expected one.
     fn classify_unexpected(&self, event: &Event, expected: Option<&Event>) -> Violation {
         let watcher = self.id;
-        let session = &self.session;
+        let state = &self.state;
         let revision = event.kv.mod_revision;
-        let text = format!("{event:?}");
-        if !session.is_active || revision < session.from || !self.watch.keys.contains(&event.kv.key)
-        {
+        let event_text = format!("{event:?}");
+        let is_requested = state.is_active
+            && revision >= state.start_revision
+            && self.watch.keys.contains(&event.kv.key);
+        if !is_requested {
             return Violation::WatchUnwanted {
                 watcher,
-                event: text,
+                event: event_text,
             };
         }
 
         let is_same = |other: &&Event| other.kind == event.kind && other.kv == event.kv;
-        let Some(position) = self.expected_events.iter().position(is_same) else {
+        let Some(event_index) = self.expected_events.iter().position(is_same) else {
             return self.wrong_event(event);
         };
-        let Some(expected) = expected.filter(|_| position >= session.position) else {
+        let was_received = event_index < state.next_event_index;
+        let Some(expected) = expected.filter(|_| !was_received) else {
             return Violation::WatchDuplicate {
                 watcher,
-                event: text,
+                event: event_text,
             };
         };
 
-        // The violation depends on whether the skipped event arrives later.
-        if !self.comes_later(expected) {
+        // The watcher skipped `expected`. That is a gap if it never arrives, and a wrong order if it arrives later.
+        if !self.arrives_now_or_later(expected) {
             Violation::WatchGap {
                 watcher,
                 missing: format!("{expected:?}"),
-                instead: text,
+                instead: event_text,
             }
         } else if expected.kv.mod_revision == revision {
             Violation::WatchSplit { watcher, revision }
         } else {
             Violation::WatchDisorder {
                 watcher,
-                event: text,
+                event: event_text,
                 before: expected.kv.mod_revision,
             }
         }
     }
 
-    /// Whether an event is in this response, or in a later one of this session.
-    fn comes_later(&self, event: &Event) -> bool {
+    /// Whether an event is in this response, or in a later one before the watcher is recreated.
+    fn arrives_now_or_later(&self, event: &Event) -> bool {
         self.watch.responses[self.response_index..]
             .iter()
             .take_while(|other| !matches!(other.report, WatchReport::Created { .. }))
@@ -232,16 +245,17 @@ impl Watcher<'_> {
         }
     }
 
-    /// The previous state must be correct. It may be missing only if it may be compacted.
-    fn check_previous(&self, response: &WatchResponse, event: &Event) -> Result<(), Violation> {
+    /// Checks an event's `prev_kv`. It may be missing only if a compaction may have removed the previous version.
+    fn check_prev_kv(&self, response: &WatchResponse, event: &Event) -> Result<(), Violation> {
         let revision = event.kv.mod_revision;
         let expected = self
             .log
             .model
             .get(&event.kv.key, revision - 1)
             .filter(|_| self.watch.prev_kv);
-        let compacted = self.compactions.possibly_compacted(response.at) >= revision;
-        if event.prev.as_ref() == expected || (event.prev.is_none() && compacted) {
+        let may_be_compacted =
+            self.compactions.possibly_compacted_revision(response.at) >= revision;
+        if event.prev.as_ref() == expected || (event.prev.is_none() && may_be_compacted) {
             return Ok(());
         }
         Err(Violation::WatchWrongPrevious {
@@ -251,23 +265,24 @@ impl Watcher<'_> {
         })
     }
 
+    /// A progress notification is valid only after all watched events up to its revision.
     fn check_progress(&mut self, revision: i64) -> Result<(), Violation> {
-        let next = self.expected_events.get(self.session.position);
-        if let Some(missing) = next.filter(|event| event.kv.mod_revision <= revision) {
+        let next_event = self.expected_events.get(self.state.next_event_index);
+        if let Some(missing) = next_event.filter(|event| event.kv.mod_revision <= revision) {
             return Err(Violation::WatchEarlyProgress {
                 watcher: self.id,
                 revision,
                 missing: format!("{missing:?}"),
             });
         }
-        self.session.next = self.session.next.max(revision + 1);
+        self.state.next_revision = self.state.next_revision.max(revision + 1);
         Ok(())
     }
 
-    /// The revision that the recorder waited for must have arrived.
-    fn finish(&self) -> Result<(), Violation> {
-        let next = self.expected_events.get(self.session.position);
-        match next.filter(|event| event.kv.mod_revision <= self.watch.reached) {
+    /// Checks that the watcher received all events up to the revision that the recorder waited for at the end.
+    fn check_nothing_is_missing(&self) -> Result<(), Violation> {
+        let next_event = self.expected_events.get(self.state.next_event_index);
+        match next_event.filter(|event| event.kv.mod_revision <= self.watch.reached) {
             Some(missing) => Err(Violation::WatchGap {
                 watcher: self.id,
                 missing: format!("{missing:?}"),

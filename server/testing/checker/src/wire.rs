@@ -15,7 +15,7 @@ use crate::{
     TxnResult,
 };
 
-/// The request for a range.
+/// Builds etcd's request for a recorded range.
 pub fn to_range(keys: &KeyRange, limit: i64, revision: i64, count_only: bool) -> RangeRequest {
     RangeRequest {
         key: keys.key.clone(),
@@ -27,7 +27,7 @@ pub fn to_range(keys: &KeyRange, limit: i64, revision: i64, count_only: bool) ->
     }
 }
 
-/// The request for a put.
+/// Builds etcd's request for a recorded put.
 pub fn to_put(key: &Bytes, value: &Bytes, lease: i64, prev_kv: bool) -> PutRequest {
     PutRequest {
         key: key.clone(),
@@ -38,7 +38,7 @@ pub fn to_put(key: &Bytes, value: &Bytes, lease: i64, prev_kv: bool) -> PutReque
     }
 }
 
-/// The request for a delete.
+/// Builds etcd's request for a recorded delete.
 pub fn to_delete(keys: &KeyRange, prev_kv: bool) -> DeleteRangeRequest {
     DeleteRangeRequest {
         key: keys.key.clone(),
@@ -47,7 +47,7 @@ pub fn to_delete(keys: &KeyRange, prev_kv: bool) -> DeleteRangeRequest {
     }
 }
 
-/// The request for a transaction.
+/// Builds etcd's request for a recorded transaction.
 pub fn to_txn(txn: &Txn) -> TxnRequest {
     TxnRequest {
         compare: txn.compares.iter().map(to_compare).collect(),
@@ -109,24 +109,25 @@ fn to_compare(compare: &crate::Compare) -> Compare {
     }
 }
 
-fn keys(key: &Bytes, end: &Bytes) -> KeyRange {
+fn key_range(key: &Bytes, end: &Bytes) -> KeyRange {
     KeyRange {
         key: key.clone(),
         end: end.clone(),
     }
 }
 
-/// Converts a range that another program has sent.
+/// Converts etcd's range request into its recorded form, for requests that were captured from another client.
 ///
 /// # Panics
 /// If it has an option that a history cannot hold.
 pub fn from_range_request(request: &RangeRequest) -> Request {
-    let keys = keys(&request.key, &request.range_end);
-    let plain = RangeRequest {
+    let keys = key_range(&request.key, &request.range_end);
+    // Rebuild the request from the recorded fields alone. Any difference is an option that would be lost.
+    let rebuilt = RangeRequest {
         serializable: request.serializable,
         ..to_range(&keys, request.limit, request.revision, request.count_only)
     };
-    assert_eq!(*request, plain, "a range that cannot be recorded");
+    assert_eq!(*request, rebuilt, "a range that cannot be recorded");
     Request::Range {
         keys,
         limit: request.limit,
@@ -136,7 +137,7 @@ pub fn from_range_request(request: &RangeRequest) -> Request {
     }
 }
 
-/// Converts a transaction that another program has sent.
+/// Converts etcd's transaction request into its recorded form, for requests that were captured from another client.
 ///
 /// # Panics
 /// If it has an option or a nested transaction, which a history cannot hold.
@@ -144,7 +145,7 @@ pub fn from_txn_request(request: &TxnRequest) -> Txn {
     use compare::{CompareResult, TargetUnion};
     let from_op = |op: &RequestOp| match op.request.as_ref()? {
         request_op::Request::RequestRange(range) => Some(TxnOp::Range {
-            keys: keys(&range.key, &range.range_end),
+            keys: key_range(&range.key, &range.range_end),
             limit: range.limit,
             revision: range.revision,
             count_only: range.count_only,
@@ -156,15 +157,16 @@ pub fn from_txn_request(request: &TxnRequest) -> Txn {
             prev_kv: put.prev_kv,
         }),
         request_op::Request::RequestDeleteRange(delete) => Some(TxnOp::Delete {
-            keys: keys(&delete.key, &delete.range_end),
+            keys: key_range(&delete.key, &delete.range_end),
             prev_kv: delete.prev_kv,
         }),
+        // A history cannot hold a nested transaction. Dropping it makes the assertion below fail.
         request_op::Request::RequestTxn(_) => None,
     };
 
     let from_compare = |compare: &Compare| {
         Some(crate::Compare {
-            keys: keys(&compare.key, &compare.range_end),
+            keys: key_range(&compare.key, &compare.range_end),
             comparison: match compare.result() {
                 CompareResult::Equal => Comparison::Equal,
                 CompareResult::NotEqual => Comparison::NotEqual,
@@ -186,6 +188,7 @@ pub fn from_txn_request(request: &TxnRequest) -> Txn {
         then: request.success.iter().filter_map(from_op).collect(),
         otherwise: request.failure.iter().filter_map(from_op).collect(),
     };
+    // Convert back, to prove that no option or operation was lost.
     assert_eq!(
         *request,
         to_txn(&txn),
@@ -214,7 +217,7 @@ pub fn from_put(response: PutResponse) -> ResponseKind {
 pub fn from_delete(response: DeleteRangeResponse) -> ResponseKind {
     ResponseKind::Delete {
         deleted: response.deleted,
-        prevs: response.prev_kvs.into_iter().map(from_kv).collect(),
+        prev_kvs: response.prev_kvs.into_iter().map(from_kv).collect(),
     }
 }
 
@@ -235,7 +238,7 @@ pub fn from_txn(response: TxnResponse) -> ResponseKind {
     })
 }
 
-/// Converts a key.
+/// Converts etcd's key-value pair into its recorded form.
 pub fn from_kv(kv: mvccpb::KeyValue) -> KeyValue {
     KeyValue {
         key: kv.key,

@@ -1,12 +1,12 @@
 //! Fuzzing for all code that parses external input.
 //!
 //! Owns: the targets, one for each parser or group of parsers; their seed inputs, made by our own encoders; the mutator
-//! for the gate's short run (`tests/short.rs`); and the inputs that once failed, in `found/`.
+//! for the short run in CI (`tests/short.rs`); and the inputs that once failed, in `found/`.
 //!
 //! A target fails by a panic: in the parser, in its own assertion, or because it used more memory than the size of its
 //! input justifies.
 //!
-//! Must never know: the engine, sockets, the server. Nothing depends on it.
+//! Must never know: the engine, sockets, the server. No crate depends on this one.
 //!
 //! Start reading in `targets.rs`. `make fuzz` is the long, coverage-guided run.
 
@@ -17,7 +17,7 @@ pub mod memory;
 pub mod mutate;
 mod targets;
 
-pub use targets::{TARGETS, Target, named};
+pub use targets::{TARGETS, Target, find_target};
 
 /// The memory in bytes that every target may use, regardless of its input.
 const BASE_BYTES: usize = 24 << 20;

@@ -6,25 +6,25 @@
 #[cfg(fuzzing)]
 // libFuzzer's entry points need unmangled names.
 #[allow(unsafe_code)]
-mod long {
+mod libfuzzer_run {
     use std::{fs, path::Path, sync::LazyLock};
 
     use fuzz::Target;
     use libfuzzer_sys::fuzz_target;
 
     #[global_allocator]
-    static ALLOCATOR: fuzz::memory::Counting = fuzz::memory::Counting;
+    static ALLOCATOR: fuzz::memory::CountingAllocator = fuzz::memory::CountingAllocator;
 
     static TARGET: LazyLock<&Target> = LazyLock::new(|| {
         let name = std::env::var("CAIRN_FUZZ").unwrap_or_default();
-        fuzz::named(&name).unwrap_or_else(|| {
+        fuzz::find_target(&name).unwrap_or_else(|| {
             let names: Vec<&str> = fuzz::TARGETS.iter().map(|target| target.name).collect();
             panic!("{name:?} is no target; there are {}", names.join(", "))
         })
     });
 
     /// Writes the seed inputs to the corpus, before libFuzzer reads it.
-    fn begin() {
+    fn write_seeds() {
         let Ok(folder) = std::env::var("CAIRN_FUZZ_CORPUS") else {
             return;
         };
@@ -35,7 +35,7 @@ mod long {
         }
     }
 
-    fuzz_target!(init: begin(), |input: &[u8]| TARGET.run(input));
+    fuzz_target!(init: write_seeds(), |input: &[u8]| TARGET.run(input));
 }
 
 #[cfg(not(fuzzing))]

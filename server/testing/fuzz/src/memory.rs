@@ -1,4 +1,4 @@
-//! Measures the peak memory of a call. A length field in the input must not control it.
+//! Measures the peak memory of a call, to catch parsers that allocate as much as a length field in the input says.
 
 use std::{
     alloc::{GlobalAlloc, Layout, System},
@@ -13,9 +13,9 @@ thread_local! {
 
 /// The system allocator with counters. Install it as the global allocator to make [`peak_of`] work.
 #[derive(Debug)]
-pub struct Counting;
+pub struct CountingAllocator;
 
-fn count(bytes: isize) {
+fn record_size_change(bytes: isize) {
     // An exiting thread no longer has its counters.
     let _ = ALLOCATED.try_with(|allocated| {
         allocated.set(allocated.get() + bytes);
@@ -25,24 +25,24 @@ fn count(bytes: isize) {
 
 // All calls are forwarded unchanged to the system allocator. Counting does not touch the allocated memory.
 #[allow(unsafe_code)]
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        count(layout.size() as isize);
+        record_size_change(layout.size() as isize);
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        count(layout.size() as isize);
+        record_size_change(layout.size() as isize);
         unsafe { System.alloc_zeroed(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        count(-(layout.size() as isize));
+        record_size_change(-(layout.size() as isize));
         unsafe { System.dealloc(pointer, layout) }
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        count(size as isize - layout.size() as isize);
+        record_size_change(size as isize - layout.size() as isize);
         unsafe { System.realloc(pointer, layout, size) }
     }
 }

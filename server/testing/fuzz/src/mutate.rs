@@ -1,7 +1,7 @@
 //! Inputs for the short run: valid inputs, mutated by a seeded generator.
 //!
-//! The gate needs reproducible inputs without compiler instrumentation, which the fuzzing crates require. `make fuzz`
-//! uses one of those crates.
+//! The short run is an ordinary test. It needs reproducible inputs, and must work without the compiler instrumentation
+//! that fuzzing crates require. `make fuzz` uses one of those crates.
 
 use rand::{Rng, rngs::StdRng};
 
@@ -33,6 +33,7 @@ const BOUNDARY_VALUES: &[u64] = &[
 ];
 /// Tokens that are significant for some parser.
 const TOKENS: &[&[u8]] = &[
+    // The largest i64 and u64 as protobuf varints.
     b"\xff\xff\xff\xff\xff\xff\xff\xff\x7f",
     b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01",
     b"\0\0\0\0\0\0\0\0",
@@ -50,20 +51,22 @@ const TOKENS: &[&[u8]] = &[
     b":",
     b"//",
     b"%00",
+    // A YAML anchor, and an alias to it.
     b"&a *a",
+    // A byte order mark, and an overlong (invalid) UTF-8 encoding of NUL.
     b"\xef\xbb\xbf",
     b"\xc0\x80",
 ];
 
-/// An input made of one of `seeds` and pieces of the others.
+/// Makes the next input: a random one of `seeds`, mutated a few times.
 pub fn next(rng: &mut StdRng, seeds: &[Vec<u8>]) -> Vec<u8> {
-    let random_seed = |rng: &mut StdRng| match seeds.len() {
+    let pick_seed_input = |rng: &mut StdRng| match seeds.len() {
         0 => Vec::new(),
         n => seeds[rng.random_range(0..n)].clone(),
     };
-    let mut input = random_seed(rng);
+    let mut input = pick_seed_input(rng);
     for _ in 0..rng.random_range(1..=MAX_MUTATIONS) {
-        mutate_once(rng, &mut input, &random_seed);
+        mutate_once(rng, &mut input, &pick_seed_input);
     }
     input.truncate(MAX_BYTES);
     input
@@ -72,18 +75,19 @@ pub fn next(rng: &mut StdRng, seeds: &[Vec<u8>]) -> Vec<u8> {
 fn mutate_once(
     rng: &mut StdRng,
     input: &mut Vec<u8>,
-    random_seed: &impl Fn(&mut StdRng) -> Vec<u8>,
+    pick_seed_input: &impl Fn(&mut StdRng) -> Vec<u8>,
 ) {
     let start = random_position(rng, input.len());
     let end = (start + random_length(rng)).min(input.len());
 
     match rng.random_range(0..12) {
+        // Change one byte: flip a bit, replace it, or add a small number.
         0..=1 if start < input.len() => input[start] ^= 1 << rng.random_range(0..8),
         2 if start < input.len() => input[start] = rng.random(),
         3 if start < input.len() => {
             input[start] = input[start].wrapping_add_signed(rng.random_range(-2..=2))
         }
-        // A number in one of the common widths and byte orders.
+        // Overwrite bytes with a boundary value, in one of the common widths and byte orders.
         4..=5 => {
             let number = BOUNDARY_VALUES[rng.random_range(0..BOUNDARY_VALUES.len())];
             let number = number.wrapping_add_signed(rng.random_range(-1..=1));
@@ -97,6 +101,7 @@ fn mutate_once(
                 *byte = new;
             }
         }
+        // Insert bytes that are significant for some parser.
         6 => {
             let token = TOKENS[rng.random_range(0..TOKENS.len())];
             input.splice(start..start, token.iter().copied());
@@ -104,19 +109,22 @@ fn mutate_once(
         7 => {
             input.drain(start..end);
         }
+        // Duplicate a range.
         8 => {
             let piece = input[start..end].to_vec();
             input.splice(start..start, piece);
         }
+        // Replace a range with one from another seed.
         9 => {
-            let other = random_seed(rng);
+            let other = pick_seed_input(rng);
             let from = random_position(rng, other.len());
             let until = (from + random_length(rng)).min(other.len());
             input.splice(start..end, other[from..until].iter().copied());
         }
         10 => input.truncate(start),
+        // Append another seed.
         _ => {
-            let other = random_seed(rng);
+            let other = pick_seed_input(rng);
             input.extend(other);
         }
     }
@@ -128,7 +136,7 @@ fn random_position(rng: &mut StdRng, length: usize) -> usize {
     rng.random_range(0..=limit)
 }
 
-/// Mostly short, sometimes long.
+/// A random power of two from 1 to 2048, so most lengths are short.
 fn random_length(rng: &mut StdRng) -> usize {
     1 << rng.random_range(0..12)
 }

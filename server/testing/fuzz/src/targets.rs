@@ -25,27 +25,29 @@ use http::Request;
 pub struct Target {
     /// Its name, for `make fuzz TARGET=`.
     pub name: &'static str,
-    /// Parses an input. Panics on failure.
+    /// Parses an input. It panics if it finds a bug; an input that is merely refused is no failure.
     pub(crate) body: fn(&[u8]),
     /// Valid inputs, made by our own encoders.
     pub seeds: fn() -> Vec<Vec<u8>>,
     /// The number of mutated inputs in the short run.
-    pub short: u32,
+    pub short_run_inputs: u32,
 }
 
+/// Takes the target's name, its function, the function that makes its seeds, and the number of inputs in the short run.
 macro_rules! target {
     ($name:literal, $module:ident::$body:ident, $seeds:ident, $short:literal) => {
         Target {
             name: $name,
             body: $module::$body,
             seeds: $module::$seeds,
-            short: $short,
+            short_run_inputs: $short,
         }
     };
 }
 
 /// All targets.
 pub const TARGETS: &[Target] = &[
+    // (name, function, seeds, number of mutated inputs in the short run)
     // This member's log, as read from disk.
     target!("wal-file", log::file, file_seeds, 1500),
     target!("wal-records", log::records, record_seeds, 1500),
@@ -65,7 +67,7 @@ pub const TARGETS: &[Target] = &[
     target!("requests", requests::check, seeds, 8000),
     target!("gateway", gateway::call, seeds, 4000),
     target!("framed", framed::decode, seeds, 8000),
-    // The server's configuration.
+    // The server's configuration. The last column is the number of mutated inputs in the short run.
     target!(
         "command-line",
         settings::command_line,
@@ -89,11 +91,11 @@ pub const TARGETS: &[Target] = &[
 ];
 
 /// Finds a target by its name.
-pub fn named(name: &str) -> Option<&'static Target> {
+pub fn find_target(name: &str) -> Option<&'static Target> {
     TARGETS.iter().find(|target| target.name == name)
 }
 
-/// Joins pieces into an input, each with a two-byte length prefix.
+/// Encodes a sequence of byte strings ("pieces") as one fuzz input, each with a two-byte length prefix.
 fn join<T: AsRef<[u8]>>(pieces: impl IntoIterator<Item = T>) -> Vec<u8> {
     let mut joined = Vec::new();
     for piece in pieces {
@@ -104,7 +106,7 @@ fn join<T: AsRef<[u8]>>(pieces: impl IntoIterator<Item = T>) -> Vec<u8> {
     joined
 }
 
-/// Splits an input into pieces. The last one may be shorter than its length prefix.
+/// Splits a fuzz input into the byte strings that [`join`] encoded. The last one may be shorter than its length prefix.
 fn pieces(mut input: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (length, rest) = input.split_first_chunk::<2>()?;
@@ -119,12 +121,12 @@ fn pieces(mut input: &[u8]) -> impl Iterator<Item = &[u8]> {
 /// sent in several frames. `None` if the HTTP library rejects it.
 fn request(input: &[u8], method: impl Fn(&str) -> &'static str) -> Option<Request<Body>> {
     const FRAME_BYTES: usize = 100;
-    let mut parts = input.splitn(2, |byte| *byte == b'\n');
-    let path = str::from_utf8(parts.next()?).ok()?;
-    let rest = parts.next().unwrap_or_default();
-    let end = rest.windows(2).position(|pair| pair == b"\n\n");
-    let (head, body) = match end {
-        Some(end) => (&rest[..end], &rest[end + 2..]),
+    let mut path_and_rest = input.splitn(2, |byte| *byte == b'\n');
+    let path = str::from_utf8(path_and_rest.next()?).ok()?;
+    let rest = path_and_rest.next().unwrap_or_default();
+    let blank_line = rest.windows(2).position(|pair| pair == b"\n\n");
+    let (head, body) = match blank_line {
+        Some(blank_line) => (&rest[..blank_line], &rest[blank_line + 2..]),
         None => (rest, &[][..]),
     };
 

@@ -13,7 +13,7 @@ use fuzz::{TARGETS, Target, mutate};
 use rand::{SeedableRng, rngs::StdRng};
 
 #[global_allocator]
-static ALLOCATOR: fuzz::memory::Counting = fuzz::memory::Counting;
+static ALLOCATOR: fuzz::memory::CountingAllocator = fuzz::memory::CountingAllocator;
 
 fn env_number(variable: &str, default: u64) -> u64 {
     std::env::var(variable)
@@ -36,13 +36,14 @@ fn run_input(target: &Target, description: &str, input: &[u8]) {
     }
 }
 
-fn run(name: &str) {
-    let target = fuzz::named(name).unwrap();
+fn run_target(name: &str) {
+    let target = fuzz::find_target(name).unwrap();
     let seeds = (target.seeds)();
     for (n, seed) in seeds.iter().enumerate() {
         run_input(target, &format!("its valid input {n}"), seed);
     }
 
+    // Inputs that once failed are kept in `found/`, as regression tests.
     let found = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("found")
         .join(name);
@@ -55,30 +56,35 @@ fn run(name: &str) {
         );
     }
 
-    let seed = env_number("CAIRN_SEED", 1);
+    let rng_seed = env_number("CAIRN_SEED", 1);
     let times = env_number("CAIRN_FUZZ_TIMES", 1);
-    println!("CAIRN_SEED={seed}");
-    let mut rng = StdRng::seed_from_u64(seed);
-    for n in 0..u64::from(target.short) * times {
+    println!("CAIRN_SEED={rng_seed}");
+    let mut rng = StdRng::seed_from_u64(rng_seed);
+    for n in 0..u64::from(target.short_run_inputs) * times {
         let input = mutate::next(&mut rng, &seeds);
-        run_input(target, &format!("input {n} of CAIRN_SEED={seed}"), &input);
+        run_input(
+            target,
+            &format!("input {n} of CAIRN_SEED={rng_seed}"),
+            &input,
+        );
     }
 }
 
+/// Defines a test for each pair of a test name and a target name, and one that checks that no target is missing.
 macro_rules! targets {
     ($($test:ident $name:literal)*) => {
         $(
             #[test]
             fn $test() {
-                run($name);
+                run_target($name);
             }
         )*
 
         #[test]
         fn every_target_is_run() {
-            let run = [$($name),*];
+            let tested = [$($name),*];
             let all: Vec<&str> = TARGETS.iter().map(|target| target.name).collect();
-            assert_eq!(all, run);
+            assert_eq!(all, tested);
         }
     };
 }
@@ -108,13 +114,15 @@ targets! {
     oidc_token "oidc-token"
 }
 
-/// The mutator changes its inputs, and a large allocation is measured.
+/// Checks the fuzzer's own tools: the mutator must change its inputs, and the allocator must notice a large allocation.
 #[test]
 fn mutator_and_memory_meter_work() {
     let mut rng = StdRng::seed_from_u64(1);
     let seeds = [b"abcdefgh".to_vec()];
     let changed = (0..1000).filter(|_| mutate::next(&mut rng, &seeds) != seeds[0]);
     assert!(changed.count() > 900);
+
+    // Allocating 50 MiB is measured as 50 to 60 MiB.
     let peak = fuzz::memory::peak_of(|| drop(vec![0u8; 50 << 20]));
     assert!((50 << 20..60 << 20).contains(&peak), "{peak}");
 }

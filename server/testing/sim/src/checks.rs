@@ -14,35 +14,35 @@ use state::Version;
 
 use crate::{
     convert,
-    node::{Applied, COMPARE_EVERY, EXPIRY_FLAG, Node},
+    node::{Applied, EXPIRY_FLAG, Node, STATE_COMPARISON_INTERVAL},
     world::Time,
 };
 
-/// A member's progress since its last start.
+/// The values of a member that must never decrease until it restarts, and so begins a new `incarnation`.
 #[derive(Clone, Copy, Debug, Default)]
-struct Progress {
+struct MemberProgress {
     incarnation: u64,
     term: u64,
     commit: u64,
     applied: u64,
-    version: Option<Version>,
+    cluster_version: Option<Version>,
 }
 
-/// What all members have shown so far.
+/// The combined observations of all members. Each new observation must agree with the earlier ones.
 #[derive(Default)]
 pub(crate) struct Checks {
     /// The leader of each term.
     pub leaders: BTreeMap<u64, u64>,
-    /// The entries that were applied: term and checksum by index.
+    /// For each applied index, the (term, checksum) of its entry.
     pub entries: BTreeMap<u64, (u64, u32)>,
     /// The highest commit index of any member.
-    commit: u64,
-    progress: BTreeMap<u64, Progress>,
-    /// The state at each comparison index, keyed also by the start revision of its hash: the stored hash of a
-    /// compaction starts at the previous compaction.
+    highest_commit: u64,
+    progress_by_member: BTreeMap<u64, MemberProgress>,
+    /// The state that members must have, as text, by (applied index, revision at which its hash starts). The text
+    /// includes the hash, and hashes that start at different compact revisions are not comparable.
     states: BTreeMap<(u64, i64), String>,
-    /// The hashes of compactions, by the revisions that they cover.
-    hashes: BTreeMap<(i64, i64), u32>,
+    /// The hash of each compaction, by the (first, last) revision that it covers.
+    compaction_hashes: BTreeMap<(i64, i64), u32>,
     /// All events, by their revisions.
     events_by_revision: BTreeMap<i64, Vec<Event>>,
     /// The versions that the cluster has had.
@@ -61,7 +61,7 @@ impl Checks {
         self.entries.last_key_value().map_or(0, |(index, _)| *index)
     }
 
-    /// The last revision.
+    /// The last revision that any member applied; 1 for an empty store.
     pub fn revision(&self) -> i64 {
         self.events_by_revision
             .last_key_value()
@@ -69,7 +69,7 @@ impl Checks {
     }
 
     /// All events in order.
-    pub fn log(&self) -> Vec<Event> {
+    pub fn all_events(&self) -> Vec<Event> {
         self.events_by_revision
             .values()
             .flatten()
@@ -77,36 +77,44 @@ impl Checks {
             .collect()
     }
 
-    /// Runs after each step of a member. `durable` has the last durable index of each member that is down.
+    /// Checks the raft invariants after a step of `node`. `durable_index_of_stopped` has the last durable log index of
+    /// each member that is down.
     pub fn check_step(
         &mut self,
         node: &Node,
         status: &Status,
-        stopped: &BTreeMap<u64, u64>,
+        durable_index_of_stopped: &BTreeMap<u64, u64>,
         running: &[&Node],
     ) {
         let id = node.id;
-        let current = Progress {
+        let current = MemberProgress {
             incarnation: node.incarnation,
             term: status.term,
             commit: status.commit,
             applied: node.machine.published().applied.index,
-            version: node.machine.published().cluster_version,
+            cluster_version: node.machine.published().cluster_version,
         };
-        self.versions.extend(current.version);
+        self.versions.extend(current.cluster_version);
 
-        let previous = self.progress.insert(id, current).unwrap_or_default();
+        // Until a member restarts, its term, commit index, applied index and cluster version never decrease.
+        let previous = self
+            .progress_by_member
+            .insert(id, current)
+            .unwrap_or_default();
         if previous.incarnation == current.incarnation {
             assert!(
                 current.term >= previous.term && current.commit >= previous.commit,
                 "member {id} went back from {previous:?} to {current:?}"
             );
             assert!(
-                current.applied >= previous.applied && current.version >= previous.version,
+                current.applied >= previous.applied
+                    && current.cluster_version >= previous.cluster_version,
                 "member {id} went back from {previous:?} to {current:?}"
             );
         }
 
+        // Raft's applied index must not exceed both the state machine's applied index and the commit index. The log
+        // must have all committed entries.
         assert!(
             status.applied <= current.applied.max(status.commit)
                 && status.commit <= status.last_index,
@@ -115,11 +123,11 @@ impl Checks {
 
         if status.role == Role::Leader {
             self.check_leader(node, status, &previous, &current);
-            if status.commit > self.commit {
-                check_durable_on_quorum(node, status, stopped, running);
+            if status.commit > self.highest_commit {
+                check_durable_on_quorum(node, status, durable_index_of_stopped, running);
             }
         }
-        self.commit = self.commit.max(status.commit);
+        self.highest_commit = self.highest_commit.max(status.commit);
     }
 
     /// A term has one leader, and that leader has all committed entries.
@@ -127,21 +135,24 @@ impl Checks {
         &mut self,
         node: &Node,
         status: &Status,
-        previous: &Progress,
-        current: &Progress,
+        previous: &MemberProgress,
+        current: &MemberProgress,
     ) {
         let id = node.id;
         let leader = *self.leaders.entry(current.term).or_insert(id);
         assert_eq!(leader, id, "two leaders in term {}", current.term);
-        if previous.term == current.term && previous.incarnation == current.incarnation {
+        let is_same_term_as_before =
+            previous.term == current.term && previous.incarnation == current.incarnation;
+        if is_same_term_as_before {
             return;
         }
+        // A new leader has all committed entries, unless a leader of a later term has already replaced it.
         assert!(
-            status.last_index >= self.commit || status.term < self.newest_term(),
+            status.last_index >= self.highest_commit || status.term < self.newest_term(),
             "member {id} leads term {} up to {}, and {} is committed",
             current.term,
             status.last_index,
-            self.commit
+            self.highest_commit
         );
     }
 
@@ -155,22 +166,25 @@ impl Checks {
     }
 
     /// Records the requests with which a leader revokes expired leases.
-    pub fn record_revocations(&mut self, requests: Vec<u64>, now: Time) {
-        let requests = requests.into_iter();
+    pub fn record_revocations(&mut self, request_ids: Vec<u64>, now: Time) {
+        let request_ids = request_ids.into_iter();
         self.expiry_decided_at
-            .extend(requests.map(|request| (request, now)));
+            .extend(request_ids.map(|request| (request, now)));
     }
 
-    /// Runs after each batch of entries.
-    pub fn check_batch(&mut self, node: &Node, applied: &Applied, now: Time) {
-        self.check_entries_and_events(node.id, &applied.entries, &applied.events, now);
-        if let Some(hash) = &applied.hash {
-            let covered = (hash.compact_revision, hash.revision);
-            let before = *self.hashes.entry(covered).or_insert(hash.hash);
-            assert_eq!(before, hash.hash, "member {}: {hash:?}", node.id);
+    /// Compares a batch that `node` has applied with what the other members have applied.
+    pub fn check_batch(&mut self, node: &Node, batch: &Applied, now: Time) {
+        self.check_entries_and_events(node.id, &batch.entries, &batch.events, now);
+        if let Some(hash) = &batch.hash {
+            let covered_revisions = (hash.compact_revision, hash.revision);
+            let expected_hash = *self
+                .compaction_hashes
+                .entry(covered_revisions)
+                .or_insert(hash.hash);
+            assert_eq!(expected_hash, hash.hash, "member {}: {hash:?}", node.id);
         }
         let index = node.machine.published().applied.index;
-        if index > 0 && index.is_multiple_of(COMPARE_EVERY) {
+        if index > 0 && index.is_multiple_of(STATE_COMPARISON_INTERVAL) {
             self.check_state(node, index);
         }
     }
@@ -184,7 +198,9 @@ impl Checks {
         now: Time,
     ) {
         for entry in entries {
-            if self.last_applied() < entry.index() {
+            // A lease ends when the first member applies its revocation, so only that moment is checked.
+            let is_first_to_apply = self.last_applied() < entry.index();
+            if is_first_to_apply {
                 self.check_lease_expiry(entry, now);
             }
             self.check_entry(id, entry);
@@ -194,7 +210,7 @@ impl Checks {
         }
     }
 
-    /// At an index all members apply the same entry.
+    /// All members must apply the same entry at an index. The first member to apply it sets the expectation.
     fn check_entry(&mut self, id: u64, entry: &Entry) {
         let actual = (entry.term(), crc32c::crc32c(&entry.encode_to_vec()));
         let expected = *self.entries.entry(entry.index()).or_insert(actual);
@@ -213,20 +229,23 @@ impl Checks {
             return;
         }
         let request = InternalRaftRequest::decode(data).unwrap();
-        let id = request.header.unwrap().id;
-        let is_expiry = id & EXPIRY_FLAG != 0;
+        let request_id = request.header.unwrap().id;
+        let is_expiry = request_id & EXPIRY_FLAG != 0;
         if let Some(grant) = &request.lease_grant {
             self.granted_at.entry(grant.id).or_insert(now);
         }
         if let Some(revoke) = request.lease_revoke {
             let renewed_until = self.renewed_until.remove(&revoke.id).unwrap_or_default();
             let granted_at = self.granted_at.remove(&revoke.id).unwrap_or_default();
+            // If the lease was granted after the leader decided on the expiry, the revocation was meant for an earlier
+            // lease with the same ID.
             let targets_this_grant = self
                 .expiry_decided_at
-                .remove(&id)
+                .remove(&request_id)
                 .is_none_or(|decided_at| granted_at < decided_at);
+            let expires_early = is_expiry && targets_this_grant && now < renewed_until;
             assert!(
-                !is_expiry || renewed_until <= now || !targets_this_grant,
+                !expires_early,
                 "lease {} was renewed until {renewed_until}, and ended at {now} by entry {}",
                 revoke.id,
                 entry.index()
@@ -234,7 +253,7 @@ impl Checks {
         }
     }
 
-    /// At a revision all members see the same events.
+    /// All members must produce the same events at a revision.
     fn check_events(&mut self, id: u64, events: &RevisionEvents) {
         let actual: Vec<Event> = events.events.iter().map(convert::from_event).collect();
         let revision = events.revision;
@@ -245,7 +264,7 @@ impl Checks {
         assert_eq!(*expected, actual, "member {id} at revision {revision}");
     }
 
-    /// At an entry all members have the same state.
+    /// All members must have the same keys, leases, membership and cluster version after they apply entry `index`.
     pub fn check_state(&mut self, node: &Node, index: u64) {
         let published = node.machine.published();
         let view = &published.view;
@@ -253,7 +272,7 @@ impl Checks {
         let leases: BTreeSet<i64> = node
             .with_leases(|leases| leases.expiries())
             .into_iter()
-            .map(|(_, id)| id)
+            .map(|(_expiry, lease_id)| lease_id)
             .collect();
         let actual = format!(
             "hash {}, revision {}, compacted {}, keys {}, leases {leases:?}, members {:?}, {:?}",
@@ -264,17 +283,18 @@ impl Checks {
             published.members,
             published.cluster_version
         );
+        // Hashes are comparable only if they start at the same compact revision.
         let key = (index, hash.compact_revision);
         let expected = self.states.entry(key).or_insert_with(|| actual.clone());
         assert_eq!(*expected, actual, "member {} at entry {index}", node.id);
     }
 }
 
-/// Committed entries are durable on a quorum.
+/// The entry at the commit index of the leader `node` must be durable on a quorum of voters, running or stopped.
 fn check_durable_on_quorum(
     node: &Node,
     status: &Status,
-    stopped: &BTreeMap<u64, u64>,
+    durable_index_of_stopped: &BTreeMap<u64, u64>,
     running: &[&Node],
 ) {
     let voters: Vec<u64> = status
@@ -285,36 +305,38 @@ fn check_durable_on_quorum(
         .collect();
     let has_entry = |id: &&u64| match running.iter().find(|other| other.id == **id) {
         Some(other) => has_durable_entry(other, node, status.commit),
-        None => stopped.get(*id).is_some_and(|last| *last >= status.commit),
+        None => durable_index_of_stopped
+            .get(*id)
+            .is_some_and(|last| *last >= status.commit),
     };
     let durable_count = voters.iter().filter(has_entry).count();
 
-    let describe = |id: &u64| match running.iter().find(|other| other.id == *id) {
-        Some(up) => format!(
+    let describe_voter = |id: &u64| match running.iter().find(|other| other.id == *id) {
+        Some(running_voter) => format!(
             "{id}: synced {} of {}, term {:?} there",
-            up.synced,
-            up.wal.last_index(),
-            up.wal.reader().term(status.commit)
+            running_voter.synced_index,
+            running_voter.wal.last_index(),
+            running_voter.wal.reader().term(status.commit)
         ),
-        None => format!("{id}: down with {:?}", stopped.get(id)),
+        None => format!("{id}: down with {:?}", durable_index_of_stopped.get(id)),
     };
     assert!(
         durable_count > voters.len() / 2,
         "member {} commits {} with {durable_count} of {:?}",
         node.id,
         status.commit,
-        voters.iter().map(describe).collect::<Vec<_>>()
+        voters.iter().map(describe_voter).collect::<Vec<_>>()
     );
 }
 
-/// Whether a member has the leader's entry at an index, durably.
+/// Whether `node` has synced the leader's entry at `index` to its log.
 fn has_durable_entry(node: &Node, leader: &Node, index: u64) -> bool {
-    // Read the log itself: raft's view of durability may lag.
-    let own = node.wal.reader();
-    let leaders = leader.wal.reader();
-    let differs = match (own.term(index), leaders.term(index)) {
-        (Some(own), Some(leaders)) => own != leaders,
+    // Read the log itself, because raft's view of what is durable may lag.
+    let own_log = node.wal.reader();
+    let leader_log = leader.wal.reader();
+    let has_conflicting_entry = match (own_log.term(index), leader_log.term(index)) {
+        (Some(own_term), Some(leader_term)) => own_term != leader_term,
         _ => false,
     };
-    node.synced >= index && !differs
+    node.synced_index >= index && !has_conflicting_entry
 }

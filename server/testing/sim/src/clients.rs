@@ -12,11 +12,11 @@ use state::Error;
 
 use crate::{node::Node, world::Time};
 
-/// Keys that clients use.
-const KEYS: u64 = 12;
-/// Leases that they use.
-pub(crate) const LEASES: i64 = 5;
-/// How far back they read and compact, in revisions.
+/// The number of keys that clients use: `k00`, `k01` and so on.
+const KEY_COUNT: u64 = 12;
+/// The number of leases that clients use. Their IDs start at 1.
+pub(crate) const LEASE_COUNT: i64 = 5;
+/// The maximum age, in revisions, of a historical read. A compaction goes back up to twice as far.
 const MAX_LOOKBACK: i64 = 60;
 
 /// All clients, and what they have learned from responses.
@@ -24,10 +24,10 @@ const MAX_LOOKBACK: i64 = 60;
 pub(crate) struct Clients {
     pub operations: Vec<Operation>,
     /// The newest revision in any response.
-    pub newest: i64,
+    pub newest_revision: i64,
     /// The mod revision of each key when it was last read.
     read_revisions: BTreeMap<Bytes, i64>,
-    /// The minimum lifetime of leases: see [`Request::LeaseGrant`].
+    /// How long a lease must live after a grant or a renewal; 0 if clocks may jump, so that no minimum holds.
     pub min_lease_lifetime: Time,
 }
 
@@ -42,11 +42,11 @@ impl Clients {
     /// Chooses a client's next request.
     pub fn random_request(&self, rng: &mut StdRng) -> Request {
         let sequence = self.operations.len();
-        // The widths of the ranges are percentages.
+        // The width of each arm is the percentage of requests of that kind.
         match rng.random_range(0..100) {
-            0..33 => put(rng, sequence),
+            0..33 => random_put(rng, sequence),
             33..40 => Request::Delete {
-                keys: KeyRange::one(key(rng)),
+                keys: KeyRange::one(random_key(rng)),
                 prev_kv: rng.random_bool(0.5),
             },
             40..42 => Request::Delete {
@@ -54,35 +54,39 @@ impl Clients {
                 prev_kv: rng.random_bool(0.5),
             },
             42..52 => self.compare_and_swap(rng, sequence),
-            52..56 => multi_key_txn(self.random_past_revision(rng, MAX_LOOKBACK), rng, sequence),
+            52..56 => {
+                random_multi_key_txn(self.random_past_revision(rng, MAX_LOOKBACK), rng, sequence)
+            }
             56..59 => Request::LeaseGrant {
-                id: rng.random_range(1..=LEASES),
+                id: rng.random_range(1..=LEASE_COUNT),
                 ttl: self.min_lease_lifetime,
             },
             59 => Request::LeaseRevoke {
-                id: rng.random_range(1..=LEASES),
+                id: rng.random_range(1..=LEASE_COUNT),
             },
             60..62 => Request::Compact {
                 revision: self.random_past_revision(rng, 2 * MAX_LOOKBACK),
             },
-            62..66 => reading_txn(self.random_past_revision(rng, MAX_LOOKBACK), rng),
-            _ => self.range(rng),
+            62..66 => random_reading_txn(self.random_past_revision(rng, MAX_LOOKBACK), rng),
+            _ => self.random_range_request(rng),
         }
     }
 
+    /// One of the last `lookback` revisions that clients have seen.
     fn random_past_revision(&self, rng: &mut StdRng, lookback: i64) -> i64 {
-        (self.newest - rng.random_range(0..lookback)).max(1)
+        (self.newest_revision - rng.random_range(0..lookback)).max(1)
     }
 
-    fn range(&self, rng: &mut StdRng) -> Request {
+    fn random_range_request(&self, rng: &mut StdRng) -> Request {
         let keys = match rng.random_range(0..4) {
             0 => KeyRange::all(),
             1 => random_key_range(rng),
-            _ => KeyRange::one(key(rng)),
+            _ => KeyRange::one(random_key(rng)),
         };
         Request::Range {
             keys,
             limit: if rng.random_bool(0.2) { 3 } else { 0 },
+            // One read in five is historical. The others read the current revision.
             revision: match rng.random_range(0..5) {
                 0 => self.random_past_revision(rng, MAX_LOOKBACK),
                 _ => 0,
@@ -92,19 +96,19 @@ impl Clients {
         }
     }
 
-    /// A compare-and-swap against the last read of a key.
+    /// A transaction that writes a key if it is unchanged since any client last read it, and reads it otherwise.
     fn compare_and_swap(&self, rng: &mut StdRng, sequence: usize) -> Request {
-        let key = key(rng);
-        let read_revisions = self.read_revisions.get(&key).copied().unwrap_or_default();
+        let key = random_key(rng);
+        let last_read_revision = self.read_revisions.get(&key).copied().unwrap_or_default();
         Request::Txn(Txn {
             compares: vec![Compare {
                 keys: KeyRange::one(key.clone()),
                 comparison: Comparison::Equal,
-                target: Target::ModRevision(read_revisions),
+                target: Target::ModRevision(last_read_revision),
             }],
             then: vec![TxnOp::Put {
                 key: key.clone(),
-                value: value(sequence),
+                value: unique_value(sequence),
                 lease: 0,
                 prev_kv: rng.random_bool(0.5),
             }],
@@ -119,7 +123,7 @@ impl Clients {
 
     /// Records what a client learns from a response.
     pub fn record_response(&mut self, response: &Response) {
-        self.newest = self.newest.max(response.revision);
+        self.newest_revision = self.newest_revision.max(response.revision);
         if let ResponseKind::Range { kvs, .. } = &response.kind {
             for kv in kvs {
                 self.read_revisions.insert(kv.key.clone(), kv.mod_revision);
@@ -128,61 +132,67 @@ impl Clients {
     }
 }
 
-fn key(rng: &mut StdRng) -> Bytes {
-    format!("k{:02}", rng.random_range(0..KEYS)).into()
+fn random_key(rng: &mut StdRng) -> Bytes {
+    format!("k{:02}", rng.random_range(0..KEY_COUNT)).into()
 }
 
-fn value(sequence: usize) -> Bytes {
+/// A value that identifies the operation with this sequence number.
+fn unique_value(sequence: usize) -> Bytes {
     format!("v{sequence}").into()
 }
 
 fn random_key_range(rng: &mut StdRng) -> KeyRange {
-    let from = rng.random_range(0..KEYS);
-    let to = rng.random_range(from + 1..=KEYS);
+    let from = rng.random_range(0..KEY_COUNT);
+    let to = rng.random_range(from + 1..=KEY_COUNT);
     KeyRange {
         key: format!("k{from:02}").into(),
         end: format!("k{to:02}").into(),
     }
 }
 
-fn put(rng: &mut StdRng, sequence: usize) -> Request {
+/// A put of a random key. One put in five attaches the key to a lease.
+fn random_put(rng: &mut StdRng, sequence: usize) -> Request {
     let lease = match rng.random_range(0..5) {
-        0 => rng.random_range(1..=LEASES),
+        0 => rng.random_range(1..=LEASE_COUNT),
         _ => 0,
     };
     Request::Put {
-        key: key(rng),
-        value: value(sequence),
+        key: random_key(rng),
+        value: unique_value(sequence),
         lease,
         prev_kv: rng.random_bool(0.3),
     }
 }
 
-/// A transaction that changes several keys and reads them. Sometimes it also reads an old revision. If that is
-/// compacted, nothing may change.
-fn multi_key_txn(past: i64, rng: &mut StdRng, sequence: usize) -> Request {
-    let past = if rng.random_bool(0.3) { past } else { 0 };
-    let first = rng.random_range(0..KEYS - 3);
-    let name = |offset: u64| Bytes::from(format!("k{:02}", first + offset));
-    let put = |offset| TxnOp::Put {
-        key: name(offset),
-        value: value(sequence),
+/// A transaction that puts two adjacent keys, deletes a third, and then reads all keys. Sometimes that read is at
+/// `past_revision`. If this revision is compacted, the whole transaction must fail and change nothing.
+fn random_multi_key_txn(past_revision: i64, rng: &mut StdRng, sequence: usize) -> Request {
+    let read_revision = if rng.random_bool(0.3) {
+        past_revision
+    } else {
+        0
+    };
+    let first_key = rng.random_range(0..KEY_COUNT - 3);
+    let key_at = |offset: u64| Bytes::from(format!("k{:02}", first_key + offset));
+    let put_key_at = |offset| TxnOp::Put {
+        key: key_at(offset),
+        value: unique_value(sequence),
         lease: 0,
         prev_kv: false,
     };
     Request::Txn(Txn {
         compares: Vec::new(),
         then: vec![
-            put(0),
-            put(1),
+            put_key_at(0),
+            put_key_at(1),
             TxnOp::Delete {
-                keys: KeyRange::one(name(2)),
+                keys: KeyRange::one(key_at(2)),
                 prev_kv: true,
             },
             TxnOp::Range {
                 keys: KeyRange::all(),
                 limit: 0,
-                revision: past,
+                revision: read_revision,
                 count_only: false,
             },
         ],
@@ -190,18 +200,19 @@ fn multi_key_txn(past: i64, rng: &mut StdRng, sequence: usize) -> Request {
     })
 }
 
-/// A transaction that reads the current and an old revision. It goes through the log if it has a write.
-fn reading_txn(past: i64, rng: &mut StdRng) -> Request {
-    let range = |revision| TxnOp::Range {
+/// A transaction that reads all keys at the current revision (0) and at `past_revision`. Half of these transactions
+/// also delete a key, which makes them go through the raft log.
+fn random_reading_txn(past_revision: i64, rng: &mut StdRng) -> Request {
+    let read_all_at = |revision| TxnOp::Range {
         keys: KeyRange::all(),
         limit: 0,
         revision,
         count_only: false,
     };
-    let mut then = vec![range(0), range(past)];
+    let mut then = vec![read_all_at(0), read_all_at(past_revision)];
     if rng.random_bool(0.5) {
         then.push(TxnOp::Delete {
-            keys: KeyRange::one(key(rng)),
+            keys: KeyRange::one(random_key(rng)),
             prev_kv: false,
         });
     }

@@ -18,7 +18,7 @@ use state::Reply;
 pub(crate) const LEASE_SECONDS: i64 = 3;
 
 /// The log entry for a write request.
-pub(crate) fn to_entry(request: &Request) -> InternalRaftRequest {
+pub(crate) fn to_raft_request(request: &Request) -> InternalRaftRequest {
     let mut entry = InternalRaftRequest::default();
     match request {
         Request::Range { .. } => unreachable!("reads do not go into the log"),
@@ -64,6 +64,7 @@ pub(crate) fn from_reply(reply: Reply) -> checker::Response {
     }
 }
 
+/// The revision in a response header; 0 if there is no header.
 pub(crate) fn revision(header: Option<&ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }

@@ -9,18 +9,20 @@ use proto::raftpb::{Entry, EntryType, HardState};
 use state::{BucketRow, BucketSink, BucketSource, Member, members};
 use wal::{MemVfs, Metadata, Vfs, VfsFile, Wal};
 
-/// Small, so that the log is often cut and truncated.
+/// The size of a log segment. It is small, so that segments are often rotated and deleted.
 const SEGMENT_BYTES: u64 = 4 << 10;
 /// The maximum distance of a flipped bit from the end of the written data, in bytes.
-const TAIL_BYTES: u64 = 1 << 10;
-pub(crate) const LOG: &str = "/wal";
+const MAX_FLIP_DISTANCE: u64 = 1 << 10;
+/// A crash keeps a random number of the engine's unflushed batches, below this arbitrary limit.
+const SURVIVING_BATCH_LIMIT: usize = 7;
+pub(crate) const WAL_DIR: &str = "/wal";
 
 /// A member's disk.
 pub(crate) struct Disk {
     pub files: Arc<MemVfs>,
     pub engine: Arc<MemEngine>,
-    /// The databases of received snapshots. They are synced before raft sees the snapshot.
-    pub received: BTreeMap<u64, Arc<Buckets>>,
+    /// The databases of received snapshots, by snapshot index. They are synced before raft sees the snapshot.
+    pub received_snapshots: BTreeMap<u64, Arc<Buckets>>,
 }
 
 /// How a member crashes.
@@ -37,6 +39,7 @@ impl Disk {
     pub fn bootstrap(id: u64, members: &[Member]) -> Self {
         let (disk, mut wal) = Self::create(id);
         let changes = members::bootstrap_changes(members);
+        // Each member is added by one entry of term 1, and all these entries are committed from the start.
         let hard_state = HardState {
             term: Some(1),
             vote: Some(0),
@@ -52,13 +55,15 @@ impl Disk {
                 data: Some(change.encode_to_vec().into()),
             })
             .collect();
-        wal.append(&entries, Some(&hard_state), true).unwrap();
+        let sync = true;
+        wal.append(&entries, Some(&hard_state), sync).unwrap();
         disk
     }
 
     /// The empty disk of a joining member.
-    pub fn join(id: u64) -> Self {
-        Self::create(id).0
+    pub fn empty(id: u64) -> Self {
+        let (disk, _wal) = Self::create(id);
+        disk
     }
 
     fn create(id: u64) -> (Self, Wal<MemVfs>) {
@@ -67,47 +72,60 @@ impl Disk {
             node_id: id,
             cluster_id: 1,
         };
-        let created = Wal::create(Arc::clone(&files), Path::new(LOG), metadata, wal_options());
+        let created = Wal::create(
+            Arc::clone(&files),
+            Path::new(WAL_DIR),
+            metadata,
+            wal_options(),
+        );
         let disk = Self {
             files,
             engine: Arc::default(),
-            received: BTreeMap::new(),
+            received_snapshots: BTreeMap::new(),
         };
         (disk, created.unwrap())
     }
 
-    /// The disk after a crash.
+    /// The disk as a restart after a crash finds it. `entropy` is a random number that selects which writes survive.
     pub fn crash(&self, kind: Crash, entropy: u64) -> Self {
         let files = match kind {
             Crash::PowerCut => Arc::new(self.files.crash(entropy)),
             Crash::Kill => Arc::clone(&self.files),
         };
+        // A restart clears the injected I/O errors and the limit on free space.
         files.fail_after(u64::MAX);
-        files.fill_after(u64::MAX);
+        files.set_free_bytes(u64::MAX);
         Self {
             files,
-            engine: Arc::new(self.engine.crash(entropy as usize % 7)),
-            received: self.received.clone(),
+            engine: Arc::new(self.engine.crash(entropy as usize % SURVIVING_BATCH_LIMIT)),
+            received_snapshots: self.received_snapshots.clone(),
         }
     }
 
-    /// Silently flips one bit near the end of the log.
+    /// Silently flips one bit near the end of the log. The random number `entropy` selects the byte and the bit.
     pub fn flip_bit(&self, entropy: u64) {
-        let names = self.files.list(Path::new(LOG)).unwrap();
+        let names = self.files.list(Path::new(WAL_DIR)).unwrap();
         let segments = names.iter().filter(|name| name.ends_with(".wal"));
-        let Some(newest) = segments.max() else { return };
-        let file = self.files.open(&Path::new(LOG).join(newest)).unwrap();
-        let mut content = vec![0; usize::try_from(file.len().unwrap()).unwrap()];
-        file.read_at(&mut content, 0).unwrap();
-        let Some(last) = content.iter().rposition(|byte| *byte != 0) else {
+        let Some(newest_segment) = segments.max() else {
             return;
         };
-        let reach = (last as u64 + 1).min(TAIL_BYTES);
-        let offset = last - usize::try_from(entropy % reach).unwrap();
-        let flipped = content[offset] ^ (1 << (entropy >> 32 & 7));
+        let file = self
+            .files
+            .open(&Path::new(WAL_DIR).join(newest_segment))
+            .unwrap();
+        let mut content = vec![0; usize::try_from(file.len().unwrap()).unwrap()];
+        file.read_at(&mut content, 0).unwrap();
+        // The written data ends at the last byte that is not zero.
+        let Some(last_written) = content.iter().rposition(|byte| *byte != 0) else {
+            return;
+        };
+        let tail_length = (last_written as u64 + 1).min(MAX_FLIP_DISTANCE);
+        let offset = last_written - usize::try_from(entropy % tail_length).unwrap();
+        let bit = (entropy >> 32) & 7;
+        let flipped = content[offset] ^ (1 << bit);
         if flipped == 0 {
-            // A length of zero ends the log, as in etcd. In the last bytes of a sector, this cannot be distinguished
-            // from a torn write.
+            // Skip a flip that produces a zero byte, because recovery might not detect it: as in etcd, a record length
+            // of zero ends the log, and zeros at the end of a sector look like a torn write.
             return;
         }
         file.write_at(&[flipped], offset as u64).unwrap();
@@ -117,10 +135,10 @@ impl Disk {
     /// Another disk with the same content.
     pub fn copy(&self) -> Self {
         Self {
-            // Everything is synced by now, so a cut loses nothing.
+            // Simulated crashes serve as the copy: the files are all synced, and the engine keeps all its batches.
             files: Arc::new(self.files.crash(0)),
             engine: Arc::new(self.engine.crash(usize::MAX)),
-            received: self.received.clone(),
+            received_snapshots: self.received_snapshots.clone(),
         }
     }
 }
@@ -139,21 +157,32 @@ pub(crate) fn engine_with(state: &Buckets) -> Arc<MemEngine> {
     Arc::new(engine)
 }
 
-/// A whole state, as etcd's database has it.
+/// A member's whole state in the layout of etcd's database: named buckets of (key, value) rows.
 #[derive(Debug, Default)]
-pub(crate) struct Buckets(Vec<(String, Vec<(Bytes, Bytes)>)>);
+pub(crate) struct Buckets {
+    buckets: Vec<Bucket>,
+}
+
+#[derive(Debug)]
+struct Bucket {
+    name: String,
+    rows: Vec<(Bytes, Bytes)>,
+}
 
 impl BucketSink for Buckets {
     type Error = Infallible;
 
-    fn bucket(&mut self, name: &str) -> Result<(), Infallible> {
-        self.0.push((name.to_owned(), Vec::new()));
+    fn begin_bucket(&mut self, name: &str) -> Result<(), Infallible> {
+        self.buckets.push(Bucket {
+            name: name.to_owned(),
+            rows: Vec::new(),
+        });
         Ok(())
     }
 
-    fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Infallible> {
+    fn add_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Infallible> {
         let row = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
-        self.0.last_mut().unwrap().1.push(row);
+        self.buckets.last_mut().unwrap().rows.push(row);
         Ok(())
     }
 }
@@ -163,20 +192,20 @@ impl BucketSource for Buckets {
 
     fn buckets(&self) -> Result<Vec<Vec<u8>>, Infallible> {
         Ok(self
-            .0
+            .buckets
             .iter()
-            .map(|(name, _)| name.as_bytes().to_vec())
+            .map(|bucket| bucket.name.as_bytes().to_vec())
             .collect())
     }
 
     fn rows(
         &self,
-        bucket: &[u8],
+        bucket_name: &[u8],
     ) -> Result<impl Iterator<Item = BucketRow<Infallible>>, Infallible> {
         Ok(self
-            .0
+            .buckets
             .iter()
-            .filter(move |(name, _)| name.as_bytes() == bucket)
-            .flat_map(|(_, rows)| rows.iter().cloned().map(Ok)))
+            .filter(move |bucket| bucket.name.as_bytes() == bucket_name)
+            .flat_map(|bucket| bucket.rows.iter().cloned().map(Ok)))
     }
 }

@@ -8,22 +8,22 @@ use state::{Member, members};
 use crate::{
     disk::{Crash, Disk},
     network::Direction,
-    world::{Event, MILLI, SECOND, Time, World, member},
+    world::{Event, MILLI, NORMAL_APPLY_DELAY, NORMAL_DISK_LATENCY, SECOND, Time, World, member},
 };
 
-/// The possible values for the minimum number of voters.
-const MIN_VOTERS: [usize; 2] = [1, 3];
+/// Each world picks one of these as the number of voters below which it does not shrink.
+const MIN_VOTERS_CHOICES: [usize; 2] = [1, 3];
 /// The maximum number of voters.
 const MAX_VOTERS: usize = 5;
 /// A learner is promoted when it has this percentage of the leader's log.
-const READY_PERCENT: u64 = 90;
+const CAUGHT_UP_PERCENT: u64 = 90;
 
-/// A fault to repair after a while.
+/// A temporary fault that is due for repair. The number is the ID of the affected member.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Repair {
     Network,
-    Disk(u64),
-    Apply(u64),
+    SlowDisk(u64),
+    SlowApply(u64),
     CrashCountdown(u64),
 }
 
@@ -31,9 +31,9 @@ pub(crate) enum Repair {
 pub(crate) struct Admin {
     /// The ID of the next member.
     next_member_id: u64,
-    /// Members that were started after they were added.
+    /// The IDs of added members that have a host already, so that none is started twice.
     pub started: BTreeSet<u64>,
-    /// Disks as they were before a bit was flipped.
+    /// For each member with a flipped bit, a copy of its disk from before the damage.
     pub intact_disks: BTreeMap<u64, Disk>,
     /// Whether crashes may flip bits on disks.
     flips_bits: bool,
@@ -45,7 +45,7 @@ impl Admin {
     pub fn new(next_member_id: u64, rng: &mut StdRng) -> Self {
         Self {
             next_member_id,
-            min_voters: MIN_VOTERS[rng.random_range(0..MIN_VOTERS.len())],
+            min_voters: MIN_VOTERS_CHOICES[rng.random_range(0..MIN_VOTERS_CHOICES.len())],
             started: BTreeSet::new(),
             intact_disks: BTreeMap::new(),
             flips_bits: true,
@@ -59,12 +59,13 @@ impl Admin {
 }
 
 impl World {
-    /// Injects one fault.
+    /// Injects one random fault, and schedules the next. Each `inject_*` method returns the fault's name for the
+    /// report, or `None` if the fault is not possible at the moment.
     pub(crate) fn inject_fault(&mut self) {
         let delay = self.rng.random_range(SECOND / 2..4 * SECOND);
         self.schedule_after(delay, Event::Fault);
 
-        // Removed members get no faults: they must stay up, see `World::stop_removed`.
+        // Removed members get no faults, because a small cluster may still need their vote (see `World::stop_removed`).
         let ids: Vec<u64> = self
             .hosts
             .iter()
@@ -74,23 +75,23 @@ impl World {
         let id = ids[self.rng.random_range(0..ids.len())];
         let duration = self.rng.random_range(100 * MILLI..6 * SECOND);
 
-        // The widths of the ranges are percentages.
-        let name = match self.rng.random_range(0..100) {
-            0..14 => self.fault_crash(id),
-            14..22 => self.fault_crash_countdown(id),
-            22..27 => self.fault_disk_fails(id),
-            27..31 => self.fault_disk_full(id),
-            31..33 => self.fault_power_cut(&ids),
-            33..50 => self.fault_network(id, &ids, duration),
-            50..60 => self.fault_disk_slow(id, duration),
-            60..66 => self.fault_pause(id, duration),
-            66..70 => self.fault_apply_slow(id, duration),
-            70..74 => self.fault_clock(id),
-            74..82 => self.fault_transfer(&ids),
-            _ => self.change_members(),
+        // The width of each arm is the percentage of faults of that kind.
+        let fault_name = match self.rng.random_range(0..100) {
+            0..14 => self.inject_crash(id),
+            14..22 => self.inject_crash_countdown(id),
+            22..27 => self.inject_disk_failure(id),
+            27..31 => self.inject_full_disk(id),
+            31..33 => self.inject_power_cut_of_all(&ids),
+            33..50 => self.inject_network_fault(id, &ids, duration),
+            50..60 => self.inject_slow_disk(id, duration),
+            60..66 => self.inject_pause(id, duration),
+            66..70 => self.inject_slow_apply(id, duration),
+            70..74 => self.inject_clock_jump(id),
+            74..82 => self.inject_leadership_transfer(&ids),
+            _ => self.inject_membership_change(),
         };
-        if let Some(name) = name {
-            *self.report.faults.entry(name).or_default() += 1;
+        if let Some(fault_name) = fault_name {
+            *self.report.faults.entry(fault_name).or_default() += 1;
         }
     }
 
@@ -98,7 +99,8 @@ impl World {
         self.hosts.get(&id).is_some_and(|host| host.node.is_some())
     }
 
-    fn fault_crash(&mut self, id: u64) -> Option<&'static str> {
+    /// Crashes a running member immediately. Returns the fault's name for the report.
+    fn inject_crash(&mut self, id: u64) -> Option<&'static str> {
         if !self.is_up(id) {
             return None;
         }
@@ -110,52 +112,56 @@ impl World {
         })
     }
 
-    /// A member crashes at one of its next steps.
-    fn fault_crash_countdown(&mut self, id: u64) -> Option<&'static str> {
-        let steps = self.rng.random_range(0..60);
-        self.node(id)?.crash_countdown = Some(steps);
+    /// Makes a member crash at one of its next crash points. The countdown is canceled if it has not ended in time.
+    fn inject_crash_countdown(&mut self, id: u64) -> Option<&'static str> {
+        let crash_points = self.rng.random_range(0..60);
+        self.node(id)?.crash_countdown = Some(crash_points);
         self.schedule_after(10 * SECOND, Event::Repair(Repair::CrashCountdown(id)));
         Some("crash within a step")
     }
 
-    /// A member crashes during one of its next writes.
-    fn fault_disk_fails(&mut self, id: u64) -> Option<&'static str> {
-        let calls = self.rng.random_range(0..30);
+    /// Makes a member's file system fail after a few more calls, which crashes the member.
+    fn inject_disk_failure(&mut self, id: u64) -> Option<&'static str> {
+        let calls_until_failure = self.rng.random_range(0..30);
         let node = self.node(id)?;
         node.disk_may_fail = true;
-        node.disk.files.fail_after(calls);
+        node.disk.files.fail_after(calls_until_failure);
         Some("failing disk")
     }
 
-    fn fault_disk_full(&mut self, id: u64) -> Option<&'static str> {
-        let bytes = self.rng.random_range(0..8 << 10);
+    /// Leaves less than 8 KiB free on a member's disk. The member crashes when it runs out of space.
+    fn inject_full_disk(&mut self, id: u64) -> Option<&'static str> {
+        let free_bytes = self.rng.random_range(0..(8 << 10));
         let node = self.node(id)?;
         node.disk_may_fail = true;
-        node.disk.files.fill_after(bytes);
+        node.disk.files.set_free_bytes(free_bytes);
         Some("full disk")
     }
 
     /// All members lose their power at once.
-    fn fault_power_cut(&mut self, ids: &[u64]) -> Option<&'static str> {
-        for id in ids
-            .iter()
-            .copied()
-            .filter(|id| self.is_up(*id))
-            .collect::<Vec<_>>()
-        {
+    fn inject_power_cut_of_all(&mut self, ids: &[u64]) -> Option<&'static str> {
+        let running: Vec<u64> = ids.iter().copied().filter(|id| self.is_up(*id)).collect();
+        for id in running {
             self.crash(id, Crash::PowerCut);
         }
         Some("power cut of all")
     }
 
-    fn fault_network(&mut self, id: u64, ids: &[u64], duration: Time) -> Option<&'static str> {
+    /// Partitions member `id`, or degrades the whole network, for `duration`. Returns the fault's name for the report.
+    fn inject_network_fault(
+        &mut self,
+        id: u64,
+        ids: &[u64],
+        duration: Time,
+    ) -> Option<&'static str> {
         let others: Vec<u64> = ids.iter().copied().filter(|other| *other != id).collect();
-        let other = *others.get(self.rng.random_range(0..others.len().max(1)))?;
+        // A cluster of one member has no peer, and so gets no network fault.
+        let peer = *others.get(self.rng.random_range(0..others.len().max(1)))?;
         self.schedule_after(duration, Event::Repair(Repair::Network));
 
         Some(match self.rng.random_range(0..7) {
             0 => {
-                self.network.cut.insert((id, other));
+                self.network.cut_links.insert((id, peer));
                 "one-way cut"
             }
             1 => {
@@ -180,8 +186,9 @@ impl World {
                 "delays"
             }
             _ => {
+                // Both directions between the two members hold their messages, and deliver them when the fault ends.
                 let end = self.now + duration;
-                for link in [(id, other), (other, id)] {
+                for link in [(id, peer), (peer, id)] {
                     self.network.stalled_until.insert(link, end);
                 }
                 "clog"
@@ -189,7 +196,8 @@ impl World {
         })
     }
 
-    fn fault_disk_slow(&mut self, id: u64, duration: Time) -> Option<&'static str> {
+    /// Makes a member's disk slow, or hangs it completely, for `duration`.
+    fn inject_slow_disk(&mut self, id: u64, duration: Time) -> Option<&'static str> {
         let now = self.now;
         let hangs = self.rng.random_bool(0.3);
         let latency = self.rng.random_range(20 * MILLI..600 * MILLI);
@@ -199,31 +207,33 @@ impl World {
             return Some("hung disk");
         }
         host.max_disk_latency = latency;
-        self.schedule_after(duration, Event::Repair(Repair::Disk(id)));
+        self.schedule_after(duration, Event::Repair(Repair::SlowDisk(id)));
         Some("slow disk")
     }
 
-    fn fault_pause(&mut self, id: u64, duration: Time) -> Option<&'static str> {
+    /// Freezes a member for `duration`, like SIGSTOP.
+    fn inject_pause(&mut self, id: u64, duration: Time) -> Option<&'static str> {
         let now = self.now;
         self.hosts.get_mut(&id)?.paused_until = now + duration;
         Some("pause")
     }
 
-    fn fault_apply_slow(&mut self, id: u64, duration: Time) -> Option<&'static str> {
+    /// For `duration`, a member applies its batches with a random delay, so that its state lags behind its log.
+    fn inject_slow_apply(&mut self, id: u64, duration: Time) -> Option<&'static str> {
         let latency = self.rng.random_range(20 * MILLI..2 * SECOND);
         self.hosts.get_mut(&id)?.max_apply_delay = latency;
-        self.schedule_after(duration, Event::Repair(Repair::Apply(id)));
+        self.schedule_after(duration, Event::Repair(Repair::SlowApply(id)));
         Some("slow apply")
     }
 
-    /// Runs while a member installs a snapshot. Sometimes delays the installation, and partitions the member until it
-    /// needs another snapshot.
-    pub(crate) fn disturb_install(&mut self, id: u64) {
+    /// Called when a snapshot reaches a member. Sometimes delays the installation, and meanwhile drops the member's
+    /// incoming messages, so that it may need another snapshot.
+    pub(crate) fn maybe_inject_install_fault(&mut self, id: u64) {
         if !self.settings.faults || self.rng.random_bool(0.7) {
             return;
         }
         let partition_duration = self.rng.random_range(SECOND..4 * SECOND);
-        let latency = self.rng.random_range(2 * SECOND..10 * SECOND);
+        let apply_delay = self.rng.random_range(2 * SECOND..10 * SECOND);
         let others: Vec<u64> = self
             .hosts
             .keys()
@@ -232,28 +242,29 @@ impl World {
             .collect();
         self.network.isolate(id, &others, Direction::Incoming);
         if let Some(host) = self.hosts.get_mut(&id) {
-            host.max_apply_delay = latency;
+            host.max_apply_delay = apply_delay;
         }
         self.schedule_after(partition_duration, Event::Repair(Repair::Network));
-        self.schedule_after(latency, Event::Repair(Repair::Apply(id)));
+        self.schedule_after(apply_delay, Event::Repair(Repair::SlowApply(id)));
         *self.report.faults.entry("slow install").or_default() += 1;
     }
 
-    /// Runs when a member wins an election. Sometimes delays the first entry of its term, before which it must not
-    /// serve reads.
-    pub(crate) fn disturb_leader(&mut self, id: u64) {
+    /// Called when a member wins an election. Sometimes injects a fault that delays the commit of the first entry of
+    /// its term. The new leader must not serve reads before that commit.
+    pub(crate) fn maybe_inject_leader_fault(&mut self, id: u64) {
         if !self.settings.faults || self.rng.random_bool(0.7) {
             return;
         }
 
         let duration = self.rng.random_range(50 * MILLI..2 * SECOND);
         let ids: Vec<u64> = self.hosts.keys().copied().collect();
-        let name = match self.rng.random_range(0..5) {
+        let fault_name = match self.rng.random_range(0..5) {
             0 => self
-                .fault_pause(id, duration)
+                .inject_pause(id, duration)
                 .map(|_| "pause of a new leader"),
             1 => self.node(id).map(|node| {
-                // The leader crashes while it replicates the entry to a quorum.
+                // The leader crashes within its next 8 crash points, while it replicates its first entry. `duration`
+                // only serves as a random number here.
                 node.crash_countdown = Some(duration as u32 % 8);
                 "crash of a new leader"
             }),
@@ -262,11 +273,11 @@ impl World {
                     if let Some(host) = self.hosts.get_mut(id) {
                         host.max_disk_latency = duration;
                     }
-                    self.schedule_after(duration, Event::Repair(Repair::Disk(*id)));
+                    self.schedule_after(duration, Event::Repair(Repair::SlowDisk(*id)));
                 }
                 Some("slow disks under a new leader")
             }
-            3 => self.fault_voters(id, &ids),
+            3 => self.inject_power_cut_of_followers(id, &ids),
             _ => {
                 let others: Vec<u64> = ids.into_iter().filter(|other| *other != id).collect();
                 let direction = Direction::one_way(self.rng.random());
@@ -276,14 +287,14 @@ impl World {
             }
         };
 
-        if let Some(name) = name {
-            *self.report.faults.entry(name).or_default() += 1;
+        if let Some(fault_name) = fault_name {
+            *self.report.faults.entry(fault_name).or_default() += 1;
         }
     }
 
-    /// All possible voters of a new leader lose power, and restart partitioned from it. A member that forgot its vote
-    /// would vote for another candidate in the same term.
-    fn fault_voters(&mut self, leader: u64, ids: &[u64]) -> Option<&'static str> {
+    /// Cuts the power of all members except the new leader, and partitions them from it. A member that forgot its vote
+    /// would vote for another candidate in the same term, which is the bug that this fault is meant to expose.
+    fn inject_power_cut_of_followers(&mut self, leader: u64, ids: &[u64]) -> Option<&'static str> {
         let is_remaining = |id: &u64| self.hosts.get(id).is_some_and(|host| !host.removed);
         let others: Vec<u64> = ids
             .iter()
@@ -304,28 +315,34 @@ impl World {
         Some("power cut of the voters of a new leader")
     }
 
-    /// Runs when leases expire on a leader. Sometimes transfers leadership before the revocations are in the log, and
-    /// the old leader learns of it late. Meanwhile the new leader may renew the leases.
-    pub(crate) fn disturb_revocation(&mut self, id: u64) {
+    /// Called when a leader finds expired leases. Sometimes transfers leadership before the revocations are in the log,
+    /// and drops the old leader's incoming messages. The new leader may renew the leases before the old one notices.
+    pub(crate) fn maybe_inject_revocation_fault(&mut self, id: u64) {
         if !self.settings.faults || self.rng.random_bool(0.8) {
             return;
         }
-        let others: Vec<u64> = self.hosts.keys().copied().filter(|to| *to != id).collect();
+        let others: Vec<u64> = self
+            .hosts
+            .keys()
+            .copied()
+            .filter(|other| *other != id)
+            .collect();
         if others.is_empty() {
             return;
         }
-        let to = others[self.rng.random_range(0..others.len())];
+        let transferee = others[self.rng.random_range(0..others.len())];
         let duration = self.rng.random_range(100 * MILLI..SECOND);
         let Some(node) = self.node(id) else { return };
-        node.driver.transfer_leader(to);
+        node.driver.transfer_leader(transferee);
         self.network.isolate(id, &others, Direction::Incoming);
         self.schedule_after(duration, Event::Repair(Repair::Network));
-        let name = "transfer while leases end";
-        *self.report.faults.entry(name).or_default() += 1;
+        let fault_name = "transfer while leases end";
+        *self.report.faults.entry(fault_name).or_default() += 1;
     }
 
-    fn fault_clock(&mut self, id: u64) -> Option<&'static str> {
-        if !self.clocks_jump {
+    /// Moves a member's clock forward, in worlds that allow clock jumps.
+    fn inject_clock_jump(&mut self, id: u64) -> Option<&'static str> {
+        if !self.allows_clock_jumps {
             return None;
         }
         let jump = self.rng.random_range(0..5 * SECOND);
@@ -333,10 +350,10 @@ impl World {
         Some("clock jump")
     }
 
-    fn fault_transfer(&mut self, ids: &[u64]) -> Option<&'static str> {
-        let to = ids[self.rng.random_range(0..ids.len())];
+    fn inject_leadership_transfer(&mut self, ids: &[u64]) -> Option<&'static str> {
+        let transferee = ids[self.rng.random_range(0..ids.len())];
         let leader = self.leader()?;
-        self.node(leader)?.driver.transfer_leader(to);
+        self.node(leader)?.driver.transfer_leader(transferee);
         self.run_raft_thread(leader);
         Some("transfer")
     }
@@ -352,75 +369,90 @@ impl World {
             .map(|status| status.id)
     }
 
-    /// Adds, promotes or removes a member, if the server would allow it.
-    fn change_members(&mut self) -> Option<&'static str> {
+    /// Adds, promotes or removes a member, if the server would allow it. Returns the name of the change for the report.
+    fn inject_membership_change(&mut self) -> Option<&'static str> {
         let leader = self.leader()?;
         let status = self.node(leader)?.driver.status();
         let membership = self.node(leader)?.machine.published().members.clone();
         let learner = membership.learners().next().map(|member| member.id);
         let voters: Vec<u64> = membership.voters().map(|member| member.id).collect();
-        let draw = self.rng.random_range(0..10);
+        // One random number from 0 to 9 makes all choices below.
+        let choice = self.rng.random_range(0..10);
 
+        // An existing learner is handled first: it is sometimes removed, and otherwise promoted once it has caught up.
         if let Some(learner) = learner {
-            let matched = |id| {
+            let matched_index = |id| {
                 status
                     .peers
                     .iter()
                     .find(|peer| peer.id == id)
                     .map_or(0, |peer| peer.matched)
             };
-            if draw < 2 {
-                self.configure(leader, |request_id| members::remove(request_id, learner));
+            if choice < 2 {
+                self.propose_member_change(leader, |request_id| {
+                    members::remove(request_id, learner)
+                });
                 return Some("removal of a learner");
             }
-            if matched(learner) * 100 < matched(leader) * READY_PERCENT || !membership.may_promote()
-            {
+            let has_caught_up =
+                matched_index(learner) * 100 >= matched_index(leader) * CAUGHT_UP_PERCENT;
+            if !has_caught_up || !membership.may_promote() {
                 return None;
             }
             self.node(leader)?
-                .configure(|request_id| members::promote(request_id, learner));
+                .propose_member_change(|request_id| members::promote(request_id, learner));
             self.run_raft_thread(leader);
             return Some("promotion");
         }
 
+        // Grow the cluster half of the time, and always if it is at its minimum size.
         let min_voters = self.admin.min_voters;
-        if voters.len() < MAX_VOTERS && (draw < 5 || voters.len() <= min_voters) {
-            let new = Member {
+        if voters.len() < MAX_VOTERS && (choice < 5 || voters.len() <= min_voters) {
+            let new_learner = Member {
                 is_learner: true,
                 name: String::new(),
                 ..member(self.admin.next_member_id)
             };
             self.admin.next_member_id += 1;
-            self.configure(leader, |request_id| members::add(request_id, &new));
+            self.propose_member_change(leader, |request_id| members::add(request_id, &new_learner));
             return Some("new learner");
         }
 
+        // Otherwise remove a voter: the leader half of the time, and a random one the other half.
         if voters.len() <= min_voters {
             return None;
         }
-        let removed = match draw % 2 {
+        let removed = match choice % 2 {
             0 => leader,
             _ => voters[self.rng.random_range(0..voters.len())],
         };
 
-        let active = status.peers.iter().filter(|peer| {
+        let remaining_active_voters = status.peers.iter().filter(|peer| {
             !peer.is_learner && peer.id != removed && (peer.recent_active || peer.id == leader)
         });
-        // As in the server: the remaining active voters must be a quorum.
-        if active.count() <= (voters.len() - 1) / 2 || !membership.may_remove_voter(removed) {
+        // Like the server, refuse the removal unless the active voters that remain form a quorum.
+        if remaining_active_voters.count() <= (voters.len() - 1) / 2
+            || !membership.may_remove_voter(removed)
+        {
             return None;
         }
-        self.configure(leader, |request_id| members::remove(request_id, removed));
-        Some(match (removed == leader, voters.len()) {
-            (true, 2) => "removal of the leader of two",
-            (true, _) => "removal of the leader",
-            (false, _) => "removal",
+        self.propose_member_change(leader, |request_id| members::remove(request_id, removed));
+        Some(if removed != leader {
+            "removal"
+        } else if voters.len() == 2 {
+            "removal of the leader of two"
+        } else {
+            "removal of the leader"
         })
     }
 
-    fn configure(&mut self, leader: u64, change: impl FnOnce(u64) -> proto::raftpb::ConfChange) {
+    fn propose_member_change(
+        &mut self,
+        leader: u64,
+        change: impl FnOnce(u64) -> proto::raftpb::ConfChange,
+    ) {
         if let Some(node) = self.node(leader) {
-            node.configure(change);
+            node.propose_member_change(change);
         }
         self.run_raft_thread(leader);
     }
@@ -428,14 +460,14 @@ impl World {
     pub(crate) fn repair(&mut self, repair: Repair) {
         match repair {
             Repair::Network => self.network.heal(),
-            Repair::Disk(id) => {
+            Repair::SlowDisk(id) => {
                 if let Some(host) = self.hosts.get_mut(&id) {
-                    host.max_disk_latency = 2 * MILLI;
+                    host.max_disk_latency = NORMAL_DISK_LATENCY;
                 }
             }
-            Repair::Apply(id) => {
+            Repair::SlowApply(id) => {
                 if let Some(host) = self.hosts.get_mut(&id) {
-                    host.max_apply_delay = MILLI;
+                    host.max_apply_delay = NORMAL_APPLY_DELAY;
                 }
             }
             Repair::CrashCountdown(id) => {
@@ -446,16 +478,16 @@ impl World {
         }
     }
 
-    /// Repairs all faults, and injects no more. A paused member resumes when its pause ends, and its steps are deferred
-    /// until then.
+    /// Repairs all faults, and disables new ones. Pauses are not cut short, because the steps of a paused member are
+    /// already rescheduled to the end of its pause.
     pub(crate) fn repair_all(&mut self) {
         self.settings.faults = false;
         self.network.heal();
         let now = self.now;
         for host in self.hosts.values_mut() {
             host.disk_hung_until = now.min(host.disk_hung_until);
-            host.max_disk_latency = 2 * MILLI;
-            host.max_apply_delay = MILLI;
+            host.max_disk_latency = NORMAL_DISK_LATENCY;
+            host.max_apply_delay = NORMAL_APPLY_DELAY;
             if let Some(node) = host.node.as_deref_mut() {
                 node.cancel_crashes();
             }

@@ -8,11 +8,11 @@
 //! on an in-memory file system and engine. Only the server's threads are replaced: each of their steps is an event, and
 //! a crash may happen between any two. The crate `checker` checks what clients and watchers saw.
 //!
-//! Nothing depends on it. Start reading in `world.rs`: `World::handle_event` runs one event. `world/` has the members'
+//! No crate uses `sim`. Start reading in `world.rs`: `World::handle_event` runs one event. `world/` has the members'
 //! hosts, the clients and the final recovery. Then read `node.rs` (a member), `faults.rs` (fault injection) and
 //! `checks.rs` (invariants).
 
-// Support for tests: a failed step is a failed test.
+// Only tests use this crate, so a panic on an unexpected error is the right way to fail.
 #![allow(clippy::unwrap_used)]
 
 mod checks;

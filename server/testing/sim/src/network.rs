@@ -7,12 +7,12 @@ use rand::{Rng, rngs::StdRng};
 
 use crate::world::{MICRO, MILLI, Time};
 
-/// How links behave.
+/// The current faults of the network. A link is a (sender, receiver) pair of member IDs, so it has one direction.
 #[derive(Debug, Default)]
 pub(crate) struct Network {
-    /// Directions in which nothing arrives.
-    pub cut: BTreeSet<(u64, u64)>,
-    /// Directions in which messages are held until a time, and then all arrive at once.
+    /// Links on which all messages are lost.
+    pub cut_links: BTreeSet<(u64, u64)>,
+    /// Links that hold their messages until the given time, and then deliver them all at once.
     pub stalled_until: BTreeMap<(u64, u64), Time>,
     /// Lost messages per thousand.
     pub lost_permille: u32,
@@ -43,8 +43,11 @@ impl Direction {
 /// What happens to a message.
 pub(crate) enum Delivery {
     Lost,
-    /// It arrives after these delays, once or twice.
-    Arrives(Time, Option<Time>),
+    /// The message arrives after `delay`. If it is duplicated, the copy arrives after `duplicate_delay`.
+    Arrives {
+        delay: Time,
+        duplicate_delay: Option<Time>,
+    },
 }
 
 impl Network {
@@ -56,37 +59,42 @@ impl Network {
     /// Decides what happens to a message that is sent now.
     pub fn decide_delivery(&self, rng: &mut StdRng, message: &Message, now: Time) -> Delivery {
         let link = (message.from(), message.to());
-        if self.cut.contains(&link) || rng.random_range(0..1000) < self.lost_permille {
+        if self.cut_links.contains(&link) || rng.random_range(0..1000) < self.lost_permille {
             return Delivery::Lost;
         }
         let delay = self.delay(rng, link, now);
-        // A connection delivers a message once. Raft tolerates duplicates of all messages except proposals.
+        // Raft tolerates duplicates of all messages except proposals, and a real connection never duplicates those.
         let may_duplicate = message.r#type() != MessageType::MsgProp;
         let is_duplicated = may_duplicate && rng.random_range(0..1000) < self.duplicated_permille;
         let duplicate_delay = is_duplicated.then(|| delay + rng.random_range(0..50 * MILLI));
-        Delivery::Arrives(delay, duplicate_delay)
+        Delivery::Arrives {
+            delay,
+            duplicate_delay,
+        }
     }
 
+    /// A random latency for one message, including the effects of slow and stalled links.
     fn delay(&self, rng: &mut StdRng, link: (u64, u64), now: Time) -> Time {
-        let extra = match self.max_extra_latency {
+        let extra_latency = match self.max_extra_latency {
             0 => 0,
             max => rng.random_range(0..max),
         };
-        let stall = self
+        let remaining_stall = self
             .stalled_until
             .get(&link)
             .map_or(0, |end| end.saturating_sub(now));
-        stall + extra + rng.random_range(100 * MICRO..2 * MILLI)
+        let base_latency: Time = rng.random_range(100 * MICRO..2 * MILLI);
+        remaining_stall + extra_latency + base_latency
     }
 
     /// Partitions a member from the others, in one direction or both.
     pub fn isolate(&mut self, id: u64, others: &[u64], direction: Direction) {
         for other in others {
             if direction != Direction::Incoming {
-                self.cut.insert((id, *other));
+                self.cut_links.insert((id, *other));
             }
             if direction != Direction::Outgoing {
-                self.cut.insert((*other, id));
+                self.cut_links.insert((*other, id));
             }
         }
     }

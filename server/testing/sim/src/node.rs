@@ -21,42 +21,42 @@ use state::{Error, Lessor, Machine, MemberChange, Options, REVOKES_PER_SCAN, Rep
 use wal::{MemVfs, SnapshotMark, Wal};
 use watch::{Demand, Hub};
 
-use crate::disk::{Buckets, Disk, LOG, engine_with, wal_options};
+use crate::disk::{Buckets, Disk, WAL_DIR, engine_with, wal_options};
 
-/// Entries that are kept for members that lag a little.
+/// The number of log entries that a truncation keeps, so that a slightly lagging member needs no snapshot.
 const CATCH_UP_ENTRIES: u64 = 10;
-/// Bytes of entries that stay in memory, that go in one message, and that are applied at once.
+/// The byte limit of raft's entry cache, of one message, and of one batch of committed entries.
 const CACHE_BYTES: usize = 1 << 10;
 /// The maximum number of unacknowledged messages to a follower.
 const MAX_INFLIGHT: usize = 16;
 /// The raft tick interval, as in etcd.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
-/// Added to leases when the leader changes, as the server adds its election timeout.
+/// A new leader extends all leases by this time, as the server does with its election timeout.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// A proposal is dropped if raft does not accept it within this time.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// A read without a response is retried after this time.
-const READ_RETRY: Duration = Duration::from_millis(500);
+const READ_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The event buffer of a stream, in bytes. It is small, so that watchers often fall back to reading history.
-const STREAM_BYTES: usize = 600;
-/// Watchers read a batch with more changes from history.
-const BATCH_CHANGES: usize = 4;
+const MAX_STREAM_BYTES: usize = 600;
+/// If a batch has more changes than this, watchers read its events from the history instead of receiving them directly.
+const MAX_BATCH_CHANGES: usize = 4;
 /// Larger responses are fragmented for watchers that accept fragments.
 const FRAGMENT_BYTES: usize = 200;
-/// A longer gap between two lease scans counts as a pause.
+/// A longer gap between two lease scans means that the process was paused. Leases are then extended by the pause.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(2);
 /// The interval between lease scans.
-pub(crate) const LEASE_SCAN: Duration = Duration::from_millis(500);
-/// The engines of members are compared at entries that are multiples of this.
-pub(crate) const COMPARE_EVERY: u64 = 32;
+pub(crate) const LEASE_SCAN_INTERVAL: Duration = Duration::from_millis(500);
+/// The states of all members are compared at each applied index that is a multiple of this number.
+pub(crate) const STATE_COMPARISON_INTERVAL: u64 = 32;
 
-/// Marks the IDs of requests that revoke an expired lease.
+/// This bit is set in the ID of a request that revokes an expired lease, to distinguish it from a client's revocation.
 pub(crate) const EXPIRY_FLAG: u64 = 1 << 63;
 
 /// Why a member dies.
 #[derive(Debug)]
 pub(crate) enum DeathCause {
-    /// Its crash countdown, `crash_countdown`, reached zero.
+    /// It has passed as many crash points as an injected fault allowed.
     CrashCountdown,
     /// Its log could not be written.
     Disk(String),
@@ -65,10 +65,10 @@ pub(crate) enum DeathCause {
 /// The caller that waits for the result of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Waiter {
-    /// An operation of a client.
+    /// A client's operation, by its index in the recorded history.
     Client(usize),
     /// The member itself, which publishes its attributes.
-    Publish,
+    PublishAttributes,
     /// The simulated administrator, which changes the membership.
     Admin,
 }
@@ -76,10 +76,10 @@ pub(crate) enum Waiter {
 /// A caller that waits until the leader is confirmed and all committed entries are applied.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Reader {
-    /// An operation of a client.
+    /// A client's operation, by its index in the recorded history.
     Client(usize),
-    /// A lease renewal, with its start time on the member's clock.
-    LeaseRenewal(i64, Duration),
+    /// A lease renewal. `started_at` is a time on the member's clock.
+    LeaseRenewal { lease: i64, started_at: Duration },
 }
 
 /// A lease that has expired by this leader's clock.
@@ -87,12 +87,34 @@ struct ExpiredLease {
     lease: i64,
     /// The term in which the leader found it expired.
     term: u64,
-    /// The commit index at that time. An entry up to it may have granted a new lease with the same ID.
-    committed: u64,
+    /// The commit index at that time. The revocation waits until it is applied, because an entry up to it may have
+    /// granted a new lease with the same ID.
+    commit_index: u64,
+    /// The encoded request that revokes the lease.
     request: Bytes,
 }
 
-/// A round of linearizable reads.
+/// A proposal that raft has not accepted yet.
+struct QueuedProposal {
+    request_id: u64,
+    data: Bytes,
+    deadline: Duration,
+}
+
+/// A received snapshot whose sender still waits for the result.
+pub(crate) struct PendingSnapshot {
+    pub sender: u64,
+    /// The number of the log write that contains the snapshot, once raft has requested that write.
+    append_number: Option<u64>,
+}
+
+/// The reply to the member that sent a snapshot.
+pub(crate) enum SnapshotReply {
+    Accepted { sender: u64 },
+    Rejected { sender: u64 },
+}
+
+/// Linearizable reads that wait for the response to the same ReadIndex request.
 struct ReadRound {
     sent_at: Duration,
     readers: Vec<Reader>,
@@ -101,7 +123,7 @@ struct ReadRound {
 /// Work for the apply thread.
 pub(crate) enum ToApply {
     Entries(Vec<Entry>),
-    Install(SnapshotMetadata),
+    InstallSnapshot(SnapshotMetadata),
 }
 
 /// The result of applying a batch.
@@ -111,17 +133,16 @@ pub(crate) struct Applied {
     pub events: Vec<RevisionEvents>,
     pub replies: Vec<(Waiter, Result<Reply, Error>)>,
     pub members: Vec<MemberChange>,
-    /// The hash of a compaction.
+    /// The hash of the keys and values, if the batch contained a compaction.
     pub hash: Option<KeyValueHash>,
     pub removed_self: bool,
 }
 
-/// The output of a member.
+/// What a step of a member asks the simulated world to do.
 #[derive(Default)]
 pub(crate) struct NodeOutput {
-    pub send: Vec<Message>,
-    /// Senders of snapshots, and whether each snapshot was accepted.
-    pub snapshot_results: Vec<(u64, bool)>,
+    pub messages: Vec<Message>,
+    pub snapshot_replies: Vec<SnapshotReply>,
     /// Reads that can be answered.
     pub reads: Vec<Reader>,
 }
@@ -129,80 +150,91 @@ pub(crate) struct NodeOutput {
 /// A running member.
 pub(crate) struct Node {
     pub id: u64,
-    /// Identifies this run of the member. It is unique across all members.
+    /// Identifies the process of the member from one start to its crash. It is unique across all members.
     pub incarnation: u64,
     pub disk: Disk,
     pub driver: Driver,
     pub machine: Machine<MemEngine>,
-    pub hub: Hub,
+    pub watch_hub: Hub,
     pub wal: Wal<MemVfs>,
-    /// Writes of the log that wait for the disk, and since when.
+    /// Log writes that wait for the disk, each with the time at which it was queued.
     pub appends: VecDeque<(Append, Duration)>,
     /// The last entry up to which the log is durable.
-    pub synced: u64,
+    pub synced_index: u64,
+    /// Raft's requests to read entries from the log that it has evicted from its cache.
     pub fetches: VecDeque<FetchRequest>,
     pub to_apply: VecDeque<ToApply>,
-    /// Applied entries that are not reported to the checks yet. They may survive an immediate crash, and then no other
-    /// member may ever apply them one by one.
-    pub unreported: Option<(Vec<Entry>, Vec<RevisionEvents>)>,
+    /// Applied entries and their events, kept for the invariant checks in case the member crashes within the batch. The
+    /// entries may then survive in its engine, and other members may receive them only within a snapshot.
+    pub unchecked_batch: Option<(Vec<Entry>, Vec<RevisionEvents>)>,
     /// Snapshots that this member sends, by their index.
     pub outgoing_snapshots: BTreeMap<u64, Arc<Buckets>>,
     /// Column families that the current defragmentation has yet to rewrite.
-    pub fragmented: VecDeque<Family>,
-    /// The number of installed snapshots.
-    pub installed: usize,
-    /// Whether it serves clients, which it does once it has published its attributes.
+    pub families_to_defragment: VecDeque<Family>,
+    pub installed_snapshots: usize,
+    /// Whether the member serves clients, which it does once it has published its attributes.
     pub serving: bool,
     /// Whether disk errors are expected.
     pub disk_may_fail: bool,
-    /// Whether the disk only pretends to sync. This is the control case, which must fail.
+    /// Whether the disk only pretends to sync. A test sets this to prove that the invariant checks notice lost writes.
     pub skips_sync: bool,
-    /// The number of steps until it crashes.
+    /// The number of crash points that the member passes before it crashes; `None` if no crash is planned.
     pub crash_countdown: Option<u32>,
     /// Pending requests, by their IDs.
     waiters: BTreeMap<u64, Waiter>,
-    /// Proposals that raft has not accepted yet: ID, data and deadline.
-    queued_proposals: VecDeque<(u64, Bytes, Duration)>,
+    queued_proposals: VecDeque<QueuedProposal>,
     /// Leases that have expired by this member's clock. Their revocations are proposed a while later.
     expired_leases: Vec<ExpiredLease>,
-    readers: Vec<Reader>,
-    rounds: BTreeMap<u64, ReadRound>,
-    ready: Vec<(ReadReady, Vec<Reader>)>,
-    /// The sender of a snapshot that is not yet in the log, and the write that contains the snapshot.
-    pub received: Option<(u64, Option<u64>)>,
+    /// Linearizable reads that wait for the next ReadIndex round.
+    queued_readers: Vec<Reader>,
+    /// ReadIndex rounds without a response, by their context ID.
+    read_rounds: BTreeMap<u64, ReadRound>,
+    /// Reads that have their read index, and wait until it is applied.
+    confirmed_reads: Vec<(ReadReady, Vec<Reader>)>,
+    pub pending_snapshot: Option<PendingSnapshot>,
     is_leader: bool,
-    /// Whether it has won an election that the world has not handled yet.
-    pub elected: bool,
+    /// Set when the member becomes leader. The world clears it, and may then inject a fault.
+    pub has_unhandled_election_win: bool,
     last_lease_scan: Duration,
-    next_id: u64,
+    last_id: u64,
 }
 
 impl Node {
-    /// Starts on a disk, as the server does.
+    /// Recovers a member from its disk, as the server does at startup.
     ///
     /// # Errors
     /// The log is damaged.
     pub fn start(id: u64, incarnation: u64, mut disk: Disk, seed: u64) -> Result<Self, wal::Error> {
         let files = Arc::clone(&disk.files);
-        let open = |at_most| Wal::open(Arc::clone(&files), Path::new(LOG), at_most, wal_options());
-        let (mut wal, mut recovered) = open(u64::MAX)?;
-        let applied = state::persisted(&*disk.engine)
+        // Opens the log at the newest snapshot position recorded in it that is not above `max_index`.
+        let open_wal = |max_index| {
+            Wal::open(
+                Arc::clone(&files),
+                Path::new(WAL_DIR),
+                max_index,
+                wal_options(),
+            )
+        };
+        let (mut wal, mut recovered) = open_wal(u64::MAX)?;
+        let engine_index = state::persisted(&*disk.engine)
             .unwrap()
             .map_or(0, |state| state.applied.index);
-        let start = recovered.start.mark.index;
+        let snapshot_index = recovered.start.mark.index;
         // A crash between saving a received snapshot and installing it leaves the engine behind the log's start.
-        if start > applied {
-            match disk.received.get(&start) {
+        if snapshot_index > engine_index {
+            match disk.received_snapshots.get(&snapshot_index) {
                 Some(state) => disk.engine = engine_with(state),
                 None => {
                     drop(wal);
-                    (wal, recovered) = open(applied)?;
+                    // The snapshot's database is not on the disk, so replay the log from an older mark.
+                    (wal, recovered) = open_wal(engine_index)?;
                 }
             }
         }
 
         let options = Options {
             member_id: id,
+            // A negative quota means no quota.
             quota_bytes: -1,
             max_learners: 1,
             min_lease_ttl: 2,
@@ -214,12 +246,16 @@ impl Node {
         let last_index = wal.last_index();
         assert!(applied <= last_index, "the engine is ahead of the log");
         let reader = wal.reader();
-        let first_known = first_index.saturating_sub(1).max(1);
-        let terms = consensus::term_runs(first_known, last_index, |index| reader.term(index));
+        // Raft also needs the term of the entry before the first, to match appends against it.
+        let first_index_with_term = first_index.saturating_sub(1).max(1);
+        let terms = consensus::term_runs(first_index_with_term, last_index, |index| {
+            reader.term(index)
+        });
         let last_term = reader.term(last_index).unwrap_or_default();
         let mut hard_state = recovered.hard_state;
         if hard_state.term() < last_term {
-            // As in the server: a power cut kept the entries of a write, but not its hard state.
+            // A power cut kept the entries of a write but lost its hard state. Like the server, take the term from the
+            // last entry, with no vote.
             (hard_state.term, hard_state.vote) = (Some(last_term), Some(0));
         }
         let boot = Boot {
@@ -235,7 +271,7 @@ impl Node {
 
         let config = Config {
             seed,
-            // Small, so that entries are evicted and outputs are split within a minute.
+            // These limits are small, so that even a short simulation evicts entries and splits batches.
             cache_bytes: CACHE_BYTES,
             max_size_per_msg: CACHE_BYTES as u64,
             max_committed_bytes_per_output: CACHE_BYTES as u64,
@@ -244,25 +280,25 @@ impl Node {
         };
 
         let mut hub = Hub::new(machine.published().view.revision(), FRAGMENT_BYTES);
-        hub.limit_streams(STREAM_BYTES);
-        hub.limit_batches(BATCH_CHANGES);
+        hub.set_max_stream_bytes(MAX_STREAM_BYTES);
+        hub.set_max_batch_changes(MAX_BATCH_CHANGES);
 
         Ok(Self {
             id,
             incarnation,
             driver: Driver::new(config, boot).unwrap(),
             machine,
-            hub,
-            synced: wal.last_index(),
+            watch_hub: hub,
+            synced_index: wal.last_index(),
             wal,
             disk,
             appends: VecDeque::new(),
             fetches: VecDeque::new(),
             to_apply: VecDeque::new(),
-            unreported: None,
+            unchecked_batch: None,
             outgoing_snapshots: BTreeMap::new(),
-            fragmented: VecDeque::new(),
-            installed: 0,
+            families_to_defragment: VecDeque::new(),
+            installed_snapshots: 0,
             serving: false,
             disk_may_fail: false,
             skips_sync: false,
@@ -270,14 +306,15 @@ impl Node {
             waiters: BTreeMap::new(),
             queued_proposals: VecDeque::new(),
             expired_leases: Vec::new(),
-            readers: Vec::new(),
-            rounds: BTreeMap::new(),
-            ready: Vec::new(),
-            received: None,
+            queued_readers: Vec::new(),
+            read_rounds: BTreeMap::new(),
+            confirmed_reads: Vec::new(),
+            pending_snapshot: None,
             is_leader: false,
-            elected: false,
+            has_unhandled_election_win: false,
             last_lease_scan: Duration::ZERO,
-            next_id: incarnation << 32,
+            // The incarnation in the upper half makes request IDs unique across members and restarts.
+            last_id: incarnation << 32,
         })
     }
 
@@ -285,11 +322,12 @@ impl Node {
     pub fn cancel_crashes(&mut self) {
         self.crash_countdown = None;
         self.disk_may_fail = false;
+        // `u64::MAX` lifts the limits on successful file system calls and on free space.
         self.disk.files.fail_after(u64::MAX);
-        self.disk.files.fill_after(u64::MAX);
+        self.disk.files.set_free_bytes(u64::MAX);
     }
 
-    /// A point at which a crash may happen.
+    /// Marks a place where the member may crash. Advances the crash countdown, and fails once it has run out.
     fn crash_point(&mut self) -> Result<(), DeathCause> {
         match &mut self.crash_countdown {
             Some(0) => Err(DeathCause::CrashCountdown),
@@ -302,8 +340,8 @@ impl Node {
     }
 
     fn next_id(&mut self) -> u64 {
-        self.next_id += 1;
-        self.next_id
+        self.last_id += 1;
+        self.last_id
     }
 
     /// Proposes a write request.
@@ -315,18 +353,20 @@ impl Node {
         });
         self.waiters.insert(id, waiter);
         let data = request.encode_to_vec().into();
-        self.queued_proposals
-            .push_back((id, data, now + PROPOSAL_TIMEOUT));
+        self.queued_proposals.push_back(QueuedProposal {
+            request_id: id,
+            data,
+            deadline: now + PROPOSAL_TIMEOUT,
+        });
     }
 
-    /// Publishes this member's attributes. It serves once that entry is applied.
-    pub fn publish(&mut self, now: Duration) {
-        if self.serving
-            || self
-                .waiters
-                .values()
-                .any(|waiter| *waiter == Waiter::Publish)
-        {
+    /// Proposes this member's name and client URLs. The member serves clients once that entry is applied.
+    pub fn publish_attributes(&mut self, now: Duration) {
+        let is_publishing = self
+            .waiters
+            .values()
+            .any(|waiter| *waiter == Waiter::PublishAttributes);
+        if self.serving || is_publishing {
             return;
         }
         let request = InternalRaftRequest {
@@ -339,7 +379,7 @@ impl Node {
             }),
             ..InternalRaftRequest::default()
         };
-        self.propose(request, Waiter::Publish, now);
+        self.propose(request, Waiter::PublishAttributes, now);
     }
 
     /// Proposes a new cluster version.
@@ -353,22 +393,23 @@ impl Node {
         self.propose(request, Waiter::Admin, now);
     }
 
-    /// Proposes a membership change with a request ID of this member. The change is not queued: it was validated for
-    /// the current members, and after another change it could remove the last one.
-    pub fn configure(&mut self, change: impl FnOnce(u64) -> ConfChange) {
+    /// Proposes the membership change that `change` builds from a request ID. A rejected change is not retried, because
+    /// the members may have changed since its validation, and a retry could then remove the last voter.
+    pub fn propose_member_change(&mut self, change: impl FnOnce(u64) -> ConfChange) {
         let id = self.next_id();
         self.waiters.insert(id, Waiter::Admin);
         let _ = self.driver.propose_conf_change(&change(id));
     }
 
     /// Queues a linearizable read.
-    pub fn read(&mut self, reader: Reader) {
-        self.readers.push(reader);
+    pub fn queue_read(&mut self, reader: Reader) {
+        self.queued_readers.push(reader);
     }
 
-    /// Renews a lease, if a quorum has recently confirmed this leader. Returns whether the lease was renewed.
-    pub fn renew(&self, lease: i64, since: Duration, now: Duration) -> bool {
-        now.saturating_sub(since) <= ELECTION_TIMEOUT
+    /// Renews a lease after a quorum has confirmed this leader, unless the renewal began more than an election timeout
+    /// ago. Returns whether the lease was renewed.
+    pub fn renew_lease(&self, lease: i64, started_at: Duration, now: Duration) -> bool {
+        now.saturating_sub(started_at) <= ELECTION_TIMEOUT
             && self.with_leases(|leases| {
                 leases.is_primary() && matches!(leases.renew(lease, now), Ok(Some(_)))
             })
@@ -382,20 +423,27 @@ impl Node {
             self.crash_point()?;
             self.handle_output(output, now, &mut outputs);
         }
-        // If the snapshot is not queued for the log, raft has ignored it.
-        if let Some((from, _)) = self.received.take_if(|(_, number)| number.is_none()) {
-            outputs.snapshot_results.push((from, true));
+        // If raft has requested no log write for a received snapshot, it has ignored the snapshot. The transfer itself
+        // succeeded, so the sender still gets a positive reply.
+        if let Some(PendingSnapshot { sender, .. }) = self
+            .pending_snapshot
+            .take_if(|pending| pending.append_number.is_none())
+        {
+            outputs
+                .snapshot_replies
+                .push(SnapshotReply::Accepted { sender });
         }
         outputs.reads = self.take_due_reads();
         Ok(outputs)
     }
 
+    /// Drops proposals that have timed out, and passes the other proposals and all queued reads to raft.
     fn submit_queued(&mut self, now: Duration) {
         let waiters = &mut self.waiters;
-        self.queued_proposals.retain(|(id, _, deadline)| {
-            let is_pending = *deadline > now;
+        self.queued_proposals.retain(|proposal| {
+            let is_pending = proposal.deadline > now;
             if !is_pending {
-                waiters.remove(id);
+                waiters.remove(&proposal.request_id);
             }
             is_pending
         });
@@ -404,22 +452,26 @@ impl Node {
             let entries = self
                 .queued_proposals
                 .iter()
-                .map(|(_, data, _)| data.clone());
+                .map(|proposal| proposal.data.clone());
+            // If raft rejects the proposals, they stay queued for the next round.
             if self.driver.propose(entries.collect()).is_ok() {
                 self.queued_proposals.clear();
             }
         }
 
-        if !self.readers.is_empty() {
-            let readers = std::mem::take(&mut self.readers);
+        if !self.queued_readers.is_empty() {
+            let readers = std::mem::take(&mut self.queued_readers);
             let ctx = self.next_id();
+            // A leader that is the only voter needs no ReadIndex round.
             if self.driver.reads_alone() {
                 let index = self.driver.commit();
-                self.ready.push((ReadReady { ctx, index }, readers));
+                self.confirmed_reads
+                    .push((ReadReady { ctx, index }, readers));
                 return;
             }
+            // If this request fails or is lost, `tick` retries it.
             let _ = self.driver.read_index(ctx);
-            self.rounds.insert(
+            self.read_rounds.insert(
                 ctx,
                 ReadRound {
                     sent_at: now,
@@ -429,35 +481,37 @@ impl Node {
         }
     }
 
+    /// Distributes one output of raft to the queues of the member's other threads.
     fn handle_output(&mut self, output: Output, now: Duration, outputs: &mut NodeOutput) {
         if let Some(soft) = output.soft {
+            // The role or the leader has changed. A former leader must stop expiring leases.
             if self.is_leader {
                 self.with_leases(Lessor::demote);
             }
-            self.elected |= !self.is_leader && soft.role == Role::Leader;
+            self.has_unhandled_election_win |= !self.is_leader && soft.role == Role::Leader;
             self.is_leader = soft.role == Role::Leader;
         }
 
-        outputs.send.extend(output.send);
+        outputs.messages.extend(output.send);
         if let Some(append) = output.append {
             if append.snapshot.is_some()
-                && let Some((_, number)) = &mut self.received
+                && let Some(pending) = &mut self.pending_snapshot
             {
-                *number = Some(append.number);
+                pending.append_number = Some(append.number);
             }
             self.appends.push_back((append, now));
         }
 
         if let Some(snapshot) = output.install {
-            self.to_apply.push_back(ToApply::Install(snapshot));
+            self.to_apply.push_back(ToApply::InstallSnapshot(snapshot));
         }
         if !output.apply.is_empty() {
             self.to_apply.push_back(ToApply::Entries(output.apply));
         }
 
         for read in output.reads {
-            if let Some(round) = self.rounds.remove(&read.ctx) {
-                self.ready.push((read, round.readers));
+            if let Some(round) = self.read_rounds.remove(&read.ctx) {
+                self.confirmed_reads.push((read, round.readers));
             }
         }
         self.fetches.extend(output.fetch);
@@ -466,106 +520,124 @@ impl Node {
         }
     }
 
-    /// Reads whose index is applied.
+    /// Removes and returns the reads whose read index is applied, and which can therefore be served.
     fn take_due_reads(&mut self) -> Vec<Reader> {
         let applied = self.machine.published().applied.index;
-        let ready = self.ready.extract_if(.., |(read, _)| read.index <= applied);
-        ready.flat_map(|(_, readers)| readers).collect()
+        let due = self
+            .confirmed_reads
+            .extract_if(.., |(read, _)| read.index <= applied);
+        due.flat_map(|(_, readers)| readers).collect()
     }
 
-    /// Handles a message from a peer. `state` accompanies a snapshot.
-    pub fn step(
+    /// Passes a message from a peer to raft. `database` is the state that accompanies a snapshot message.
+    pub fn receive_message(
         &mut self,
         message: Message,
-        state: Option<Arc<Buckets>>,
+        database: Option<Arc<Buckets>>,
         outputs: &mut NodeOutput,
     ) {
-        let from = message.from();
+        let sender = message.from();
         let admitted = state::validate::admit_message(&message);
         assert!(admitted.is_ok(), "{admitted:?}");
-        let is_snapshot = state.is_some();
-        if let Some(state) = state {
-            let index = message.snapshot.as_ref().unwrap().metadata.as_ref();
-            self.disk.received.insert(index.unwrap().index(), state);
+        let is_snapshot = database.is_some();
+        if let Some(database) = database {
+            let metadata = message.snapshot.as_ref().unwrap().metadata.as_ref();
+            self.disk
+                .received_snapshots
+                .insert(metadata.unwrap().index(), database);
         }
         match self.driver.step(message) {
             Ok(()) if is_snapshot => {
-                // This supersedes an earlier snapshot whose sender has no response yet.
-                let overtaken = self.received.replace((from, None));
-                outputs
-                    .snapshot_results
-                    .extend(overtaken.map(|(from, _)| (from, false)));
+                // This snapshot supersedes an earlier one whose sender has no response yet.
+                let pending = PendingSnapshot {
+                    sender,
+                    append_number: None,
+                };
+                if let Some(superseded) = self.pending_snapshot.replace(pending) {
+                    outputs.snapshot_replies.push(SnapshotReply::Rejected {
+                        sender: superseded.sender,
+                    });
+                }
             }
             Ok(()) => {}
             Err(error) => {
                 assert!(!error.is_fatal(), "member {}: {error}", self.id);
                 if is_snapshot {
-                    outputs.snapshot_results.push((from, false));
+                    outputs
+                        .snapshot_replies
+                        .push(SnapshotReply::Rejected { sender });
                 }
             }
         }
     }
 
     /// One iteration of the log thread: performs up to `max_batch` pending writes with one sync.
-    pub fn write(&mut self, max_batch: usize) -> Result<NodeOutput, DeathCause> {
+    pub fn write_log(&mut self, max_batch: usize) -> Result<NodeOutput, DeathCause> {
         let count = self.appends.len().min(max_batch);
         let appends: Vec<Append> = self
             .appends
             .drain(..count)
             .map(|(append, _)| append)
             .collect();
-        let sync = appends.iter().any(|append| append.must_sync) && !self.skips_sync;
+        let must_sync = appends.iter().any(|append| append.must_sync) && !self.skips_sync;
 
         let mut outputs = NodeOutput::default();
-        let mut written = None;
+        let mut last_written_number = None;
         for (position, append) in appends.into_iter().enumerate() {
             self.crash_point()?;
-            self.write_one(&append, sync && position + 1 == count)
+            let is_last = position + 1 == count;
+            self.write_one(&append, must_sync && is_last)
                 .map_err(disk_failure)?;
-            outputs.send.extend(append.then_send);
-            written = Some(append.number);
+            outputs.messages.extend(append.then_send);
+            last_written_number = Some(append.number);
         }
 
-        if let Some(number) = written {
-            self.driver.persisted(number);
+        if let Some(number) = last_written_number {
+            self.driver.report_persisted(number);
         }
         self.crash_point()?;
-        // Not earlier: if the member crashes above, `received` must still name the sender, which then sees its
-        // connection close.
-        let is_written =
-            |(_, number): &mut (u64, Option<u64>)| number.is_some() && *number <= written;
-        if let Some((from, _)) = self.received.take_if(is_written) {
-            outputs.snapshot_results.push((from, true));
+        // Reply to a snapshot's sender only after the last crash point. If the member crashes above, `pending_snapshot`
+        // must still name the sender, so that the world can report the failure to it.
+        let is_written = |pending: &mut PendingSnapshot| {
+            pending.append_number.is_some() && pending.append_number <= last_written_number
+        };
+        if let Some(PendingSnapshot { sender, .. }) = self.pending_snapshot.take_if(is_written) {
+            outputs
+                .snapshot_replies
+                .push(SnapshotReply::Accepted { sender });
         }
         Ok(outputs)
     }
 
+    /// Writes one snapshot mark or list of entries to the log, and keeps `synced_index` accurate.
     fn write_one(&mut self, append: &Append, sync: bool) -> Result<(), wal::Error> {
-        let state = append.hard_state.as_ref();
+        let hard_state = append.hard_state.as_ref();
         if let Some(snapshot) = &append.snapshot {
             let mark = SnapshotMark {
                 index: snapshot.index(),
                 term: snapshot.term(),
             };
             let members = snapshot.conf_state.clone().unwrap();
-            self.wal.restart_at(mark, members, state.unwrap())?;
-            self.synced = mark.index;
+            self.wal.restart_at(mark, members, hard_state.unwrap())?;
+            self.synced_index = mark.index;
         }
-        let first = append
+        // New entries may overwrite synced ones. From the first new index on, the log is no longer durable.
+        let first_new_index = append
             .entries
             .first()
             .map_or(u64::MAX, |entry| entry.index());
-        self.synced = self.synced.min(first.saturating_sub(1));
-        self.wal.append(&append.entries, state, false)?;
+        self.synced_index = self.synced_index.min(first_new_index.saturating_sub(1));
+        // The last argument of `append` is whether to sync. The sync is a separate call without entries.
+        self.wal.append(&append.entries, hard_state, false)?;
         if sync {
             self.wal.append(&[], None, true)?;
-            self.synced = self.wal.last_index();
+            self.synced_index = self.wal.last_index();
         }
         Ok(())
     }
 
-    /// Reads entries that were evicted from memory.
-    pub fn fetch(&mut self) {
+    /// Reads the entries that raft has evicted from its cache and needs again.
+    pub fn fetch_entries(&mut self) {
         while let Some(request) = self.fetches.pop_front() {
             let max_bytes = usize::try_from(request.max_bytes).unwrap();
             let entries = match self.wal.reader().read(request.lo, request.hi, max_bytes) {
@@ -578,13 +650,12 @@ impl Node {
         }
     }
 
-    /// Applies the oldest committed entries, up to `max_batch` outputs' at once, as the apply thread
-    /// does.
+    /// One iteration of the apply thread: installs a snapshot, or applies up to `max_batch` queued lists of entries.
     pub fn apply(&mut self, max_batch: usize, now: Duration) -> Result<Applied, DeathCause> {
         self.crash_point()?;
         match self.to_apply.pop_front() {
             None => Ok(Applied::default()),
-            Some(ToApply::Install(snapshot)) => {
+            Some(ToApply::InstallSnapshot(snapshot)) => {
                 let members = self.install(&snapshot, now);
                 Ok(Applied {
                     removed_self: self.is_removed(),
@@ -593,6 +664,7 @@ impl Node {
                 })
             }
             Some(ToApply::Entries(mut entries)) => {
+                // Merge the following lists of entries into this batch, up to the next snapshot.
                 for _ in 1..max_batch {
                     match self.to_apply.pop_front() {
                         Some(ToApply::Entries(more)) => entries.extend(more),
@@ -604,12 +676,12 @@ impl Node {
                     }
                 }
 
-                // Batches end where members are compared.
-                let stop = entries
+                // End the batch at the next index at which the members' states are compared, and requeue the rest.
+                let batch_length = entries
                     .iter()
-                    .position(|entry| entry.index() % COMPARE_EVERY == 0)
+                    .position(|entry| entry.index() % STATE_COMPARISON_INTERVAL == 0)
                     .map_or(entries.len(), |position| position + 1);
-                let rest = entries.split_off(stop);
+                let rest = entries.split_off(batch_length);
                 if !rest.is_empty() {
                     self.to_apply.push_front(ToApply::Entries(rest));
                 }
@@ -622,6 +694,7 @@ impl Node {
         self.machine.published().members.is_removed(self.id)
     }
 
+    /// Applies one batch to the state machine, then notifies watchers, the lessor, raft and the waiting callers.
     fn apply_entries(&mut self, entries: Vec<Entry>, now: Duration) -> Result<Applied, DeathCause> {
         let waiters = &self.waiters;
         let outcome = self
@@ -630,29 +703,32 @@ impl Node {
             .unwrap();
         assert!(outcome.rest_of(&entries).is_empty(), "no batch is large");
         let events = outcome.changes.events(&outcome.published.view).unwrap();
-        self.unreported = Some((entries.clone(), events.clone()));
+        self.unchecked_batch = Some((entries.clone(), events.clone()));
 
         self.crash_point()?;
+        // A membership change is flushed before raft learns of it.
         if !outcome.conf_changes.is_empty() {
             self.disk.engine.flush_all(true).unwrap();
             self.crash_point()?;
         }
-        self.unreported = None;
+        self.unchecked_batch = None;
 
         let applied = outcome.published.applied;
         let revision = outcome.published.view.revision();
         let changes = &outcome.changes;
-        match self.hub.demand(changes) {
-            Demand::Nothing => _ = self.hub.publish(&[], revision),
+        // Give the watch hub only as much detail as its watchers need.
+        match self.watch_hub.demand(changes) {
+            Demand::Nothing => _ = self.watch_hub.publish(&[], revision),
             Demand::Events => {
                 _ = self
-                    .hub
+                    .watch_hub
                     .publish(&changes.events_without_previous(), revision)
             }
-            Demand::EventsWithPrevious => _ = self.hub.publish(&events, revision),
-            Demand::History => self.hub.publish_in_history(changes, revision),
+            Demand::EventsWithPrevious => _ = self.watch_hub.publish(&events, revision),
+            Demand::History => self.watch_hub.publish_in_history(changes, revision),
         }
 
+        // A leader begins to expire leases once it has applied the first entry of its own term.
         if outcome.term_began && self.is_leader && applied.term == self.driver.status().term {
             self.with_leases(|leases| leases.promote(now, ELECTION_TIMEOUT));
         }
@@ -660,12 +736,12 @@ impl Node {
             .compaction_hash
             .map(|hash| hash.compute(drop).unwrap());
 
-        let mut members = Vec::new();
+        let mut member_changes = Vec::new();
         for change in outcome.conf_changes {
             if let Some(change) = change.change {
                 self.apply_conf_change(&change);
             }
-            members.extend(change.member);
+            member_changes.extend(change.member);
         }
         self.driver.report_applied(applied.index);
 
@@ -674,64 +750,71 @@ impl Node {
             .into_iter()
             .filter_map(|(id, reply)| Some((self.waiters.remove(&id)?, reply)))
             .collect();
-        if replies.iter().any(|(waiter, _)| *waiter == Waiter::Publish) {
+        if replies
+            .iter()
+            .any(|(waiter, _)| *waiter == Waiter::PublishAttributes)
+        {
             self.serving = true;
         }
         Ok(Applied {
             entries,
             events,
             replies,
-            members,
+            members: member_changes,
             hash,
             removed_self: outcome.removed_self,
         })
     }
 
-    /// Offers a snapshot of the current state to a member that is behind the log.
+    /// Offers a snapshot of the current state to a peer that needs entries which the log no longer has.
     fn offer_snapshot(&mut self, peer: u64) {
         let published = self.machine.published();
-        let mut state = Buckets::default();
-        state::export(published.view.snapshot(), &mut state).unwrap();
+        let mut buckets = Buckets::default();
+        state::export(published.view.snapshot(), &mut buckets).unwrap();
         let snapshot = state::raft_snapshot(&published);
         if self.driver.offer_snapshot(peer, snapshot).is_ok() {
             self.outgoing_snapshots
-                .insert(published.applied.index, Arc::new(state));
+                .insert(published.applied.index, Arc::new(buckets));
         }
     }
 
-    /// Replaces this member's state with a received snapshot.
+    /// Replaces this member's state with a received snapshot, unless it is outdated. Returns the membership changes.
     fn install(&mut self, snapshot: &SnapshotMetadata, now: Duration) -> Vec<MemberChange> {
         let index = snapshot.index();
         if index <= self.machine.published().applied.index {
             return Vec::new();
         }
-        let engine = engine_with(&self.disk.received[&index]);
+        let engine = engine_with(&self.disk.received_snapshots[&index]);
         self.disk.engine = Arc::clone(&engine);
         let replaced = self.machine.replace(engine, now).unwrap();
         assert_eq!(replaced.published.applied.index, index);
-        self.hub
+        self.watch_hub
             .resync_after_snapshot(replaced.published.view.revision());
         self.driver.report_applied(index);
         self.disk
-            .received
+            .received_snapshots
             .retain(|snapshot_index, _| *snapshot_index >= index);
-        self.installed += 1;
+        self.installed_snapshots += 1;
         replaced.members
     }
 
-    /// Truncates the log, as the server does.
-    pub fn truncate(&mut self) -> Result<(), DeathCause> {
+    /// Deletes the log segments whose entries are durable in the engine, except for the last [`CATCH_UP_ENTRIES`].
+    pub fn truncate_log(&mut self) -> Result<(), DeathCause> {
         let Some(persisted) = state::persisted(&*self.disk.engine).unwrap() else {
             return Ok(());
         };
         let applied = persisted.applied;
-        let keep = applied
+        let keep_from_index = applied
             .index
             .min(self.wal.last_index().saturating_sub(CATCH_UP_ENTRIES));
-        let first = self.wal.first_index();
-        if keep <= first || first > applied.index || !self.wal.is_releasable(keep) {
+        let first_index = self.wal.first_index();
+        if keep_from_index <= first_index
+            || first_index > applied.index
+            || !self.wal.is_releasable(keep_from_index)
+        {
             return Ok(());
         }
+        // Save the snapshot mark first, so that a restart has a place to begin after the old segments are gone.
         let mark = SnapshotMark {
             index: applied.index,
             term: applied.term,
@@ -740,13 +823,13 @@ impl Node {
             .save_snapshot_mark(mark, persisted.conf_state)
             .map_err(disk_failure)?;
         self.crash_point()?;
-        self.wal.release(keep).map_err(disk_failure)?;
+        self.wal.release(keep_from_index).map_err(disk_failure)?;
         self.crash_point()?;
         self.driver.report_compacted(self.wal.first_index());
         Ok(())
     }
 
-    /// Runs one batch of a compaction. Returns whether there was one.
+    /// Runs one batch of a compaction of the store's history. Returns whether a compaction was in progress.
     pub fn compact(&mut self) -> bool {
         let progress = self.machine.compaction_step().unwrap();
         progress != CompactionProgress::Idle
@@ -754,14 +837,14 @@ impl Node {
 
     /// Starts a background defragmentation of the engine.
     pub fn begin_defragment(&mut self) {
-        self.fragmented = Family::ALL.into();
+        self.families_to_defragment = Family::ALL.into();
     }
 
-    /// Defragments one family, and accounts for it after the last.
-    pub fn defragment(&mut self) {
-        if let Some(family) = self.fragmented.pop_front() {
+    /// Rewrites the next column family. After the last one, records the finished defragmentation in the state machine.
+    pub fn defragment_next_family(&mut self) {
+        if let Some(family) = self.families_to_defragment.pop_front() {
             self.disk.engine.rewrite_family(family).unwrap();
-            if self.fragmented.is_empty() {
+            if self.families_to_defragment.is_empty() {
                 self.machine.record_defragmentation().unwrap();
             }
         }
@@ -769,24 +852,26 @@ impl Node {
 
     /// Finds expired leases and queues their revocations. Returns the request IDs.
     pub fn scan_leases(&mut self, now: Duration) -> Vec<u64> {
-        let pause = now.saturating_sub(self.last_lease_scan);
+        let time_since_last_scan = now.saturating_sub(self.last_lease_scan);
         self.last_lease_scan = now;
         let expired = self.with_leases(|leases| {
             if !leases.is_primary() {
                 return Vec::new();
             }
-            if pause > PAUSE_THRESHOLD {
-                leases.extend_by_pause(pause - LEASE_SCAN);
+            // Clients could not renew their leases while the process was paused, so that time must not count.
+            if time_since_last_scan > PAUSE_THRESHOLD {
+                leases.extend_by_pause(time_since_last_scan - LEASE_SCAN_INTERVAL);
             }
             leases.take_expired(now, REVOKES_PER_SCAN)
         });
 
         let term = self.driver.status().term;
-        let committed = self.driver.commit();
-        let mut requests = Vec::new();
+        let commit_index = self.driver.commit();
+        let mut request_ids = Vec::new();
         for lease in expired {
+            // The flag lets the invariant checks distinguish an expiry from a client's revocation.
             let request_id = self.next_id() | EXPIRY_FLAG;
-            requests.push(request_id);
+            request_ids.push(request_id);
             let request = InternalRaftRequest {
                 header: Some(RequestHeader {
                     id: request_id,
@@ -798,11 +883,11 @@ impl Node {
             self.expired_leases.push(ExpiredLease {
                 lease,
                 term,
-                committed,
+                commit_index,
                 request: request.encode_to_vec().into(),
             });
         }
-        requests
+        request_ids
     }
 
     /// Runs a closure on the lessor.
@@ -814,32 +899,37 @@ impl Node {
         self.driver.apply_conf_change(change).unwrap();
     }
 
-    /// Ticks the raft clock, and retries unanswered reads.
+    /// Proposes the revocations of expired leases, ticks the raft clock, and retries unanswered reads.
     pub fn tick(&mut self, now: Duration) {
+        // A revocation waits until all entries that were committed at the time of the expiry are applied. One of them
+        // may have granted a new lease with the same ID, which must not be revoked.
         let applied = self.machine.published().applied.index;
-        let (due, later): (Vec<ExpiredLease>, _) = std::mem::take(&mut self.expired_leases)
+        let (due, not_due): (Vec<ExpiredLease>, _) = std::mem::take(&mut self.expired_leases)
             .into_iter()
-            .partition(|expired| expired.committed <= applied);
-        self.expired_leases = later;
+            .partition(|expired| expired.commit_index <= applied);
+        self.expired_leases = not_due;
         for expired in due {
             if self.with_leases(|leases| leases.has_ended(expired.lease)) {
                 // A proposal that raft rejects is dropped.
-                let proposed = vec![expired.request];
-                let _ = self.driver.propose_as_leader(expired.term, proposed);
+                let _ = self
+                    .driver
+                    .propose_as_leader(expired.term, vec![expired.request]);
             }
         }
 
-        let age = self
+        // Raft uses the age of the oldest pending log write to detect a hung disk.
+        let oldest_write_age_ticks = self
             .appends
             .front()
-            .map(|(_, since)| now.saturating_sub(*since))
+            .map(|(_, queued_at)| now.saturating_sub(*queued_at))
             .unwrap_or_default()
             .as_nanos()
             / TICK.as_nanos();
-        self.driver.tick(usize::try_from(age).unwrap());
+        self.driver
+            .tick(usize::try_from(oldest_write_age_ticks).unwrap());
 
-        for (ctx, round) in &mut self.rounds {
-            if now.saturating_sub(round.sent_at) >= READ_RETRY {
+        for (ctx, round) in &mut self.read_rounds {
+            if now.saturating_sub(round.sent_at) >= READ_RETRY_INTERVAL {
                 round.sent_at = now;
                 let _ = self.driver.read_index(*ctx);
             }

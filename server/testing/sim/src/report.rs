@@ -4,12 +4,12 @@ use std::{collections::BTreeMap, fmt};
 
 use checker::Summary;
 
-/// Counters for one world or several.
+/// What happened in one simulated cluster (a world), or the sums over several.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// Simulated seconds before the final recovery.
     pub seconds: u64,
-    /// Events of all kinds.
+    /// Scheduler events of all kinds that were run.
     pub events: u64,
     /// Messages that were delivered.
     pub delivered: u64,
@@ -22,29 +22,29 @@ pub struct Report {
     /// Successful operations that changed something.
     pub writes: u64,
     /// Writes without a response that turned out to be applied.
-    pub unknown_done: u64,
+    pub applied_unanswered_writes: u64,
     /// Leases that expired with keys attached.
-    pub expired: u64,
+    pub expired_leases: u64,
     /// Times that leases were renewed.
-    pub renewed: u64,
+    pub lease_renewals: u64,
     /// Events that watchers received.
-    pub watched: u64,
+    pub watch_events: u64,
     /// Progress notifications that watchers received.
-    pub progress: u64,
+    pub progress_notifications: u64,
     /// Entries that were committed.
     pub entries: u64,
     /// Terms that had a leader.
-    pub leaders: u64,
+    pub terms_with_leader: u64,
     /// Members that crashed.
     pub crashes: u64,
     /// Members that started.
     pub starts: u64,
     /// Disks on which a bit was flipped.
     pub bit_flips: u64,
-    /// Members that refused to start on such a disk.
+    /// Starts that failed because the member detected a flipped bit in its log.
     pub refused_starts: u64,
     /// Snapshots that members installed.
-    pub snapshots: u64,
+    pub installed_snapshots: u64,
     /// Versions that the cluster has had.
     pub cluster_versions: u64,
     /// The number of faults of each kind.
@@ -52,17 +52,18 @@ pub struct Report {
 }
 
 impl Report {
-    pub(crate) fn add_summary(&mut self, summary: &Summary) {
+    /// Copies the counters that only the history checker can determine.
+    pub(crate) fn copy_from_summary(&mut self, summary: &Summary) {
         self.writes = summary.writes as u64;
-        self.unknown_done = summary.unknown_done as u64;
-        self.expired = summary.expired as u64;
-        self.watched = summary.events as u64;
-        self.progress = summary.progress as u64;
+        self.applied_unanswered_writes = summary.applied_unanswered_writes as u64;
+        self.expired_leases = summary.expired as u64;
+        self.watch_events = summary.events as u64;
+        self.progress_notifications = summary.progress_notifications as u64;
     }
 
     /// Adds the counters of another world.
     pub fn add(&mut self, other: &Self) {
-        let numbers = [
+        let counters = [
             (&mut self.seconds, other.seconds),
             (&mut self.events, other.events),
             (&mut self.delivered, other.delivered),
@@ -70,22 +71,28 @@ impl Report {
             (&mut self.operations, other.operations),
             (&mut self.answered, other.answered),
             (&mut self.writes, other.writes),
-            (&mut self.unknown_done, other.unknown_done),
-            (&mut self.expired, other.expired),
-            (&mut self.renewed, other.renewed),
-            (&mut self.watched, other.watched),
-            (&mut self.progress, other.progress),
+            (
+                &mut self.applied_unanswered_writes,
+                other.applied_unanswered_writes,
+            ),
+            (&mut self.expired_leases, other.expired_leases),
+            (&mut self.lease_renewals, other.lease_renewals),
+            (&mut self.watch_events, other.watch_events),
+            (
+                &mut self.progress_notifications,
+                other.progress_notifications,
+            ),
             (&mut self.entries, other.entries),
-            (&mut self.leaders, other.leaders),
+            (&mut self.terms_with_leader, other.terms_with_leader),
             (&mut self.crashes, other.crashes),
             (&mut self.starts, other.starts),
             (&mut self.bit_flips, other.bit_flips),
             (&mut self.refused_starts, other.refused_starts),
-            (&mut self.snapshots, other.snapshots),
+            (&mut self.installed_snapshots, other.installed_snapshots),
             (&mut self.cluster_versions, other.cluster_versions),
         ];
-        for (sum, number) in numbers {
-            *sum += number;
+        for (sum, addend) in counters {
+            *sum += addend;
         }
         for (fault, count) in &other.faults {
             *self.faults.entry(fault).or_default() += count;
@@ -112,15 +119,19 @@ impl fmt::Display for Report {
             self.operations,
             self.answered,
             self.writes,
-            self.unknown_done,
-            self.expired,
-            self.renewed
+            self.applied_unanswered_writes,
+            self.expired_leases,
+            self.lease_renewals
         )?;
         writeln!(
             f,
             "{} entries, {} terms with a leader, {} snapshots installed; watchers: {} events, {} \
              times progress",
-            self.entries, self.leaders, self.snapshots, self.watched, self.progress
+            self.entries,
+            self.terms_with_leader,
+            self.installed_snapshots,
+            self.watch_events,
+            self.progress_notifications
         )?;
         writeln!(
             f,

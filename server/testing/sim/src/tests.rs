@@ -1,13 +1,13 @@
 //! Simulates a fixed range of seeds. `CAIRN_SIM` sets their number, `CAIRN_SIM_SEED` the first one. `make sim` uses
-//! other seeds. Repeat a failed seed with `make sim SEED=...`, and add it to [`REGRESSION_SEEDS`] once you understand it.
+//! other seeds. Repeat a failed seed with `make sim SEED=...`, and add it to [`REGRESSION_SEEDS`] once understood.
 
 use crate::{Report, Settings, World};
 
-/// Worlds in the gate: a minute or less, depending on the machine's load.
+/// The default number of simulated clusters (worlds). They take a minute or less, depending on the machine's load.
 const RUNS: u64 = 400;
-/// The first seed.
-const FIRST: u64 = 1_885_287_434_158_107;
-/// Seeds that once found a bug: an injected bug of etcd (see `BUGS.md`), or one of ours.
+/// An arbitrary number. It is fixed, so that the test is repeatable.
+const FIRST_SEED: u64 = 1_885_287_434_158_107;
+/// (bug, seed that found it). The bug is either a bug of etcd that was injected (see `BUGS.md`), or one of Cairn's.
 const REGRESSION_SEEDS: &[(&str, u64)] = &[
     ("etcd #13766 #15220 #17529 #17780 #18089 #18667 #19179", 0),
     ("etcd #15271 #20221", 1),
@@ -19,47 +19,54 @@ const REGRESSION_SEEDS: &[(&str, u64)] = &[
     ("votes that leave before they are durable", 13),
 ];
 
-fn run(seed: u64) -> Report {
+/// Runs one world with the default settings, and first prints the command that repeats it.
+fn simulate(seed: u64) -> Report {
     println!("make sim SEED={seed}");
     World::new(seed, Settings::default()).run()
 }
 
-fn setting(name: &str) -> Option<u64> {
+fn number_from_env(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap())
 }
 
 #[test]
 fn invariants_hold_under_random_faults() {
-    let first = setting("CAIRN_SIM_SEED").unwrap_or(FIRST);
-    let runs = setting("CAIRN_SIM").unwrap_or(RUNS);
+    let first_seed = number_from_env("CAIRN_SIM_SEED").unwrap_or(FIRST_SEED);
+    let runs = number_from_env("CAIRN_SIM").unwrap_or(RUNS);
     let mut total = Report::default();
-    for seed in first..first + runs {
-        total.add(&run(seed));
+    for seed in first_seed..first_seed + runs {
+        total.add(&simulate(seed));
     }
     println!("{runs} worlds: {total}");
+    // The statistics below are not reliable for only a few worlds.
     if runs < RUNS / 10 {
         return;
     }
 
-    // A world without activity would pass every check.
+    // An idle world would pass every check, so require a minimum of each kind of activity. On average there must be 20
+    // operations in each simulated second, most of them answered, and a fault every 5 seconds.
     assert!(total.operations >= 20 * total.seconds, "{total}");
     assert!(total.answered > total.operations / 2, "{total}");
     assert!(5 * total.total_faults() >= total.seconds, "{total}");
+    // The following minimums are averages for each world.
     assert!(
-        total.crashes > 3 * runs && total.leaders > 2 * runs,
+        total.crashes > 3 * runs && total.terms_with_leader > 2 * runs,
         "{total}"
     );
     assert!(
-        total.snapshots > runs && total.refused_starts > 0,
+        total.installed_snapshots > runs && total.refused_starts > 0,
         "{total}"
     );
-    assert!(total.unknown_done > runs && total.expired > runs, "{total}");
-    assert!(total.renewed > 5 * runs, "{total}");
+    assert!(
+        total.applied_unanswered_writes > runs && total.expired_leases > runs,
+        "{total}"
+    );
+    assert!(total.lease_renewals > 5 * runs, "{total}");
     assert!(
         total.faults.contains_key("removal of the leader of two"),
         "{total}"
     );
-    assert!(total.progress > 50 * runs, "{total}");
+    assert!(total.progress_notifications > 50 * runs, "{total}");
     // All five faults that hit a new leader occur.
     let is_new_leader_fault = |name: &&&str| name.contains("new leader");
     assert_eq!(
@@ -67,7 +74,7 @@ fn invariants_hold_under_random_faults() {
         5,
         "{total}"
     );
-    // In some worlds, members of the previous version are replaced one by one.
+    // Each world has one cluster version, and at least one world in five is upgraded to a second one.
     assert!(total.cluster_versions > runs + runs / 5, "{total}");
 }
 
@@ -75,11 +82,11 @@ fn invariants_hold_under_random_faults() {
 fn regression_seeds_pass() {
     for (name, seed) in REGRESSION_SEEDS {
         println!("{name}");
-        run(*seed);
+        simulate(*seed);
     }
 }
 
-/// Without this control, the tests above might check nothing.
+/// A control: disks that lose acknowledged writes must be caught. Otherwise the other tests might check nothing.
 #[test]
 #[should_panic]
 fn disks_that_skip_sync_violate_invariants() {
@@ -100,10 +107,13 @@ fn world_without_faults_has_no_crashes() {
     };
     let report = World::new(1, settings).run();
     assert_eq!(report.total_faults(), 0);
-    assert!(report.crashes == 0 && report.unknown_done == 0, "{report}");
+    assert!(
+        report.crashes == 0 && report.applied_unanswered_writes == 0,
+        "{report}"
+    );
 }
 
 #[test]
 fn same_seed_gives_same_report() {
-    assert_eq!(run(7), run(7));
+    assert_eq!(simulate(7), simulate(7));
 }

@@ -1,5 +1,5 @@
-//! `cairn check`: reads all data of a stopped member once and cross-checks it. Nothing is opened for writing, and no
-//! server can start on the data meanwhile.
+//! `cairn check`: reads all data of a stopped member once, and checks that its WAL and its engine agree. Nothing is
+//! opened for writing, and no server can start on the data meanwhile.
 //!
 //! It reads the WAL, every row of the engine, a database left by etcd, and received snapshots that are not installed
 //! yet.
@@ -24,10 +24,10 @@ use serde_json::{Map, Value, json};
 use state::Machine;
 use wal::{LogSummary, OsVfs, Wal};
 
-/// Exits with 0 if the data is intact, 1 if it is damaged, and 2 if it could not be read.
-pub fn start(config: &Config, json: bool) -> ExitCode {
+/// Runs `cairn check`. The exit code is 0 if the data is intact, 1 if it is damaged, and 2 if it could not be read.
+pub fn start(config: &Config, as_json: bool) -> ExitCode {
     let report = check_data_dir(config);
-    if json {
+    if as_json {
         print!("{}", report.to_json())
     } else {
         print!("{}", report.to_text())
@@ -50,43 +50,47 @@ enum Verdict {
     Unchecked,
 }
 
-/// One part of a data directory.
-struct Part {
+/// The result for one part of a data directory: the WAL, the engine, etcd's database or a received snapshot.
+struct PartReport {
     name: &'static str,
     path: PathBuf,
     verdict: Verdict,
     /// Statistics about its contents.
-    facts: Facts,
+    statistics: Statistics,
     /// Why it is not intact.
     problem: Option<String>,
 }
 
 /// Statistics about a part, by name.
-type Facts = Map<String, Value>;
+type Statistics = Map<String, Value>;
 
 /// The results of all parts, and notes about unused files.
 struct Report {
-    parts: Vec<Part>,
+    parts: Vec<PartReport>,
     notes: Vec<String>,
 }
 
 impl Report {
-    /// The worst verdict of all parts.
+    /// The verdict for the whole data directory.
     fn verdict(&self) -> Verdict {
+        // Damage in one part decides the verdict. Otherwise the maximum is taken, and `Unchecked` outranks `Intact`.
+        if self
+            .parts
+            .iter()
+            .any(|part| part.verdict == Verdict::Damaged)
+        {
+            return Verdict::Damaged;
+        }
         let verdicts = self.parts.iter().map(|part| part.verdict);
-        // Certain damage outranks an unreadable part, which only may be damaged.
-        let damaged = verdicts
-            .clone()
-            .find(|verdict| *verdict == Verdict::Damaged);
-        damaged.or(verdicts.max()).unwrap_or(Verdict::Unchecked)
+        verdicts.max().unwrap_or(Verdict::Unchecked)
     }
 
     /// Formats the report as text.
     fn to_text(&self) -> String {
         let mut text = String::new();
         for part in &self.parts {
-            let facts: Vec<String> = part
-                .facts
+            let statistics: Vec<String> = part
+                .statistics
                 .iter()
                 .map(|(name, value)| format!("{name} {value}"))
                 .collect();
@@ -96,8 +100,8 @@ impl Report {
                 Verdict::Unchecked => format!("{} could not be checked", part.name),
             };
             text += &format!(": {}\n", part.path.display());
-            if !facts.is_empty() {
-                text += &format!("  {}\n", facts.join(", "));
+            if !statistics.is_empty() {
+                text += &format!("  {}\n", statistics.join(", "));
             }
             if let Some(problem) = &part.problem {
                 text += &format!("  {problem}\n");
@@ -119,7 +123,7 @@ impl Report {
                     "name": part.name,
                     "path": part.path,
                     "verdict": verdict_name(part.verdict),
-                    "facts": part.facts,
+                    "facts": part.statistics,
                     "problem": part.problem,
                 })
             })
@@ -146,39 +150,40 @@ fn check_data_dir(config: &Config) -> Report {
     };
 
     let verified = Wal::verify(&OsVfs::new(), &paths.log, u64::MAX);
-    let log = verified.as_ref().ok().cloned();
-    let facts = verified.map(|log| log_facts(&log));
-    report.add("log", &paths.log, facts.map_err(anyhow::Error::from));
+    let log_summary = verified.as_ref().ok().cloned();
+    let statistics = verified.map(|log_summary| wal_statistics(&log_summary));
+    report.add_part("log", &paths.log, statistics.map_err(anyhow::Error::from));
     if paths.engines().exists() {
-        report.add("engine", &paths.engine(), check_engine(&paths, log));
+        report.add_part("engine", &paths.engine(), check_engine(&paths, log_summary));
     }
 
     let etcd_database = paths.database();
     if etcd_database.exists() {
-        report.add_etcd_database(&etcd_database, paths.engines().exists());
+        let has_engine = paths.engines().exists();
+        report.add_etcd_database(&etcd_database, has_engine);
     }
 
     match datadir::received::list_received(&paths.snapshot_folder()) {
         Ok(received) => {
             for (_, path) in received {
-                let facts = if path.is_dir() {
-                    check_files(&path)
+                let statistics = if path.is_dir() {
+                    check_engine_files(&path)
                 } else {
                     check_database(&path)
                 };
-                report.add("received snapshot", &path, facts);
+                report.add_part("received snapshot", &path, statistics);
             }
         }
-        Err(error) => report.add("snapshots", &paths.snapshot_folder(), Err(error.into())),
+        Err(error) => report.add_part("snapshots", &paths.snapshot_folder(), Err(error.into())),
     }
 
-    // Only the log was found.
+    // If the WAL is the only part, the directory has no state at all.
     if report.parts.len() == 1 {
         let not_found = io::Error::new(
             ErrorKind::NotFound,
             "neither a cairn's engine nor an etcd's",
         );
-        report.add("state", &config.data_dir, Err(not_found.into()));
+        report.add_part("state", &config.data_dir, Err(not_found.into()));
     }
 
     for folder in [
@@ -192,29 +197,31 @@ fn check_data_dir(config: &Config) -> Report {
 }
 
 impl Report {
-    fn add(&mut self, name: &'static str, path: &Path, result: anyhow::Result<Facts>) {
-        let (verdict, facts, problem) = match result {
-            Ok(facts) => (Verdict::Intact, facts, None),
+    /// Records the result of checking one part.
+    fn add_part(&mut self, name: &'static str, path: &Path, result: anyhow::Result<Statistics>) {
+        let (verdict, statistics, problem) = match result {
+            Ok(statistics) => (Verdict::Intact, statistics, None),
             Err(error) => {
                 let problem = format_error(&error);
                 (classify_error(&error), Map::new(), Some(problem))
             }
         };
-        self.parts.push(Part {
+        self.parts.push(PartReport {
             name,
             path: path.to_owned(),
             verdict,
-            facts,
+            statistics,
             problem,
         });
     }
 
-    /// Checks the database that an etcd left, unless a start would ignore it.
+    /// Checks the database that etcd left in the directory. If a starting server would ignore it, only adds a note.
     fn add_etcd_database(&mut self, file: &Path, has_engine: bool) {
         let reason = match database::inspect_etcd(file) {
             Ok(database::EtcdDatabase::Nothing(reason)) => reason.to_owned(),
+            // A server that has its own engine starts on that, so damage in etcd's old database does not matter.
             Ok(database::EtcdDatabase::Damaged(error)) if has_engine => format_error(&error),
-            Ok(_) | Err(_) => return self.add("etcd's database", file, check_database(file)),
+            Ok(_) | Err(_) => return self.add_part("etcd's database", file, check_database(file)),
         };
         self.notes.push(format!(
             "not checked: {}, which an etcd left and no start needs: {reason}",
@@ -222,7 +229,7 @@ impl Report {
         ));
     }
 
-    /// Lists the files that a start ignores.
+    /// Adds a note for each leftover file in `folder`. A starting server ignores such files.
     fn note_leftovers(&mut self, folder: &Path) {
         // If the folder is unreadable, the checks of its contents have reported that.
         for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
@@ -241,6 +248,7 @@ impl Report {
 
 /// Classifies an error as damage or as a failure to read.
 fn classify_error(error: &anyhow::Error) -> Verdict {
+    // A missing or locked file, or an engine that this version cannot open read-only, does not prove damage.
     let is_unreadable = |cause: &(dyn std::error::Error + 'static)| {
         let is_inaccessible = cause.downcast_ref::<io::Error>().is_some_and(|cause| {
             matches!(
@@ -264,15 +272,15 @@ fn classify_error(error: &anyhow::Error) -> Verdict {
     }
 }
 
-fn into_facts(json: Value) -> Facts {
+fn into_statistics(json: Value) -> Statistics {
     match json {
-        Value::Object(facts) => facts,
+        Value::Object(statistics) => statistics,
         _ => Map::new(),
     }
 }
 
-fn log_facts(log: &LogSummary) -> Facts {
-    let mut facts = into_facts(json!({
+fn wal_statistics(log: &LogSummary) -> Statistics {
+    let mut statistics = into_statistics(json!({
         "member": format!("{:x}", log.metadata.node_id),
         "cluster": format!("{:x}", log.metadata.cluster_id),
         "segments": log.segments,
@@ -286,13 +294,13 @@ fn log_facts(log: &LogSummary) -> Facts {
             "{} at byte {offset}: the next start cuts off what a power cut tore there",
             segment.display()
         );
-        facts.insert("torn".to_owned(), message.into());
+        statistics.insert("torn".to_owned(), message.into());
     }
-    facts
+    statistics
 }
 
-/// Reads the engine, and compares it with the WAL if that is intact.
-fn check_engine(paths: &datadir::DataPaths, log: Option<LogSummary>) -> anyhow::Result<Facts> {
+/// Reads every row of the engine, and compares it with the WAL. `log` is `None` if the WAL could not be verified.
+fn check_engine(paths: &datadir::DataPaths, log: Option<LogSummary>) -> anyhow::Result<Statistics> {
     let folder = paths.engine();
     let engine = RocksEngine::open_to_read(&folder, &engine::Options::default())?;
     let rows = engine.verify()?;
@@ -309,18 +317,18 @@ fn check_engine(paths: &datadir::DataPaths, log: Option<LogSummary>) -> anyhow::
     let published = Machine::open(Arc::clone(&engine), options)?.published();
     let checked = published.view.check()?;
 
-    let applied = persisted.applied.index;
+    let applied_index = persisted.applied.index;
     ensure!(
-        applied == 0 || !published.members.is_empty(),
+        applied_index == 0 || !published.members.is_empty(),
         "the state has no members"
     );
     if let Some(log) = log {
-        check_log_continues(paths, &log, applied)?;
+        check_wal_matches_engine(paths, &log, applied_index)?;
     }
 
-    Ok(into_facts(json!({
+    Ok(into_statistics(json!({
         "rows": rows,
-        "applied": applied,
+        "applied": applied_index,
         "revision": checked.revision,
         "compacted": checked.compact_revision,
         "keys": checked.keys,
@@ -332,40 +340,43 @@ fn check_engine(paths: &datadir::DataPaths, log: Option<LogSummary>) -> anyhow::
     })))
 }
 
-/// Checks that the WAL continues the engine, as a start requires.
-fn check_log_continues(
+/// Checks what a server needs to start: the WAL belongs to the same member as the engine, and has the entries that
+/// follow the engine's applied index.
+fn check_wal_matches_engine(
     paths: &datadir::DataPaths,
     log: &LogSummary,
-    applied: u64,
+    applied_index: u64,
 ) -> anyhow::Result<()> {
     let folder = paths.engine();
-    let owner = engine::owner(&folder)?.unwrap_or_default();
+    let engine_owner = engine::owner(&folder)?.unwrap_or_default();
     let log_owner = datadir::owner(&log.metadata);
     ensure!(
-        owner == log_owner,
-        "the engine in {} is that of {owner:?}, and the log is that of {log_owner:?}",
+        engine_owner == log_owner,
+        "the engine in {} is that of {engine_owner:?}, and the log is that of {log_owner:?}",
         folder.display()
     );
-    if applied < log.start.index {
-        // The WAL must reach further back, unless the snapshot of its record is waiting to be installed.
+    if applied_index < log.start.index {
+        // The engine is behind the WAL's last snapshot record. Either that snapshot was received and waits to be
+        // installed, or the WAL must still have the older entries.
         let received = datadir::received::list_received(&paths.snapshot_folder())?;
         if !received.iter().any(|(index, _)| *index == log.start.index) {
-            Wal::verify(&OsVfs::new(), &paths.log, applied)?;
+            Wal::verify(&OsVfs::new(), &paths.log, applied_index)?;
         }
     }
     ensure!(
-        applied <= log.last,
-        "the engine holds entry {applied}, and the log ends at {}: parts of the log are missing",
+        applied_index <= log.last,
+        "the engine holds entry {applied_index}, and the log ends at {}: parts of the log are missing",
         log.last
     );
     Ok(())
 }
 
 /// Reads the engine files that another member has sent.
-fn check_files(folder: &Path) -> anyhow::Result<Facts> {
+fn check_engine_files(folder: &Path) -> anyhow::Result<Statistics> {
+    // Opening verifies the checksums of the files. The opened source itself is not needed.
     database::Source::open(folder)?;
     let checked = engine_files::check(folder)?;
-    Ok(into_facts(json!({
+    Ok(into_statistics(json!({
         "applied": checked.applied.index,
         "rows": checked.rows,
         "checksum": "fits",
@@ -373,9 +384,9 @@ fn check_files(folder: &Path) -> anyhow::Result<Facts> {
 }
 
 /// Reads a database in etcd's format.
-fn check_database(file: &Path) -> anyhow::Result<Facts> {
+fn check_database(file: &Path) -> anyhow::Result<Statistics> {
     let checked = database::check(file)?;
-    Ok(into_facts(json!({
+    Ok(into_statistics(json!({
         "applied": checked.applied,
         "buckets": checked.buckets,
         "rows": checked.rows,

@@ -1,7 +1,7 @@
 //! `cairn export`: converts the data of a stopped member to an etcd data directory for the same member.
 //!
 //! The WAL is in etcd's format already. It is copied completely, including entries that are not applied yet. The state
-//! becomes etcd's database, and a `.snap` file records the index where the two meet.
+//! becomes etcd's database, and a `.snap` file records its applied index, from which etcd replays the WAL.
 
 use std::{
     fs::{self, File},
@@ -21,8 +21,8 @@ use wal::{OsVfs, SnapshotMark, Wal};
 
 /// Size of the write buffer for the database file.
 const BUFFER_BYTES: usize = 1 << 20;
-/// Suffix of the directory while it is incomplete. Only the export uses it.
-const DRAFT_SUFFIX: &str = ".cairn-export";
+/// Suffix of the output directory while it is incomplete. Only exports use it, so a leftover is safe to delete.
+const TEMPORARY_SUFFIX: &str = ".cairn-export";
 
 /// Runs `cairn export`, and returns its exit code.
 pub fn start(config: &Config, output: &Path) -> ExitCode {
@@ -47,7 +47,7 @@ pub fn start(config: &Config, output: &Path) -> ExitCode {
 /// # Errors
 /// The export failed. `output` does not exist then.
 fn run(config: &Config, output: &Path) -> anyhow::Result<()> {
-    files::keep_private();
+    files::set_private_umask();
     let paths = datadir::DataPaths::of(config);
     ensure!(
         !output.exists(),
@@ -61,111 +61,123 @@ fn run(config: &Config, output: &Path) -> anyhow::Result<()> {
     );
 
     // Build under a temporary name, so that a directory with the final name is always complete.
-    let draft = draft_path(output)?;
-    remove_old_draft(&draft)?;
-    let exported = write_data_dir(&paths, &draft, config.wal_segment_bytes)
+    let temporary_dir = temporary_path(output)?;
+    remove_interrupted_export(&temporary_dir)?;
+    let exported = write_data_dir(&paths, &temporary_dir, config.wal_segment_bytes)
         .inspect(|()| failpoint::EXPORT_BEFORE_RENAME.hit())
-        .and_then(|()| Ok(fs::rename(&draft, output)?))
+        .and_then(|()| Ok(fs::rename(&temporary_dir, output)?))
         .inspect(|()| failpoint::EXPORT_BEFORE_DIR_SYNC.hit())
-        .and_then(|()| sync_folder(folder_of(&draft)));
+        .and_then(|()| sync_folder(folder_of(&temporary_dir)));
     if exported.is_err() {
         // Remove the partial output.
-        let _ = fs::remove_dir_all(&draft);
+        let _ = fs::remove_dir_all(&temporary_dir);
     }
     exported.with_context(|| format!("could not export to {}", output.display()))
 }
 
 /// Removes the leftovers of an interrupted export. Refuses a folder of that name that holds anything else.
-fn remove_old_draft(draft: &Path) -> anyhow::Result<()> {
-    let names = match fs::read_dir(draft) {
+fn remove_interrupted_export(temporary_dir: &Path) -> anyhow::Result<()> {
+    let entries = match fs::read_dir(temporary_dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        names => names.with_context(|| format!("could not read {}", draft.display()))?,
+        entries => {
+            entries.with_context(|| format!("could not read {}", temporary_dir.display()))?
+        }
     };
-    for name in names {
-        let path = name?.path();
+    for entry in entries {
+        let path = entry?.path();
+        // An export writes nothing but the folder `member`.
         ensure!(
             path.ends_with("member"),
             "{} is in the way, and no export has left it there; move it away",
             path.display()
         );
     }
-    fs::remove_dir_all(draft).with_context(|| format!("could not remove {}", draft.display()))
+    fs::remove_dir_all(temporary_dir)
+        .with_context(|| format!("could not remove {}", temporary_dir.display()))
 }
 
-fn draft_path(output: &Path) -> anyhow::Result<PathBuf> {
+fn temporary_path(output: &Path) -> anyhow::Result<PathBuf> {
     let Some(name) = output.file_name() else {
         bail!("{} is no name for a directory", output.display());
     };
-    let mut draft = name.to_owned();
-    draft.push(DRAFT_SUFFIX);
-    Ok(output.with_file_name(draft))
+    let mut temporary_dir = name.to_owned();
+    temporary_dir.push(TEMPORARY_SUFFIX);
+    Ok(output.with_file_name(temporary_dir))
 }
 
+/// Writes a complete etcd data directory to `temporary_dir`: the WAL, the database and the `.snap` file.
 fn write_data_dir(
     paths: &datadir::DataPaths,
-    draft: &Path,
+    temporary_dir: &Path,
     segment_bytes: u64,
 ) -> anyhow::Result<()> {
-    // RocksDB's lock keeps other processes out.
+    // Opening the engine takes RocksDB's lock, so no server can start during the export.
     let engine = Arc::new(paths.engines().open()?);
-    let options = state::Options {
+    // The export applies no entries, so the member ID and the limits are placeholders.
+    let state_options = state::Options {
         member_id: 0,
         // No quota.
         quota_bytes: -1,
         max_learners: usize::MAX,
         min_lease_ttl: 1,
     };
-    datadir::complete_state(&engine, options, |index| {
+    datadir::complete_state(&engine, state_options, |index| {
         let (_, log) = Wal::read(&OsVfs::new(), &paths.log, index).ok()?;
         log.term(index)
     })?;
     let persisted = state::persisted(&*engine)?.context("nothing is in it yet")?;
-    let published = Machine::open(Arc::clone(&engine), options)?.published();
+    let published = Machine::open(Arc::clone(&engine), state_options)?.published();
     ensure!(
         published.applied == persisted.applied,
         "the engine was not closed properly; start cairn on it once and end it"
     );
 
-    let wal = draft.join("member/wal");
-    let snap = draft.join("member/snap");
-    for folder in [&wal, &snap] {
-        datadir::make_private(folder)?;
+    let wal_dir = temporary_dir.join("member/wal");
+    let snap_dir = temporary_dir.join("member/snap");
+    for folder in [&wal_dir, &snap_dir] {
+        datadir::create_private_folder(folder)?;
     }
-    copy_log(&paths.log, &wal)?;
+    copy_log(&paths.log, &wal_dir)?;
     failpoint::EXPORT_AFTER_LOG.hit();
-    write_database(&published, &snap.join("db"))?;
+    write_database(&published, &snap_dir.join("db"))?;
     failpoint::EXPORT_AFTER_DATABASE.hit();
 
-    let mark = SnapshotMark {
+    let snapshot_record = SnapshotMark {
         index: persisted.applied.index,
         term: persisted.applied.term,
     };
-    // Write the file before the WAL record: etcd needs a file for each record, but no record for each file.
-    write_snap(&published, &snap)?;
+    // Write the `.snap` file before the WAL's snapshot record: etcd needs a file for each record, but not the reverse.
+    write_snap(&published, &snap_dir)?;
     failpoint::EXPORT_AFTER_SNAP.hit();
 
-    let options = wal::Options {
+    let wal_options = wal::Options {
         segment_bytes,
         prepare_ahead: false,
     };
-    let (mut log, _) = Wal::open(Arc::new(OsVfs::new()), &wal, mark.index, options)
-        .context("could not open the copy of the log")?;
-    log.save_snapshot_mark(mark, published.members.conf_state())
+    let (mut log, _) = Wal::open(
+        Arc::new(OsVfs::new()),
+        &wal_dir,
+        snapshot_record.index,
+        wal_options,
+    )
+    .context("could not open the copy of the log")?;
+    log.save_snapshot_mark(snapshot_record, published.members.conf_state())
         .context("could not write to the copy of the log")?;
-    log.release(mark.index)
+    log.release(snapshot_record.index)
         .context("could not shorten the copy of the log")?;
 
-    for folder in [&snap, &draft.join("member"), draft] {
+    for folder in [&snap_dir, &temporary_dir.join("member"), temporary_dir] {
         sync_folder(folder)?;
     }
     info!(
-        "snapshot-index" = mark.index,
+        "snapshot-index" = snapshot_record.index,
         revision = published.view.revision(),
         "exported"
     );
     Ok(())
 }
 
+/// Copies and syncs the segments of a WAL.
 fn copy_log(from: &Path, to: &Path) -> anyhow::Result<()> {
     let entries =
         fs::read_dir(from).with_context(|| format!("could not read {}", from.display()))?;
@@ -185,6 +197,7 @@ fn copy_log(from: &Path, to: &Path) -> anyhow::Result<()> {
     sync_folder(to)
 }
 
+/// Writes the state as etcd's bbolt database, and syncs the file.
 fn write_database(published: &Published<engine::RocksSnapshot>, path: &Path) -> anyhow::Result<()> {
     let rows = published.view.snapshot();
     let write = || -> std::io::Result<()> {

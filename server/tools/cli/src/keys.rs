@@ -18,49 +18,49 @@ use self::{
     requests::bad_arguments,
 };
 
-/// The time that a user has to interrupt the delete of a range, whose end may have been meant as a second key.
+/// The pause before `del KEY END` deletes a range. It lets a user interrupt if END was meant as a second key.
 const RANGE_DELETE_PAUSE: Duration = Duration::from_secs(2);
 
-/// Runs one of the commands.
+/// Runs `get`, `put`, `del` or `watch`, and returns its exit code.
 pub fn start(command: &KeyCommand) -> ExitCode {
     command::run_to_end(async {
         let client = &command.client;
         let printer = Printer::new(&command.write_out, command.hex)?;
-        let words: Vec<Bytes> = original_bytes(&command.words)
+        let arguments: Vec<Bytes> = raw_command_line_arguments(&command.words)
             .into_iter()
-            .map(|word| word.into_vec().into())
+            .map(|argument| argument.into_vec().into())
             .collect();
 
         match &command.task {
-            KeyTask::Get(flags) => get(client, &words, flags, &printer).await,
-            KeyTask::Put(flags) => put(client, &words, flags, &printer).await,
-            KeyTask::Del(flags) => delete(client, &words, flags, &printer).await,
-            KeyTask::Watch(flags) => watch::run(client, &words, flags, &printer).await,
+            KeyTask::Get(flags) => get(client, &arguments, flags, &printer).await,
+            KeyTask::Put(flags) => put(client, &arguments, flags, &printer).await,
+            KeyTask::Del(flags) => delete(client, &arguments, flags, &printer).await,
+            KeyTask::Watch(flags) => watch::run(client, &arguments, flags, &printer).await,
         }
     })
 }
 
-/// The original bytes of arguments. Flags are parsed from text in which invalid UTF-8 is replaced, but keys and values
-/// may have any bytes.
-fn original_bytes(words: &[String]) -> Vec<OsString> {
-    let mut arguments = std::env::args_os().skip(1);
-    words
+/// Returns the parsed arguments as the raw bytes of the command line. The parser replaces invalid UTF-8, but keys and
+/// values may have any bytes.
+fn raw_command_line_arguments(parsed_arguments: &[String]) -> Vec<OsString> {
+    let mut raw_arguments = std::env::args_os().skip(1);
+    parsed_arguments
         .iter()
-        .map(|word| {
-            arguments
-                .find(|argument| argument.to_string_lossy() == word.as_str())
-                .unwrap_or_else(|| word.into())
+        .map(|parsed| {
+            raw_arguments
+                .find(|raw| raw.to_string_lossy() == parsed.as_str())
+                .unwrap_or_else(|| parsed.into())
         })
         .collect()
 }
 
 async fn get(
     client: &Client,
-    words: &[Bytes],
+    arguments: &[Bytes],
     flags: &GetFlags,
     printer: &Printer,
 ) -> Result<(), CommandError> {
-    let request = requests::range(words, flags)?;
+    let request = requests::range(arguments, flags)?;
     if flags.count_only && printer.format != Format::Fields {
         return bad_arguments("--count-only is only for `--write-out=fields`");
     }
@@ -68,13 +68,20 @@ async fn get(
         return bad_arguments("print-value-only is only for `--write-out=simple`");
     }
 
-    let response = send(client, &request, "", async |mut kv, request| {
-        if flags.stream {
-            read_stream(kv, request).await
-        } else {
-            kv.range(request).await.map(Response::into_inner)
-        }
-    });
+    // A read that gets no response has no effect, so its error needs no hint.
+    let unanswered_hint = "";
+    let response = send(
+        client,
+        &request,
+        unanswered_hint,
+        async |mut kv, request| {
+            if flags.stream {
+                read_stream(kv, request).await
+            } else {
+                kv.range(request).await.map(Response::into_inner)
+            }
+        },
+    );
     printer.print_range(&response.await?, flags.print_value_only)
 }
 
@@ -88,6 +95,7 @@ async fn read_stream(
     while let Some(part) = parts.message().await? {
         let mut part = part.range_response.unwrap_or_default();
         joined.kvs.append(&mut part.kvs);
+        // Keep the keys gathered so far, and take all other fields from the latest part.
         joined = RangeResponse {
             kvs: joined.kvs,
             ..part
@@ -96,30 +104,33 @@ async fn read_stream(
     Ok(joined)
 }
 
-/// What follows the error of a write that got no answer.
-const MAY_BE_APPLIED: &str = ". The write may be applied all the same";
+/// Appended to the error of a write that got no response.
+const UNANSWERED_WRITE_HINT: &str = ". The write may be applied all the same";
 
 async fn put(
     client: &Client,
-    words: &[Bytes],
+    arguments: &[Bytes],
     flags: &PutFlags,
     printer: &Printer,
 ) -> Result<(), CommandError> {
-    let request = requests::put(words, flags)?;
-    let response = send(client, &request, MAY_BE_APPLIED, async |mut kv, request| {
-        kv.put(request).await
-    });
+    let request = requests::put(arguments, flags)?;
+    let response = send(
+        client,
+        &request,
+        UNANSWERED_WRITE_HINT,
+        async |mut kv, request| kv.put(request).await,
+    );
     printer.print_put(response.await?.get_ref())
 }
 
 async fn delete(
     client: &Client,
-    words: &[Bytes],
+    arguments: &[Bytes],
     flags: &DelFlags,
     printer: &Printer,
 ) -> Result<(), CommandError> {
-    let request = requests::delete(words, flags)?;
-    if let [key, end] = words
+    let request = requests::delete(arguments, flags)?;
+    if let [key, end] = arguments
         && !flags.range
     {
         eprintln!(
@@ -131,13 +142,17 @@ async fn delete(
         tokio::time::sleep(RANGE_DELETE_PAUSE).await;
     }
 
-    let response = send(client, &request, MAY_BE_APPLIED, async |mut kv, request| {
-        kv.delete_range(request).await
-    });
+    let response = send(
+        client,
+        &request,
+        UNANSWERED_WRITE_HINT,
+        async |mut kv, request| kv.delete_range(request).await,
+    );
     printer.print_delete(response.await?.get_ref())
 }
 
-/// Sends a request to one member. `unanswered_hint` is added to the error if the connection fails during the call.
+/// Sends a request to one reachable member. `unanswered_hint` is appended to the error if the connection fails during
+/// the call.
 async fn send<R: Clone, T>(
     client: &Client,
     request: &R,
@@ -146,19 +161,19 @@ async fn send<R: Clone, T>(
 ) -> Result<T, CommandError> {
     let members = connect(client)?;
     let member = members.reach(client.command_timeout).await.map_err(|why| {
-        // etcdctl logs in first, so with a password it is the login that fails.
+        // With a password, etcdctl fails at its login and exits with `BAD_CONNECTION`, so Cairn does too.
         let code = match client.credentials {
             Some(Credentials::Password { .. }) => BAD_CONNECTION,
             _ => FAILED,
         };
         CommandError { code, why }
     })?;
-    let answer = members.send(member, request, async |channel, request| {
+    let response = members.send(member, request, async |channel, request| {
         let kv = KvClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         call(kv, request).await
     });
 
-    answer.await.map_err(|status| {
+    response.await.map_err(|status| {
         if is_unanswered(&status) {
             CommandError::new(FAILED, describe_status(member, &status) + unanswered_hint)
         } else {
@@ -176,7 +191,11 @@ fn connect(client: &Client) -> Result<Members, CommandError> {
 
 /// The error for a call that a member has refused.
 fn refusal_error(status: &Status) -> CommandError {
-    let is_login = status.message().contains("authentication failed");
-    let code = if is_login { BAD_CONNECTION } else { FAILED };
+    let is_failed_login = status.message().contains("authentication failed");
+    let code = if is_failed_login {
+        BAD_CONNECTION
+    } else {
+        FAILED
+    };
     CommandError::new(code, status.message().to_owned())
 }

@@ -4,7 +4,7 @@
 //!
 //! Must never know: how flags are parsed (`config`), or a running member's insides.
 //!
-//! Start reading in `start` of the command's module.
+//! Each command's module has its entry point in the function `start`.
 
 pub mod check;
 pub mod export;

@@ -23,7 +23,8 @@ const MAX_STREAMS: u32 = 1024;
 /// Runs the server until a signal, or until standard input ends. Logs and errors go to standard error.
 pub fn start(settings: &Mcp) -> ExitCode {
     command::run_to_end(async {
-        logging::init_default(false)?;
+        let verbose = false;
+        logging::init_default(verbose)?;
         Ok(run(settings).await?)
     })
 }
@@ -43,17 +44,17 @@ async fn run(settings: &Mcp) -> anyhow::Result<()> {
         allow_delete: settings.allow_delete,
     });
 
-    let signalled = async {
+    let shutdown_signal = async {
         if let Err(error) = wait_for_signal().await {
             error!(error = format_error(&error), "stopping the MCP server");
         }
     };
     info!(endpoints = ?client.endpoints, prefix = settings.prefix, "starting an MCP server");
     match &settings.http {
-        Some(http) => serve_http(&server, http, signalled).await,
+        Some(http) => serve_http(&server, http, shutdown_signal).await,
         None => {
             let served = server
-                .serve_stdio(settings.caller_id.clone(), signalled)
+                .serve_stdio(settings.caller_id.clone(), shutdown_signal)
                 .await;
             served.context("could not serve MCP on standard input and output")
         }
@@ -63,18 +64,24 @@ async fn run(settings: &Mcp) -> anyhow::Result<()> {
 async fn serve_http(
     server: &Server,
     http: &McpHttp,
-    signalled: impl Future<Output = ()>,
+    shutdown_signal: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
     let tls_mode = load_tls(http)?;
     let oauth = load_oauth(http)?;
-    let listener = listen::bind_tcp(http.address, false).with_context(|| {
+    let reuse_port = false;
+    let listener = listen::bind_tcp(http.address, reuse_port).with_context(|| {
         let address = http.address;
         format!("could not listen on {address}; is another server running on that port?")
     })?;
     let address = SocketAddr::new(http.address.ip(), listener.local_addr()?.port());
-    let scheme = http.certificate.as_ref().map_or("http", |_| "https");
+    let scheme = if http.certificate.is_some() {
+        "https"
+    } else {
+        "http"
+    };
 
     let mut options = HttpOptions {
+        // What a client must present. Only a listener on loopback can be used without credentials.
         required: if http.require_user {
             Required::User
         } else if oauth.is_some() {
@@ -91,7 +98,7 @@ async fn serve_http(
     };
     if !address.ip().is_unspecified() {
         options.hosts.push(address.ip().to_string());
-        // The server's own origin. It serves no pages, so no script has that origin.
+        // Allowing the server's own origin is safe: it serves no pages, so no script has that origin.
         options.origins.push(format!("{scheme}://{address}"));
     }
 
@@ -100,16 +107,15 @@ async fn serve_http(
         ..listen::Options::PAGES
     };
     let (stop, stopped) = watch::channel(false);
-    // A refusal comes before the body is read, and curl would lose it to the reset of its stream.
+    // Drain the body of a refused request. Otherwise its stream is reset, and curl loses the error response.
     let router = api::with_draining(server.router(options));
     let bound = BoundSockets::Tcp(listener);
 
     let stopping = async {
-        signalled.await;
+        shutdown_signal.await;
         server.stop();
         stop.send_replace(true);
     };
-    // `join` polls in order, so the signal handlers exist before the server reports that it is ready.
     let serving = async {
         let url = format!("{scheme}://{address}{}", mcp::PATH);
         info!(url, "serving MCP over HTTP");
@@ -124,16 +130,20 @@ async fn serve_http(
         )
         .await;
     };
+    // `join` polls `stopping` first, which installs the signal handlers before `serving` reports readiness.
     futures::future::join(stopping, serving).await;
     Ok(())
 }
 
-/// Keys are not saved, because this server has no data directory.
+/// Loads the OAuth settings.
 fn load_oauth(http: &McpHttp) -> anyhow::Result<Option<OAuth>> {
     let Some(settings) = http.oauth.clone() else {
         return Ok(None);
     };
-    let verifier = Verifier::open(&settings.file, None).context("--oidc-file cannot be used")?;
+    // This server has no data directory, so the issuers' keys are not cached on disk.
+    let key_cache = None;
+    let verifier =
+        Verifier::open(&settings.file, key_cache).context("--oidc-file cannot be used")?;
     tokio::spawn(Arc::clone(&verifier).run());
     let oauth = OAuth::new(verifier, settings.resource, settings.users, settings.scopes);
     oauth.context("--resource-url is not a valid URL").map(Some)
@@ -153,6 +163,9 @@ fn load_tls(http: &McpHttp) -> anyhow::Result<TlsMode> {
     };
     let tls = Tls::load("mcp", options)?;
     tokio::spawn(Arc::clone(&tls).reload_on_change());
-    let acceptor = Acceptor::new(tls, false).naming_users(http.trusted_ca.is_some());
+    let check_addresses = false;
+    let verifies_client_certificates = http.trusted_ca.is_some();
+    let acceptor =
+        Acceptor::new(tls, check_addresses).with_common_name_auth(verifies_client_certificates);
     Ok(TlsMode::Tls(acceptor))
 }

@@ -1,4 +1,4 @@
-//! Finds the endpoints at which a proxy would reach itself.
+//! Detects endpoints that are the proxy's own listener.
 
 use std::net::{SocketAddr, UdpSocket};
 
@@ -13,10 +13,11 @@ pub(crate) fn leads_to(endpoint: SocketAddr, listener: SocketAddr) -> bool {
     // A connection to the unspecified address reaches this machine.
     let is_local = endpoint_ip.is_unspecified() || endpoint_ip.is_loopback();
     if listener_ip.is_unspecified() {
-        // Only an address of this machine can be bound. Nothing is sent.
+        // The listener accepts on all addresses of this machine. Binding a UDP socket succeeds only for such an
+        // address, and sends nothing.
         is_local || UdpSocket::bind((endpoint_ip, 0)).is_ok()
     } else {
-        endpoint_ip == listener_ip || endpoint_ip.is_unspecified() && listener_ip.is_loopback()
+        endpoint_ip == listener_ip || (endpoint_ip.is_unspecified() && listener_ip.is_loopback())
     }
 }
 
@@ -31,6 +32,7 @@ mod tests {
         let is_loop = |endpoint: &str, listener: &str| {
             leads_to(endpoint.parse().unwrap(), listener.parse().unwrap())
         };
+        // These endpoints reach the listener.
         for (endpoint, listener) in [
             ("127.0.0.1:5", "127.0.0.1:5"),
             ("127.0.0.1:5", "0.0.0.0:5"),
@@ -41,6 +43,7 @@ mod tests {
         ] {
             assert!(is_loop(endpoint, listener), "{endpoint} {listener}");
         }
+        // These endpoints do not: they have another port or another address.
         for (endpoint, listener) in [
             ("127.0.0.1:6", "0.0.0.0:5"),
             ("127.0.0.2:5", "127.0.0.1:5"),

@@ -34,11 +34,11 @@ async fn run(Snapshot { files, task }: Snapshot) -> Result<(), CommandError> {
     }
 }
 
-/// Checks everything in a file that can be checked.
+/// Verifies the checksum, the pages and the rows of a snapshot file.
 fn verify(file: &Path) -> Result<(), CommandError> {
     let snapshot = ::snapshot::Snapshot::open(file)?;
     snapshot.verify()?;
-    // A checksum only says that the file is as it was written.
+    // The checksum only proves that the file is unchanged since it was written, so check its structure too.
     snapshot.check_pages()?;
     let rows = snapshot.check_rows()?;
     println!("{} is intact: {rows} rows", file.display());

@@ -13,20 +13,20 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The SRV records to look up, and how to validate them.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Records<'a> {
+pub(crate) struct SrvQuery<'a> {
     /// The domain.
     pub domain: &'a str,
     /// The suffix of the service name.
     pub service_name: &'a str,
-    /// Whether to accept members without TLS, and skip the connection test.
+    /// Whether to accept members without TLS, and to skip the connection test.
     pub insecure: bool,
     /// The CAs of members.
     pub trusted_ca: Option<&'a Path>,
 }
 
-impl Records<'_> {
+impl SrvQuery<'_> {
     /// Looks up the members. Unless `insecure` is set, keeps only those that use TLS and are reachable.
-    pub async fn members(&self) -> anyhow::Result<Clients> {
+    pub async fn lookup_members(&self) -> anyhow::Result<Clients> {
         let domain = self.domain;
         let resolver = Resolver::from_system()?;
         let discovered = resolver.lookup_endpoints(domain, self.service_name).await?;
@@ -65,9 +65,10 @@ impl Records<'_> {
     }
 }
 
-/// Keeps the reachable `https` endpoints. As in etcd, it tests only the TCP connection. Clients verify the certificate
-/// themselves, because their connections are passed through.
+/// Returns the reachable `https` endpoints, and a message for every rejected endpoint. As in etcd, only the TCP
+/// connection is tested. Clients verify the certificate themselves, because their connections are passed through.
 async fn validate(discovered: Clients, trusted_ca: Option<&Path>) -> (Clients, Vec<String>) {
+    // The connection test below uses no TLS, so the CA file is loaded only to report an unusable one.
     if let Some(ca) = trusted_ca {
         let options = tls::Options {
             trusted_ca: Some(ca.to_owned()),

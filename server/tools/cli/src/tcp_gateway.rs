@@ -1,4 +1,4 @@
-//! `cairn gateway start`: builds the TCP proxy from flags and DNS records.
+//! `cairn gateway start`: builds the gateway, a TCP proxy, from flags and DNS records.
 
 use std::{
     io::{self, Write},
@@ -15,37 +15,38 @@ use process::{
     command::{FAILED, run_service},
     files, systemd,
 };
-use proxy::{Endpoint, Options, Tcp};
+use proxy::{Endpoint, Options};
 
-use crate::{proxy_loop::leads_to, srv::Records};
+use crate::{proxy_loop::leads_to, srv::SrvQuery};
 
 /// Maximum number of concurrent clients.
 const MAX_CONNECTIONS: usize = 20_000;
-/// Maximum number of connections to one endpoint that have had no byte from it.
+/// Maximum number of connections to one endpoint on which the endpoint has not sent a byte yet.
 const MAX_UNANSWERED: usize = 256;
-/// How long such a connection may keep others waiting.
+/// A connection that has waited this long for the first byte is closed, if other connections wait for its slot.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the gateway until a signal stops it.
 pub fn start(gateway: &TcpGateway) -> ExitCode {
-    run_service(false, || {
+    let verbose = false;
+    run_service(verbose, || {
         logging::log_arguments();
         run(gateway)
     })
 }
 
-/// Returns only on an error. As in etcd, flag errors go to standard output.
+/// Serves clients, and returns only on an error. As in etcd, errors in flags go to standard output.
 async fn run(gateway: &TcpGateway) -> anyhow::Result<()> {
     let discovered = match gateway.discovery_srv.as_str() {
         "" => Clients::default(),
         domain => {
-            let records = Records {
+            let query = SrvQuery {
                 domain,
                 service_name: &gateway.discovery_srv_name,
                 insecure: gateway.insecure_discovery,
                 trusted_ca: gateway.trusted_ca.as_deref(),
             };
-            records.members().await?
+            query.lookup_members().await?
         }
     };
     let endpoints = if discovered.0.is_empty() {
@@ -64,31 +65,35 @@ async fn run(gateway: &TcpGateway) -> anyhow::Result<()> {
     };
     let endpoints: Vec<Endpoint> = match endpoints {
         Ok(endpoints) => endpoints,
-        Err(endpoint) => return exit_with(&format!("error parsing endpoint {endpoint:?}")),
+        Err(endpoint) => return print_and_exit(&format!("error parsing endpoint {endpoint:?}")),
     };
 
     let address = match resolve_listen_address(&gateway.listen_addr, &endpoints).await {
         Ok(address) => address,
-        Err(problem) => return exit_with(&problem),
+        Err(problem) => return print_and_exit(&problem),
     };
-    let listener = listen::bind_tcp(address, false)
+    let reuse_port = false;
+    let listener = listen::bind_tcp(address, reuse_port)
         .with_context(|| format!("listen tcp {}", gateway.listen_addr))?;
 
-    // Each client needs two file descriptors.
-    let max_connections = (files::for_connections() / 2).clamp(1, MAX_CONNECTIONS);
+    // Each client needs two file descriptors: its own connection, and the one to the member.
+    let max_connections = (files::descriptors_for_connections() / 2).clamp(1, MAX_CONNECTIONS);
     let options = Options {
         retry_delay: gateway.retry_delay,
         max_connections,
+        // One silent endpoint must not take more than half of all connections.
         max_unanswered: MAX_UNANSWERED.min(max_connections.div_ceil(2)),
         answer_timeout: FIRST_BYTE_TIMEOUT,
     };
     systemd::notify_ready();
-    Tcp::new(endpoints, options).serve(listener).await;
+    proxy::TcpGateway::new(endpoints, options)
+        .serve(listener)
+        .await;
     Ok(())
 }
 
 /// Prints a problem to standard output and exits.
-fn exit_with(problem: &str) -> anyhow::Result<()> {
+fn print_and_exit(problem: &str) -> anyhow::Result<()> {
     let mut output = io::stdout();
     // If standard output is closed, the problem cannot be reported.
     let _ = writeln!(output, "{problem}").and_then(|()| output.flush());
@@ -100,18 +105,18 @@ fn exit_with(problem: &str) -> anyhow::Result<()> {
 /// # Errors
 /// Returns the first endpoint without a host and a port.
 fn parse_endpoints(endpoints: &[String]) -> Result<Vec<Endpoint>, String> {
-    let endpoint = |text: &String| {
+    let parse_endpoint = |text: &String| {
         let url = Url::parse(text).ok();
         let authority = url
             .as_ref()
             .map(Url::authority)
             .filter(|authority| !authority.is_empty())
             .unwrap_or(text);
-        let named = split_host_port(authority)
+        let parsed = split_host_port(authority)
             .and_then(|(host, port)| Some(Endpoint::new(host.to_owned(), port.parse().ok()?)));
-        named.ok_or_else(|| authority.to_owned())
+        parsed.ok_or_else(|| authority.to_owned())
     };
-    endpoints.iter().map(endpoint).collect()
+    endpoints.iter().map(parse_endpoint).collect()
 }
 
 /// Resolves the listen address, and checks that no endpoint is the gateway itself. As in Go, it picks one address and
@@ -123,9 +128,11 @@ async fn resolve_listen_address(
     listen_addr: &str,
     endpoints: &[Endpoint],
 ) -> Result<SocketAddr, String> {
-    let invalid = || format!("failed to validate listen address: {listen_addr}");
-    let (listen_host, listen_port) = split_host_port(listen_addr).ok_or_else(invalid)?;
+    let invalid_address_error = || format!("failed to validate listen address: {listen_addr}");
+    let (listen_host, listen_port) =
+        split_host_port(listen_addr).ok_or_else(invalid_address_error)?;
     let lookup = async |host: &str| -> Option<Vec<IpAddr>> {
+        // Only the IP addresses are needed, so the port does not matter.
         let addresses = resolve(host, 0).await.ok()?;
         Some(addresses.iter().map(SocketAddr::ip).collect())
     };
@@ -140,15 +147,17 @@ async fn resolve_listen_address(
         let addresses = lookup(host)
             .await
             .ok_or_else(|| format!("failed to resolve endpoint host: {host}"))?;
-        let leads_here = |address: &&IpAddr| {
-            listen_ips.iter().zip(listen_port).any(|(ip, listen_port)| {
-                leads_to(
-                    SocketAddr::new(**address, port),
-                    SocketAddr::new(*ip, listen_port),
-                )
-            })
+        // An invalid listen port matches no endpoint here, and is reported below.
+        let reaches_listener = |address: &&IpAddr| {
+            let Some(listen_port) = listen_port else {
+                return false;
+            };
+            let endpoint_address = SocketAddr::new(**address, port);
+            listen_ips
+                .iter()
+                .any(|ip| leads_to(endpoint_address, SocketAddr::new(*ip, listen_port)))
         };
-        if let Some(address) = addresses.iter().find(leads_here) {
+        if let Some(address) = addresses.iter().find(reaches_listener) {
             return Err(format!(
                 "SRV or endpoint ({host}:{port}->{address}:{port}) should not resolve to the \
                  gateway listen addr ({listen_addr})"
@@ -163,7 +172,7 @@ async fn resolve_listen_address(
         .iter()
         .find(|address| address.is_ipv4())
         .or(listen_ips.first());
-    let port = listen_port.ok_or_else(invalid)?;
+    let port = listen_port.ok_or_else(invalid_address_error)?;
     let address = address.ok_or_else(|| format!("failed to resolve listen host: {listen_host}"))?;
     Ok(SocketAddr::new(*address, port))
 }
@@ -186,32 +195,35 @@ mod tests {
             assert_eq!(parse(text), Ok(endpoint), "{text}");
         }
         assert_eq!(parse("[::1]:5").unwrap().host, "::1");
-        for (text, message) in [
+        // (invalid endpoint, the part of it that the error names)
+        for (text, named_part) in [
             ("a", "a"),
             ("a:b", "a:b"),
             ("::1:5", "::1:5"),
             ("http://a", "a"),
             ("unix:///a", "unix:///a"),
         ] {
-            assert_eq!(parse(text), Err(message.to_owned()), "{text}");
+            assert_eq!(parse(text), Err(named_part.to_owned()), "{text}");
         }
     }
 
     #[tokio::test]
     async fn endpoint_at_listen_address_is_refused() {
-        let endpoint = |port| vec![Endpoint::new("localhost".to_owned(), port)];
-        let error = resolve_listen_address("127.0.0.1:5", &endpoint(5))
+        let localhost_endpoint = |port| vec![Endpoint::new("localhost".to_owned(), port)];
+        // An endpoint with the gateway's own port (5) is refused, whether the gateway binds loopback or 0.0.0.0.
+        let error = resolve_listen_address("127.0.0.1:5", &localhost_endpoint(5))
             .await
             .unwrap_err();
         assert!(
             error.contains("should not resolve to the gateway listen addr"),
             "{error}"
         );
-        let error = resolve_listen_address("0.0.0.0:5", &endpoint(5))
+        let error = resolve_listen_address("0.0.0.0:5", &localhost_endpoint(5))
             .await
             .unwrap_err();
         assert!(error.contains("(localhost:5->"), "{error}");
-        let address = resolve_listen_address("localhost:5", &endpoint(6))
+        // An endpoint with another port is accepted, and the listen address resolves to IPv4.
+        let address = resolve_listen_address("localhost:5", &localhost_endpoint(6))
             .await
             .unwrap();
         assert_eq!(address, SocketAddr::from(([127, 0, 0, 1], 5)));

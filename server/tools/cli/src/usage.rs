@@ -1,4 +1,4 @@
-//! `cairn usage`: what each client and prefix uses of the members, beside its limits.
+//! `cairn usage`: shows for each member what each client and key prefix uses, next to its limits.
 
 use std::{
     cmp::Reverse,
@@ -45,7 +45,7 @@ struct Report {
     omitted: u64,
 }
 
-/// An [`Account`] with its rates. The fields are in alphabetical order too.
+/// The usage of one client or prefix, with its rates. The fields are in alphabetical order, for the JSON output.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Row {
@@ -54,20 +54,20 @@ struct Row {
     delayed: u64,
     kind: String,
     leases: u64,
-    /// By their names in the file of limits.
+    /// The configured limits, by their names in the limits file.
     limits: BTreeMap<String, f64>,
     name: String,
     refused: u64,
     requests: u64,
     requests_per_second: u64,
     running: u64,
-    /// `None` if its keys are not counted.
+    /// `None` if the stored bytes of this account are not counted.
     stored_bytes: Option<u64>,
     watches: u64,
 }
 
 /// Prints the usage of each endpoint. Exits with 1 if one of them fails.
-pub fn start(client: &Client, json: bool) -> ExitCode {
+pub fn start(client: &Client, as_json: bool) -> ExitCode {
     let measured = command::block_on(async {
         let members = Members::new(client)?;
         let endpoints = client.endpoints.iter();
@@ -75,37 +75,38 @@ pub fn start(client: &Client, json: bool) -> ExitCode {
     });
 
     let mut reports = Vec::new();
-    let mut code = ExitCode::SUCCESS;
+    let mut exit_code = ExitCode::SUCCESS;
     for report in measured.unwrap_or_else(|error| vec![Err(error)]) {
         match report {
             Ok(report) => reports.push(report),
             Err(error) => {
                 eprintln!("Error: {}", format_error(&error));
-                code = ExitCode::from(FAILED);
+                exit_code = ExitCode::from(FAILED);
             }
         }
     }
 
-    let text = if json {
+    let text = if as_json {
         // Numbers and strings always serialize.
         serde_json::to_string(&reports).unwrap_or_default() + "\n"
     } else {
         reports.iter().map(to_table).collect::<Vec<_>>().join("\n")
     };
-    // A reader such as `head` may have closed the pipe.
+    // A failed write is ignored, because a reader such as `head` may have closed the pipe.
     let _ = io::stdout().write_all(text.as_bytes());
-    code
+    exit_code
 }
 
+/// Reads a member's counters twice, [`INTERVAL`] apart, to compute their rates.
 async fn measure(members: &Members, endpoint: &str) -> anyhow::Result<Report> {
     let before = members.usage(endpoint).await?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     tokio::time::sleep(INTERVAL).await;
     let after = members.usage(endpoint).await?;
-    Ok(to_report(endpoint, &before, &after, began.elapsed()))
+    Ok(to_report(endpoint, &before, &after, started_at.elapsed()))
 }
 
-/// The accounts, those with the most requests in the interval first.
+/// Computes each account's rates from two readings, and sorts the accounts by their request rate, highest first.
 fn to_report(
     endpoint: &str,
     before: &UsageResponse,
@@ -121,8 +122,8 @@ fn to_report(
         let earlier = earlier_accounts
             .get(&(&account.kind, &account.name))
             .copied();
-        let rate = |total: fn(&Account) -> u64| {
-            let increase = total(account).saturating_sub(earlier.map_or(0, total));
+        let rate = |counter: fn(&Account) -> u64| {
+            let increase = counter(account).saturating_sub(earlier.map_or(0, counter));
             (increase as f64 / elapsed.as_secs_f64()).round() as u64
         };
         Row {
@@ -153,11 +154,11 @@ fn to_report(
 
 impl Row {
     fn to_cells(&self) -> [String; HEADINGS.len()] {
-        let count = |used: u64, limit_name: &str| match self.limits.get(limit_name) {
+        let count_cell = |used: u64, limit_name: &str| match self.limits.get(limit_name) {
             Some(limit) => format!("{used} of {limit}"),
             None => used.to_string(),
         };
-        let size = |used: Option<u64>, limit_name: &str| {
+        let size_cell = |used: Option<u64>, limit_name: &str| {
             let used = used.map_or("-".to_owned(), |bytes| ByteSize(bytes).to_string());
             match self.limits.get(limit_name) {
                 Some(limit) => format!("{used} of {}", ByteSize(*limit as u64)),
@@ -167,14 +168,14 @@ impl Row {
 
         [
             self.kind.escape_debug().to_string(),
-            // Clients choose their names, and a terminal obeys control characters.
+            // Names are escaped, because clients choose them and a terminal would obey their control characters.
             self.name.escape_debug().to_string(),
-            count(self.requests_per_second, "requestsPerSecond"),
-            size(Some(self.bytes_per_second), "bytesPerSecond"),
-            count(self.running, "concurrentRequests"),
-            count(self.watches, "watches"),
-            count(self.leases, "leases"),
-            size(self.stored_bytes, "storedBytes"),
+            count_cell(self.requests_per_second, "requestsPerSecond"),
+            size_cell(Some(self.bytes_per_second), "bytesPerSecond"),
+            count_cell(self.running, "concurrentRequests"),
+            count_cell(self.watches, "watches"),
+            count_cell(self.leases, "leases"),
+            size_cell(self.stored_bytes, "storedBytes"),
             self.delayed.to_string(),
             self.refused.to_string(),
         ]

@@ -1,5 +1,6 @@
-//! Converts arguments as hosts send them to the types of a tool's schema. Hosts change what the model wrote: they quote
-//! numbers, fill in null, and add arguments of their own. The model cannot correct that.
+//! Converts the arguments of a call to the types of the tool's schema. MCP hosts change what the model wrote: they
+//! quote numbers, fill in null, and add arguments of their own. The model cannot correct that, so the server tolerates
+//! it.
 
 use rmcp::model::JsonObject;
 use serde_json::Value;
@@ -10,34 +11,35 @@ use crate::error::{Error, Result};
 const MAX_IGNORED: usize = 8;
 /// Maximum length of a caller's text in an answer or an error.
 const MAX_SHOWN_CHARS: usize = 64;
-/// A shorter beginning of an argument's name is not taken for that argument.
-const MIN_ABBREVIATION: usize = 3;
-/// Beyond this, a float no longer shows which integer was meant.
+/// Minimum length of an unknown name that counts as an abbreviation of an argument, as `ttl` does for `ttl_seconds`.
+const MIN_ABBREVIATION_LEN: usize = 3;
+/// From 2^53 on, a float cannot represent every integer, so it no longer shows which one was meant.
 const MAX_EXACT_FLOAT: f64 = (1_u64 << 53) as f64;
 
 /// The arguments of a call.
 #[derive(Debug)]
 pub(crate) struct Arguments {
-    /// Those of the schema, with its types.
+    /// The arguments that the schema declares, converted to its types.
     pub known: JsonObject,
-    /// The names of the first others.
+    /// The names of up to `MAX_IGNORED` arguments that the schema does not declare.
     pub ignored: Vec<String>,
 }
 
 impl Arguments {
     /// # Errors
-    /// An argument has the wrong type, or an unknown one seems to stand for one that is left out.
-    pub fn convert(schema: &JsonObject, given: JsonObject) -> Result<Self> {
+    /// An argument is missing or has the wrong type, or an unknown name is a misspelling of an omitted argument.
+    pub fn convert(schema: &JsonObject, raw_arguments: JsonObject) -> Result<Self> {
         let mut unknown = Vec::new();
-        let known = convert_object(schema, "", given, &mut unknown)?;
+        let known = convert_object(schema, "", raw_arguments, &mut unknown)?;
 
-        // Ignoring these would give the caller a claim or a write with less protection than it has asked for.
-        let names = schema
+        // Refuse misspelled arguments. Ignoring one would give a claim or a write less protection than the caller
+        // meant.
+        let declared_names = schema
             .get("properties")
             .and_then(Value::as_object)
             .into_iter()
             .flat_map(JsonObject::keys);
-        for missing in names.filter(|name| !known.contains_key(*name)) {
+        for missing in declared_names.filter(|name| !known.contains_key(*name)) {
             if let Some(name) = unknown.iter().find(|name| is_spelling_of(name, missing)) {
                 return Err(Error::invalid(format!(
                     "{} is not an argument of this tool: use {missing}",
@@ -54,11 +56,12 @@ impl Arguments {
     }
 }
 
-/// `path` precedes the name of each field.
+/// Converts the fields of an object, and adds the names of undeclared ones to `unknown`. `path` is the prefix of field
+/// names in messages, such as `fence.`.
 fn convert_object(
     schema: &JsonObject,
     path: &str,
-    given: JsonObject,
+    raw_arguments: JsonObject,
     unknown: &mut Vec<String>,
 ) -> Result<JsonObject> {
     let required = schema.get("required").and_then(Value::as_array);
@@ -66,43 +69,47 @@ fn convert_object(
         required.is_some_and(|names| names.iter().any(|required_name| required_name == name))
     };
     let mut known = JsonObject::new();
-    for (name, value) in given {
+    for (name, value) in raw_arguments {
         let property = schema
             .get("properties")
             .and_then(|properties| properties.get(&name));
         let is_empty = value == "" || value.as_object().is_some_and(JsonObject::is_empty);
-        if value.is_null() || is_empty && property.is_some() && !is_required(&name) {
+        // MCP client applications fill in null, "" or {} for optional arguments that the model left out.
+        let is_optional = property.is_some() && !is_required(&name);
+        if value.is_null() || (is_empty && is_optional) {
             continue;
         }
         let path = format!("{path}{}", shorten(&name));
-        let field = property.or_else(|| schema.get("additionalProperties"));
-        match field.and_then(Value::as_object) {
-            Some(field) => {
-                known.insert(name, convert_value(field, &path, value, unknown)?);
+        let field_schema = property.or_else(|| schema.get("additionalProperties"));
+        match field_schema.and_then(Value::as_object) {
+            Some(field_schema) => {
+                known.insert(name, convert_value(field_schema, &path, value, unknown)?);
             }
             None => unknown.push(path),
         }
     }
 
-    let mut names = required.into_iter().flatten().filter_map(Value::as_str);
-    match names.find(|name| !known.contains_key(*name)) {
+    let mut required_names = required.into_iter().flatten().filter_map(Value::as_str);
+    match required_names.find(|name| !known.contains_key(*name)) {
         Some(name) => Err(Error::invalid(format!("{path}{name} is missing"))),
         None => Ok(known),
     }
 }
 
+/// Converts one value to the type that `schema` declares. `path` names the value in messages.
 fn convert_value(
     schema: &JsonObject,
     path: &str,
     value: Value,
     unknown: &mut Vec<String>,
 ) -> Result<Value> {
-    let kind = schema
+    let json_type = schema
         .get("type")
         .and_then(Value::as_str)
         .unwrap_or_default();
+    // An MCP client application may have quoted a number, a boolean or an object.
     let value = match value {
-        Value::String(text) if kind != "string" => {
+        Value::String(text) if json_type != "string" => {
             serde_json::from_str(&text).unwrap_or(Value::String(text))
         }
         value => value,
@@ -119,18 +126,20 @@ fn convert_value(
         return Err(type_error(&format!("one of {allowed}"), &value));
     }
 
-    match (kind, value) {
+    match (json_type, value) {
         ("integer", value) => to_integer(&value).ok_or_else(|| type_error("an integer", &value)),
         ("object", Value::Object(fields)) => {
             convert_object(schema, &format!("{path}."), fields, unknown).map(Value::Object)
         }
         ("string", value @ Value::String(_)) | ("boolean", value @ Value::Bool(_)) => Ok(value),
-        // A fraction or an object would not come back as the text that the model wrote.
+        // Only integers and booleans are converted to text. A fraction or an object might not be formatted as the model
+        // wrote it.
         ("string", value) if value.is_i64() || value.is_boolean() => Ok(value.to_string().into()),
         (kind, value) => Err(type_error(&format!("a JSON {kind}"), &value)),
     }
 }
 
+/// Accepts an integer, or a float that is exactly one, such as `60.0`.
 fn to_integer(value: &Value) -> Option<Value> {
     let is_exact = |number: &f64| number.fract() == 0.0 && number.abs() < MAX_EXACT_FLOAT;
     let from_float = || Some(value.as_f64().filter(is_exact)? as i64);
@@ -139,10 +148,13 @@ fn to_integer(value: &Value) -> Option<Value> {
 
 /// Whether an unknown name is another spelling of `argument`, such as `ttl` or `ttlSeconds` for `ttl_seconds`.
 fn is_spelling_of(name: &str, argument: &str) -> bool {
-    let letters = |text: &str| text.replace(['_', '-'], "").to_lowercase();
-    let name = letters(name);
+    let normalize = |text: &str| text.replace(['_', '-'], "").to_lowercase();
+    let name = normalize(name);
+    // `fencing_token` and `token` also stand for `fence`. "fenc" is the stem of "fence" and "fencing".
     let is_fence = argument == "fence" && (name.starts_with("fenc") || name == "token");
-    is_fence || name.len() >= MIN_ABBREVIATION && letters(argument).starts_with(&name)
+    let is_abbreviation =
+        name.len() >= MIN_ABBREVIATION_LEN && normalize(argument).starts_with(&name);
+    is_fence || is_abbreviation
 }
 
 fn shorten(text: &str) -> String {

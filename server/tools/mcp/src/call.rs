@@ -18,7 +18,7 @@ use tonic::{Request, Status, metadata::MetadataValue, transport::Channel};
 use crate::{
     error::{Error, Result},
     identity::Identity,
-    layout::Layout,
+    layout::KeyLayout,
     limits::MAX_STORE_RESPONSE_BYTES,
     server::Shared,
     store::Reply,
@@ -28,13 +28,13 @@ use crate::{
 /// The metadata that names the caller in the audit stream of Cairn. etcd ignores it.
 const ON_BEHALF_OF: &str = "cairn-on-behalf-of-bin";
 
-/// What a tool works with.
+/// The context of one tool call.
 #[derive(Clone)]
 pub(crate) struct Call {
     pub shared: Arc<Shared>,
     pub identity: Identity,
     /// Set when the client cancels the call or disconnects.
-    pub cancelled: CancellationToken,
+    pub cancel_token: CancellationToken,
 }
 
 /// A granted lease.
@@ -45,48 +45,49 @@ pub(crate) struct Lease {
 }
 
 impl Call {
-    pub fn layout(&self) -> &Layout {
+    pub fn layout(&self) -> &KeyLayout {
         &self.shared.layout
     }
 
-    /// Runs a wait until the call is cancelled or the server stops. Changes are never interrupted, so that they can
-    /// clean up after themselves.
+    /// Runs `wait`, but fails as soon as the call is cancelled or the server stops. Do not use it for writes: an
+    /// interrupted write could not revoke the lease that it has granted.
     pub async fn interruptible<T>(&self, wait: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::select! {
             biased;
-            () = self.cancelled.cancelled() => Err(Error::cancelled()),
+            () = self.cancel_token.cancelled() => Err(Error::cancelled()),
             () = self.shared.stopping.cancelled() => Err(Error::unavailable("this server is shutting down")),
-            done = wait => done,
+            result = wait => result,
         }
     }
 
+    /// Sends a request to the store as the caller's etcd user, and names the caller for the audit stream.
     pub async fn send<Q: Clone, T, F: Future<Output = std::result::Result<T, Status>>>(
         &self,
         request: Q,
         rpc: impl Fn(Channel, Request<Q>) -> F,
     ) -> std::result::Result<Reply<T>, Status> {
         let login = self.identity.login.as_deref();
-        let rpc = |channel, mut request: Request<Q>| {
+        let rpc_with_caller = |channel, mut request: Request<Q>| {
             if let Some(name) = &self.identity.on_behalf_of {
                 let name = MetadataValue::from_bytes(name.as_bytes());
                 request.metadata_mut().insert_bin(ON_BEHALF_OF, name);
             }
             rpc(channel, request)
         };
-        self.shared.store.send(login, request, rpc).await
+        self.shared
+            .store
+            .send(login, request, rpc_with_caller)
+            .await
     }
 
     pub async fn range(&self, request: RangeRequest) -> std::result::Result<RangeResponse, Status> {
-        Ok(self
-            .send(request, |channel, request| async {
-                kv_client(channel).range(request).await
-            })
-            .await?
-            .response
-            .into_inner())
+        let pending_reply = self.send(request, |channel, request| async {
+            kv_client(channel).range(request).await
+        });
+        Ok(pending_reply.await?.response.into_inner())
     }
 
-    /// A linearizable read of one key, and the revision of the store.
+    /// Reads one key linearizably. Returns its key-value pair, if it exists, and the revision of the store.
     pub async fn get(&self, key: &Bytes) -> Result<(Option<KeyValue>, i64)> {
         let request = RangeRequest {
             key: key.clone(),
@@ -98,23 +99,22 @@ impl Call {
     }
 
     pub async fn txn(&self, request: TxnRequest) -> Result<Reply<TxnResponse>> {
-        Ok(self
-            .send(request, |channel, request| async {
-                Ok(kv_client(channel).txn(request).await?.into_inner())
-            })
-            .await?)
+        let pending_reply = self.send(request, |channel, request| async {
+            Ok(kv_client(channel).txn(request).await?.into_inner())
+        });
+        Ok(pending_reply.await?)
     }
 
-    /// Grants a lease, unless it exists.
-    pub async fn grant(&self, id: i64, ttl_seconds: i64) -> Result<Lease> {
+    /// Grants a lease with this ID. A lease that already exists counts as granted.
+    pub async fn grant_lease(&self, id: i64, ttl_seconds: i64) -> Result<Lease> {
         let request = LeaseGrantRequest {
             ttl: ttl_seconds,
             id,
         };
-        let sent = self.send(request, |channel, request| async {
+        let pending_reply = self.send(request, |channel, request| async {
             LeaseClient::new(channel).lease_grant(request).await
         });
-        let ttl_seconds = match sent.await {
+        let ttl_seconds = match pending_reply.await {
             Ok(reply) => reply.response.get_ref().ttl,
             // An earlier attempt was applied, and its response was lost.
             Err(status) if status.message().contains("lease already exists") => ttl_seconds,
@@ -125,39 +125,37 @@ impl Call {
 
     /// Renews a lease. Returns its time to live in seconds, which is 0 if it has expired.
     pub async fn keep_alive(&self, id: i64) -> Result<i64> {
-        Ok(self
-            .send(LeaseKeepAliveRequest { id }, |channel, request| async {
-                let request = request.map(|first| stream::iter([first]));
-                let responses = LeaseClient::new(channel).lease_keep_alive(request).await?;
-                responses
-                    .into_inner()
-                    .message()
-                    .await?
-                    .ok_or_else(|| Status::unavailable("the member closed the stream"))
-            })
-            .await?
-            .response
-            .ttl)
+        let pending_reply = self.send(LeaseKeepAliveRequest { id }, |channel, request| async {
+            // The RPC is a stream. This one carries a single request and its response.
+            let request = request.map(|first| stream::iter([first]));
+            let responses = LeaseClient::new(channel).lease_keep_alive(request).await?;
+            responses
+                .into_inner()
+                .message()
+                .await?
+                .ok_or_else(|| Status::unavailable("the member closed the stream"))
+        });
+        Ok(pending_reply.await?.response.ttl)
     }
 
-    /// The remaining time of a lease, and with `keys` its keys.
-    pub async fn inspect_lease(&self, id: i64, keys: bool) -> Result<LeaseTimeToLiveResponse> {
-        let request = LeaseTimeToLiveRequest { id, keys };
-        Ok(self
-            .send(request, |channel, request| async {
-                LeaseClient::new(channel).lease_time_to_live(request).await
-            })
-            .await?
-            .response
-            .into_inner())
+    /// Returns the remaining time of a lease. If `list_keys` is set, the response also has the attached keys.
+    pub async fn inspect_lease(&self, id: i64, list_keys: bool) -> Result<LeaseTimeToLiveResponse> {
+        let request = LeaseTimeToLiveRequest {
+            id,
+            keys: list_keys,
+        };
+        let pending_reply = self.send(request, |channel, request| async {
+            LeaseClient::new(channel).lease_time_to_live(request).await
+        });
+        Ok(pending_reply.await?.response.into_inner())
     }
 
     /// Revokes a lease, if it exists.
     pub async fn revoke(&self, id: i64) -> Result<()> {
-        let sent = self.send(LeaseRevokeRequest { id }, |channel, request| async {
+        let pending_reply = self.send(LeaseRevokeRequest { id }, |channel, request| async {
             LeaseClient::new(channel).lease_revoke(request).await
         });
-        match sent.await {
+        match pending_reply.await {
             Err(status) if status.code() != tonic::Code::NotFound => Err(status.into()),
             _ => Ok(()),
         }

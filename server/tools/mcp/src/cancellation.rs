@@ -1,8 +1,9 @@
-//! `notifications/cancelled` over HTTP. Clients before 2026-07-28 send it at a timeout, and leave the request open. Without
-//! sessions rmcp ignores it.
+//! Handles `notifications/cancelled` over HTTP. Clients of protocol versions before 2026-07-28 send it at a timeout,
+//! and leave the request open. rmcp ignores the notification when there are no sessions.
 //!
-//! It names its call only by a request ID, which clients with one identity can share. All their calls with that ID are
-//! cancelled: an error that asks for a retry does no harm, and a claim that has no owner does.
+//! The notification names its call only by a request ID, which several clients with one identity can share. All their
+//! calls with that ID are cancelled. A wrongly cancelled call is just retried, whereas a `claim` call that outlives its
+//! caller would take a lock that no client releases.
 
 use std::sync::{Arc, Weak};
 
@@ -15,36 +16,39 @@ use tokio_util::sync::CancellationToken;
 #[derive(Default)]
 pub(crate) struct Cancellations(Mutex<Vec<Weak<Cancellable>>>);
 
-/// A call. It can be cancelled until this is dropped.
+/// A registered call. It can be cancelled until this value is dropped.
 pub(crate) struct Cancellable {
-    scope: String,
+    /// The sender of the call. Only a notification from the same sender cancels it.
+    principal: String,
     id: RequestId,
-    cancelled: CancellationToken,
+    cancel_token: CancellationToken,
 }
 
 impl Cancellations {
+    /// Makes a call cancellable for as long as the returned value lives.
     pub fn register(
         &self,
-        scope: &str,
+        principal: &str,
         id: RequestId,
-        cancelled: &CancellationToken,
+        cancel_token: &CancellationToken,
     ) -> Arc<Cancellable> {
         let call = Arc::new(Cancellable {
-            scope: scope.to_owned(),
+            principal: principal.to_owned(),
             id,
-            cancelled: cancelled.clone(),
+            cancel_token: cancel_token.clone(),
         });
         let mut calls = self.0.lock();
+        // Forget the calls that have ended.
         calls.retain(|call| call.strong_count() > 0);
         calls.push(Arc::downgrade(&call));
         call
     }
 
     /// Cancels the calls of an identity that have this ID.
-    pub fn cancel(&self, scope: &str, id: &RequestId) {
+    pub fn cancel(&self, principal: &str, id: &RequestId) {
         for call in self.0.lock().iter().filter_map(Weak::upgrade) {
-            if call.scope == scope && call.id == *id {
-                call.cancelled.cancel();
+            if call.principal == principal && call.id == *id {
+                call.cancel_token.cancel();
             }
         }
     }

@@ -1,5 +1,5 @@
-//! Removes what a call leaves behind. The rate limit or the outage that failed the call refuses its cleanup too, so the
-//! cleanup is retried after the answer.
+//! Revokes the leases that a call no longer needs. The rate limit or outage that failed a call will also fail its
+//! cleanup, so the cleanup is retried in the background after the answer.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,54 +14,57 @@ use crate::{
     error::{RETRY_AFTER, Result},
 };
 
-/// How long an answer is delayed for the first attempt.
-const ANSWER_DELAY: Duration = Duration::from_secs(5);
-/// How long a cleanup is retried. What is left then ends with its lease.
-const RETRY_PERIOD: Duration = Duration::from_secs(600);
+/// Maximum time that an answer waits for the first attempt of its cleanup.
+const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a cleanup is retried. After that, the leftover keys stay until their lease expires.
+const MAX_RETRY_TIME: Duration = Duration::from_secs(600);
 
 impl Call {
-    /// Runs a step that is safe to repeat, until it succeeds or fails for good. Waits only for its first attempt.
+    /// Runs `cleanup` in the background until it succeeds or fails permanently, and waits only for the first attempt.
+    /// The step must be safe to repeat.
     pub async fn clean_up<F: Future<Output = Result<()>> + Send + 'static>(
         &self,
-        step: impl Fn(Self) -> F + Send + 'static,
+        cleanup: impl Fn(Self) -> F + Send + 'static,
     ) {
         let call = self.clone();
         let started = Instant::now();
-        let slot = Arc::clone(&self.shared.cleanups).try_acquire_owned();
+        let retry_permit = Arc::clone(&self.shared.cleanup_permits).try_acquire_owned();
         let (attempted, first_attempt) = oneshot::channel();
         tokio::spawn(async move {
-            let mut result = step(call.clone()).await;
+            let mut result = cleanup(call.clone()).await;
             let _ = attempted.send(());
             while let Err(error) = result {
                 let delay = error.retry_after_ms.map(Duration::from_millis);
-                let delay = delay.filter(|delay| started.elapsed() + *delay < RETRY_PERIOD);
-                let (Some(delay), Ok(_)) = (delay, &slot) else {
+                let delay = delay.filter(|delay| started.elapsed() + *delay < MAX_RETRY_TIME);
+                // Give up if the error is permanent, the retry period is over, or too many cleanups are being retried.
+                let (Some(delay), Ok(_)) = (delay, &retry_permit) else {
                     let error = error.message;
                     warn!(error, "could not remove a lease; it stays until it expires");
                     return;
                 };
                 sleep(delay.max(RETRY_AFTER)).await;
-                result = step(call.clone()).await;
+                result = cleanup(call.clone()).await;
             }
         });
-        let _ = timeout(ANSWER_DELAY, first_attempt).await;
+        let _ = timeout(FIRST_ATTEMPT_TIMEOUT, first_attempt).await;
     }
 
     /// Revokes a lease that this call granted, with its keys.
     pub async fn discard_lease(&self, id: i64) {
-        let step = move |call: Self| async move { call.revoke(id).await };
-        self.clean_up(step).await;
+        let cleanup = move |call: Self| async move { call.revoke(id).await };
+        self.clean_up(cleanup).await;
     }
 
     /// [`Call::revoke_if_unused`], with retries.
     pub async fn discard_unused_lease(&self, id: i64) {
-        let step = move |call: Self| async move { call.revoke_if_unused(id).await };
-        self.clean_up(step).await;
+        let cleanup = move |call: Self| async move { call.revoke_if_unused(id).await };
+        self.clean_up(cleanup).await;
     }
 
-    /// Revokes the lease of a handle if it has no keys but idempotency records.
+    /// Revokes a lease unless a key other than an idempotency record is attached to it.
     pub async fn revoke_if_unused(&self, id: i64) -> Result<()> {
-        let lease = self.inspect_lease(id, true).await?;
+        let list_keys = true;
+        let lease = self.inspect_lease(id, list_keys).await?;
         if lease.keys.iter().all(|key| self.layout().is_record(key)) {
             self.revoke(id).await?;
         }

@@ -21,7 +21,7 @@ pub(crate) enum Encoding {
 }
 
 impl Encoding {
-    /// The bytes of a value to write.
+    /// Decodes the `value` argument of a write, and checks its size.
     pub fn decode(self, value: &str) -> Result<Bytes> {
         let bytes = match self {
             Self::Text => value.as_bytes().to_vec(),
@@ -52,9 +52,9 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// `folder_bytes` is the length of the part of the key that callers do not see.
-    pub fn new(kv: &KeyValue, folder_bytes: usize) -> Self {
-        let mut entry = Self::without_value(kv, folder_bytes);
+    /// `hidden_prefix_len` is the length of the part of the key that callers do not see.
+    pub fn new(kv: &KeyValue, hidden_prefix_len: usize) -> Self {
+        let mut entry = Self::without_value(kv, hidden_prefix_len);
         if kv.value.len() > MAX_VALUE_BYTES {
             entry.omitted_bytes = Some(kv.value.len());
         } else if let Ok(text) = str::from_utf8(&kv.value) {
@@ -66,8 +66,8 @@ impl Entry {
         entry
     }
 
-    pub fn without_value(kv: &KeyValue, folder_bytes: usize) -> Self {
-        let name = kv.key.get(folder_bytes..).unwrap_or_default();
+    pub fn without_value(kv: &KeyValue, hidden_prefix_len: usize) -> Self {
+        let name = kv.key.get(hidden_prefix_len..).unwrap_or_default();
         Self {
             key: String::from_utf8_lossy(name).into_owned(),
             revision: kv.mod_revision,
@@ -76,7 +76,7 @@ impl Entry {
     }
 }
 
-/// The size of an element in a JSON array.
+/// The size of an element in a JSON array, including one byte for its comma.
 pub(crate) fn json_bytes(element: &impl Serialize) -> usize {
     serde_json::to_vec(element).map_or(0, |json| json.len() + 1)
 }

@@ -13,15 +13,15 @@ pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(1);
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Code {
     InvalidArgument,
-    /// The name has another holder.
+    /// Another caller holds the requested claim (lock).
     Held,
-    /// The handle holds nothing any more.
+    /// The claim or registration of the handle has ended.
     Lost,
-    /// The key has another revision.
+    /// The key's revision differs from the one that the caller expected.
     Conflict,
     /// The fencing token is not the current one.
     Fenced,
-    /// The changes after a revision cannot be reported.
+    /// The changes after a revision cannot be reported, so the caller must list the keys again.
     Resync,
     IdempotencyKeyReused,
     /// A connection broke, and the change may have been applied.
@@ -44,7 +44,7 @@ pub(crate) struct Error {
     pub message: String,
     /// What to do next.
     pub next: &'static str,
-    /// When the same call can succeed. Without it, repeating the call does not help.
+    /// The delay after which the same call can succeed. If it is absent, repeating the call does not help.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry_after_ms: Option<u64>,
     /// The current holder of the name.
@@ -80,13 +80,13 @@ impl Error {
     }
 
     pub fn invalid(message: impl Into<String>) -> Self {
-        let next = "Correct the arguments, and call again.";
-        Self::new(Code::InvalidArgument, message, next)
+        let advice = "Correct the arguments, and call again.";
+        Self::new(Code::InvalidArgument, message, advice)
     }
 
     pub fn unavailable(message: impl Into<String>) -> Self {
-        let next = "Repeat the call. A change may have been applied: use the same idempotency_key to get its answer.";
-        Self::new(Code::Unavailable, message, next).retry_after(RETRY_AFTER)
+        let advice = "Repeat the call. A change may have been applied: use the same idempotency_key to get its answer.";
+        Self::new(Code::Unavailable, message, advice).retry_after(RETRY_AFTER)
     }
 
     pub fn cancelled() -> Self {
@@ -97,24 +97,24 @@ impl Error {
         Self::new(Code::Busy, message, "Back off, then repeat the call.").retry_after(RETRY_AFTER)
     }
 
-    pub fn resync(message: impl Into<String>) -> Self {
-        let next = "Call list (or read, or find) from the start, replace what you have cached, \
+    pub fn resync_required(message: impl Into<String>) -> Self {
+        let advice = "Call list (or read, or find) from the start, replace what you have cached, \
                     and continue to wait after its store_revision.";
-        Self::new(Code::Resync, message, next)
+        Self::new(Code::Resync, message, advice)
     }
 
     pub fn compacted() -> Self {
-        Self::resync("the store has compacted the history at this revision")
+        Self::resync_required("the store has compacted the history at this revision")
     }
 
     pub fn future_revision() -> Self {
-        Self::resync(
+        Self::resync_required(
             "the store has not reached this revision; it may have been restored from a backup",
         )
     }
 }
 
-/// etcd uses one gRPC code for several errors, so its clients tell them apart by their texts.
+/// etcd uses one gRPC code for several errors, so they are distinguished by their messages, as etcd's clients do.
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
         let message = status.message();
@@ -125,43 +125,48 @@ impl From<Status> for Error {
         } else if mentions("future revision") {
             Self::future_revision()
         } else if mentions("database space exceeded") {
-            let next = "Ask the administrator to compact and defragment the store, and to disarm its NOSPACE alarm.";
-            Self::new(Code::StoreFull, message, next)
+            let advice = "Ask the administrator to compact and defragment the store, and to disarm its NOSPACE alarm.";
+            Self::new(Code::StoreFull, message, advice)
         } else if mentions("permission denied") {
-            let next = "Ask the administrator to grant your etcd user readwrite on the prefix of this server.";
-            Self::new(Code::PermissionDenied, message, next)
+            let advice = "Ask the administrator to grant your etcd user readwrite on the prefix of this server.";
+            Self::new(Code::PermissionDenied, message, advice)
         } else if mentions("user name is empty") {
-            let next =
+            let advice =
                 "The store requires a user: start cairn mcp with --user, or log in over HTTP.";
-            Self::new(Code::Unauthenticated, message, next)
+            Self::new(Code::Unauthenticated, message, advice)
         } else if mentions("invalid auth token") {
-            let next =
+            let advice =
                 "Try again. If cairn mcp runs with --auth-jwt-token, restart it with a new token.";
-            Self::new(Code::Unauthenticated, message, next)
+            Self::new(Code::Unauthenticated, message, advice)
         } else if mentions("authentication failed") {
-            let next = "Check the name and password of the etcd user.";
-            Self::new(Code::Unauthenticated, message, next)
+            let advice = "Check the name and password of the etcd user.";
+            Self::new(Code::Unauthenticated, message, advice)
         } else if status.code() == tonic::Code::ResourceExhausted {
-            // Cairn's limits say how long to wait. A negative time means that waiting does not help.
-            let pushback = status
+            // Cairn's rate limits and quotas send the delay for a retry. A negative delay means that waiting does not
+            // help.
+            let pushback_ms = status
                 .metadata()
                 .get("grpc-retry-pushback-ms")
                 .and_then(|text| text.to_str().ok()?.parse::<i64>().ok());
-            match pushback.map(u64::try_from) {
+            match pushback_ms.map(u64::try_from) {
                 None => Self::busy(message),
-                Some(Ok(wait)) => Self::busy(message).retry_after(Duration::from_millis(wait)),
+                Some(Ok(delay_ms)) => {
+                    Self::busy(message).retry_after(Duration::from_millis(delay_ms))
+                }
+                // The delay is negative.
                 Some(Err(_)) => {
-                    let next = "Release claims or delete keys, or ask the administrator to raise this limit. \
+                    let advice = "Release claims or delete keys, or ask the administrator to raise this limit. \
                                 Idempotency records count too, and expire within 20 minutes.";
-                    Self::new(Code::StoreFull, message, next)
+                    Self::new(Code::StoreFull, message, advice)
                 }
             }
         } else if status.code() == tonic::Code::Unavailable || mentions("lease not found") {
-            // A new lease can expire before its transaction, during a leader election.
+            // "lease not found" is transient too: during a leader election, a new lease can expire before its first
+            // use.
             Self::unavailable(message)
         } else {
-            let next = "Report this error to the administrator of the store.";
-            Self::new(Code::StoreError, message, next)
+            let advice = "Report this error to the administrator of the store.";
+            Self::new(Code::StoreError, message, advice)
         }
     }
 }

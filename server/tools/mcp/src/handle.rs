@@ -1,4 +1,5 @@
-//! Handles: all that any instance needs to renew, release or hand over a claim or a registration.
+//! A handle is a string with everything that any server instance needs to renew, release or hand over a claim or a
+//! registration.
 
 use std::{fmt, str::FromStr};
 
@@ -6,12 +7,13 @@ use proto::{etcdserverpb::Compare, mvccpb::KeyValue};
 
 use crate::{
     error::{Code, Error, Result},
-    layout::{KeyRange, Layout, Space},
+    layout::{KeyLayout, KeyRange, Space},
     txn,
 };
 
-/// A key with its lease and mod revision. It is valid only while the store has that key with both. The lease ID is
-/// random and no tool shows it, so a handle cannot be derived from a name and its token.
+/// Identifies a key by its name, lease and mod revision. The handle is valid only while the stored key has that lease
+/// and revision. The lease ID is random and no tool shows it, so a handle cannot be derived from a name and its fencing
+/// token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Handle {
     pub space: Space,
@@ -21,10 +23,11 @@ pub(crate) struct Handle {
 }
 
 impl Handle {
-    pub fn key(&self, layout: &Layout) -> Result<KeyRange> {
+    pub fn key(&self, layout: &KeyLayout) -> Result<KeyRange> {
         layout.key(self.space, "the name in the handle", &self.name)
     }
 
+    /// Whether the stored key still belongs to this handle.
     pub fn holds(&self, kv: &KeyValue) -> bool {
         kv.lease == self.lease && kv.mod_revision == self.revision
     }
@@ -37,9 +40,9 @@ impl Handle {
         ]
     }
 
-    /// The error for a handle that holds nothing.
-    pub fn lost(&self) -> Error {
-        let next = match self.space {
+    /// The error for a handle whose claim or registration has ended.
+    pub fn lost_error(&self) -> Error {
+        let advice = match self.space {
             Space::Services => "Call register again.",
             _ => "Stop the work that needs this claim. Call claim to get a new handle and token.",
         };
@@ -47,7 +50,7 @@ impl Handle {
             "the handle no longer holds {:?}: it expired, or was released or replaced",
             self.name
         );
-        Error::new(Code::Lost, message, next)
+        Error::new(Code::Lost, message, advice)
     }
 }
 
@@ -67,6 +70,7 @@ impl FromStr for Handle {
 
     fn from_str(text: &str) -> Result<Self> {
         let parse = || {
+            // The format is SPACE:LEASE:REVISION:NAME, with the lease in hexadecimal. The name may contain colons.
             let mut parts = text.splitn(4, ':');
             let space = parts.next()?;
             let mut spaces = [Space::Claims, Space::Services].into_iter();
@@ -76,7 +80,7 @@ impl FromStr for Handle {
                 revision: parts.next()?.parse().ok()?,
                 name: parts.next()?.to_owned(),
             };
-            // A missing key compares equal to lease 0 and revision 0.
+            // Refuse 0: in a transaction, a missing key compares equal to lease 0 and revision 0.
             (handle.lease > 0 && handle.revision > 0).then_some(handle)
         };
         parse().ok_or_else(|| {

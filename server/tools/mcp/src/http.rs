@@ -24,27 +24,28 @@ use crate::{
     cancellation::parse_cancellation,
     error::{Code, Error},
     identity::parse_bearer,
-    limits::{MAX_HTTP_REQUESTS, MAX_REQUEST_BYTES, WAIT_SECONDS},
+    limits::{MAX_HTTP_REQUESTS, MAX_REQUEST_BYTES, WAIT_RANGE},
     oauth::METADATA_PATH,
     server::{Handler, Shared},
 };
 
 /// The path of the MCP endpoint.
 pub const PATH: &str = "/mcp";
-/// Ends a request whose body never arrives. It is longer than the longest wait.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(WAIT_SECONDS.end().unsigned_abs() + 60);
-/// Always allowed in `Host`. An empty list would switch the check off.
+/// Ends a request whose body never arrives. It exceeds the longest `wait_seconds` that a tool accepts.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(WAIT_RANGE.end().unsigned_abs() + 60);
+/// The hosts that are always allowed in the `Host` header. With an empty list, rmcp would not check the header at all.
 const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
-/// The challenge for the name and password of an etcd user.
-const BASIC: &str = r#"Basic realm="cairn", charset="UTF-8""#;
+/// The `WWW-Authenticate` challenge that asks for the name and password of an etcd user.
+const BASIC_CHALLENGE: &str = r#"Basic realm="cairn", charset="UTF-8""#;
 
 /// Which requests are served.
 pub struct HttpOptions {
     /// The identity that a request needs.
     pub required: Required,
-    /// Which bearer tokens are an identity. Without it, none is.
+    /// Which bearer tokens are accepted. `None` accepts no token.
     pub oauth: Option<OAuth>,
-    /// Finds the common name of the verified client certificate in what the listener added to a request.
+    /// Extracts the common name of the verified client certificate from the extensions that the listener put on a
+    /// request.
     pub certificate_name: fn(&Extensions) -> Option<String>,
     /// The values of `Host` that are allowed besides loopback: `host` or `host:port`.
     pub hosts: Vec<String>,
@@ -52,10 +53,11 @@ pub struct HttpOptions {
     pub origins: Vec<String>,
 }
 
-struct Endpoint {
+struct HttpEndpoint {
     shared: Arc<Shared>,
     options: HttpOptions,
-    requests: Semaphore,
+    /// Limits the number of concurrent requests.
+    request_permits: Semaphore,
     service: StreamableHttpService<Handler, NeverSessionManager>,
 }
 
@@ -73,12 +75,13 @@ impl Server {
 
         let handler = Handler {
             shared: Arc::clone(&self.shared),
+            // `HttpEndpoint::serve` attaches an identity to each request instead.
             identity: None,
         };
-        let endpoint = Endpoint {
+        let endpoint = HttpEndpoint {
             shared: Arc::clone(&self.shared),
             options,
-            requests: Semaphore::new(MAX_HTTP_REQUESTS),
+            request_permits: Semaphore::new(MAX_HTTP_REQUESTS),
             service: StreamableHttpService::new(
                 move || Ok(handler.clone()),
                 Arc::default(),
@@ -101,21 +104,22 @@ fn not_found() -> Response {
     (StatusCode::NOT_FOUND, text).into_response()
 }
 
+/// Whether the `Accept` header allows a JSON response. A request without the header accepts any type.
 fn accepts_json(headers: &HeaderMap) -> bool {
-    let mut ranges = headers
+    let mut media_ranges = headers
         .get_all(ACCEPT)
         .iter()
         .flat_map(|value| value.to_str().unwrap_or_default().split(','));
-    let has_json = |range: &str| {
+    let includes_json = |range: &str| {
         let name = range.split(';').next().unwrap_or_default().trim();
         let names = ["application/json", "application/*", "*/*"];
         names.iter().any(|json| json.eq_ignore_ascii_case(name))
     };
-    !headers.contains_key(ACCEPT) || ranges.any(has_json)
+    !headers.contains_key(ACCEPT) || media_ranges.any(includes_json)
 }
 
-/// It needs no identity, because it is how a client finds out where to get one.
-async fn serve_metadata(State(endpoint): State<Arc<Endpoint>>, parts: Parts) -> Response {
+/// Serves the OAuth metadata. It needs no credentials, because clients read it to learn where to get a token.
+async fn serve_metadata(State(endpoint): State<Arc<HttpEndpoint>>, parts: Parts) -> Response {
     let oauth = endpoint.options.oauth.as_ref();
     let Some(metadata) = oauth.and_then(|oauth| oauth.metadata(parts.uri.path())) else {
         return not_found();
@@ -126,8 +130,8 @@ async fn serve_metadata(State(endpoint): State<Arc<Endpoint>>, parts: Parts) -> 
         .unwrap_or_else(|| Json(metadata).into_response())
 }
 
-async fn serve(State(endpoint): State<Arc<Endpoint>>, request: Request) -> Response {
-    let Ok(_slot) = endpoint.requests.try_acquire() else {
+async fn serve(State(endpoint): State<Arc<HttpEndpoint>>, request: Request) -> Response {
+    let Ok(_slot) = endpoint.request_permits.try_acquire() else {
         let error = Error::busy("this server has too many concurrent requests");
         return endpoint.refuse(error, request.headers());
     };
@@ -136,9 +140,10 @@ async fn serve(State(endpoint): State<Arc<Endpoint>>, request: Request) -> Respo
         .unwrap_or_else(|_| StatusCode::REQUEST_TIMEOUT.into_response())
 }
 
-impl Endpoint {
-    /// The response to a request whose Host or Origin is not allowed. rmcp checks both only in a call, and before its
-    /// method.
+impl HttpEndpoint {
+    /// Returns a refusal if the request's Host or Origin is not allowed. rmcp does not expose that check, but runs it
+    /// before it looks at the method. So send it a copy as OPTIONS: "method not allowed" means that both headers
+    /// passed.
     async fn check_host_and_origin(&self, parts: &Parts) -> Option<Response> {
         let mut probe = Request::from_parts(parts.clone(), Body::empty());
         *probe.method_mut() = Method::OPTIONS;
@@ -148,49 +153,53 @@ impl Endpoint {
 
     async fn serve(&self, request: Request) -> Response {
         let (mut parts, body) = request.into_parts();
-        // This comes first: otherwise the status would show a foreign web page whether it has guessed a password.
+        // Check the origin first. Otherwise a foreign web page could guess passwords, and see from the status which is
+        // right.
         if let Some(refusal) = self.check_host_and_origin(&parts).await {
             return refusal;
         }
 
-        let certificate = (self.options.certificate_name)(&parts.extensions);
+        let common_name = (self.options.certificate_name)(&parts.extensions);
         let Shared {
-            store, identities, ..
+            store,
+            authenticator,
+            ..
         } = &*self.shared;
         let required = self.options.required;
         let oauth = self.options.oauth.as_ref();
-        let identity = identities.identify(store, required, oauth, &parts.headers, certificate);
+        let identity = authenticator.identify(store, required, oauth, &parts.headers, common_name);
         let identity = match identity.await {
             Ok(identity) => identity,
             Err(error) => return self.refuse(error, &parts.headers),
         };
 
-        // After any other failure, the connection is broken.
+        // Reading fails if the body is too large or the connection broke. In the second case no response arrives
+        // anyway.
         let Ok(body) = to_bytes(body, MAX_REQUEST_BYTES).await else {
             let text = format!("A request can have at most {MAX_REQUEST_BYTES} bytes.\n");
             return (StatusCode::PAYLOAD_TOO_LARGE, text).into_response();
         };
         if let Some(id) = parse_cancellation(&body) {
-            self.shared.cancellations.cancel(&identity.scope, &id);
+            self.shared.cancellations.cancel(&identity.principal, &id);
         }
 
-        // rmcp demands both types, though each answer of this server is JSON.
+        // rmcp refuses clients that do not accept both JSON and event streams, although this server only sends JSON.
         if accepts_json(&parts.headers) {
-            let both = HeaderValue::from_static("application/json, text/event-stream");
-            parts.headers.insert(ACCEPT, both);
+            let both_types = HeaderValue::from_static("application/json, text/event-stream");
+            parts.headers.insert(ACCEPT, both_types);
         }
         parts.extensions.insert(identity);
         let request = Request::from_parts(parts, Body::from(body));
         self.service.handle(request).await.into_response()
     }
 
-    /// The response to a request that does not reach MCP.
-    fn refuse(&self, error: Error, request: &HeaderMap) -> Response {
+    /// Builds the response to a request that is refused before it reaches the MCP service.
+    fn refuse(&self, error: Error, request_headers: &HeaderMap) -> Response {
         let mut headers = HeaderMap::new();
         let status = match error.code {
             Code::Unauthenticated => {
                 if let Some(oauth) = &self.options.oauth {
-                    let had_token = request
+                    let had_token = request_headers
                         .get(AUTHORIZATION)
                         .map(HeaderValue::as_bytes)
                         .and_then(parse_bearer)
@@ -198,11 +207,11 @@ impl Endpoint {
                     headers.append(WWW_AUTHENTICATE, oauth.challenge(had_token));
                 }
                 if self.options.required != Required::Token {
-                    headers.append(WWW_AUTHENTICATE, HeaderValue::from_static(BASIC));
+                    headers.append(WWW_AUTHENTICATE, HeaderValue::from_static(BASIC_CHALLENGE));
                 }
                 StatusCode::UNAUTHORIZED
             }
-            // Without a challenge, because another token of the same user would not help.
+            // Send no challenge, because another token of the same user would not help.
             Code::PermissionDenied => StatusCode::FORBIDDEN,
             _ => {
                 headers.insert(RETRY_AFTER, crate::error::RETRY_AFTER.as_secs().into());

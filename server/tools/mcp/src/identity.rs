@@ -16,20 +16,20 @@ use tracing::warn;
 
 use crate::{
     error::{Code, Error, Result},
-    limits::{MAX_LOGINS, MAX_PASSWORD_CHECKS},
+    limits::{MAX_CACHED_LOGINS, MAX_PASSWORD_CHECKS},
     oauth::OAuth,
     store::{Login, Store},
 };
 
-/// How long a password counts as checked. The store checks the auth token of each call regardless.
+/// How long a successful password check is cached. The store still checks the auth token of each call.
 const LOGIN_LIFETIME: Duration = Duration::from_secs(60);
 /// Maximum length of a user name in the log.
 const MAX_LOGGED_CHARS: usize = 100;
 
-/// The identity that an HTTP request needs at least.
+/// The minimum credentials that an HTTP request must have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Required {
-    /// None. Only for a listener on loopback.
+    /// No credentials. Use this only for a listener on loopback.
     Nothing,
     /// A verified client certificate, or an etcd user.
     Certificate,
@@ -42,28 +42,29 @@ pub enum Required {
 /// The sender of a request.
 #[derive(Clone)]
 pub(crate) struct Identity {
-    /// Separates the idempotency keys of different callers.
-    pub scope: String,
+    /// Names the caller, such as `user:NAME`. It separates the idempotency keys of different callers.
+    pub principal: String,
     /// The etcd user that calls run as.
     pub login: Option<Arc<Login>>,
-    /// The user of its token or the name in its certificate. The store sees only `login`.
+    /// The user in the request's bearer token, or the name in its certificate. The store authorizes only `login`.
     pub on_behalf_of: Option<Arc<str>>,
-    /// Tells a stdio client from the others, which all have one scope.
+    /// Distinguishes stdio clients, which all have the same `principal`.
     pub caller_id: Option<String>,
 }
 
-/// Logins by the SHA-256 of their credentials, with the time of the check.
+/// Cached logins by the SHA-256 of their credentials, each with the time when its password was verified.
 type Logins = HashMap<[u8; 32], (Instant, Arc<Login>)>;
 
 /// Identifies callers.
-pub(crate) struct Identities {
+pub(crate) struct Authenticator {
     server_login: Option<Arc<Login>>,
     logins: Mutex<Logins>,
+    /// Limits the number of concurrent password checks.
     password_checks: Semaphore,
 }
 
-impl Identities {
-    /// `server_login` is the user for callers that name none.
+impl Authenticator {
+    /// `server_login` is the etcd user for callers that send no name and password.
     pub fn new(server_login: Option<Login>) -> Self {
         Self {
             server_login: server_login.map(Arc::new),
@@ -75,14 +76,14 @@ impl Identities {
     /// The identity of a caller on this machine: over stdio, or on loopback.
     pub fn local(&self) -> Identity {
         Identity {
-            scope: "local".to_owned(),
+            principal: "local".to_owned(),
             login: self.server_login.clone(),
             on_behalf_of: None,
             caller_id: None,
         }
     }
 
-    /// Identifies an HTTP request. `certificate` is the common name of its verified client certificate. Wrong
+    /// Identifies an HTTP request. `common_name` is the common name of its verified client certificate. Wrong
     /// credentials are refused even where none are required.
     pub async fn identify(
         &self,
@@ -90,10 +91,10 @@ impl Identities {
         required: Required,
         oauth: Option<&OAuth>,
         headers: &HeaderMap,
-        certificate: Option<String>,
+        common_name: Option<String>,
     ) -> Result<Identity> {
         let unauthenticated = |message| {
-            let next = match oauth {
+            let advice = match oauth {
                 Some(_) => {
                     "Send an access token: 'Authorization: Bearer TOKEN'. The header WWW-Authenticate leads to its issuers."
                 }
@@ -101,14 +102,14 @@ impl Identities {
                     "Send the name and password of an etcd user: 'Authorization: Basic' and NAME:PASSWORD in base64."
                 }
             };
-            Error::new(Code::Unauthenticated, message, next)
+            Error::new(Code::Unauthenticated, message, advice)
         };
 
         if let Some(header) = headers.get(AUTHORIZATION) {
             if let (Some(oauth), Some(token)) = (oauth, parse_bearer(header.as_bytes())) {
-                let user = oauth.admit(token).await?;
+                let user = oauth.authorize_token(token).await?;
                 return Ok(Identity {
-                    scope: format!("token:{user}"),
+                    principal: format!("token:{user}"),
                     on_behalf_of: Some(user),
                     ..self.local()
                 });
@@ -122,18 +123,19 @@ impl Identities {
                 unauthenticated("the Authorization header has no Basic credentials")
             })?;
             return Ok(Identity {
-                scope: format!("user:{name}"),
+                principal: format!("user:{name}"),
                 login: Some(self.log_in(store, name, password).await?),
                 ..self.local()
             });
         }
 
-        match (required, certificate) {
+        // Without an Authorization header, only a client certificate can identify the caller.
+        match (required, common_name) {
             (Required::User | Required::Token, _) | (Required::Certificate, None) => {
                 Err(unauthenticated("the request has no credentials"))
             }
             (_, Some(name)) => Ok(Identity {
-                scope: format!("certificate:{name}"),
+                principal: format!("certificate:{name}"),
                 on_behalf_of: Some(name.into()),
                 ..self.local()
             }),
@@ -141,20 +143,21 @@ impl Identities {
         }
     }
 
+    /// Checks a password with the store, unless a recent check is cached.
     async fn log_in(&self, store: &Store, name: String, password: String) -> Result<Arc<Login>> {
-        // A name from Basic credentials has no colon.
+        // A name from Basic credentials has no colon, so different credentials never join to the same text.
         let digest: [u8; 32] = Sha256::digest(format!("{name}:{password}")).into();
-        let cached = || {
+        let find_cached_login = || {
             let (checked_at, login) = self.logins.lock().get(&digest).cloned()?;
             (checked_at.elapsed() < LOGIN_LIFETIME).then_some(login)
         };
-        if let Some(login) = cached() {
+        if let Some(login) = find_cached_login() {
             return Ok(login);
         }
 
         let _permit = self.password_checks.acquire().await;
         // A concurrent request may have checked the same password meanwhile.
-        if let Some(login) = cached() {
+        if let Some(login) = find_cached_login() {
             return Ok(login);
         }
         let login = Arc::new(Login::for_caller(name.clone(), password));
@@ -164,15 +167,15 @@ impl Identities {
 
         let mut logins = self.logins.lock();
         logins.retain(|_, (checked_at, _)| checked_at.elapsed() < LOGIN_LIFETIME);
-        if logins.len() < MAX_LOGINS {
+        if logins.len() < MAX_CACHED_LOGINS {
             logins.insert(digest, (Instant::now(), Arc::clone(&login)));
         }
         Ok(login)
     }
 }
 
-/// Logs why a login failed. The caller is not identified yet, so it learns neither the store's endpoints nor whether
-/// the store has authentication enabled.
+/// Logs why a login failed, and returns a generic error. The caller is not authenticated, so it must learn neither the
+/// store's endpoints nor whether the store has authentication enabled.
 fn refuse_login(name: &str, status: &Status) -> Error {
     let user: String = name.chars().take(MAX_LOGGED_CHARS).collect();
     warn!(user, error = status.message(), "a login failed");

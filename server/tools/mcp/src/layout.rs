@@ -1,5 +1,5 @@
-//! Where things are in the store. Every key is built here, as the prefix, a fixed folder and a name. So no argument
-//! reaches beyond the prefix, and a plain write cannot forge a claim or a record.
+//! The layout of keys in the store. Every key is built here from the prefix, a fixed folder and a name. So no argument
+//! reaches beyond the prefix, and a plain write cannot forge a claim or an idempotency record.
 
 use bytes::Bytes;
 use schemars::JsonSchema;
@@ -10,8 +10,8 @@ use crate::{
     limits::MAX_NAME_BYTES,
 };
 
-/// The folder of idempotency records. No tool can read it, because records have the leases of handles.
-const RECORDS: &str = "requests/";
+/// The folder of idempotency records. No tool can read it, because records contain the secret lease IDs of handles.
+const RECORDS_FOLDER: &str = "requests/";
 
 /// The folders that callers can read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -32,10 +32,11 @@ impl Space {
         }
     }
 
-    /// The key of a service instance has two names.
+    /// The maximum length of a name in this space.
     fn max_key_bytes(self) -> usize {
         match self {
             Self::Keys | Self::Claims => MAX_NAME_BYTES,
+            // SERVICE, a slash, and ADDRESS.
             Self::Services => 2 * MAX_NAME_BYTES + 1,
         }
     }
@@ -45,26 +46,26 @@ impl Space {
 #[derive(Clone, Debug)]
 pub(crate) struct KeyRange {
     pub start: Bytes,
-    /// Empty for one key.
+    /// The end of the range, or empty for a single key.
     pub end: Bytes,
-    /// The length of what precedes a caller's name in each key.
-    pub folder_bytes: usize,
+    /// The length of the prefix and folder at the start of each key. Callers see only the name after them.
+    pub hidden_prefix_len: usize,
 }
 
-/// The keys below one prefix.
-pub(crate) struct Layout {
+/// Builds the keys below the server's prefix.
+pub(crate) struct KeyLayout {
     prefix: String,
 }
 
-impl Layout {
+impl KeyLayout {
     pub fn new(prefix: String) -> Self {
         Self { prefix }
     }
 
-    /// The key with this name. `argument` names it in errors.
+    /// Validates `name`, and returns its key. `argument` is what errors call the name.
     pub fn key(&self, space: Space, argument: &str, name: &str) -> Result<KeyRange> {
         check_text(argument, name, space.max_key_bytes())?;
-        Ok(self.span(space, name))
+        Ok(self.single_key(space, name))
     }
 
     /// All keys whose names begin with `prefix`.
@@ -72,28 +73,29 @@ impl Layout {
         if !prefix.is_empty() {
             check_text("prefix", prefix, space.max_key_bytes())?;
         }
-        let mut span = self.span(space, prefix);
-        span.end = proto::keys::range_end(&span.start).into();
-        Ok(span)
+        let mut range = self.single_key(space, prefix);
+        range.end = proto::keys::range_end(&range.start).into();
+        Ok(range)
     }
 
-    pub fn record(&self, id: &str) -> Bytes {
-        format!("{}{RECORDS}{id}", self.prefix).into()
+    /// The key of the idempotency record with this ID.
+    pub fn record_key(&self, id: &str) -> Bytes {
+        format!("{}{RECORDS_FOLDER}{id}", self.prefix).into()
     }
 
     pub fn is_record(&self, key: &[u8]) -> bool {
         let rest = key.strip_prefix(self.prefix.as_bytes());
-        rest.is_some_and(|rest| rest.starts_with(RECORDS.as_bytes()))
+        rest.is_some_and(|rest| rest.starts_with(RECORDS_FOLDER.as_bytes()))
     }
 
-    pub fn contains(&self, key: &[u8]) -> bool {
+    pub fn is_under_prefix(&self, key: &[u8]) -> bool {
         key.starts_with(self.prefix.as_bytes())
     }
 
-    fn span(&self, space: Space, name: &str) -> KeyRange {
+    fn single_key(&self, space: Space, name: &str) -> KeyRange {
         let key = format!("{}{}/{name}", self.prefix, space.name());
         KeyRange {
-            folder_bytes: key.len() - name.len(),
+            hidden_prefix_len: key.len() - name.len(),
             start: key.into(),
             end: Bytes::new(),
         }

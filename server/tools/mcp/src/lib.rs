@@ -1,10 +1,11 @@
-//! `cairn mcp`: claims, keys and services as tools of the Model Context Protocol, on etcd's gRPC API.
+//! `cairn mcp`: a Model Context Protocol server on top of etcd's gRPC API. Its tools offer claims (locks with a time to
+//! live), conditional writes and service discovery.
 //!
 //! Owns: the tools and their errors, the key layout below the prefix, handles, idempotency records, the identity of a
 //! request, its OAuth metadata, and both transports.
 //!
-//! Must never know: flags, how connections are made or accepted, or whether the store is Cairn or etcd. It keeps nothing
-//! between calls but connections, auth tokens and unfinished cleanups, so any instance answers any call.
+//! Must never know: flags, how connections are made or accepted, or whether the store is Cairn or etcd. It keeps
+//! nothing between calls but connections, auth tokens and unfinished cleanups, so any instance answers any call.
 //!
 //! Start reading in `tools/claims.rs`, then `change.rs` and `watch.rs`.
 

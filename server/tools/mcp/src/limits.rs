@@ -10,36 +10,36 @@ pub const MAX_VALUE_BYTES: usize = 64 << 10;
 pub const MAX_NAME_BYTES: usize = 512;
 /// Maximum size of the metadata of a service instance, as JSON.
 pub const MAX_METADATA_BYTES: usize = 4 << 10;
-/// Maximum size of the entries of one answer, as JSON, unless it has only one. Hosts refuse more than 25,000 tokens,
-/// and JSON with IDs has about two bytes in a token.
+/// Maximum size of the entries of one answer, as JSON. A single entry may exceed it. MCP hosts refuse more than 25,000
+/// model tokens, and JSON with IDs takes about two bytes per token.
 pub const MAX_ANSWER_BYTES: usize = 48 << 10;
 /// Maximum size of a response of the store. Other clients can write larger values than the tools can.
 pub const MAX_STORE_RESPONSE_BYTES: usize = 16 << 20;
 
-/// The number of entries in a page.
-pub const PAGE_ENTRIES: RangeInclusive<i64> = 1..=1000;
+/// The allowed numbers of entries in a page.
+pub const PAGE_SIZE_RANGE: RangeInclusive<i64> = 1..=1000;
 /// The number of entries in a page, unless the call sets it.
 pub const DEFAULT_PAGE_ENTRIES: i64 = 100;
 
-/// The time to live of a claim or a registration. With its default timeouts, etcd grants no shorter lease.
-pub const TTL_SECONDS: RangeInclusive<i64> = 2..=86_400;
+/// The allowed times to live of a claim or a registration. With its default timeouts, etcd grants no shorter lease.
+pub const TTL_RANGE: RangeInclusive<i64> = 2..=86_400;
 /// The time to live, unless the call sets it.
 pub const DEFAULT_TTL_SECONDS: i64 = 60;
-/// How long one call can wait.
-pub const WAIT_SECONDS: RangeInclusive<i64> = 0..=300;
-/// How long `wait` waits, unless the call sets it. Many clients abandon a call after 30 or 60 seconds.
+/// The allowed values of `wait_seconds`.
+pub const WAIT_RANGE: RangeInclusive<i64> = 0..=300;
+/// The default of `wait_seconds` in the tool `wait`. Many clients abandon a call after 30 or 60 seconds.
 pub const DEFAULT_WAIT_SECONDS: i64 = 25;
 
-/// The size of an idempotency key. The minimum keeps two agents from both choosing "1".
-pub const IDEMPOTENCY_KEY_BYTES: RangeInclusive<usize> = 8..=128;
-/// How long the record of a write, a deletion or a release is kept at least.
+/// The allowed sizes of an idempotency key. The minimum keeps two agents from both choosing "1".
+pub const IDEMPOTENCY_KEY_SIZE_RANGE: RangeInclusive<usize> = 8..=128;
+/// The minimum time for which the idempotency record of a write, a deletion or a release is kept.
 pub const RECORD_TTL_SECONDS: i64 = 600;
 
 /// Maximum number of concurrent calls that do not wait.
 pub const MAX_CALLS: usize = 128;
 /// Maximum number of concurrent calls that wait.
 pub const MAX_WAITS: usize = 1024;
-/// Maximum number of concurrent renewals. Calls that wait for a name or for a rate limit cannot take these slots.
+/// Maximum number of concurrent renewals. The limit is separate, so that other calls cannot delay a renewal.
 pub const MAX_RENEWALS: usize = 512;
 /// Maximum number of cleanups that are being retried.
 pub const MAX_CLEANUPS: usize = 1024;
@@ -48,4 +48,4 @@ pub const MAX_HTTP_REQUESTS: usize = 2 * MAX_WAITS;
 /// Maximum number of concurrent password checks. Each one costs the store a bcrypt hash.
 pub const MAX_PASSWORD_CHECKS: usize = 4;
 /// Maximum number of cached logins of callers.
-pub const MAX_LOGINS: usize = 1024;
+pub const MAX_CACHED_LOGINS: usize = 1024;

@@ -1,8 +1,8 @@
 //! The server as an OAuth 2.1 resource server: its metadata (RFC 9728), its challenge (RFC 6750), and the check of a
 //! bearer token.
 //!
-//! A token never goes on to the store. The MCP specification forbids that: the token is meant for this server, and the
-//! store could not tell this server's calls from the token holder's own.
+//! A token is never forwarded to the store. The MCP specification forbids that: the token is meant for this server, and
+//! the store could not distinguish this server's calls from those of the token's holder.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::error::{Code, Error, Result};
 
-/// Where the metadata is, before the path of the resource.
+/// The well-known path of the metadata. The path of the resource may be appended to it.
 pub(crate) const METADATA_PATH: &str = "/.well-known/oauth-protected-resource";
 
 /// Which bearer tokens are accepted.
@@ -28,9 +28,9 @@ pub struct OAuth {
 }
 
 impl OAuth {
-    /// `resource` is the URL that clients use for the MCP endpoint. `users` are the names that may call: a final `*`
-    /// matches any rest. `scopes` are those that clients should request. Returns `None` if `resource` is not an absolute
-    /// URL.
+    /// `resource` is the URL that clients use for the MCP endpoint. `users` are the names that may call; a trailing `*`
+    /// matches any suffix. `scopes` are the OAuth scopes that clients should request. Returns `None` if `resource` is
+    /// not an absolute URL.
     pub fn new(
         verifier: Arc<Verifier>,
         resource: String,
@@ -38,6 +38,7 @@ impl OAuth {
         scopes: Vec<String>,
     ) -> Option<Self> {
         let url: Uri = resource.parse().ok()?;
+        // RFC 9728 appends the path of the resource to the well-known path.
         let path = Some(url.path()).filter(|path| *path != "/");
         let metadata_path = format!("{METADATA_PATH}{}", path.unwrap_or_default());
         let scheme = url.scheme()?;
@@ -59,15 +60,19 @@ impl OAuth {
         })
     }
 
-    /// The user of a token, if it may call. Only the log gets the reason of a refusal.
-    pub(crate) async fn admit(&self, token: &str) -> Result<Arc<str>> {
+    /// Verifies a token, and returns its user if that user may call. The reason for a refusal is logged, but not sent.
+    pub(crate) async fn authorize_token(&self, token: &str) -> Result<Arc<str>> {
         let user = self.verifier.verify(token).await.map_err(|refusal| {
             self.verifier.report(token, &refusal);
-            let next =
+            let advice =
                 "Get a new access token for this server. The log of this server has the reason.";
-            Error::new(Code::Unauthenticated, "invalid auth token", next)
+            Error::new(Code::Unauthenticated, "invalid auth token", advice)
         })?;
-        if self.users.iter().any(|pattern| is_match(pattern, &user)) {
+        if self
+            .users
+            .iter()
+            .any(|pattern| matches_pattern(pattern, &user))
+        {
             return Ok(user);
         }
         let problem = format!("its user {user:?} is not in --allowed-users");
@@ -88,13 +93,13 @@ impl OAuth {
         }
     }
 
-    /// The metadata, if `path` is one of the two places where clients look for it.
+    /// Returns the metadata if `path` is the well-known path, with or without the path of the resource.
     pub(crate) fn metadata(&self, path: &str) -> Option<Value> {
         if path != self.metadata_path && path != METADATA_PATH {
             return None;
         }
         let issuers = self.verifier.status().issuers.into_iter();
-        // An issuer can have a name that is no URL. Clients would reject the whole document for it.
+        // Omit issuers that are not HTTP URLs, because clients would reject the whole document.
         let is_url = |url: &String| url.starts_with("https://") || url.starts_with("http://");
         let servers: Vec<String> = issuers.map(|issuer| issuer.url).filter(is_url).collect();
         let mut metadata = json!({
@@ -110,7 +115,7 @@ impl OAuth {
     }
 }
 
-fn is_match(pattern: &str, user: &str) -> bool {
+fn matches_pattern(pattern: &str, user: &str) -> bool {
     match pattern.strip_suffix('*') {
         Some(prefix) => user.starts_with(prefix),
         None => user == pattern,

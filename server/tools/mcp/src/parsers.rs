@@ -13,7 +13,10 @@ use crate::{
     tools::{self, ToolEntry},
 };
 
-static TOOLS: LazyLock<Vec<ToolEntry>> = LazyLock::new(|| tools::all(true));
+static TOOLS: LazyLock<Vec<ToolEntry>> = LazyLock::new(|| {
+    let allow_delete = true;
+    tools::all(allow_delete)
+});
 
 /// Gives the input to each parser of text from callers: arguments, cancellations, handles, cursors and credentials.
 ///
@@ -25,9 +28,9 @@ pub fn check_parsers(input: &[u8]) {
         parse_bearer(input),
         parse_cancellation(input),
     );
-    if let Ok(given) = serde_json::from_slice::<JsonObject>(input) {
+    if let Ok(raw_arguments) = serde_json::from_slice::<JsonObject>(input) {
         for tool in TOOLS.iter() {
-            let _ = Arguments::convert(&tool.definition.input_schema, given.clone());
+            let _ = Arguments::convert(&tool.definition.input_schema, raw_arguments.clone());
         }
     }
     let text = String::from_utf8_lossy(input);

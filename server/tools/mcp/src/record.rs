@@ -1,4 +1,5 @@
-//! Idempotency records. A record is written in the transaction of its change, so its create revision is the change's.
+//! Idempotency records. A record is written in the same transaction as its change, so the record's create revision is
+//! the revision of the change.
 
 use bytes::Bytes;
 use proto::{etcdserverpb::TxnRequest, mvccpb::KeyValue};
@@ -8,28 +9,29 @@ use sha2::{Digest, Sha256};
 
 use crate::{
     call::{Call, Lease},
-    change::Receipt,
+    change::AppliedChange,
     error::{Code, Error, Result, check_range},
-    limits::IDEMPOTENCY_KEY_BYTES,
+    limits::IDEMPOTENCY_KEY_SIZE_RANGE,
     txn,
 };
 
-/// The record of one call, whether it exists yet or not.
-pub(crate) struct Record {
+/// The idempotency record of one call. It may not exist in the store yet.
+pub(crate) struct IdempotencyRecord {
     pub key: Bytes,
     /// The SHA-256 of the tool's name and arguments.
-    call: String,
+    call_digest: String,
 }
 
-/// The value of a record. With the arguments and the revision, it determines the answer.
+/// The stored value of a record. Together with the arguments and the revision, it is enough to rebuild the answer.
 #[derive(Deserialize)]
 struct StoredRecord {
+    /// The SHA-256 of the tool's name and arguments.
     call: String,
     lease: i64,
     ttl_seconds: i64,
 }
 
-impl Record {
+impl IdempotencyRecord {
     /// The record for a call, if it has an idempotency key.
     pub fn new(
         call: &Call,
@@ -37,13 +39,19 @@ impl Record {
         idempotency_key: Option<&str>,
         arguments: &impl Serialize,
     ) -> Result<Option<Self>> {
-        Self::in_scope(call, &call.identity.scope, tool, idempotency_key, arguments)
+        Self::for_principal(
+            call,
+            &call.identity.principal,
+            tool,
+            idempotency_key,
+            arguments,
+        )
     }
 
-    /// The record for a call that only callers with this scope can repeat.
-    pub fn in_scope(
+    /// Like [`IdempotencyRecord::new`], but only callers with this `principal` can repeat the call.
+    pub fn for_principal(
         call: &Call,
-        scope: &str,
+        principal: &str,
         tool: &str,
         idempotency_key: Option<&str>,
         arguments: &impl Serialize,
@@ -51,29 +59,36 @@ impl Record {
         let Some(key) = idempotency_key else {
             return Ok(None);
         };
-        let length = "the length of idempotency_key";
-        check_range(length, key.len(), IDEMPOTENCY_KEY_BYTES)?;
+        let argument_name = "the length of idempotency_key";
+        check_range(argument_name, key.len(), IDEMPOTENCY_KEY_SIZE_RANGE)?;
         let digest = |value: serde_json::Value| hex::encode(Sha256::digest(value.to_string()));
-        let id = digest(json!([scope, key]));
+        let id = digest(json!([principal, key]));
         Ok(Some(Self {
-            key: call.layout().record(&id),
-            call: digest(json!([tool, arguments])),
+            key: call.layout().record_key(&id),
+            call_digest: digest(json!([tool, arguments])),
         }))
     }
 
+    /// The value to store, which is read back as a `StoredRecord`.
     pub fn encode(&self, lease: Lease) -> Bytes {
-        let value = json!({"call": self.call, "lease": lease.id, "ttl_seconds": lease.ttl_seconds});
+        let value =
+            json!({"call": self.call_digest, "lease": lease.id, "ttl_seconds": lease.ttl_seconds});
         value.to_string().into()
     }
 
-    /// The receipt of the earlier call that wrote `record` and changed `key`.
+    /// Rebuilds the receipt of the earlier call that wrote `record` and changed `key`. Renews the key's lease, if any.
     ///
     /// # Errors
-    /// The record is of another call, or its claim or registration has ended.
-    pub async fn replay(&self, call: &Call, key: &Bytes, record: &KeyValue) -> Result<Receipt> {
+    /// The record belongs to a call with other arguments, or its claim or registration has ended.
+    pub async fn replay(
+        &self,
+        call: &Call,
+        key: &Bytes,
+        record: &KeyValue,
+    ) -> Result<AppliedChange> {
         let stored = serde_json::from_slice::<StoredRecord>(&record.value).ok();
         let stored = stored
-            .filter(|stored| stored.call == self.call)
+            .filter(|stored| stored.call == self.call_digest)
             .ok_or_else(|| {
                 Error::new(
                     Code::IdempotencyKeyReused,
@@ -81,7 +96,7 @@ impl Record {
                     "Use a new idempotency_key for each new change.",
                 )
             })?;
-        let receipt = Receipt {
+        let receipt = AppliedChange {
             lease: Lease {
                 id: stored.lease,
                 ttl_seconds: stored.ttl_seconds,
@@ -92,7 +107,8 @@ impl Record {
             return Ok(receipt);
         }
 
-        // The put shows a cancelled first call that its handle has an owner now.
+        // Check that the key is still held, and rewrite the record to raise its mod revision. If the first call was
+        // cancelled, its cleanup sees the new revision and leaves the claim to this caller.
         let confirmation = TxnRequest {
             compare: vec![
                 txn::has_revision(key, receipt.revision),
@@ -101,7 +117,7 @@ impl Record {
             success: vec![txn::put(&self.key, record.value.clone(), record.lease)],
             failure: Vec::new(),
         };
-        // The answer promises the whole time to live.
+        // Renew the lease, because the answer promises the full time to live.
         if call.txn(confirmation).await?.response.succeeded
             && call.keep_alive(stored.lease).await? > 0
         {

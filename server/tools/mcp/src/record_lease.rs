@@ -1,8 +1,8 @@
-//! The leases of the records of `write`, `delete` and `release`. Records share them, because a store can limit the
-//! leases of a client, and claims need those.
+//! The leases for the idempotency records of `write`, `delete` and `release`. Many records share one lease, because a
+//! store can limit the number of leases of a client, and each claim needs a lease of its own.
 //!
-//! A lease lasts twice as long as a record must, and takes records during its first half. Its ID is computed, so calls
-//! and processes find the same lease without a clock or a lock.
+//! A lease lasts twice as long as a record must, and accepts new records during its first half. Its ID is a hash of a
+//! family name and a slot number, so calls and processes find the same lease without a clock or a lock.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -14,29 +14,32 @@ use crate::{
     limits::RECORD_TTL_SECONDS,
 };
 
-/// With authentication, the store checks each key of a lease for each put with it. So a lease must stay small.
+/// With authentication, each put with a lease makes the store check all keys of that lease. So a lease must stay small.
 const RECORDS_PER_LEASE: usize = 256;
-/// One lease takes records, one waits for its end, and one has just expired.
+/// The number of lease IDs per family: one lease accepts records, one is running out, and one has just expired.
 const SLOTS: u8 = 3;
 
-/// A lease that lasts for at least [`RECORD_TTL_SECONDS`].
+/// Returns the ID of a lease that lasts for at least another [`RECORD_TTL_SECONDS`].
 pub(crate) async fn find_or_grant(call: &Call) -> Result<i64> {
-    let generation = call.shared.records.fetch_add(1, Relaxed) / RECORDS_PER_LEASE;
-    // Some hosts start a process for each call, so the first records of all processes go together.
-    let common_family = call.layout().record("");
+    // After each `RECORDS_PER_LEASE` records, the process moves on to a new family of leases.
+    let generation = call.shared.record_count.fetch_add(1, Relaxed) / RECORDS_PER_LEASE;
+    // Some MCP clients start a process for each call, so the first records of all processes share one lease family.
+    let common_family = call.layout().record_key("");
+    let is_common = true;
     if generation == 0
-        && let Some(id) = find_usable_lease(call, &common_family, true).await?
+        && let Some(id) = find_usable_lease(call, &common_family, is_common).await?
     {
         return Ok(id);
     }
-    let process_family = format!("{}/{generation}", call.shared.process);
-    find_usable_lease(call, process_family.as_bytes(), false)
+    let process_family = format!("{}/{generation}", call.shared.process_id);
+    let is_common = false;
+    find_usable_lease(call, process_family.as_bytes(), is_common)
         .await?
         .ok_or_else(|| Error::unavailable("the store has not yet removed its expired leases"))
 }
 
-/// A usable lease among those that `family` names. Any client can compute the IDs of a common family, and may have
-/// attached its keys.
+/// Returns a lease of `family` that accepts records, or grants one in a free slot. If `is_common`, the keys of each
+/// lease are checked too: any client can compute the IDs of the common family, and may have attached its own keys.
 async fn find_usable_lease(call: &Call, family: &[u8], is_common: bool) -> Result<Option<i64>> {
     let mut unused_id = None;
     for id in (0..SLOTS).map(|slot| lease_id(family, slot)) {
@@ -47,6 +50,7 @@ async fn find_usable_lease(call: &Call, family: &[u8], is_common: bool) -> Resul
             lease => lease?,
         };
         if lease.granted_ttl == 0 {
+            // No lease has this ID.
             unused_id = unused_id.or(Some(id));
         } else if (RECORD_TTL_SECONDS..=2 * RECORD_TTL_SECONDS).contains(&lease.ttl)
             && lease.keys.len() < RECORDS_PER_LEASE
@@ -56,19 +60,19 @@ async fn find_usable_lease(call: &Call, family: &[u8], is_common: bool) -> Resul
         }
     }
     if let Some(id) = unused_id {
-        call.grant(id, 2 * RECORD_TTL_SECONDS).await?;
+        call.grant_lease(id, 2 * RECORD_TTL_SECONDS).await?;
     }
     Ok(unused_id)
 }
 
-/// A positive ID.
+/// Derives a lease ID from the first 8 bytes of a hash.
 fn lease_id(family: &[u8], slot: u8) -> i64 {
     let digest = Sha256::new_with_prefix([slot]).chain_update(family);
-    digest
+    let hash = digest
         .finalize()
         .into_iter()
         .take(size_of::<i64>())
-        .fold(0, |id, byte| id << 8 | i64::from(byte))
-        & i64::MAX
-        | 1
+        .fold(0_i64, |id, byte| id << 8 | i64::from(byte));
+    // Clear the sign bit and set the lowest bit, so that the ID is positive and never 0.
+    (hash & i64::MAX) | 1
 }

@@ -18,8 +18,8 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     call::Call,
     cancellation::Cancellations,
-    identity::{Identities, Identity},
-    layout::Layout,
+    identity::{Authenticator, Identity},
+    layout::KeyLayout,
     limits::{MAX_CALLS, MAX_CLEANUPS, MAX_RENEWALS, MAX_WAITS},
     store::{Login, Store},
     tools::{self, ToolEntry},
@@ -35,29 +35,30 @@ const INSTRUCTIONS: &str = "Coordinate with other agents through a strongly cons
 pub struct Options {
     /// The cluster.
     pub store: Store,
-    /// The etcd user for callers that do not log in.
+    /// The etcd user that calls run as, unless the caller sends its own name and password.
     pub login: Option<Login>,
-    /// What all keys of the tools begin with.
+    /// The prefix of all keys that the tools use.
     pub prefix: String,
     /// Whether the tool `delete` exists.
     pub allow_delete: bool,
 }
 
-/// What all calls share. None of it outlives a call in a way that another instance would need.
+/// The state that all calls share. None of it belongs to a caller, so any server instance can answer the next call.
 pub(crate) struct Shared {
     pub store: Store,
-    pub layout: Layout,
-    pub identities: Identities,
-    pub calls: Semaphore,
-    pub waits: Semaphore,
-    pub renewals: Semaphore,
-    pub cleanups: Arc<Semaphore>,
+    pub layout: KeyLayout,
+    pub authenticator: Authenticator,
+    // Each semaphore limits the concurrency of one kind of work.
+    pub call_permits: Semaphore,
+    pub wait_permits: Semaphore,
+    pub renewal_permits: Semaphore,
+    pub cleanup_permits: Arc<Semaphore>,
     pub cancellations: Cancellations,
     /// A random name of this process.
-    pub process: String,
-    /// The number of records that this process has needed a shared lease for.
-    pub records: AtomicUsize,
-    /// Ends all waits.
+    pub process_id: String,
+    /// The number of idempotency records for which this process has requested a shared lease.
+    pub record_count: AtomicUsize,
+    /// Cancelled at shutdown, which ends all waiting calls.
     pub stopping: CancellationToken,
     tools: Vec<ToolEntry>,
 }
@@ -73,15 +74,15 @@ impl Server {
     pub fn new(options: Options) -> Self {
         let shared = Arc::new(Shared {
             store: options.store,
-            layout: Layout::new(options.prefix),
-            identities: Identities::new(options.login),
-            calls: Semaphore::new(MAX_CALLS),
-            waits: Semaphore::new(MAX_WAITS),
-            renewals: Semaphore::new(MAX_RENEWALS),
-            cleanups: Arc::new(Semaphore::new(MAX_CLEANUPS)),
+            layout: KeyLayout::new(options.prefix),
+            authenticator: Authenticator::new(options.login),
+            call_permits: Semaphore::new(MAX_CALLS),
+            wait_permits: Semaphore::new(MAX_WAITS),
+            renewal_permits: Semaphore::new(MAX_RENEWALS),
+            cleanup_permits: Arc::new(Semaphore::new(MAX_CLEANUPS)),
             cancellations: Cancellations::default(),
-            process: hex::encode(rand::random::<[u8; 16]>()),
-            records: AtomicUsize::new(0),
+            process_id: hex::encode(rand::random::<[u8; 16]>()),
+            record_count: AtomicUsize::new(0),
             stopping: CancellationToken::new(),
             tools: tools::all(options.allow_delete),
         });
@@ -144,9 +145,10 @@ impl ServerHandler for Handler {
             ErrorData::invalid_params(message, None)
         })?;
 
-        let parts = context.extensions.get::<Parts>();
-        let identity = parts
-            .and_then(|parts| parts.extensions.get::<Identity>())
+        // Over HTTP, the transport has attached the identity to the request. Over stdio, the handler has it.
+        let http_parts = context.extensions.get::<Parts>();
+        let identity = http_parts
+            .and_then(|http_parts| http_parts.extensions.get::<Identity>())
             .or(self.identity.as_ref())
             .cloned();
 
@@ -154,18 +156,23 @@ impl ServerHandler for Handler {
             shared: Arc::clone(&self.shared),
             identity: identity
                 .ok_or_else(|| ErrorData::internal_error("the request has no identity", None))?,
-            // rmcp must still send the answer of a call that a notification has cancelled: it may be another client's.
-            cancelled: context.ct.child_token(),
+            // A notification may also cancel another client's call with the same request ID, and that client needs an
+            // answer. rmcp drops the answer if its own token is cancelled, so use a child token.
+            cancel_token: context.ct.child_token(),
         };
-        // Only a claim does harm if it outlives its caller.
-        let _cancellable = (parts.is_some() && request.name == "claim").then(|| {
+        // Only `claim` is registered for cancellation over HTTP: no other call does harm if it outlives its caller.
+        let _cancellable = (http_parts.is_some() && request.name == "claim").then(|| {
             let cancellations = &self.shared.cancellations;
-            cancellations.register(&call.identity.scope, context.id.clone(), &call.cancelled)
+            cancellations.register(
+                &call.identity.principal,
+                context.id.clone(),
+                &call.cancel_token,
+            )
         });
 
         let result = match tool.call(call, request.arguments.unwrap_or_default()).await {
             Ok(answer) => CallToolResult::structured(answer),
-            // As text only: some clients check the structured content of errors against the output schema too.
+            // Errors are sent as text only, because some clients check structured errors against the output schema too.
             Err(error) => CallToolResult::error(vec![ContentBlock::text(json!(error).to_string())]),
         };
         Ok(result.into())

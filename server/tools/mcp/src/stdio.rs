@@ -15,7 +15,8 @@ impl Server {
     /// Serves standard input and output until the input ends or `signalled` completes. A blocking thread may still
     /// be reading afterwards, so do not wait for the runtime's threads.
     ///
-    /// Processes with the same `caller_id` answer each other's repeated claims. Without one, only this process does.
+    /// Processes with the same `caller_id` recognize each other's `claim` calls when they are repeated. Without an ID,
+    /// only this process recognizes its calls.
     ///
     /// # Errors
     /// The streams are unusable, or the client does not speak MCP.
@@ -27,7 +28,8 @@ impl Server {
         let input = File::from_std(io::stdin().as_fd().try_clone_to_owned()?.into());
         let output = File::from_std(io::stdout().as_fd().try_clone_to_owned()?.into());
         let server = self.clone();
-        // Without this, a waiting call would outlive the client, and could claim a name for it.
+        // An empty read is the end of the input. Stop then, or a waiting call could claim a name for a client that is
+        // gone.
         let input = InspectReader::new(input, move |read: &[u8]| {
             if read.is_empty() {
                 server.stop();
@@ -39,8 +41,8 @@ impl Server {
         let handler = Handler {
             shared: Arc::clone(&self.shared),
             identity: Some(Identity {
-                caller_id: caller_id.or_else(|| Some(self.shared.process.clone())),
-                ..self.shared.identities.local()
+                caller_id: caller_id.or_else(|| Some(self.shared.process_id.clone())),
+                ..self.shared.authenticator.local()
             }),
         };
 
@@ -51,9 +53,14 @@ impl Server {
                 Err(error) => Err(io::Error::other(error.to_string())),
             }
         };
+        let drain_after_signal = async {
+            signalled.await;
+            self.stop();
+            sleep(DRAIN_TIMEOUT).await;
+        };
         tokio::select! {
             ended = serving => ended,
-            () = async { signalled.await; self.stop(); sleep(DRAIN_TIMEOUT).await } => Ok(()),
+            () = drain_after_signal => Ok(()),
         }
     }
 }

@@ -24,18 +24,18 @@ type Token = MetadataValue<Ascii>;
 
 /// An etcd user, and its current auth token.
 pub struct Login {
-    /// Name and password. Without them the token cannot be replaced.
-    user: Option<(String, String)>,
+    /// The name and password. `None` if only a token was configured, which then cannot be replaced when it expires.
+    credentials: Option<(String, String)>,
     /// Whether requests continue without a token while the store has authentication disabled.
-    is_optional: bool,
+    allows_disabled_auth: bool,
     token: Mutex<Option<Token>>,
 }
 
 impl Login {
-    /// The server's own user. It is not used while the store has authentication disabled.
+    /// The etcd user of the MCP server. While the store has authentication disabled, requests are sent without a token.
     pub fn of_server(name: String, password: String) -> Self {
         Self {
-            is_optional: true,
+            allows_disabled_auth: true,
             ..Self::for_caller(name, password)
         }
     }
@@ -43,8 +43,8 @@ impl Login {
     /// A token that the server was given for its own user.
     pub fn of_token(token: MetadataValue<Ascii>) -> Self {
         Self {
-            user: None,
-            is_optional: false,
+            credentials: None,
+            allows_disabled_auth: false,
             token: Mutex::new(Some(token)),
         }
     }
@@ -52,19 +52,20 @@ impl Login {
     /// A caller's user. A store with authentication disabled cannot check the password, so the login fails there.
     pub(crate) fn for_caller(name: String, password: String) -> Self {
         Self {
-            user: Some((name, password)),
-            is_optional: false,
+            credentials: Some((name, password)),
+            allows_disabled_auth: false,
             token: Mutex::default(),
         }
     }
 
+    /// Logs in and caches the token. Returns `None` if the login is optional and authentication is disabled.
     async fn fetch_token(&self, channel: Channel) -> Result<Option<Token>, Status> {
-        let Some((name, password)) = self.user.clone() else {
+        let Some((name, password)) = self.credentials.clone() else {
             return Err(Status::unauthenticated("invalid auth token"));
         };
         let request = AuthenticateRequest { name, password };
         let mut client = AuthClient::new(channel);
-        let token = match client.authenticate(with_metadata(request, None)).await {
+        let token = match client.authenticate(request_with_token(request, None)).await {
             Ok(response) => Some(
                 response
                     .into_inner()
@@ -72,7 +73,12 @@ impl Login {
                     .parse()
                     .map_err(|_| Status::data_loss("the auth token is not ASCII"))?,
             ),
-            Err(status) if self.is_optional && status.message().contains("is not enabled") => None,
+            // The full message is "authentication is not enabled".
+            Err(status)
+                if self.allows_disabled_auth && status.message().contains("is not enabled") =>
+            {
+                None
+            }
             Err(status) => return Err(status),
         };
         self.token.lock().clone_from(&token);
@@ -82,6 +88,7 @@ impl Login {
 
 /// The members of a Cairn or etcd cluster.
 pub struct Store {
+    /// The endpoint and the channel of each member.
     members: Vec<(String, Channel)>,
     /// The index of the member that is tried first.
     preferred: AtomicUsize,
@@ -95,7 +102,7 @@ pub(crate) struct Reply<T> {
     /// The index of the member that sent it.
     pub member: usize,
     /// Whether an earlier attempt may have been applied too.
-    pub is_repeat: bool,
+    pub may_be_duplicate: bool,
 }
 
 impl Store {
@@ -114,10 +121,10 @@ impl Store {
         }
     }
 
-    /// Makes later requests begin with the next member.
-    pub(crate) fn avoid(&self, member: usize) {
+    /// Makes later requests begin with the member after the one at the index `member`.
+    pub(crate) fn prefer_next_member(&self, member: usize) {
         let next = (member + 1) % self.members.len();
-        // Another request may have moved on already.
+        // The exchange fails harmlessly if another request has already changed the preferred member.
         let _ = self
             .preferred
             .compare_exchange(member, next, Relaxed, Relaxed);
@@ -141,8 +148,9 @@ impl Store {
         rpc: impl Fn(Channel, Request<Q>) -> F,
     ) -> Result<Reply<T>, Status> {
         let started = Instant::now();
-        let mut is_repeat = false;
+        let mut may_be_duplicate = false;
         loop {
+            // One round tries each member once, beginning with the preferred one.
             let mut failures = Vec::new();
             let first = self.preferred.load(Relaxed);
             for member in (first..self.members.len()).chain(0..first) {
@@ -153,7 +161,7 @@ impl Store {
                         return Ok(Reply {
                             response,
                             member,
-                            is_repeat,
+                            may_be_duplicate,
                         });
                     }
                     Ok(Err(status)) if !is_transient(&status) => return Err(status),
@@ -162,13 +170,15 @@ impl Store {
                 };
 
                 let causes = || successors(status.source(), |error| (**error).source());
-                is_repeat |= !causes().any(|cause| cause.is::<ConnectError>());
+                // Unless the connection could not even be made, the member may have applied the request.
+                let was_never_sent = causes().any(|cause| cause.is::<ConnectError>());
+                may_be_duplicate |= !was_never_sent;
                 // The operating system's error is the last in the chain.
                 let cause = causes()
                     .last()
                     .map_or_else(|| status.message().to_owned(), ToString::to_string);
                 failures.push(format!("{endpoint}: {cause}"));
-                self.avoid(member);
+                self.prefer_next_member(member);
             }
 
             if started.elapsed() >= self.retry_period {
@@ -191,38 +201,43 @@ async fn send_as<Q: Clone, T, F: Future<Output = Result<T, Status>>>(
     rpc: &impl Fn(Channel, Request<Q>) -> F,
 ) -> Result<T, Status> {
     let Some(login) = login else {
-        return rpc(channel.clone(), with_metadata(request, None)).await;
+        return rpc(channel.clone(), request_with_token(request, None)).await;
     };
-    let cached = login.token.lock().clone();
-    if cached.is_some() {
-        match rpc(channel.clone(), with_metadata(request.clone(), cached)).await {
+    let cached_token = login.token.lock().clone();
+    if cached_token.is_some() {
+        match rpc(
+            channel.clone(),
+            request_with_token(request.clone(), cached_token),
+        )
+        .await
+        {
             Err(status) if is_token_stale(&status) => {}
             answer => return answer,
         }
     }
     let token = login.fetch_token(channel.clone()).await?;
-    rpc(channel.clone(), with_metadata(request, token)).await
+    rpc(channel.clone(), request_with_token(request, token)).await
 }
 
-fn with_metadata<Q>(request: Q, token: Option<Token>) -> Request<Q> {
+fn request_with_token<Q>(request: Q, token: Option<Token>) -> Request<Q> {
     let mut request = Request::new(request);
     let metadata = request.metadata_mut();
-    // A member in a network partition then refuses calls and ends watches, instead of staying silent.
-    metadata.insert("hasleader", MetadataValue::from_static("true"));
+    // With `hasleader`, a member without a leader refuses calls and ends watches, instead of staying silent.
+    metadata.insert(proto::HAS_LEADER, MetadataValue::from_static("true"));
     if let Some(token) = token {
         metadata.insert("token", token);
     }
     request
 }
 
-/// Watches report these errors as text, without a code.
+/// Whether a new login may help. The message is matched, because watches report these errors without a gRPC code.
 fn is_token_stale(status: &Status) -> bool {
     ["invalid auth token", "revision of auth store is old"]
         .iter()
         .any(|text| status.message().contains(text))
 }
 
-/// Whether another member, or the same one later, may answer. tonic reports broken connections with several codes.
+/// Whether a retry, on another member or later, may succeed. tonic reports broken connections with several codes.
 fn is_transient(status: &Status) -> bool {
     match status.code() {
         Code::Unavailable

@@ -1,4 +1,5 @@
-//! The table of tools. A tool is the type of its arguments. Doc comments of fields are the descriptions that clients see.
+//! The table of tools. Each tool is a struct of its arguments, whose doc comments are the descriptions that clients
+//! see.
 
 mod claims;
 mod handles;
@@ -23,16 +24,17 @@ use crate::{
     server::Shared,
 };
 
-/// What a tool does to the store, for its annotations.
+/// What a tool does to the store. Clients see it as the read-only and destructive hints.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Access {
     Reads,
-    /// It changes only claims and registrations, which expire anyway.
-    Coordinates,
-    /// It replaces or deletes a value.
+    /// The tool changes only claims and registrations, which expire anyway.
+    ChangesLeasedKeys,
+    /// The tool replaces or deletes a value.
     Overwrites,
 }
 
+/// A tool. The implementing type holds the arguments of one call.
 trait Tool: DeserializeOwned + JsonSchema + Send + 'static {
     const NAME: &'static str;
     const TITLE: &'static str;
@@ -43,24 +45,24 @@ trait Tool: DeserializeOwned + JsonSchema + Send + 'static {
 
     type Answer: Serialize + JsonSchema;
 
-    /// The limit on concurrency that this call counts for.
-    fn slots<'a>(&self, shared: &'a Shared) -> &'a Semaphore {
-        &shared.calls
+    /// The semaphore that limits how many calls of this kind run concurrently.
+    fn permits<'a>(&self, shared: &'a Shared) -> &'a Semaphore {
+        &shared.call_permits
     }
 
     fn run(self, call: &Call) -> impl Future<Output = Result<Self::Answer>> + Send;
 }
 
-/// A tool in the table.
+/// A tool's MCP definition, and the function that runs it.
 pub(crate) struct ToolEntry {
     pub definition: model::Tool,
     run: fn(Call, JsonObject) -> BoxFuture<'static, Result<Value>>,
 }
 
 impl ToolEntry {
-    /// Runs the tool with arguments as a host sends them.
-    pub async fn call(&self, call: Call, given: JsonObject) -> Result<Value> {
-        let arguments = Arguments::convert(&self.definition.input_schema, given)?;
+    /// Runs the tool with the unconverted arguments of an MCP client.
+    pub async fn call(&self, call: Call, raw_arguments: JsonObject) -> Result<Value> {
+        let arguments = Arguments::convert(&self.definition.input_schema, raw_arguments)?;
         let mut answer = (self.run)(call, arguments.known).await?;
         if !arguments.ignored.is_empty() {
             answer["ignored_arguments"] = json!(arguments.ignored);
@@ -89,6 +91,7 @@ pub(crate) fn all(allow_delete: bool) -> Vec<ToolEntry> {
     tools
 }
 
+/// Builds the MCP definition of the tool `T`, with its schemas and annotations.
 fn tool_entry<T: Tool>() -> ToolEntry {
     let settings = SchemaSettings::draft2020_12;
     let annotations = ToolAnnotations::new()
@@ -106,22 +109,24 @@ fn tool_entry<T: Tool>() -> ToolEntry {
     }
 }
 
+/// Parses the arguments, and runs the tool if a concurrency slot is free.
 async fn run<T: Tool>(call: Call, arguments: JsonObject) -> Result<Value> {
     let tool: T = serde_json::from_value(Value::Object(arguments))
         .map_err(|error| Error::invalid(error.to_string()))?;
     let _slot = tool
-        .slots(&call.shared)
+        .permits(&call.shared)
         .try_acquire()
         .map_err(|_| Error::busy("this server has too many concurrent calls"))?;
     let answer = tool.run(&call).await?;
     Ok(json!(answer))
 }
 
-/// A schema that the tool interfaces of all common models accept: no references, no number formats, no type lists.
+/// A schema that all common language models accept for tools: no references, no number formats, no type lists.
 fn schema<T: JsonSchema>(mut settings: SchemaSettings) -> Arc<JsonObject> {
     settings.inline_subschemas = true;
     let simplify = RecursiveTransform(|schema: &mut Schema| {
         schema.remove("format");
+        // An `Option` yields a list such as ["string", "null"]. Keep only the type that is not null.
         if let Some(Value::Array(types)) = schema.get("type") {
             let kind = types.iter().find(|kind| *kind != "null").cloned();
             schema.insert("type".to_owned(), kind.unwrap_or_default());

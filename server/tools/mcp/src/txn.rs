@@ -1,4 +1,4 @@
-//! The parts of etcd's transactions.
+//! Builders for the conditions and operations of etcd's transactions.
 
 use bytes::Bytes;
 use proto::{
@@ -12,7 +12,7 @@ use proto::{
     mvccpb::KeyValue,
 };
 
-/// Revision 0 means that the key does not exist.
+/// The condition that the key has this mod revision. Revision 0 means that the key does not exist.
 pub(crate) fn has_revision(key: &Bytes, revision: i64) -> Compare {
     Compare {
         key: key.clone(),

@@ -22,36 +22,37 @@ use crate::{
     txn,
 };
 
-/// How often progress is requested after the deadline. etcd ignores the request while a watcher catches up.
+/// How often progress is requested once a wait has timed out. etcd ignores the request while a watcher catches up.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
-/// How long after the deadline a member may take to catch up and report its progress.
+/// How long a member may take to catch up and report its progress once a wait has timed out.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before a broken stream is reopened.
 const REOPEN_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Returns the next changes. At the deadline it returns none, with the revision up to which there are none. So a
-/// caller that waits on a quiet key stays ahead of compaction.
+/// Returns the next changes after a revision. If there are none until the deadline, the batch is empty and has the
+/// newest revision that the watch has covered. The caller resumes there, so its revision is not compacted meanwhile.
 pub(crate) async fn next_changes(
     call: &Call,
-    span: &KeyRange,
+    key_range: &KeyRange,
     after_revision: i64,
     deadline: Instant,
 ) -> Result<Batch> {
-    let mut batch = Batch::new(after_revision, span.folder_bytes);
+    let mut batch = Batch::new(after_revision, key_range.hidden_prefix_len);
     loop {
-        // Dropping the responses does not end a stream: the member keeps the watcher until the requests end too.
+        // The member keeps the watcher until the request side of the stream ends too, so close that side explicitly.
         let stream_closed = CancellationToken::new();
         let _close_on_drop = stream_closed.clone().drop_guard();
-        let reply = open_stream(call, span, batch.revision, deadline, &stream_closed).await?;
+        let reply = open_stream(call, key_range, batch.revision, deadline, &stream_closed).await?;
         let read_deadline = deadline.max(Instant::now()) + PROGRESS_TIMEOUT;
-        if let Ok(end) =
-            timeout_at(read_deadline, read_into_batch(reply.response, &mut batch)).await
-            && end? == StreamEnd::Answered
+        let reading = read_into_batch(reply.response, &mut batch);
+        if let Ok(stream_end) = timeout_at(read_deadline, reading).await
+            && stream_end? == StreamEnd::BatchReady
         {
             return Ok(batch);
         }
 
-        call.shared.store.avoid(reply.member);
+        // The stream broke or timed out. Return the complete revisions so far, or else try another member.
+        call.shared.store.prefer_next_member(reply.member);
         batch.discard_open_revision();
         if !batch.changes.is_empty() {
             return Ok(batch);
@@ -66,7 +67,9 @@ pub(crate) async fn next_changes(
 
 #[derive(PartialEq, Eq)]
 enum StreamEnd {
-    Answered,
+    /// The batch is ready to be returned.
+    BatchReady,
+    /// The stream ended or its watcher was cancelled before that.
     Broken,
 }
 
@@ -79,13 +82,14 @@ async fn read_into_batch(
             return Err(Error::compacted());
         }
         if response.canceled {
-            // The next attempt gets the reason as an error, if it lasts.
+            // Treat the stream as broken. If the cause persists, reopening it returns the error.
             break;
         }
+        // A response without events is a progress notification, which is requested only after the deadline.
         if response.events.is_empty() {
             let progress = txn::revision_of(response.header.as_ref());
             batch.revision = batch.revision.max(progress);
-            return Ok(StreamEnd::Answered);
+            return Ok(StreamEnd::BatchReady);
         }
         for event in &response.events {
             batch.push(event)?;
@@ -93,32 +97,35 @@ async fn read_into_batch(
         if !response.fragment {
             batch.close_revision()?;
         }
-        if batch.is_full || !response.fragment && !batch.changes.is_empty() {
-            return Ok(StreamEnd::Answered);
+        let has_complete_changes = !response.fragment && !batch.changes.is_empty();
+        if batch.is_full || has_complete_changes {
+            return Ok(StreamEnd::BatchReady);
         }
     }
     Ok(StreamEnd::Broken)
 }
 
-/// Opens a stream with one watcher, which requests progress from the deadline on. Its requests last until `stream_closed`.
+/// Opens a stream with one watcher. From `deadline` on, it requests progress notifications. The request side of the
+/// stream stays open until `stream_closed` is cancelled.
 async fn open_stream(
     call: &Call,
-    span: &KeyRange,
+    key_range: &KeyRange,
     after_revision: i64,
     deadline: Instant,
     stream_closed: &CancellationToken,
 ) -> Result<Reply<Streaming<WatchResponse>>> {
     let create = WatchCreateRequest {
-        key: span.start.clone(),
-        range_end: span.end.clone(),
-        // One revision early: etcd reports no progress to a watcher that starts in the future. 0 would mean "now".
+        key: key_range.start.clone(),
+        range_end: key_range.end.clone(),
+        // Start at `after_revision`, not after it: etcd reports no progress to a watcher that starts in the future.
+        // The minimum is 1, because 0 would mean the current revision.
         start_revision: after_revision.max(1),
-        // Without fragments, one response can have a thousand revisions.
+        // Without fragments, one response can have a thousand revisions and exceed the message limit.
         fragment: true,
         ..WatchCreateRequest::default()
     };
 
-    let sent = call.send(create, |channel, request| async move {
+    let pending_reply = call.send(create, |channel, request| async move {
         let request = request.map(|create| {
             let progress = IntervalStream::new(interval_at(deadline, PROGRESS_INTERVAL))
                 .map(|_| RequestUnion::ProgressRequest(WatchProgressRequest {}));
@@ -139,19 +146,23 @@ async fn open_stream(
                     return Err(to_status(response.cancel_reason));
                 }
                 Some(response) if response.created => return Ok(responses),
-                // Progress from before the watcher exists says nothing about it.
+                // Skip progress notifications from before the watcher was created: they do not cover it.
                 Some(_) => {}
                 None => return Err(Status::unavailable("the member closed the stream")),
             }
         }
     });
-    Ok(sent.await?)
+    Ok(pending_reply.await?)
 }
 
-/// The store refuses a watcher with a text, and without a code. A limit of watchers passes too, when other waits end.
+/// Converts the store's reason for refusing a watcher to a gRPC status. A refusal at the limit of watchers is
+/// temporary, because other watchers will end.
 fn to_status(cancel_reason: String) -> Status {
-    let limits = ["too many requests", "is at its limit"];
-    if limits.iter().any(|text| cancel_reason.contains(text)) {
+    let limit_messages = ["too many requests", "is at its limit"];
+    if limit_messages
+        .iter()
+        .any(|text| cancel_reason.contains(text))
+    {
         Status::resource_exhausted(cancel_reason)
     } else {
         Status::failed_precondition(cancel_reason)

@@ -34,33 +34,33 @@ use tower::ServiceExt;
 
 use cache::Cache;
 use call::{CacheCallback, Call, MemoryBudget};
-pub use cluster::Advertised;
+pub use cluster::AdvertiseOptions;
 use cluster::KnownProxies;
-use feeds::Feeds;
+use feeds::SharedWatches;
 use lease::Renewals;
 use leasing::Leasing;
 use members::Members;
-pub use members::{BadEndpoint, Calls};
+pub use members::{BadEndpoint, MemberOptions};
 use namespace::Namespace;
 
 /// The settings of a gRPC proxy.
 #[derive(Clone, Debug)]
 pub struct GrpcOptions {
     /// How to connect to members.
-    pub calls: Calls,
+    pub members: MemberOptions,
     /// The prefix added to all keys.
     pub namespace: String,
     /// The key prefix that records the owners of keys; empty disables leasing.
     pub leasing_prefix: String,
     /// Whether a serializable read never returns an older revision than clients have already seen.
-    pub ordering: bool,
+    pub monotonic_reads: bool,
     /// What the proxy returns as the member list.
-    pub advertised: Advertised,
+    pub advertised: AdvertiseOptions,
 }
 
 /// A gRPC proxy. Clones are cheap and share their state.
 #[derive(Clone, Debug)]
-pub struct Grpc(Arc<Proxy>);
+pub struct GrpcProxy(Arc<Proxy>);
 
 #[derive(Debug)]
 struct Proxy {
@@ -68,34 +68,34 @@ struct Proxy {
     max_send_bytes: usize,
     max_recv_bytes: usize,
     namespace: Namespace,
-    ordering: bool,
-    /// The highest revision that clients have seen, for `ordering`.
+    monotonic_reads: bool,
+    /// The highest revision that any client has seen. With `monotonic_reads`, no read may return an older one.
     seen_revision: AtomicI64,
     budget: MemoryBudget,
     leasing: Option<Leasing>,
     cache: Arc<Cache>,
-    feeds: Arc<Feeds>,
+    shared_watches: Arc<SharedWatches>,
     renewals: Renewals,
-    advertised: Advertised,
+    advertised: AdvertiseOptions,
     known_proxies: KnownProxies,
 }
 
-impl Grpc {
+impl GrpcProxy {
     /// Creates a proxy. It does not connect yet.
     ///
     /// # Errors
     /// An endpoint is invalid.
     pub fn new(options: &GrpcOptions) -> Result<Self, BadEndpoint> {
-        let members = Members::new(&options.calls)?;
+        let members = Members::new(&options.members)?;
         let namespace = Namespace::new(&options.namespace);
-        let max_recv_bytes = options.calls.max_recv_bytes;
+        let max_recv_bytes = options.members.max_recv_bytes;
         Ok(Self(Arc::new(Proxy {
-            feeds: Feeds::new(members.clone(), namespace.clone(), max_recv_bytes),
+            shared_watches: SharedWatches::new(members.clone(), namespace.clone(), max_recv_bytes),
             members,
-            max_send_bytes: options.calls.max_send_bytes,
+            max_send_bytes: options.members.max_send_bytes,
             max_recv_bytes,
             namespace,
-            ordering: options.ordering,
+            monotonic_reads: options.monotonic_reads,
             seen_revision: AtomicI64::new(0),
             budget: MemoryBudget::default(),
             leasing: Leasing::new(&options.leasing_prefix),
@@ -106,8 +106,8 @@ impl Grpc {
         })))
     }
 
-    /// Starts the background tasks that are configured: refreshing the member list every `sync_interval`, registering
-    /// this proxy, and following other proxies. Dropping the result ends the tasks.
+    /// Starts the background tasks that are configured: refreshing the member list every `sync_interval`, maintaining
+    /// key ownership, registering this proxy, and following other proxies. Dropping the result ends the tasks.
     pub fn start(&self, sync_interval: Option<Duration>) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
         if let Some(interval) = sync_interval {
@@ -117,10 +117,10 @@ impl Grpc {
         let proxy = Arc::clone(&self.0);
         tasks.spawn(async move {
             if let Some(leasing) = &proxy.leasing {
-                proxy.own_keys(leasing).await;
+                proxy.maintain_ownership(leasing).await;
             }
         });
-        let Advertised { url, prefix, .. } = &self.0.advertised;
+        let AdvertiseOptions { url, prefix, .. } = &self.0.advertised;
         if !url.is_empty() && !prefix.is_empty() {
             let proxy = Arc::clone(&self.0);
             tasks.spawn(async move { proxy.register().await });
@@ -130,14 +130,16 @@ impl Grpc {
         tasks
     }
 
-    /// Serves gRPC, and passes other requests to `fallback`. `wrap` wraps the router that gets all requests for
-    /// the paths of known services, and must refuse those that are no gRPC calls.
+    /// Serves gRPC, and passes other requests to `fallback`. `wrap` adds middleware in front of the gRPC services.
+    /// Requests reach it by path alone, so the middleware must refuse those that are not gRPC calls.
     pub fn router(&self, wrap: impl FnOnce(Router) -> Router, fallback: Router) -> Router {
         let proxy = Arc::clone(&self.0);
         let serve_call = move |request| Arc::clone(&proxy).serve(request);
-        let calls = wrap(Router::new().fallback(serve_call));
+        let grpc_router = wrap(Router::new().fallback(serve_call));
         let members = self.0.members.clone();
-        let serve = move |State((calls, fallback)): State<(Router, Router)>, request: Request| {
+        let serve = move |State((grpc_router, fallback)): State<(Router, Router)>,
+                          request: Request| {
+            // A request that this proxy has already forwarded came back through its own endpoints.
             let is_loop = members.has_forwarded(request.headers());
             async move {
                 let is_grpc = is_grpc(&request);
@@ -148,8 +150,9 @@ impl Grpc {
                     }
                     return response;
                 }
+                // An unknown service is an error for a gRPC client. Other clients get the HTTP pages, such as /metrics.
                 let router = match check_service(request.uri().path()) {
-                    Ok(()) => calls,
+                    Ok(()) => grpc_router,
                     Err(status) if is_grpc => return status.into_http(),
                     Err(_) => fallback,
                 };
@@ -159,14 +162,16 @@ impl Grpc {
                     .unwrap_or_else(|never| match never {})
             }
         };
-        Router::new().fallback(serve).with_state((calls, fallback))
+        Router::new()
+            .fallback(serve)
+            .with_state((grpc_router, fallback))
     }
 }
 
 fn is_grpc(request: &Request) -> bool {
-    let grpc = HeaderValue::from_static("application/grpc");
-    let kind = request.headers().get(header::CONTENT_TYPE);
-    kind.is_some_and(|kind| kind.as_bytes().starts_with(grpc.as_bytes()))
+    let grpc_type = HeaderValue::from_static("application/grpc");
+    let content_type = request.headers().get(header::CONTENT_TYPE);
+    content_type.is_some_and(|value| value.as_bytes().starts_with(grpc_type.as_bytes()))
 }
 
 /// Services whose calls go to members.
@@ -181,6 +186,7 @@ const SERVICES: [&str; 8] = [
     "v3lockpb.Lock",
 ];
 
+/// Fails unless a path of the form `/SERVICE/METHOD` names one of [`SERVICES`].
 fn check_service(path: &str) -> Result<(), Status> {
     let service = path
         .trim_start_matches('/')

@@ -15,6 +15,6 @@ mod tcp;
 #[cfg(test)]
 mod tests;
 
-pub use grpc::{Advertised, BadEndpoint, Calls, Grpc, GrpcOptions};
+pub use grpc::{AdvertiseOptions, BadEndpoint, GrpcOptions, GrpcProxy, MemberOptions};
 pub use pick::Endpoint;
-pub use tcp::{Options, Tcp};
+pub use tcp::{Options, TcpGateway};

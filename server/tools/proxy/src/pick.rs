@@ -7,8 +7,8 @@ use std::sync::{
 
 use tokio::sync::{Notify, Semaphore};
 
-/// The percentage of connections for endpoints of weight 0, when others have a weight. RFC 2782 gives them a very small
-/// chance; the value is etcd's.
+/// The percentage of connections that go to endpoints of weight 0 when others have a weight. RFC 2782 only asks for a
+/// very small chance. The value is the same as in etcd.
 const WEIGHTLESS_PERCENT: u32 = 1;
 
 /// The address of a member.
@@ -47,21 +47,21 @@ impl Endpoint {
 
 /// An endpoint, and whether it was reachable at the last attempt.
 #[derive(Debug)]
-pub(crate) struct Remote {
+pub(crate) struct EndpointState {
     endpoint: Endpoint,
     pub address: String,
-    active: AtomicBool,
-    /// Permits for connections that have received no byte from it yet.
-    pub unanswered: Arc<Semaphore>,
-    /// Number of connections that wait for a permit.
-    pub queued: AtomicUsize,
+    reachable: AtomicBool,
+    /// Limits the connections that have not received a byte from this endpoint yet.
+    pub unanswered_permits: Arc<Semaphore>,
+    /// Number of connections that wait for a permit of `unanswered_permits`.
+    pub queued_count: AtomicUsize,
     /// Number of connections that got a response.
-    pub answered: AtomicUsize,
-    /// Closes all connections that wait for a response or a permit.
+    pub answered_count: AtomicUsize,
+    /// Notified to close all connections that wait for a response or a permit.
     pub close_unanswered: Notify,
 }
 
-impl Remote {
+impl EndpointState {
     pub fn host(&self) -> &str {
         &self.endpoint.host
     }
@@ -70,66 +70,69 @@ impl Remote {
         self.endpoint.port
     }
 
-    pub fn is_active(&self) -> bool {
-        self.active.load(Ordering::Acquire)
+    pub fn is_reachable(&self) -> bool {
+        self.reachable.load(Ordering::Acquire)
     }
 
-    /// Records whether it is reachable, and returns whether that changed.
-    pub fn set_active(&self, active: bool) -> bool {
-        self.active.swap(active, Ordering::AcqRel) != active
+    /// Records whether the endpoint is reachable, and returns whether that changed.
+    pub fn set_reachable(&self, reachable: bool) -> bool {
+        self.reachable.swap(reachable, Ordering::AcqRel) != reachable
     }
 }
 
 /// All endpoints.
 #[derive(Debug)]
-pub(crate) struct Remotes {
-    all: Vec<Remote>,
+pub(crate) struct EndpointPool {
+    all: Vec<EndpointState>,
+    /// Counts the round-robin picks.
     turn: AtomicUsize,
 }
 
-impl Remotes {
+impl EndpointPool {
     /// Each endpoint allows `max_unanswered` connections that have no response yet.
     pub fn new(endpoints: Vec<Endpoint>, max_unanswered: usize) -> Self {
-        let remote = |endpoint: Endpoint| Remote {
+        let endpoint_state = |endpoint: Endpoint| EndpointState {
             address: endpoint.address(),
             endpoint,
-            active: AtomicBool::new(true),
-            unanswered: Arc::new(Semaphore::new(max_unanswered)),
-            queued: AtomicUsize::new(0),
-            answered: AtomicUsize::new(0),
+            reachable: AtomicBool::new(true),
+            unanswered_permits: Arc::new(Semaphore::new(max_unanswered)),
+            queued_count: AtomicUsize::new(0),
+            answered_count: AtomicUsize::new(0),
             close_unanswered: Notify::new(),
         };
         Self {
-            all: endpoints.into_iter().map(remote).collect(),
+            all: endpoints.into_iter().map(endpoint_state).collect(),
             turn: AtomicUsize::new(0),
         }
     }
 
-    pub fn all(&self) -> &[Remote] {
+    pub fn all(&self) -> &[EndpointState] {
         &self.all
     }
 
     /// The index of the next endpoint; `None` if none is reachable.
     pub fn pick(&self) -> Option<usize> {
-        self.pick_by(|bound| rand::random_range(0..bound))
+        self.pick_with_random(|bound| rand::random_range(0..bound))
     }
 
-    /// Like `pick`, with `random(below)` returning a number in `0..below`.
-    fn pick_by(&self, mut random: impl FnMut(u32) -> u32) -> Option<usize> {
-        let active = || (0..self.all.len()).filter(|&index| self.all[index].is_active());
+    /// Like `pick`, with the source of randomness given: `random(bound)` returns a number in `0..bound`.
+    fn pick_with_random(&self, mut random: impl FnMut(u32) -> u32) -> Option<usize> {
+        let reachable = || (0..self.all.len()).filter(|&index| self.all[index].is_reachable());
         let endpoint = |index: usize| &self.all[index].endpoint;
-        let lowest_priority = active().map(|index| endpoint(index).priority).min()?;
-        let (weighted, weightless): (Vec<usize>, Vec<usize>) = active()
-            .filter(|&index| endpoint(index).priority == lowest_priority)
+        let best_priority = reachable().map(|index| endpoint(index).priority).min()?;
+        let (weighted, weightless): (Vec<usize>, Vec<usize>) = reachable()
+            .filter(|&index| endpoint(index).priority == best_priority)
             .partition(|&index| endpoint(index).weight > 0);
 
+        // Endpoints of weight 0 take turns. If others have a weight, RFC 2782 still gives them a small share.
         let uses_round_robin =
-            weighted.is_empty() || !weightless.is_empty() && random(100) < WEIGHTLESS_PERCENT;
+            weighted.is_empty() || (!weightless.is_empty() && random(100) < WEIGHTLESS_PERCENT);
         if uses_round_robin {
             let turn = self.turn.fetch_add(1, Ordering::Relaxed);
             return Some(weightless[turn % weightless.len()]);
         }
 
+        // Draw a point in the sum of all weights, and find the endpoint whose share contains it.
         let weight = |index: usize| u32::from(endpoint(index).weight);
         let mut remaining = random(weighted.iter().map(|&index| weight(index)).sum());
         weighted.into_iter().find(|&index| {
@@ -144,51 +147,63 @@ impl Remotes {
 mod tests {
     use super::*;
 
-    /// Endpoints from `(priority, weight)`.
-    fn remotes(list: &[(u16, u16)]) -> Remotes {
-        let endpoints = list.iter().map(|&(priority, weight)| Endpoint {
-            host: "h".to_owned(),
-            port: 1,
-            priority,
-            weight,
-        });
-        Remotes::new(endpoints.collect(), 1)
+    /// Endpoints with these priorities and weights.
+    fn pool(priorities_and_weights: &[(u16, u16)]) -> EndpointPool {
+        let endpoints = priorities_and_weights
+            .iter()
+            .map(|&(priority, weight)| Endpoint {
+                host: "h".to_owned(),
+                port: 1,
+                priority,
+                weight,
+            });
+        let max_unanswered = 1;
+        EndpointPool::new(endpoints.collect(), max_unanswered)
     }
 
     #[test]
     fn weightless_endpoints_use_round_robin() {
-        let remotes = remotes(&[(0, 0), (0, 0), (0, 0)]);
-        let never = |_| panic!("nothing is left to chance");
-        let picked: Vec<_> = (0..4).map(|_| remotes.pick_by(never)).collect();
+        let (priority, weight) = (0, 0);
+        let pool = pool(&[(priority, weight); 3]);
+        let no_randomness = |_| panic!("nothing is left to chance");
+        let picked: Vec<_> = (0..4)
+            .map(|_| pool.pick_with_random(no_randomness))
+            .collect();
         assert_eq!(picked, [Some(0), Some(1), Some(2), Some(0)]);
-        assert!(remotes.all()[0].set_active(false));
-        assert!(!remotes.all()[0].set_active(false));
-        let picked: Vec<_> = (0..2).map(|_| remotes.pick_by(never)).collect();
+        // An unreachable endpoint is skipped. `set_reachable` reports a change only the first time.
+        assert!(pool.all()[0].set_reachable(false));
+        assert!(!pool.all()[0].set_reachable(false));
+        let picked: Vec<_> = (0..2)
+            .map(|_| pool.pick_with_random(no_randomness))
+            .collect();
         assert!(!picked.contains(&Some(0)), "{picked:?}");
-        for remote in remotes.all() {
-            remote.set_active(false);
+        // Without a reachable endpoint, there is nothing to pick.
+        for endpoint_state in pool.all() {
+            endpoint_state.set_reachable(false);
         }
-        assert_eq!(remotes.pick_by(never), None);
+        assert_eq!(pool.pick_with_random(no_randomness), None);
     }
 
     #[test]
     fn lowest_reachable_priority_is_used() {
-        let remotes = remotes(&[(20, 0), (10, 0), (10, 0)]);
+        // (priority, weight): endpoint 0 is only a fallback for the other two.
+        let pool = pool(&[(20, 0), (10, 0), (10, 0)]);
         for _ in 0..4 {
-            assert_ne!(remotes.pick(), Some(0));
+            assert_ne!(pool.pick(), Some(0));
         }
-        remotes.all()[1].set_active(false);
-        remotes.all()[2].set_active(false);
-        assert_eq!(remotes.pick(), Some(0));
+        pool.all()[1].set_reachable(false);
+        pool.all()[2].set_reachable(false);
+        assert_eq!(pool.pick(), Some(0));
     }
 
     #[test]
     fn picks_are_proportional_to_weight() {
-        let remotes = remotes(&[(0, 3), (0, 1), (0, 0)]);
-        // The first number decides between those with weight and those without.
+        // (priority, weight): the weights are 3, 1 and 0.
+        let pool = pool(&[(0, 3), (0, 1), (0, 0)]);
+        // The first random number selects the weighted endpoints. The second is a point in the sum of their weights.
         let pick = |number: u32| {
             let mut numbers = [WEIGHTLESS_PERCENT, number].into_iter();
-            remotes.pick_by(|bound| {
+            pool.pick_with_random(|bound| {
                 let number = numbers.next().unwrap();
                 assert!(number < bound);
                 number
@@ -196,7 +211,8 @@ mod tests {
         };
         let picked: Vec<_> = (0..4).map(pick).collect();
         assert_eq!(picked, [Some(0), Some(0), Some(0), Some(1)]);
-        assert_eq!(remotes.pick_by(|_| 0), Some(2));
+        // A first number below `WEIGHTLESS_PERCENT` selects the endpoint of weight 0.
+        assert_eq!(pool.pick_with_random(|_| 0), Some(2));
     }
 
     #[test]

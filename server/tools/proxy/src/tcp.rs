@@ -23,10 +23,10 @@ use tokio::{
 };
 use tracing::{debug, info, warn};
 
-use crate::pick::{Endpoint, Remote, Remotes};
+use crate::pick::{Endpoint, EndpointPool, EndpointState};
 
-/// The timeout for connecting to an endpoint. etcd uses the system's timeout of about two minutes, while the client
-/// waits.
+/// The timeout for connecting to an endpoint. It is shorter than the system's timeout of about two minutes that etcd
+/// uses, because the client waits meanwhile.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The default retry delay for unreachable endpoints.
 const DEFAULT_RETRY_DELAY: Duration = Duration::from_secs(300);
@@ -35,7 +35,7 @@ const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// The buffer size for each direction of a connection, in bytes.
 const BUFFER_BYTES: usize = 16 << 10;
 /// The TCP keepalive interval and probe count, as in Go. A connection whose peer is gone closes after a few minutes.
-const KEEPALIVE: Duration = Duration::from_secs(15);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const KEEPALIVE_TRIES: u32 = 9;
 /// The pause after a failed accept, for example when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -50,21 +50,21 @@ pub struct Options {
     /// Maximum number of connections to one endpoint that have received no byte from it; more wait. An endpoint that
     /// loops back to this gateway never responds, and would otherwise multiply connections without limit.
     pub max_unanswered: usize,
-    /// A connection without a response is closed after this time, if others wait for its permit.
+    /// A connection without a response is closed after this time, if others are waiting because of `max_unanswered`.
     pub answer_timeout: Duration,
 }
 
 /// A proxy for TCP connections.
 #[derive(Debug)]
-pub struct Tcp {
-    remotes: Remotes,
+pub struct TcpGateway {
+    pool: EndpointPool,
     retry_delay: Duration,
     answer_timeout: Duration,
-    /// One permit is always held for the next client.
+    /// Limits the number of clients. The accept loop always holds one permit for the next client.
     pub(crate) connection_permits: Arc<Semaphore>,
 }
 
-impl Tcp {
+impl TcpGateway {
     /// A proxy that forwards to these endpoints.
     pub fn new(endpoints: Vec<Endpoint>, options: Options) -> Arc<Self> {
         let retry_delay = match options.retry_delay {
@@ -72,7 +72,7 @@ impl Tcp {
             delay => delay.max(MIN_RETRY_DELAY),
         };
         Arc::new(Self {
-            remotes: Remotes::new(endpoints, options.max_unanswered),
+            pool: EndpointPool::new(endpoints, options.max_unanswered),
             retry_delay,
             answer_timeout: options.answer_timeout,
             connection_permits: Arc::new(Semaphore::new(options.max_connections)),
@@ -82,10 +82,10 @@ impl Tcp {
     /// Serves clients forever. Dropping the future closes all connections.
     pub async fn serve(self: Arc<Self>, listener: TcpListener) {
         let endpoints: Vec<&str> = self
-            .remotes
+            .pool
             .all()
             .iter()
-            .map(|remote| remote.address.as_str())
+            .map(|endpoint_state| endpoint_state.address.as_str())
             .collect();
         info!(?endpoints, "ready to proxy client requests");
         let mut tasks = JoinSet::new();
@@ -110,11 +110,11 @@ impl Tcp {
 
     /// Forwards a client to an endpoint. If none is reachable, its connection is closed.
     async fn forward(self: Arc<Self>, mut client: TcpStream, _permit: OwnedSemaphorePermit) {
-        let Some((remote, mut member)) = self.connect(&client).await else {
+        let Some((endpoint_state, mut member)) = self.connect(&client).await else {
             return;
         };
         for stream in [&client, &member.stream] {
-            keep_alive(stream);
+            set_socket_options(stream);
         }
         let is_answered = Arc::clone(&member.is_answered);
         // A half-close is forwarded, so a side that has finished sending still gets its response. The connection ends
@@ -125,74 +125,86 @@ impl Tcp {
             copied = copied => if let Err(error) = copied {
                 debug!(%error, "a connection broke");
             },
-            () = self.wait_unanswered(remote, &is_answered) => {
-                debug!(address = remote.address, "left a connection without an answer");
+            () = self.wait_unanswered(endpoint_state, &is_answered) => {
+                debug!(address = endpoint_state.address, "left a connection without an answer");
             }
         }
     }
 
-    /// Returns when a connection has had no response for too long while others wait for its permit. If the endpoint
-    /// responded to no connection in that time, all unanswered connections close at once: in a loop, any that remained
-    /// would cause new ones.
-    async fn wait_unanswered(&self, remote: &Remote, is_answered: &AtomicBool) {
+    /// Returns when a connection must be closed: it has had no response for too long, and others are queued behind it.
+    /// If the endpoint answered no connection in that time, it may loop back to this gateway. All unanswered
+    /// connections are then closed at once, because each remaining one would cause new ones.
+    async fn wait_unanswered(&self, endpoint_state: &EndpointState, is_answered: &AtomicBool) {
         loop {
-            let answered = remote.answered.load(Relaxed);
-            let is_late = tokio::select! {
+            let answered_before = endpoint_state.answered_count.load(Relaxed);
+            let has_timed_out = tokio::select! {
                 biased;
-                () = remote.close_unanswered.notified() => false,
+                () = endpoint_state.close_unanswered.notified() => false,
                 () = sleep(self.answer_timeout) => true,
             };
             if is_answered.load(Relaxed) {
                 return std::future::pending().await;
             }
-            match is_late {
-                true if remote.queued.load(Relaxed) == 0 => {}
-                true if remote.answered.load(Relaxed) == answered => {
-                    warn!(
-                        address = remote.address,
-                        "the endpoint does not answer its connections; it hangs, or leads back to \
-                         this gateway"
-                    );
-                    remote.close_unanswered.notify_waiters();
-                    return;
-                }
-                _ => return,
+            if !has_timed_out {
+                // Another connection has asked to close all unanswered ones.
+                return;
             }
+            if endpoint_state.queued_count.load(Relaxed) == 0 {
+                // No other connection needs the permit, so keep waiting.
+                continue;
+            }
+            if endpoint_state.answered_count.load(Relaxed) == answered_before {
+                warn!(
+                    address = endpoint_state.address,
+                    "the endpoint does not answer its connections; it hangs, or leads back to \
+                     this gateway"
+                );
+                endpoint_state.close_unanswered.notify_waiters();
+            }
+            return;
         }
     }
 
-    async fn connect(&self, client: &TcpStream) -> Option<(&Remote, EndpointConnection<'_>)> {
-        while let Some(index) = self.remotes.pick() {
-            let remote = &self.remotes.all()[index];
-            let mut permit = Arc::clone(&remote.unanswered).try_acquire_owned().ok();
+    /// Connects to the next reachable endpoint, and deactivates those that fail. Returns `None` if none is reachable,
+    /// or if the client was queued and has disconnected or must be closed.
+    async fn connect(
+        &self,
+        client: &TcpStream,
+    ) -> Option<(&EndpointState, EndpointConnection<'_>)> {
+        while let Some(index) = self.pool.pick() {
+            let endpoint_state = &self.pool.all()[index];
+            let mut permit = Arc::clone(&endpoint_state.unanswered_permits)
+                .try_acquire_owned()
+                .ok();
             if permit.is_none() {
-                remote.queued.fetch_add(1, Relaxed);
-                // Permits freed by closing all connections must not go to the connections queued behind them.
+                endpoint_state.queued_count.fetch_add(1, Relaxed);
+                // When all unanswered connections are closed, queued ones must close too, and not take the freed
+                // permits.
                 permit = tokio::select! {
                     biased;
-                    () = remote.close_unanswered.notified() => None,
-                    permit = Arc::clone(&remote.unanswered).acquire_owned() => permit.ok(),
+                    () = endpoint_state.close_unanswered.notified() => None,
+                    permit = Arc::clone(&endpoint_state.unanswered_permits).acquire_owned() => permit.ok(),
                 };
-                remote.queued.fetch_sub(1, Relaxed);
+                endpoint_state.queued_count.fetch_sub(1, Relaxed);
                 if permit.is_none() || has_ended(client).await {
                     return None;
                 }
             }
 
-            match dial(remote).await {
+            match dial(endpoint_state).await {
                 Ok(stream) => {
                     let member = EndpointConnection {
                         stream,
-                        remote,
+                        endpoint_state,
                         permit,
                         is_answered: Arc::default(),
                     };
-                    return Some((remote, member));
+                    return Some((endpoint_state, member));
                 }
                 Err(error) => {
-                    remote.set_active(false);
+                    endpoint_state.set_reachable(false);
                     warn!(
-                        address = remote.address,
+                        address = endpoint_state.address,
                         interval = ?self.retry_delay,
                         %error,
                         "deactivated endpoint"
@@ -212,8 +224,8 @@ impl Tcp {
         loop {
             rounds.tick().await;
             let mut attempts = JoinSet::new();
-            for index in 0..self.remotes.all().len() {
-                if !self.remotes.all()[index].is_active() {
+            for index in 0..self.pool.all().len() {
+                if !self.pool.all()[index].is_reachable() {
                     attempts.spawn(Arc::clone(&self).retry_endpoint(index));
                 }
             }
@@ -222,14 +234,14 @@ impl Tcp {
     }
 
     async fn retry_endpoint(self: Arc<Self>, index: usize) {
-        let remote = &self.remotes.all()[index];
-        match dial(remote).await {
+        let endpoint_state = &self.pool.all()[index];
+        match dial(endpoint_state).await {
             Ok(_) => {
-                remote.set_active(true);
-                info!(address = remote.address, "activated");
+                endpoint_state.set_reachable(true);
+                info!(address = endpoint_state.address, "activated");
             }
             Err(error) => warn!(
-                address = remote.address,
+                address = endpoint_state.address,
                 interval = ?self.retry_delay,
                 %error,
                 "failed to activate endpoint (stay inactive for another interval)"
@@ -238,10 +250,10 @@ impl Tcp {
     }
 }
 
-/// A connection to an endpoint. It holds a permit for unanswered connections until its first byte arrives.
+/// A connection to an endpoint. Until its first byte arrives, it counts against `max_unanswered` through `permit`.
 struct EndpointConnection<'a> {
     stream: TcpStream,
-    remote: &'a Remote,
+    endpoint_state: &'a EndpointState,
     permit: Option<OwnedSemaphorePermit>,
     is_answered: Arc<AtomicBool>,
 }
@@ -252,12 +264,13 @@ impl AsyncRead for EndpointConnection<'_> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
+        let filled_before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        // EOF is not a response: it may come from a connection that loops back here.
-        if buffer.filled().len() > before && self.permit.take().is_some() {
+        // The first byte releases the permit. EOF does not count: an endpoint that leads back to this gateway sends it
+        // too.
+        if buffer.filled().len() > filled_before && self.permit.take().is_some() {
             self.is_answered.store(true, Relaxed);
-            self.remote.answered.fetch_add(1, Relaxed);
+            self.endpoint_state.answered_count.fetch_add(1, Relaxed);
         }
         Poll::Ready(Ok(()))
     }
@@ -287,10 +300,10 @@ async fn has_ended(client: &TcpStream) -> bool {
     matches!(peeked, Ok(Ok(0) | Err(_)))
 }
 
-/// Resolves the name on each attempt, because a member may have moved.
-async fn dial(remote: &Remote) -> io::Result<TcpStream> {
+/// Connects to an endpoint. Resolves its name on each attempt, because the member may have moved.
+async fn dial(endpoint_state: &EndpointState) -> io::Result<TcpStream> {
     let dial = async {
-        let addresses = resolve(remote.host(), remote.port()).await?;
+        let addresses = resolve(endpoint_state.host(), endpoint_state.port()).await?;
         TcpStream::connect(addresses.as_slice()).await
     };
     match timeout(CONNECT_TIMEOUT, dial).await {
@@ -302,12 +315,12 @@ async fn dial(remote: &Remote) -> io::Result<TcpStream> {
     }
 }
 
-fn keep_alive(stream: &TcpStream) {
+fn set_socket_options(stream: &TcpStream) {
     let keepalive = TcpKeepalive::new()
-        .with_time(KEEPALIVE)
-        .with_interval(KEEPALIVE)
+        .with_time(KEEPALIVE_INTERVAL)
+        .with_interval(KEEPALIVE_INTERVAL)
         .with_retries(KEEPALIVE_TRIES);
-    // The connection also works without these options.
+    // Errors are ignored, because the connection also works without these options.
     let _ = SockRef::from(stream).set_tcp_keepalive(&keepalive);
     let _ = stream.set_nodelay(true);
 }

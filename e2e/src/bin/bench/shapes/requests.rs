@@ -1,4 +1,4 @@
-//! The requests that are measured on each shape of a store.
+//! The requests that are measured on each kind of store contents (`Shape`).
 
 use proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
@@ -16,18 +16,18 @@ use tonic::{Streaming, transport::Channel};
 
 use super::{PREFIX, PREFIX_END, object_put};
 use crate::{
-    cluster::{Cluster, MAX_RESPONSE_BYTES, VALUE_BYTES, half_random_put, put},
+    cluster::{Cluster, MAX_RESPONSE_BYTES, VALUE_BYTES, half_compressible_put, put},
     workload::{RangeSummary, send_range},
 };
 
-/// The keys of the plain store.
+/// The number of keys in the store for the workloads that write.
 pub const PLAIN_KEYS: u64 = 100_000;
-/// The keys that [`Request::UpdateObject`] writes.
+/// The number of keys that [`Request::UpdateObject`] writes.
 const OBJECT_KEYS: u64 = 5000;
 const OBJECT_PREFIX: &str = "objects/";
 /// Just below etcd's limit for a request.
 const LARGE_VALUE_BYTES: usize = 1_400_000;
-/// The watchers beside [`Request::PutBesideWatchers`].
+/// The number of idle watchers during [`Request::PutBesideWatchers`].
 const IDLE_WATCHERS: usize = 10_000;
 const CLIENTS: usize = 16;
 
@@ -60,13 +60,13 @@ pub enum Request {
     },
     Count,
     /// The key of the prefix that was created first.
-    Oldest,
+    OldestKey,
     /// A new watch of the prefix, from the past revision until it has caught up.
     WatchFromPast,
     /// See [`lock_and_unlock`].
     Lock,
     /// Four gets for each put.
-    Mixed,
+    MixedGetsAndPuts,
     LargePut,
     /// A transaction with a value of 2 to 20 KB, for a watcher that wants previous values, as Kubernetes writes.
     UpdateObject,
@@ -75,19 +75,19 @@ pub enum Request {
 }
 
 impl Request {
-    /// The lock comes last, because it changes the store.
+    /// The requests for most stores, as (name, request). The lock comes last, because it changes the store.
     pub const ON_EACH_SHAPE: &[(&str, Self)] = &[
         ("head", Self::Page { limit: 1 }),
         ("page-500", Self::Page { limit: 500 }),
         ("past-10", Self::PastPage { limit: 10 }),
         ("past-500", Self::PastPage { limit: 500 }),
         ("count", Self::Count),
-        ("oldest", Self::Oldest),
+        ("oldest", Self::OldestKey),
         ("watch", Self::WatchFromPast),
         ("lock", Self::Lock),
     ];
     pub const ON_PLAIN_STORE: &[(&str, Self)] = &[
-        ("mixed", Self::Mixed),
+        ("mixed", Self::MixedGetsAndPuts),
         ("put-watchers", Self::PutBesideWatchers),
         ("object", Self::UpdateObject),
         ("put-1.4mb", Self::LargePut),
@@ -95,7 +95,7 @@ impl Request {
 
     pub fn clients(self) -> usize {
         match self {
-            // etcd reads the history once for all watchers that are behind, ten times a second.
+            // etcd reads the history once for all watchers that are behind, so several clients would share its cost.
             Self::WatchFromPast => 1,
             Self::LargePut => 4,
             _ => CLIENTS,
@@ -104,7 +104,7 @@ impl Request {
 
     /// Opens the watchers that run beside the request, until the result is dropped.
     pub async fn open_watchers(self, cluster: &Cluster) -> JoinSet<()> {
-        let watchers: Vec<_> = match self {
+        let create_requests: Vec<_> = match self {
             Self::UpdateObject => vec![WatchCreateRequest {
                 prev_kv: true,
                 ..watch_prefix(OBJECT_PREFIX)
@@ -114,13 +114,13 @@ impl Request {
                 .collect(),
             _ => return JoinSet::new(),
         };
-        let mut responses = open_watch(cluster.channel(0), watchers).await;
+        let mut responses = open_watch(cluster.channel(0), create_requests).await;
         let mut reader = JoinSet::new();
         reader.spawn(async move { while let Ok(Some(_)) = responses.message().await {} });
         reader
     }
 
-    /// Sends the request. Returns its answer if it only reads.
+    /// Sends the request. Returns a summary of the response to compare between servers, or `None` for a write workload.
     pub async fn send(self, channel: Channel, revisions: Revisions) -> Option<Answer> {
         let mut kv = KvClient::new(channel.clone());
         let random_put = || put(PREFIX, rand::random_range(0..PLAIN_KEYS), VALUE_BYTES);
@@ -138,8 +138,8 @@ impl Request {
                 count_only: true,
                 ..whole_prefix()
             },
-            Self::Oldest => oldest_key(),
-            Self::Mixed if rand::random_ratio(4, 5) => {
+            Self::OldestKey => oldest_key_request(),
+            Self::MixedGetsAndPuts if rand::random_ratio(4, 5) => {
                 let get = RangeRequest {
                     key: random_put().key,
                     ..RangeRequest::default()
@@ -148,18 +148,18 @@ impl Request {
                 return None;
             }
             Self::WatchFromPast => return Some(Answer::Events(catch_up(channel, revisions).await)),
-            Self::Mixed | Self::PutBesideWatchers => {
+            Self::MixedGetsAndPuts | Self::PutBesideWatchers => {
                 kv.put(random_put()).await.unwrap();
                 return None;
             }
             Self::LargePut => {
-                kv.put(half_random_put("large/", 0, LARGE_VALUE_BYTES))
+                kv.put(half_compressible_put("large/", 0, LARGE_VALUE_BYTES))
                     .await
                     .unwrap();
                 return None;
             }
             Self::UpdateObject => {
-                kv.txn(update_object()).await.unwrap();
+                kv.txn(update_object_txn()).await.unwrap();
                 return None;
             }
             Self::Lock => {
@@ -179,7 +179,7 @@ fn whole_prefix() -> RangeRequest {
     }
 }
 
-fn oldest_key() -> RangeRequest {
+fn oldest_key_request() -> RangeRequest {
     RangeRequest {
         limit: 1,
         sort_target: SortTarget::Create.into(),
@@ -188,14 +188,14 @@ fn oldest_key() -> RangeRequest {
     }
 }
 
-fn operation(request: request_op::Request) -> RequestOp {
+fn txn_operation(request: request_op::Request) -> RequestOp {
     RequestOp {
         request: Some(request),
     }
 }
 
-/// A transaction that compares the key's revision and writes it. The comparison always holds, so no client has to retry.
-fn update_object() -> TxnRequest {
+/// A transaction that compares the key's revision and writes it. The comparison always holds, so no client retries.
+fn update_object_txn() -> TxnRequest {
     let put = object_put(OBJECT_PREFIX, rand::random_range(0..OBJECT_KEYS));
     let compare = Compare {
         key: put.key.clone(),
@@ -206,13 +206,13 @@ fn update_object() -> TxnRequest {
     };
     TxnRequest {
         compare: vec![compare],
-        success: vec![operation(request_op::Request::RequestPut(put))],
+        success: vec![txn_operation(request_op::Request::RequestPut(put))],
         ..TxnRequest::default()
     }
 }
 
-/// The requests with which etcd's Go client takes and releases a free lock: it creates a key and reads the oldest key of
-/// the prefix, and then deletes its key.
+/// Sends the requests with which etcd's Go client takes and releases a free lock: it creates a key, reads the oldest
+/// key of the prefix, and deletes its key. Unlike that client, it does not wait if another key is older.
 pub async fn lock_and_unlock(channel: Channel) {
     let mut kv = KvClient::new(channel);
     let key = format!("{PREFIX}{:x}", rand::random::<u64>());
@@ -222,8 +222,8 @@ pub async fn lock_and_unlock(channel: Channel) {
     };
     let lock = TxnRequest {
         success: vec![
-            operation(request_op::Request::RequestPut(create)),
-            operation(request_op::Request::RequestRange(oldest_key())),
+            txn_operation(request_op::Request::RequestPut(create)),
+            txn_operation(request_op::Request::RequestRange(oldest_key_request())),
         ],
         ..TxnRequest::default()
     };
@@ -263,7 +263,7 @@ async fn open_watch(
     responses
 }
 
-/// Watches the prefix from the past revision until its last put arrives. Returns the number of events.
+/// Watches the prefix from `revisions.past` until the event of `revisions.last` arrives. Returns the number of events.
 async fn catch_up(channel: Channel, revisions: Revisions) -> usize {
     let watcher = WatchCreateRequest {
         start_revision: revisions.past + 1,
@@ -275,8 +275,8 @@ async fn catch_up(channel: Channel, revisions: Revisions) -> usize {
         let response = responses.message().await.unwrap().unwrap();
         assert!(!response.canceled, "{response:?}");
         events += response.events.len();
-        let last_version = response.events.last().and_then(|event| event.kv.as_ref());
-        if last_version.is_some_and(|kv| kv.mod_revision >= revisions.last) {
+        let last_event_kv = response.events.last().and_then(|event| event.kv.as_ref());
+        if last_event_kv.is_some_and(|kv| kv.mod_revision >= revisions.last) {
             return events;
         }
     }

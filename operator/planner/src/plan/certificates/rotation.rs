@@ -6,27 +6,26 @@
 //!
 //! The next step follows from the CA Secrets and the client Secret alone, so a restarted operator continues.
 //!
-//! Many clients, including etcd's Go client, read `ca.crt` only when they start. So members present certificates of the
-//! old CA until `bundleGrace` after the client Secret got the new one. The old CA keeps its key for that time, and also
-//! signs for new members. Clients get certificates of the new CA as soon as all members trust it, so one restart in
-//! that time is enough.
+//! Many clients, including etcd's Go client, read `ca.crt` only when they start. So step 2 waits for the duration
+//! `bundleGrace` after the client Secret got the new CA. Until then the old CA keeps signing, also for new members.
+//! Clients get certificates of the new CA as soon as all members trust it, so each client needs only one restart.
 
 use jiff::Timestamp;
 
 use crate::{
     names::Side,
-    pki::{Certificate, LEAF_LIFE, is_reload_over, step::Step},
+    pki::{Certificate, LEAF_LIFETIME, is_reload_over, step::Step},
     plan::Facts,
     time::saturating_add,
 };
 
 use super::{
-    MAX_OLD_CAS, all_members, grace_period, is_grace_over, is_reissued, members_with_running_pod,
-    signer, trusts_bundle,
+    MAX_OLD_CAS, are_certificates_reissued, grace_period, holds_for_all_members, is_grace_over,
+    members_with_running_pod, signer, trusts_bundle,
 };
 
 /// The time in which a rotation of the client CA waits for clients to restart.
-pub(super) struct ClientsWait {
+pub(super) struct WaitForClients {
     /// The name of the new CA.
     pub ca: String,
     /// When the wait ends by itself.
@@ -40,139 +39,151 @@ pub(super) fn rotate(facts: &Facts<'_>, side: Side) -> Option<Step> {
         return None;
     }
     let authority = observed.pki.authority(side)?;
-    let target = authority.preconditions.clone();
-    let since = authority.since.unwrap_or(observed.now);
+    let ca_secret = authority.preconditions.clone();
+    let ca_changed_at = authority.since.unwrap_or(observed.now);
     let has_leaked = |ca: &Certificate| observed.pki.leaked.contains(&ca.name);
     let next = authority.next.as_ref().map(|next| &next.certificate);
     if next.is_some_and(has_leaked) {
-        // It has signed nothing that is in use, so it can simply be replaced.
+        // The next CA has signed nothing that is in use, so it can simply be replaced.
         return Some(Step::CreateNextCa {
             side,
-            authority: target,
+            authority: ca_secret,
         });
     }
 
-    let do_clients_trust = side == Side::Peer || is_known_to_clients(facts, since);
+    let clients_have_next_ca = side == Side::Peer || could_clients_load_ca(facts, ca_changed_at);
     let Some(current) = signer(authority) else {
-        // No certificate can be issued until the switch, so it does not wait for a member that:
+        // The signing CA has no key, so no certificate can be issued until the switch to the next CA. The switch
+        // therefore does not wait for a member that:
         // - is down: it rereads its files when it starts;
         // - has lost its Secret: the kubelet does not update a volume with a missing source;
         // - has an expired certificate: it cannot prove its trust, and has nothing to lose.
-        let ready =
+        let members_trust_next_ca =
             members_with_running_pod(facts).all(|number| match observed.pki.members.get(&number) {
                 Some(certificates) => {
-                    let expired = certificates
+                    let is_expired = certificates
                         .for_side(side)
                         .is_some_and(|certificate| certificate.until <= observed.now);
-                    expired || trusts_bundle(facts, side, number)
+                    is_expired || trusts_bundle(facts, side, number)
                 }
                 None => true,
             });
-        return (ready && do_clients_trust && next.is_some()).then_some(Step::SwitchToNextCa {
-            side,
-            authority: target,
-        });
+        return (members_trust_next_ca && clients_have_next_ca && next.is_some()).then_some(
+            Step::SwitchToNextCa {
+                side,
+                authority: ca_secret,
+            },
+        );
     };
 
     if next.is_some() {
-        let waits = side == Side::Client && clients_wait(facts).is_some();
-        let ready = do_clients_trust
-            && !waits
-            && all_members(facts, |number| trusts_bundle(facts, side, number));
-        return ready.then_some(Step::SwitchToNextCa {
+        let waits_for_clients = side == Side::Client && wait_for_clients(facts).is_some();
+        let can_switch = clients_have_next_ca
+            && !waits_for_clients
+            && holds_for_all_members(facts, |number| trusts_bundle(facts, side, number));
+        return can_switch.then_some(Step::SwitchToNextCa {
             side,
-            authority: target,
+            authority: ca_secret,
         });
     }
 
     let is_requested = observed.pki.rotation_request.is_some()
         && observed.pki.rotation_request != authority.handled_request;
-    // A rotation by age has years of slack, and waits for a maintenance window. A CA that is about to expire does not.
-    let aged = current.renewal_time() <= observed.now && observed.maintenance.is_allowed();
-    let due = is_requested || aged || current.urgent_renewal() <= observed.now;
-    if has_leaked(current) || due && authority.old.len() < MAX_OLD_CAS {
+    // A rotation by age has years of slack, and waits for a maintenance window unless the CA is about to expire.
+    let is_due_by_age = current.renewal_time() <= observed.now && observed.maintenance.is_allowed();
+    let is_due = is_requested || is_due_by_age || current.urgent_renewal_time() <= observed.now;
+    if has_leaked(current) || (is_due && authority.old.len() < MAX_OLD_CAS) {
         return Some(Step::CreateNextCa {
             side,
-            authority: target,
+            authority: ca_secret,
         });
     }
 
-    if authority.old.is_empty() || !is_reissued(facts, side) {
+    if authority.old.is_empty() || !are_certificates_reissued(facts, side) {
         return None;
     }
     // The key of a leaked CA allows access as root, so there is no grace period. Clients that still present a
     // certificate of that CA must load their new one.
-    let leaked = authority.old.iter().any(has_leaked);
-    (leaked || is_grace_over(facts, side, since)).then_some(Step::RemoveOldCas {
+    let has_old_ca_leaked = authority.old.iter().any(has_leaked);
+    (has_old_ca_leaked || is_grace_over(facts, side, ca_changed_at)).then_some(Step::RemoveOldCas {
         side,
-        authority: target,
+        authority: ca_secret,
     })
 }
 
-/// Whether clients had time to get the CA that was created at `since`. The content of the client Secret counts, because
-/// its update may have been refused or late. Once a member's certificate has expired, clients have nothing to lose.
-fn is_known_to_clients(facts: &Facts<'_>, since: Timestamp) -> bool {
+/// Whether clients had time to load the newest CA. The time counts from when the client Secret got it, which may be
+/// late. If a member's certificate has expired, clients fail anyway, so it counts from `ca_changed_at`.
+fn could_clients_load_ca(facts: &Facts<'_>, ca_changed_at: Timestamp) -> bool {
     let pki = &facts.observed.pki;
     let now = facts.observed.now;
-    let clients = pki.client_secret.as_ref().filter(|_| !has_expired(facts));
-    let trusted = pki.trusted_by_clients().unwrap_or_default();
-    clients.map_or_else(
-        || is_reload_over(since, now),
-        |clients| clients.has_been_loaded(&trusted, now),
-    )
+    let client_secret = pki
+        .client_secret
+        .as_ref()
+        .filter(|_| !has_expired_member_certificate(facts));
+    let bundle = pki.trusted_by_clients().unwrap_or_default();
+    match client_secret {
+        Some(secret) => secret.has_been_loaded(&bundle, now),
+        None => is_reload_over(ca_changed_at, now),
+    }
 }
 
 /// Whether clients refuse a member already, since its certificate has expired.
-fn has_expired(facts: &Facts<'_>) -> bool {
+fn has_expired_member_certificate(facts: &Facts<'_>) -> bool {
     let members = facts.observed.pki.members.values();
     let mut presented = members.filter_map(|certificates| certificates.client.as_ref());
-    presented.any(|own| own.until <= facts.observed.now)
+    presented.any(|certificate| certificate.until <= facts.observed.now)
 }
 
 /// The wait for clients that read `ca.crt` before the newest CA was in it. `None` when it is over, or when a user has
 /// ended it.
-fn clients_wait(facts: &Facts<'_>) -> Option<ClientsWait> {
+fn wait_for_clients(facts: &Facts<'_>) -> Option<WaitForClients> {
     let pki = &facts.observed.pki;
     let authority = pki.client.as_ref()?;
-    let mut before = authority.trusted_cas();
-    let newest = before.pop()?;
-    let leaked = before.iter().any(|ca| pki.leaked.contains(&ca.name));
-    if leaked || pki.clients_trust.contains(&newest.name) || has_expired(facts) {
+    let mut older_cas = authority.trusted_cas();
+    let newest = older_cas.pop()?;
+    let has_older_ca_leaked = older_cas.iter().any(|ca| pki.leaked.contains(&ca.name));
+    if has_older_ca_leaked
+        || pki.clients_trust.contains(&newest.name)
+        || has_expired_member_certificate(facts)
+    {
         return None;
     }
-    // The client Secret does not change when the new CA begins to sign for members, so this is when it got both CAs.
+    // The wait starts at the last change of the client Secret. The later switch of the signing CA does not change it.
     let since = match &pki.client_secret {
-        Some(clients) => clients.since?,
+        Some(client_secret) => client_secret.since?,
         None => authority.since?,
     };
     let mut until = saturating_add(since, grace_period(facts, Side::Client));
     if let (Some(current), Some(_)) = (signer(authority), &authority.next) {
-        // No certificate outlives its CA, and clients would refuse all members when the CA expires.
-        let last = current.until.checked_sub(LEAF_LIFE);
-        until = until.min(last.unwrap_or(since));
+        // The wait ends one certificate lifetime before the signing CA expires. No certificate outlives its CA, and
+        // clients would refuse all members when the CA expires.
+        let latest_end = current.until.checked_sub(LEAF_LIFETIME);
+        until = until.min(latest_end.unwrap_or(since));
     }
+    // Round down to whole seconds, as Kubernetes stores the time in the status.
     let until = Timestamp::from_second(until.as_second()).unwrap_or(until);
-    (facts.observed.now < until).then(|| ClientsWait {
+    (facts.observed.now < until).then(|| WaitForClients {
         ca: newest.name.clone(),
         until,
     })
 }
 
-/// Whether a member keeps its server certificate although its CA no longer signs. The CA's key was lost, or deleted by
-/// an older operator that did not wait for clients.
-pub(super) fn is_held_for_clients(facts: &Facts<'_>, certificate: &Certificate) -> bool {
+/// Whether a member keeps a server certificate of an old CA, because clients may not trust the new CA yet. That happens
+/// if the old CA's key was lost, or was deleted by an older operator that did not wait for clients.
+pub(super) fn is_kept_for_old_clients(facts: &Facts<'_>, certificate: &Certificate) -> bool {
     let now = facts.observed.now;
     let authority = facts.observed.pki.client.as_ref();
-    let mut old = authority.into_iter().flat_map(|authority| &authority.old);
-    let is_valid = now < certificate.urgent_renewal() && !certificate.is_not_yet_valid(now);
-    is_valid && old.any(|ca| ca.name == certificate.issuer) && clients_wait(facts).is_some()
+    let mut old_cas = authority.into_iter().flat_map(|authority| &authority.old);
+    let is_valid = now < certificate.urgent_renewal_time() && !certificate.is_not_yet_valid(now);
+    is_valid && old_cas.any(|ca| ca.name == certificate.issuer) && wait_for_clients(facts).is_some()
 }
 
 /// The wait for clients, if the rotation in progress is in that phase.
-pub(super) fn active_clients_wait(facts: &Facts<'_>) -> Option<ClientsWait> {
+pub(super) fn ongoing_wait_for_clients(facts: &Facts<'_>) -> Option<WaitForClients> {
     let pki = &facts.observed.pki;
     let authority = pki.client.as_ref()?;
-    // Until the client Secret has a certificate of the next CA, a restarted client would need a second restart.
+    // The wait is reported only once the client Secret has a certificate of the next CA. A client that restarted
+    // earlier would have to restart again.
     let next = authority
         .next
         .as_ref()
@@ -180,14 +191,15 @@ pub(super) fn active_clients_wait(facts: &Facts<'_>) -> Option<ClientsWait> {
     let certificate = pki
         .client_secret
         .as_ref()
-        .and_then(|certificate| certificate.certificate.as_ref());
-    let announced = next.is_some_and(|next| {
+        .and_then(|secret| secret.certificate.as_ref());
+    let is_signed_by_next_ca = next.is_some_and(|next| {
         certificate.is_some_and(|certificate| certificate.issuer == next.certificate.name)
     });
     let mut presented = pki
         .members
         .values()
         .flat_map(|certificates| &certificates.client);
-    let waits = announced || presented.any(|certificate| is_held_for_clients(facts, certificate));
-    clients_wait(facts).filter(|_| waits && !pki.external.contains_key(&Side::Client))
+    let is_waiting = is_signed_by_next_ca
+        || presented.any(|certificate| is_kept_for_old_clients(facts, certificate));
+    wait_for_clients(facts).filter(|_| is_waiting && !pki.external.contains_key(&Side::Client))
 }

@@ -11,16 +11,17 @@ use crate::{
 };
 
 use super::{
-    has_own_secrets, is_reissued, member_awaiting_reload,
-    rotation::{ClientsWait, active_clients_wait},
+    are_certificates_reissued, has_operator_issued_secrets, member_awaiting_reload,
+    rotation::{WaitForClients, ongoing_wait_for_clients},
     signer, trusts_former_ca,
 };
 
 /// Computes `status.tls`.
 pub(in crate::plan) fn tls_status(facts: &Facts<'_>) -> TlsStatus {
     let observed = facts.observed;
-    let enabled = observed.names.secure;
+    let enabled = observed.names.uses_tls;
     let change = tls::current_stage(facts);
+    // This field holds a value of the clients-moved annotation that is too old to count.
     let clients_said = tls::stale_confirmation(facts);
     if !observed.names.tls_mode().has_certificates() {
         return TlsStatus {
@@ -35,7 +36,7 @@ pub(in crate::plan) fn tls_status(facts: &Facts<'_>) -> TlsStatus {
         .members
         .values()
         .flat_map(|certificates| Side::ALL.map(|side| certificates.for_side(side)));
-    let first = certificates.flatten().map(|leaf| leaf.until).min();
+    let earliest_expiry = certificates.flatten().map(|leaf| leaf.until).min();
     TlsStatus {
         enabled,
         change,
@@ -47,25 +48,28 @@ pub(in crate::plan) fn tls_status(facts: &Facts<'_>) -> TlsStatus {
             .map(|_| observed.names.client_secret()),
         client_ca: authority_status(facts, Side::Client),
         peer_ca: authority_status(facts, Side::Peer),
-        not_after: first.map(Time),
+        not_after: earliest_expiry.map(Time),
     }
 }
 
+/// The status of the client CA or the peer CA, with the phase of its rotation.
 fn authority_status(facts: &Facts<'_>, side: Side) -> Option<AuthorityStatus> {
     let outdated_clients = match side {
         Side::Client => outdated_clients::status(facts),
         Side::Peer => None,
     };
     if let Some(external) = facts.observed.pki.external.get(&side) {
-        let trusted = Certificate::read(&external.trusted).into_iter().next()?;
+        let external_ca = Certificate::read(&external.trusted).into_iter().next()?;
         return Some(AuthorityStatus {
-            not_after: Time(trusted.until),
-            name: trusted.name,
-            rotation: if !has_own_secrets(facts, side) && !trusts_former_ca(facts, side, external) {
+            not_after: Time(external_ca.until),
+            name: external_ca.name,
+            rotation: if !has_operator_issued_secrets(facts, side)
+                && !trusts_former_ca(facts, side, external)
+            {
                 None
             } else if external.awaits_client_reload {
                 Some(Rotation::Announcing)
-            } else if is_reissued(facts, side) {
+            } else if are_certificates_reissued(facts, side) {
                 Some(Rotation::Retiring)
             } else {
                 Some(Rotation::Reissuing)
@@ -77,8 +81,9 @@ fn authority_status(facts: &Facts<'_>, side: Side) -> Option<AuthorityStatus> {
     }
     let authority = facts.observed.pki.authority(side)?;
     let next = authority.next.as_ref().map(|issuer| &issuer.certificate);
+    // If the signing CA's key is lost, the next CA is shown in its place, and is then not repeated as `next`.
     let certificate = signer(authority).or(next)?;
-    let wait = active_clients_wait(facts).filter(|_| side == Side::Client);
+    let wait = ongoing_wait_for_clients(facts).filter(|_| side == Side::Client);
     Some(AuthorityStatus {
         name: certificate.name.clone(),
         not_after: Time(certificate.until),
@@ -91,7 +96,7 @@ fn authority_status(facts: &Facts<'_>, side: Side) -> Option<AuthorityStatus> {
             Some(Rotation::Announcing)
         } else if authority.old.is_empty() {
             None
-        } else if is_reissued(facts, side) {
+        } else if are_certificates_reissued(facts, side) {
             Some(Rotation::Retiring)
         } else {
             Some(Rotation::Reissuing)
@@ -100,7 +105,7 @@ fn authority_status(facts: &Facts<'_>, side: Side) -> Option<AuthorityStatus> {
 }
 
 /// Reports members whose host names an external certificate does not cover.
-fn uncovered_members(facts: &Facts<'_>) -> Option<ConditionReason> {
+fn uncovered_members_problem(facts: &Facts<'_>) -> Option<ConditionReason> {
     let external = facts
         .observed
         .pki
@@ -122,7 +127,7 @@ fn uncovered_members(facts: &Facts<'_>) -> Option<ConditionReason> {
 
 /// Reports names in `extraSANs` that the external certificate does not cover. Members still use it, because other
 /// clients connect by the names that it has.
-fn uncovered_sans(facts: &Facts<'_>) -> Option<ConditionReason> {
+fn uncovered_sans_problem(facts: &Facts<'_>) -> Option<ConditionReason> {
     let external = facts.observed.pki.external.get(&Side::Client)?;
     let certificate = external.certificate()?;
     let extra_sans = facts.observed.spec.tls.client.extra_sans.iter();
@@ -139,13 +144,15 @@ fn uncovered_sans(facts: &Facts<'_>) -> Option<ConditionReason> {
     (!missing.is_empty()).then(|| ConditionReason::new("SANMismatch", message))
 }
 
-/// The condition TLSReady: whether certificates are valid and in use.
+/// The condition TLSReady, with its reason: whether certificates are valid and in use.
 pub fn certificates_condition(facts: &Facts<'_>) -> (bool, ConditionReason) {
     let observed = facts.observed;
     if !observed.names.tls_mode().has_certificates() {
         let message = "TLS is disabled, by spec.tls.enabled or since the cluster was created";
-        let plain = || (true, ConditionReason::new("TLSDisabled", message));
-        return tls::progress(facts).map_or_else(plain, |cause| (false, cause));
+        return match tls::progress(facts) {
+            Some(cause) => (false, cause),
+            None => (true, ConditionReason::new("TLSDisabled", message)),
+        };
     }
 
     let problem = observed
@@ -160,16 +167,20 @@ pub fn certificates_condition(facts: &Facts<'_>) -> (bool, ConditionReason) {
         );
         return (false, ConditionReason::new(reason, message));
     }
-    if let Some(cause) = uncovered_members(facts).or_else(|| uncovered_sans(facts)) {
+    if let Some(cause) = uncovered_members_problem(facts).or_else(|| uncovered_sans_problem(facts))
+    {
         return (false, cause);
     }
 
-    let has_own_ca = |side: &Side| !observed.pki.external.contains_key(side);
-    let keyless = Side::ALL.into_iter().filter(has_own_ca).find(|side| {
-        let authority = observed.pki.authority(*side);
-        authority.is_some_and(|authority| authority.current.is_none())
-    });
-    if let Some(side) = keyless {
+    let is_operator_managed = |side: &Side| !observed.pki.external.contains_key(side);
+    let side_without_ca_key = Side::ALL
+        .into_iter()
+        .filter(is_operator_managed)
+        .find(|side| {
+            let authority = observed.pki.authority(*side);
+            authority.is_some_and(|authority| authority.current.is_none())
+        });
+    if let Some(side) = side_without_ca_key {
         let message = format!(
             "the {0} CA has no key: its Secret {1} was deleted or changed, or the certificates were provided by you \
              before. A new CA replaces it once all members trust the new one. Clients with copies of ca.crt need the \
@@ -189,14 +200,14 @@ pub fn certificates_condition(facts: &Facts<'_>) -> (bool, ConditionReason) {
         return (false, cause);
     }
 
-    let rotating = Side::ALL.into_iter().find(|side| {
+    let rotating_side = Side::ALL.into_iter().find(|side| {
         let status = authority_status(facts, *side);
         status.is_some_and(|status| status.rotation.is_some())
     });
-    match rotating {
+    match rotating_side {
         Some(side) => {
-            let message = match active_clients_wait(facts) {
-                Some(ClientsWait { ca, until }) => format!(
+            let message = match ongoing_wait_for_clients(facts) {
+                Some(WaitForClients { ca, until }) => format!(
                     "the client CA is being replaced. Many clients read ca.crt only when they start, so members use \
                      certificates of the old CA until {until}. Restart these clients before that time. When all \
                      clients have the new ca.crt, you can end the wait: annotate the cluster with \

@@ -21,15 +21,19 @@ use crate::{
     },
 };
 
-use super::{are_all_ready, cluster_id_mismatches, is_available, no_quorum};
+use super::{are_all_ready, cluster_id_mismatches, is_available, no_quorum_message};
 
 /// The condition message of a hibernated cluster.
 const HIBERNATED: &str = "spec.hibernated is true: no member runs, and their volumes are kept";
 
 /// Whether a condition is true, and why.
-type State = (bool, ConditionReason);
+type ConditionState = (bool, ConditionReason);
 
-fn state(is_true: bool, reason: &'static str, message: impl Into<String>) -> State {
+fn condition_state(
+    is_true: bool,
+    reason: &'static str,
+    message: impl Into<String>,
+) -> ConditionState {
     (is_true, ConditionReason::new(reason, message))
 }
 
@@ -44,14 +48,14 @@ pub(super) fn build_conditions(
     // An update that the spec holds back counts as settled.
     let is_update_held = matches!(update, UpdateState::Held(_));
     let (is_updated, update_reason) = updated_condition(facts, update);
-    let access = pending_access(observed);
-    // Members serve while they are defragmented.
+    let pending_access_reason = pending_access(observed);
+    // A defragmentation does not make the cluster unready, because members serve during it.
     let is_changing = status
         .operation
         .as_ref()
         .is_some_and(|operation| operation.r#type != OperationType::Defragment);
     let is_settled = verdict.stalled.is_none()
-        && access.is_none()
+        && pending_access_reason.is_none()
         && !is_changing
         && !observed.deleting
         && !is_restoring(facts)
@@ -63,10 +67,10 @@ pub(super) fn build_conditions(
         .as_ref()
         .or(verdict.working.as_ref())
         .or((!is_updated).then_some(&update_reason))
-        .or(access.as_ref());
+        .or(pending_access_reason.as_ref());
     let stalled = verdict.stalled.clone().or_else(|| name_conflict(facts));
     let is_hibernating = is_hibernated(facts) && verdict.stalled.is_none();
-    let count = format!(
+    let ready_summary = format!(
         "{} of {} members are ready",
         status.ready_replicas, observed.spec.replicas
     );
@@ -74,10 +78,10 @@ pub(super) fn build_conditions(
     // In the order of `condition::ALL`.
     let states = [
         if is_hibernating {
-            // This is the desired state, and tools that wait for `Ready` must not wait forever.
-            state(true, "Hibernated", HIBERNATED)
+            // The condition Ready. Hibernation is the desired state, so tools that wait for it must not wait forever.
+            condition_state(true, "Hibernated", HIBERNATED)
         } else {
-            ready_condition(facts, is_settled, cause, &count)
+            ready_condition(facts, is_settled, cause, &ready_summary)
         },
         reconciling_condition(
             facts,
@@ -86,13 +90,17 @@ pub(super) fn build_conditions(
         ),
         match stalled {
             Some(reason) => (true, reason),
-            None => state(false, "NotStalled", "no action is needed"),
+            None => condition_state(false, "NotStalled", "no action is needed"),
         },
         available_condition(facts, is_hibernating),
         if are_all_ready(facts) {
-            state(true, "AllMembersReady", &count)
+            condition_state(true, "AllMembersReady", &ready_summary)
         } else {
-            state(false, "MembersNotReady", describe_unready(status, &count))
+            condition_state(
+                false,
+                "MembersNotReady",
+                describe_unready(status, &ready_summary),
+            )
         },
         cluster_id_condition(facts),
         alarms_condition(facts),
@@ -100,7 +108,7 @@ pub(super) fn build_conditions(
         certificates_condition(facts),
     ];
 
-    let others = observed
+    let other_controllers_conditions = observed
         .status
         .conditions
         .iter()
@@ -109,7 +117,7 @@ pub(super) fn build_conditions(
         .iter()
         .zip(states)
         .map(|(name, state)| build_condition(facts, name, state, status.observed_generation))
-        .chain(others.cloned())
+        .chain(other_controllers_conditions.cloned())
         .collect()
 }
 
@@ -124,14 +132,18 @@ fn ready_condition(
     facts: &Facts<'_>,
     is_settled: bool,
     cause: Option<&ConditionReason>,
-    count: &str,
-) -> State {
+    ready_summary: &str,
+) -> ConditionState {
     if is_settled && are_all_ready(facts) && is_available(facts) {
-        return state(true, "AllMembersReady", count);
+        return condition_state(true, "AllMembersReady", ready_summary);
     }
     match cause {
-        Some(cause) => state(false, cause.reason, format!("{count}; {}", cause.message)),
-        None => state(false, "MembersNotReady", count),
+        Some(cause) => condition_state(
+            false,
+            cause.reason,
+            format!("{ready_summary}; {}", cause.message),
+        ),
+        None => condition_state(false, "MembersNotReady", ready_summary),
     }
 }
 
@@ -152,8 +164,8 @@ fn work_in_progress(
     if let Some(operation) = &status.operation
         && facts.observed.now > operation.deadline.0
     {
-        let under_way = cause.map_or("", |cause| cause.message.as_str());
-        let message = format!("{} takes longer than expected: {under_way}", operation.id);
+        let progress = cause.map_or("", |cause| cause.message.as_str());
+        let message = format!("{} takes longer than expected: {progress}", operation.id);
         return Some(ConditionReason::new("OperationOverdue", message));
     }
     verdict.working.clone()
@@ -163,56 +175,59 @@ fn reconciling_condition(
     facts: &Facts<'_>,
     is_stalled: bool,
     work: Option<ConditionReason>,
-) -> State {
+) -> ConditionState {
     match work {
         Some(reason) if !is_stalled => (true, reason),
         _ if facts.observed.spec.paused => {
-            state(false, "Paused", "spec.paused is true: nothing is changed")
+            condition_state(false, "Paused", "spec.paused is true: nothing is changed")
         }
-        _ if is_stalled => state(false, "Stalled", "see the condition Stalled"),
-        _ => state(false, "Settled", "no operation is in progress"),
+        _ if is_stalled => condition_state(false, "Stalled", "see the condition Stalled"),
+        _ => condition_state(false, "Settled", "no operation is in progress"),
     }
 }
 
-fn available_condition(facts: &Facts<'_>, is_hibernating: bool) -> State {
+fn available_condition(facts: &Facts<'_>, is_hibernating: bool) -> ConditionState {
     if is_available(facts) {
-        state(true, "QuorumAnswers", "a quorum of the members is healthy")
+        condition_state(true, "QuorumAnswers", "a quorum of the members is healthy")
     } else if is_hibernating {
-        state(false, "Hibernated", HIBERNATED)
+        condition_state(false, "Hibernated", HIBERNATED)
     } else {
-        state(false, "NoQuorum", describe_unavailable(facts))
+        condition_state(false, "NoQuorum", describe_unavailable(facts))
     }
 }
 
-fn cluster_id_condition(facts: &Facts<'_>) -> State {
+fn cluster_id_condition(facts: &Facts<'_>) -> ConditionState {
     let mismatches = cluster_id_mismatches(facts);
     if !mismatches.is_empty() {
-        state(false, "ClusterIDMismatch", mismatches.join("; "))
+        condition_state(false, "ClusterIDMismatch", mismatches.join("; "))
     } else if facts.cluster_id.is_some() {
-        state(true, "OneCluster", "all members report the same cluster ID")
+        condition_state(true, "OneCluster", "all members report the same cluster ID")
     } else {
-        state(false, "NotFounded", "the cluster is not created yet")
+        condition_state(false, "NotFounded", "the cluster is not created yet")
     }
 }
 
 /// The condition about alarms: true if none is active.
-fn alarms_condition(facts: &Facts<'_>) -> (bool, ConditionReason) {
-    if facts.observed.member_list.is_none() {
-        let unknown = || ConditionReason::new("NoQuorum", describe_unavailable(facts));
-        return (false, authentication_lockout(facts).unwrap_or_else(unknown));
+fn alarms_condition(facts: &Facts<'_>) -> ConditionState {
+    if !facts.observed.has_quorum() {
+        let no_quorum_reason = || ConditionReason::new("NoQuorum", describe_unavailable(facts));
+        return (
+            false,
+            authentication_lockout(facts).unwrap_or_else(no_quorum_reason),
+        );
     }
-    let member = |id: u64| {
-        let mut all = facts.voters.iter().chain(&facts.learners);
-        let found = all.find(|member| member.id == id);
-        let number = found.and_then(|member| facts.member_number(member));
-        number.map_or_else(
-            || format!("{id:x}"),
-            |number| facts.observed.names.member(number),
-        )
+    // The name of the member with this etcd member ID, or the ID itself if the operator does not manage the member.
+    let name_of = |id: u64| {
+        let mut listed = facts.voters.iter().chain(&facts.learners);
+        let entry = listed.find(|member| member.id == id);
+        match entry.and_then(|member| facts.member_number(member)) {
+            Some(number) => facts.observed.names.member(number),
+            None => format!("{id:x}"),
+        }
     };
     let messages = facts.observed.alarms.iter().map(|alarm| match alarm.kind {
-        AlarmKind::NoSpace => format!("{} has the NOSPACE alarm", member(alarm.member)),
-        AlarmKind::Corrupt => format!("{} has the CORRUPT alarm", member(alarm.member)),
+        AlarmKind::NoSpace => format!("{} has the NOSPACE alarm", name_of(alarm.member)),
+        AlarmKind::Corrupt => format!("{} has the CORRUPT alarm", name_of(alarm.member)),
     });
     let message = messages.collect::<Vec<String>>().join("; ");
     match facts.observed.alarms.first().map(|alarm| alarm.kind) {
@@ -223,12 +238,13 @@ fn alarms_condition(facts: &Facts<'_>) -> (bool, ConditionReason) {
 }
 
 /// The condition about updates: true if all members run with the pod settings of the spec.
-fn updated_condition(facts: &Facts<'_>, state: UpdateState) -> (bool, ConditionReason) {
+fn updated_condition(facts: &Facts<'_>, state: UpdateState) -> ConditionState {
     let all_updated = "all members run with the current spec";
     match state {
         UpdateState::Current => (true, ConditionReason::new("AllMembersUpdated", all_updated)),
         UpdateState::Pending => {
             let when = match facts.observed.maintenance.open {
+                // The spec has maintenance windows, whether or not one is open.
                 Some(_) => facts.observed.maintenance.describe_next(),
                 None => "the next rolling update".to_owned(),
             };
@@ -252,38 +268,41 @@ fn describe_unavailable(facts: &Facts<'_>) -> String {
     if facts.cluster_id.is_none() {
         return "the cluster is not created yet".to_owned();
     }
-    if facts.observed.member_list.is_some() {
+    if facts.observed.has_quorum() {
         format!(
             "{} of {} voting members are healthy; a quorum is {}",
-            facts.healthy_voters(),
+            facts.healthy_voter_count(),
             facts.voters.len(),
             quorum(facts.voters.len())
         )
     } else {
-        no_quorum(facts)
+        no_quorum_message(facts)
     }
 }
 
-fn describe_unready(status: &EtcdClusterStatus, count: &str) -> String {
+fn describe_unready(status: &EtcdClusterStatus, ready_summary: &str) -> String {
     let problems = status.members.iter().filter_map(|member| {
         let message = member.message.as_ref()?;
         Some(format!("{}: {message}", member.name))
     });
-    let parts: Vec<String> = std::iter::once(count.to_owned()).chain(problems).collect();
+    let parts: Vec<String> = std::iter::once(ready_summary.to_owned())
+        .chain(problems)
+        .collect();
     parts.join("; ")
 }
 
+/// Builds a condition. Its transition time is kept as long as its status stays the same.
 pub(super) fn build_condition(
     facts: &Facts<'_>,
     name: &str,
-    (is_true, cause): (bool, ConditionReason),
+    (is_true, cause): ConditionState,
     observed_generation: Option<i64>,
 ) -> Condition {
     let status = if is_true { "True" } else { "False" };
-    let before = facts.observed.status.condition(name);
-    let since = before
-        .filter(|before| before.status == status)
-        .map(|before| before.last_transition_time.clone());
+    let previous = facts.observed.status.condition(name);
+    let since = previous
+        .filter(|previous| previous.status == status)
+        .map(|previous| previous.last_transition_time.clone());
     Condition {
         type_: name.to_owned(),
         status: status.to_owned(),

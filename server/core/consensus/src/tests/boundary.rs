@@ -6,13 +6,14 @@ use proto::raftpb::{ConfState, Entry, Message, MessageType, Snapshot, SnapshotMe
 
 fn entry(index: u64, term: u64, data: &'static str) -> Entry {
     Entry {
-        r#type: Some(0),
+        r#type: Some(NORMAL_ENTRY),
         term: Some(term),
         index: Some(index),
         data: Some(Bytes::from_static(data.as_bytes())),
     }
 }
 
+/// A message from member 2 to member 1, in term 50.
 fn message(kind: MessageType) -> Message {
     Message {
         r#type: Some(kind as i32),
@@ -40,40 +41,49 @@ fn malformed_messages_are_refused() {
     };
 
     let malformed = [
+        // Addressed to another member.
         Message {
             to: Some(3),
             ..message(MessageType::MsgHeartbeat)
         },
+        // Without a sender.
         Message {
             from: Some(0),
             ..message(MessageType::MsgHeartbeat)
         },
+        // From the recipient itself.
         Message {
             from: Some(1),
             ..message(MessageType::MsgHeartbeat)
         },
+        // Without a term.
         Message {
             term: Some(0),
             ..message(MessageType::MsgApp)
         },
+        // With a commit index out of range.
         Message {
             commit: Some(u64::MAX),
             ..message(MessageType::MsgHeartbeat)
         },
+        // Of an unknown type.
         Message {
             r#type: Some(99),
             ..message(MessageType::MsgApp)
         },
+        // Types that never leave a process.
         message(MessageType::MsgStorageAppend),
         message(MessageType::MsgHup),
         message(MessageType::MsgCheckQuorum),
+        // Requests without an entry.
         message(MessageType::MsgProp),
         message(MessageType::MsgReadIndex),
         // Empty data, a membership change that does not decode, and a ConfChangeV2.
         proposal(0, ""),
         proposal(1, "no change"),
         proposal(2, "x"),
-        // After entry 3 of term 1: a gap, an overlap, a falling term, and a term above the message's.
+        // `append(index, term)` after entry 3 of term 1: a gap, an overlap, a falling term, a term above the message's
+        // 50.
         append(5, 1),
         append(3, 1),
         append(4, 0),
@@ -93,6 +103,7 @@ fn malformed_messages_are_refused() {
     assert_eq!(cluster.node(1).driver.step(append(4, 1)), Ok(()));
 }
 
+/// A `MsgSnap` from member 2 to member 1, in term 50. `index` and `term` are those of the snapshot's last entry.
 fn snapshot(index: u64, term: u64, voters: &[u64], learners: &[u64]) -> Message {
     let conf_state = ConfState {
         voters: voters.to_vec(),
@@ -118,40 +129,49 @@ fn with_metadata(mut message: Message, change: impl Fn(&mut SnapshotMetadata)) -
     message
 }
 
-/// Each of these would make raft-rs panic, or acknowledge a snapshot that it did not restore.
+/// Unchecked, each malformed snapshot would make raft-rs panic, or acknowledge a snapshot that it did not restore.
 #[test]
 fn malformed_snapshots_are_refused() {
     let valid = snapshot(9, 4, &[3, 1, 2], &[5]);
-    let joint = |members: &mut ConfState| members.voters_outgoing = vec![1];
-    let staged = |members: &mut ConfState| members.learners_next = vec![2];
+    let make_joint_with_voter = |members: &mut ConfState| members.voters_outgoing = vec![1];
+    let make_joint_with_learner = |members: &mut ConfState| members.learners_next = vec![2];
     let malformed = [
+        // The snapshot, its metadata or its membership is missing.
         message(MessageType::MsgSnap),
         Message {
             snapshot: Some(Snapshot::default()),
             ..message(MessageType::MsgSnap)
         },
         with_metadata(valid.clone(), |metadata| metadata.conf_state = None),
+        // The membership is a joint one.
         with_metadata(valid.clone(), |metadata| {
-            joint(metadata.conf_state.as_mut().unwrap())
+            make_joint_with_voter(metadata.conf_state.as_mut().unwrap())
         }),
         with_metadata(valid.clone(), |metadata| {
-            staged(metadata.conf_state.as_mut().unwrap())
+            make_joint_with_learner(metadata.conf_state.as_mut().unwrap())
         }),
-        // Without a term this index, of no entry, would match to raft-rs.
+        // snapshot(index, term, voters, learners): the index or the term is 0 or too large.
+        // raft-rs gives a missing entry the term 0, so it would take a snapshot of term 0 for an entry that it has.
         snapshot(9, 0, &[1, 2], &[]),
         snapshot(0, 4, &[1, 2], &[]),
         snapshot(0, 0, &[1, 2], &[]),
         snapshot(u64::MAX, 4, &[1, 2], &[]),
         snapshot(9, u64::MAX, &[1, 2], &[]),
+        // The snapshot's term is above its message's term of 50.
         snapshot(9, 51, &[1, 2], &[]),
+        // There are no voters.
         snapshot(9, 4, &[], &[1]),
         snapshot(9, 4, &[], &[]),
+        // A member has the ID 0.
         snapshot(9, 4, &[0, 1], &[]),
         snapshot(9, 4, &[1], &[0]),
+        // A member is listed twice.
         snapshot(9, 4, &[1, 2, 1], &[]),
         snapshot(9, 4, &[1, 2], &[2]),
         snapshot(9, 4, &[1], &[3, 3]),
+        // The recipient, member 1, is not listed.
         snapshot(9, 4, &[2, 3], &[4]),
+        // The message has no term, or comes from the recipient itself.
         Message {
             term: Some(0),
             ..valid.clone()
@@ -167,25 +187,26 @@ fn malformed_snapshots_are_refused() {
     for bad in malformed {
         let before = cluster.node(1).driver.status();
         let refused = cluster.node(1).driver.step(bad.clone());
-        let expected = matches!(refused, Err(Error::Malformed { from: 2 | 1, .. }));
-        assert!(expected, "{bad:?}: {refused:?}");
+        let is_malformed = matches!(refused, Err(Error::Malformed { from: 2 | 1, .. }));
+        assert!(is_malformed, "{bad:?}: {refused:?}");
         assert_eq!(cluster.node(1).driver.status(), before, "{bad:?}");
     }
 
-    // From a different log: the entry at that index differs, or an earlier entry has a newer term.
+    // This snapshot is from a different log: the committed entry 3 has term 1 here, not term 4.
     let refused = cluster.node(1).driver.step(snapshot(3, 4, &[1], &[]));
     assert_eq!(refused, Err(Error::Diverged { from: 2, index: 3 }));
 
     assert_eq!(cluster.node(1).driver.step(valid.clone()), Ok(()));
     cluster.settle();
-    assert_eq!(cluster.node(1).installed, [9]);
+    assert_eq!(cluster.node(1).installed_snapshots, [9]);
     let members = cluster.node(1).driver.conf_state();
     assert_eq!((members.voters, members.learners), (vec![1, 2, 3], vec![5]));
-    let older = snapshot(10, 3, &[1], &[]);
-    let refused = cluster.node(1).driver.step(older);
+    // A snapshot with a later index but a lower term than the committed entry 9 is also from a different log.
+    let lower_term = snapshot(10, 3, &[1], &[]);
+    let refused = cluster.node(1).driver.step(lower_term);
     assert_eq!(refused, Err(Error::Diverged { from: 2, index: 9 }));
 
-    // Stale snapshots, and those from an earlier leader, are ignored.
+    // Stale snapshots are ignored, and so is one from the leader of term 49, now that the term is 50.
     for stale in [
         snapshot(4, 1, &[1], &[]),
         snapshot(9, 4, &[1], &[]),
@@ -198,13 +219,15 @@ fn malformed_snapshots_are_refused() {
         cluster.settle();
         assert_eq!(cluster.node(1).driver.installing_index(), None);
     }
-    assert_eq!(cluster.node(1).installed, [9]);
+    assert_eq!(cluster.node(1).installed_snapshots, [9]);
 }
 
 #[test]
 fn each_refusal_has_its_own_error() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
-    let step = |cluster: &mut Cluster, message| cluster.node(1).driver.step(message).unwrap_err();
+    let step_expecting_error =
+        |cluster: &mut Cluster, message| cluster.node(1).driver.step(message).unwrap_err();
+    // Requests from member 9, which is not in the cluster.
     for kind in [
         MessageType::MsgProp,
         MessageType::MsgReadIndex,
@@ -216,12 +239,13 @@ fn each_refusal_has_its_own_error() {
             ..message(kind)
         };
         assert_eq!(
-            step(&mut cluster, from_non_member),
+            step_expecting_error(&mut cluster, from_non_member),
             Error::UnknownPeer(9),
             "{kind:?}"
         );
     }
 
+    // Responses from member 9.
     for kind in [
         MessageType::MsgAppResp,
         MessageType::MsgVoteResp,
@@ -232,42 +256,52 @@ fn each_refusal_has_its_own_error() {
             ..message(kind)
         };
         assert_eq!(
-            step(&mut cluster, from_non_member),
+            step_expecting_error(&mut cluster, from_non_member),
             Error::UnknownPeer(9),
             "{kind:?}"
         );
     }
 
-    let lost = Message {
+    // A commit index beyond the log, which ends at 3, shows that this member has lost entries.
+    let heartbeat = Message {
         commit: Some(100),
         ..message(MessageType::MsgHeartbeat)
     };
-    let refused = step(&mut cluster, lost);
+    let refused = step_expecting_error(&mut cluster, heartbeat);
     assert!(refused.is_fatal() && matches!(refused, Error::LogLost { last_index: 3, .. }));
 
+    // The committed entry 1 has term 1 here, so an entry 1 of term 4 belongs to another cluster.
     let other_cluster = Message {
         index: Some(0),
         log_term: Some(0),
         entries: vec![entry(1, 4, "x")],
         ..message(MessageType::MsgApp)
     };
-    let refused = step(&mut cluster, other_cluster);
+    let refused = step_expecting_error(&mut cluster, other_cluster);
     assert_eq!(refused, Error::Diverged { from: 2, index: 1 });
 
-    // A transfer that reaches a follower would make raft-rs panic when it forwards it.
+    // A follower refuses a leadership transfer as if it had no leader, because raft-rs would panic forwarding it.
     let transfer = message(MessageType::MsgTransferLeader);
-    assert_eq!(step(&mut cluster, transfer), Error::NoLeader);
+    assert_eq!(
+        step_expecting_error(&mut cluster, transfer),
+        Error::NoLeader
+    );
 
+    // A removed member can no longer ask for votes.
     let remove = change(proto::raftpb::ConfChangeType::ConfChangeRemoveNode, 3);
     cluster.node(1).driver.apply_conf_change(&remove).unwrap();
     let vote = Message {
         from: Some(3),
         ..message(MessageType::MsgVote)
     };
-    assert_eq!(step(&mut cluster, vote), Error::RemovedPeer(3));
+    assert_eq!(
+        step_expecting_error(&mut cluster, vote),
+        Error::RemovedPeer(3)
+    );
 }
 
 prop_compose! {
+    /// A message to member 1. Its numbers are small, so that they often match the state of the test cluster.
     fn any_message()(
         (kind, from, term, log_term) in (0..20i32, 0..5u64, 0..9u64, 0..9u64),
         (index, commit, reject, hint) in (0..12u64, 0..12u64, any::<bool>(), 0..20u64),
@@ -276,7 +310,7 @@ prop_compose! {
         voters in prop::sample::select(vec![&[1, 2, 3][..], &[1], &[2, 3], &[1, 2, 3, 4], &[]]),
         learners in prop::sample::select(vec![&[][..], &[1], &[5]]),
     ) -> Message {
-        // Mostly a valid one: most others are rejected.
+        // The snapshot's term never exceeds the message's, so that most snapshots pass validation and reach raft.
         let metadata = SnapshotMetadata {
             conf_state: Some(ConfState {
                 voters: voters.to_vec(),
@@ -314,21 +348,20 @@ proptest! {
         ..ProptestConfig::default()
     })]
 
-    /// Whatever comes, raft does not panic, except where its own rules are broken beyond what any
-    /// single message shows.
+    /// No sequence of messages makes a follower panic. A run ends at a fatal error, where a server would exit.
     #[test]
     fn no_message_makes_a_follower_panic(messages in prop::collection::vec((any_message(), any::<bool>()), 0..40)) {
         let mut cluster = Cluster::new(&[1, 2, 3]);
         cluster.isolated = [2, 3].into();
-        for (message, tick) in messages {
+        for (message, advances_time) in messages {
             if let Err(refused) = cluster.node(1).driver.step(message)
                 && refused.is_fatal()
             {
                 break;
             }
             cluster.settle();
-            if tick {
-                cluster.ticks(4);
+            if advances_time {
+                cluster.run_ticks(4);
             }
         }
     }
@@ -340,7 +373,7 @@ proptest! {
         cluster.propose(leader, "a");
         let peers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
         cluster.isolated = peers.into_iter().collect();
-        for (mut message, tick) in messages {
+        for (mut message, advances_time) in messages {
             message.to = Some(leader);
             if let Err(refused) = cluster.node(leader).driver.step(message)
                 && refused.is_fatal()
@@ -348,7 +381,7 @@ proptest! {
                 break;
             }
             cluster.settle();
-            if tick {
+            if advances_time {
                 cluster.tick();
             }
         }

@@ -9,11 +9,14 @@ use proto::raftpb::{
     Snapshot, SnapshotMetadata,
 };
 
-use super::cluster::{Disk, Step, boot, bootstrapped, change, has_type, steps};
+use super::cluster::{
+    ApplyStep, Disk, boot, bootstrapped_disk, change, has_type, take_apply_steps,
+};
 use crate::{Append, Config, Driver, Error, Output, Role};
 
+/// The number of random events in one run.
 const EVENTS: usize = 12_000;
-/// Runs in the gate.
+/// The number of runs, unless `CAIRN_CHAOS` is set.
 const RUNS: u64 = 48;
 
 /// What a state machine holds.
@@ -25,18 +28,18 @@ struct State {
 }
 
 impl State {
-    /// etcd validates every change again when it applies it.
+    /// Whether `change` is valid in this state. etcd validates every change again when it applies it.
     fn admits(&self, change: &ConfChange) -> bool {
         let id = change.node_id.unwrap();
         let conf = &self.conf_state;
-        let member = conf.voters.contains(&id) || conf.learners.contains(&id);
+        let is_member = conf.voters.contains(&id) || conf.learners.contains(&id);
         let kind = Kind::try_from(change.r#type.unwrap()).unwrap();
         !self.removed.contains(&id)
             && match kind {
                 Kind::ConfChangeAddNode => !conf.voters.contains(&id),
-                Kind::ConfChangeAddLearnerNode => !member,
-                Kind::ConfChangeRemoveNode => member && conf.voters != [id],
-                Kind::ConfChangeUpdateNode => member,
+                Kind::ConfChangeAddLearnerNode => !is_member,
+                Kind::ConfChangeRemoveNode => is_member && conf.voters != [id],
+                Kind::ConfChangeUpdateNode => is_member,
             }
     }
 }
@@ -45,52 +48,56 @@ struct Member {
     driver: Driver,
     config: Config,
     writes: Vec<Append>,
-    /// What the page cache holds, and what a power cut leaves of it.
+    /// The log including unsynced writes, as in the page cache.
     disk: Disk,
-    durable: Disk,
+    /// The log that a power cut leaves.
+    durable_disk: Disk,
     state: State,
-    flushed: State,
-    to_apply: Vec<Step>,
+    /// The state machine that a power cut leaves.
+    flushed_state: State,
+    to_apply: Vec<ApplyStep>,
     disk_hangs: bool,
-    oldest_write_age: usize,
+    oldest_write_age_ticks: usize,
 }
 
 #[derive(Default)]
 struct World {
     members: BTreeMap<u64, Member>,
     network: Vec<Message>,
-    /// Nothing reaches these, nor comes from them.
+    /// Members that can neither send nor receive messages.
     isolated: BTreeSet<u64>,
-    random: u64,
+    random_state: u64,
     seed: u64,
-    next_id: u64,
-    /// By index: the entry that any member applied, and the membership after it.
+    last_member_id: u64,
+    /// The entry that was applied at each index, and the membership after it. All members must agree with it.
     history: BTreeMap<u64, (Entry, ConfState)>,
+    /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
-    next_read: u64,
-    /// The least index that each read must have.
-    reads: BTreeMap<u64, u64>,
+    last_read_id: u64,
+    /// The lowest index that each read may return, by the read's context.
+    min_read_indices: BTreeMap<u64, u64>,
     answered_reads: usize,
-    /// What snapshots hold, by index. It does not travel with the messages.
-    saved: BTreeMap<u64, State>,
-    installed: usize,
+    /// The state that each snapshot holds, by index. The messages carry only the metadata.
+    snapshot_states: BTreeMap<u64, State>,
+    install_count: usize,
 }
 
 impl World {
     fn new(seed: u64, members: &[u64]) -> Self {
         let mut world = World {
-            random: seed,
+            random_state: seed,
             seed,
-            next_id: 10,
+            last_member_id: 10,
             ..World::default()
         };
         for id in members {
-            world.join(*id, bootstrapped(members));
+            world.join(*id, bootstrapped_disk(members));
         }
         world
     }
 
     fn join(&mut self, id: u64, disk: Disk) {
+        // The limits are tiny, so that short runs reach eviction, fetches and backpressure.
         let config = Config {
             seed: self.seed,
             cache_bytes: 1000,
@@ -108,30 +115,31 @@ impl World {
             driver,
             config,
             writes: Vec::new(),
-            durable: disk.clone(),
+            durable_disk: disk.clone(),
             disk,
-            flushed: state.clone(),
+            flushed_state: state.clone(),
             state,
             to_apply: Vec::new(),
             disk_hangs: false,
-            oldest_write_age: 0,
+            oldest_write_age_ticks: 0,
         };
         self.members.insert(id, member);
     }
 
-    fn draw(&mut self, below: usize) -> usize {
+    /// Returns a random number in `0..below`.
+    fn random_below(&mut self, below: usize) -> usize {
         // Knuth's linear congruential generator.
-        self.random = self
-            .random
+        self.random_state = self
+            .random_state
             .wrapping_mul(6364136223846793005)
             .wrapping_add(1442695040888963407);
-        (self.random >> 33) as usize % below.max(1)
+        (self.random_state >> 33) as usize % below.max(1)
     }
 
     fn random_member(&mut self) -> u64 {
         let ids: Vec<u64> = self.members.keys().copied().collect();
-        let drawn = self.draw(ids.len());
-        ids[drawn]
+        let position = self.random_below(ids.len());
+        ids[position]
     }
 
     fn member(&mut self, id: u64) -> &mut Member {
@@ -140,7 +148,8 @@ impl World {
 
     fn run_random_event(&mut self) {
         let id = self.random_member();
-        match self.draw(1000) {
+        // The width of each range is the event's probability in thousandths.
+        match self.random_below(1000) {
             0..300 => self.poll(id),
             300..520 => (0..8).for_each(|_| self.deliver()),
             520..640 => self.finish_write(id),
@@ -150,7 +159,7 @@ impl World {
             910..950 => self.read(id),
             950..962 => {
                 let member = self.member(id);
-                member.flushed = member.state.clone();
+                member.flushed_state = member.state.clone();
             }
             962..970 => self.compact(id),
             970..974 => self.crash(id),
@@ -162,7 +171,7 @@ impl World {
             988..990 => self.member(id).driver.report_unreachable(1),
             990..992 => drop(self.isolated.insert(id)),
             992..996 => self.isolated.clear(),
-            _ => self.change(id),
+            _ => self.change_membership(id),
         }
     }
 
@@ -178,10 +187,10 @@ impl World {
     }
 
     fn handle_output(&mut self, id: u64, mut output: Output) {
-        let steps = steps(&mut output);
+        let steps = take_apply_steps(&mut output);
         self.network.extend(output.send);
         for read in output.reads {
-            let min_index = self.reads[&read.ctx];
+            let min_index = self.min_read_indices[&read.ctx];
             assert!(read.index >= min_index, "stale read {read:?}, {min_index}");
             self.answered_reads += 1;
         }
@@ -189,7 +198,7 @@ impl World {
         member.writes.extend(output.append);
         member.to_apply.extend(steps);
         if let Some(request) = output.fetch {
-            // Only what was handed to the log and finished can be asked for.
+            // The driver fetches only entries whose write has finished, so the disk has them.
             let entries = member.disk.read(&request);
             member.driver.report_fetched(request, entries).unwrap();
         }
@@ -199,10 +208,11 @@ impl World {
     }
 
     fn offer_snapshot(&mut self, id: u64, peer: u64) {
-        let chance = self.draw(4);
+        // One time in four no snapshot can be created, and one time in four the oldest known snapshot is offered.
+        let choice = self.random_below(4);
+        let (creation_fails, offers_oldest) = (choice == 0, choice == 1);
         let member = self.members.get_mut(&id).unwrap();
-        if chance == 0 {
-            // None can be made.
+        if creation_fails {
             return member.driver.report_snapshot(peer, false);
         }
         let state = &member.state;
@@ -211,14 +221,13 @@ impl World {
             index: Some(state.applied),
             term: self.history[&state.applied].0.term,
         };
-        match self.saved.first_key_value() {
-            // An old one.
-            Some((&index, old)) if chance == 1 && index <= state.applied => {
+        match self.snapshot_states.first_key_value() {
+            Some((&index, old)) if offers_oldest && index <= state.applied => {
                 metadata.conf_state = Some(old.conf_state.clone());
                 metadata.index = Some(index);
                 metadata.term = self.history[&index].0.term;
             }
-            _ => drop(self.saved.insert(state.applied, state.clone())),
+            _ => drop(self.snapshot_states.insert(state.applied, state.clone())),
         }
         let snapshot = Snapshot {
             data: None,
@@ -229,22 +238,23 @@ impl World {
         }
     }
 
+    /// Delivers one of the eight oldest messages. One in 20 is duplicated, and one in 20 is lost.
     fn deliver(&mut self) {
         if self.network.is_empty() {
             return;
         }
-        let drawn = self.draw(self.network.len().min(8));
-        let message = match self.draw(20) {
-            0 => self.network[drawn].clone(),
-            _ => self.network.remove(drawn),
+        let position = self.random_below(self.network.len().min(8));
+        let message = match self.random_below(20) {
+            0 => self.network[position].clone(),
+            _ => self.network.remove(position),
         };
-        match self.draw(20) {
+        match self.random_below(20) {
             0 => self.report_snapshot(&message, false),
             _ => self.step(message),
         }
     }
 
-    /// Reports the result of a snapshot to its sender.
+    /// If `message` is a snapshot, reports to its sender whether it arrived.
     fn report_snapshot(&mut self, message: &Message, ok: bool) {
         if has_type(message, MessageType::MsgSnap)
             && let Some(sender) = self.members.get_mut(&message.from.unwrap())
@@ -255,6 +265,7 @@ impl World {
     }
 
     fn step(&mut self, message: Message) {
+        // Encode and decode the message, as on the wire.
         let bytes = message.encode_to_vec();
         let from = message.from.unwrap();
         let to = message.to.unwrap();
@@ -278,31 +289,33 @@ impl World {
             return;
         }
         let append = member.writes.remove(0);
-        member.oldest_write_age = 0;
+        member.oldest_write_age_ticks = 0;
         member.disk.write(&append);
         if append.must_sync {
-            member.durable = member.disk.clone();
+            member.durable_disk = member.disk.clone();
         }
-        member.driver.persisted(append.number);
+        member.driver.report_persisted(append.number);
         self.network.extend(append.then_send);
     }
 
+    /// Runs up to three queued steps of the member's state machine, and compares the results with the history.
     fn apply(&mut self, id: u64) {
-        let count = self.draw(4);
+        let count = self.random_below(4);
         let member = self.members.get_mut(&id).unwrap();
         let count = count.min(member.to_apply.len());
         for step in member.to_apply.drain(..count) {
             let entry = match step {
-                Step::Apply(entry) => entry,
-                Step::Install(snapshot) => {
+                ApplyStep::Apply(entry) => entry,
+                ApplyStep::Install(snapshot) => {
                     let index = snapshot.index.unwrap();
                     assert!(index > member.state.applied);
-                    assert_eq!(snapshot.term, self.history[&index].0.term);
-                    assert_eq!(snapshot.conf_state.as_ref(), Some(&self.history[&index].1));
-                    member.state = self.saved[&index].clone();
-                    member.flushed = member.state.clone();
+                    let (last_entry, conf_state) = &self.history[&index];
+                    assert_eq!(snapshot.term, last_entry.term);
+                    assert_eq!(snapshot.conf_state.as_ref(), Some(conf_state));
+                    member.state = self.snapshot_states[&index].clone();
+                    member.flushed_state = member.state.clone();
                     member.driver.report_applied(index);
-                    self.installed += 1;
+                    self.install_count += 1;
                     continue;
                 }
             };
@@ -322,10 +335,9 @@ impl World {
                     member.driver.conf_state()
                 };
                 member.state.conf_state = result;
-                // The server makes a membership change durable before it responds. raft writes the commit index without
-                // a sync. With only that, a power cut could make a member forget that it no longer needs the vote of a
-                // removed and deleted member.
-                member.flushed = member.state.clone();
+                // Flush, as the server does after a membership change. The commit index is not synced, so a power cut
+                // could otherwise undo a removal, and the member would wait for the vote of a deleted one.
+                member.flushed_state = member.state.clone();
             }
 
             let applied = (entry, member.state.conf_state.clone());
@@ -342,63 +354,64 @@ impl World {
 
     fn tick(&mut self, id: u64) {
         let member = self.member(id);
-        member.oldest_write_age = if member.writes.is_empty() {
+        member.oldest_write_age_ticks = if member.writes.is_empty() {
             0
         } else {
-            member.oldest_write_age + 1
+            member.oldest_write_age_ticks + 1
         };
-        member.driver.tick(member.oldest_write_age);
+        member.driver.tick(member.oldest_write_age_ticks);
     }
 
     fn propose(&mut self, id: u64) {
-        let data = format!("{}", self.draw(1 << 30));
+        let data = format!("{}", self.random_below(1 << 30));
         let _ = self.member(id).driver.propose(vec![Bytes::from(data)]);
     }
 
     fn read(&mut self, id: u64) {
-        // Everything that any member has applied was acknowledged before.
+        // A linearizable read must see every entry that any member has applied before the read starts.
         let min_index = self.history.keys().last().copied().unwrap_or_default();
-        self.next_read += 1;
-        let ctx = self.next_read;
-        self.reads.insert(ctx, min_index);
+        self.last_read_id += 1;
+        let ctx = self.last_read_id;
+        self.min_read_indices.insert(ctx, min_index);
         let _ = self.member(id).driver.read_index(ctx);
     }
 
-    /// Drops entries that are durably applied.
+    /// Drops the entries that are durably applied, except for up to seven of the newest.
     fn compact(&mut self, id: u64) {
-        let applied = self.member(id).flushed.applied;
-        let kept = self.draw(8) as u64;
+        let applied = self.member(id).flushed_state.applied;
+        let kept = self.random_below(8) as u64;
         let member = self.member(id);
         let first = (applied + 1).saturating_sub(kept);
-        if first > member.disk.compacted.0 + 1 {
+        if first > member.disk.compacted_index + 1 {
             member.disk.compact(first);
-            member.durable.compact(first);
+            member.durable_disk.compact(first);
             member.driver.report_compacted(first);
         }
     }
 
+    /// Simulates a power cut: the member loses everything that is not durable, and restarts.
     fn crash(&mut self, id: u64) {
         if self.member(id).driver.status().removed {
-            // The others might need it, see `delete_removed_members`.
+            // A removed member keeps running, because the others may need its vote. See `delete_removed_members`.
             return;
         }
-        let saved = &self.saved;
+        let snapshot_states = &self.snapshot_states;
         let member = self.members.get_mut(&id).unwrap();
         member.writes.clear();
         member.to_apply.clear();
-        member.oldest_write_age = 0;
-        member.disk = member.durable.clone();
-        member.state = member.flushed.clone();
-        let received = member
+        member.oldest_write_age_ticks = 0;
+        member.disk = member.durable_disk.clone();
+        member.state = member.flushed_state.clone();
+        let received_index = member
             .disk
-            .received
+            .received_snapshot
             .as_ref()
             .and_then(|snapshot| snapshot.index)
             .unwrap_or_default();
-        if received > member.state.applied {
-            // Its installation was interrupted.
-            member.state = saved[&received].clone();
-            member.flushed = member.state.clone();
+        if received_index > member.state.applied {
+            // The crash interrupted the install of a durable snapshot, so finish it before the boot.
+            member.state = snapshot_states[&received_index].clone();
+            member.flushed_state = member.state.clone();
         }
         let boot = boot(
             &member.disk,
@@ -408,8 +421,8 @@ impl World {
         member.driver = Driver::new(member.config.clone(), boot).unwrap();
     }
 
-    /// Deletes removed members, except `id`. If at most two members remain, they must have applied the removal first:
-    /// they might need the removed member's vote.
+    /// Deletes removed members, except `id`, which is about to propose. If at most two members remain, they must have
+    /// applied the removal first: they might need the removed member's vote.
     fn delete_removed_members(&mut self, id: u64) {
         let members = &self.members;
         let deletable = |(removed_id, member): (&u64, &Member)| {
@@ -426,18 +439,19 @@ impl World {
             .retain(|removed_id, _| !deleted.contains(removed_id));
     }
 
-    fn change(&mut self, id: u64) {
+    /// Proposes a random membership change on the member `id`. A new member is started at once.
+    fn change_membership(&mut self, id: u64) {
         self.delete_removed_members(id);
         let other = self.random_member();
-        let kind = match self.draw(3) {
+        let kind = match self.random_below(3) {
             0 => Kind::ConfChangeAddLearnerNode,
             1 => Kind::ConfChangeAddNode,
             _ => Kind::ConfChangeRemoveNode,
         };
         let node_id = match kind {
             Kind::ConfChangeAddLearnerNode if self.members.len() < 6 => {
-                self.next_id += 1;
-                self.next_id
+                self.last_member_id += 1;
+                self.last_member_id
             }
             _ => other,
         };
@@ -456,6 +470,7 @@ impl World {
             .for_each(|member| member.disk_hangs = false);
         self.isolated.clear();
 
+        // Each round is one tick, followed by enough passes to finish all work. Later rounds also propose entries.
         for round in 0..400 {
             let ids: Vec<u64> = self.members.keys().copied().collect();
             for &id in &ids {
@@ -478,15 +493,15 @@ impl World {
             }
         }
 
-        let (&last, (_, conf_state)) = self.history.last_key_value().unwrap();
+        let (&last_index, (_, conf_state)) = self.history.last_key_value().unwrap();
         let leader = *self.leaders.last_key_value().unwrap().1;
         assert!(conf_state.voters.contains(&leader));
         for id in conf_state.voters.iter().chain(&conf_state.learners) {
             let status = self.members[id].driver.status();
             assert_eq!(status.leader, leader, "member {id}: {status:?}");
-            assert_eq!(status.applied, last, "member {id}: {status:?}");
+            assert_eq!(status.applied, last_index, "member {id}: {status:?}");
         }
-        assert!(last > 20, "little happened");
+        assert!(last_index > 20, "little happened");
     }
 }
 
@@ -506,25 +521,27 @@ fn run(seed: u64) -> World {
 
 #[test]
 fn chaos_run_covers_reads_elections_and_snapshots() {
+    // Any seed works whose run meets the conditions below.
     let world = run(8);
     assert!(world.answered_reads > 10, "{}", world.answered_reads);
     assert!(world.leaders.len() > 2, "{:?}", world.leaders);
-    assert!(world.installed > 0);
-    let conf_changes = world.history.values();
-    let conf_changes =
-        conf_changes.filter(|(entry, _)| entry.r#type == Some(EntryType::EntryConfChange as i32));
+    assert!(world.install_count > 0);
+    let conf_changes = world
+        .history
+        .values()
+        .filter(|(entry, _)| entry.r#type == Some(EntryType::EntryConfChange as i32));
     assert!(conf_changes.count() > 5);
 }
 
-/// `CAIRN_CHAOS` sets how many runs there are; each has its own seed, always the same.
+/// `CAIRN_CHAOS` sets the number of runs. A run's seed is its number, so every failure can be repeated.
 #[test]
 fn chaos_runs_neither_fork_nor_lose_entries() {
     let runs = std::env::var("CAIRN_CHAOS").map_or(RUNS, |runs| runs.parse().unwrap());
-    let mut installed = 0;
+    let mut install_count = 0;
     for seed in 0..runs {
         println!("seed {seed}");
-        installed += run(seed).installed;
+        install_count += run(seed).install_count;
     }
-    println!("{installed} snapshots were installed");
-    assert!(installed as u64 > runs, "{installed}");
+    println!("{install_count} snapshots were installed");
+    assert!(install_count as u64 > runs, "{install_count}");
 }

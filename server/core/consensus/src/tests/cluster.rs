@@ -1,4 +1,4 @@
-//! The nodes' caller: it writes, applies and sends, and can delay each of these.
+//! A simulated cluster. It writes logs, applies entries and delivers messages for its drivers, and can delay each step.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -13,18 +13,23 @@ use crate::{
     Append, Boot, Config, Driver, Error, FetchRequest, Output, ReadReady, Role, SoftState, TermRun,
 };
 
-/// Long enough for any election and what follows from it.
+/// How long a test waits for an election and its consequences: six election timeouts.
 pub(super) const ELECTION_TICKS: usize = 60;
+/// The argument of `Driver::tick` for a member whose log writes have all finished.
+pub(super) const NO_PENDING_WRITE: usize = 0;
+pub(super) const NORMAL_ENTRY: i32 = EntryType::EntryNormal as i32;
 
-/// What a log holds after a power cut.
+/// The durable content of a member's log.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
-    /// Index and term of the entry before the first.
-    pub(super) compacted: (u64, u64),
+    /// The index of the entry just before `entries`.
+    pub(super) compacted_index: u64,
+    /// The term of the entry at `compacted_index`.
+    pub(super) compacted_term: u64,
     pub(super) entries: Vec<Entry>,
     pub(super) hard_state: HardState,
     /// The newest snapshot that was received.
-    pub(super) received: Option<SnapshotMetadata>,
+    pub(super) received_snapshot: Option<SnapshotMetadata>,
 }
 
 impl Disk {
@@ -33,14 +38,16 @@ impl Disk {
             assert!(append.must_sync);
             assert!(append.hard_state.unwrap().commit >= snapshot.index);
             self.entries.clear();
-            self.compacted = (snapshot.index.unwrap(), snapshot.term.unwrap());
-            self.received = Some(snapshot.clone());
+            self.compacted_index = snapshot.index.unwrap();
+            self.compacted_term = snapshot.term.unwrap();
+            self.received_snapshot = Some(snapshot.clone());
         }
         if let Some(first) = append.entries.first() {
-            let kept = first.index.unwrap() - 1;
-            assert!(kept >= self.compacted.0, "written over a snapshot");
-            assert!(kept <= self.last().0, "a gap in the log");
-            self.entries.truncate((kept - self.compacted.0) as usize);
+            let last_kept = first.index.unwrap() - 1;
+            assert!(last_kept >= self.compacted_index, "written over a snapshot");
+            assert!(last_kept <= self.last_index(), "a gap in the log");
+            self.entries
+                .truncate((last_kept - self.compacted_index) as usize);
             self.entries.extend(append.entries.iter().cloned());
         }
         if let Some(state) = append.hard_state {
@@ -48,51 +55,58 @@ impl Disk {
         }
     }
 
+    /// Returns as many requested entries as fit into `max_bytes`, but at least one. Compacted entries yield nothing.
     pub(super) fn read(&self, request: &FetchRequest) -> Vec<Entry> {
-        if request.lo <= self.compacted.0 {
+        if request.lo <= self.compacted_index {
             return Vec::new();
         }
-        let position = |index| (index - self.compacted.0) as usize - 1;
+        let position = |index| (index - self.compacted_index) as usize - 1;
         let wanted = &self.entries[position(request.lo)..position(request.hi)];
         let mut bytes = 0;
         let fits = |entry: &&Entry| {
-            let first = bytes == 0;
+            let is_first = bytes == 0;
+            // The extra byte ends `is_first` even after an entry without data.
             bytes += entry.data.as_ref().map_or(0, Bytes::len) as u64 + 1;
-            first || bytes <= request.max_bytes
+            is_first || bytes <= request.max_bytes
         };
         wanted.iter().take_while(fits).cloned().collect()
     }
 
-    /// Index and term of the last entry.
-    pub(super) fn last(&self) -> (u64, u64) {
-        let last = self.entries.last();
-        last.map_or(self.compacted, |last| {
-            (last.index.unwrap(), last.term.unwrap())
-        })
+    fn last_index(&self) -> u64 {
+        self.entries
+            .last()
+            .map_or(self.compacted_index, |last| last.index.unwrap())
+    }
+
+    fn last_term(&self) -> u64 {
+        self.entries
+            .last()
+            .map_or(self.compacted_term, |last| last.term.unwrap())
     }
 
     /// Drops the entries before `first`.
     pub(super) fn compact(&mut self, first: u64) {
-        let dropped = first.saturating_sub(self.compacted.0 + 1) as usize;
+        let dropped = first.saturating_sub(self.compacted_index + 1) as usize;
         for entry in self.entries.drain(..dropped) {
-            self.compacted = (entry.index.unwrap(), entry.term.unwrap());
+            self.compacted_index = entry.index.unwrap();
+            self.compacted_term = entry.term.unwrap();
         }
     }
 }
 
 /// A step of the state machine.
-pub(super) enum Step {
+pub(super) enum ApplyStep {
     Install(SnapshotMetadata),
     Apply(Entry),
 }
 
-/// The steps that an output asks for, in their order.
-pub(super) fn steps(output: &mut Output) -> impl Iterator<Item = Step> + use<> {
+/// Removes the snapshot to install and the entries to apply from `output`, and returns them in order.
+pub(super) fn take_apply_steps(output: &mut Output) -> impl Iterator<Item = ApplyStep> + use<> {
     let entries = std::mem::take(&mut output.apply);
-    let install = output.install.take().map(Step::Install);
+    let install = output.install.take().map(ApplyStep::Install);
     install
         .into_iter()
-        .chain(entries.into_iter().map(Step::Apply))
+        .chain(entries.into_iter().map(ApplyStep::Apply))
 }
 
 pub(super) struct Node {
@@ -102,28 +116,32 @@ pub(super) struct Node {
     /// Writes that wait while the disk hangs.
     pub(super) writes: VecDeque<Append>,
     pub(super) disk_hangs: bool,
-    pub(super) oldest_write_age: usize,
-    /// Entries are taken for apply but never finish.
-    pub(super) apply_hangs: bool,
-    /// Nothing is taken for apply.
-    pub(super) apply_waits: bool,
-    /// Snapshots are not installed, and so nothing behind them is applied.
-    pub(super) install_waits: bool,
-    pub(super) steps: VecDeque<Step>,
-    pub(super) refuses_changes: bool,
+    pub(super) oldest_write_age_ticks: usize,
+    /// Entries are applied, but never reported to the driver as applied.
+    pub(super) withholds_applied_reports: bool,
+    /// Entries and snapshots stay queued in `steps`.
+    pub(super) is_apply_blocked: bool,
+    /// Snapshots are not installed, and so no later entry is applied.
+    pub(super) is_install_blocked: bool,
+    pub(super) apply_steps: VecDeque<ApplyStep>,
+    /// The state machine rejects all membership changes.
+    pub(super) rejects_conf_changes: bool,
     pub(super) applied: u64,
     pub(super) applied_term: u64,
     pub(super) conf_state: ConfState,
-    pub(super) data: Vec<Bytes>,
+    /// The state machine's content: the data of all applied normal entries.
+    pub(super) applied_data: Vec<Bytes>,
     pub(super) reads: Vec<ReadReady>,
-    pub(super) soft: Option<SoftState>,
+    pub(super) soft_state: Option<SoftState>,
+    /// How often the driver requested entries from the disk.
     pub(super) fetches: usize,
-    pub(super) needs_snapshot: Vec<u64>,
+    pub(super) snapshot_requests: Vec<u64>,
     /// Whether members that need a snapshot are sent one.
     pub(super) offers_snapshots: bool,
     /// Snapshot data that was received separately from the messages, by index.
-    pub(super) received: BTreeMap<u64, Bytes>,
-    pub(super) installed: Vec<u64>,
+    pub(super) received_snapshot_data: BTreeMap<u64, Bytes>,
+    /// The indices of all installed snapshots.
+    pub(super) installed_snapshots: Vec<u64>,
 }
 
 impl Node {
@@ -134,34 +152,34 @@ impl Node {
             disk,
             writes: VecDeque::new(),
             disk_hangs: false,
-            oldest_write_age: 0,
-            apply_hangs: false,
-            apply_waits: false,
-            install_waits: false,
-            steps: VecDeque::new(),
-            refuses_changes: false,
+            oldest_write_age_ticks: 0,
+            withholds_applied_reports: false,
+            is_apply_blocked: false,
+            is_install_blocked: false,
+            apply_steps: VecDeque::new(),
+            rejects_conf_changes: false,
             applied: 0,
             applied_term: 0,
             conf_state: ConfState::default(),
-            data: Vec::new(),
+            applied_data: Vec::new(),
             reads: Vec::new(),
-            soft: None,
+            soft_state: None,
             fetches: 0,
-            needs_snapshot: Vec::new(),
+            snapshot_requests: Vec::new(),
             offers_snapshots: true,
-            received: BTreeMap::new(),
-            installed: Vec::new(),
+            received_snapshot_data: BTreeMap::new(),
+            installed_snapshots: Vec::new(),
         }
     }
 
-    /// A power cut: unfinished writes are lost, what was applied is kept.
+    /// Simulates a power cut and a restart: unfinished writes are lost, and the applied state is kept.
     pub(super) fn restart(&mut self) {
         self.writes.clear();
-        self.steps.clear();
-        self.oldest_write_age = 0;
-        self.soft = None;
+        self.apply_steps.clear();
+        self.oldest_write_age_ticks = 0;
+        self.soft_state = None;
         // A snapshot in the log that is not in the state machine is installed before the start.
-        if let Some(snapshot) = self.disk.received.clone()
+        if let Some(snapshot) = self.disk.received_snapshot.clone()
             && snapshot.index.unwrap() > self.applied
         {
             self.install(&snapshot);
@@ -171,18 +189,19 @@ impl Node {
     }
 
     fn tick(&mut self) {
-        self.oldest_write_age = if self.writes.is_empty() {
+        self.oldest_write_age_ticks = if self.writes.is_empty() {
             0
         } else {
-            self.oldest_write_age + 1
+            self.oldest_write_age_ticks + 1
         };
-        self.driver.tick(self.oldest_write_age);
+        self.driver.tick(self.oldest_write_age_ticks);
     }
 
+    /// Queues or performs the work of one output, and returns the messages to send.
     fn handle_output(&mut self, mut output: Output) -> Vec<Message> {
-        self.steps.extend(steps(&mut output));
+        self.apply_steps.extend(take_apply_steps(&mut output));
         self.reads.extend(output.reads);
-        self.soft = output.soft.or(self.soft);
+        self.soft_state = output.soft.or(self.soft_state);
         self.writes.extend(output.append);
         if let Some(request) = output.fetch {
             self.fetches += 1;
@@ -190,24 +209,24 @@ impl Node {
             self.driver.report_fetched(request, entries).unwrap();
         }
         for peer in output.needs_snapshot {
-            self.needs_snapshot.push(peer);
+            self.snapshot_requests.push(peer);
             if self.offers_snapshots {
                 let snapshot = self.snapshot();
                 match self.driver.offer_snapshot(peer, snapshot) {
-                    // A response from the member arrived in between.
+                    // `SnapshotNotSent` is harmless: the member may have caught up since the request.
                     Ok(()) | Err(Error::SnapshotNotSent { .. }) => {}
                     Err(refused) => panic!("{refused}"),
                 }
             }
         }
-        self.run_steps();
+        self.run_apply_steps();
         output.send
     }
 
-    /// What others are sent.
+    /// A snapshot of the state machine for other members. Its data has one line for each entry.
     pub(super) fn snapshot(&self) -> Snapshot {
         Snapshot {
-            data: Some(self.data.join(&b'\n').into()),
+            data: Some(self.applied_data.join(&b'\n').into()),
             metadata: Some(SnapshotMetadata {
                 conf_state: Some(self.conf_state.clone()),
                 index: Some(self.applied),
@@ -216,26 +235,26 @@ impl Node {
         }
     }
 
-    /// Whether any was run.
-    fn run_steps(&mut self) -> bool {
+    /// Runs the queued installs and applies that are not blocked. Returns whether any step ran.
+    fn run_apply_steps(&mut self) -> bool {
         let mut ran = false;
-        while !self.apply_waits
-            && let Some(step) = self.steps.pop_front()
+        while !self.is_apply_blocked
+            && let Some(step) = self.apply_steps.pop_front()
         {
             match step {
-                Step::Install(snapshot) if self.install_waits => {
-                    self.steps.push_front(Step::Install(snapshot));
+                ApplyStep::Install(snapshot) if self.is_install_blocked => {
+                    self.apply_steps.push_front(ApplyStep::Install(snapshot));
                     return ran;
                 }
-                Step::Install(snapshot) => {
+                ApplyStep::Install(snapshot) => {
                     self.install(&snapshot);
                     self.driver.report_applied(self.applied);
                 }
-                Step::Apply(entry) => self.apply(entry),
+                ApplyStep::Apply(entry) => self.apply(entry),
             }
             ran = true;
         }
-        if !self.apply_hangs {
+        if !self.withholds_applied_reports {
             self.driver.report_applied(self.applied);
         }
         ran
@@ -244,19 +263,26 @@ impl Node {
     fn install(&mut self, snapshot: &SnapshotMetadata) {
         let index = snapshot.index.unwrap();
         assert!(index > self.applied);
-        let durable = self
+        let durable_index = self
             .disk
-            .received
+            .received_snapshot
             .as_ref()
             .and_then(|snapshot| snapshot.index);
-        assert!(durable >= Some(index), "installed before it was durable");
-        let data = self.received.get(&index).cloned().unwrap_or_default();
+        assert!(
+            durable_index >= Some(index),
+            "installed before it was durable"
+        );
+        let data = self
+            .received_snapshot_data
+            .get(&index)
+            .cloned()
+            .unwrap_or_default();
         let lines = data.split(|byte| *byte == b'\n');
-        self.data = lines.map(Bytes::copy_from_slice).collect();
-        self.data.retain(|line| !line.is_empty());
+        self.applied_data = lines.map(Bytes::copy_from_slice).collect();
+        self.applied_data.retain(|line| !line.is_empty());
         (self.applied, self.applied_term) = (index, snapshot.term.unwrap());
         self.conf_state = snapshot.conf_state.clone().unwrap();
-        self.installed.push(index);
+        self.installed_snapshots.push(index);
     }
 
     fn apply(&mut self, entry: Entry) {
@@ -266,46 +292,55 @@ impl Node {
             self.applied + 1,
             "entries are applied once, in order"
         );
-        assert!(index <= self.disk.last().0, "applied before it was durable");
+        assert!(
+            index <= self.disk.last_index(),
+            "applied before it was durable"
+        );
         (self.applied, self.applied_term) = (index, entry.term.unwrap());
         let data = entry.data.unwrap_or_default();
         if entry.r#type == Some(EntryType::EntryConfChange as i32) {
             let change = ConfChange::decode(data).unwrap();
-            self.conf_state = if self.refuses_changes {
+            self.conf_state = if self.rejects_conf_changes {
                 self.driver.conf_state()
             } else {
                 self.driver.apply_conf_change(&change).unwrap()
             };
         } else if !data.is_empty() {
-            self.data.push(data);
+            self.applied_data.push(data);
         }
     }
 
+    /// Completes the oldest write, unless the disk hangs, and returns the messages that waited for it.
     pub(super) fn finish_write(&mut self) -> Option<Vec<Message>> {
         if self.disk_hangs {
             return None;
         }
         let append = self.writes.pop_front()?;
-        self.oldest_write_age = 0;
+        self.oldest_write_age_ticks = 0;
         self.disk.write(&append);
-        self.driver.persisted(append.number);
+        self.driver.report_persisted(append.number);
         Some(append.then_send)
     }
 }
 
+/// The state with which a driver starts from `disk`.
 pub(super) fn boot(disk: &Disk, applied: u64, conf_state: ConfState) -> Boot {
-    let (index, term) = disk.compacted;
-    let (last_index, last_term) = disk.last();
-    let run = TermRun { first: index, term };
+    let mut terms = Vec::new();
+    if disk.compacted_index > 0 {
+        terms.push(TermRun {
+            first: disk.compacted_index,
+            term: disk.compacted_term,
+        });
+    }
     Boot {
         hard_state: disk.hard_state,
         conf_state,
         applied,
-        first_index: index + 1,
-        last_index,
-        last_term,
+        first_index: disk.compacted_index + 1,
+        last_index: disk.last_index(),
+        last_term: disk.last_term(),
         entries: disk.entries.clone(),
-        terms: (index > 0).then_some(run).into_iter().collect(),
+        terms,
     }
 }
 
@@ -319,7 +354,7 @@ pub(super) fn change(kind: ConfChangeType, node_id: u64) -> ConfChange {
 }
 
 /// The log of a cluster that was never started, as etcd writes it.
-pub(super) fn bootstrapped(members: &[u64]) -> Disk {
+pub(super) fn bootstrapped_disk(members: &[u64]) -> Disk {
     let entries = members.iter().zip(1..).map(|(member, index)| Entry {
         r#type: Some(EntryType::EntryConfChange as i32),
         term: Some(1),
@@ -341,15 +376,31 @@ pub(super) fn bootstrapped(members: &[u64]) -> Disk {
     }
 }
 
+/// The member after `id` in a cluster of the members 1, 2 and 3. For the leader's ID, this is a follower.
+pub(super) fn next_member(id: u64) -> u64 {
+    id % 3 + 1
+}
+
+/// The one of the members 1, 2 and 3 that is neither `first` nor `second`.
+pub(super) fn third_member(first: u64, second: u64) -> u64 {
+    (1 + 2 + 3) - first - second
+}
+
+/// The other member in a cluster of the members 1 and 2.
+pub(super) fn other_of_two(id: u64) -> u64 {
+    3 - id
+}
+
 pub(super) struct Cluster {
     pub(super) nodes: BTreeMap<u64, Node>,
     pub(super) network: VecDeque<Message>,
-    /// Nothing goes to or from these.
+    /// Members that can neither send nor receive messages.
     pub(super) isolated: BTreeSet<u64>,
-    /// Messages that are lost.
+    /// Selects the messages that the network loses.
     pub(super) drops_message: fn(&Message) -> bool,
     /// Whether a sender learns the results of its snapshots.
-    pub(super) reports_snapshots: bool,
+    pub(super) reports_snapshot_results: bool,
+    /// Every message that was sent, including the lost ones.
     pub(super) sent: Vec<Message>,
 }
 
@@ -359,7 +410,7 @@ impl Cluster {
     }
 
     pub(super) fn with_config(members: &[u64], config: impl Fn(u64) -> Config) -> Self {
-        let disk = bootstrapped(members);
+        let disk = bootstrapped_disk(members);
         let nodes = members
             .iter()
             .map(|&id| (id, Node::new(config(id), disk.clone())));
@@ -368,17 +419,17 @@ impl Cluster {
             network: VecDeque::new(),
             isolated: BTreeSet::new(),
             drops_message: |_| false,
-            reports_snapshots: true,
+            reports_snapshot_results: true,
             sent: Vec::new(),
         };
         cluster.settle();
         cluster
     }
 
-    /// A cluster with a leader.
+    /// Creates a cluster and runs it until it has elected a leader.
     pub(super) fn started(members: &[u64]) -> Self {
         let mut cluster = Self::new(members);
-        cluster.ticks(ELECTION_TICKS);
+        cluster.run_ticks(ELECTION_TICKS);
         cluster.leader();
         cluster
     }
@@ -387,25 +438,26 @@ impl Cluster {
         self.nodes.get_mut(&id).unwrap()
     }
 
+    /// Starts the member `id` with an empty disk.
     pub(super) fn join(&mut self, id: u64) {
         let node = Node::new(Config::new(id), Disk::default());
         self.nodes.insert(id, node);
     }
 
-    /// All outputs, writes and messages, until nothing moves.
+    /// Processes outputs, writes and messages until there are none left. No time passes.
     pub(super) fn settle(&mut self) {
         for _ in 0..100_000 {
             let mut has_progressed = false;
             for node in self.nodes.values_mut() {
                 while let Some(output) = node.driver.poll() {
                     has_progressed = true;
-                    let send = node.handle_output(output);
-                    self.network.extend(send);
+                    let messages = node.handle_output(output);
+                    self.network.extend(messages);
                 }
-                has_progressed |= node.run_steps();
-                if let Some(send) = node.finish_write() {
+                has_progressed |= node.run_apply_steps();
+                if let Some(messages) = node.finish_write() {
                     has_progressed = true;
-                    self.network.extend(send);
+                    self.network.extend(messages);
                 }
             }
             has_progressed |= self.deliver();
@@ -416,6 +468,7 @@ impl Cluster {
         panic!("never settles");
     }
 
+    /// Delivers or drops every message on the network. Returns whether there was any.
     fn deliver(&mut self) -> bool {
         let mut has_progressed = false;
         for message in std::mem::take(&mut self.network) {
@@ -426,7 +479,7 @@ impl Cluster {
             let is_isolated = self.isolated.contains(&from) || self.isolated.contains(&to);
             let arrives =
                 !is_isolated && !(self.drops_message)(&message) && self.nodes.contains_key(&to);
-            if self.reports_snapshots && has_type(&message, MessageType::MsgSnap) {
+            if self.reports_snapshot_results && has_type(&message, MessageType::MsgSnap) {
                 self.node(from).driver.report_snapshot(to, arrives);
             }
             if arrives {
@@ -436,14 +489,14 @@ impl Cluster {
         has_progressed
     }
 
-    /// Over the wire, as bytes.
+    /// Delivers a message, encoded and decoded as on the wire. A snapshot's data is stored apart from the message.
     pub(super) fn step(&mut self, message: Message) {
         let mut message = Message::decode(&message.encode_to_vec()[..]).unwrap();
         let node = self.nodes.get_mut(&message.to.unwrap()).unwrap();
         if let Some(snapshot) = &mut message.snapshot {
             let index = snapshot.metadata.as_ref().unwrap().index.unwrap();
             let data = snapshot.data.take().unwrap_or_default();
-            node.received.insert(index, data);
+            node.received_snapshot_data.insert(index, data);
         }
         if let Err(refused) = node.driver.step(message) {
             assert!(!refused.is_fatal(), "{refused}");
@@ -451,7 +504,7 @@ impl Cluster {
         }
     }
 
-    /// The log of `id` keeps no entry that is applied.
+    /// Drops all applied entries from the log of the member `id`.
     pub(super) fn compact(&mut self, id: u64) {
         let node = self.node(id);
         let first = node.applied + 1;
@@ -466,7 +519,7 @@ impl Cluster {
         self.settle();
     }
 
-    pub(super) fn ticks(&mut self, ticks: usize) {
+    pub(super) fn run_ticks(&mut self, ticks: usize) {
         for _ in 0..ticks {
             self.tick();
         }
@@ -493,7 +546,8 @@ impl Cluster {
         self.settle();
     }
 
-    pub(super) fn change(&mut self, kind: ConfChangeType, node_id: u64) {
+    /// Proposes a membership change on the leader, and lets the cluster settle.
+    pub(super) fn change_membership(&mut self, kind: ConfChangeType, node_id: u64) {
         let leader = self.leader();
         let change = change(kind, node_id);
         self.node(leader)
@@ -503,18 +557,18 @@ impl Cluster {
         self.settle();
     }
 
-    /// The data that all reachable members applied, which must be the same.
-    pub(super) fn data(&mut self) -> Vec<String> {
+    /// Asserts that all reachable members applied the same data, and returns that data.
+    pub(super) fn agreed_applied_data(&mut self) -> Vec<String> {
         let leader = self.leader();
         let text = |data: &Vec<Bytes>| -> Vec<String> {
             data.iter()
                 .map(|bytes| String::from_utf8(bytes.to_vec()).unwrap())
                 .collect()
         };
-        let expected = text(&self.node(leader).data);
+        let expected = text(&self.node(leader).applied_data);
         for (id, node) in &self.nodes {
             if !self.isolated.contains(id) {
-                assert_eq!(text(&node.data), expected, "member {id}");
+                assert_eq!(text(&node.applied_data), expected, "member {id}");
             }
         }
         expected

@@ -4,46 +4,55 @@ use crate::{Config, Driver, Error, FetchRequest, Role};
 #[test]
 fn leader_with_hung_disk_is_replaced() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
-    let old = cluster.leader();
-    cluster.node(old).disk_hangs = true;
-    cluster.propose(old, "a");
-    cluster.ticks(9);
-    assert_eq!(cluster.leader(), old);
-    cluster.ticks(ELECTION_TICKS);
-    let node = cluster.node(old);
+    let old_leader = cluster.leader();
+    cluster.node(old_leader).disk_hangs = true;
+    cluster.propose(old_leader, "a");
+    // The leader stalls only when its write has been pending for an election timeout of 10 ticks.
+    cluster.run_ticks(9);
+    assert_eq!(cluster.leader(), old_leader);
+    cluster.run_ticks(ELECTION_TICKS);
+    let node = cluster.node(old_leader);
     assert!(node.driver.status().stalled);
     assert_eq!(node.driver.propose(vec!["x".into()]), Err(Error::Stalled));
     assert!(node.driver.poll().is_none());
     let leaders = cluster
         .nodes
         .iter()
-        .filter(|(id, _)| **id != old)
+        .filter(|(id, _)| **id != old_leader)
         .filter(|(_, node)| node.driver.status().role == Role::Leader);
-    let (&new, _) = leaders.last().expect("a new leader");
-    cluster.propose(new, "b");
-    assert_eq!(cluster.node(new).data.len(), 2);
+    let (&new_leader, _) = leaders.last().expect("a new leader");
+    cluster.propose(new_leader, "b");
+    // "a" reached both followers before the stall, so it is committed along with "b".
+    assert_eq!(cluster.node(new_leader).applied_data.len(), 2);
 
+    // The stalled member sends nothing. When its disk recovers, it follows the new leader.
     cluster.sent.clear();
-    cluster.ticks(ELECTION_TICKS);
-    assert!(cluster.sent.iter().all(|message| message.from != Some(old)));
-    cluster.node(old).disk_hangs = false;
-    cluster.ticks(ELECTION_TICKS);
-    assert!(!cluster.node(old).driver.status().stalled);
-    assert_eq!(cluster.leader(), new);
-    assert_eq!(cluster.data(), ["a", "b"]);
+    cluster.run_ticks(ELECTION_TICKS);
+    assert!(
+        cluster
+            .sent
+            .iter()
+            .all(|message| message.from != Some(old_leader))
+    );
+    cluster.node(old_leader).disk_hangs = false;
+    cluster.run_ticks(ELECTION_TICKS);
+    assert!(!cluster.node(old_leader).driver.status().stalled);
+    assert_eq!(cluster.leader(), new_leader);
+    assert_eq!(cluster.agreed_applied_data(), ["a", "b"]);
 }
 
 #[test]
 fn tick_burst_starts_no_election() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
     let leader = cluster.leader();
-    let follower = leader % 3 + 1;
+    let follower = next_member(leader);
     let term = cluster.node(leader).driver.status().term;
+    // After a pause of its process, a follower gets many ticks without a poll in between.
     for _ in 0..1000 {
-        cluster.node(follower).driver.tick(0);
+        cluster.node(follower).driver.tick(NO_PENDING_WRITE);
     }
     cluster.settle();
-    cluster.ticks(5);
+    cluster.run_ticks(5);
     assert_eq!(cluster.node(follower).driver.status().term, term);
     assert_eq!(cluster.leader(), leader);
 }
@@ -51,25 +60,28 @@ fn tick_burst_starts_no_election() {
 #[test]
 fn entries_stay_cached_only_while_needed() {
     let mut cluster = Cluster::with_config(&[1, 2, 3], Config::new);
-    cluster.ticks(ELECTION_TICKS);
+    cluster.run_ticks(ELECTION_TICKS);
     let leader = cluster.leader();
-    let lagging = leader % 3 + 1;
-    let follower = (leader + 1) % 3 + 1;
+    let lagging = next_member(leader);
+    let follower = third_member(leader, lagging);
     cluster.isolated.insert(lagging);
+    // 40 entries of 60,000 bytes are over 2 MiB. Of unneeded entries, only 1 MiB stays cached.
     for i in 0..40 {
         cluster.propose(leader, &format!("{i:0>60000}"));
     }
-    cluster.ticks(ELECTION_TICKS);
-    let cached = |cluster: &mut Cluster, id| cluster.node(id).driver.node.store().cached_bytes();
-    assert!(cached(&mut cluster, leader) > 2 << 20);
-    assert!(cached(&mut cluster, follower) <= 1 << 20);
+    cluster.run_ticks(ELECTION_TICKS);
+    let cached_bytes =
+        |cluster: &mut Cluster, id| cluster.node(id).driver.node.store().cached_bytes();
+    // The leader keeps all entries while the lagging member needs them, and so never reads from its disk.
+    assert!(cached_bytes(&mut cluster, leader) > 2 << 20);
+    assert!(cached_bytes(&mut cluster, follower) <= 1 << 20);
     cluster.isolated.clear();
-    cluster.ticks(ELECTION_TICKS);
-    assert!(cached(&mut cluster, leader) <= 1 << 20);
+    cluster.run_ticks(ELECTION_TICKS);
+    assert!(cached_bytes(&mut cluster, leader) <= 1 << 20);
     assert_eq!(cluster.node(leader).fetches, 0);
 }
 
-/// Entries that left memory come back from the log, for a follower that was away and for apply.
+/// Entries that were evicted from the cache are read from the log, both for a lagging follower and for apply.
 #[test]
 fn evicted_entries_are_fetched_from_the_log() {
     let config = |id| Config {
@@ -79,9 +91,9 @@ fn evicted_entries_are_fetched_from_the_log() {
         ..Config::new(id)
     };
     let mut cluster = Cluster::with_config(&[1, 2, 3], config);
-    cluster.ticks(ELECTION_TICKS);
+    cluster.run_ticks(ELECTION_TICKS);
     let leader = cluster.leader();
-    let lagging = leader % 3 + 1;
+    let lagging = next_member(leader);
     cluster.isolated.insert(lagging);
     for i in 0..200 {
         cluster.propose(leader, &format!("{i}"));
@@ -89,18 +101,18 @@ fn evicted_entries_are_fetched_from_the_log() {
     assert_eq!(cluster.node(leader).fetches, 0);
     assert!(cluster.node(leader).driver.node.store().cached_bytes() <= 2000);
     cluster.isolated.clear();
-    cluster.ticks(ELECTION_TICKS);
+    cluster.run_ticks(ELECTION_TICKS);
     assert!(cluster.node(leader).fetches > 0);
-    assert_eq!(cluster.data().len(), 200);
+    assert_eq!(cluster.agreed_applied_data().len(), 200);
 
-    // A member whose state machine lost all of it, restarting from the log.
+    // A member that restarts with an empty state machine fetches the entries to apply them again.
     let node = cluster.node(lagging);
-    (node.applied, node.data, node.conf_state) = (0, Vec::new(), Default::default());
-    let before = node.fetches;
+    (node.applied, node.applied_data, node.conf_state) = (0, Vec::new(), Default::default());
+    let fetches_before = node.fetches;
     node.restart();
-    cluster.ticks(ELECTION_TICKS);
-    assert!(cluster.node(lagging).fetches > before);
-    assert_eq!(cluster.data().len(), 200);
+    cluster.run_ticks(ELECTION_TICKS);
+    assert!(cluster.node(lagging).fetches > fetches_before);
+    assert_eq!(cluster.agreed_applied_data().len(), 200);
 }
 
 #[test]
@@ -115,23 +127,35 @@ fn fetched_entries_must_match_written_ones() {
         cluster.propose(7, data);
     }
 
+    // Reset the state machine, so that each restart must fetch the entries from the log.
     let node = cluster.node(7);
     (node.applied, node.conf_state) = (0, Default::default());
-    let fetch = |driver: &mut Driver| -> FetchRequest {
+    let poll_fetch_request = |driver: &mut Driver| -> FetchRequest {
         let mut outputs = std::iter::from_fn(|| driver.poll());
         outputs.find_map(|output| output.fetch).expect("a request")
     };
 
-    // The damage: none, a wrong term, a missing first entry, and no entries.
-    for (damage, is_accepted) in [(0, true), (1, false), (2, false), (3, false)] {
+    #[derive(Debug)]
+    enum FetchResponse {
+        Intact,
+        WrongTerm,
+        FirstEntryMissing,
+        NoEntries,
+    }
+    for (damage, is_accepted) in [
+        (FetchResponse::Intact, true),
+        (FetchResponse::WrongTerm, false),
+        (FetchResponse::FirstEntryMissing, false),
+        (FetchResponse::NoEntries, false),
+    ] {
         node.restart();
-        let request = fetch(&mut node.driver);
+        let request = poll_fetch_request(&mut node.driver);
         let mut entries = node.disk.entries[request.lo as usize - 1..].to_vec();
         match damage {
-            1 => entries[0].term = Some(99),
-            2 => drop(entries.remove(0)),
-            3 => entries.clear(),
-            _ => {}
+            FetchResponse::WrongTerm => entries[0].term = Some(99),
+            FetchResponse::FirstEntryMissing => drop(entries.remove(0)),
+            FetchResponse::NoEntries => entries.clear(),
+            FetchResponse::Intact => {}
         }
         let result = node.driver.report_fetched(request, entries);
         let expected = if is_accepted {
@@ -139,7 +163,7 @@ fn fetched_entries_must_match_written_ones() {
         } else {
             Err(Error::LogChanged(request.lo))
         };
-        assert_eq!(result, expected, "{damage}");
+        assert_eq!(result, expected, "{damage:?}");
         // A response without a pending request is ignored.
         assert_eq!(node.driver.report_fetched(request, Vec::new()), Ok(()));
     }
@@ -149,23 +173,25 @@ fn fetched_entries_must_match_written_ones() {
 fn commit_index_is_written_on_a_tick() {
     let mut cluster = Cluster::started(&[7]);
     cluster.propose(7, "a");
-    cluster.ticks(2);
+    cluster.run_ticks(2);
     let commit = cluster.node(7).driver.status().commit;
     assert_eq!(cluster.node(7).disk.hard_state.commit, Some(commit));
+    // The entries are the bootstrap entry, the leader's empty entry, and "a".
     assert_eq!(commit, 3);
 }
 
-/// The newest entries come with the boot, the older ones as terms only.
+/// A driver starts from the newest entries and only the terms of the older ones. It fetches older entries on demand.
 #[test]
 fn driver_boots_from_tail_and_term_runs() {
     use crate::{Boot, TermRun, term_runs};
     use proto::raftpb::{ConfState, Entry, HardState};
     let entry = |index, term| Entry {
-        r#type: Some(0),
+        r#type: Some(NORMAL_ENTRY),
         term: Some(term),
         index: Some(index),
         data: Some("x".into()),
     };
+    // Entries 100 to 109 have term 2, and entries 110 to 120 have term 3.
     let terms = |index| (100..=120).contains(&index).then(|| 2 + index / 110);
     let boot = |first_index, applied| Boot {
         hard_state: HardState {
@@ -184,31 +210,36 @@ fn driver_boots_from_tail_and_term_runs() {
         last_term: 3,
         terms: term_runs(100, 114, terms).unwrap(),
     };
-    let good = boot(101, 105);
-    let mut driver = Driver::new(Config::new(7), good.clone()).unwrap();
+    let (first_index, applied_at_boot) = (101, 105);
+    let valid = boot(first_index, applied_at_boot);
+    let mut driver = Driver::new(Config::new(7), valid.clone()).unwrap();
     assert_eq!(driver.node.raft.raft_log.term(100).unwrap(), 2);
     assert_eq!(driver.node.raft.raft_log.term(110).unwrap(), 3);
     assert_eq!(driver.status().commit, 118);
+    // The entries between the applied index and the cached tail are fetched. Then all committed ones are applied.
     let request = driver.poll().and_then(|output| output.fetch).unwrap();
     assert_eq!((request.lo, request.hi), (106, 115));
-    let old = (106..115).map(|index| entry(index, 2 + index / 110));
-    driver.report_fetched(request, old.collect()).unwrap();
+    let fetched = (106..115).map(|index| entry(index, 2 + index / 110));
+    driver.report_fetched(request, fetched.collect()).unwrap();
     let mut applied = 105;
     while let Some(output) = driver.poll() {
         applied += output.apply.len() as u64;
         driver.report_applied(applied);
     }
     assert_eq!(applied, 118);
-    driver.tick(0);
+    // The only voter elects itself on its first tick.
+    driver.tick(NO_PENDING_WRITE);
     assert_eq!(driver.status().role, Role::Leader);
 
-    let bad = [
-        // The term before the first entry is missing, or all before the tail are.
+    let invalid_boots = [
+        // The log starts at 100, and the term of entry 99 is missing.
         boot(100, 105),
+        // All terms before the tail are missing.
         Boot {
             terms: Vec::new(),
-            ..good.clone()
+            ..valid.clone()
         },
+        // The term runs are out of order.
         Boot {
             terms: vec![
                 TermRun {
@@ -217,26 +248,28 @@ fn driver_boots_from_tail_and_term_runs() {
                 },
                 TermRun { first: 90, term: 3 },
             ],
-            ..good.clone()
+            ..valid.clone()
         },
-        // A tail with a hole, and one that falls in terms.
+        // The tail has a gap.
         Boot {
             entries: vec![entry(115, 3), entry(117, 3)],
-            ..good.clone()
+            ..valid.clone()
         },
+        // The tail starts with a lower term than the entry before it.
         Boot {
             entries: vec![entry(119, 2), entry(120, 3)],
-            ..good.clone()
+            ..valid.clone()
         },
+        // The log starts at 101 and the applied index is 99, so entry 100 could never be applied.
         boot(101, 99),
     ];
-    for boot in bad {
+    for boot in invalid_boots {
         let refused = Driver::new(Config::new(7), boot.clone()).err();
         assert!(matches!(refused, Some(Error::Boot(_))), "{boot:?}");
     }
 }
 
-/// As after a snapshot that was received and installed, with nothing behind it yet.
+/// The log is empty, as it is right after a snapshot at index 40 was received and installed.
 #[test]
 fn driver_boots_from_a_snapshot_alone() {
     use crate::{Boot, TermRun};
@@ -261,14 +294,15 @@ fn driver_boots_from_a_snapshot_alone() {
 
     let mut driver = Driver::new(Config::new(7), boot.clone()).unwrap();
     assert_eq!(driver.node.raft.raft_log.last_term(), 3);
-    driver.tick(0);
+    driver.tick(NO_PENDING_WRITE);
     assert_eq!(driver.status().role, Role::Leader);
     let append = driver.poll().unwrap().append.unwrap();
     assert_eq!(append.entries[0].index, Some(41));
-    driver.persisted(append.number);
+    driver.report_persisted(append.number);
     assert_eq!(driver.status().commit, 41);
 
-    let bad = [
+    // Each of these contradicts the snapshot at index 40 of term 3.
+    let invalid_boots = [
         Boot {
             terms: Vec::new(),
             ..boot.clone()
@@ -286,7 +320,7 @@ fn driver_boots_from_a_snapshot_alone() {
             ..boot
         },
     ];
-    for boot in bad {
+    for boot in invalid_boots {
         let refused = Driver::new(Config::new(7), boot.clone()).err();
         assert!(matches!(refused, Some(Error::Boot(_))), "{boot:?}");
     }

@@ -6,18 +6,20 @@ use proto::raftpb::{ConfState, HardState, MessageType};
 fn new_cluster_applies_members_and_elects_leader() {
     for members in [&[7][..], &[1, 2, 3]] {
         let mut cluster = Cluster::new(members);
+        // Before any tick, each member has applied the bootstrap entries, one for each member, and has no leader.
         for node in cluster.nodes.values() {
             assert_eq!(node.applied, members.len() as u64);
             assert_eq!(node.conf_state.voters, members);
-            assert_eq!(node.soft.unwrap().leader, 0);
+            assert_eq!(node.soft_state.unwrap().leader, 0);
         }
-        cluster.ticks(ELECTION_TICKS);
+        cluster.run_ticks(ELECTION_TICKS);
         let leader = cluster.leader();
         for node in cluster.nodes.values() {
-            let soft = node.soft.unwrap();
+            let soft = node.soft_state.unwrap();
             assert_eq!(soft.leader, leader);
             assert_eq!(soft.role == Role::Leader, soft.leader == node.config.id);
             assert!(soft.term > 1);
+            // The leader has added one empty entry for its term.
             assert_eq!(node.applied, members.len() as u64 + 1);
         }
     }
@@ -39,7 +41,7 @@ fn same_seed_repeats_the_run() {
         });
         let mut leaders = Vec::new();
         for _ in 0..4 {
-            cluster.ticks(ELECTION_TICKS);
+            cluster.run_ticks(ELECTION_TICKS);
             leaders.push(cluster.leader());
             let leader = cluster.leader();
             cluster.isolated = [leader].into();
@@ -47,33 +49,38 @@ fn same_seed_repeats_the_run() {
         (leaders, cluster.sent)
     };
     assert_eq!(run(3), run(3));
-    assert!((4..20).any(|seed| run(seed).0 != run(3).0));
+    // At least one other seed elects a different sequence of leaders.
+    let leaders_with = |seed| {
+        let (leaders, _messages) = run(seed);
+        leaders
+    };
+    assert!((4..20).any(|seed| leaders_with(seed) != leaders_with(3)));
 }
 
 #[test]
 fn isolated_leader_is_replaced() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
-    let old = cluster.leader();
-    cluster.propose(old, "a");
-    cluster.isolated.insert(old);
+    let old_leader = cluster.leader();
+    cluster.propose(old_leader, "a");
+    cluster.isolated.insert(old_leader);
     cluster
-        .node(old)
+        .node(old_leader)
         .driver
         .propose(vec!["lost".into()])
         .unwrap();
-    cluster.ticks(ELECTION_TICKS);
-    let new = cluster.leader();
-    assert_ne!(new, old);
-    cluster.propose(new, "b");
-    // Without a majority the old one has stepped down by itself.
-    assert_ne!(cluster.node(old).driver.status().role, Role::Leader);
+    cluster.run_ticks(ELECTION_TICKS);
+    let new_leader = cluster.leader();
+    assert_ne!(new_leader, old_leader);
+    cluster.propose(new_leader, "b");
+    // Without a majority, the old leader has stepped down by itself.
+    assert_ne!(cluster.node(old_leader).driver.status().role, Role::Leader);
     assert_eq!(
-        cluster.node(old).driver.propose(vec!["c".into()]),
+        cluster.node(old_leader).driver.propose(vec!["c".into()]),
         Err(Error::NoLeader)
     );
     cluster.isolated.clear();
-    cluster.ticks(ELECTION_TICKS);
-    assert_eq!(cluster.data(), ["a", "b"]);
+    cluster.run_ticks(ELECTION_TICKS);
+    assert_eq!(cluster.agreed_applied_data(), ["a", "b"]);
 }
 
 #[test]
@@ -82,10 +89,10 @@ fn returning_member_does_not_disrupt_leader() {
     let leader = cluster.leader();
     let other = if leader == 1 { 2 } else { 1 };
     cluster.isolated.insert(other);
-    cluster.ticks(5 * ELECTION_TICKS);
+    cluster.run_ticks(5 * ELECTION_TICKS);
     cluster.isolated.clear();
     let term = cluster.node(leader).driver.status().term;
-    cluster.ticks(ELECTION_TICKS);
+    cluster.run_ticks(ELECTION_TICKS);
     assert_eq!(cluster.leader(), leader);
     assert_eq!(cluster.node(leader).driver.status().term, term);
 }
@@ -93,58 +100,72 @@ fn returning_member_does_not_disrupt_leader() {
 #[test]
 fn leadership_transfers_within_a_tick() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
-    let old = cluster.leader();
-    let new = if old == 3 { 1 } else { 3 };
-    cluster.node(old).driver.transfer_leader(new);
+    let old_leader = cluster.leader();
+    let new_leader = if old_leader == 3 { 1 } else { 3 };
+    cluster.node(old_leader).driver.transfer_leader(new_leader);
     cluster.settle();
-    assert_eq!(cluster.leader(), new);
-    cluster.propose(old, "by the follower");
-    assert_eq!(cluster.data(), ["by the follower"]);
+    assert_eq!(cluster.leader(), new_leader);
+    cluster.propose(old_leader, "by the follower");
+    assert_eq!(cluster.agreed_applied_data(), ["by the follower"]);
 }
 
 #[test]
 fn proposals_are_refused_during_leadership_transfer() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
-    let old = cluster.leader();
-    let new = if old == 3 { 1 } else { 3 };
-    cluster.isolated.insert(new);
-    cluster.node(old).driver.transfer_leader(new);
-    let driver = &mut cluster.node(old).driver;
-    assert_eq!(driver.status().transferee, new);
+    let old_leader = cluster.leader();
+    let new_leader = if old_leader == 3 { 1 } else { 3 };
+    // The transferee is cut off, so the transfer stays pending.
+    cluster.isolated.insert(new_leader);
+    cluster.node(old_leader).driver.transfer_leader(new_leader);
+    let driver = &mut cluster.node(old_leader).driver;
+    assert_eq!(driver.status().transferee, new_leader);
     assert_eq!(driver.propose(vec!["a".into()]), Err(Error::Transferring));
-    cluster.ticks(15);
-    cluster.propose(old, "given up");
+    // The transfer is aborted after an election timeout of 10 ticks, and proposals are accepted again.
+    cluster.run_ticks(15);
+    cluster.propose(old_leader, "given up");
 }
 
-/// The next leader may have renewed the lease that ended by this one's clock.
+/// A lease that has expired by the old leader's clock may have been renewed by the next leader. So a proposal to revoke
+/// it must not reach another term.
 #[test]
 fn leader_only_proposal_fails_in_another_term() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
-    let old = cluster.leader();
-    let new = cluster.leader() % 3 + 1;
+    let old_leader = cluster.leader();
+    let new_leader = next_member(cluster.leader());
     let propose_in_term = |cluster: &mut Cluster, id, term, data: &'static str| {
         let driver = &mut cluster.node(id).driver;
         driver.propose_as_leader(term, vec![data.into()])
     };
-    let old_term = cluster.node(old).driver.status().term;
-    assert_eq!(propose_in_term(&mut cluster, old, old_term, "a"), Ok(()));
+    let old_term = cluster.node(old_leader).driver.status().term;
+    assert_eq!(
+        propose_in_term(&mut cluster, old_leader, old_term, "a"),
+        Ok(())
+    );
     cluster.settle();
-    cluster.node(old).driver.transfer_leader(new);
-    let meanwhile = propose_in_term(&mut cluster, old, old_term, "b");
-    assert_eq!(meanwhile, Err(Error::Transferring));
-    cluster.ticks(2);
-    let new_term = cluster.node(new).driver.status().term;
-    for (id, term) in [(old, old_term), (old, new_term), (new, old_term)] {
+    cluster.node(old_leader).driver.transfer_leader(new_leader);
+    let during_transfer = propose_in_term(&mut cluster, old_leader, old_term, "b");
+    assert_eq!(during_transfer, Err(Error::Transferring));
+    cluster.run_ticks(2);
+    let new_term = cluster.node(new_leader).driver.status().term;
+    // After the transfer, only the new leader may propose, and only for its own term. Anything else is `NoLeader`.
+    for (id, term) in [
+        (old_leader, old_term),
+        (old_leader, new_term),
+        (new_leader, old_term),
+    ] {
         let refused = propose_in_term(&mut cluster, id, term, "c");
         assert_eq!(refused, Err(Error::NoLeader));
     }
-    assert_eq!(propose_in_term(&mut cluster, new, new_term, "d"), Ok(()));
+    assert_eq!(
+        propose_in_term(&mut cluster, new_leader, new_term, "d"),
+        Ok(())
+    );
     cluster.settle();
     cluster.tick();
-    assert_eq!(cluster.data(), ["a", "d"]);
+    assert_eq!(cluster.agreed_applied_data(), ["a", "d"]);
 }
 
-/// A restart finds what was durable, applies on from there, and leads or follows as before.
+/// A restarted member keeps its term and its applied index, and the cluster commits again.
 #[test]
 fn members_restart_from_their_logs() {
     for members in [&[7][..], &[1, 2, 3]] {
@@ -156,21 +177,20 @@ fn members_restart_from_their_logs() {
         let term = cluster.node(leader).driver.status().term;
         for &id in members {
             cluster.node(id).restart();
-            // Some of what was applied is lost, and comes again.
             let status = cluster.node(id).driver.status();
             assert_eq!(status.term, term);
             assert_eq!(status.applied, cluster.node(id).applied);
         }
-        cluster.ticks(ELECTION_TICKS);
+        cluster.run_ticks(ELECTION_TICKS);
         let leader = cluster.leader();
         cluster.propose(leader, "d");
-        assert_eq!(cluster.data(), ["a", "b", "c", "d"]);
+        assert_eq!(cluster.agreed_applied_data(), ["a", "b", "c", "d"]);
     }
 }
 
 #[test]
 fn applied_index_may_exceed_stored_commit() {
-    let disk = bootstrapped(&[7]);
+    let disk = bootstrapped_disk(&[7]);
     let boot = Boot {
         hard_state: HardState {
             commit: Some(0),
@@ -191,7 +211,8 @@ fn applied_index_may_exceed_stored_commit() {
     let driver = Driver::new(Config::new(7), boot.clone()).unwrap();
     assert_eq!(driver.status().commit, 1);
 
-    let bad = [
+    // Each of these contradicts a log that holds only entry 1, of term 1. The last one has a joint membership.
+    let invalid_boots = [
         Boot {
             applied: 2,
             ..boot.clone()
@@ -221,11 +242,12 @@ fn applied_index_may_exceed_stored_commit() {
             ..boot
         },
     ];
-    for boot in bad {
+    for boot in invalid_boots {
         let refused = Driver::new(Config::new(7), boot.clone()).err();
         assert!(matches!(refused, Some(Error::Boot(_))), "{boot:?}");
     }
 
+    // The heartbeat interval must be shorter than the election timeout of 10 ticks.
     let invalid = Config {
         heartbeat_ticks: 10,
         ..Config::new(7)
@@ -233,14 +255,15 @@ fn applied_index_may_exceed_stored_commit() {
     assert!(Driver::new(invalid, Boot::default()).is_err());
 }
 
-/// raft-rs lets a leader send before its write is durable. A single voter has not even its term on disk then, and would
-/// use the term twice after a crash.
+/// raft-rs lets a leader send before its write is durable. A single voter may not even have its term on disk then, and
+/// would reuse the term after a crash.
 #[test]
 fn single_voter_sends_nothing_before_durable_term() {
     let mut cluster = Cluster::started(&[7]);
-    cluster.change(proto::raftpb::ConfChangeType::ConfChangeAddLearnerNode, 9);
+    cluster.change_membership(proto::raftpb::ConfChangeType::ConfChangeAddLearnerNode, 9);
     cluster.join(9);
-    cluster.ticks(5);
+    cluster.run_ticks(5);
+    // The voter restarts and elects itself at once, but cannot write its new term. The learner must hear nothing.
     cluster.node(7).restart();
     cluster.node(7).disk_hangs = true;
     cluster.sent.clear();
@@ -254,8 +277,9 @@ fn single_voter_sends_nothing_before_durable_term() {
         "{:?}",
         cluster.sent
     );
-    cluster.node(7).disk_hangs = false;
 
+    // The leader's messages to the learner go out once the term is durable.
+    cluster.node(7).disk_hangs = false;
     cluster.settle();
     assert!(
         cluster
@@ -263,32 +287,33 @@ fn single_voter_sends_nothing_before_durable_term() {
             .iter()
             .any(|m| has_type(m, MessageType::MsgApp) && is_of_new_term(m))
     );
-    assert_eq!(cluster.data(), ["a"]);
+    assert_eq!(cluster.agreed_applied_data(), ["a"]);
 }
 
-/// The log's thread sends a vote request and reports the write a moment later, the wrong way round:
-/// raft-rs would panic about a leader whose own entries are not durable.
+/// The log thread sends a vote request just before it reports the write as persisted, so the response can overtake that
+/// report. Counting the vote would make raft-rs panic, because a new leader's entries must be durable.
 #[test]
 fn vote_before_persisted_report_is_dropped() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
-    let old = cluster.leader();
-    let id = old % 3 + 1;
-    cluster.node(id).disk_hangs = true;
-    cluster.propose(old, "a");
-    cluster.isolated.insert(id);
+    let old_leader = cluster.leader();
+    let candidate = next_member(old_leader);
+    cluster.node(candidate).disk_hangs = true;
+    cluster.propose(old_leader, "a");
+    cluster.isolated.insert(candidate);
 
     let reply = |kind, term| proto::raftpb::Message {
         r#type: Some(kind as i32),
-        to: Some(id),
-        from: Some(old),
+        to: Some(candidate),
+        from: Some(old_leader),
         term: Some(term),
         ..Default::default()
     };
 
-    let node = cluster.node(id);
+    let node = cluster.node(candidate);
     let term = node.driver.status().term;
+    // The follower has an unfinished write. Let it time out, and grant its pre-vote.
     while node.driver.status().role != Role::PreCandidate {
-        node.driver.tick(0);
+        node.driver.tick(NO_PENDING_WRITE);
         while node.driver.poll().is_some() {}
     }
 
@@ -299,28 +324,29 @@ fn vote_before_persisted_report_is_dropped() {
     }
     assert_eq!(node.driver.status().role, Role::Candidate);
 
+    // The vote is ignored while the writes are not reported as persisted, and counts afterwards.
     let vote = reply(MessageType::MsgVoteResp, term + 1);
     node.driver.step(vote.clone()).unwrap();
     assert_eq!(node.driver.status().role, Role::Candidate);
 
-    let last = node.writes.back().unwrap().number;
-    node.driver.persisted(last);
+    let last_write_number = node.writes.back().unwrap().number;
+    node.driver.report_persisted(last_write_number);
     node.driver.step(vote).unwrap();
     assert_eq!(node.driver.status().role, Role::Leader);
 }
 
-/// A single voter wins at once by its own vote; raft-rs would panic as above.
+/// A single voter must not campaign until its log is durable: it would win at once, and raft-rs would panic.
 #[test]
 fn single_voter_campaigns_only_with_durable_log() {
     let mut cluster = Cluster::started(&[1, 2]);
     let leader = cluster.leader();
-    let other = 3 - leader;
+    let follower = other_of_two(leader);
     cluster.propose(leader, "a");
     let remove = change(proto::raftpb::ConfChangeType::ConfChangeRemoveNode, leader);
-    cluster.node(other).disk_hangs = true;
+    cluster.node(follower).disk_hangs = true;
     cluster.propose(leader, "b");
-    // As if the removal had been applied just now, with "b" on its way to the disk.
-    let node = cluster.node(other);
+    // The follower applies the leader's removal and becomes the only voter, while its write of "b" is pending.
+    let node = cluster.node(follower);
     node.driver.apply_conf_change(&remove).unwrap();
     for _ in 0..ELECTION_TICKS {
         node.driver.tick(1);
@@ -329,11 +355,12 @@ fn single_voter_campaigns_only_with_durable_log() {
         }
     }
     assert_eq!(node.driver.status().role, Role::Follower);
+    // Once the write is durable, it elects itself on the next tick.
     node.disk_hangs = false;
     cluster.isolated.insert(leader);
     cluster.settle();
     cluster.tick();
-    assert_eq!(cluster.leader(), other);
+    assert_eq!(cluster.leader(), follower);
 }
 
 #[test]
@@ -344,9 +371,10 @@ fn advancing_election_clock_does_not_skip_timeout() {
     assert_eq!(driver.status().role, Role::Follower);
     let mut ticks = 0;
     while driver.status().role == Role::Follower {
-        driver.tick(0);
+        driver.tick(NO_PENDING_WRITE);
         while driver.poll().is_some() {}
         ticks += 1;
     }
+    // With an election timeout of 10 ticks, the clock advanced only to 9, and the randomized timeout is 10 to 19.
     assert!((1..=10).contains(&ticks), "{ticks}");
 }

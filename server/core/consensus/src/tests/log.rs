@@ -16,17 +16,17 @@ use tracing::{
 use super::cluster::*;
 use crate::Error;
 
-/// Keeps the lines of the log.
+/// A tracing subscriber that collects the logged lines.
 #[derive(Clone, Default)]
-struct Lines(Arc<Mutex<Vec<String>>>);
+struct CapturedLines(Arc<Mutex<Vec<String>>>);
 
-impl Visit for Lines {
+impl Visit for CapturedLines {
     fn record_debug(&mut self, _: &Field, value: &dyn Debug) {
         self.0.lock().unwrap().push(format!("{value:?}"));
     }
 }
 
-impl Subscriber for Lines {
+impl Subscriber for CapturedLines {
     fn enabled(&self, _: &Metadata<'_>) -> bool {
         true
     }
@@ -49,18 +49,18 @@ impl Subscriber for Lines {
 }
 
 /// The lines that `work` logs on this thread.
-fn lines_of(work: impl FnOnce()) -> Vec<String> {
-    // While there is only one subscriber, tracing switches a line off for all threads if a thread without a subscriber
-    // reaches it first. Other tests are such threads.
-    let _second = Dispatch::new(NoSubscriber::new());
-    let lines = Lines::default();
+fn capture_log(work: impl FnOnce()) -> Vec<String> {
+    // With only one subscriber, tracing disables a log statement for all threads if a thread without a subscriber
+    // reaches it first. Other tests run on such threads, so keep a second subscriber alive.
+    let _second_subscriber = Dispatch::new(NoSubscriber::new());
+    let lines = CapturedLines::default();
     with_default(lines.clone(), work);
     lines.0.lock().unwrap().clone()
 }
 
-/// As etcd makes them.
+/// A member ID of realistic size, for a learner.
 const LEARNER: u64 = 0xf0e1_d2c3_b4a5_9687;
-/// As etcd makes them.
+/// Member IDs of realistic size: etcd derives them from a 64-bit hash.
 const IDS: [u64; 3] = [
     0x8e9e_05c5_2164_694d,
     0x91bc_3c39_8fb3_c146,
@@ -70,7 +70,7 @@ const IDS: [u64; 3] = [
 #[test]
 fn line_is_captured_after_another_thread_logged() {
     let log = || tracing::info!("the line");
-    let lines = lines_of(|| {
+    let lines = capture_log(|| {
         std::thread::spawn(log).join().unwrap();
         log();
     });
@@ -79,16 +79,17 @@ fn line_is_captured_after_another_thread_logged() {
 
 #[test]
 fn log_has_hex_ids_and_no_dumps() {
-    let lines = lines_of(|| {
+    let lines = capture_log(|| {
+        // Make raft log an election, a leadership transfer and two membership changes.
         let mut cluster = Cluster::started(&IDS);
         let leader = cluster.leader();
         let other = IDS.into_iter().find(|id| *id != leader).unwrap();
         cluster.node(leader).driver.transfer_leader(other);
         cluster.settle();
         assert_eq!(cluster.leader(), other);
-        cluster.change(Kind::ConfChangeAddLearnerNode, LEARNER);
-        cluster.change(Kind::ConfChangeRemoveNode, leader);
-        cluster.ticks(ELECTION_TICKS);
+        cluster.change_membership(Kind::ConfChangeAddLearnerNode, LEARNER);
+        cluster.change_membership(Kind::ConfChangeRemoveNode, leader);
+        cluster.run_ticks(ELECTION_TICKS);
     });
     let text = lines.join("\n");
     for id in IDS {
@@ -96,27 +97,31 @@ fn log_has_hex_ids_and_no_dumps() {
         assert!(text.contains(&format!("{id:x}")), "{id:x}:\n{text}");
     }
     assert!(!text.contains('{'), "a dump:\n{text}");
-    let all = "switched to configuration voters=(8e9e05c52164694d 91bc3c398fb3c146 \
+    let membership_line = "switched to configuration voters=(8e9e05c52164694d 91bc3c398fb3c146 \
                fd422379fda50e48) learners=(f0e1d2c3b4a59687)";
-    assert!(lines.iter().any(|line| line == all), "{text}");
+    assert!(lines.iter().any(|line| line == membership_line), "{text}");
 }
 
 #[test]
 fn leaderless_proposals_are_not_logged() {
-    let lines = lines_of(|| {
+    let lines = capture_log(|| {
         let mut cluster = Cluster::started(&IDS);
-        let alone = IDS[0];
+        let isolated_member = IDS[0];
         cluster.isolated.extend(IDS);
+        // Propose on every tick, both before and after the member notices that it has no leader (leader ID 0).
         for _ in 0..10 * ELECTION_TICKS {
-            cluster.ticks(1);
-            let proposed = cluster.node(alone).driver.propose(vec!["a".into()]);
-            let status = cluster.node(alone).driver.status();
+            cluster.run_ticks(1);
+            let proposed = cluster
+                .node(isolated_member)
+                .driver
+                .propose(vec!["a".into()]);
+            let status = cluster.node(isolated_member).driver.status();
             match status.leader {
                 0 => assert_eq!(proposed, Err(Error::NoLeader)),
                 _ => assert_eq!(proposed, Ok(())),
             }
         }
-        assert_eq!(cluster.node(alone).driver.status().leader, 0);
+        assert_eq!(cluster.node(isolated_member).driver.status().leader, 0);
     });
     let dropped = lines.iter().filter(|line| line.contains("dropping"));
     assert_eq!(dropped.count(), 0, "{lines:#?}");

@@ -9,6 +9,7 @@ fn read_index_covers_committed_entries() {
         let leader = cluster.leader();
         cluster.propose(leader, "a");
         let commit = cluster.node(leader).driver.status().commit;
+        // Each member reads with its own context, and gets the leader's commit index.
         for (ctx, &id) in (500..).zip(members) {
             cluster.node(id).driver.read_index(ctx).unwrap();
             cluster.settle();
@@ -21,21 +22,21 @@ fn read_index_covers_committed_entries() {
 #[test]
 fn leader_without_quorum_confirms_no_read() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
-    let old = cluster.leader();
-    cluster.isolated.insert(old);
-    cluster.node(old).driver.read_index(1).unwrap();
-    cluster.ticks(ELECTION_TICKS);
-    let new = cluster.leader();
-    cluster.propose(new, "a");
-    assert!(cluster.node(old).reads.is_empty());
-    // Asked again, it is answered by the new leader, with what was committed since.
+    let old_leader = cluster.leader();
+    cluster.isolated.insert(old_leader);
+    cluster.node(old_leader).driver.read_index(1).unwrap();
+    cluster.run_ticks(ELECTION_TICKS);
+    let new_leader = cluster.leader();
+    cluster.propose(new_leader, "a");
+    assert!(cluster.node(old_leader).reads.is_empty());
+    // After the partition heals, the new leader answers the retried read with an index that covers its write.
     cluster.isolated.clear();
-    cluster.ticks(3);
-    cluster.node(old).driver.read_index(1).unwrap();
+    cluster.run_ticks(3);
+    cluster.node(old_leader).driver.read_index(1).unwrap();
     cluster.settle();
-    let commit = cluster.node(new).driver.status().commit;
+    let commit = cluster.node(new_leader).driver.status().commit;
     assert_eq!(
-        cluster.node(old).reads,
+        cluster.node(old_leader).reads,
         [ReadReady {
             ctx: 1,
             index: commit
@@ -43,14 +44,17 @@ fn leader_without_quorum_confirms_no_read() {
     );
 }
 
-/// Otherwise a leader that was paused would take old responses as proof that it is still the leader, for all pending
-/// reads.
+/// A paused leader must not take old heartbeat responses as proof that it is still the leader. Otherwise it would
+/// confirm all its pending reads with a stale index.
 #[test]
 fn old_heartbeat_responses_confirm_no_retried_read() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
-    let old = cluster.leader();
-    let others = [old % 3 + 1, (old + 1) % 3 + 1];
-    let sent = |cluster: &Cluster, kind| -> Vec<Message> {
+    let old_leader = cluster.leader();
+    let followers = [
+        next_member(old_leader),
+        next_member(next_member(old_leader)),
+    ];
+    let sent_of_type = |cluster: &Cluster, kind| -> Vec<Message> {
         cluster
             .sent
             .iter()
@@ -58,32 +62,36 @@ fn old_heartbeat_responses_confirm_no_retried_read() {
             .cloned()
             .collect()
     };
+    // A follower reads successfully. Keep the heartbeat responses that confirmed the read.
     cluster.sent.clear();
-    cluster.node(others[0]).driver.read_index(1).unwrap();
+    cluster.node(followers[0]).driver.read_index(1).unwrap();
     cluster.settle();
-    assert_eq!(cluster.node(others[0]).reads.len(), 1);
-    let responses = sent(&cluster, MessageType::MsgHeartbeatResp);
-    cluster.isolated.insert(old);
-    cluster.node(others[0]).driver.read_index(1).unwrap();
+    assert_eq!(cluster.node(followers[0]).reads.len(), 1);
+    let responses = sent_of_type(&cluster, MessageType::MsgHeartbeatResp);
+    // The follower retries with the same context, but the leader is cut off and does not get the request.
+    cluster.isolated.insert(old_leader);
+    cluster.node(followers[0]).driver.read_index(1).unwrap();
     cluster.settle();
-    let requests = sent(&cluster, MessageType::MsgReadIndex);
+    let requests = sent_of_type(&cluster, MessageType::MsgReadIndex);
     assert_eq!((responses.len(), requests.len()), (2, 2));
 
+    // Only the followers tick, as if the old leader were paused. They elect a new leader, which commits a write.
     for _ in 0..ELECTION_TICKS {
-        for id in others {
-            cluster.node(id).driver.tick(0);
+        for id in followers {
+            cluster.node(id).driver.tick(NO_PENDING_WRITE);
         }
         cluster.settle();
     }
-    let new = cluster.leader();
-    cluster.propose(new, "a");
-    cluster.node(old).driver.read_index(2).unwrap();
+    let new_leader = cluster.leader();
+    cluster.propose(new_leader, "a");
+    // The old leader resumes with a read of its own, and then receives the retry and the old responses.
+    cluster.node(old_leader).driver.read_index(2).unwrap();
     cluster.settle();
     for message in requests.into_iter().skip(1).chain(responses) {
         cluster.step(message);
     }
     cluster.settle();
-    assert!(cluster.node(old).reads.is_empty());
+    assert!(cluster.node(old_leader).reads.is_empty());
 }
 
 #[test]
@@ -92,13 +100,14 @@ fn reads_wait_for_leaders_first_commit() {
     for id in 1..=3 {
         cluster.node(id).driver.read_index(id).unwrap();
     }
-    // The new leader's first entry gets lost, again and again.
+    // Drop all entries, so that the elected leader cannot commit the first entry of its term.
     cluster.drops_message = |m: &Message| has_type(m, MessageType::MsgApp) && !m.entries.is_empty();
-    cluster.ticks(25);
+    cluster.run_ticks(25);
     let leader = cluster.leader();
     assert!(cluster.nodes.values().all(|node| node.reads.is_empty()));
+    // Once that entry is committed, all reads are answered. It has index 4, after the three bootstrap entries.
     cluster.drops_message = |_| false;
-    cluster.ticks(ELECTION_TICKS);
+    cluster.run_ticks(ELECTION_TICKS);
     assert_eq!(cluster.leader(), leader);
     for (id, node) in &cluster.nodes {
         assert_eq!(node.reads.len(), 1, "{id}");
@@ -111,27 +120,30 @@ fn reads_wait_for_leaders_first_commit() {
 fn single_voter_skips_read_index_round() {
     let mut cluster = Cluster::new(&[7]);
     assert!(!cluster.node(7).driver.reads_alone());
-    // What earlier terms have committed is known with the first commit of its own.
+    // A new leader knows what earlier terms committed only after its own first commit, which the hung disk delays.
     cluster.node(7).disk_hangs = true;
-    cluster.ticks(1);
+    cluster.run_ticks(1);
     assert_eq!(cluster.node(7).driver.status().role, Role::Leader);
     assert!(!cluster.node(7).driver.reads_alone());
     cluster.node(7).disk_hangs = false;
     cluster.settle();
     assert!(cluster.node(7).driver.reads_alone());
 
-    cluster.change(Kind::ConfChangeAddLearnerNode, 9);
+    // A learner does not end the shortcut, and cannot use it itself.
+    cluster.change_membership(Kind::ConfChangeAddLearnerNode, 9);
     cluster.join(9);
-    cluster.ticks(5);
+    cluster.run_ticks(5);
     assert!(cluster.node(7).driver.reads_alone());
     assert!(!cluster.node(9).driver.reads_alone());
-    cluster.change(Kind::ConfChangeAddNode, 9);
-    cluster.ticks(3);
+    // A second voter ends the shortcut until it is removed again.
+    cluster.change_membership(Kind::ConfChangeAddNode, 9);
+    cluster.run_ticks(3);
     assert!(!cluster.node(7).driver.reads_alone());
-    cluster.change(Kind::ConfChangeRemoveNode, 9);
-    cluster.ticks(3);
+    cluster.change_membership(Kind::ConfChangeRemoveNode, 9);
+    cluster.run_ticks(3);
     assert!(cluster.node(7).driver.reads_alone());
-    cluster.change(Kind::ConfChangeRemoveNode, 7);
-    cluster.ticks(3);
+    // A removed member cannot use the shortcut.
+    cluster.change_membership(Kind::ConfChangeRemoveNode, 7);
+    cluster.run_ticks(3);
     assert!(!cluster.node(7).driver.reads_alone());
 }

@@ -6,12 +6,15 @@ use proto::raftpb::{
 use super::cluster::*;
 use crate::{Config, Error, Role};
 
+const TRANSFER_FAILED: bool = false;
+const TRANSFER_SUCCEEDED: bool = true;
+
 /// Returns a cluster, its leader, and a member that was cut off while the others wrote `writes` entries and compacted
 /// their logs.
-fn with_lagging_member(writes: usize) -> (Cluster, u64, u64) {
+fn member_lagging_by_writes(writes: usize) -> (Cluster, u64, u64) {
     let mut cluster = Cluster::started(&[1, 2, 3]);
     let leader = cluster.leader();
-    let lagging = leader % 3 + 1;
+    let lagging = next_member(leader);
     cluster.isolated.insert(lagging);
     for i in 0..writes {
         cluster.propose(leader, &format!("{i}"));
@@ -32,6 +35,7 @@ fn snapshots_sent(cluster: &Cluster) -> usize {
         .count()
 }
 
+/// The indices that the member `from` has acknowledged, in order.
 fn acknowledgements(cluster: &Cluster, from: u64) -> Vec<u64> {
     cluster
         .sent
@@ -42,7 +46,8 @@ fn acknowledgements(cluster: &Cluster, from: u64) -> Vec<u64> {
         .collect()
 }
 
-/// Ticks until a snapshot for `to` is under way, and takes it off the network.
+/// Ticks until a snapshot is sent to `to`, and returns it undelivered. Later snapshots are dropped too, until the test
+/// resets `drops_message`.
 fn intercept_snapshot(cluster: &mut Cluster, to: u64) -> Message {
     cluster.drops_message = |message| has_type(message, MessageType::MsgSnap);
     cluster.sent.clear();
@@ -60,48 +65,48 @@ fn intercept_snapshot(cluster: &mut Cluster, to: u64) -> Message {
 
 #[test]
 fn lagging_follower_catches_up_by_snapshot() {
-    let (mut cluster, leader, lagging) = with_lagging_member(9);
+    let (mut cluster, leader, lagging) = member_lagging_by_writes(9);
     let index = cluster.node(leader).applied;
     cluster.isolated.clear();
-    cluster.ticks(3);
-    assert_eq!(cluster.data().len(), 9);
+    cluster.run_ticks(3);
+    assert_eq!(cluster.agreed_applied_data().len(), 9);
     assert_eq!(snapshots_sent(&cluster), 1);
     let node = cluster.node(lagging);
-    assert_eq!(node.installed, [index]);
-    assert_eq!(node.disk.compacted.0, index);
+    assert_eq!(node.installed_snapshots, [index]);
+    assert_eq!(node.disk.compacted_index, index);
     assert_eq!(node.driver.status().applied, index);
     assert_eq!(node.driver.installing_index(), None);
 
-    // It continues with entries, also after a restart.
+    // From then on the member gets entries and needs no other snapshot, even after a restart.
     cluster.propose(leader, "on");
     cluster.node(lagging).restart();
-    cluster.ticks(3);
+    cluster.run_ticks(3);
     cluster.propose(leader, "and on");
-    assert_eq!(cluster.data().len(), 11);
+    assert_eq!(cluster.agreed_applied_data().len(), 11);
     assert_eq!(snapshots_sent(&cluster), 1);
 
-    // It can do all that a member can.
+    // The restored member can also become the leader and commit.
     cluster.node(leader).driver.transfer_leader(lagging);
-    cluster.ticks(3);
+    cluster.run_ticks(3);
     assert_eq!(cluster.leader(), lagging);
     cluster.propose(lagging, "led");
-    assert_eq!(cluster.data().len(), 12);
+    assert_eq!(cluster.agreed_applied_data().len(), 12);
 }
 
-/// While the removed member stayed leader, no other would be elected.
+/// A removed leader sends no snapshots, so it must step down and let the others elect a leader that does.
 #[test]
 fn successor_of_removed_leader_sends_snapshot() {
-    let (mut cluster, old, lagging) = with_lagging_member(9);
-    let next = 6 - old - lagging;
-    cluster.change(Kind::ConfChangeRemoveNode, old);
-    cluster.compact(old);
-    cluster.compact(next);
+    let (mut cluster, old_leader, lagging) = member_lagging_by_writes(9);
+    let successor = third_member(old_leader, lagging);
+    cluster.change_membership(Kind::ConfChangeRemoveNode, old_leader);
+    cluster.compact(old_leader);
+    cluster.compact(successor);
     cluster.isolated.clear();
-    cluster.ticks(3 * ELECTION_TICKS);
-    assert_eq!(cluster.leader(), next);
-    let mut stay = [lagging, next];
-    stay.sort_unstable();
-    assert_eq!(cluster.node(lagging).conf_state.voters, stay);
+    cluster.run_ticks(3 * ELECTION_TICKS);
+    assert_eq!(cluster.leader(), successor);
+    let mut remaining_voters = [lagging, successor];
+    remaining_voters.sort_unstable();
+    assert_eq!(cluster.node(lagging).conf_state.voters, remaining_voters);
 }
 
 #[test]
@@ -110,55 +115,61 @@ fn learner_joins_by_snapshot_and_is_promoted() {
     for data in ["a", "b", "c"] {
         cluster.propose(1, data);
     }
+    // Member 9 joins as a learner after the log is compacted, so it can only catch up by snapshot.
     cluster.join(9);
     cluster.compact(1);
-    cluster.change(Kind::ConfChangeAddLearnerNode, 9);
+    cluster.change_membership(Kind::ConfChangeAddLearnerNode, 9);
     cluster.compact(1);
-    cluster.ticks(3);
+    cluster.run_ticks(3);
     assert_eq!(snapshots_sent(&cluster), 1);
-    assert_eq!(cluster.data(), ["a", "b", "c"]);
+    assert_eq!(cluster.agreed_applied_data(), ["a", "b", "c"]);
     let learners = |cluster: &mut Cluster| cluster.node(9).driver.conf_state().learners;
     assert_eq!(learners(&mut cluster), [9]);
-    cluster.change(Kind::ConfChangeAddNode, 9);
+    cluster.change_membership(Kind::ConfChangeAddNode, 9);
     assert!(learners(&mut cluster).is_empty());
-    // Now its vote counts.
+    // Member 9 is a voter, so "d" cannot commit while it is cut off.
     cluster.isolated.insert(9);
     cluster.propose(1, "d");
-    assert_eq!(cluster.node(1).data.len(), 3);
+    assert_eq!(cluster.node(1).applied_data.len(), 3);
     cluster.isolated.clear();
-    cluster.ticks(3);
-    assert_eq!(cluster.data().len(), 4);
+    cluster.run_ticks(3);
+    assert_eq!(cluster.agreed_applied_data().len(), 4);
 }
 
-/// A lagging member is listed once, and again if there is no response. No message is sent meanwhile.
+/// The driver requests a snapshot for a lagging member once, and again if the caller does not respond.
 #[test]
 fn snapshot_request_repeats_until_answered() {
-    let (mut cluster, leader, lagging) = with_lagging_member(3);
+    let (mut cluster, leader, lagging) = member_lagging_by_writes(3);
     let driver = &mut cluster.node(leader).driver;
-    // More than may be dropped: what is applied is the bound.
+    // Even if the caller reports more, only applied entries are compacted.
     driver.report_compacted(u64::MAX);
     let applied = driver.status().applied;
     assert_eq!(driver.node.raft.raft_log.first_index(), applied + 1);
 
+    // The caller ignores the request, so the driver repeats it after an election timeout of 10 ticks.
     cluster.node(leader).offers_snapshots = false;
     cluster.isolated.clear();
-    cluster.ticks(5);
-    assert_eq!(cluster.node(leader).needs_snapshot, [lagging]);
-    cluster.ticks(10);
-    assert_eq!(cluster.node(leader).needs_snapshot, [lagging, lagging]);
+    cluster.run_ticks(5);
+    assert_eq!(cluster.node(leader).snapshot_requests, [lagging]);
+    cluster.run_ticks(10);
+    assert_eq!(cluster.node(leader).snapshot_requests, [lagging, lagging]);
 
-    // Reporting a failure also counts as a response.
-    cluster.node(leader).driver.report_snapshot(lagging, false);
-    cluster.ticks(2);
-    assert_eq!(cluster.node(leader).needs_snapshot.len(), 3);
+    // If the caller reports a failure, the driver repeats the request without that wait.
+    cluster
+        .node(leader)
+        .driver
+        .report_snapshot(lagging, TRANSFER_FAILED);
+    cluster.run_ticks(2);
+    assert_eq!(cluster.node(leader).snapshot_requests.len(), 3);
 
+    // Meanwhile the other members keep committing, and the lagging member gets nothing.
     assert_eq!(cluster.leader(), leader);
     cluster.propose(leader, "d");
-    assert_eq!(cluster.node(leader).data.len(), 4);
-    assert_eq!(cluster.node(lagging).data.len(), 0);
+    assert_eq!(cluster.node(leader).applied_data.len(), 4);
+    assert_eq!(cluster.node(lagging).applied_data.len(), 0);
     assert_eq!(snapshots_sent(&cluster), 0);
 
-    // The answer is sent at once, without a tick.
+    // An offered snapshot is sent at once, without a tick.
     let snapshot = cluster.node(leader).snapshot();
     cluster
         .node(leader)
@@ -166,56 +177,65 @@ fn snapshot_request_repeats_until_answered() {
         .offer_snapshot(lagging, snapshot)
         .unwrap();
     cluster.settle();
-    assert_eq!(cluster.data().len(), 4);
+    assert_eq!(cluster.agreed_applied_data().len(), 4);
 }
 
-/// The result is reported only once: a leader that missed it would wait forever.
+/// The result of a snapshot transfer is reported only once. A stalled leader that ignored it would wait forever.
 #[test]
 fn stalled_leader_accepts_snapshot_result() {
-    let (mut cluster, leader, lagging) = with_lagging_member(3);
+    let (mut cluster, leader, lagging) = member_lagging_by_writes(3);
     cluster.isolated.clear();
-    cluster.reports_snapshots = false;
+    cluster.reports_snapshot_results = false;
     intercept_snapshot(&mut cluster, lagging);
-    cluster.ticks(2);
+    cluster.run_ticks(2);
     assert_eq!(snapshots_sent(&cluster), 1);
     cluster.drops_message = |_| false;
+    // Stall the leader by reporting a very old write. It must still note the failure, and later send again.
     let driver = &mut cluster.node(leader).driver;
     driver.tick(ELECTION_TICKS);
     assert!(driver.status().stalled);
-    driver.report_snapshot(lagging, false);
-    cluster.ticks(4);
+    driver.report_snapshot(lagging, TRANSFER_FAILED);
+    cluster.run_ticks(4);
     assert_eq!(cluster.leader(), leader);
-    assert_eq!(cluster.data().len(), 3);
+    assert_eq!(cluster.agreed_applied_data().len(), 3);
 }
 
 #[test]
 fn snapshot_in_flight_is_not_resent() {
-    let (mut cluster, leader, lagging) = with_lagging_member(3);
+    let (mut cluster, leader, lagging) = member_lagging_by_writes(3);
     cluster.isolated.clear();
-    cluster.reports_snapshots = false;
+    cluster.reports_snapshot_results = false;
     intercept_snapshot(&mut cluster, lagging);
-    cluster.ticks(2 * ELECTION_TICKS);
+    // While no result is reported, the leader waits and sends no second snapshot.
+    cluster.run_ticks(2 * ELECTION_TICKS);
     assert_eq!(snapshots_sent(&cluster), 1);
-    assert_eq!(cluster.node(leader).needs_snapshot, [lagging]);
-    // A failure is tried again.
-    cluster.node(leader).driver.report_snapshot(lagging, false);
-    cluster.ticks(2);
+    assert_eq!(cluster.node(leader).snapshot_requests, [lagging]);
+    // Each reported failure causes one new attempt. The third one gets through.
+    cluster
+        .node(leader)
+        .driver
+        .report_snapshot(lagging, TRANSFER_FAILED);
+    cluster.run_ticks(2);
     assert_eq!(snapshots_sent(&cluster), 2);
     cluster.drops_message = |_| false;
-    cluster.node(leader).driver.report_snapshot(lagging, false);
-    cluster.ticks(2);
-    assert_eq!(cluster.data().len(), 3);
+    cluster
+        .node(leader)
+        .driver
+        .report_snapshot(lagging, TRANSFER_FAILED);
+    cluster.run_ticks(2);
+    assert_eq!(cluster.agreed_applied_data().len(), 3);
     assert_eq!(snapshots_sent(&cluster), 3);
 }
 
 #[test]
 fn snapshot_is_acknowledged_only_when_durable() {
-    let (mut cluster, leader, lagging) = with_lagging_member(3);
+    let (mut cluster, leader, lagging) = member_lagging_by_writes(3);
     let index = cluster.node(leader).applied;
     cluster.isolated.clear();
     let snapshot = intercept_snapshot(&mut cluster, lagging);
     cluster.drops_message = |_| false;
     cluster.sent.clear();
+    // While the snapshot's write hangs, the member neither installs nor acknowledges it.
     cluster.node(lagging).disk_hangs = true;
     cluster.step(snapshot);
     cluster.propose(leader, "behind it");
@@ -223,54 +243,68 @@ fn snapshot_is_acknowledged_only_when_durable() {
     let node = cluster.node(lagging);
     assert_eq!(node.driver.installing_index(), Some(index));
     assert_eq!(node.writes[0].snapshot.as_ref().unwrap().index, Some(index));
-    assert!(node.installed.is_empty() && node.steps.is_empty());
+    assert!(node.installed_snapshots.is_empty() && node.apply_steps.is_empty());
     assert!(acknowledgements(&cluster, lagging).is_empty());
+    // Both happen once the write is durable.
     cluster.node(lagging).disk_hangs = false;
     cluster.settle();
-    assert_eq!(cluster.node(lagging).installed, [index]);
+    assert_eq!(cluster.node(lagging).installed_snapshots, [index]);
     assert!(acknowledgements(&cluster, lagging).contains(&index));
-    cluster.ticks(2);
-    assert_eq!(cluster.data().len(), 4);
+    cluster.run_ticks(2);
+    assert_eq!(cluster.agreed_applied_data().len(), 4);
 }
 
-/// A crash after each step of a snapshot, with and without entries behind it.
+/// The member crashes after each of the four steps of receiving a snapshot, and catches up in every case.
 #[test]
 fn crash_during_snapshot_loses_nothing() {
     for step in 0..4 {
-        let (mut cluster, leader, lagging) = with_lagging_member(5);
+        let (mut cluster, leader, lagging) = member_lagging_by_writes(5);
         let index = cluster.node(leader).applied;
         cluster.isolated.clear();
         let snapshot = intercept_snapshot(&mut cluster, lagging);
         cluster.drops_message = |_| false;
 
         cluster.node(lagging).disk_hangs = true;
-        cluster.node(lagging).install_waits = true;
-        // Taken, and not yet polled.
+        cluster.node(lagging).is_install_blocked = true;
+        // Step 0: raft has accepted the snapshot, but the driver was not polled.
         cluster.step(snapshot);
         if step > 0 {
-            // With a write that is not durable.
+            // Step 1: the snapshot's write has started, but is not durable.
             cluster.settle();
         }
         if step > 1 {
-            // Written, and not installed.
+            // Step 2: the snapshot and one later entry are durable, but the snapshot is not installed.
             cluster.node(lagging).disk_hangs = false;
             cluster.propose(leader, "behind it");
         }
         if step > 2 {
-            cluster.node(lagging).install_waits = false;
+            // Step 3: the snapshot is installed.
+            cluster.node(lagging).is_install_blocked = false;
             cluster.settle();
         }
 
         let node = cluster.node(lagging);
-        assert_eq!(node.installed.len(), usize::from(step > 2), "step {step}");
-        let durable = node.disk.received.is_some();
+        assert_eq!(
+            node.installed_snapshots.len(),
+            usize::from(step > 2),
+            "step {step}"
+        );
+        let durable = node.disk.received_snapshot.is_some();
         assert_eq!(durable, step > 1, "step {step}");
 
-        (node.disk_hangs, node.install_waits) = (false, false);
+        (node.disk_hangs, node.is_install_blocked) = (false, false);
         node.restart();
-        cluster.ticks(ELECTION_TICKS);
-        assert_eq!(cluster.node(lagging).installed[0], index, "step {step}");
-        assert_eq!(cluster.data().len(), 5 + usize::from(step > 1), "{step}");
+        cluster.run_ticks(ELECTION_TICKS);
+        assert_eq!(
+            cluster.node(lagging).installed_snapshots[0],
+            index,
+            "step {step}"
+        );
+        assert_eq!(
+            cluster.agreed_applied_data().len(),
+            5 + usize::from(step > 1),
+            "{step}"
+        );
     }
 }
 
@@ -278,50 +312,58 @@ fn crash_during_snapshot_loses_nothing() {
 /// snapshot.
 #[test]
 fn lost_acknowledgement_causes_no_second_snapshot() {
-    let (mut cluster, leader, lagging) = with_lagging_member(5);
+    let (mut cluster, leader, lagging) = member_lagging_by_writes(5);
     let index = cluster.node(leader).applied;
     cluster.isolated.clear();
     let snapshot = intercept_snapshot(&mut cluster, lagging);
     cluster.step(snapshot);
+    // The member stores the snapshot, but its acknowledgement is lost and the transfer is reported as failed.
     cluster.drops_message = |message| has_type(message, MessageType::MsgAppResp);
     cluster.settle();
     cluster.node(lagging).restart();
-    cluster.node(leader).driver.report_snapshot(lagging, false);
+    cluster
+        .node(leader)
+        .driver
+        .report_snapshot(lagging, TRANSFER_FAILED);
     cluster.drops_message = |_| false;
     cluster.propose(leader, "behind it");
     cluster.sent.clear();
-    cluster.ticks(ELECTION_TICKS);
+    cluster.run_ticks(ELECTION_TICKS);
     assert_eq!(snapshots_sent(&cluster), 0);
-    assert_eq!(cluster.node(lagging).installed, [index]);
-    assert_eq!(cluster.data().len(), 6);
+    assert_eq!(cluster.node(lagging).installed_snapshots, [index]);
+    assert_eq!(cluster.agreed_applied_data().len(), 6);
 }
 
 /// Installing may take minutes. Meanwhile a member follows, acknowledges and votes.
 #[test]
 fn installing_member_votes_but_never_campaigns() {
-    let (mut cluster, leader, lagging) = with_lagging_member(3);
-    let other = 6 - leader - lagging;
+    let (mut cluster, leader, lagging) = member_lagging_by_writes(3);
+    let healthy_follower = third_member(leader, lagging);
     let index = cluster.node(leader).applied;
     cluster.isolated.clear();
-    cluster.node(lagging).install_waits = true;
-    let before = cluster.node(lagging).applied;
-    cluster.ticks(2);
+    cluster.node(lagging).is_install_blocked = true;
+    let applied_before = cluster.node(lagging).applied;
+    cluster.run_ticks(2);
     assert_eq!(cluster.node(lagging).driver.installing_index(), Some(index));
-    // Its acknowledgement is one of the two that commit this.
-    cluster.isolated.insert(other);
+    // With the other follower cut off, the commit of "x" needs the installing member's acknowledgement.
+    cluster.isolated.insert(healthy_follower);
     cluster.propose(leader, "x");
-    assert_eq!(cluster.node(leader).data.len(), 4);
+    assert_eq!(cluster.node(leader).applied_data.len(), 4);
     let node = cluster.node(lagging);
     assert_eq!(node.driver.status().commit, index + 1);
     assert_eq!(
         (node.applied, node.driver.status().applied),
-        (before, before)
+        (applied_before, applied_before)
     );
-    assert_eq!(node.steps.len(), 2, "the entry is handed out behind it");
+    assert_eq!(
+        node.apply_steps.len(),
+        2,
+        "the entry is handed out behind it"
+    );
     cluster.isolated.clear();
-    cluster.ticks(3);
+    cluster.run_ticks(3);
 
-    // It is asked to stand for election, and its leader falls silent.
+    // The installing member does not campaign, neither on MsgTimeoutNow nor when it hears from no other member.
     let timeout_now = Message {
         r#type: Some(MessageType::MsgTimeoutNow as i32),
         to: Some(lagging),
@@ -330,32 +372,35 @@ fn installing_member_votes_but_never_campaigns() {
         ..Message::default()
     };
     cluster.step(timeout_now);
-    cluster.isolated = [leader, other].into();
-    cluster.ticks(ELECTION_TICKS);
+    cluster.isolated = [leader, healthy_follower].into();
+    cluster.run_ticks(ELECTION_TICKS);
     let status = cluster.node(lagging).driver.status();
     assert_eq!(status.role, Role::Follower);
+    // It does vote: the other follower can only win with that vote.
     cluster.isolated = [leader].into();
-    cluster.ticks(ELECTION_TICKS);
-    assert_eq!(cluster.leader(), other);
-    cluster.propose(other, "y");
+    cluster.run_ticks(ELECTION_TICKS);
+    assert_eq!(cluster.leader(), healthy_follower);
+    cluster.propose(healthy_follower, "y");
 
+    // After the install, the member applies the later entries and takes part in the next election.
     let node = cluster.node(lagging);
-    node.install_waits = false;
+    node.is_install_blocked = false;
     cluster.settle();
     assert_eq!(cluster.node(lagging).driver.installing_index(), None);
-    assert_eq!(cluster.data().len(), 5);
-    cluster.isolated = [other].into();
-    cluster.ticks(ELECTION_TICKS);
-    let new = cluster.leader();
-    cluster.propose(new, "z");
-    assert_eq!(cluster.node(lagging).data.len(), 6);
+    assert_eq!(cluster.agreed_applied_data().len(), 5);
+    cluster.isolated = [healthy_follower].into();
+    cluster.run_ticks(ELECTION_TICKS);
+    let new_leader = cluster.leader();
+    cluster.propose(new_leader, "z");
+    assert_eq!(cluster.node(lagging).applied_data.len(), 6);
 }
 
 #[test]
 fn unpolled_snapshot_prevents_campaign() {
-    let (mut cluster, leader, lagging) = with_lagging_member(3);
+    let (mut cluster, leader, lagging) = member_lagging_by_writes(3);
     cluster.isolated.clear();
     let snapshot = intercept_snapshot(&mut cluster, lagging);
+    // The request has the snapshot's sender, recipient and term.
     let timeout_now = Message {
         r#type: Some(MessageType::MsgTimeoutNow as i32),
         snapshot: None,
@@ -367,21 +412,22 @@ fn unpolled_snapshot_prevents_campaign() {
     assert_eq!((status.role, status.leader), (Role::Follower, leader));
 }
 
-/// A tail that the snapshot replaces, and entries behind it, are on their way to the disk as well.
+/// Three writes are pending: entries that the snapshot replaces, the snapshot, and an entry after it. The snapshot is
+/// installed as soon as the second write is durable.
 #[test]
 fn snapshot_installs_before_later_entries_are_durable() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     cluster.isolated = [2, 3].into();
-    let append = |term: u64, after: (u64, u64), last: u64| Message {
+    let append = |term: u64, previous_index: u64, previous_term: u64, last: u64| Message {
         r#type: Some(MessageType::MsgApp as i32),
         to: Some(1),
         from: Some(2),
         term: Some(term),
-        index: Some(after.0),
-        log_term: Some(after.1),
-        entries: (after.0 + 1..=last)
+        index: Some(previous_index),
+        log_term: Some(previous_term),
+        entries: (previous_index + 1..=last)
             .map(|index| Entry {
-                r#type: Some(0),
+                r#type: Some(NORMAL_ENTRY),
                 term: Some(term),
                 index: Some(index),
                 data: Some(Bytes::from_static(b"x")),
@@ -400,7 +446,9 @@ fn snapshot_installs_before_later_entries_are_durable() {
     };
 
     cluster.node(1).disk_hangs = true;
-    for message in [append(5, (3, 1), 15), snapshot, append(6, (10, 6), 11)] {
+    let entries_4_to_15 = append(5, 3, 1, 15);
+    let entry_11 = append(6, 10, 6, 11);
+    for message in [entries_4_to_15, snapshot, entry_11] {
         cluster.step(message);
         cluster.settle();
     }
@@ -408,8 +456,9 @@ fn snapshot_installs_before_later_entries_are_durable() {
     assert_eq!(node.writes.len(), 3);
     assert!(node.writes[0].entries.len() == 12 && node.writes[1].snapshot.is_some());
 
+    // Finish the first two writes, one at a time.
     for _ in 0..2 {
-        assert!(cluster.node(1).installed.is_empty());
+        assert!(cluster.node(1).installed_snapshots.is_empty());
         let node = cluster.node(1);
         node.disk_hangs = false;
         node.finish_write().unwrap();
@@ -417,29 +466,37 @@ fn snapshot_installs_before_later_entries_are_durable() {
         cluster.settle();
     }
 
+    // The snapshot at index 10 is installed, while the write of entry 11 is still pending.
     let node = cluster.node(1);
-    assert_eq!((&node.installed[..], node.writes.len()), (&[10][..], 1));
+    assert_eq!(
+        (&node.installed_snapshots[..], node.writes.len()),
+        (&[10][..], 1)
+    );
     assert_eq!(node.driver.status().persisted, 10);
     node.disk_hangs = false;
     cluster.settle();
     assert_eq!(cluster.node(1).driver.status().persisted, 11);
 }
 
-/// The first one is replaced before its write is handed out, before it is durable, or it is being
-/// installed.
+/// A second snapshot arrives before the first one's write is handed out (step 0), before that write is durable
+/// (step 1), or while the first one is being installed (step 2).
 #[test]
 fn second_snapshot_supersedes_pending_one() {
     for step in 0..3 {
-        let (mut cluster, leader, lagging) = with_lagging_member(3);
+        let (mut cluster, leader, lagging) = member_lagging_by_writes(3);
         cluster.isolated.clear();
         let first = intercept_snapshot(&mut cluster, lagging);
+        // Two more entries and a compaction make the leader send a newer snapshot.
         cluster.isolated.insert(lagging);
         for data in ["x", "y"] {
             cluster.propose(leader, data);
         }
         cluster.compact(leader);
         cluster.isolated.clear();
-        cluster.node(leader).driver.report_snapshot(lagging, false);
+        cluster
+            .node(leader)
+            .driver
+            .report_snapshot(lagging, TRANSFER_FAILED);
         let second = intercept_snapshot(&mut cluster, lagging);
         let index = |message: &Message| {
             let snapshot = message.snapshot.as_ref().unwrap();
@@ -452,7 +509,7 @@ fn second_snapshot_supersedes_pending_one() {
 
         let node = cluster.node(lagging);
         node.disk_hangs = step < 2;
-        node.install_waits = true;
+        node.is_install_blocked = true;
         cluster.step(first.clone());
         if step > 0 {
             cluster.settle();
@@ -462,21 +519,26 @@ fn second_snapshot_supersedes_pending_one() {
             cluster.node(lagging).driver.installing_index(),
             Some(second_index)
         );
-        // The first and the second again, late.
+        // Late duplicates of both snapshots change nothing.
         cluster.step(first);
         cluster.step(second);
         cluster.settle();
         cluster.node(lagging).disk_hangs = false;
         cluster.settle();
         cluster.propose(leader, "z");
-        cluster.node(lagging).install_waits = false;
-        cluster.ticks(2);
+        cluster.node(lagging).is_install_blocked = false;
+        cluster.run_ticks(2);
+        // The first snapshot is installed only if it was handed out before the second one arrived.
         let expected = match step {
             2 => vec![first_index, second_index],
             _ => vec![second_index],
         };
-        assert_eq!(cluster.node(lagging).installed, expected, "step {step}");
-        assert_eq!(cluster.data().len(), 6, "step {step}");
+        assert_eq!(
+            cluster.node(lagging).installed_snapshots,
+            expected,
+            "step {step}"
+        );
+        assert_eq!(cluster.agreed_applied_data().len(), 6, "step {step}");
     }
 }
 
@@ -484,7 +546,7 @@ fn second_snapshot_supersedes_pending_one() {
 fn too_many_snapshots_at_once_are_refused() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     cluster.isolated = [2, 3].into();
-    cluster.node(1).install_waits = true;
+    cluster.node(1).is_install_blocked = true;
     let snapshot = |index| Message {
         r#type: Some(MessageType::MsgSnap as i32),
         to: Some(1),
@@ -493,15 +555,16 @@ fn too_many_snapshots_at_once_are_refused() {
         snapshot: Some(snapshot_at(index, 5, &[1, 2, 3])),
         ..Message::default()
     };
+    // Four snapshots may wait for their install (`MAX_INSTALLS`). The fifth is refused until they are done.
     for index in 11..15 {
         cluster.step(snapshot(index));
         cluster.settle();
     }
     let refused = cluster.node(1).driver.step(snapshot(15));
     assert_eq!(refused, Err(Error::Installing));
-    cluster.node(1).install_waits = false;
+    cluster.node(1).is_install_blocked = false;
     cluster.settle();
-    assert_eq!(cluster.node(1).installed, [11, 12, 13, 14]);
+    assert_eq!(cluster.node(1).installed_snapshots, [11, 12, 13, 14]);
     assert_eq!(cluster.node(1).driver.step(snapshot(15)), Ok(()));
 }
 
@@ -520,51 +583,54 @@ fn snapshot_at(index: u64, term: u64, voters: &[u64]) -> Snapshot {
     }
 }
 
-/// Raft has the snapshot's members at once. Changes from before it, which are still to be applied,
-/// are in them: applied again they would bring back a member that is gone.
+/// Raft adopts a snapshot's membership at once. Earlier changes that still wait for apply are already part of it.
+/// Passing them to raft again would bring back a member that was removed since.
 #[test]
 fn changes_before_a_snapshot_skip_raft() {
     let mut cluster = Cluster::started(&[1, 2, 3, 4, 5]);
     let leader = cluster.leader();
     let lagging = leader % 5 + 1;
-    cluster.node(lagging).apply_waits = true;
-    cluster.change(Kind::ConfChangeAddLearnerNode, 8);
-    cluster.ticks(1);
-    cluster.change(Kind::ConfChangeAddNode, 9);
-    cluster.ticks(1);
-    assert!(cluster.node(lagging).steps.len() > 1);
+    // The lagging member receives two changes, but does not apply them yet.
+    cluster.node(lagging).is_apply_blocked = true;
+    cluster.change_membership(Kind::ConfChangeAddLearnerNode, 8);
+    cluster.run_ticks(1);
+    cluster.change_membership(Kind::ConfChangeAddNode, 9);
+    cluster.run_ticks(1);
+    assert!(cluster.node(lagging).apply_steps.len() > 1);
+    // It misses the promotion of 8 and the removal of 9, and then gets a snapshot that includes both.
     cluster.isolated.insert(lagging);
-    cluster.change(Kind::ConfChangeAddNode, 8);
-    cluster.change(Kind::ConfChangeRemoveNode, 9);
+    cluster.change_membership(Kind::ConfChangeAddNode, 8);
+    cluster.change_membership(Kind::ConfChangeRemoveNode, 9);
     cluster.compact(leader);
     cluster.isolated.clear();
-    cluster.ticks(2);
+    cluster.run_ticks(2);
     assert!(cluster.node(lagging).driver.installing_index().is_some());
-    let in_raft = |cluster: &mut Cluster| {
+    let voters_in_raft = |cluster: &mut Cluster| {
         let conf = cluster.node(lagging).driver.node.raft.prs().conf().clone();
         let mut voters = conf.to_conf_state().voters;
         voters.sort_unstable();
         voters
     };
-    assert_eq!(in_raft(&mut cluster), [1, 2, 3, 4, 5, 8]);
+    assert_eq!(voters_in_raft(&mut cluster), [1, 2, 3, 4, 5, 8]);
     let node = cluster.node(lagging);
     assert_eq!(node.driver.conf_state().voters, [1, 2, 3, 4, 5]);
 
-    // One by one: what is answered is the membership at each.
-    node.install_waits = true;
-    node.apply_waits = false;
+    // The two old changes are applied. They change the state machine's membership, but not raft's.
+    node.is_install_blocked = true;
+    node.is_apply_blocked = false;
     cluster.settle();
     let node = cluster.node(lagging);
     assert_eq!(node.conf_state.voters, [1, 2, 3, 4, 5, 9]);
     assert_eq!(node.conf_state.learners, [8]);
-    assert_eq!(in_raft(&mut cluster), [1, 2, 3, 4, 5, 8]);
-    cluster.node(lagging).install_waits = false;
-    cluster.ticks(2);
+    assert_eq!(voters_in_raft(&mut cluster), [1, 2, 3, 4, 5, 8]);
+    // After the install, raft and the state machine have the same membership, and later changes reach raft again.
+    cluster.node(lagging).is_install_blocked = false;
+    cluster.run_ticks(2);
     let node = cluster.node(lagging);
-    assert_eq!(node.installed.len(), 1);
+    assert_eq!(node.installed_snapshots.len(), 1);
     assert_eq!(node.driver.conf_state().voters, [1, 2, 3, 4, 5, 8]);
     assert_eq!(node.conf_state.voters, [1, 2, 3, 4, 5, 8]);
-    cluster.change(Kind::ConfChangeRemoveNode, 8);
+    cluster.change_membership(Kind::ConfChangeRemoveNode, 8);
     assert_eq!(
         cluster.node(lagging).driver.conf_state().voters,
         [1, 2, 3, 4, 5]
@@ -577,12 +643,13 @@ fn member_removed_by_snapshot_is_refused() {
     let leader = cluster.leader();
     let lagging = leader % 4 + 1;
     let removed = lagging % 4 + 1;
+    // The lagging member misses the removal, and learns of it only from a snapshot.
     cluster.isolated.insert(lagging);
-    cluster.change(Kind::ConfChangeRemoveNode, removed);
+    cluster.change_membership(Kind::ConfChangeRemoveNode, removed);
     cluster.compact(leader);
     cluster.isolated = [removed].into();
-    cluster.ticks(3);
-    assert_eq!(cluster.node(lagging).installed.len(), 1);
+    cluster.run_ticks(3);
+    assert_eq!(cluster.node(lagging).installed_snapshots.len(), 1);
     let vote = Message {
         r#type: Some(MessageType::MsgVote as i32),
         to: Some(lagging),
@@ -596,75 +663,85 @@ fn member_removed_by_snapshot_is_refused() {
 
 #[test]
 fn leadership_changes_while_a_snapshot_is_in_flight() {
-    let (mut cluster, old, lagging) = with_lagging_member(3);
-    let new = 6 - old - lagging;
+    let (mut cluster, old_leader, lagging) = member_lagging_by_writes(3);
+    let new_leader = third_member(old_leader, lagging);
     cluster.isolated.clear();
-    cluster.reports_snapshots = false;
-    let late = intercept_snapshot(&mut cluster, lagging);
-    cluster.node(old).driver.transfer_leader(new);
-    cluster.ticks(3);
-    assert_eq!(cluster.leader(), new);
+    cluster.reports_snapshot_results = false;
+    let late_snapshot = intercept_snapshot(&mut cluster, lagging);
+    cluster.node(old_leader).driver.transfer_leader(new_leader);
+    cluster.run_ticks(3);
+    assert_eq!(cluster.leader(), new_leader);
     // The old leader's snapshot arrives after the new term is known, and is ignored.
-    cluster.step(late.clone());
+    cluster.step(late_snapshot.clone());
     cluster.settle();
     assert_eq!(cluster.node(lagging).driver.installing_index(), None);
-    assert!(cluster.node(lagging).installed.is_empty());
+    assert!(cluster.node(lagging).installed_snapshots.is_empty());
     cluster.drops_message = |_| false;
-    // Reports to a former leader, and to the new leader about a snapshot that it did not send.
-    cluster.node(old).driver.report_snapshot(lagging, true);
-    cluster.node(new).driver.report_snapshot(lagging, false);
-    cluster.node(new).driver.report_snapshot(77, false);
-    cluster.reports_snapshots = true;
-    cluster.ticks(ELECTION_TICKS);
-    cluster.node(new).needs_snapshot.clear();
-    assert_eq!(cluster.node(lagging).installed.len(), 1);
-    assert_eq!(cluster.data().len(), 3);
+    // Stray results are harmless: for a former leader, for a snapshot that was never sent, and for an unknown member.
+    cluster
+        .node(old_leader)
+        .driver
+        .report_snapshot(lagging, TRANSFER_SUCCEEDED);
+    cluster
+        .node(new_leader)
+        .driver
+        .report_snapshot(lagging, TRANSFER_FAILED);
+    cluster
+        .node(new_leader)
+        .driver
+        .report_snapshot(77, TRANSFER_FAILED);
+    cluster.reports_snapshot_results = true;
+    cluster.run_ticks(ELECTION_TICKS);
+    cluster.node(new_leader).snapshot_requests.clear();
+    assert_eq!(cluster.node(lagging).installed_snapshots.len(), 1);
+    assert_eq!(cluster.agreed_applied_data().len(), 3);
 
     // The reverse order: the snapshot is accepted, and the leader changes before it is durable.
-    let (mut cluster, old, lagging) = with_lagging_member(3);
-    let new = 6 - old - lagging;
+    let (mut cluster, old_leader, lagging) = member_lagging_by_writes(3);
+    let new_leader = third_member(old_leader, lagging);
     cluster.isolated.clear();
     let accepted = intercept_snapshot(&mut cluster, lagging);
     cluster.node(lagging).disk_hangs = true;
     cluster.step(accepted);
     cluster.settle();
-    cluster.node(old).driver.transfer_leader(new);
-    cluster.ticks(3);
-    assert_eq!(cluster.leader(), new);
+    cluster.node(old_leader).driver.transfer_leader(new_leader);
+    cluster.run_ticks(3);
+    assert_eq!(cluster.leader(), new_leader);
     cluster.drops_message = |_| false;
     cluster.node(lagging).disk_hangs = false;
-    cluster.ticks(ELECTION_TICKS);
-    cluster.propose(new, "x");
-    assert_eq!(cluster.node(lagging).installed.len(), 1);
-    assert_eq!(cluster.data().len(), 4);
+    cluster.run_ticks(ELECTION_TICKS);
+    cluster.propose(new_leader, "x");
+    assert_eq!(cluster.node(lagging).installed_snapshots.len(), 1);
+    assert_eq!(cluster.agreed_applied_data().len(), 4);
 }
 
 #[test]
 fn rejected_snapshot_offer_names_the_reason() {
-    let (mut cluster, leader, lagging) = with_lagging_member(3);
+    let (mut cluster, leader, lagging) = member_lagging_by_writes(3);
     let index = cluster.node(leader).applied;
     let term = cluster.node(leader).driver.status().term;
-    let other = 6 - leader - lagging;
+    let other = third_member(leader, lagging);
     let valid = cluster.node(leader).snapshot();
     cluster.node(leader).offers_snapshots = false;
 
-    let offer = |cluster: &mut Cluster, to, snapshot| {
+    let offer_expecting_error = |cluster: &mut Cluster, to, snapshot| {
         let result = cluster.node(leader).driver.offer_snapshot(to, snapshot);
         result.unwrap_err()
     };
-    let problem = |error: Error| match error {
+    let problem_of = |error: Error| match error {
         Error::SnapshotNotSent { problem, .. } => problem,
         Error::Malformed { problem, .. } => problem,
         other => panic!("{other}"),
     };
 
-    // It has been silent for an election timeout.
-    cluster.ticks(25);
-    let refused = offer(&mut cluster, lagging, valid.clone());
-    assert_eq!(problem(refused), "the member is not active");
+    // The lagging member has been silent for more than an election timeout.
+    cluster.run_ticks(25);
+    let refused = offer_expecting_error(&mut cluster, lagging, valid.clone());
+    assert_eq!(problem_of(refused), "the member is not active");
 
     cluster.isolated.clear();
-    cluster.ticks(2);
+    cluster.run_ticks(2);
+    // (snapshot with its index, term and voters; expected problem)
     let table = [
         (
             snapshot_at(index - 1, 1, &[1, 2, 3]),
@@ -688,39 +765,40 @@ fn rejected_snapshot_offer_names_the_reason() {
             "a snapshot whose index or term is out of range",
         ),
     ];
-    // The entry before the log still has a term, so the first case needs an older snapshot.
-    let table = table.into_iter().skip(1).chain([(
-        snapshot_at(index - 2, 1, &[1, 2, 3]),
-        "the log no longer has the entries after it",
-    )]);
 
     for (snapshot, expected) in table {
-        let refused = offer(&mut cluster, lagging, snapshot);
-        assert_eq!(problem(refused), expected);
-        // Dropped, and requested again.
-        cluster.node(leader).needs_snapshot.clear();
-        cluster.ticks(2);
-        assert_eq!(cluster.node(leader).needs_snapshot, [lagging], "{expected}");
+        let refused = offer_expecting_error(&mut cluster, lagging, snapshot);
+        assert_eq!(problem_of(refused), expected);
+        // After a rejected offer, the driver asks its caller for a snapshot again.
+        cluster.node(leader).snapshot_requests.clear();
+        cluster.run_ticks(2);
+        assert_eq!(
+            cluster.node(leader).snapshot_requests,
+            [lagging],
+            "{expected}"
+        );
     }
 
-    let refused = offer(&mut cluster, other, valid.clone());
+    // A valid snapshot is rejected for an up-to-date follower, for the leader itself and for an unknown member.
+    let refused = offer_expecting_error(&mut cluster, other, valid.clone());
     let not_needed = "the log still has what the member needs";
-    assert_eq!(problem(refused), not_needed);
+    assert_eq!(problem_of(refused), not_needed);
     for invalid_recipient in [leader, 77] {
-        let refused = offer(&mut cluster, invalid_recipient, valid.clone());
+        let refused = offer_expecting_error(&mut cluster, invalid_recipient, valid.clone());
         assert_eq!(refused, Error::UnknownPeer(invalid_recipient));
     }
 
     let follower = &mut cluster.node(other).driver;
     let refused = follower.offer_snapshot(lagging, valid.clone()).unwrap_err();
-    assert_eq!(problem(refused), "this member does not lead");
+    assert_eq!(problem_of(refused), "this member does not lead");
 
+    // The first valid offer is sent, and a second one is rejected while the first is in flight.
     let driver = &mut cluster.node(leader).driver;
     driver.offer_snapshot(lagging, valid.clone()).unwrap();
     let refused = driver.offer_snapshot(lagging, valid).unwrap_err();
-    assert_eq!(problem(refused), "another one is under way");
-    cluster.ticks(2);
-    assert_eq!(cluster.data().len(), 3);
+    assert_eq!(problem_of(refused), "another one is under way");
+    cluster.run_ticks(2);
+    assert_eq!(cluster.agreed_applied_data().len(), 3);
 }
 
 /// Fetches that were pending when the log was replaced are ignored.
@@ -732,16 +810,17 @@ fn snapshot_drops_pending_fetches() {
         ..Config::new(id)
     };
     let mut cluster = Cluster::with_config(&[1, 2, 3], config);
-    cluster.ticks(ELECTION_TICKS);
+    cluster.run_ticks(ELECTION_TICKS);
     let leader = cluster.leader();
-    let lagging = leader % 3 + 1;
+    let lagging = next_member(leader);
     for i in 0..20 {
         cluster.propose(leader, &format!("{i}"));
     }
-    cluster.ticks(3);
+    cluster.run_ticks(3);
 
+    // Restart with an empty state machine. Without a cache, the driver must fetch entries to apply them again.
     let node = cluster.node(lagging);
-    (node.applied, node.applied_term, node.data) = (0, 0, Vec::new());
+    (node.applied, node.applied_term, node.applied_data) = (0, 0, Vec::new());
     node.conf_state = ConfState::default();
     node.restart();
     let request = loop {
@@ -750,7 +829,7 @@ fn snapshot_drops_pending_fetches() {
             break request;
         }
     };
-    let old = node.disk.read(&request);
+    let fetched_entries = node.disk.read(&request);
 
     let term = cluster.node(leader).driver.status().term;
     let snapshot = Message {
@@ -762,10 +841,11 @@ fn snapshot_drops_pending_fetches() {
         ..Message::default()
     };
 
-    // Before the log is restarted, and after.
+    // The fetch is answered before, or after, the poll in which the snapshot replaces the log.
     for answered_late in [false, true] {
         let node = cluster.node(lagging);
         node.restart();
+        // Poll until the restarted driver has made the same request again.
         while node
             .driver
             .poll()
@@ -773,7 +853,7 @@ fn snapshot_drops_pending_fetches() {
         {}
         cluster.step(snapshot.clone());
         let node = cluster.node(lagging);
-        let answer = |node: &mut Node| node.driver.report_fetched(request, old.clone());
+        let answer = |node: &mut Node| node.driver.report_fetched(request, fetched_entries.clone());
         if !answered_late {
             assert_eq!(answer(node), Ok(()));
         }
@@ -782,34 +862,34 @@ fn snapshot_drops_pending_fetches() {
         if answered_late {
             assert_eq!(answer(node), Ok(()));
         }
-        node.driver.persisted(append.number);
+        node.driver.report_persisted(append.number);
         let output = node.driver.poll().unwrap();
         assert_eq!(output.install.unwrap().index, Some(100));
         assert_eq!((output.apply.len(), output.fetch), (0, None));
     }
 }
 
-/// A copy of the very first appends, from when this member had nothing, that was long on its way.
+/// A delayed duplicate of the very first append arrives after the member has installed a snapshot.
 #[test]
 fn stale_append_is_acknowledged_with_commit_index() {
-    let (mut cluster, leader, lagging) = with_lagging_member(3);
+    let (mut cluster, leader, lagging) = member_lagging_by_writes(3);
     cluster.isolated.clear();
-    cluster.ticks(2);
+    cluster.run_ticks(2);
     let status = cluster.node(lagging).driver.status();
-    let first = bootstrapped(&[1, 2, 3]).entries;
-    let old = Message {
+    let bootstrap_entries = bootstrapped_disk(&[1, 2, 3]).entries;
+    let stale_append = Message {
         r#type: Some(MessageType::MsgApp as i32),
         to: Some(lagging),
         from: Some(leader),
         term: Some(status.term),
         index: Some(0),
         log_term: Some(0),
-        entries: first,
+        entries: bootstrap_entries,
         commit: Some(3),
         ..Message::default()
     };
     cluster.sent.clear();
-    cluster.step(old);
+    cluster.step(stale_append);
     cluster.settle();
     assert_eq!(acknowledgements(&cluster, lagging), [status.commit]);
 }

@@ -1,4 +1,4 @@
-//! Permission checks, in etcd's order: all members must reach the same result, and clients get the first reason.
+//! Permission checks, in etcd's order: all members must reach the same result, and clients get the first error.
 
 use bytes::Bytes;
 use proto::etcdserverpb::{
@@ -8,7 +8,7 @@ use proto::etcdserverpb::{
 use super::{Access, Auth, AuthInfo};
 use crate::error::Error;
 
-/// The keys of a lease; none when there is no such lease.
+/// Looks up the keys attached to a lease ID. The list is empty if the lease does not exist.
 pub type LeaseKeys<'a> = &'a dyn Fn(i64) -> Vec<Bytes>;
 
 impl Auth {
@@ -18,40 +18,46 @@ impl Auth {
         &self,
         caller: &AuthInfo,
         r: &InternalRaftRequest,
-        leases: LeaseKeys<'_>,
+        lease_keys: LeaseKeys<'_>,
     ) -> Result<(), Error> {
         // The order in which etcd tests for request types.
         if let Some(r) = &r.range {
             self.check_read(caller, &r.key, &r.range_end)
         } else if let Some(r) = &r.put {
-            self.check_put(caller, r, leases)
+            self.check_put(caller, r, lease_keys)
         } else if let Some(r) = &r.delete_range {
             self.check_write(caller, &r.key, &r.range_end)?;
-            self.check_previous(caller, r)
+            self.check_prev_kv(caller, r)
         } else if let Some(r) = &r.txn {
-            self.check_txn(caller, r, leases)
+            self.check_txn(caller, r, lease_keys)
         } else if let Some(r) = &r.lease_revoke {
-            self.check_lease(caller, r.id, leases)
+            self.check_lease(caller, r.id, lease_keys)
         } else if let Some(r) = &r.auth_user_get {
-            let is_own = r.name == caller.username;
-            self.check_admin(caller)
-                .or_else(|e| if is_own { Ok(()) } else { Err(e) })
+            // Users may read their own account without the root role.
+            if r.name == caller.username {
+                Ok(())
+            } else {
+                self.check_admin(caller)
+            }
         } else if let Some(r) = &r.auth_role_get {
-            let is_own = self.has_role(&caller.username, &r.role);
-            self.check_admin(caller)
-                .or_else(|e| if is_own { Ok(()) } else { Err(e) })
+            // Users may read their own roles without the root role.
+            if self.has_role(&caller.username, &r.role) {
+                Ok(())
+            } else {
+                self.check_admin(caller)
+            }
         } else {
             Ok(())
         }
     }
 
-    /// Checks that a request that needs the root role has it.
+    /// If a request administers users, roles or authentication, checks that the caller has the root role.
     pub(crate) fn check_admin_request(
         &self,
         caller: &AuthInfo,
         r: &InternalRaftRequest,
     ) -> Result<(), Error> {
-        let needed = r.auth_enable.is_some()
+        let needs_root = r.auth_enable.is_some()
             || r.auth_disable.is_some()
             || r.auth_user_add.is_some()
             || r.auth_user_delete.is_some()
@@ -64,7 +70,7 @@ impl Auth {
             || r.auth_role_delete.is_some()
             || r.auth_user_list.is_some()
             || r.auth_role_list.is_some();
-        if needed {
+        if needs_root {
             self.check_admin(caller)
         } else {
             Ok(())
@@ -79,7 +85,7 @@ impl Auth {
         &self,
         caller: &AuthInfo,
         r: &TxnRequest,
-        leases: LeaseKeys<'_>,
+        lease_keys: LeaseKeys<'_>,
     ) -> Result<(), Error> {
         if !self.enabled {
             return Ok(());
@@ -90,36 +96,37 @@ impl Auth {
         r.success
             .iter()
             .chain(&r.failure)
-            .try_for_each(|op| self.check_op(caller, op, leases))
+            .try_for_each(|op| self.check_op(caller, op, lease_keys))
     }
 
     fn check_op(
         &self,
         caller: &AuthInfo,
         op: &RequestOp,
-        leases: LeaseKeys<'_>,
+        lease_keys: LeaseKeys<'_>,
     ) -> Result<(), Error> {
         match &op.request {
             Some(Request::RequestRange(r)) => self.check_read(caller, &r.key, &r.range_end),
-            Some(Request::RequestPut(r)) => self.check_put(caller, r, leases),
+            Some(Request::RequestPut(r)) => self.check_put(caller, r, lease_keys),
             Some(Request::RequestDeleteRange(r)) => {
-                self.check_previous(caller, r)?;
+                self.check_prev_kv(caller, r)?;
                 self.check_write(caller, &r.key, &r.range_end)
             }
-            Some(Request::RequestTxn(r)) => self.check_txn(caller, r, leases),
+            Some(Request::RequestTxn(r)) => self.check_txn(caller, r, lease_keys),
             None => Ok(()),
         }
     }
 
+    /// A put touches a single key, so the range end in these checks is empty.
     fn check_put(
         &self,
         caller: &AuthInfo,
         r: &PutRequest,
-        leases: LeaseKeys<'_>,
+        lease_keys: LeaseKeys<'_>,
     ) -> Result<(), Error> {
         self.check_write(caller, &r.key, b"")?;
         // A user that may not revoke a lease may not attach a key to it either.
-        self.check_lease(caller, r.lease, leases)?;
+        self.check_lease(caller, r.lease, lease_keys)?;
         if r.prev_kv {
             self.check_read(caller, &r.key, b"")
         } else {
@@ -128,7 +135,7 @@ impl Auth {
     }
 
     /// A delete that returns the previous values needs read permission.
-    fn check_previous(&self, caller: &AuthInfo, r: &DeleteRangeRequest) -> Result<(), Error> {
+    fn check_prev_kv(&self, caller: &AuthInfo, r: &DeleteRangeRequest) -> Result<(), Error> {
         if r.prev_kv {
             self.check_read(caller, &r.key, &r.range_end)
         } else {
@@ -136,17 +143,22 @@ impl Auth {
         }
     }
 
-    /// Whether all keys of a lease may be written.
-    fn check_lease(&self, caller: &AuthInfo, id: i64, leases: LeaseKeys<'_>) -> Result<(), Error> {
+    /// Checks that the caller may write every key that is attached to a lease.
+    fn check_lease(
+        &self,
+        caller: &AuthInfo,
+        id: i64,
+        lease_keys: LeaseKeys<'_>,
+    ) -> Result<(), Error> {
         if self.check_admin(caller).is_ok() {
             return Ok(());
         }
-        let keys = leases(id);
+        let keys = lease_keys(id);
         keys.iter()
             .try_for_each(|key| self.check_write(caller, key, b""))
     }
 
-    /// Whether all of a range may be read; without an end it is the one key.
+    /// Checks that the caller may read all of `[key, range_end)`. An empty `range_end` means the single key.
     ///
     /// # Errors
     /// The error for the client.
@@ -154,7 +166,7 @@ impl Auth {
         self.check_keys(caller, key, range_end, Access::Read)
     }
 
-    /// Whether all of a range may be written; without an end it is the one key.
+    /// Checks that the caller may write all of `[key, range_end)`. An empty `range_end` means the single key.
     ///
     /// # Errors
     /// The error for the client.
@@ -177,9 +189,11 @@ impl Auth {
         if !self.enabled {
             return Ok(());
         }
+        // Revision 0 means that the request carried no credentials.
         if caller.revision == 0 {
             return Err(Error::UserEmpty);
         }
+        // Users or roles have changed since the caller was authenticated.
         if caller.revision < self.revision {
             return Err(Error::AuthOldRevision);
         }
@@ -216,6 +230,6 @@ impl Auth {
 
     fn has_role(&self, user: &str, role: &str) -> bool {
         let user = self.users.get(user.as_bytes());
-        user.is_some_and(|user| user.roles.iter().any(|found| found == role))
+        user.is_some_and(|user| user.roles.iter().any(|granted_role| granted_role == role))
     }
 }

@@ -6,7 +6,7 @@ use proto::authpb::{Permission, permission::Type};
 use super::tree::Tree;
 
 /// The range end that stands for "to the last key".
-const OPEN: &[u8] = b"\0";
+const OPEN_END: &[u8] = b"\0";
 
 /// What a request does with keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub(crate) enum Access {
     Write,
 }
 
-/// The ranges of a user.
+/// The key ranges that a user may read and write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Grants {
     read: Ranges,
@@ -23,20 +23,20 @@ pub(crate) struct Grants {
 }
 
 impl Grants {
-    /// Puts together what several roles permit.
+    /// Combines the permissions of all roles of a user.
     pub fn of<'a>(permissions: impl Iterator<Item = &'a Permission>) -> Self {
         let mut grants = Self::default();
         for permission in permissions {
             let range = range_of(permission);
-            // A type of a newer server permits nothing, as in etcd.
+            // A permission type that only a newer server knows permits nothing, as in etcd.
             let Ok(kind) = Type::try_from(permission.perm_type) else {
                 continue;
             };
             if kind != Type::Write {
-                grants.read.granted.push(range.clone());
+                grants.read.granted_ranges.push(range.clone());
             }
             if kind != Type::Read {
-                grants.write.granted.push(range);
+                grants.write.granted_ranges.push(range);
             }
         }
         grants.read.merge();
@@ -44,7 +44,7 @@ impl Grants {
         grants
     }
 
-    /// Whether all of `[key, range_end)` is permitted. Without an end it is the one key.
+    /// Whether all of `[key, range_end)` is permitted. An empty `range_end` means the single key.
     pub fn is_permitted(&self, key: &[u8], range_end: &[u8], access: Access) -> bool {
         let ranges = match access {
             Access::Read => &self.read,
@@ -52,29 +52,30 @@ impl Grants {
         };
         match range_end {
             b"" => ranges.contains(key, End::Before(&next_key(key))),
-            OPEN => ranges.contains(key, End::Open),
+            OPEN_END => ranges.contains(key, End::Open),
             end => ranges.contains(key, End::Before(end)),
         }
     }
 }
 
-/// Whether a permission may have this range: one key, a range that is not empty, or all from a
-/// key on.
+/// Whether a permission may have this range: a single key, a non-empty range, or all keys from `key` on.
 pub(crate) fn is_valid(key: &[u8], range_end: &[u8]) -> bool {
-    !key.is_empty() && (range_end.is_empty() || key < range_end || range_end == OPEN)
+    !key.is_empty() && (range_end.is_empty() || key < range_end || range_end == OPEN_END)
 }
 
-/// A range of keys; with `None` as its end it has no end.
+/// The first key of a range and its exclusive end. `None` means that the range has no upper bound.
 type Range = (Bytes, Option<Bytes>);
 
-/// Ranges as they were granted, and the same in order and joined.
+/// The permitted ranges for one kind of access.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Ranges {
-    granted: Vec<Range>,
-    joined: Vec<Range>,
+    /// The ranges in the order of the grants, which determines the shape of etcd's interval tree.
+    granted_ranges: Vec<Range>,
+    /// The same keys as sorted, disjoint ranges.
+    merged_ranges: Vec<Range>,
 }
 
-/// Where a request's range ends. An open end is the greatest.
+/// The exclusive end of a range. An open end is the greatest. A key is wrapped in `Before` to compare it with an end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum End<'a> {
     Before(&'a [u8]),
@@ -88,46 +89,48 @@ impl<'a> End<'a> {
 }
 
 impl Ranges {
-    /// Sorts the ranges and joins those that touch: permissions side by side permit a range over
-    /// both.
+    /// Fills `merged_ranges`. Ranges that overlap or touch become one, so a request may span adjacent permissions.
     fn merge(&mut self) {
-        let mut granted = self.granted.clone();
-        granted.sort();
-        for (begin, end) in granted {
-            match self.joined.last_mut() {
-                Some(last) if End::of(last.1.as_ref()) >= End::Before(&begin) => {
-                    if End::of(end.as_ref()) > End::of(last.1.as_ref()) {
-                        last.1 = end;
+        let mut granted_ranges = self.granted_ranges.clone();
+        granted_ranges.sort();
+        for (begin, end) in granted_ranges {
+            match self.merged_ranges.last_mut() {
+                Some((_, last_end)) if End::of(last_end.as_ref()) >= End::Before(&begin) => {
+                    if End::of(end.as_ref()) > End::of(last_end.as_ref()) {
+                        *last_end = end;
                     }
                 }
-                _ => self.joined.push((begin, end)),
+                _ => self.merged_ranges.push((begin, end)),
             }
         }
     }
 
     fn contains(&self, key: &[u8], end: End<'_>) -> bool {
-        // etcd treats an empty bound as the greatest one, so no range holds the empty key.
+        // etcd never permits the empty key, because it sorts an empty bound after all others.
         if key.is_empty() {
             return false;
         }
-        let started = self.joined.partition_point(|(begin, _)| begin <= key);
-        let Some((_, last)) = started
-            .checked_sub(1)
-            .and_then(|index| self.joined.get(index))
-        else {
+        // Only the last range that begins at or before `key` can contain it.
+        let candidate_count = self
+            .merged_ranges
+            .partition_point(|(begin, _)| begin <= key);
+        let Some((_, permitted_end)) = self.merged_ranges[..candidate_count].last() else {
             return false;
         };
-        let last = End::of(last.as_ref());
-        let is_covered = End::Before(key) < last && end <= last;
-        // Clients send a reversed range only by mistake, so the tree is built for each such request.
-        is_covered && (end > End::Before(key) || Tree::of(&self.granted).search_finds(key, end))
+        let permitted_end = End::of(permitted_end.as_ref());
+        let is_covered = End::Before(key) < permitted_end && end <= permitted_end;
+        // For a range that does not end after its key, etcd's result depends on the shape of its interval tree.
+        // Clients send such a range only by mistake, so the tree is not cached.
+        let ends_after_key = end > End::Before(key);
+        is_covered
+            && (ends_after_key || Tree::of(&self.granted_ranges).search_reaches_key(key, end))
     }
 }
 
 fn range_of(permission: &Permission) -> (Bytes, Option<Bytes>) {
     let end = match &permission.range_end[..] {
         b"" => Some(next_key(&permission.key)),
-        OPEN => None,
+        OPEN_END => None,
         _ => Some(permission.range_end.clone()),
     };
     (permission.key.clone(), end)
@@ -135,7 +138,7 @@ fn range_of(permission: &Permission) -> (Bytes, Option<Bytes>) {
 
 /// The first key after `key`.
 fn next_key(key: &[u8]) -> Bytes {
-    [key, OPEN].concat().into()
+    [key, b"\0".as_slice()].concat().into()
 }
 
 #[cfg(test)]
@@ -152,7 +155,7 @@ mod tests {
 
     #[test]
     fn ranges_are_permitted_as_in_etcd() {
-        let granted = [
+        let granted_ranges = [
             permission(Type::Readwrite, "b", "d"),
             permission(Type::Read, "d", "f"),
             permission(Type::Read, "c", "d"),
@@ -161,34 +164,40 @@ mod tests {
             permission(Type::Read, "m\0", "p"),
             permission(Type::Readwrite, "x", "\0"),
         ];
-        let grants = Grants::of(granted.iter());
+        let grants = Grants::of(granted_ranges.iter());
 
-        // Key, range end, and whether they may be read and written.
-        let check = |key: &str, end: &str, read: bool, write: bool| {
-            let permit = |access| grants.is_permitted(key.as_bytes(), end.as_bytes(), access);
-            let found = (permit(Access::Read), permit(Access::Write));
-            assert_eq!(found, (read, write), "{key:?} to {end:?}");
+        // Each check has a key, a range end, and the expected permissions.
+        let (read_write, read_only) = ((true, true), (true, false));
+        let (write_only, denied) = ((false, true), (false, false));
+        let assert_access = |key: &str, end: &str, expected: (bool, bool)| {
+            let permits = |access| grants.is_permitted(key.as_bytes(), end.as_bytes(), access);
+            let actual = (permits(Access::Read), permits(Access::Write));
+            assert_eq!(actual, expected, "{key:?} to {end:?}");
         };
-        check("a", "", false, false);
-        check("b", "", true, true);
-        check("b", "d", true, true);
-        check("b", "d\0", true, false);
-        check("b", "f", true, false);
-        check("b", "g", false, false);
-        check("a", "c", false, false);
-        check("c", "c", true, true);
-        check("c", "a", true, true);
-        check("f", "a", false, false);
-        check("k", "", false, true);
-        check("k", "k\0", false, true);
-        check("k", "k\0\0", false, false);
-        check("m", "p", true, false);
-        check("x", "", true, true);
-        check("y", "\0", true, true);
-        check("b", "\0", false, false);
-        check("\0", "\0", false, false);
-        check("", "", false, false);
-        check("", "\0", false, false);
+        assert_access("a", "", denied);
+        assert_access("b", "", read_write);
+        assert_access("b", "d", read_write);
+        assert_access("b", "d\0", read_only);
+        assert_access("b", "f", read_only);
+        assert_access("b", "g", denied);
+        assert_access("a", "c", denied);
+        // An empty or reversed range is permitted only if its key is: "c" is permitted, and "f" is not.
+        assert_access("c", "c", read_write);
+        assert_access("c", "a", read_write);
+        assert_access("f", "a", denied);
+        // A permission for a single key covers the range up to the next possible key.
+        assert_access("k", "", write_only);
+        assert_access("k", "k\0", write_only);
+        assert_access("k", "k\0\0", denied);
+        assert_access("m", "p", read_only);
+        // The range end "\0" means all keys from the first one on.
+        assert_access("x", "", read_write);
+        assert_access("y", "\0", read_write);
+        assert_access("b", "\0", denied);
+        assert_access("\0", "\0", denied);
+        // The empty key is never permitted.
+        assert_access("", "", denied);
+        assert_access("", "\0", denied);
     }
 
     #[test]

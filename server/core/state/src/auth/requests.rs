@@ -22,8 +22,8 @@ use proto::{
 };
 
 use super::{
-    Auth, AuthReply, ENABLED, OFF, ON, REVISION, ROOT, RowChange, has_no_password, has_root_role,
-    order, permissions,
+    Auth, AuthReply, ENABLED_KEY, OFF, ON, REVISION_KEY, ROOT, RowChange, has_no_password,
+    has_root_role, order, permissions,
 };
 use crate::error::Error;
 
@@ -33,7 +33,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
     GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
 );
 
-/// What an auth request means for tokens.
+/// The effect of an auth request on the simple tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum TokenChange {
     /// Authentication was enabled or disabled. Disabling it invalidates all tokens.
@@ -48,81 +48,81 @@ pub(crate) enum TokenChange {
 #[derive(Debug)]
 pub(crate) struct AuthOutcome {
     pub reply: AuthReply,
-    pub rows: Vec<RowChange>,
-    pub tokens: Option<TokenChange>,
+    pub row_changes: Vec<RowChange>,
+    pub token_change: Option<TokenChange>,
 }
 
-/// Carries out one request.
-struct Apply<'a> {
+/// Applies one auth request, and collects the changes of rows and tokens that result from it.
+struct AuthChange<'a> {
     /// Copied on write.
     auth: &'a mut Arc<Auth>,
-    rows: Vec<RowChange>,
-    tokens: Option<TokenChange>,
+    row_changes: Vec<RowChange>,
+    token_change: Option<TokenChange>,
 }
 
-/// Whether a request holds an unhashed password, as etcd before 3.5 wrote them. Each member would hash it with a
-/// different salt.
-pub(crate) fn has_clear_password(r: &InternalRaftRequest) -> bool {
+/// Whether a request holds a plaintext password, as etcd before 3.5 wrote them. It cannot be applied, because each
+/// member would hash it with a different salt.
+pub(crate) fn has_plaintext_password(r: &InternalRaftRequest) -> bool {
     let is_clear = |password: &str, hash: &str| !password.is_empty() && hash.is_empty();
     let adds_clear = r.auth_user_add.as_ref().is_some_and(|r| {
-        let is_unused = r.options.is_some_and(|options| options.no_password);
-        !is_unused && is_clear(&r.password, &r.hashed_password)
+        let is_passwordless = r.options.is_some_and(|options| options.no_password);
+        !is_passwordless && is_clear(&r.password, &r.hashed_password)
     });
     let change = r.auth_user_change_password.as_ref();
     adds_clear || change.is_some_and(|r| is_clear(&r.password, &r.hashed_password))
 }
 
 /// Whether this is an auth request.
-pub(crate) fn is_auth(r: &InternalRaftRequest) -> bool {
-    r.authenticate.is_some()
-        || r.auth_enable.is_some()
-        || r.auth_disable.is_some()
-        || r.auth_status.is_some()
-        || r.auth_user_add.is_some()
-        || r.auth_user_delete.is_some()
-        || r.auth_user_change_password.is_some()
-        || r.auth_user_grant_role.is_some()
-        || r.auth_user_get.is_some()
-        || r.auth_user_revoke_role.is_some()
-        || r.auth_role_add.is_some()
-        || r.auth_role_grant_permission.is_some()
-        || r.auth_role_get.is_some()
-        || r.auth_role_revoke_permission.is_some()
-        || r.auth_role_delete.is_some()
-        || r.auth_user_list.is_some()
-        || r.auth_role_list.is_some()
+pub(crate) fn is_auth_request(request: &InternalRaftRequest) -> bool {
+    request.authenticate.is_some()
+        || request.auth_enable.is_some()
+        || request.auth_disable.is_some()
+        || request.auth_status.is_some()
+        || request.auth_user_add.is_some()
+        || request.auth_user_delete.is_some()
+        || request.auth_user_change_password.is_some()
+        || request.auth_user_grant_role.is_some()
+        || request.auth_user_get.is_some()
+        || request.auth_user_revoke_role.is_some()
+        || request.auth_role_add.is_some()
+        || request.auth_role_grant_permission.is_some()
+        || request.auth_role_get.is_some()
+        || request.auth_role_revoke_permission.is_some()
+        || request.auth_role_delete.is_some()
+        || request.auth_user_list.is_some()
+        || request.auth_role_list.is_some()
 }
 
-/// Applies an auth request (see [`is_auth`]) of the entry `index`. Its reply has `header`. A rejected request changes
-/// nothing.
+/// Applies the auth request (see [`is_auth_request`]) in the log entry at `index`. `header` goes into the reply. A rejected
+/// request changes nothing.
 pub(crate) fn apply(
     auth: &mut Arc<Auth>,
-    r: &InternalRaftRequest,
+    request: &InternalRaftRequest,
     index: u64,
     header: Option<ResponseHeader>,
 ) -> Result<AuthOutcome, Error> {
-    let mut apply = Apply {
+    let mut change = AuthChange {
         auth,
-        rows: Vec::new(),
-        tokens: None,
+        row_changes: Vec::new(),
+        token_change: None,
     };
-    let reply = apply.dispatch(r, index, header)?;
+    let reply = change.dispatch(request, index, header)?;
     Ok(AuthOutcome {
         reply,
-        rows: apply.rows,
-        tokens: apply.tokens,
+        row_changes: change.row_changes,
+        token_change: change.token_change,
     })
 }
 
-impl Apply<'_> {
-    /// In the order in which etcd tests for request types.
+impl AuthChange<'_> {
+    /// Executes the request. The fields for the request types are examined in etcd's order.
     fn dispatch(
         &mut self,
         r: &InternalRaftRequest,
         index: u64,
         header: Option<ResponseHeader>,
     ) -> Result<AuthReply, Error> {
-        let done = if let Some(r) = &r.authenticate {
+        let result = if let Some(r) = &r.authenticate {
             return self.authenticate(r, index, header);
         } else if r.auth_enable.is_some() {
             self.enable()
@@ -144,7 +144,7 @@ impl Apply<'_> {
         } else if let Some(r) = &r.auth_user_grant_role {
             self.user_grant_role(r)
         } else if let Some(r) = &r.auth_user_get {
-            let roles = self.user(&r.name)?.roles;
+            let roles = self.find_user(&r.name)?.roles;
             return Ok(AuthReply::User(AuthUserGetResponse { header, roles }));
         } else if let Some(r) = &r.auth_user_revoke_role {
             self.user_revoke_role(r)
@@ -153,7 +153,7 @@ impl Apply<'_> {
         } else if let Some(r) = &r.auth_role_grant_permission {
             self.role_grant_permission(r)
         } else if let Some(r) = &r.auth_role_get {
-            let perm = visible_permissions(self.role(&r.role)?);
+            let perm = visible_permissions(self.find_role(&r.role)?);
             return Ok(AuthReply::Role(AuthRoleGetResponse { header, perm }));
         } else if let Some(r) = &r.auth_role_revoke_permission {
             self.role_revoke_permission(r)
@@ -164,24 +164,25 @@ impl Apply<'_> {
                 .auth
                 .users
                 .values()
-                .map(|user| text(&user.name))
+                .map(|user| name_to_string(&user.name))
                 .collect();
             let response = AuthUserListResponse { header, users };
             return Ok(AuthReply::Users(response));
         } else {
+            // `auth_role_list` is the only type of auth request that remains.
             let roles = self
                 .auth
                 .roles
                 .values()
-                .map(|role| text(&role.name))
+                .map(|role| name_to_string(&role.name))
                 .collect();
             let response = AuthRoleListResponse { header, roles };
             return Ok(AuthReply::Roles(response));
         };
-        done.map(|()| AuthReply::Done(header))
+        result.map(|()| AuthReply::Done(header))
     }
 
-    /// The password was checked before the entry was proposed.
+    /// Issues a token. The member that proposed the entry has already checked the password.
     fn authenticate(
         &mut self,
         r: &InternalAuthenticateRequest,
@@ -199,11 +200,11 @@ impl Apply<'_> {
         let token = if r.simple_token.is_empty() {
             String::new()
         } else {
-            // Each member builds the token itself, and etcd uses the index before the entry's.
+            // Each member builds the token itself. Like etcd, it appends the index of the previous entry.
             format!("{}.{}", r.simple_token, index - 1)
         };
         if !token.is_empty() {
-            self.tokens = Some(TokenChange::Assign {
+            self.token_change = Some(TokenChange::Assign {
                 token: token.clone(),
                 user: r.name.clone(),
             });
@@ -227,17 +228,19 @@ impl Apply<'_> {
     fn disable(&mut self) {
         if self.auth.enabled {
             self.write_enabled(OFF);
+            // As in etcd, disabling raises the auth revision, although enabling does not.
             self.raise_revision();
         }
     }
 
-    fn write_enabled(&mut self, row: &'static [u8]) {
-        let key = Bytes::from_static(ENABLED);
-        let row = Bytes::from_static(row);
-        let enabled = row == ON;
+    /// Enables or disables authentication. `value` is the value to store: `ON` or `OFF`.
+    fn write_enabled(&mut self, value: &'static [u8]) {
+        let key = Bytes::from_static(ENABLED_KEY);
+        let value = Bytes::from_static(value);
+        let enabled = value == ON;
         self.auth_mut().enabled = enabled;
-        self.tokens = Some(TokenChange::Enabled(enabled));
-        self.rows.push((Family::Auth, key, Some(row)));
+        self.token_change = Some(TokenChange::Enabled(enabled));
+        self.row_changes.push((Family::Auth, key, Some(value)));
     }
 
     fn user_add(&mut self, r: &AuthUserAddRequest) -> Result<(), Error> {
@@ -259,7 +262,7 @@ impl Apply<'_> {
             options: Some(options),
             ..User::default()
         });
-        self.record_change();
+        self.raise_revision_and_rebuild_grants();
         Ok(())
     }
 
@@ -267,38 +270,40 @@ impl Apply<'_> {
         if self.auth.enabled && name == ROOT {
             return Err(Error::InvalidAuthMgmt);
         }
-        let key = self.user(name)?.name;
+        let key = self.find_user(name)?.name;
         self.auth_mut().users.remove(name.as_bytes());
-        self.rows.push((Family::AuthUsers, key, None));
-        self.record_change();
-        self.tokens = Some(TokenChange::Invalidate(name.to_owned()));
+        self.row_changes.push((Family::AuthUsers, key, None));
+        self.raise_revision_and_rebuild_grants();
+        self.token_change = Some(TokenChange::Invalidate(name.to_owned()));
         Ok(())
     }
 
     fn user_change_password(&mut self, r: &AuthUserChangePasswordRequest) -> Result<(), Error> {
-        let mut user = self.user(&r.name)?;
+        let mut user = self.find_user(&r.name)?;
         user.password = if has_no_password(&user) {
             Bytes::new()
         } else {
             decode_password(&r.hashed_password)?
         };
         self.put_user(user);
-        self.record_change();
-        self.tokens = Some(TokenChange::Invalidate(r.name.clone()));
+        self.raise_revision_and_rebuild_grants();
+        self.token_change = Some(TokenChange::Invalidate(r.name.clone()));
         Ok(())
     }
 
     fn user_grant_role(&mut self, r: &AuthUserGrantRoleRequest) -> Result<(), Error> {
-        let mut user = self.user(&r.user)?;
+        let mut user = self.find_user(&r.user)?;
+        // The role must exist, except for `root`, which can be granted without being created.
         if r.role != ROOT {
-            self.role(&r.role)?;
+            self.find_role(&r.role)?;
         }
         let Err(position) = user.roles.binary_search(&r.role) else {
+            // The user already has the role.
             return Ok(());
         };
         user.roles.insert(position, r.role.clone());
         self.put_user(user);
-        self.record_change();
+        self.raise_revision_and_rebuild_grants();
         Ok(())
     }
 
@@ -306,14 +311,14 @@ impl Apply<'_> {
         if self.auth.enabled && r.name == ROOT && r.role == ROOT {
             return Err(Error::InvalidAuthMgmt);
         }
-        let mut user = self.user(&r.name)?;
+        let mut user = self.find_user(&r.name)?;
         let count_before = user.roles.len();
         user.roles.retain(|role| *role != r.role);
         if user.roles.len() == count_before {
             return Err(Error::RoleNotGranted);
         }
         self.put_user(user);
-        self.record_change();
+        self.raise_revision_and_rebuild_grants();
         Ok(())
     }
 
@@ -328,7 +333,7 @@ impl Apply<'_> {
             name: Bytes::copy_from_slice(name.as_bytes()),
             ..Role::default()
         });
-        self.record_change();
+        self.raise_revision_and_rebuild_grants();
         Ok(())
     }
 
@@ -336,16 +341,18 @@ impl Apply<'_> {
         if self.auth.enabled && name == ROOT {
             return Err(Error::InvalidAuthMgmt);
         }
-        let key = self.role(name)?.name;
+        let key = self.find_role(name)?.name;
         self.auth_mut().roles.remove(name.as_bytes());
-        self.rows.push((Family::AuthRoles, key, None));
+        self.row_changes.push((Family::AuthRoles, key, None));
+
+        // Revoke the deleted role from all its users.
         let users = self.auth.users.values();
         let has_role = |user: &&User| user.roles.iter().any(|role| role == name);
         for mut user in users.filter(has_role).cloned().collect::<Vec<_>>() {
             user.roles.retain(|role| role != name);
             self.put_user(user);
         }
-        self.record_change();
+        self.raise_revision_and_rebuild_grants();
         Ok(())
     }
 
@@ -354,36 +361,39 @@ impl Apply<'_> {
         if !permissions::is_valid(&permission.key, &permission.range_end) {
             return Err(Error::InvalidAuthMgmt);
         }
-        let mut role = self.role(&r.name)?;
+        let mut role = self.find_role(&r.name)?;
         let granted = &mut role.key_permission;
-        // As in etcd only the first one of the key is looked at.
-        let first = granted.partition_point(|found| found.key < permission.key);
-        match granted.get_mut(first) {
-            Some(found)
-                if found.key == permission.key && found.range_end == permission.range_end =>
+        // Granting the same range again only changes its type. Like etcd, this compares only the first permission with
+        // the same key; if that has another range end, the new one is added.
+        let first_with_key = granted.partition_point(|existing| existing.key < permission.key);
+        match granted.get_mut(first_with_key) {
+            Some(existing)
+                if existing.key == permission.key && existing.range_end == permission.range_end =>
             {
-                found.perm_type = permission.perm_type;
+                existing.perm_type = permission.perm_type;
             }
             _ => {
                 granted.push(permission.clone());
+                // Permissions with equal keys must end up in the same order as in etcd.
                 order::sort(granted);
             }
         }
         self.put_role(role);
-        self.record_change();
+        self.raise_revision_and_rebuild_grants();
         Ok(())
     }
 
     fn role_revoke_permission(&mut self, r: &AuthRoleRevokePermissionRequest) -> Result<(), Error> {
-        let mut role = self.role(&r.role)?;
+        let mut role = self.find_role(&r.role)?;
         let count_before = role.key_permission.len();
-        let is_other = |found: &Permission| found.key != r.key || found.range_end != r.range_end;
-        role.key_permission.retain(is_other);
+        let is_other_range =
+            |existing: &Permission| existing.key != r.key || existing.range_end != r.range_end;
+        role.key_permission.retain(is_other_range);
         if role.key_permission.len() == count_before {
             return Err(Error::PermissionNotGranted);
         }
         self.put_role(role);
-        self.record_change();
+        self.raise_revision_and_rebuild_grants();
         Ok(())
     }
 
@@ -391,56 +401,58 @@ impl Apply<'_> {
         Arc::make_mut(self.auth)
     }
 
-    fn user(&self, name: &str) -> Result<User, Error> {
+    fn find_user(&self, name: &str) -> Result<User, Error> {
         let user = self.auth.users.get(name.as_bytes());
         user.cloned().ok_or(Error::UserNotFound)
     }
 
-    fn role(&self, name: &str) -> Result<Role, Error> {
+    fn find_role(&self, name: &str) -> Result<Role, Error> {
         let role = self.auth.roles.get(name.as_bytes());
         role.cloned().ok_or(Error::RoleNotFound)
     }
 
     fn put_user(&mut self, user: User) {
         let key = user.name.clone();
-        let row = user.encode_to_vec().into();
-        self.rows.push((Family::AuthUsers, key.clone(), Some(row)));
+        let value = user.encode_to_vec().into();
+        self.row_changes
+            .push((Family::AuthUsers, key.clone(), Some(value)));
         self.auth_mut().users.insert(key, user);
     }
 
     fn put_role(&mut self, role: Role) {
         let key = role.name.clone();
-        let row = role.encode_to_vec().into();
-        self.rows.push((Family::AuthRoles, key.clone(), Some(row)));
+        let value = role.encode_to_vec().into();
+        self.row_changes
+            .push((Family::AuthRoles, key.clone(), Some(value)));
         self.auth_mut().roles.insert(key, role);
     }
 
-    /// Called after each change of users and roles.
-    fn record_change(&mut self) {
+    /// Increments the auth revision and recomputes the permissions. Every change of users or roles ends with this.
+    fn raise_revision_and_rebuild_grants(&mut self) {
         self.raise_revision();
-        self.auth_mut().refresh();
+        self.auth_mut().rebuild_grants();
     }
 
     fn raise_revision(&mut self) {
         self.auth_mut().revision += 1;
-        let row = Bytes::copy_from_slice(&self.auth.revision.to_be_bytes());
-        let key = Bytes::from_static(REVISION);
-        self.rows.push((Family::Auth, key, Some(row)));
+        let value = Bytes::copy_from_slice(&self.auth.revision.to_be_bytes());
+        let key = Bytes::from_static(REVISION_KEY);
+        self.row_changes.push((Family::Auth, key, Some(value)));
     }
 }
 
-/// A password's hash as it goes through the log.
+/// Decodes a password hash, which log entries carry in base64. Invalid base64 gets etcd's error, `NoPasswordUser`.
 fn decode_password(hashed: &str) -> Result<Bytes, Error> {
-    // Go ignores line breaks.
+    // Go's base64 decoder ignores line breaks.
     let hashed: String = hashed
         .chars()
         .filter(|c| !matches!(c, '\r' | '\n'))
         .collect();
-    let password = BASE64.decode(hashed).map_err(|_| Error::NoPasswordUser)?;
-    Ok(password.into())
+    let password_hash = BASE64.decode(hashed).map_err(|_| Error::NoPasswordUser)?;
+    Ok(password_hash.into())
 }
 
-/// The role root has no permissions of its own, and may do everything.
+/// The permissions that `RoleGet` reports. The role `root` may do everything, so it shows one for all keys.
 fn visible_permissions(mut role: Role) -> Vec<Permission> {
     if role.name != ROOT.as_bytes() {
         return mem::take(&mut role.key_permission);
@@ -452,6 +464,6 @@ fn visible_permissions(mut role: Role) -> Vec<Permission> {
     }]
 }
 
-fn text(name: &[u8]) -> String {
+fn name_to_string(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }

@@ -8,7 +8,7 @@ pub const TOKEN_TTL: Duration = Duration::from_secs(300);
 /// Minimum interval between two removals of expired tokens.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The valid tokens. `now` is the time since any fixed origin, always the same one.
+/// The valid tokens. In all methods, `now` is the time since the same arbitrary origin.
 pub struct Tokens {
     ttl: Duration,
     enabled: bool,
@@ -24,7 +24,8 @@ struct Token {
 
 impl Default for Tokens {
     fn default() -> Self {
-        Self::new(false)
+        let is_auth_enabled = false;
+        Self::new(is_auth_enabled)
     }
 }
 
@@ -43,7 +44,7 @@ impl Tokens {
         self.ttl = ttl;
     }
 
-    /// Without authentication there are no tokens.
+    /// Follows whether authentication is enabled. Disabling it invalidates all tokens.
     pub(crate) fn set_enabled(&mut self, enabled: bool) {
         self.enabled = enabled;
         if !enabled {
@@ -51,6 +52,7 @@ impl Tokens {
         }
     }
 
+    /// Stores a token for a user, and removes expired tokens at most once per `SWEEP_INTERVAL`.
     pub(crate) fn assign(&mut self, token: &str, user: &str, now: Duration) {
         if !self.enabled {
             return;
@@ -59,10 +61,11 @@ impl Tokens {
             self.last_sweep = now;
             self.tokens.retain(|_, token| token.expires >= now);
         }
-        self.tokens.insert(token.to_owned(), self.token(user, now));
+        self.tokens
+            .insert(token.to_owned(), self.new_token(user, now));
     }
 
-    fn token(&self, user: &str, now: Duration) -> Token {
+    fn new_token(&self, user: &str, now: Duration) -> Token {
         Token {
             user: user.to_owned(),
             expires: now + self.ttl,
@@ -74,11 +77,13 @@ impl Tokens {
         let ttl = self.ttl;
         let token = match self.tokens.get_mut(token) {
             Some(token) => token,
-            // Earlier releases of Cairn end a token with the index of its entry. They can be members of this cluster.
+            // Tokens are stored with the index before their entry. Earlier releases of Cairn, which may be members of
+            // this cluster, issue them with the entry's own index. So try again with the previous index.
             None => {
                 let (random_part, _) = token.split_once('.')?;
-                let before = token_index(token)?.checked_sub(1)?;
-                self.tokens.get_mut(&format!("{random_part}.{before}"))?
+                let previous_index = token_index(token)?.checked_sub(1)?;
+                self.tokens
+                    .get_mut(&format!("{random_part}.{previous_index}"))?
             }
         };
         if token.expires < now {
@@ -98,17 +103,18 @@ impl Tokens {
         self.tokens.len()
     }
 
-    /// Whether there are none.
+    /// Whether no tokens are stored.
     pub fn is_empty(&self) -> bool {
         self.tokens.is_empty()
     }
 }
 
-/// The index in a simple token; `None` if it is not a simple token. The entry that created the token is the next one.
+/// The raft index at the end of a simple token (`<random>.<index>`); `None` for any other token. As in etcd, it is one
+/// less than the index of the entry that created the token.
 pub fn token_index(token: &str) -> Option<u64> {
     let (_, index) = token.split_once('.')?;
-    let digits = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());
-    digits.then(|| index.parse().ok()).flatten()
+    let is_decimal = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());
+    if is_decimal { index.parse().ok() } else { None }
 }
 
 #[cfg(test)]
@@ -121,15 +127,21 @@ mod tests {
 
     #[test]
     fn unused_token_expires() {
-        let mut tokens = Tokens::new(true);
+        let is_auth_enabled = true;
+        let mut tokens = Tokens::new(is_auth_enabled);
         tokens.assign("x.7", "ann", secs(0));
         tokens.assign("y.8", "bob", secs(0));
+        // The TTL is 300 s, and each use renews it. Bob's token is never used, and "z.9" does not exist yet.
         assert_eq!(tokens.user_of("x.7", secs(300)).as_deref(), Some("ann"));
         assert_eq!(tokens.user_of("x.7", secs(600)).as_deref(), Some("ann"));
         assert_eq!(tokens.user_of("y.8", secs(301)), None);
         assert_eq!(tokens.user_of("z.9", secs(0)), None);
+
+        // A new token sweeps out the expired "y.8".
         tokens.assign("z.9", "bob", secs(700));
         assert_eq!(tokens.len(), 2);
+
+        // A new TTL takes effect at a token's next use.
         tokens.set_ttl(secs(2));
         assert_eq!(tokens.user_of("z.9", secs(1000)).as_deref(), Some("bob"));
         assert_eq!(tokens.user_of("z.9", secs(1003)), None);
@@ -137,15 +149,20 @@ mod tests {
 
     #[test]
     fn tokens_end_with_user_or_disabled_auth() {
-        let mut tokens = Tokens::new(false);
+        // While authentication is disabled, no token is stored.
+        let mut tokens = Tokens::default();
         tokens.assign("x.7", "ann", secs(0));
         assert!(tokens.is_empty());
+
+        // Invalidating one user's tokens leaves those of others.
         tokens.set_enabled(true);
         tokens.assign("x.7", "ann", secs(0));
         tokens.assign("y.8", "bob", secs(0));
         tokens.invalidate("ann");
         assert_eq!(tokens.user_of("x.7", secs(1)), None);
         assert_eq!(tokens.user_of("y.8", secs(1)).as_deref(), Some("bob"));
+
+        // No token survives disabling authentication.
         tokens.set_enabled(false);
         tokens.set_enabled(true);
         assert_eq!(tokens.user_of("y.8", secs(1)), None);
@@ -161,7 +178,7 @@ mod tests {
             ("abc.+7", None),
             ("abc.x", None),
             ("a.b.7", None),
-            ("abc.18446744073709551616", None),
+            ("abc.18446744073709551616", None), // u64::MAX + 1
         ] {
             assert_eq!(token_index(token), index, "{token}");
         }

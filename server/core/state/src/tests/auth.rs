@@ -1,4 +1,4 @@
-//! Users and roles: what their requests do and answer, and what others may do then.
+//! Tests of users and roles: the effects and replies of auth requests, and the permissions that result.
 
 use proto::{
     authpb::{Permission, Role, User, UserAddOptions, permission::Type},
@@ -16,18 +16,21 @@ use crate::{AuthReply, auth::ROOT};
 
 type RaftRequest = InternalRaftRequest;
 
-/// A machine, and the entries that it gets one by one.
-struct World {
+/// The user name in a request without credentials.
+const ANONYMOUS: &str = "";
+
+/// A state machine with its log. Each request is appended and applied at once.
+struct TestServer {
     machine: Machine<MemEngine>,
     engine: Arc<MemEngine>,
     log: Log,
 }
 
-impl World {
+impl TestServer {
     fn new() -> Self {
         let engine = Arc::new(MemEngine::default());
         Self {
-            machine: open(&engine),
+            machine: open_machine(&engine),
             engine,
             log: Log::default(),
         }
@@ -48,21 +51,25 @@ impl World {
             }),
             ..request
         };
+        // The request ID equals the log index, so the index finds the reply.
         let index = self
             .log
-            .add(EntryType::EntryNormal, request.encode_to_vec());
-        run(&mut self.machine, &self.log).remove(&index).unwrap()
+            .append(EntryType::EntryNormal, request.encode_to_vec());
+        apply_pending(&mut self.machine, &self.log)
+            .remove(&index)
+            .unwrap()
     }
 
+    /// Applies a request from `user`, authenticated at the current auth revision.
     fn apply_as(&mut self, user: &str, request: RaftRequest) -> Result<Reply, Error> {
-        let revision = match user {
-            "" => 0,
-            _ => self.revision(),
+        let auth_revision = match user {
+            ANONYMOUS => 0,
+            _ => self.auth_revision(),
         };
-        self.apply_at_revision(user, revision, request)
+        self.apply_at_revision(user, auth_revision, request)
     }
 
-    fn revision(&self) -> u64 {
+    fn auth_revision(&self) -> u64 {
         self.machine.published().auth.revision()
     }
 
@@ -71,25 +78,23 @@ impl World {
     }
 
     /// Enables auth, with the users root and ann. ann may write `[a, c)` and read `[b, d)`.
-    fn enabled() -> Self {
-        let mut world = Self::new();
+    fn with_auth_enabled() -> Self {
+        let mut server = Self::new();
+        // Log entries carry password hashes in base64. These are fake hashes, which decode to "root" and "ann".
         for request in [
             user_add("root", "cm9vdA=="),
             grant_role("root", "root"),
             user_add("ann", "YW5u"),
             role_add("r"),
             grant_role("ann", "r"),
-            grant("r", Type::Write, "a", "b"),
-            grant("r", Type::Readwrite, "b", "c"),
-            grant("r", Type::Read, "c", "d"),
-            RaftRequest {
-                auth_enable: Some(Default::default()),
-                ..RaftRequest::default()
-            },
+            grant_permission("r", Type::Write, "a", "b"),
+            grant_permission("r", Type::Readwrite, "b", "c"),
+            grant_permission("r", Type::Read, "c", "d"),
+            enable_auth(),
         ] {
-            world.apply_as("", request).unwrap();
+            server.apply_as(ANONYMOUS, request).unwrap();
         }
-        world
+        server
     }
 }
 
@@ -114,10 +119,10 @@ fn grant_role(user: &str, role: &str) -> RaftRequest {
     }
 }
 
-fn revoke_role(name: &str, role: &str) -> RaftRequest {
+fn revoke_role(user: &str, role: &str) -> RaftRequest {
     RaftRequest {
         auth_user_revoke_role: Some(AuthUserRevokeRoleRequest {
-            name: name.to_owned(),
+            name: user.to_owned(),
             role: role.to_owned(),
         }),
         ..RaftRequest::default()
@@ -177,7 +182,7 @@ fn permission(kind: Type, key: &str, range_end: &str) -> Permission {
     }
 }
 
-fn grant(role: &str, kind: Type, key: &str, range_end: &str) -> RaftRequest {
+fn grant_permission(role: &str, kind: Type, key: &str, range_end: &str) -> RaftRequest {
     RaftRequest {
         auth_role_grant_permission: Some(AuthRoleGrantPermissionRequest {
             name: role.to_owned(),
@@ -187,7 +192,7 @@ fn grant(role: &str, kind: Type, key: &str, range_end: &str) -> RaftRequest {
     }
 }
 
-fn revoke(role: &str, key: &'static str, range_end: &'static str) -> RaftRequest {
+fn revoke_permission(role: &str, key: &'static str, range_end: &'static str) -> RaftRequest {
     RaftRequest {
         auth_role_revoke_permission: Some(AuthRoleRevokePermissionRequest {
             role: role.to_owned(),
@@ -198,7 +203,7 @@ fn revoke(role: &str, key: &'static str, range_end: &'static str) -> RaftRequest
     }
 }
 
-fn password(name: &str, hashed_password: &str) -> RaftRequest {
+fn change_password(name: &str, hashed_password: &str) -> RaftRequest {
     RaftRequest {
         auth_user_change_password: Some(AuthUserChangePasswordRequest {
             name: name.to_owned(),
@@ -220,32 +225,31 @@ fn authenticate(name: &str) -> RaftRequest {
     }
 }
 
-fn enable() -> RaftRequest {
+fn enable_auth() -> RaftRequest {
     RaftRequest {
         auth_enable: Some(Default::default()),
         ..RaftRequest::default()
     }
 }
 
-fn disable() -> RaftRequest {
+fn disable_auth() -> RaftRequest {
     RaftRequest {
         auth_disable: Some(Default::default()),
         ..RaftRequest::default()
     }
 }
 
-fn put_request(key: &'static str, lease: i64, prev_kv: bool) -> PutRequest {
+fn put_request(key: &'static str, lease: i64) -> PutRequest {
     PutRequest {
         key: key.into(),
         lease,
-        prev_kv,
         ..PutRequest::default()
     }
 }
 
 fn put(key: &'static str) -> RaftRequest {
     RaftRequest {
-        put: Some(put_request(key, 0, false)),
+        put: Some(put_request(key, NO_LEASE)),
         ..RaftRequest::default()
     }
 }
@@ -258,12 +262,13 @@ fn delete(key: &'static str, range_end: &'static str, prev_kv: bool) -> DeleteRa
     }
 }
 
-fn txn(ops: Vec<Request>, compare: Option<&'static str>) -> TxnRequest {
+/// A transaction with `ops` in its success branch, and optionally one comparison.
+fn txn(ops: Vec<Request>, compared_key: Option<&'static str>) -> TxnRequest {
     let op = |request| RequestOp {
         request: Some(request),
     };
     TxnRequest {
-        compare: Vec::from_iter(compare.map(|key| Compare {
+        compare: Vec::from_iter(compared_key.map(|key| Compare {
             key: key.into(),
             ..Compare::default()
         })),
@@ -281,18 +286,24 @@ fn txn_request(txn: TxnRequest) -> RaftRequest {
 
 #[test]
 fn users_and_roles_follow_etcds_rules() {
-    let mut world = World::new();
+    let mut server = TestServer::new();
 
-    // A request, its error if any, and the auth revision after it.
-    let mut check = |request: RaftRequest, refusal: Option<Error>, revision: u64| {
+    // (request, expected error, auth revision afterwards). Only a change of users or roles increments the revision.
+    let mut check = |request: RaftRequest, expected_error: Option<Error>, auth_revision: u64| {
         let text = format!("{request:?}");
-        assert_eq!(world.apply_as("", request).err(), refusal, "{text}");
-        assert_eq!(world.revision(), revision, "{text}");
+        assert_eq!(
+            server.apply_as(ANONYMOUS, request).err(),
+            expected_error,
+            "{text}"
+        );
+        assert_eq!(server.auth_revision(), auth_revision, "{text}");
     };
 
-    check(enable(), Some(Error::RootUserNotExist), 1);
-    check(disable(), None, 1);
+    check(enable_auth(), Some(Error::RootUserNotExist), 1);
+    check(disable_auth(), None, 1);
     check(user_add("", ""), Some(Error::UserEmpty), 1);
+    // The second argument is a hash in base64. "*" is invalid, which etcd reports as `NoPasswordUser`. A line break is
+    // ignored.
     check(user_add("root", "*"), Some(Error::NoPasswordUser), 1);
     check(user_add("root", "cm9v\ndA=="), None, 2);
     check(
@@ -300,75 +311,99 @@ fn users_and_roles_follow_etcds_rules() {
         Some(Error::UserAlreadyExist),
         2,
     );
-    check(enable(), Some(Error::RootRoleNotExist), 2);
+    check(enable_auth(), Some(Error::RootRoleNotExist), 2);
 
+    // (request, expected error, auth revision afterwards). User "bob" and role "x" never exist.
     check(grant_role("bob", "r"), Some(Error::UserNotFound), 2);
     check(grant_role("root", "r"), Some(Error::RoleNotFound), 2);
     check(role_add(""), Some(Error::RoleEmpty), 2);
     check(role_add("r"), None, 3);
     check(role_add("r"), Some(Error::RoleAlreadyExist), 3);
     check(grant_role("root", "r"), None, 4);
+    // Granting a role again changes nothing.
     check(grant_role("root", "r"), None, 4);
     check(grant_role("root", "root"), None, 5);
     check(revoke_role("root", "x"), Some(Error::RoleNotGranted), 5);
     check(revoke_role("bob", "x"), Some(Error::UserNotFound), 5);
 
+    // (request, expected error, auth revision afterwards). An empty range end means a single key.
     check(
-        grant("x", Type::Read, "a", ""),
+        grant_permission("x", Type::Read, "a", ""),
         Some(Error::RoleNotFound),
         5,
     );
+    // The range ["a", "a") is empty, which is checked before the role is looked up.
     check(
-        grant("x", Type::Read, "a", "a"),
+        grant_permission("x", Type::Read, "a", "a"),
         Some(Error::InvalidAuthMgmt),
         5,
     );
-    let mut none = grant("r", Type::Read, "a", "");
-    none.auth_role_grant_permission.as_mut().unwrap().perm = None;
-    check(none, Some(Error::PermissionNotGiven), 5);
-    check(grant("r", Type::Read, "b", ""), None, 6);
-    check(grant("r", Type::Read, "a", "\0"), None, 7);
-    check(grant("r", Type::Write, "b", ""), None, 8);
-    check(revoke("r", "b", "c"), Some(Error::PermissionNotGranted), 8);
-    check(revoke("x", "b", "c"), Some(Error::RoleNotFound), 8);
-    check(revoke("r", "a", "\0"), None, 9);
+    let mut without_permission = grant_permission("r", Type::Read, "a", "");
+    without_permission
+        .auth_role_grant_permission
+        .as_mut()
+        .unwrap()
+        .perm = None;
+    check(without_permission, Some(Error::PermissionNotGiven), 5);
+    check(grant_permission("r", Type::Read, "b", ""), None, 6);
+    check(grant_permission("r", Type::Read, "a", "\0"), None, 7);
+    check(grant_permission("r", Type::Write, "b", ""), None, 8);
+    check(
+        revoke_permission("r", "b", "c"),
+        Some(Error::PermissionNotGranted),
+        8,
+    );
+    check(
+        revoke_permission("x", "b", "c"),
+        Some(Error::RoleNotFound),
+        8,
+    );
+    check(revoke_permission("r", "a", "\0"), None, 9);
 
+    // (request, expected error, auth revision afterwards)
     check(role_delete("x"), Some(Error::RoleNotFound), 9);
     check(user_get("bob"), Some(Error::UserNotFound), 9);
     check(role_get("root"), Some(Error::RoleNotFound), 9);
-    check(password("bob", ""), Some(Error::UserNotFound), 9);
-    check(password("root", ""), None, 10);
+    check(change_password("bob", ""), Some(Error::UserNotFound), 9);
+    check(change_password("root", ""), None, 10);
     check(user_delete("bob"), Some(Error::UserNotFound), 10);
     check(authenticate("root"), Some(Error::AuthNotEnabled), 10);
-    check(enable(), None, 10);
-    check(enable(), Some(Error::UserEmpty), 10);
+    check(enable_auth(), None, 10);
+    // From here on, administration needs a user with the root role.
+    check(enable_auth(), Some(Error::UserEmpty), 10);
 
-    let as_root = |world: &mut World, request: RaftRequest| world.apply_as(ROOT, request).err();
+    let error_as_root =
+        |server: &mut TestServer, request: RaftRequest| server.apply_as(ROOT, request).err();
+    // While authentication is enabled, neither the user root nor its role can be removed.
     for request in [
         user_delete("root"),
         role_delete("root"),
         revoke_role("root", "root"),
     ] {
-        assert_eq!(as_root(&mut world, request), Some(Error::InvalidAuthMgmt));
+        assert_eq!(
+            error_as_root(&mut server, request),
+            Some(Error::InvalidAuthMgmt)
+        );
     }
-    assert_eq!(as_root(&mut world, enable()), None);
-    assert_eq!(as_root(&mut world, role_delete("r")), None);
-    assert_eq!(world.revision(), 11);
-    assert_eq!(as_root(&mut world, disable()), None);
-    assert_eq!(world.revision(), 12);
-    assert_eq!(as_root(&mut world, user_delete("root")), None);
-    assert_eq!(world.row(Family::AuthUsers, "root"), None);
+    // Enabling again changes nothing. Deleting a role and disabling each increment the revision, which was 10.
+    assert_eq!(error_as_root(&mut server, enable_auth()), None);
+    assert_eq!(error_as_root(&mut server, role_delete("r")), None);
+    assert_eq!(server.auth_revision(), 11);
+    assert_eq!(error_as_root(&mut server, disable_auth()), None);
+    assert_eq!(server.auth_revision(), 12);
+    assert_eq!(error_as_root(&mut server, user_delete("root")), None);
+    assert_eq!(server.row(Family::AuthUsers, "root"), None);
 }
 
 #[test]
 fn auth_rows_match_etcd_and_survive_restart() {
-    let mut world = World::enabled();
-    world.apply_as(ROOT, grant_role("ann", "root")).unwrap();
-    world.apply_as(ROOT, role_add("empty")).unwrap();
+    let mut server = TestServer::with_auth_enabled();
+    server.apply_as(ROOT, grant_role("ann", "root")).unwrap();
+    server.apply_as(ROOT, role_add("empty")).unwrap();
     let mut no_password = user_add("bob", "");
     no_password.auth_user_add.as_mut().unwrap().options =
         Some(UserAddOptions { no_password: true });
-    world.apply_as(ROOT, no_password).unwrap();
+    server.apply_as(ROOT, no_password).unwrap();
 
     let user = User {
         name: "ann".into(),
@@ -376,16 +411,18 @@ fn auth_rows_match_etcd_and_survive_restart() {
         roles: vec!["r".to_owned(), "root".to_owned()],
         options: Some(UserAddOptions { no_password: false }),
     };
-    let row = world.row(Family::AuthUsers, "ann").unwrap();
+    let row = server.row(Family::AuthUsers, "ann").unwrap();
+    // The protobuf fields are name, password, two roles, and options. etcd writes the options even if they are empty.
     assert_eq!(
         &row[..],
         b"\x0a\x03ann\x12\x03ann\x1a\x01r\x1a\x04root\x22\x00"
     );
     assert_eq!(User::decode(row).unwrap(), user);
-    let row = world.row(Family::AuthUsers, "bob").unwrap();
+    let row = server.row(Family::AuthUsers, "bob").unwrap();
+    // The name, and options with `no_password` set.
     assert_eq!(&row[..], b"\x0a\x03bob\x22\x02\x08\x01");
 
-    let role = Role::decode(world.row(Family::AuthRoles, "r").unwrap()).unwrap();
+    let role = Role::decode(server.row(Family::AuthRoles, "r").unwrap()).unwrap();
     assert_eq!(
         role.key_permission,
         [
@@ -394,25 +431,27 @@ fn auth_rows_match_etcd_and_survive_restart() {
             permission(Type::Read, "c", "d"),
         ]
     );
-    let row = world.row(Family::AuthRoles, "empty").unwrap();
+    let row = server.row(Family::AuthRoles, "empty").unwrap();
     assert_eq!(&row[..], b"\x0a\x05empty");
 
-    assert_eq!(&world.row(Family::Auth, "authEnabled").unwrap()[..], [1]);
-    let revision = world.row(Family::Auth, "authRevision").unwrap();
-    assert_eq!(revision[..], world.revision().to_be_bytes());
+    assert_eq!(&server.row(Family::Auth, "authEnabled").unwrap()[..], [1]);
+    let auth_revision = server.row(Family::Auth, "authRevision").unwrap();
+    assert_eq!(auth_revision[..], server.auth_revision().to_be_bytes());
 
-    let before = world.machine.published();
-    let again = open(&world.engine).published();
-    assert_eq!(again.auth, before.auth);
-    assert!(again.auth.is_enabled());
-    world.apply_as(ROOT, disable()).unwrap();
-    assert_eq!(&world.row(Family::Auth, "authEnabled").unwrap()[..], [0]);
+    // A machine that is opened on the same engine loads the same auth store.
+    let before = server.machine.published();
+    let reopened = open_machine(&server.engine).published();
+    assert_eq!(reopened.auth, before.auth);
+    assert!(reopened.auth.is_enabled());
+    server.apply_as(ROOT, disable_auth()).unwrap();
+    // The value 0 means disabled.
+    assert_eq!(&server.row(Family::Auth, "authEnabled").unwrap()[..], [0]);
 }
 
 #[test]
 fn key_permissions_are_checked_at_apply() {
-    let mut world = World::enabled();
-    world.apply_as(ROOT, put("a")).unwrap();
+    let mut server = TestServer::with_auth_enabled();
+    server.apply_as(ROOT, put("a")).unwrap();
     let range = |key: &'static str, end: &'static str| RaftRequest {
         range: Some(RangeRequest {
             key: key.into(),
@@ -421,37 +460,46 @@ fn key_permissions_are_checked_at_apply() {
         }),
         ..RaftRequest::default()
     };
+    let (with_prev_kv, without_prev_kv) = (true, false);
     let delete_range = |key, end, prev_kv| RaftRequest {
         delete_range: Some(delete(key, end, prev_kv)),
         ..RaftRequest::default()
     };
-    let put_prev = |key| RaftRequest {
-        put: Some(put_request(key, 0, true)),
+    let put_with_prev_kv = |key| RaftRequest {
+        put: Some(PutRequest {
+            prev_kv: true,
+            ..put_request(key, NO_LEASE)
+        }),
         ..RaftRequest::default()
     };
 
     let denied = Some(Error::PermissionDenied);
-    let mut check = |user: &str, request: RaftRequest, refusal: Option<Error>| {
+    let mut check = |user: &str, request: RaftRequest, expected_error: Option<Error>| {
         let text = format!("{user}: {request:?}");
-        assert_eq!(world.apply_as(user, request).err(), refusal, "{text}");
+        assert_eq!(
+            server.apply_as(user, request).err(),
+            expected_error,
+            "{text}"
+        );
     };
+    // (user, request, expected error). ann may write [a, c) and read [b, d). `prev_kv` also needs read permission.
     check("ann", put("a"), None);
-    check("ann", put_prev("a"), denied);
-    check("ann", put_prev("b"), None);
+    check("ann", put_with_prev_kv("a"), denied);
+    check("ann", put_with_prev_kv("b"), None);
     check("ann", put("c"), denied);
     check("ann", range("a", ""), denied);
     check("ann", range("b", "d"), None);
     check("ann", range("b", "\0"), denied);
-    check("ann", delete_range("a", "c", false), None);
-    check("ann", delete_range("a", "c", true), denied);
-    check("ann", delete_range("b", "c", true), None);
-    check("ann", delete_range("b", "d", false), denied);
-    check("", put("a"), Some(Error::UserEmpty));
+    check("ann", delete_range("a", "c", without_prev_kv), None);
+    check("ann", delete_range("a", "c", with_prev_kv), denied);
+    check("ann", delete_range("b", "c", with_prev_kv), None);
+    check("ann", delete_range("b", "d", without_prev_kv), denied);
+    check(ANONYMOUS, put("a"), Some(Error::UserEmpty));
     check("bob", put("a"), denied);
     check("root", put("z"), None);
 
-    // Transactions, with what is nested in them and in the branch that is not taken.
-    let put_op = |key| Request::RequestPut(put_request(key, 0, false));
+    // A transaction needs read permission for the key that it compares: ann has it for "b", but not for "a".
+    let put_op = |key| Request::RequestPut(put_request(key, NO_LEASE));
     let nest = |inner: TxnRequest| txn(vec![Request::RequestTxn(inner)], None);
     check("ann", txn_request(txn(vec![put_op("a")], Some("b"))), None);
     check(
@@ -459,6 +507,7 @@ fn key_permissions_are_checked_at_apply() {
         txn_request(txn(vec![put_op("a")], Some("a"))),
         denied,
     );
+    // Nested transactions are checked too: ann may write "a", but not "c".
     check(
         "ann",
         txn_request(nest(nest(txn(vec![put_op("a")], None)))),
@@ -469,151 +518,176 @@ fn key_permissions_are_checked_at_apply() {
         txn_request(nest(nest(txn(vec![put_op("c")], None)))),
         denied,
     );
+    // The branch that is not taken is checked too.
     let failure = TxnRequest {
         failure: txn(vec![put_op("c")], None).success,
         ..TxnRequest::default()
     };
     check("ann", txn_request(failure), denied);
-    let prev = Request::RequestDeleteRange(delete("a", "", true));
-    check("ann", txn_request(txn(vec![prev], None)), denied);
+    // ann may delete "a", but not read its previous value.
+    let delete_with_prev_kv = Request::RequestDeleteRange(delete("a", "", with_prev_kv));
+    check(
+        "ann",
+        txn_request(txn(vec![delete_with_prev_kv], None)),
+        denied,
+    );
 
     // A refused transaction changes nothing.
-    let published = world.machine.published();
-    let all = RangeRequest {
+    let published = server.machine.published();
+    let get_denied_key = RangeRequest {
         key: "c".into(),
         ..RangeRequest::default()
     };
-    assert_eq!(published.view.range(&all).unwrap().count, 0);
+    assert_eq!(published.view.range(&get_denied_key).unwrap().count, 0);
 }
 
 #[test]
 fn old_auth_revision_is_refused() {
-    let mut world = World::enabled();
-    let before = world.revision();
-    world.apply_as(ROOT, role_add("later")).unwrap();
-    let old = Err(Error::AuthOldRevision);
-    assert_eq!(world.apply_at_revision("ann", before, put("a")), old);
-    assert_eq!(world.apply_at_revision(ROOT, before, put("a")), old);
-    // Root's own requests are not that strict.
+    let mut server = TestServer::with_auth_enabled();
+    let stale_revision = server.auth_revision();
+    server.apply_as(ROOT, role_add("later")).unwrap();
+    let rejected = Err(Error::AuthOldRevision);
+    assert_eq!(
+        server.apply_at_revision("ann", stale_revision, put("a")),
+        rejected
+    );
+    assert_eq!(
+        server.apply_at_revision(ROOT, stale_revision, put("a")),
+        rejected
+    );
+    // Administrative requests do not check the auth revision.
     assert!(
-        world
-            .apply_at_revision(ROOT, before, role_add("more"))
+        server
+            .apply_at_revision(ROOT, stale_revision, role_add("more"))
             .is_ok()
     );
-    assert!(world.apply_as("ann", put("a")).is_ok());
+    assert!(server.apply_as("ann", put("a")).is_ok());
 }
 
 #[test]
 fn lease_needs_write_permission_for_its_keys() {
-    let mut world = World::enabled();
-    let lease = |id| RaftRequest {
+    let mut server = TestServer::with_auth_enabled();
+    let grant_lease = |id| RaftRequest {
         lease_grant: Some(LeaseGrantRequest { id, ttl: 60 }),
         ..RaftRequest::default()
     };
-    let revoke = |id| RaftRequest {
+    let revoke_lease = |id| RaftRequest {
         lease_revoke: Some(LeaseRevokeRequest { id }),
         ..RaftRequest::default()
     };
-    let attach = |key, id| RaftRequest {
-        put: Some(put_request(key, id, false)),
+    let put_with_lease = |key, id| RaftRequest {
+        put: Some(put_request(key, id)),
         ..RaftRequest::default()
     };
 
-    world.apply_as("ann", lease(7)).unwrap();
-    world.apply_as("ann", lease(8)).unwrap();
-    world.apply_as("ann", attach("a", 7)).unwrap();
-    world.apply_as(ROOT, attach("x", 7)).unwrap();
+    // Root attaches "x", which ann may not write, to her lease 7. She can then neither revoke it nor attach keys to it.
+    server.apply_as("ann", grant_lease(7)).unwrap();
+    server.apply_as("ann", grant_lease(8)).unwrap();
+    server.apply_as("ann", put_with_lease("a", 7)).unwrap();
+    server.apply_as(ROOT, put_with_lease("x", 7)).unwrap();
     let denied = Err(Error::PermissionDenied);
-    assert_eq!(world.apply_as("ann", revoke(7)), denied);
-    assert_eq!(world.apply_as("ann", attach("b", 7)), denied);
-    let in_txn = txn(vec![Request::RequestPut(put_request("b", 7, false))], None);
-    assert_eq!(world.apply_as("ann", txn_request(in_txn)), denied);
+    assert_eq!(server.apply_as("ann", revoke_lease(7)), denied);
+    assert_eq!(server.apply_as("ann", put_with_lease("b", 7)), denied);
+    let in_txn = txn(vec![Request::RequestPut(put_request("b", 7))], None);
+    assert_eq!(server.apply_as("ann", txn_request(in_txn)), denied);
 
-    assert!(world.apply_as("ann", attach("a", 8)).is_ok());
-    assert!(world.apply_as("", revoke(8)) == Err(Error::UserEmpty));
-    assert!(world.apply_as("ann", revoke(8)).is_ok());
-    assert_eq!(world.apply_as("ann", revoke(9)), Err(Error::LeaseNotFound));
+    // Lease 8 has only a key that ann may write, so she may revoke it. Lease 9 does not exist yet.
+    assert!(server.apply_as("ann", put_with_lease("a", 8)).is_ok());
+    assert!(server.apply_as(ANONYMOUS, revoke_lease(8)) == Err(Error::UserEmpty));
+    assert!(server.apply_as("ann", revoke_lease(8)).is_ok());
+    assert_eq!(
+        server.apply_as("ann", revoke_lease(9)),
+        Err(Error::LeaseNotFound)
+    );
 
-    // Entries of one batch see what those before them attached.
-    world.apply_as("ann", lease(9)).unwrap();
-    for (user, request) in [(ROOT, attach("x", 9)), ("ann", revoke(9))] {
+    // The permission check also sees the key "x", which ann may not write, if root attaches it in the same batch.
+    server.apply_as("ann", grant_lease(9)).unwrap();
+    for (user, request) in [(ROOT, put_with_lease("x", 9)), ("ann", revoke_lease(9))] {
         let request = InternalRaftRequest {
             header: Some(RequestHeader {
-                id: world.log.entries.len() as u64 + 1,
+                id: server.log.entries.len() as u64 + 1,
                 username: user.to_owned(),
-                auth_revision: world.revision(),
+                auth_revision: server.auth_revision(),
             }),
             ..request
         };
-        world
+        server
             .log
-            .add(EntryType::EntryNormal, request.encode_to_vec());
+            .append(EntryType::EntryNormal, request.encode_to_vec());
     }
-    let last = world.log.entries.len() as u64;
-    let replies = run(&mut world.machine, &world.log);
+    let last = server.log.entries.len() as u64;
+    let replies = apply_pending(&mut server.machine, &server.log);
     assert_eq!(replies[&last], denied);
-    assert!(world.apply_as(ROOT, revoke(9)).is_ok());
+    assert!(server.apply_as(ROOT, revoke_lease(9)).is_ok());
 }
 
 #[test]
 fn users_may_read_only_their_own_roles() {
-    let mut world = World::enabled();
+    let mut server = TestServer::with_auth_enabled();
     let roles = |reply| match reply {
         Ok(Reply::Auth(AuthReply::User(user))) => user.roles,
         other => panic!("{other:?}"),
     };
-    assert_eq!(roles(world.apply_as("ann", user_get("ann"))), ["r"]);
+    // ann may read her own account and her role "r" with its three permissions, but not the user or the role root.
+    assert_eq!(roles(server.apply_as("ann", user_get("ann"))), ["r"]);
     let denied = Err(Error::PermissionDenied);
-    assert_eq!(world.apply_as("ann", user_get("root")), denied);
-    assert_eq!(world.apply_as("ann", role_get("root")), denied);
+    assert_eq!(server.apply_as("ann", user_get("root")), denied);
+    assert_eq!(server.apply_as("ann", role_get("root")), denied);
 
-    let Ok(Reply::Auth(AuthReply::Role(role))) = world.apply_as("ann", role_get("r")) else {
+    let Ok(Reply::Auth(AuthReply::Role(role))) = server.apply_as("ann", role_get("r")) else {
         panic!("no role")
     };
     assert_eq!(role.perm.len(), 3);
-    world.apply_as(ROOT, role_add("root")).unwrap();
-    let Ok(Reply::Auth(AuthReply::Role(role))) = world.apply_as(ROOT, role_get("root")) else {
+    // The role root reports one permission for all keys.
+    server.apply_as(ROOT, role_add("root")).unwrap();
+    let Ok(Reply::Auth(AuthReply::Role(role))) = server.apply_as(ROOT, role_get("root")) else {
         panic!("no role")
     };
     assert_eq!(role.perm, [permission(Type::Readwrite, "", "\0")]);
 
+    // Only root may list the users.
     let list = RaftRequest {
         auth_user_list: Some(Default::default()),
         ..RaftRequest::default()
     };
-    assert_eq!(world.apply_as("ann", list.clone()), denied);
-    let Ok(Reply::Auth(AuthReply::Users(users))) = world.apply_as(ROOT, list) else {
+    assert_eq!(server.apply_as("ann", list.clone()), denied);
+    let Ok(Reply::Auth(AuthReply::Users(users))) = server.apply_as(ROOT, list) else {
         panic!("no users")
     };
     assert_eq!(users.users, ["ann", "root"]);
+    // A caller that does not exist is reported as such.
     let not_found = Err(Error::UserNotFound);
-    assert_eq!(world.apply_as("bob", role_add("x")), not_found);
+    assert_eq!(server.apply_as("bob", role_add("x")), not_found);
 
+    // The auth status needs no credentials.
     let status = RaftRequest {
         auth_status: Some(Default::default()),
         ..RaftRequest::default()
     };
-    let Ok(Reply::Auth(AuthReply::Status(status))) = world.apply_as("", status) else {
+    let Ok(Reply::Auth(AuthReply::Status(status))) = server.apply_as(ANONYMOUS, status) else {
         panic!("no status")
     };
     assert!(status.enabled);
-    assert_eq!(status.auth_revision, world.revision());
+    assert_eq!(status.auth_revision, server.auth_revision());
 }
 
 #[test]
 fn token_ends_with_password_user_or_auth() {
-    let mut world = World::enabled();
-    let token = |reply| match reply {
+    let mut server = TestServer::with_auth_enabled();
+    let token_of = |reply| match reply {
         Ok(Reply::Auth(AuthReply::Authenticated(response, _))) => response.token,
         other => panic!("{other:?}"),
     };
-    let first = token(world.apply_as("", authenticate("ann")));
-    assert_eq!(first, format!("abc.{}", world.log.entries.len() - 1));
-    let tokens = world.machine.tokens();
-    let user = |token: &str| tokens.lock().unwrap().user_of(token, NOW);
-    assert_eq!(user(&first).as_deref(), Some("ann"));
+    // A token is the request's random text, here "abc", and the index of the entry before its own.
+    let first = token_of(server.apply_as(ANONYMOUS, authenticate("ann")));
+    assert_eq!(first, format!("abc.{}", server.log.entries.len() - 1));
+    let tokens = server.machine.tokens();
+    let user_of_token = |token: &str| tokens.lock().unwrap().user_of(token, NOW);
+    assert_eq!(user_of_token(&first).as_deref(), Some("ann"));
 
-    let user_at_offset = |more| user(&format!("abc.{}", world.log.entries.len() + more));
+    // Earlier releases of Cairn used the entry's own index, which is accepted too. A later index is not.
+    let user_at_offset =
+        |offset| user_of_token(&format!("abc.{}", server.log.entries.len() + offset));
     assert_eq!(
         user_at_offset(0).as_deref(),
         Some("ann"),
@@ -621,38 +695,53 @@ fn token_ends_with_password_user_or_auth() {
     );
     assert_eq!(user_at_offset(1), None);
 
+    // The user "bob" does not exist.
     assert_eq!(
-        world.apply_as("", authenticate("bob")),
+        server.apply_as(ANONYMOUS, authenticate("bob")),
         Err(Error::AuthFailed)
     );
-    world.apply_as(ROOT, password("ann", "bmV3")).unwrap();
-    assert_eq!(user(&first), None);
-    let second = token(world.apply_as("", authenticate("ann")));
-    let root = token(world.apply_as("", authenticate(ROOT)));
-    world.apply_as(ROOT, user_delete("ann")).unwrap();
-    assert_eq!(user(&second), None);
-    assert_eq!(user(&root).as_deref(), Some(ROOT));
-    world.apply_as(ROOT, disable()).unwrap();
-    assert_eq!(user(&root), None);
+    // Changing a user's password invalidates that user's tokens.
+    server
+        .apply_as(ROOT, change_password("ann", "bmV3"))
+        .unwrap();
+    assert_eq!(user_of_token(&first), None);
+    // Deleting a user does so too, and leaves the tokens of other users.
+    let second = token_of(server.apply_as(ANONYMOUS, authenticate("ann")));
+    let root = token_of(server.apply_as(ANONYMOUS, authenticate(ROOT)));
+    server.apply_as(ROOT, user_delete("ann")).unwrap();
+    assert_eq!(user_of_token(&second), None);
+    assert_eq!(user_of_token(&root).as_deref(), Some(ROOT));
+    // Disabling authentication invalidates all tokens.
+    server.apply_as(ROOT, disable_auth()).unwrap();
+    assert_eq!(user_of_token(&root), None);
 }
 
 #[test]
 fn unknown_user_gets_a_stable_decoy() {
-    let mut world = World::enabled();
-    let auth = |world: &World| Arc::clone(&world.machine.published().auth);
-    let hashes = ["root", "ann"].map(|name| auth(&world).password_of(name).unwrap().0);
+    let mut server = TestServer::with_auth_enabled();
+    let auth = |server: &TestServer| Arc::clone(&server.machine.published().auth);
+    let hashes = ["root", "ann"].map(|name| {
+        let (hash, _revision) = auth(&server).password_of(name).unwrap();
+        hash
+    });
     assert_ne!(hashes[0], hashes[1]);
+    // A login with an unknown name is checked against a decoy: the hash of a real user. All hashes are used.
     let names: Vec<String> = (0..100).map(|n| format!("absent{n}")).collect();
     let decoys: Vec<Bytes> = names
         .iter()
-        .map(|name| auth(&world).decoy_of(name).unwrap())
+        .map(|name| auth(&server).decoy_password_hash(name).unwrap())
         .collect();
     for hash in &hashes {
         assert!(decoys.contains(hash), "each user's hash is some name's");
     }
-    world.apply_as("root", role_add("other")).unwrap();
+    // A change that leaves the users alone does not change any name's decoy.
+    server.apply_as("root", role_add("other")).unwrap();
     for (name, decoy) in names.iter().zip(decoys) {
-        assert_eq!(auth(&world).decoy_of(name), Some(decoy), "{name}");
+        assert_eq!(
+            auth(&server).decoy_password_hash(name),
+            Some(decoy),
+            "{name}"
+        );
     }
-    assert_eq!(crate::Auth::default().decoy_of("ann"), None);
+    assert_eq!(crate::Auth::default().decoy_password_hash("ann"), None);
 }

@@ -1,5 +1,5 @@
-//! The state on its way through etcd's buckets: what comes out is what etcd has, and what goes in
-//! is the state that it came from.
+//! Tests of export and import: the exported rows are those that etcd would store, and importing them restores the
+//! original state.
 
 use mvcc::{MemSnapshot, View};
 use proto::{etcdserverpb::DeleteRangeRequest, membershippb::DowngradeInfoSetRequest};
@@ -19,26 +19,31 @@ pub(super) struct Buckets {
 }
 
 impl Buckets {
-    pub fn of(rows: &MemSnapshot) -> Self {
+    pub fn of(engine_snapshot: &MemSnapshot) -> Self {
         let mut buckets = Self::default();
-        export(rows, &mut buckets).unwrap();
+        export(engine_snapshot, &mut buckets).unwrap();
         buckets
     }
 
-    fn bucket(&mut self, name: &str) -> &mut Vec<Row> {
-        let found = self.buckets.iter_mut().find(|(bucket, _)| bucket == name);
-        &mut found.unwrap().1
+    fn rows_mut(&mut self, name: &str) -> &mut Vec<Row> {
+        let (_, rows) = self
+            .buckets
+            .iter_mut()
+            .find(|(bucket, _)| bucket == name)
+            .unwrap();
+        rows
     }
 
+    /// Inserts or replaces a row, and keeps the bucket sorted.
     fn set(&mut self, bucket: &str, key: &[u8], value: &[u8]) {
-        let rows = self.bucket(bucket);
+        let rows = self.rows_mut(bucket);
         rows.retain(|(existing, _)| existing != key);
         rows.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
         rows.sort();
     }
 
-    /// As a Go program prints them.
-    fn text(&self) -> Vec<String> {
+    /// One line for each row, as `bucket key = value`, with unprintable bytes escaped.
+    fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for (name, rows) in &self.buckets {
             for (key, value) in rows {
@@ -54,13 +59,13 @@ impl Buckets {
 impl BucketSink for Buckets {
     type Error = String;
 
-    fn bucket(&mut self, name: &str) -> Result<(), String> {
+    fn begin_bucket(&mut self, name: &str) -> Result<(), String> {
         assert!(self.buckets.last().is_none_or(|(last, _)| &last[..] < name));
         self.buckets.push((name.to_owned(), Vec::new()));
         Ok(())
     }
 
-    fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
+    fn add_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
         let (_, rows) = self.buckets.last_mut().ok_or("no bucket")?;
         assert!(rows.last().is_none_or(|(last, _)| &last[..] < key));
         rows.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
@@ -88,10 +93,12 @@ impl BucketSource for Buckets {
     }
 }
 
-pub(super) fn imported(buckets: &Buckets) -> Result<Arc<MemEngine>, CopyError<String>> {
+pub(super) fn import_into_new_engine(
+    buckets: &Buckets,
+) -> Result<Arc<MemEngine>, CopyError<String>> {
     let engine = Arc::new(MemEngine::default());
     import(&*engine, buckets)?;
-    assert_eq!(engine.unflushed_batches(), 0, "it is not durable");
+    assert_eq!(engine.unflushed_batches(), 0, "the import is not durable");
     Ok(engine)
 }
 
@@ -99,9 +106,9 @@ pub(super) fn snapshot(machine: &Machine<MemEngine>) -> MemSnapshot {
     machine.published().view.snapshot().clone()
 }
 
-/// Everything that a state has, but for what depends on how batches were cut: how keys lie in the
-/// buckets of counts, and the high-water mark of the size.
-fn rows_of(machine: &Machine<MemEngine>) -> Vec<(Family, Bytes, Bytes)> {
+/// All rows of a state, except for those that depend on how entries were batched. `all_rows` omits the store's peak
+/// size, and this omits the family `Count`.
+fn comparable_rows(machine: &Machine<MemEngine>) -> Vec<(Family, Bytes, Bytes)> {
     all_rows(machine.engine())
         .into_iter()
         .filter(|(family, ..)| *family != Family::Count)
@@ -114,14 +121,15 @@ pub(super) fn finish_compaction(machine: &mut Machine<MemEngine>) {
     }
 }
 
-/// What was read from the database of an etcd 3.7.3 that did the same, its IDs and URLs replaced.
+/// The expected rows were read from an etcd 3.7.3 after the same requests. Only IDs and URLs were replaced.
 #[test]
 fn exported_rows_match_etcd() {
-    let mut machine = open(&Arc::new(MemEngine::default()));
+    let mut machine = open_machine(&Arc::new(MemEngine::default()));
     let mut log = sample_log();
+    // Extend the sample log by a lease with a key, a learner whose URL needs escaping, an alarm and a downgrade.
     log.grant(0x7ee1, 600);
     log.put("l", "x", 0x7ee1);
-    log.change(members::add(
+    log.append_conf_change(members::add(
         60,
         &Member {
             peer_urls: vec!["http://h:1/?a=1&b=<x>".to_owned()],
@@ -130,7 +138,7 @@ fn exported_rows_match_etcd() {
         },
     ));
     log.alarm(AlarmAction::Activate, AlarmType::Corrupt);
-    log.request(InternalRaftRequest {
+    log.append_request(InternalRaftRequest {
         downgrade_info_set: Some(DowngradeInfoSetRequest {
             enabled: true,
             ver: "3.6.0".to_owned(),
@@ -138,7 +146,7 @@ fn exported_rows_match_etcd() {
         ..InternalRaftRequest::default()
     });
 
-    run(&mut machine, &log);
+    apply_pending(&mut machine, &log);
     finish_compaction(&mut machine);
     let buckets = Buckets::of(&snapshot(&machine));
     let names: Vec<&str> = buckets.buckets.iter().map(|(name, _)| &name[..]).collect();
@@ -158,26 +166,30 @@ fn exported_rows_match_etcd() {
         ]
     );
 
+    // Numbers are 8 bytes, big-endian. A revision is `<main>_<sub>`, with a final `t` for a tombstone.
     let zeros = r"\x00".repeat(8);
-    let compacted = format!(r"{}\x04_{zeros}", r"\x00".repeat(7));
     let number = |n: u8| format!(r"{}\x{n:02x}", r"\x00".repeat(7));
-    let row = |main: u8, value: &str| format!("key {}_{zeros} = {value}", number(main));
+    let compacted = format!("{}_{zeros}", number(4));
+    let key_row = |main: u8, value: &str| format!("key {}_{zeros} = {value}", number(main));
     let index = log.entries.len() as u8;
     assert_eq!(
-        buckets.text(),
+        buckets.lines(),
         [
+            // An `AlarmMember` in protobuf: member 1, type 2 (CORRUPT).
             r"alarm \x08\x01\x10\x02 = ".to_owned(),
             format!("auth authRevision = {}", number(1)),
             "cluster clusterVersion = 3.7.0".to_owned(),
             r#"cluster downgrade = {\"target-version\":\"3.6.0\",\"enabled\":true}"#.to_owned(),
-            row(2, r"\n\x01a\x10\x02\x18\x02 \x01*\x0110\x07"),
-            row(3, r"\n\x01b\x10\x03\x18\x03 \x01*\x0110\x07"),
-            row(4, r"\n\x01c\x10\x04\x18\x04 \x01*\x011"),
-            row(5, r"\n\x01d\x10\x05\x18\x05 \x01*\x011"),
+            // Each value is a `KeyValue` in protobuf: key, create and mod revision, version, value, and lease. Revision
+            // 6 has the tombstones ("t") of the revocation that deleted "a" and "b".
+            key_row(2, r"\n\x01a\x10\x02\x18\x02 \x01*\x0110\x07"),
+            key_row(3, r"\n\x01b\x10\x03\x18\x03 \x01*\x0110\x07"),
+            key_row(4, r"\n\x01c\x10\x04\x18\x04 \x01*\x011"),
+            key_row(5, r"\n\x01d\x10\x05\x18\x05 \x01*\x011"),
             format!(r"key {}_{zeros}t = \n\x01a", number(6)),
             format!(r"key {}_{}t = \n\x01b", number(6), number(1)),
-            row(7, r"\n\x01e\x10\x07\x18\x07 \x01*\x011"),
-            row(8, r"\n\x01l\x10\x08\x18\x08 \x01*\x01x0\xe1\xfd\x01"),
+            key_row(7, r"\n\x01e\x10\x07\x18\x07 \x01*\x011"),
+            key_row(8, r"\n\x01l\x10\x08\x18\x08 \x01*\x01x0\xe1\xfd\x01"),
             r"lease \x00\x00\x00\x00\x00\x00~\xe1 = \x08\xe1\xfd\x01\x10\xd8\x04".to_owned(),
             concat!(
                 r#"members 1 = {\"id\":1,\"peerURLs\":[\"http://10.0.0.1:2380\"],"#,
@@ -203,9 +215,10 @@ fn exported_rows_match_etcd() {
     );
 }
 
-/// Requests of every kind, some of them refused.
-fn random_entry(log: &mut Log, rng: &mut StdRng, revision: i64) {
+/// Appends a random request; some will be rejected. `revision` is the store's current one, the limit for a compaction.
+fn append_random_entry(log: &mut Log, rng: &mut StdRng, revision: i64) {
     let key = |rng: &mut StdRng| format!("k{}", rng.random_range(0..20));
+    // The arms share 20 equally likely cases. Lease IDs are 1 to 4, and 100 to 102 are request IDs.
     match rng.random_range(0..20) {
         0..9 => {
             let lease = if rng.random_bool(0.3) {
@@ -213,12 +226,13 @@ fn random_entry(log: &mut Log, rng: &mut StdRng, revision: i64) {
             } else {
                 0
             };
+            // Most values are short, and one in ten is long.
             let value = "v".repeat(if rng.random_bool(0.1) { 2000 } else { 3 });
             log.put(&key(rng), &value, lease);
         }
         9..12 => {
             let (key, end) = (key(rng), key(rng));
-            log.request(InternalRaftRequest {
+            log.append_request(InternalRaftRequest {
                 delete_range: Some(DeleteRangeRequest {
                     key: key.into(),
                     range_end: end.into(),
@@ -242,11 +256,11 @@ fn random_entry(log: &mut Log, rng: &mut StdRng, revision: i64) {
                 is_learner: rng.random_bool(0.5),
                 ..member(id)
             };
-            log.change(members::add(100, &member));
+            log.append_conf_change(members::add(100, &member));
         }
         17 => {
-            // This member stays.
-            log.change(members::remove(101, rng.random_range(2..8)));
+            // Member 1 is the one under test, so it is never removed.
+            log.append_conf_change(members::remove(101, rng.random_range(2..8)));
         }
         18 => {
             let action = if rng.random_bool(0.3) {
@@ -257,42 +271,43 @@ fn random_entry(log: &mut Log, rng: &mut StdRng, revision: i64) {
             log.alarm(action, AlarmType::Nospace);
         }
         _ => {
-            log.change(members::promote(102, rng.random_range(1..8)));
+            log.append_conf_change(members::promote(102, rng.random_range(1..8)));
         }
     }
 }
 
 /// Everything that readers can observe of a state.
-fn answers(view: &View<MemSnapshot>) -> Vec<String> {
-    let mut answers = Vec::new();
+fn observations(view: &View<MemSnapshot>) -> Vec<String> {
+    let mut observations = Vec::new();
     for revision in view.compact_revision().max(1)..=view.revision() {
-        let all = RangeRequest {
+        let all_keys = RangeRequest {
             key: Bytes::from_static(&[0]),
             range_end: Bytes::from_static(&[0]),
             revision,
             ..RangeRequest::default()
         };
-        let part = RangeRequest {
+        let count_of_subrange = RangeRequest {
             key: "k12".into(),
             range_end: "k4".into(),
             count_only: true,
-            ..all.clone()
+            ..all_keys.clone()
         };
-        answers.push(format!("{:?}", view.range(&all)));
-        answers.push(format!("{:?}", view.range(&part)));
-        answers.push(format!("{:?}", view.hash_kv(revision)));
+        observations.push(format!("{:?}", view.range(&all_keys)));
+        observations.push(format!("{:?}", view.range(&count_of_subrange)));
+        observations.push(format!("{:?}", view.hash_kv(revision)));
     }
+    // The compact revision is -1 before the first compaction.
     let from = view.compact_revision().max(0);
     let history = view.history(mvcc::Revision::start(from), usize::MAX, |_, _| {
         mvcc::Selection::EventWithPrevious
     });
-    answers.push(format!("{history:?}"));
+    observations.push(format!("{history:?}"));
     for lease in 1..5 {
-        answers.push(format!("{:?}", view.lease_keys(lease)));
+        observations.push(format!("{:?}", view.lease_keys(lease)));
     }
-    let numbers = (view.key_count(), view.size_in_use(), view.revision());
-    answers.push(format!("{numbers:?}"));
-    answers
+    let statistics = (view.key_count(), view.size_in_use(), view.revision());
+    observations.push(format!("{statistics:?}"));
+    observations
 }
 
 #[test]
@@ -301,36 +316,39 @@ fn imported_state_continues_like_its_source() {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut log = Log::default();
         for change in members::bootstrap_changes(&[member(1), member(2), member(3)]) {
-            log.change(change);
+            log.append_conf_change(change);
         }
-        let mut leader = open(&Arc::new(MemEngine::default()));
-        let mut follower = open(&Arc::new(MemEngine::default()));
-        run(&mut leader, &log);
-        run(&mut follower, &log);
+        let mut leader = open_machine(&Arc::new(MemEngine::default()));
+        let mut follower = open_machine(&Arc::new(MemEngine::default()));
+        apply_pending(&mut leader, &log);
+        apply_pending(&mut follower, &log);
         let lessor = follower.lessor();
 
+        // The leader applies random entries. The follower keeps up partly in even rounds, and not at all in odd ones.
         for round in 0..4 {
             for _ in 0..rng.random_range(0..60) {
                 let revision = leader.published().view.revision();
-                random_entry(&mut log, &mut rng, revision);
+                append_random_entry(&mut log, &mut rng, revision);
                 if rng.random_bool(0.8) {
-                    run(&mut leader, &log);
+                    apply_pending(&mut leader, &log);
                 }
                 if rng.random_bool(0.05) {
                     finish_compaction(&mut leader);
                 }
                 if rng.random_bool(0.3) && round % 2 == 0 {
-                    run(&mut follower, &log);
+                    apply_pending(&mut follower, &log);
                 }
             }
-            run(&mut leader, &log);
+            apply_pending(&mut leader, &log);
 
-            let sent = Buckets::of(&snapshot(&leader));
-            let engine = imported(&sent).unwrap();
+            // The follower installs the leader's state, as it would from a snapshot.
+            let exported = Buckets::of(&snapshot(&leader));
+            let engine = import_into_new_engine(&exported).unwrap();
             let before = follower.published();
             let replaced = follower.replace(Arc::clone(&engine), NOW).unwrap();
             assert!(!replaced.removed_self);
 
+            // The reported changes must turn the follower's previous members into the leader's.
             let mut members = crate::Members::clone(&before.members);
             for change in &replaced.members {
                 members.apply(change);
@@ -345,89 +363,114 @@ fn imported_state_continues_like_its_source() {
             assert_eq!(published.applied, expected.applied);
             assert_eq!(published.cluster_version, expected.cluster_version);
             assert_eq!(follower.conf_state(), leader.conf_state());
+            // The follower still has the same lessor, now with the leader's leases.
             assert!(Arc::ptr_eq(&lessor, &follower.lessor()));
             assert_eq!(
                 lessor.lock().unwrap().ids(),
                 leader.lessor().lock().unwrap().ids()
             );
 
-            // Without the hashes that only the leader has kept.
-            let reopened = open(&Arc::new(leader.engine().crash(usize::MAX)));
-            let expected = answers(&reopened.published().view);
-            assert_eq!(answers(&published.view), expected, "seed {seed}");
-            assert_eq!(Buckets::of(&snapshot(&follower)), sent);
+            // Compare with a reopened copy of the leader, which loses no batch. Like the follower, it has no cached
+            // compaction hashes.
+            let reopened = open_machine(&Arc::new(leader.engine().crash(usize::MAX)));
+            let expected = observations(&reopened.published().view);
+            assert_eq!(observations(&published.view), expected, "seed {seed}");
+            assert_eq!(Buckets::of(&snapshot(&follower)), exported);
             if !leader.compaction_pending() {
-                assert_eq!(rows_of(&follower), rows_of(&leader), "seed {seed}");
+                assert_eq!(
+                    comparable_rows(&follower),
+                    comparable_rows(&leader),
+                    "seed {seed}"
+                );
             }
         }
 
+        // From the imported state on, both members must give the same replies and end with the same rows.
         for _ in 0..30 {
             let revision = leader.published().view.revision();
-            random_entry(&mut log, &mut rng, revision);
-            let leader_replies = run(&mut leader, &log);
-            assert_eq!(run(&mut follower, &log), leader_replies);
+            append_random_entry(&mut log, &mut rng, revision);
+            let leader_replies = apply_pending(&mut leader, &log);
+            assert_eq!(apply_pending(&mut follower, &log), leader_replies);
         }
 
         finish_compaction(&mut leader);
         finish_compaction(&mut follower);
-        assert_eq!(rows_of(&follower), rows_of(&leader), "seed {seed}");
+        assert_eq!(
+            comparable_rows(&follower),
+            comparable_rows(&leader),
+            "seed {seed}"
+        );
     }
 }
 
 #[test]
 fn older_or_damaged_state_replaces_nothing() {
-    let mut machine = open(&Arc::new(MemEngine::default()));
+    let mut machine = open_machine(&Arc::new(MemEngine::default()));
     let log = sample_log();
     apply(&mut machine, &log.entries[..10]);
-    let old = imported(&Buckets::of(&snapshot(&machine))).unwrap();
-    run(&mut machine, &log);
+    let older_engine = import_into_new_engine(&Buckets::of(&snapshot(&machine))).unwrap();
+    apply_pending(&mut machine, &log);
     let complete = Buckets::of(&snapshot(&machine));
     let rows = all_rows(machine.engine());
-    let error = machine.replace(old, NOW).err().unwrap().to_string();
+
+    // A state that ends at an earlier entry is refused.
+    let error = machine
+        .replace(older_engine, NOW)
+        .err()
+        .unwrap()
+        .to_string();
     assert!(
         error.contains("ends at entry 10, and this one at"),
         "{error}"
     );
-    let damaged = imported(&complete).unwrap();
+
+    // A state with an undecodable lease is refused too. Neither attempt changes any row.
+    let damaged_engine = import_into_new_engine(&complete).unwrap();
     let mut batch = mvcc::WriteBatch::default();
     batch.put(Family::Lease, &b"x"[..], &b"\xff"[..]);
-    damaged.write(batch).unwrap();
-    assert!(machine.replace(damaged, NOW).is_err());
+    damaged_engine.write(batch).unwrap();
+    assert!(machine.replace(damaged_engine, NOW).is_err());
     assert_eq!(all_rows(machine.engine()), rows);
-    let same = machine.replace(imported(&complete).unwrap(), NOW).unwrap();
-    assert!(same.members.is_empty());
+
+    // A state that ends at the same entry is accepted, and changes no member.
+    let replacement = machine
+        .replace(import_into_new_engine(&complete).unwrap(), NOW)
+        .unwrap();
+    assert!(replacement.members.is_empty());
 }
 
 #[test]
 fn replaced_state_reports_own_removal() {
-    let mut leader = open(&Arc::new(MemEngine::default()));
+    let mut leader = open_machine(&Arc::new(MemEngine::default()));
     let mut log = Log::default();
     for change in members::bootstrap_changes(&[member(1), member(2), member(3)]) {
-        log.change(change);
+        log.append_conf_change(change);
     }
     let bootstrap = log.entries.clone();
 
-    log.change(members::remove(50, 1));
-    log.change(members::update(
+    // The leader removes member 1, changes the URL of member 3, and adds learner 4. 50 to 52 are request IDs.
+    log.append_conf_change(members::remove(50, 1));
+    log.append_conf_change(members::update(
         51,
         &Member {
             peer_urls: vec!["http://elsewhere".to_owned()],
             ..member(3)
         },
     ));
-    log.change(members::add(
+    log.append_conf_change(members::add(
         52,
         &Member {
             is_learner: true,
             ..member(4)
         },
     ));
-    run(&mut leader, &log);
+    apply_pending(&mut leader, &log);
 
-    let mut removed = open(&Arc::new(MemEngine::default()));
-    apply(&mut removed, &bootstrap);
-    let engine = imported(&Buckets::of(&snapshot(&leader))).unwrap();
-    let replaced = removed.replace(engine, NOW).unwrap();
+    // Member 1 has applied only the bootstrap, and learns of these changes from the leader's state.
+    let mut removed_member = open_machine(&Arc::new(MemEngine::default()));
+    apply(&mut removed_member, &bootstrap);
+    let engine = import_into_new_engine(&Buckets::of(&snapshot(&leader))).unwrap();
+    let replaced = removed_member.replace(engine, NOW).unwrap();
     assert!(replaced.removed_self);
 
     let kinds: Vec<String> = replaced
@@ -445,15 +488,15 @@ fn replaced_state_reports_own_removal() {
 
 #[test]
 fn invalid_buckets_are_refused_with_advice() {
-    let mut machine = open(&Arc::new(MemEngine::default()));
-    run(&mut machine, &sample_log());
+    let mut machine = open_machine(&Arc::new(MemEngine::default()));
+    apply_pending(&mut machine, &sample_log());
     let complete = Buckets::of(&snapshot(&machine));
 
-    // A change of the buckets, and a part of the error. An empty one means that the import succeeds.
+    // Imports the buckets after `change`. The error must contain `expected`; "" means that the import must succeed.
     let check = |change: &dyn Fn(&mut Buckets), expected: &str| {
         let mut buckets = complete.clone();
         change(&mut buckets);
-        match imported(&buckets) {
+        match import_into_new_engine(&buckets) {
             Ok(_) => assert!(expected.is_empty(), "{expected}"),
             Err(error) => {
                 let text = error.to_string();
@@ -461,7 +504,7 @@ fn invalid_buckets_are_refused_with_advice() {
             }
         }
     };
-    let set = |bucket: &'static str, key: &'static [u8], value: &'static [u8]| {
+    let set_row = |bucket: &'static str, key: &'static [u8], value: &'static [u8]| {
         move |buckets: &mut Buckets| buckets.set(bucket, key, value)
     };
     let add_bucket = |name: &'static str, rows: Vec<Row>| {
@@ -469,59 +512,79 @@ fn invalid_buckets_are_refused_with_advice() {
     };
 
     let row = (Bytes::from("a"), Bytes::from("b"));
-    check(&|_| {}, "");
-    check(&add_bucket("test", vec![row.clone()]), "");
-    check(&add_bucket("later", vec![]), "");
+    let accepted = "";
+    check(&|_| {}, accepted);
+    // An unknown bucket is accepted only if it is empty, or if it is the bucket of etcd's own tests.
+    check(&add_bucket("test", vec![row.clone()]), accepted);
+    check(&add_bucket("later", vec![]), accepted);
     check(&add_bucket("later", vec![row]), "bucket \"later\" has rows");
-    check(&set("meta", b"a new row", b"1"), "");
-    check(&set("auth", b"authEnabled", b"\x01"), "");
-    check(&set("auth", b"authRevision", b"\x01"), "no 8 bytes");
+    check(&set_row("meta", b"a new row", b"1"), accepted);
+    check(&set_row("auth", b"authEnabled", b"\x01"), accepted);
+    check(&set_row("auth", b"authRevision", b"\x01"), "no 8 bytes");
     check(
-        &set("authUsers", b"ann", b"\xff"),
+        &set_row("authUsers", b"ann", b"\xff"),
         "a row of bucket authUsers",
     );
     check(
-        &set("authRoles", b"r", b"\xff"),
+        &set_row("authRoles", b"r", b"\xff"),
         "a row of bucket authRoles",
     );
-    check(&set("meta", b"term", b"1"), "no number of 8 bytes");
-    check(&set("meta", b"confState", b"{"), "no JSON");
-    check(&set("meta", b"cairn_store", b""), "export writes none");
-    check(&set("meta", b"storageVersion", b"3.6.0"), "");
-    check(&set("meta", b"storageVersion", b"3.8.0"), "run a newer one");
-    check(&set("cluster", b"clusterVersion", b"3.8.0"), "says 3.8.0");
-    check(&set("cluster", b"clusterVersion", b"new"), "is no version");
-    check(&set("cluster", b"downgrade", b"no"), "bucket cluster");
-    check(&set("lease", &[0; 8], b"\x08\x09"), "of another lease");
-    check(&set("lease", &[0; 8], b"\xff"), "bucket lease");
-    check(&set("alarm", b"\xff", b""), "bucket alarm");
-    check(&set("members", b"a", b"{\"id\":11}"), "of another member");
-    check(&set("members", b"a", b""), "bucket members");
-    check(&set("members_removed", b"x", b""), "bucket members_removed");
-    check(&set("key", b"k", b""), "bucket key");
+    check(&set_row("meta", b"term", b"1"), "no number of 8 bytes");
+    check(&set_row("meta", b"confState", b"{"), "no JSON");
+    // This row holds Cairn's own counters, so no export contains it.
+    check(&set_row("meta", b"cairn_store", b""), "export writes none");
+    check(&set_row("meta", b"storageVersion", b"3.6.0"), accepted);
     check(
-        &|buckets| buckets.bucket("key").reverse(),
+        &set_row("meta", b"storageVersion", b"3.8.0"),
+        "run a newer one",
+    );
+    check(
+        &set_row("cluster", b"clusterVersion", b"3.8.0"),
+        "says 3.8.0",
+    );
+    check(
+        &set_row("cluster", b"clusterVersion", b"new"),
+        "is no version",
+    );
+    check(&set_row("cluster", b"downgrade", b"no"), "bucket cluster");
+    // The key names lease 0, but the value is the protobuf of lease 9.
+    check(&set_row("lease", &[0; 8], b"\x08\x09"), "of another lease");
+    check(&set_row("lease", &[0; 8], b"\xff"), "bucket lease");
+    check(&set_row("alarm", b"\xff", b""), "bucket alarm");
+    // The key names member 0xa, which is 10.
+    check(
+        &set_row("members", b"a", b"{\"id\":11}"),
+        "of another member",
+    );
+    check(&set_row("members", b"a", b""), "bucket members");
+    check(
+        &set_row("members_removed", b"x", b""),
+        "bucket members_removed",
+    );
+    check(&set_row("key", b"k", b""), "bucket key");
+    check(
+        &|buckets| buckets.rows_mut("key").reverse(),
         "it is out of order",
     );
-    // etcd 3.5 has no version of the storage, and 3.4 neither term nor members here.
+    // Older databases are accepted: that of etcd 3.5 has no storage version, and that of 3.4 no term or members either.
     check(
         &|buckets| {
             buckets
-                .bucket("meta")
+                .rows_mut("meta")
                 .retain(|(key, _)| key == "consistent_index");
             buckets
                 .buckets
                 .retain(|(name, _)| !name.starts_with("members"));
         },
-        "",
+        accepted,
     );
 }
 
-/// As etcd 3.7.3 writes it, and the Go program in its place reads it.
+/// The expected paths and values are those that etcd 3.7.3 writes into its v2 store.
 #[test]
 fn v2_store_lists_members() {
-    let mut machine = open(&Arc::new(MemEngine::default()));
-    run(&mut machine, &sample_log());
+    let mut machine = open_machine(&Arc::new(MemEngine::default()));
+    apply_pending(&mut machine, &sample_log());
     let text = v2_store(&machine.published());
     let store: serde_json::Value = serde_json::from_slice(&text).unwrap();
     let node_at = |path: &str| {
@@ -530,6 +593,7 @@ fn v2_store_lists_members() {
             node = &node["Children"][part];
         }
         assert_eq!(node["Path"], path);
+        // Go's zero time means that a node never expires.
         assert_eq!(node["ExpireTime"], "0001-01-01T00:00:00Z");
         node
     };
@@ -543,11 +607,17 @@ fn v2_store_lists_members() {
         r#"{"name":"one","clientURLs":["http://c"]}"#
     );
     let files = node_at("/0/members/3")["Children"].as_object().unwrap();
-    assert_eq!(files.len(), 1, "it has not started");
+    assert_eq!(
+        files.len(),
+        1,
+        "member 3 has not started, so it has no attributes"
+    );
     assert!(node_at("/0/removed_members/2")["Children"].is_null());
     assert_eq!(node_at("/0/version")["Value"], "3.7.0");
+    // Five files were written: two for member 1, and one each for member 3, the removed member and the version.
     assert_eq!(store["CurrentIndex"], 5);
     assert_eq!(node_at("/0/version")["CreatedIndex"], 5);
     let events = &store["WatcherHub"]["EventHistory"]["Queue"];
+    // The event history is empty, but has its full capacity.
     assert_eq!(events["Events"].as_array().unwrap().len(), 1000);
 }

@@ -1,4 +1,4 @@
-//! Short entries that touch much data.
+//! Tests of small log entries that touch much data.
 
 use std::sync::Arc;
 
@@ -8,15 +8,15 @@ use proto::etcdserverpb::{
     request_op::Request,
 };
 
-use super::{Log, NOW, open};
+use super::{Log, NO_LEASE, NOW, open_machine};
 use crate::{Error, Reply};
 
-const VALUE: usize = 1 << 20;
+const VALUE_BYTES: usize = 1 << 20;
 
-fn filled() -> Log {
+fn log_with_three_large_values() -> Log {
     let mut log = Log::default();
     for key in ["a", "b", "c"] {
-        log.put(key, &"v".repeat(VALUE), 0);
+        log.put(key, &"v".repeat(VALUE_BYTES), NO_LEASE);
     }
     log
 }
@@ -41,7 +41,7 @@ fn response_limit_never_affects_changes() {
             ..PutRequest::default()
         })
     };
-    let list = Request::RequestRange(RangeRequest {
+    let range = Request::RequestRange(RangeRequest {
         key: "a".into(),
         range_end: "z".into(),
         ..RangeRequest::default()
@@ -52,68 +52,83 @@ fn response_limit_never_affects_changes() {
         prev_kv: true,
     });
 
-    for ops in [vec![list, put("0")], vec![delete], vec![put("a"), put("b")]] {
-        let mut log = filled();
-        let id = log.request(txn(ops));
-        let apply = |is_wanted: bool, max_bytes: usize| {
+    // Each transaction returns two or three of the large values.
+    for ops in [
+        vec![range, put("0")],
+        vec![delete],
+        vec![put("a"), put("b")],
+    ] {
+        let mut log = log_with_three_large_values();
+        let id = log.append_request(txn(ops));
+        // Applies the log. Returns the reply to the transaction, and the store's hash and counters afterwards.
+        let apply = |is_awaited: bool, max_bytes: usize| {
             let engine = Arc::new(MemEngine::default());
-            let mut machine = open(&engine);
+            let mut machine = open_machine(&engine);
             machine.limit_responses(max_bytes);
-            let mut outcome = machine.apply(&log.entries, NOW, &|_| is_wanted).unwrap();
-            let (replied, reply) = outcome.replies.pop().unwrap();
-            assert_eq!(replied, id);
+            let mut outcome = machine.apply(&log.entries, NOW, &|_| is_awaited).unwrap();
+            let (reply_id, reply) = outcome.replies.pop().unwrap();
+            assert_eq!(reply_id, id);
             let view = &outcome.published.view;
             let counters = view.snapshot().get(Family::Meta, b"cairn_store").unwrap();
             (reply, (view.hash_kv(0).unwrap(), counters.unwrap()))
         };
 
-        let (reply, state) = apply(true, 4 * VALUE);
+        let (awaited, not_awaited) = (true, false);
+        let (ample_limit, tight_limit) = (4 * VALUE_BYTES, 3 * VALUE_BYTES / 2);
+        let (reply, state) = apply(awaited, ample_limit);
         assert!(matches!(reply, Ok(Reply::Txn(_))));
+        // The state is the same if the response is too large, or if no client waits for it.
         let too_large = Err(Error::AppliedWithoutResponse);
-        assert_eq!(apply(true, 3 * VALUE / 2), (too_large, state.clone()));
-        assert_eq!(apply(false, 4 * VALUE), (Ok(Reply::Done), state));
+        assert_eq!(apply(awaited, tight_limit), (too_large, state.clone()));
+        assert_eq!(apply(not_awaited, ample_limit), (Ok(Reply::Done), state));
     }
 }
 
 #[test]
 fn batch_ends_early_after_copying_long_values() {
-    let mut log = filled();
+    let mut log = log_with_three_large_values();
+    // With `ignore_value`, each of these short entries copies the existing value of 1 MiB.
     for _ in 0..40 {
-        log.request(txn([Request::RequestPut(PutRequest {
+        log.append_request(txn([Request::RequestPut(PutRequest {
             key: "a".into(),
             ignore_value: true,
             ..PutRequest::default()
         })]));
     }
 
-    let mut machine = open(&Arc::new(MemEngine::default()));
+    let mut machine = open_machine(&Arc::new(MemEngine::default()));
     let mut rest = &log.entries[..];
-    let mut replies = Vec::new();
+    let mut reply_ids = Vec::new();
     while !rest.is_empty() {
-        let outcome = machine.apply(rest, NOW, &|_| true).unwrap();
-        assert!(outcome.changes.event_bytes(false) < 18 * VALUE);
+        let is_awaited = |_: u64| true;
+        let outcome = machine.apply(rest, NOW, &is_awaited).unwrap();
+        // A batch ends with the entry at which it reaches 16 MiB, so it stays below 18 values of 1 MiB.
+        let with_previous_values = false;
+        assert!(outcome.changes.event_bytes(with_previous_values) < 18 * VALUE_BYTES);
         rest = outcome.rest_of(rest);
-        replies.extend(outcome.replies.into_iter().map(|(id, _)| id));
+        reply_ids.extend(outcome.replies.into_iter().map(|(id, _)| id));
     }
-    assert_eq!(replies, (1..=43).collect::<Vec<u64>>());
+    // All 3 + 40 entries are answered in order, and each has added one to the initial revision 1.
+    assert_eq!(reply_ids, (1..=43).collect::<Vec<u64>>());
     assert_eq!(machine.published().view.revision(), 44);
 }
 
 #[test]
 fn batch_ends_early_after_many_puts() {
-    let mut log = filled();
+    let mut log = log_with_three_large_values();
     let put = Request::RequestPut(PutRequest {
         key: "small".into(),
         ..PutRequest::default()
     });
     for _ in 0..crate::machine::MAX_BATCH_PUTS + 10 {
-        log.request(txn([put.clone()]));
+        log.append_request(txn([put.clone()]));
     }
 
-    let mut machine = open(&Arc::new(MemEngine::default()));
-    let first = machine.apply(&log.entries, NOW, &|_| false).unwrap();
+    let mut machine = open_machine(&Arc::new(MemEngine::default()));
+    let is_awaited = |_: u64| false;
+    let first = machine.apply(&log.entries, NOW, &is_awaited).unwrap();
     assert_eq!(first.changes.len(), crate::machine::MAX_BATCH_PUTS);
     let rest = first.rest_of(&log.entries);
-    let second = machine.apply(rest, NOW, &|_| false).unwrap();
+    let second = machine.apply(rest, NOW, &is_awaited).unwrap();
     assert!(second.rest_of(rest).is_empty());
 }

@@ -1,4 +1,4 @@
-//! Backups: the state at any moment results from an earlier state and the journal's entries between them.
+//! The invariant behind backups: replaying the journal onto an earlier state gives the live state at any later index.
 
 use proptest::prelude::*;
 use proto::{
@@ -12,13 +12,13 @@ use proto::{
 };
 
 use super::{
-    buckets::{Buckets, finish_compaction, imported, snapshot},
+    buckets::{Buckets, finish_compaction, import_into_new_engine, snapshot},
     *,
 };
 use crate::journal::{redact_login, without_members};
 
-/// What a cluster with other members must have of the same state. Members are its own.
-fn without_membership(machine: &Machine<MemEngine>) -> Buckets {
+/// The exported state without its members, because a restored cluster has different ones.
+fn comparable_buckets(machine: &Machine<MemEngine>) -> Buckets {
     let mut buckets = Buckets::of(&snapshot(machine));
     for (name, rows) in &mut buckets.buckets {
         match &name[..] {
@@ -32,45 +32,47 @@ fn without_membership(machine: &Machine<MemEngine>) -> Buckets {
 
 /// The IDs and granted TTLs of all leases.
 fn leases(machine: &Machine<MemEngine>) -> Vec<(i64, i64)> {
-    let shared = machine.lessor();
-    let lessor = shared.lock().unwrap();
+    let lessor_mutex = machine.lessor();
+    let lessor = lessor_mutex.lock().unwrap();
     let mut ids = lessor.ids();
     ids.sort_unstable();
     let granted = |id| lessor.time_to_live(id, NOW).unwrap().granted;
     ids.into_iter().map(|id| (id, granted(id))).collect()
 }
 
-fn name_of(begin: &str, n: u8) -> String {
-    format!("{begin}{}", n % 6)
+/// One of only six names with this prefix, so that random requests often refer to the same key, user or role.
+fn name_of(prefix: &str, random: u8) -> String {
+    format!("{prefix}{}", random % 6)
 }
 
-/// A request of any kind, from four random numbers.
-fn request([kind, a, b, c]: [u8; 4]) -> InternalRaftRequest {
+/// A request built from four random bytes: `kind` selects its type, and `byte1`, `byte2` and `byte3` fill its fields.
+fn random_request([kind, byte1, byte2, byte3]: [u8; 4]) -> InternalRaftRequest {
     let key = |n| Bytes::from(name_of("k", n));
     let put = || PutRequest {
-        key: key(a),
-        value: vec![b; usize::from(c)].into(),
-        lease: i64::from(c % 4),
+        key: key(byte1),
+        value: vec![byte2; usize::from(byte3)].into(),
+        // No lease (0), or one of the leases 1 to 3.
+        lease: i64::from(byte3 % 4),
         ..PutRequest::default()
     };
     let delete = || DeleteRangeRequest {
-        key: key(a),
-        range_end: key(b),
+        key: key(byte1),
+        range_end: key(byte2),
         ..DeleteRangeRequest::default()
     };
-    let lease = i64::from(a % 3) + 1;
+    let lease = i64::from(byte1 % 3) + 1;
 
-    let mut r = InternalRaftRequest::default();
+    let mut request = InternalRaftRequest::default();
     match kind % 24 {
-        0..=5 => r.put = Some(put()),
-        6 => r.delete_range = Some(delete()),
+        0..=5 => request.put = Some(put()),
+        6 => request.delete_range = Some(delete()),
         7 | 8 => {
             let op = |request| RequestOp {
                 request: Some(request),
             };
-            r.txn = Some(TxnRequest {
+            request.txn = Some(TxnRequest {
                 compare: vec![Compare {
-                    key: key(c),
+                    key: key(byte3),
                     ..Compare::default()
                 }],
                 success: vec![op(Request::RequestPut(put()))],
@@ -78,91 +80,93 @@ fn request([kind, a, b, c]: [u8; 4]) -> InternalRaftRequest {
             });
         }
         9 | 10 => {
-            r.lease_grant = Some(LeaseGrantRequest {
+            request.lease_grant = Some(LeaseGrantRequest {
                 id: lease,
-                ttl: i64::from(b),
+                ttl: i64::from(byte2),
             });
         }
-        11 => r.lease_revoke = Some(LeaseRevokeRequest { id: lease }),
+        11 => request.lease_revoke = Some(LeaseRevokeRequest { id: lease }),
         12 => {
             let checkpoint = LeaseCheckpoint {
                 id: lease,
-                remaining_ttl: i64::from(b) + 1,
+                remaining_ttl: i64::from(byte2) + 1,
             };
-            r.lease_checkpoint = Some(LeaseCheckpointRequest {
+            request.lease_checkpoint = Some(LeaseCheckpointRequest {
                 checkpoints: vec![checkpoint],
             });
         }
         13 => {
-            r.compaction = Some(CompactionRequest {
-                revision: i64::from(a % 32),
+            request.compaction = Some(CompactionRequest {
+                revision: i64::from(byte1 % 32),
                 physical: false,
             });
         }
         14 => {
-            r.alarm = Some(AlarmRequest {
-                action: i32::from(1 + a % 2),
+            request.alarm = Some(AlarmRequest {
+                // 1 activates the alarm, and 2 deactivates it.
+                action: i32::from(1 + byte1 % 2),
                 member_id: 1,
                 alarm: AlarmType::Nospace as i32,
             });
         }
-        kind @ 15..=22 => return auth_request(kind, [a, b, c]),
+        kind @ 15..=22 => return auth_request(kind, [byte1, byte2, byte3]),
         _ => {
-            r.cluster_member_attr_set = Some(ClusterMemberAttrSetRequest {
-                member_id: u64::from(a % 2) + 1,
+            request.cluster_member_attr_set = Some(ClusterMemberAttrSetRequest {
+                member_id: u64::from(byte1 % 2) + 1,
                 member_attributes: Some(Attributes {
-                    name: name_of("m", b),
+                    name: name_of("m", byte2),
                     client_urls: Vec::new(),
                 }),
             });
         }
     }
-    r
+    request
 }
 
-/// A request about users and roles, for a `kind` from 15 to 22.
-fn auth_request(kind: u8, [a, b, c]: [u8; 3]) -> InternalRaftRequest {
-    let user = name_of("u", a);
-    let role = name_of("r", a);
-    let mut r = InternalRaftRequest::default();
+/// A request about users and roles. `kind`, from 15 to 22, selects its type; the random `byte1`, `byte2` and `byte3` select names.
+fn auth_request(kind: u8, [byte1, byte2, byte3]: [u8; 3]) -> InternalRaftRequest {
+    let user = name_of("u", byte1);
+    let role = name_of("r", byte1);
+    let mut request = InternalRaftRequest::default();
     match kind {
         15 => {
-            r.auth_user_add = Some(AuthUserAddRequest {
+            request.auth_user_add = Some(AuthUserAddRequest {
                 name: user,
+                // An arbitrary password hash, in base64.
                 hashed_password: "YW5u".to_owned(),
                 ..AuthUserAddRequest::default()
             });
         }
-        16 => r.auth_user_delete = Some(AuthUserDeleteRequest { name: user }),
-        17 => r.auth_role_add = Some(AuthRoleAddRequest { name: role }),
-        18 => r.auth_role_delete = Some(AuthRoleDeleteRequest { role }),
+        16 => request.auth_user_delete = Some(AuthUserDeleteRequest { name: user }),
+        17 => request.auth_role_add = Some(AuthRoleAddRequest { name: role }),
+        18 => request.auth_role_delete = Some(AuthRoleDeleteRequest { role }),
         19 => {
-            r.auth_role_grant_permission = Some(AuthRoleGrantPermissionRequest {
+            request.auth_role_grant_permission = Some(AuthRoleGrantPermissionRequest {
                 name: role,
                 perm: Some(Permission {
                     perm_type: Type::Readwrite as i32,
-                    key: name_of("k", b).into(),
-                    range_end: name_of("k", c).into(),
+                    key: name_of("k", byte2).into(),
+                    range_end: name_of("k", byte3).into(),
                 }),
             });
         }
         20 => {
-            r.auth_user_grant_role = Some(AuthUserGrantRoleRequest {
+            request.auth_user_grant_role = Some(AuthUserGrantRoleRequest {
                 user,
-                role: name_of("r", b),
+                role: name_of("r", byte2),
             });
         }
-        21 if a % 2 == 0 => r.auth_enable = Some(AuthEnableRequest {}),
-        21 => r.auth_disable = Some(AuthDisableRequest {}),
+        21 if byte1 % 2 == 0 => request.auth_enable = Some(AuthEnableRequest {}),
+        21 => request.auth_disable = Some(AuthDisableRequest {}),
         _ => {
-            r.authenticate = Some(InternalAuthenticateRequest {
+            request.authenticate = Some(InternalAuthenticateRequest {
                 name: user,
                 password: String::new(),
-                simple_token: name_of("letters", b),
+                simple_token: name_of("letters", byte2),
             });
         }
     }
-    r
+    request
 }
 
 proptest! {
@@ -170,15 +174,15 @@ proptest! {
 
     #[test]
     fn replay_to_any_entry_equals_live_state(
-        requests in prop::collection::vec(any::<[u8; 4]>(), 1..80), start in any::<prop::sample::Index>(),
+        requests in prop::collection::vec(any::<[u8; 4]>(), 1..80), random_start in any::<prop::sample::Index>(),
     ) {
-        let mut live = open(&Arc::new(MemEngine::default()));
+        let mut original = open_machine(&Arc::new(MemEngine::default()));
         let mut log = Log::default();
         for change in members::bootstrap_changes(&[member(1), member(2)]) {
-            log.change(change);
+            log.append_conf_change(change);
         }
-        // Enabling authentication requires these.
-        log.request(InternalRaftRequest {
+        // Authentication can be enabled only if the user root exists and has the role root.
+        log.append_request(InternalRaftRequest {
             auth_user_add: Some(AuthUserAddRequest {
                 name: "root".to_owned(),
                 hashed_password: "cm9vdA==".to_owned(),
@@ -186,58 +190,62 @@ proptest! {
             }),
             ..InternalRaftRequest::default()
         });
-        log.request(InternalRaftRequest {
+        log.append_request(InternalRaftRequest {
             auth_user_grant_role: Some(AuthUserGrantRoleRequest {
                 user: "root".to_owned(),
                 role: "root".to_owned(),
             }),
             ..InternalRaftRequest::default()
         });
-        run(&mut live, &log);
+        apply_pending(&mut original, &log);
 
-        // The state after each entry.
-        let mut states = vec![(without_membership(&live), leases(&live))];
-        let mut bases = vec![Buckets::of(&snapshot(&live))];
-        let setup_entries = log.entries.len();
-        for (n, numbers) in requests.into_iter().enumerate() {
-            let auth = &live.published().auth;
+        // After each entry, record the state to compare with, and a full export from which a replay can start.
+        let mut states = vec![(comparable_buckets(&original), leases(&original))];
+        let mut exports = vec![Buckets::of(&snapshot(&original))];
+        let setup_entry_count = log.entries.len();
+        for (n, random_bytes) in requests.into_iter().enumerate() {
+            let auth = &original.published().auth;
             let header = RequestHeader {
                 id: 1000 + n as u64,
-                username: if auth.is_enabled() && numbers[3] % 4 > 0 {
+                // With authentication enabled, three of four requests come from root, and the rest have no user.
+                username: if auth.is_enabled() && random_bytes[3] % 4 > 0 {
                     "root".to_owned()
                 } else {
                     String::new()
                 },
                 auth_revision: auth.revision(),
             };
-            match numbers {
+            // Two of the 256 values of the first byte add or remove one of the members 2 to 4.
+            match random_bytes {
                 [255, id, ..] => {
                     let learner = Member { is_learner: true, ..member(u64::from(id % 3) + 2) };
-                    log.change(members::add(header.id, &learner));
+                    log.append_conf_change(members::add(header.id, &learner));
                 }
                 [254, id, ..] => {
-                    log.change(members::remove(header.id, u64::from(id % 3) + 2));
+                    log.append_conf_change(members::remove(header.id, u64::from(id % 3) + 2));
                 }
-                numbers => {
-                    let request = InternalRaftRequest { header: Some(header), ..request(numbers) };
-                    log.add(EntryType::EntryNormal, request.encode_to_vec());
+                random_bytes => {
+let request = InternalRaftRequest { header: Some(header), ..random_request(random_bytes) };
+                    log.append(EntryType::EntryNormal, request.encode_to_vec());
                 }
             }
-            run(&mut live, &log);
-            finish_compaction(&mut live);
-            states.push((without_membership(&live), leases(&live)));
-            bases.push(Buckets::of(&snapshot(&live)));
+            apply_pending(&mut original, &log);
+            finish_compaction(&mut original);
+            states.push((comparable_buckets(&original), leases(&original)));
+            exports.push(Buckets::of(&snapshot(&original)));
         }
 
-        let base = start.index(bases.len());
-        let mut replayed = open(&imported(&bases[base]).unwrap());
-        for (n, state) in states.iter().enumerate().skip(base) {
-            if n > base {
-                let entry = without_members(redact_login(log.entries[setup_entries + n - 1].clone()));
+        // Restore a random export, replay the later entries as a backup does, and compare after each of them.
+        let export_position = random_start.index(exports.len());
+        let mut replayed = open_machine(&import_into_new_engine(&exports[export_position]).unwrap());
+        for (n, state) in states.iter().enumerate().skip(export_position) {
+            if n > export_position {
+                // State 0 is that after the setup, and state `n` follows the n-th random entry.
+                let entry = without_members(redact_login(log.entries[setup_entry_count + n - 1].clone()));
                 apply(&mut replayed, &[entry]);
                 finish_compaction(&mut replayed);
             }
-            prop_assert_eq!(&(without_membership(&replayed), leases(&replayed)), state, "entry {} from {}", n, base);
+            prop_assert_eq!(&(comparable_buckets(&replayed), leases(&replayed)), state, "entry {} from {}", n, export_position);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Unsynced watchers read history, one piece at a time. A piece is small also if its revisions are not, so the hub is
+//! Unsynced watchers read history, one piece at a time. A piece is small even if a revision is large, so the hub is
 //! never locked for long, and holds little more than the events that a watcher wants.
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -11,12 +11,14 @@ use super::{Hub, StreamId, header};
 use crate::{
     index::Index,
     memory::MemoryBudget,
-    watcher::{Interest, WatcherKey},
+    watcher::{Interest, WatcherHandle},
 };
 
-/// The watchers of a stream collect this many bytes of unfinished revisions side by side. Then one goes on alone.
+/// A client gets each revision in one response, so a watcher buffers the events of a revision that spans several
+/// pieces. Once a stream's watchers buffer this many bytes together, one of them gets the stream to itself until its
+/// revision ends.
 const MAX_SHARED_COLLECTED_BYTES: usize = 256 << 10;
-/// Maximum bytes of one revision that a watcher gets in one response. See [`Hub::max_revision_bytes`].
+/// Maximum bytes of one revision in one response; more is sent in fragments. See [`Hub::max_revision_bytes`].
 const MAX_REVISION_BYTES: usize = 64 << 20;
 
 /// The history that unsynced watchers read to catch up.
@@ -56,21 +58,25 @@ impl<S: mvcc::Read> History for mvcc::View<S> {
     }
 }
 
-/// A piece of history, and what is encoded of it. Watchers at the same place with the same interest share that.
+/// Encodes the events of a piece of history. Watchers with the same position and interest share one encoding.
 struct Encoder<'a> {
+    /// The first change after the piece.
     next: Revision,
+    /// The events of the piece, sorted by key.
     by_key: Vec<&'a (Revision, Event)>,
+    /// The results of [`Encoder::encode`], by position and interest.
     encoded: FxHashMap<(Revision, Arc<Interest>), Wanted>,
-    /// By the bytes that were collected before. These are the last wanted events, so their length identifies them.
+    /// The results of [`Encoder::join`], by the watcher's position, its interest, and the bytes that it has buffered.
+    /// Watchers that agree in all three have buffered the same events: the last wanted ones before that position.
     joined: FxHashMap<(Revision, Arc<Interest>, usize), Events>,
 }
 
 /// The events of a piece that a watcher wants.
 #[derive(Clone)]
 struct Wanted {
-    /// Those of revisions that end in the piece.
+    /// The events of the revisions that end in the piece.
     finished: Events,
-    /// Those of the revision within which the piece ends.
+    /// The events of the last revision, if the piece ends in the middle of it.
     unfinished: Events,
 }
 
@@ -86,7 +92,7 @@ impl<'a> Encoder<'a> {
         }
     }
 
-    /// The events of an interest from a place on; `None` if there are none.
+    /// Encodes the events that an interest wants from revision `from` on. Returns `None` if there are none.
     fn encode(
         &mut self,
         from: Revision,
@@ -102,45 +108,49 @@ impl<'a> Encoder<'a> {
             .take_while(|(_, event)| keys.contains(&event.key))
             .filter(|(revision, event)| *revision >= from && interest.wants_kind(event))
             .peekable();
+        // Return `None` if no event is wanted.
         wanted.peek()?;
 
         let encode_wanted = || {
             let mut wanted: Vec<_> = wanted.collect();
             wanted.sort_unstable_by_key(|(revision, _)| *revision);
-            let finished = wanted.partition_point(|(revision, _)| revision.main < self.next.main);
+            let finished_count =
+                wanted.partition_point(|(revision, _)| revision.main < self.next.main);
             let events: Vec<&Event> = wanted.iter().map(|(_, event)| event).collect();
-            let encode = |events| budget.count_events(interest.encode(events));
+            let encode = |events| budget.reserve_events(interest.encode(events));
             Wanted {
-                finished: encode(&events[..finished]),
-                unfinished: encode(&events[finished..]),
+                finished: encode(&events[..finished_count]),
+                unfinished: encode(&events[finished_count..]),
             }
         };
         let encoded = self.encoded.entry((from, Arc::clone(interest)));
         Some(encoded.or_insert_with(encode_wanted).clone())
     }
 
-    /// Joins what a watcher at `from` has collected with the end of that revision.
+    /// Joins the events that a watcher at `from` has `collected` from earlier pieces with the `last_part` of their
+    /// revision. A client must get a revision in one response.
     fn join(
         &mut self,
         (from, interest): (Revision, &Arc<Interest>),
         mut collected: Vec<Events>,
-        end: Events,
+        last_part: Events,
         budget: &MemoryBudget,
     ) -> Events {
         if collected.is_empty() {
-            return end;
+            return last_part;
         }
         let bytes = collected.iter().map(Events::byte_len).sum();
-        collected.push(end);
+        collected.push(last_part);
+        // Watchers with equal position, interest and buffered size have buffered the same events.
         let joined = self.joined.entry((from, Arc::clone(interest), bytes));
-        let join = || budget.count_events(Events::concat(&collected));
+        let join = || budget.reserve_events(Events::concat(&collected));
         joined.or_insert_with(join).clone()
     }
 }
 
 impl Hub {
     /// Whether any watcher could read history now.
-    pub fn is_behind(&self) -> bool {
+    pub fn can_catch_up(&self) -> bool {
         self.next_to_catch_up().is_some()
     }
 
@@ -164,143 +174,160 @@ impl Hub {
             return Ok(wake.into_iter().collect());
         }
         if from.main > history.revision() {
-            // The view is older than this watcher's revision. A later view will do.
+            // The history does not have this watcher's next revision yet. A later call with a newer one will serve it.
             return Ok(Vec::new());
         }
 
         let (piece, readers) = self.read_piece(history, from, max_bytes)?;
         let mut encoder = Encoder::new(&piece);
-        for key in readers {
-            wake.extend(self.pass_piece(key, &mut encoder));
+        for handle in readers {
+            wake.extend(self.deliver_piece(handle, &mut encoder));
         }
         Ok(wake.into_iter().collect())
     }
 
-    /// Reads a piece of history, and returns it with its readers: the unsynced watchers that are within it and may be sent
-    /// more. The piece has only the events and previous values that these want, so no other watcher may get it.
+    /// Reads a piece of history, and returns it with its readers: the unsynced watchers whose position is in the piece
+    /// and whose streams are not full. The piece has only what these readers want, so it must not go to any other
+    /// watcher.
     fn read_piece(
         &self,
         history: &dyn History,
         from: Revision,
         max_bytes: usize,
-    ) -> Result<(HistoryPiece, Vec<WatcherKey>), mvcc::Error> {
-        let mut waiting = self.unsynced.range((from, 0)..).peekable();
+    ) -> Result<(HistoryPiece, Vec<WatcherHandle>), mvcc::Error> {
+        let mut waiting = self.unsynced.range((from, WatcherHandle::MIN)..).peekable();
         let mut readers = Vec::new();
         let mut interests = Index::default();
         let piece = history.read(from, max_bytes, &mut |change, changed_key| {
             // A watcher joins the readers when the piece reaches its position.
-            while let Some((_, key)) = waiting.next_if(|(position, _)| *position <= change) {
-                if let Some(watcher) = self.watchers.get(key)
-                    && self.has_capacity(watcher.stream, *key)
+            while let Some((_, handle)) = waiting.next_if(|(position, _)| *position <= change) {
+                if let Some(watcher) = self.watchers.get(handle)
+                    && self.has_capacity(watcher.stream, *handle)
                 {
-                    readers.push(*key);
-                    interests.insert(*key, &watcher.interest);
+                    readers.push(*handle);
+                    interests.insert(*handle, &watcher.interest);
                 }
             }
             interests.selection(changed_key)
         })?;
 
-        // These watchers are behind the last change of the piece. They get no events, and only move on.
-        let passed = waiting.take_while(|(position, _)| *position < piece.next);
+        // These watchers are positioned after the last change of the piece, but before its end. They get no events, and
+        // only advance.
+        let overtaken = waiting.take_while(|(position, _)| *position < piece.next);
         readers.extend(
-            passed
-                .map(|(_, key)| *key)
-                .filter(|key| self.can_receive_more(*key)),
+            overtaken
+                .map(|(_, handle)| *handle)
+                .filter(|handle| self.can_receive_more(*handle)),
         );
         Ok((piece, readers))
     }
 
     /// Passes a watcher its events of a piece. Returns its stream if that has something new to send.
-    fn pass_piece(&mut self, key: WatcherKey, piece: &mut Encoder<'_>) -> Option<StreamId> {
+    fn deliver_piece(
+        &mut self,
+        handle: WatcherHandle,
+        encoder: &mut Encoder<'_>,
+    ) -> Option<StreamId> {
         let max_revision_bytes = self.max_revision_bytes();
-        let watcher = self.watchers.get(&key)?;
+        let watcher = self.watchers.get(&handle)?;
         let from = watcher.next;
         let interest = &watcher.interest;
         let stream_id = watcher.stream;
-        // An earlier reader of this piece may have become the owner.
+        // An earlier reader of this piece may have taken the stream for itself. This watcher then reads the piece again
+        // later.
         let stream = self
             .streams
             .get_mut(&stream_id)
-            .filter(|stream| stream.is_open_to(key))?;
-        let wanted = piece.encode(from, interest, &self.budget);
+            .filter(|stream| !stream.is_blocked_for(handle))?;
+        let wanted = encoder.encode(from, interest, &self.budget);
         let (finished, unfinished) = wanted
             .map(|wanted| (wanted.finished, wanted.unfinished))
             .unwrap_or_default();
 
-        let ends_revision = from.main < piece.next.main;
-        let sent = if ends_revision {
-            let collected = stream.take_collected(key);
-            vec![piece.join((from, interest), collected, finished, &self.budget)]
+        // If the revision at `from` ends in this piece, its events are sent. Otherwise they are buffered further down,
+        // and sent early as fragments only if the buffer is too large.
+        let ends_revision = from.main < encoder.next.main;
+        let to_send = if ends_revision {
+            let collected = stream.take_collected(handle);
+            vec![encoder.join((from, interest), collected, finished, &self.budget)]
         } else if unfinished.is_empty() {
-            // The collected events stay, so that the last fragment of a revision is never empty.
+            // The revision may have no more wanted events. Keep the buffer, so that the last fragment is not empty.
             Vec::new()
         } else {
-            stream.take_overflow(key, max_revision_bytes)
+            stream.take_fragments(handle, max_revision_bytes)
         };
 
         let mut wake = None;
-        let revision = self
-            .revision
-            .max(piece.next.main - i64::from(piece.next.sub == 0));
-        for events in sent.into_iter().filter(|events| !events.is_empty()) {
-            self.deliver(key, events, revision, !ends_revision);
+        // The header has the last revision that the piece reaches into, or the hub's revision if that is later.
+        let ends_between_revisions = encoder.next.sub == 0;
+        let last_revision_read = encoder.next.main - i64::from(ends_between_revisions);
+        let revision = self.revision.max(last_revision_read);
+        let is_fragment = !ends_revision;
+        for events in to_send.into_iter().filter(|events| !events.is_empty()) {
+            self.deliver(handle, events, revision, is_fragment);
             wake = Some(stream_id);
         }
 
         let stream = self.streams.get_mut(&stream_id)?;
         if ends_revision {
-            stream.release(key);
+            stream.release(handle);
         }
         if !unfinished.is_empty() {
-            let shared = MAX_SHARED_COLLECTED_BYTES.min(self.stream_bytes);
-            stream.collect(key, unfinished, shared);
+            let max_collected_bytes = MAX_SHARED_COLLECTED_BYTES.min(self.max_stream_bytes);
+            stream.collect(handle, unfinished, max_collected_bytes);
         }
-        self.advance_watcher(key, piece.next);
+        self.advance_watcher(handle, encoder.next);
         wake
     }
 
-    /// The size beyond which the events of one revision are sent in fragments, also to a watcher that did not ask for them.
-    /// It is half of the free budget, but at least what a stream may queue, which is also gRPC's default for a message.
+    /// The size beyond which the events of one revision are sent in fragments, also to a watcher that did not ask for
+    /// them. It is half of the free budget, up to `MAX_REVISION_BYTES`. It is never below a stream's queue limit, which
+    /// equals gRPC's default maximum message size.
     fn max_revision_bytes(&self) -> usize {
         let free = self.budget.limit.saturating_sub(self.budget.held_bytes());
-        (free / 2).min(MAX_REVISION_BYTES).max(self.stream_bytes)
+        (free / 2)
+            .min(MAX_REVISION_BYTES)
+            .max(self.max_stream_bytes)
     }
 
     /// Whether a watcher may be sent more.
-    fn can_receive_more(&self, key: WatcherKey) -> bool {
-        let watcher = self.watchers.get(&key);
-        watcher.is_some_and(|watcher| self.has_capacity(watcher.stream, key))
+    fn can_receive_more(&self, handle: WatcherHandle) -> bool {
+        let watcher = self.watchers.get(&handle);
+        watcher.is_some_and(|watcher| self.has_capacity(watcher.stream, handle))
     }
 
     /// The watcher that is furthest behind and whose stream is not full.
-    fn next_to_catch_up(&self) -> Option<(Revision, WatcherKey)> {
+    fn next_to_catch_up(&self) -> Option<(Revision, WatcherHandle)> {
         let mut unsynced = self.unsynced.iter().copied();
-        unsynced.find(|(_, key)| self.can_receive_more(*key))
+        unsynced.find(|(_, handle)| self.can_receive_more(*handle))
     }
 
-    /// Notes that an unsynced watcher has everything before `next`.
-    fn advance_watcher(&mut self, key: WatcherKey, next: Revision) {
-        if let Some(watcher) = self.watchers.get_mut(&key) {
-            self.unsynced.remove(&(watcher.next, key));
+    /// Records that an unsynced watcher has every event before `next`. It becomes synced if it has caught up with the
+    /// hub.
+    fn advance_watcher(&mut self, handle: WatcherHandle, next: Revision) {
+        if let Some(watcher) = self.watchers.get_mut(&handle) {
+            self.unsynced.remove(&(watcher.next, handle));
             watcher.next = watcher.next.max(next);
-            // History may be ahead of the hub. A revision that was begun there is finished there.
+            // The history may be ahead of the hub, so a watcher can be past the hub's revision and still in the middle
+            // of a revision. It then stays unsynced, to read the rest from history.
             if watcher.next.main > self.revision && watcher.next.sub == 0 {
                 watcher.is_synced = true;
-                self.index.insert(key, &watcher.interest);
+                self.index.insert(handle, &watcher.interest);
             } else {
-                self.unsynced.insert((watcher.next, key));
+                self.unsynced.insert((watcher.next, handle));
             }
         }
     }
 
+    /// Cancels the unsynced watchers whose next revision is compacted, and adds their streams to `wake`.
     fn cancel_compacted(&mut self, compacted: i64, wake: &mut BTreeSet<StreamId>) {
-        let compacted_watchers: Vec<WatcherKey> = self
+        let compacted_watchers: Vec<WatcherHandle> = self
             .unsynced
-            .range(..(Revision::start(compacted), 0))
-            .map(|(_, key)| *key)
+            .range(..(Revision::start(compacted), WatcherHandle::MIN))
+            .map(|(_, handle)| *handle)
             .collect();
-        for key in compacted_watchers {
-            if let Some(watcher) = self.watchers.get(&key)
+        for handle in compacted_watchers {
+            if let Some(watcher) = self.watchers.get(&handle)
                 && let Some(stream) = self.streams.get_mut(&watcher.stream)
             {
                 let canceled = WatchResponse {
@@ -311,10 +338,10 @@ impl Hub {
                     compact_revision: compacted,
                     ..WatchResponse::default()
                 };
-                stream.push_last(key, canceled);
+                stream.push_cancellation(handle, canceled);
                 wake.insert(watcher.stream);
             }
-            self.remove_watcher(key);
+            self.remove_watcher(handle);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What each request does, as limits and the audit stream need to know it. Passwords and tokens are never part of it.
+//! Describes what each request does, for the limiter and the audit stream. Passwords and tokens are never included.
 
 use audit::{Details, Operation, OperationKind};
 use bytes::Bytes;
@@ -16,59 +16,64 @@ use state::Revoked;
 
 use crate::concurrency::{first_in_queue, queue_key, queue_prefix};
 
-/// What a request does.
+/// What a request does, as far as the limiter and the audit stream need to know.
 #[derive(Default)]
 pub(crate) struct Description {
     pub operations: Vec<Operation>,
     pub details: Details,
-    /// The ranges that it goes through.
+    /// The key ranges that the request scans.
     pub scans: Vec<Scan>,
-    /// Whether it is recorded only with `--cairn-audit-reads`, or when it is denied.
+    /// Whether the request only reads. A read is audited only with `--cairn-audit-reads`, or when it is denied.
     pub is_read: bool,
-    /// Whether it ends as soon as the server can answer, and so takes a seat.
-    pub is_short: bool,
+    /// Whether the call counts toward concurrency limits. Locks, streams and administrative calls do not.
+    pub is_concurrency_limited: bool,
     pub is_login: bool,
-    pub is_grant: bool,
-    /// The lease that it has granted or revoked.
+    /// Whether the request grants a lease.
+    pub is_lease_grant: bool,
+    /// The ID of the lease that the request granted or revoked.
     pub lease: Option<i64>,
-    /// The lease whose time to live it reads, and whether it reads the keys too.
+    /// For a LeaseTimeToLive request: the lease's ID, and whether the request also lists the lease's keys.
     pub inspected_lease: Option<(i64, bool)>,
-    /// The transaction, to find the operations that ran. The clone shares keys and values.
+    /// A copy of the transaction, used to find the operations that ran. It shares keys and values with the original.
     txn: Option<TxnRequest>,
 }
 
-/// A range whose keys a request reads or deletes one by one, however short its response is.
+/// A key range that a request visits key by key. Its cost depends on the range, not on the size of the response.
 pub(crate) struct Scan {
     pub key: Bytes,
     pub range_end: Bytes,
     pub max_keys: u64,
 }
 
+/// A request that can describe itself to the limiter and the audit stream.
 pub(crate) trait Describe: Message {
     fn describe(&self) -> Description;
 }
 
 /// What limits and the audit stream need to know of a response.
-pub(crate) trait Outcome {
-    fn bytes(&self) -> usize;
+pub(crate) trait DescribeResponse {
+    fn size_in_bytes(&self) -> usize;
     fn revision(&self) -> i64;
-    /// Adds what only the response shows.
+    /// Adds the facts that are known only from the response, such as the ID of a new lease.
     fn add_to_description(&self, _: &mut Description) {}
 }
 
 impl Description {
+    /// Adds a delete operation for each of the first keys of a revoked lease, and the number of all deleted keys.
     pub(super) fn add_revoked(&mut self, revoked: &Revoked) {
         let keys = revoked.first_keys.iter();
         self.operations
-            .extend(keys.map(|key| delete(key, &Bytes::new())));
+            .extend(keys.map(|key| delete_operation(key, &Bytes::new())));
         self.details.push(("deleted", json!(revoked.count)));
-        if let more @ 1.. = revoked.count - revoked.first_keys.len() {
-            self.details.push(("moreOperations", json!(more)));
+        let unlisted_keys = revoked.count - revoked.first_keys.len();
+        if unlisted_keys > 0 {
+            self.details.push(("moreOperations", json!(unlisted_keys)));
         }
     }
 
-    fn taking_seat(mut self) -> Self {
-        self.is_short = true;
+    /// Makes the call count toward concurrency limits.
+    fn concurrency_limited(mut self) -> Self {
+        self.is_concurrency_limited = true;
         self
     }
 
@@ -77,6 +82,7 @@ impl Description {
         self
     }
 
+    /// Records that the request visits up to `max_keys` keys of a range; `u64::MAX` means all. A single key is no scan.
     fn add_scan(&mut self, key: &Bytes, range_end: &Bytes, max_keys: u64) {
         if !range_end.is_empty() {
             self.scans.push(Scan {
@@ -87,30 +93,37 @@ impl Description {
         }
     }
 
-    fn add_range(&mut self, r: &RangeRequest) {
+    fn add_range(&mut self, request: &RangeRequest) {
         let filters = [
-            r.min_mod_revision,
-            r.max_mod_revision,
-            r.min_create_revision,
-            r.max_create_revision,
+            request.min_mod_revision,
+            request.max_mod_revision,
+            request.min_create_revision,
+            request.max_create_revision,
         ];
-        // With another order or a filter, the limit applies only after all keys are read.
-        let stops_early = r.limit > 0 && r.sort_target() == SortTarget::Key && filters == [0; 4];
-        if !r.count_only {
+        // When sorting by anything but the key, or filtering by revision, the limit applies only after all keys are
+        // read.
+        let stops_early = request.limit > 0
+            && request.sort_target() == SortTarget::Key
+            && filters.iter().all(|&revision| revision == 0);
+        if !request.count_only {
             let max_keys = if stops_early {
-                r.limit as u64
+                request.limit as u64
             } else {
                 u64::MAX
             };
-            self.add_scan(&r.key, &r.range_end, max_keys);
+            self.add_scan(&request.key, &request.range_end, max_keys);
         }
-        self.operations
-            .push(operation(OperationKind::Get, &r.key, &r.range_end));
+        self.operations.push(operation(
+            OperationKind::Get,
+            &request.key,
+            &request.range_end,
+        ));
     }
 
-    fn add_delete(&mut self, r: &DeleteRangeRequest) {
-        self.add_scan(&r.key, &r.range_end, u64::MAX);
-        self.operations.push(delete(&r.key, &r.range_end));
+    fn add_delete(&mut self, request: &DeleteRangeRequest) {
+        self.add_scan(&request.key, &request.range_end, u64::MAX);
+        self.operations
+            .push(delete_operation(&request.key, &request.range_end));
     }
 
     fn with_detail(mut self, name: &'static str, value: impl Into<Value>) -> Self {
@@ -118,7 +131,7 @@ impl Description {
         self
     }
 
-    /// Adds the ID of a lease or a member as etcdctl prints it. Readers of JSON would round such a number.
+    /// Adds a lease or member ID in hexadecimal, as etcdctl prints it. JSON parsers would round it as a number.
     fn with_id(self, name: &'static str, id: impl std::fmt::LowerHex) -> Self {
         self.with_detail(name, format!("{id:x}"))
     }
@@ -130,14 +143,16 @@ impl Description {
     }
 }
 
-fn mutation() -> Description {
+/// An empty description of a request that is always audited.
+fn always_audited() -> Description {
     Description::default()
 }
 
+/// An empty description of a request that is audited only with `--cairn-audit-reads`, or when it is denied.
 fn read() -> Description {
     Description {
         is_read: true,
-        ..mutation()
+        ..Description::default()
     }
 }
 
@@ -151,17 +166,17 @@ pub(super) fn operation(kind: OperationKind, key: &Bytes, range_end: &Bytes) -> 
     }
 }
 
-fn range(r: &RangeRequest) -> Description {
-    let mut description = read().taking_seat();
-    description.add_range(r);
+fn describe_range(request: &RangeRequest) -> Description {
+    let mut description = read().concurrency_limited();
+    description.add_range(request);
     description
 }
 
-fn delete(key: &Bytes, range_end: &Bytes) -> Operation {
+fn delete_operation(key: &Bytes, range_end: &Bytes) -> Operation {
     operation(OperationKind::Delete, key, range_end)
 }
 
-fn write(key: &Bytes, value: Option<&Bytes>, lease: i64) -> Operation {
+fn write_operation(key: &Bytes, value: Option<&Bytes>, lease: i64) -> Operation {
     Operation {
         value: value.cloned(),
         lease,
@@ -169,22 +184,23 @@ fn write(key: &Bytes, value: Option<&Bytes>, lease: i64) -> Operation {
     }
 }
 
-fn put(r: &PutRequest) -> Operation {
-    write(&r.key, Some(&r.value).filter(|_| !r.ignore_value), r.lease)
+fn put_operation(request: &PutRequest) -> Operation {
+    let value = (!request.ignore_value).then_some(&request.value);
+    write_operation(&request.key, value, request.lease)
 }
 
 /// The put with which a caller joins the queue of a lock or an election.
-fn join_queue(name: &[u8], value: &Bytes, lease: i64) -> Operation {
-    write(&queue_key(&queue_prefix(name), lease), Some(value), lease)
+fn join_queue_operation(name: &[u8], value: &Bytes, lease: i64) -> Operation {
+    write_operation(&queue_key(&queue_prefix(name), lease), Some(value), lease)
 }
 
-/// Lists the operations of a transaction: those that ran, or without a response those of both branches.
+/// Adds a transaction's operations: with a response only those that ran, without one those of both branches.
 fn add_txn_operations(
-    r: &TxnRequest,
+    request: &TxnRequest,
     response: Option<&TxnResponse>,
     description: &mut Description,
 ) {
-    for compare in &r.compare {
+    for compare in &request.compare {
         let key = &compare.key;
         let range_end = &compare.range_end;
         description.add_scan(key, range_end, u64::MAX);
@@ -193,24 +209,25 @@ fn add_txn_operations(
             .push(operation(OperationKind::Compare, key, range_end));
     }
 
-    for (ops, succeeded) in [(&r.success, true), (&r.failure, false)] {
-        if response.is_some_and(|response| response.succeeded != succeeded) {
+    for (ops, is_success_branch) in [(&request.success, true), (&request.failure, false)] {
+        if response.is_some_and(|response| response.succeeded != is_success_branch) {
             continue;
         }
         for (index, op) in ops.iter().enumerate() {
             match &op.request {
-                Some(Request::RequestRange(r)) => description.add_range(r),
-                Some(Request::RequestPut(r)) => description.operations.push(put(r)),
-                Some(Request::RequestDeleteRange(r)) => description.add_delete(r),
-                Some(Request::RequestTxn(r)) => {
-                    let nested = response
+                Some(Request::RequestRange(range_op)) => description.add_range(range_op),
+                Some(Request::RequestPut(put_op)) => {
+                    description.operations.push(put_operation(put_op))
+                }
+                Some(Request::RequestDeleteRange(delete_op)) => description.add_delete(delete_op),
+                Some(Request::RequestTxn(nested_txn)) => {
+                    let op_response = response
                         .and_then(|response| response.responses.get(index)?.response.as_ref());
-                    match nested {
-                        Some(Response::ResponseTxn(nested)) => {
-                            add_txn_operations(r, Some(nested), description)
-                        }
-                        _ => add_txn_operations(r, None, description),
-                    }
+                    let nested_response = match op_response {
+                        Some(Response::ResponseTxn(nested_response)) => Some(nested_response),
+                        _ => None,
+                    };
+                    add_txn_operations(nested_txn, nested_response, description);
                 }
                 None => {}
             }
@@ -218,11 +235,12 @@ fn add_txn_operations(
     }
 }
 
-fn txn(r: &TxnRequest) -> Description {
-    let mut description = mutation().taking_seat();
-    add_txn_operations(r, None, &mut description);
+fn describe_txn(request: &TxnRequest) -> Description {
+    let mut description = always_audited().concurrency_limited();
+    // There is no response yet, so this adds the operations of both branches.
+    add_txn_operations(request, None, &mut description);
     description.is_read = !description.operations.iter().any(Operation::is_write);
-    description.txn = Some(r.clone());
+    description.txn = Some(request.clone());
     description
 }
 
@@ -238,89 +256,91 @@ macro_rules! describe {
     };
 }
 
-// A `mutation` is always recorded in the audit stream. A `read` is recorded only on request, or when it is denied.
+// Each row maps a request `r` to its description. A `read` is audited only with `--cairn-audit-reads`, or if denied.
 describe! {
-    RangeRequest => |r| range(r),
-    PutRequest => |r| mutation().taking_seat().with_operation(put(r)),
+    RangeRequest => |r| describe_range(r),
+    PutRequest => |r| always_audited().concurrency_limited().with_operation(put_operation(r)),
     DeleteRangeRequest => |r| {
-        let mut description = mutation().taking_seat();
+        let mut description = always_audited().concurrency_limited();
         description.add_delete(r);
         description
     },
-    TxnRequest => |r| txn(r),
-    CompactionRequest => |r| mutation().with_detail("compactRevision", r.revision),
+    TxnRequest => |r| describe_txn(r),
+    CompactionRequest => |r| always_audited().with_detail("compactRevision", r.revision),
     WatchCreateRequest => |r| read().with_operation(operation(OperationKind::Watch, &r.key, &r.range_end)),
 
-    LeaseGrantRequest => |r| Description { is_grant: true, ..mutation().taking_seat().with_detail("ttl", r.ttl) },
-    LeaseRevokeRequest => |r| Description { lease: Some(r.id), ..mutation().taking_seat().with_id("lease", r.id) },
-    LeaseTimeToLiveRequest => |r| Description { inspected_lease: Some((r.id, r.keys)), ..read().taking_seat().with_id("lease", r.id) },
-    LeaseLeasesRequest => |_| read().taking_seat(),
+    LeaseGrantRequest => |r| Description { is_lease_grant: true, ..always_audited().concurrency_limited().with_detail("ttl", r.ttl) },
+    LeaseRevokeRequest => |r| Description { lease: Some(r.id), ..always_audited().concurrency_limited().with_id("lease", r.id) },
+    LeaseTimeToLiveRequest => |r| Description { inspected_lease: Some((r.id, r.keys)), ..read().concurrency_limited().with_id("lease", r.id) },
+    LeaseLeasesRequest => |_| read().concurrency_limited(),
 
-    lock::LockRequest => |r| mutation().with_operation(join_queue(&r.name, &Bytes::new(), r.lease)),
-    lock::UnlockRequest => |r| mutation().taking_seat().with_operation(delete(&r.key, &Bytes::new())),
-    election::CampaignRequest => |r| mutation().with_operation(join_queue(&r.name, &r.value, r.lease)),
+    lock::LockRequest => |r| always_audited().with_operation(join_queue_operation(&r.name, &Bytes::new(), r.lease)),
+    lock::UnlockRequest => |r| always_audited().concurrency_limited().with_operation(delete_operation(&r.key, &Bytes::new())),
+    election::CampaignRequest => |r| always_audited().with_operation(join_queue_operation(&r.name, &r.value, r.lease)),
     election::ProclaimRequest => |r| {
         let leader = r.leader.clone().unwrap_or_default();
-        mutation().taking_seat().with_operation(write(&leader.key, Some(&r.value), leader.lease))
+        always_audited().concurrency_limited().with_operation(write_operation(&leader.key, Some(&r.value), leader.lease))
     },
     election::ResignRequest => |r| {
         let leader = r.leader.clone().unwrap_or_default();
-        mutation().taking_seat().with_operation(delete(&leader.key, &Bytes::new()))
+        always_audited().concurrency_limited().with_operation(delete_operation(&leader.key, &Bytes::new()))
     },
-    election::LeaderRequest => |r| range(&first_in_queue(&queue_prefix(&r.name))),
+    election::LeaderRequest => |r| describe_range(&first_in_queue(&queue_prefix(&r.name))),
 
-    AuthenticateRequest => |r| Description { is_login: true, ..mutation().taking_seat().with_detail("name", &*r.name) },
-    AuthEnableRequest => |_| mutation(),
-    AuthDisableRequest => |_| mutation(),
+    // Authentication requests. Their descriptions never include passwords.
+    AuthenticateRequest => |r| Description { is_login: true, ..always_audited().concurrency_limited().with_detail("name", &*r.name) },
+    AuthEnableRequest => |_| always_audited(),
+    AuthDisableRequest => |_| always_audited(),
     AuthStatusRequest => |_| read(),
-    AuthUserAddRequest => |r| mutation().with_detail("name", &*r.name),
+    AuthUserAddRequest => |r| always_audited().with_detail("name", &*r.name),
     AuthUserGetRequest => |r| read().with_detail("name", &*r.name),
     AuthUserListRequest => |_| read(),
-    AuthUserDeleteRequest => |r| mutation().with_detail("name", &*r.name),
-    AuthUserChangePasswordRequest => |r| mutation().with_detail("name", &*r.name),
-    AuthUserGrantRoleRequest => |r| mutation().with_detail("name", &*r.user).with_detail("role", &*r.role),
-    AuthUserRevokeRoleRequest => |r| mutation().with_detail("name", &*r.name).with_detail("role", &*r.role),
-    AuthRoleAddRequest => |r| mutation().with_detail("role", &*r.name),
+    AuthUserDeleteRequest => |r| always_audited().with_detail("name", &*r.name),
+    AuthUserChangePasswordRequest => |r| always_audited().with_detail("name", &*r.name),
+    AuthUserGrantRoleRequest => |r| always_audited().with_detail("name", &*r.user).with_detail("role", &*r.role),
+    AuthUserRevokeRoleRequest => |r| always_audited().with_detail("name", &*r.name).with_detail("role", &*r.role),
+    AuthRoleAddRequest => |r| always_audited().with_detail("role", &*r.name),
     AuthRoleGetRequest => |r| read().with_detail("role", &*r.role),
     AuthRoleListRequest => |_| read(),
-    AuthRoleDeleteRequest => |r| mutation().with_detail("role", &*r.role),
+    AuthRoleDeleteRequest => |r| always_audited().with_detail("role", &*r.role),
     AuthRoleGrantPermissionRequest => |r| {
         let granted = r.perm.clone().unwrap_or_default();
-        let description = mutation().with_detail("role", &*r.name).with_detail("permission", granted.perm_type().as_str_name());
+        let description = always_audited().with_detail("role", &*r.name).with_detail("permission", granted.perm_type().as_str_name());
         description.with_range(&granted.key, &granted.range_end)
     },
-    AuthRoleRevokePermissionRequest => |r| mutation().with_detail("role", &*r.role).with_range(&r.key, &r.range_end),
+    AuthRoleRevokePermissionRequest => |r| always_audited().with_detail("role", &*r.role).with_range(&r.key, &r.range_end),
 
-    MemberAddRequest => |r| mutation().with_detail("peerURLs", r.peer_ur_ls.join(",")).with_detail("isLearner", r.is_learner),
-    MemberRemoveRequest => |r| mutation().with_id("memberID", r.id),
-    MemberUpdateRequest => |r| mutation().with_id("memberID", r.id).with_detail("peerURLs", r.peer_ur_ls.join(",")),
-    MemberPromoteRequest => |r| mutation().with_id("memberID", r.id),
+    // Requests of the Cluster and Maintenance services.
+    MemberAddRequest => |r| always_audited().with_detail("peerURLs", r.peer_ur_ls.join(",")).with_detail("isLearner", r.is_learner),
+    MemberRemoveRequest => |r| always_audited().with_id("memberID", r.id),
+    MemberUpdateRequest => |r| always_audited().with_id("memberID", r.id).with_detail("peerURLs", r.peer_ur_ls.join(",")),
+    MemberPromoteRequest => |r| always_audited().with_id("memberID", r.id),
     MemberListRequest => |_| read(),
 
     AlarmRequest => |r| match r.action() {
         AlarmAction::Get => read(),
         action => {
-            let description = mutation().with_detail("action", action.as_str_name());
+            let description = always_audited().with_detail("action", action.as_str_name());
             description.with_detail("alarm", r.alarm().as_str_name()).with_id("memberID", r.member_id)
         }
     },
     StatusRequest => |_| read(),
     HashRequest => |_| read(),
     HashKvRequest => |_| read(),
-    DefragmentRequest => |_| mutation(),
-    MoveLeaderRequest => |r| mutation().with_id("memberID", r.target_id),
-    DowngradeRequest => |r| mutation().with_detail("action", r.action().as_str_name()).with_detail("version", &*r.version),
-    // These two copy all keys, so they are always recorded.
-    SnapshotRequest => |_| mutation(),
-    FollowRequest => |_| mutation(),
+    DefragmentRequest => |_| always_audited(),
+    MoveLeaderRequest => |r| always_audited().with_id("memberID", r.target_id),
+    DowngradeRequest => |r| always_audited().with_detail("action", r.action().as_str_name()).with_detail("version", &*r.version),
+    // A snapshot and following the journal only read, but they copy all keys, so they are always audited.
+    SnapshotRequest => |_| always_audited(),
+    FollowRequest => |_| always_audited(),
     UsageRequest => |_| read(),
 }
 
-/// Implements [`Outcome`] for each response type. A closure adds what only the response shows to the description.
+/// Implements [`DescribeResponse`] for each type. An optional closure adds facts from the response to the description.
 macro_rules! outcomes {
     ($($response:ty $(=> |$r:ident, $description:ident| $add_to_description:expr)?,)*) => {
-        $(impl Outcome for $response {
-            fn bytes(&self) -> usize {
+        $(impl DescribeResponse for $response {
+            fn size_in_bytes(&self) -> usize {
                 self.encoded_len()
             }
 
@@ -336,10 +356,12 @@ macro_rules! outcomes {
     };
 }
 
+// A row with `=>` completes the request's audit description from the response `r`. The other types add nothing.
 outcomes! {
     framed::RangeResponse, PutResponse, CompactionResponse,
     DeleteRangeResponse => |r, description| description.details.push(("deleted", json!(r.deleted))),
     TxnResponse => |r, description| {
+        // Replace the operations of both branches with those that ran.
         description.operations.clear();
         add_txn_operations(&description.txn.take().unwrap_or_default(), Some(r), description);
         description.details.push(("succeeded", json!(r.succeeded)));
@@ -349,6 +371,7 @@ outcomes! {
         description.details.push(("lease", json!(format!("{:x}", r.id))));
     },
     LeaseRevokeResponse, LeaseTimeToLiveResponse, LeaseLeasesResponse,
+    // The request's only operation puts the lock's key. That key contains the lease ID, which may be known only now.
     lock::LockResponse => |r, description| description.operations[0].key = r.key.clone(),
     lock::UnlockResponse,
     election::CampaignResponse => |r, description| {
@@ -369,9 +392,9 @@ outcomes! {
     MoveLeaderResponse, DowngradeResponse,
 }
 
-/// The start of a stream or a watcher.
-impl Outcome for () {
-    fn bytes(&self) -> usize {
+/// The outcome of opening a stream or creating a watcher, which has no response message.
+impl DescribeResponse for () {
+    fn size_in_bytes(&self) -> usize {
         0
     }
 
@@ -380,12 +403,13 @@ impl Outcome for () {
     }
 }
 
-impl Outcome for UsageResponse {
-    fn bytes(&self) -> usize {
+impl DescribeResponse for UsageResponse {
+    fn size_in_bytes(&self) -> usize {
         self.encoded_len()
     }
 
     fn revision(&self) -> i64 {
+        // This response has no header.
         0
     }
 }

@@ -1,5 +1,5 @@
-//! Wraps the services, so that their handlers need not know of the interceptor. A method that is missing here does not
-//! compile.
+//! Wraps the services, so that their handlers need not know about the interceptor. Every method must be listed here,
+//! or the crate does not compile.
 
 use futures::{Stream, StreamExt, stream::BoxStream};
 use prost::Message;
@@ -15,9 +15,9 @@ use proto::{
 };
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Call, Source};
+use super::{Call, ClientInfo};
 use crate::{
-    Services, auth::AuthService, cluster::ClusterService, election::ElectionService,
+    FullBackend, auth::AuthService, cluster::ClusterService, election::ElectionService,
     journal::JournalService, kv::KvService, lease::LeaseService, lock::LockService,
     maintenance::MaintenanceService, methods::index_of, usage::UsageService,
 };
@@ -27,20 +27,20 @@ pub(crate) struct Intercepted<S>(pub S);
 
 type Responses<R> = BoxStream<'static, Result<R, Status>>;
 
-/// Ends a call that has opened a stream, and sends the stream's responses within the caller's limit on bytes.
-fn pace<R: Message + 'static>(
+/// Records the opening of a stream as a finished call, then throttles its responses to the caller's byte limits.
+fn throttle_stream<R: Message + 'static>(
     call: Option<Box<Call>>,
-    opened: Result<Response<impl Stream<Item = Result<R, Status>> + Send + 'static>, Status>,
+    open_result: Result<Response<impl Stream<Item = Result<R, Status>> + Send + 'static>, Status>,
 ) -> Result<Response<Responses<R>>, Status> {
     let accounts = call.as_ref().map(|call| call.accounts());
     let accounts = std::sync::Arc::new(accounts.unwrap_or_default());
     if let Some(call) = call {
-        call.end(opened.as_ref().map(|_| &()));
+        call.end(open_result.as_ref().map(|_| &()));
     }
     if accounts.is_empty() {
-        return Ok(opened?.map(StreamExt::boxed));
+        return Ok(open_result?.map(StreamExt::boxed));
     }
-    let send = move |response: Result<R, Status>| {
+    let throttle_response = move |response: Result<R, Status>| {
         let accounts = accounts.clone();
         async move {
             let bytes = response.as_ref().map_or(0, Message::encoded_len);
@@ -51,26 +51,29 @@ fn pace<R: Message + 'static>(
             response
         }
     };
-    Ok(opened?.map(|responses| responses.then(send).boxed()))
+    Ok(open_result?.map(|responses| responses.then(throttle_response).boxed()))
 }
 
-/// Implements a service for [`Intercepted`]. It lists unary methods, then `streams`, then those that pass `direct`ly.
+/// Implements a gRPC service for [`Intercepted`] from three lists of methods: unary calls, server `streams`, and
+/// `not_intercepted` calls, which pass directly to the wrapped service.
 macro_rules! intercept {
     ($trait:ident for $service:ident, $name:literal {
         $($unary:ident $method:literal ($request:ty) -> $response:ty;)*
     } streams {
-        $($stream:ident $stream_method:literal ($stream_request:ty) -> $kind:ident of $item:ty;)*
-    } direct {
-        $($own:ident ($own_request:ty) -> $own_response:ty $(, type $own_kind:ident)?;)*
+        $($stream:ident $stream_method:literal ($stream_request:ty) -> $stream_type:ident of $item:ty;)*
+    } not_intercepted {
+        $($direct:ident ($direct_request:ty) -> $direct_response:ty $(, type $direct_stream_type:ident)?;)*
     }) => {
         #[tonic::async_trait]
-        impl<B: Services> $trait for Intercepted<$service<B>> {
+        impl<B: FullBackend> $trait for Intercepted<$service<B>> {
             $(async fn $unary(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
-                let backend = &self.0.0;
+                let Intercepted(service) = self;
+                let backend = &service.backend;
                 let method = const { index_of($name, $method) };
-                let call = Call::begin(backend, Source::from_request(backend, &request), method, request.get_ref()).await?;
-                let reply = self.0.$unary(request).await;
+                let call = Call::begin(backend, ClientInfo::from_request(backend, &request), method, request.get_ref()).await?;
+                let reply = service.$unary(request).await;
                 if let Some(mut call) = call {
+                    // LeaseRevoke passes the deleted keys in the response's extensions, for the audit record.
                     if let Some(revoked) = reply.as_ref().ok().and_then(|reply| reply.extensions().get()) {
                         call.description.add_revoked(revoked);
                     }
@@ -79,30 +82,31 @@ macro_rules! intercept {
                 reply
             })*
 
-            $(type $kind = Responses<$item>;
+            $(type $stream_type = Responses<$item>;
 
-            async fn $stream(&self, request: Request<$stream_request>) -> Result<Response<Self::$kind>, Status> {
-                let backend = &self.0.0;
+            async fn $stream(&self, request: Request<$stream_request>) -> Result<Response<Self::$stream_type>, Status> {
+                let Intercepted(service) = self;
+                let backend = &service.backend;
                 let method = const { index_of($name, $stream_method) };
-                let call = Call::begin(backend, Source::from_request(backend, &request), method, request.get_ref()).await?;
-                pace(call, self.0.$stream(request).await)
+                let call = Call::begin(backend, ClientInfo::from_request(backend, &request), method, request.get_ref()).await?;
+                throttle_stream(call, service.$stream(request).await)
             })*
 
-            $($(type $own_kind = $own_response;)?
+            $($(type $direct_stream_type = $direct_response;)?
 
-            async fn $own(&self, request: Request<$own_request>) -> Result<Response<$own_response>, Status> {
-                self.0.$own(request).await
+            async fn $direct(&self, request: Request<$direct_request>) -> Result<Response<$direct_response>, Status> {
+                self.0.$direct(request).await
             })*
         }
     };
 }
 
-// `KvCall::serve` intercepts the last four, because their hot calls pass there too.
+// Range, Put, DeleteRange and Txn are intercepted in `KvCall::serve` instead, which also covers their fast path.
 intercept! { Kv for KvService, "etcdserverpb.KV" {
     compact "Compact" (CompactionRequest) -> CompactionResponse;
 } streams {
     range_stream "RangeStream" (RangeRequest) -> RangeStreamStream of RangeStreamResponse;
-} direct {
+} not_intercepted {
     range (RangeRequest) -> framed::RangeResponse;
     put (PutRequest) -> PutResponse;
     delete_range (DeleteRangeRequest) -> DeleteRangeResponse;
@@ -114,14 +118,14 @@ intercept! { Lease for LeaseService, "etcdserverpb.Lease" {
     lease_revoke "LeaseRevoke" (LeaseRevokeRequest) -> LeaseRevokeResponse;
     lease_time_to_live "LeaseTimeToLive" (LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse;
     lease_leases "LeaseLeases" (LeaseLeasesRequest) -> LeaseLeasesResponse;
-} streams {} direct {
+} streams {} not_intercepted {
     lease_keep_alive (Streaming<LeaseKeepAliveRequest>) -> Responses<LeaseKeepAliveResponse>, type LeaseKeepAliveStream;
 }}
 
 intercept! { Lock for LockService, "v3lockpb.Lock" {
     lock "Lock" (lock::LockRequest) -> lock::LockResponse;
     unlock "Unlock" (lock::UnlockRequest) -> lock::UnlockResponse;
-} streams {} direct {}}
+} streams {} not_intercepted {}}
 
 intercept! { Election for ElectionService, "v3electionpb.Election" {
     campaign "Campaign" (election::CampaignRequest) -> election::CampaignResponse;
@@ -130,8 +134,9 @@ intercept! { Election for ElectionService, "v3electionpb.Election" {
     resign "Resign" (election::ResignRequest) -> election::ResignResponse;
 } streams {
     observe "Observe" (election::LeaderRequest) -> ObserveStream of election::LeaderResponse;
-} direct {}}
+} not_intercepted {}}
 
+// Each row: the Rust method, the gRPC method name, the request type and the response type.
 intercept! { Auth for AuthService, "etcdserverpb.Auth" {
     authenticate "Authenticate" (AuthenticateRequest) -> AuthenticateResponse;
     auth_enable "AuthEnable" (AuthEnableRequest) -> AuthEnableResponse;
@@ -150,7 +155,7 @@ intercept! { Auth for AuthService, "etcdserverpb.Auth" {
     role_delete "RoleDelete" (AuthRoleDeleteRequest) -> AuthRoleDeleteResponse;
     role_grant_permission "RoleGrantPermission" (AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse;
     role_revoke_permission "RoleRevokePermission" (AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse;
-} streams {} direct {}}
+} streams {} not_intercepted {}}
 
 intercept! { Cluster for ClusterService, "etcdserverpb.Cluster" {
     member_add "MemberAdd" (MemberAddRequest) -> MemberAddResponse;
@@ -158,8 +163,9 @@ intercept! { Cluster for ClusterService, "etcdserverpb.Cluster" {
     member_update "MemberUpdate" (MemberUpdateRequest) -> MemberUpdateResponse;
     member_list "MemberList" (MemberListRequest) -> MemberListResponse;
     member_promote "MemberPromote" (MemberPromoteRequest) -> MemberPromoteResponse;
-} streams {} direct {}}
+} streams {} not_intercepted {}}
 
+// Each row: the Rust method, the gRPC method name, the request type and the response type.
 intercept! { Maintenance for MaintenanceService, "etcdserverpb.Maintenance" {
     alarm "Alarm" (AlarmRequest) -> AlarmResponse;
     status "Status" (StatusRequest) -> StatusResponse;
@@ -170,12 +176,12 @@ intercept! { Maintenance for MaintenanceService, "etcdserverpb.Maintenance" {
     downgrade "Downgrade" (DowngradeRequest) -> DowngradeResponse;
 } streams {
     snapshot "Snapshot" (SnapshotRequest) -> SnapshotStream of SnapshotResponse;
-} direct {}}
+} not_intercepted {}}
 
 intercept! { Journal for JournalService, "cairnpb.Journal" {} streams {
     follow "Follow" (cairnpb::FollowRequest) -> FollowStream of cairnpb::FollowResponse;
-} direct {}}
+} not_intercepted {}}
 
 intercept! { Usage for UsageService, "cairnpb.Usage" {
     list "List" (cairnpb::UsageRequest) -> cairnpb::UsageResponse;
-} streams {} direct {}}
+} streams {} not_intercepted {}}

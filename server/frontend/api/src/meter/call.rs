@@ -10,13 +10,13 @@ use tokio::time;
 use super::Meter;
 use crate::methods::{CANCELED, CODES, DEADLINE_EXCEEDED, METHODS, UNARY, UNKNOWN};
 
-/// A client that reaches its deadline may disconnect this much earlier by the server's clock.
+/// The clocks of client and server differ, so a disconnect up to this long before the deadline counts as a timeout.
 const DEADLINE_SLACK: Duration = Duration::from_millis(5);
 
 /// A call in progress. Its outcome is counted when it is dropped.
 pub(crate) struct MeteredCall {
     meter: Arc<Meter>,
-    method: usize,
+    method_index: usize,
     /// The client's deadline, if it sent one.
     deadline: Option<time::Instant>,
     /// `None` until the call ends. A call dropped without a code was abandoned by its client.
@@ -26,33 +26,37 @@ pub(crate) struct MeteredCall {
 }
 
 impl MeteredCall {
-    /// Counts the start of a call. `method` is an index in [`METHODS`], and `version` the client's API version.
+    /// Counts the start of a call. `method_index` is an index in [`METHODS`], and `version` the client's API version.
     pub fn begin(
         meter: Arc<Meter>,
-        method: usize,
+        method_index: usize,
         version: Option<&[u8]>,
         deadline: Option<time::Instant>,
     ) -> Self {
-        meter.methods[method].started.fetch_add(1, Relaxed);
-        meter.count_client(version, METHODS[method].2 != UNARY);
+        meter.method_counters[method_index]
+            .started
+            .fetch_add(1, Relaxed);
+        let (_, _, method_kind) = METHODS[method_index];
+        let is_stream = method_kind != UNARY;
+        meter.count_call_by_version(version, is_stream);
         Self {
-            began: meter.handling.is_some().then(Instant::now),
+            began: meter.latencies.is_some().then(Instant::now),
             meter,
-            method,
+            method_index,
             deadline,
             code: None,
         }
     }
 
     /// The index of its method in [`METHODS`].
-    pub fn method(&self) -> usize {
-        self.method
+    pub fn method_index(&self) -> usize {
+        self.method_index
     }
 
     /// Counts messages of the response.
     pub fn count_sent(&self, messages: u64, bytes: u64) {
-        self.meter.methods[self.method]
-            .sent
+        self.meter.method_counters[self.method_index]
+            .sent_messages
             .fetch_add(messages, Relaxed);
         self.meter.sent_bytes.fetch_add(bytes, Relaxed);
     }
@@ -62,13 +66,13 @@ impl MeteredCall {
         self.code = Some(if code < CODES.len() { code } else { UNKNOWN });
     }
 
-    /// The code that counts if the call ends now.
+    /// The status code to count if the call ends now.
     pub fn code(&self) -> usize {
-        // A client that reaches its deadline disconnects at about the time that the server would report it.
-        let is_late = |deadline| deadline <= time::Instant::now() + DEADLINE_SLACK;
+        // A client disconnects when it reaches its deadline, so a disconnect at that time counts as a timeout.
+        let has_passed = |deadline| deadline <= time::Instant::now() + DEADLINE_SLACK;
         match self.code {
             Some(code) => code,
-            None if self.deadline.is_some_and(is_late) => DEADLINE_EXCEEDED,
+            None if self.deadline.is_some_and(has_passed) => DEADLINE_EXCEEDED,
             None => CANCELED,
         }
     }
@@ -76,9 +80,9 @@ impl MeteredCall {
 
 impl Drop for MeteredCall {
     fn drop(&mut self) {
-        self.meter.methods[self.method].handled[self.code()].fetch_add(1, Relaxed);
-        if let (Some(began), Some(handling)) = (self.began, &self.meter.handling) {
-            handling[self.method].observe_seconds(began.elapsed());
+        self.meter.method_counters[self.method_index].handled[self.code()].fetch_add(1, Relaxed);
+        if let (Some(began), Some(latencies)) = (self.began, &self.meter.latencies) {
+            latencies[self.method_index].observe_seconds(began.elapsed());
         }
     }
 }
@@ -90,11 +94,19 @@ mod tests {
     #[test]
     fn dropped_call_counts_as_canceled_or_timed_out() {
         let meter = Arc::new(Meter::default());
-        let watch = meter.method_of("/etcdserverpb.Watch/Watch").unwrap();
+        let watch_index = meter
+            .find_method_index("/etcdserverpb.Watch/Watch")
+            .unwrap();
         let now = time::Instant::now();
-        drop(MeteredCall::begin(meter.clone(), watch, None, None));
-        drop(MeteredCall::begin(meter.clone(), watch, None, Some(now)));
-        MeteredCall::begin(meter.clone(), watch, None, Some(now)).set_code(0);
+        // Three calls: dropped without a deadline, dropped at its deadline, and finished with code 0 (OK).
+        drop(MeteredCall::begin(meter.clone(), watch_index, None, None));
+        drop(MeteredCall::begin(
+            meter.clone(),
+            watch_index,
+            None,
+            Some(now),
+        ));
+        MeteredCall::begin(meter.clone(), watch_index, None, Some(now)).set_code(0);
         let mut text = metrics::Text::default();
         meter.write(&mut text);
         for code in ["OK", "Canceled", "DeadlineExceeded"] {

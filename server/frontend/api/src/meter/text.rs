@@ -4,17 +4,17 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use metrics::Text;
 
-use super::{LatencyHistogram, Meter, Method};
+use super::{LatencyHistogram, Meter, MethodCounters};
 use crate::methods::{CODES, METHODS};
 
-/// Services that appear in metrics only after their first use. etcd either lacks them, or registers them after it
-/// initializes its metrics.
-const UNKNOWN_UNTIL_USED: [&str; 2] = ["cairnpb", "v3"];
+/// Name prefixes of the services that appear in the metrics only after their first use. etcd either lacks these
+/// services, or registers them after it initializes its metrics.
+const HIDDEN_UNTIL_USED: [&str; 2] = ["cairnpb", "v3"]; // "v3" covers the lock and election services.
 
 /// Whether a service's series is exported.
-fn is_shown(service: &str, value: f64) -> bool {
+fn is_exported(service: &str, value: f64) -> bool {
     value > 0.0
-        || !UNKNOWN_UNTIL_USED
+        || !HIDDEN_UNTIL_USED
             .iter()
             .any(|prefix| service.starts_with(prefix))
 }
@@ -36,9 +36,9 @@ impl Meter {
     /// Writes all metrics in Prometheus' text format.
     pub fn write(&self, text: &mut Text) {
         self.write_methods(text);
-        self.write_codes(text);
-        if let Some(handling) = &self.handling {
-            write_latencies(handling, text);
+        self.write_handled_by_code(text);
+        if let Some(latencies) = &self.latencies {
+            write_latencies(latencies, text);
         }
 
         text.counter(
@@ -54,16 +54,16 @@ impl Meter {
         text.counter(
             "etcd_server_health_success",
             "The total number of successful health checks",
-            load(&self.healthy),
+            load(&self.health_successes),
         );
         text.counter(
             "etcd_server_health_failures",
             "The total number of failed health checks",
-            load(&self.unhealthy),
+            load(&self.health_failures),
         );
 
-        self.write_clients(text);
-        self.write_checks(text);
+        self.write_calls_by_version(text);
+        self.write_probe_checks(text);
         self.write_stream_failures(text);
     }
 
@@ -85,15 +85,16 @@ impl Meter {
     }
 
     fn write_methods(&self, text: &mut Text) {
-        let mut write_family = |name: &str, help: &str, counter: fn(&Method) -> &AtomicU64| {
-            text.family(name, "counter", help);
-            for ((service, labels), method) in method_labels().zip(&self.methods) {
-                let value = load(counter(method));
-                if is_shown(service, value) {
-                    text.value(name, &labels, value);
+        let mut write_family =
+            |name: &str, help: &str, counter: fn(&MethodCounters) -> &AtomicU64| {
+                text.family(name, "counter", help);
+                for ((service, labels), method) in method_labels().zip(&self.method_counters) {
+                    let value = load(counter(method));
+                    if is_exported(service, value) {
+                        text.value(name, &labels, value);
+                    }
                 }
-            }
-        };
+            };
 
         write_family(
             "grpc_server_started_total",
@@ -103,58 +104,59 @@ impl Meter {
         write_family(
             "grpc_server_msg_received_total",
             "Total number of RPC stream messages received on the server.",
-            |method| &method.received,
+            |method| &method.received_messages,
         );
         write_family(
             "grpc_server_msg_sent_total",
             "Total number of gRPC stream messages sent by the server.",
-            |method| &method.sent,
+            |method| &method.sent_messages,
         );
     }
 
-    fn write_codes(&self, text: &mut Text) {
+    fn write_handled_by_code(&self, text: &mut Text) {
         let name = "grpc_server_handled_total";
         let help =
             "Total number of RPCs completed on the server, regardless of success or failure.";
         text.family(name, "counter", help);
-        for ((service, labels), method) in method_labels().zip(&self.methods) {
+        for ((service, labels), method) in method_labels().zip(&self.method_counters) {
             for (code, handled) in CODES.iter().zip(&method.handled) {
                 let value = load(handled);
-                if is_shown(service, value) {
+                if is_exported(service, value) {
                     text.value(name, &format!(r#"grpc_code="{code}",{labels}"#), value);
                 }
             }
         }
     }
 
-    fn write_clients(&self, text: &mut Text) {
-        let clients = self.clients.read();
-        if clients.is_empty() {
+    fn write_calls_by_version(&self, text: &mut Text) {
+        let version_counters = self.version_counters.read();
+        if version_counters.is_empty() {
             return;
         }
 
         let name = "etcd_server_client_requests_total";
         let help = "The total number of client requests per client version.";
         text.family(name, "counter", help);
-        for client in clients.iter() {
-            let kind = if client.stream { "stream" } else { "unary" };
-            let version = client.version.replace(['"', '\\'], "_");
+        for counter in version_counters.iter() {
+            let kind = if counter.is_stream { "stream" } else { "unary" };
+            // Quotes and backslashes would break the label's syntax.
+            let version = counter.version.replace(['"', '\\'], "_");
             let labels = format!(r#"client_api_version="{version}",type="{kind}""#);
-            text.value(name, &labels, load(&client.calls));
+            text.value(name, &labels, load(&counter.calls));
         }
     }
 
-    fn write_checks(&self, text: &mut Text) {
-        let checks = self.checks.read();
-        if checks.is_empty() {
+    fn write_probe_checks(&self, text: &mut Text) {
+        let probe_checks = self.probe_checks.read();
+        if probe_checks.is_empty() {
             return;
         }
 
         let name = "etcd_server_healthcheck";
         text.family(name, "gauge", "The result of each kind of healthcheck.");
-        for ((probe, check), checked) in checks.iter() {
+        for ((probe, check), results) in probe_checks.iter() {
             let labels = format!(r#"name="{check}",type="{probe}""#);
-            text.value(name, &labels, load(&checked.last));
+            text.value(name, &labels, load(&results.last_result));
         }
 
         let name = "etcd_server_healthchecks_total";
@@ -163,10 +165,10 @@ impl Meter {
             "counter",
             "The total number of each kind of healthcheck.",
         );
-        for ((probe, check), checked) in checks.iter() {
+        for ((probe, check), results) in probe_checks.iter() {
             let counts = [
-                ("success", load(&checked.successes)),
-                ("error", load(&checked.failures)),
+                ("success", load(&results.successes)),
+                ("error", load(&results.failures)),
             ];
             for (status, count) in counts.into_iter().filter(|(_, count)| *count > 0.0) {
                 let labels = format!(r#"name="{check}",status="{status}",type="{probe}""#);
@@ -182,7 +184,7 @@ fn write_latencies(histograms: &[LatencyHistogram], text: &mut Text) {
                 application-level handled by the server.";
     text.family(name, "histogram", help);
     for ((service, labels), histogram) in method_labels().zip(histograms) {
-        if is_shown(service, histogram.count() as f64) {
+        if is_exported(service, histogram.count() as f64) {
             text.histogram_values(name, &labels, histogram);
         }
     }

@@ -8,8 +8,8 @@ use crate::{ErrorCode, ProtocolError, Settings};
 /// bandwidth. A write for each acknowledgement would cost as much as a small call.
 pub(super) const ACK_DELAY: Duration = Duration::from_millis(5);
 /// The number of consecutive early pings that are tolerated, as in Go's gRPC server.
-const MAX_STRIKES: u8 = 2;
-/// The minimum ping interval without an open stream, likewise.
+const MAX_EARLY_PINGS: u8 = 2;
+/// The minimum ping interval while no stream is open, as in Go's gRPC server.
 const IDLE_MIN_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 
 #[derive(Debug)]
@@ -18,11 +18,12 @@ pub(super) struct Pings {
     /// When a keepalive ping was sent, if there has been no input since.
     keepalive_sent_at: Option<Instant>,
     /// The payload of the client's last ping until it is acknowledged, and the deadline for that.
-    unacknowledged: Option<([u8; 8], Instant)>,
+    delayed_ack: Option<([u8; 8], Instant)>,
     last_ping: Option<Instant>,
-    strikes: u8,
+    /// The number of pings that came too early since the server last sent a response.
+    early_pings: u8,
     /// Whether the server sent data or headers since the last ping. The next ping is then always accepted.
-    has_responded: bool,
+    has_sent_response: bool,
 }
 
 impl Pings {
@@ -30,10 +31,10 @@ impl Pings {
         Self {
             last_input: now,
             keepalive_sent_at: None,
-            unacknowledged: None,
+            delayed_ack: None,
             last_ping: None,
-            strikes: 0,
-            has_responded: false,
+            early_pings: 0,
+            has_sent_response: false,
         }
     }
 
@@ -42,11 +43,11 @@ impl Pings {
         self.keepalive_sent_at = None;
     }
 
-    pub fn record_response(&mut self) {
-        self.has_responded = true;
+    pub fn record_response_frame_sent(&mut self) {
+        self.has_sent_response = true;
     }
 
-    /// Records a ping of the client. The previous one must be acknowledged.
+    /// Records a ping from the client. This replaces any delayed acknowledgement, so send that one first.
     ///
     /// # Errors
     /// The client pings too often.
@@ -56,38 +57,42 @@ impl Pings {
         min_interval: Option<Duration>,
         is_idle: bool,
     ) -> Result<(), ProtocolError> {
+        // The ping is part of the input that was recorded last.
         let now = self.last_input;
-        self.unacknowledged = Some((payload, now + ACK_DELAY));
-        let last = self.last_ping.replace(now);
-        if std::mem::take(&mut self.has_responded) {
-            self.strikes = 0;
-        } else if let (Some(last), Some(min_interval)) = (last, min_interval) {
+        self.delayed_ack = Some((payload, now + ACK_DELAY));
+        let previous_ping = self.last_ping.replace(now);
+        // As in Go's gRPC server, a response since the previous ping resets the count of early pings.
+        if std::mem::take(&mut self.has_sent_response) {
+            self.early_pings = 0;
+        } else if let (Some(previous_ping), Some(min_interval)) = (previous_ping, min_interval) {
             let min_interval = if is_idle {
                 IDLE_MIN_INTERVAL
             } else {
                 min_interval
             };
-            self.strikes += u8::from(now.duration_since(last) < min_interval);
+            if now.duration_since(previous_ping) < min_interval {
+                self.early_pings += 1;
+            }
         }
-        if self.strikes > MAX_STRIKES {
-            // Clients match on this text, and double their interval.
+        if self.early_pings > MAX_EARLY_PINGS {
+            // gRPC clients recognize this exact text and then double their ping interval.
             return Err(ErrorCode::EnhanceYourCalm.because("too_many_pings"));
         }
         Ok(())
     }
 
     pub fn take_unacknowledged(&mut self) -> Option<[u8; 8]> {
-        self.unacknowledged.take().map(|(payload, _)| payload)
+        self.delayed_ack.take().map(|(payload, _)| payload)
     }
 
     pub fn is_acknowledgement_due(&self, now: Instant) -> bool {
-        self.unacknowledged.is_some_and(|(_, due)| due <= now)
+        self.delayed_ack.is_some_and(|(_, due)| due <= now)
     }
 
     /// Returns whether a keepalive ping must be sent now.
     ///
     /// # Errors
-    /// The previous one got no response in time.
+    /// The previous keepalive ping got no response in time.
     pub fn check_keepalive(
         &mut self,
         settings: &Settings,
@@ -97,18 +102,22 @@ impl Pings {
         if deadline.is_none_or(|deadline| now < deadline) {
             return Ok(false);
         }
-        match self.keepalive_sent_at.replace(now) {
-            None => Ok(true),
-            Some(_) => Err(ErrorCode::NoError.because("keepalive timeout")),
+        let was_ping_in_flight = self.keepalive_sent_at.replace(now).is_some();
+        if was_ping_in_flight {
+            // Silence violates no rule of the protocol, so the GOAWAY carries NO_ERROR.
+            return Err(ErrorCode::NoError.because("keepalive timeout"));
         }
+        Ok(true)
     }
 
+    /// The earlier of the deadlines for acknowledging the client's ping and for the keepalive.
     pub fn deadline(&self, settings: &Settings) -> Option<Instant> {
-        let acknowledgement = self.unacknowledged.map(|(_, due)| due);
+        let acknowledgement = self.delayed_ack.map(|(_, due)| due);
         let keepalive = self.keepalive_deadline(settings);
         acknowledgement.into_iter().chain(keepalive).min()
     }
 
+    /// When the keepalive ping in flight times out, or else when the next one is due. `None` if that time overflows.
     fn keepalive_deadline(&self, settings: &Settings) -> Option<Instant> {
         match self.keepalive_sent_at {
             Some(keepalive_sent_at) => keepalive_sent_at.checked_add(settings.keepalive_timeout),

@@ -8,38 +8,36 @@ use http::{HeaderMap, StatusCode};
 
 use super::{Connection, Stream};
 use crate::{
-    Output, Receipt,
-    frame::{DEFAULT_MAX_PAYLOAD, ErrorCode, Header, ProtocolError, flag, kind},
+    Output, Reservation,
+    frame::{DEFAULT_MAX_PAYLOAD, ErrorCode, FrameHeader, ProtocolError, flag, kind},
     hpack::Encoder,
 };
 
-/// Bytes that a stream sends in one turn.
-const TURN_BYTES: usize = 64 << 10;
-/// A shorter chunk is small: the application does not count it, so the connection does.
-const SMALL_BYTES: usize = DEFAULT_MAX_PAYLOAD;
-/// Beyond this many bytes of small responses that wait in all connections together, those that have a part in it get no
-/// new streams.
-pub const MAX_SMALL_BYTES: usize = 64 << 20;
-/// Streams that were accepted before may still add responses. Beyond this, their connection is closed.
-const MAX_SMALL_BYTES_OF_ACCEPTED: usize = 2 * MAX_SMALL_BYTES;
-/// A connection with no more than this is served whatever the others hold.
-const FEW_SMALL_BYTES: usize = 64 << 10;
-/// Capacity that the buffer for header blocks keeps.
-const IDLE_BLOCK_BYTES: usize = 256;
+/// Maximum number of bytes that a stream sends before the next stream gets its turn.
+const ROUND_ROBIN_BYTES: usize = 64 << 10;
+/// A chunk below this size is "small". The application's memory budget does not count it, so the connection does.
+const SMALL_CHUNK_THRESHOLD: usize = DEFAULT_MAX_PAYLOAD;
+/// The limit for small chunks that are queued in all connections together. Beyond it, connections refuse new streams.
+pub const MAX_QUEUED_SMALL_BYTES: usize = 64 << 20;
+/// Streams that are already open can still queue responses. Beyond this second limit, their connection is closed.
+const DISCONNECT_QUEUED_BYTES: usize = 2 * MAX_QUEUED_SMALL_BYTES;
+/// A connection that queues at most this many bytes of small chunks is exempt from both limits.
+const EXEMPT_QUEUED_BYTES: usize = 64 << 10;
+const RETAINED_BLOCK_CAPACITY: usize = 256;
 
 /// A part of a response's body.
 pub struct Chunk {
-    /// Its content.
+    /// The chunk's content.
     pub bytes: Bytes,
-    /// What accounts for it.
-    pub receipt: Option<Arc<dyn Receipt>>,
+    /// Counts the chunk against the application's memory budget until it is dropped.
+    pub reservation: Option<Arc<dyn Reservation>>,
 }
 
 /// How a response ends.
 #[derive(Debug)]
 pub enum End {
     /// Without trailers.
-    Plain,
+    NoTrailers,
     /// With the trailers of a successful gRPC call.
     GrpcOk,
     /// With these trailers.
@@ -49,26 +47,26 @@ pub enum End {
 /// What a stream has not sent yet.
 #[derive(Default)]
 pub(super) struct Queue {
-    /// Each chunk with its share of [`Connection::small_bytes`].
+    /// Each chunk with what it adds to [`Connection::small_response_bytes`]: its length if it is small, or else 0.
     chunks: VecDeque<(Chunk, usize)>,
-    /// Set only while there are chunks.
+    /// How the response ends after the queued chunks. Set only while there are chunks.
     end: Option<End>,
-    /// Whether the stream is in [`Connection::sendable`].
+    /// Whether the stream is in [`Connection::sendable_streams`].
     is_scheduled: bool,
 }
 
 impl Queue {
-    pub fn small_bytes(&self) -> usize {
+    pub fn small_response_bytes(&self) -> usize {
         self.chunks.iter().map(|(_, small)| small).sum()
     }
 }
 
 impl Stream {
-    /// Gives the stream a turn if it has data and a window.
-    pub(super) fn schedule(&mut self, id: u32, sendable: &mut VecDeque<u32>) {
+    /// Appends the stream to `sendable_streams` if it has queued data and an open window, and is not in there yet.
+    pub(super) fn schedule(&mut self, id: u32, sendable_streams: &mut VecDeque<u32>) {
         if !self.queue.is_scheduled && !self.queue.chunks.is_empty() && self.send_window > 0 {
             self.queue.is_scheduled = true;
-            sendable.push_back(id);
+            sendable_streams.push_back(id);
         }
     }
 }
@@ -85,67 +83,70 @@ impl Connection {
         if !self.streams.contains_key(&id) {
             return;
         }
-        self.push_block(id, ends_stream, |encoder, block| {
-            encoder.add_status(block, status);
-            encoder.add_all(block, headers);
+        self.push_header_block(id, ends_stream, |encoder, header_block| {
+            encoder.add_status(header_block, status);
+            encoder.add_all(header_block, headers);
         });
         if ends_stream {
             self.record_response_ended(id);
         }
     }
 
-    /// Begins the response to a gRPC call. With the headers of a `status`, it ends there.
+    /// Begins the response to a gRPC call. If `status` holds the headers of a gRPC status, they end the response.
     pub fn send_grpc_head(&mut self, id: u32, status: Option<&HeaderMap>) {
         if !self.streams.contains_key(&id) {
             return;
         }
-        self.push_block(id, status.is_some(), |encoder, block| {
-            encoder.add_status(block, StatusCode::OK);
-            encoder.add(block, b"content-type", b"application/grpc");
+        let ends_stream = status.is_some();
+        self.push_header_block(id, ends_stream, |encoder, header_block| {
+            encoder.add_status(header_block, StatusCode::OK);
+            encoder.add(header_block, b"content-type", b"application/grpc");
             if let Some(status) = status {
-                encoder.add_all(block, status);
+                encoder.add_all(header_block, status);
             }
         });
-        if status.is_some() {
+        if ends_stream {
             self.record_response_ended(id);
         }
     }
 
-    /// Adds to a response's body. Returns whether the chunk is in the output. If not, [`Connection::send_queued`]
-    /// reports when it is.
+    /// Appends a chunk to a response's body. Returns true if it went straight to the output, and false if the stream is
+    /// closed or the chunk was queued. [`Connection::send_queued`] reports when a queued chunk has been sent.
     pub fn send_data(&mut self, id: u32, mut chunk: Chunk) -> bool {
         let length = chunk.bytes.len();
         let Some(stream) = self.streams.get_mut(&id) else {
             return false;
         };
-        let is_first = stream.queue.chunks.is_empty();
+        let is_queue_empty = stream.queue.chunks.is_empty();
         if length == 0 {
-            return is_first;
+            return is_queue_empty;
         }
-        let is_small = length < SMALL_BYTES;
-        let fits = length as i64 <= stream.send_window.min(self.send_window);
-        if is_first && is_small && fits && !self.output.is_full() {
+        let is_small = length < SMALL_CHUNK_THRESHOLD;
+        let fits_windows = length as i64 <= stream.send_window.min(self.send_window);
+        // Fast path: a small chunk bypasses the queue if nothing holds it back.
+        if is_queue_empty && is_small && fits_windows && !self.output.is_full() {
             stream.send_window -= length as i64;
             self.send_window -= length as i64;
             push_data(&mut self.output, id, &mut chunk, length);
-            self.pings.record_response();
+            self.pings.record_response_frame_sent();
             return true;
         }
-        let small_bytes = if is_small { length } else { 0 };
-        self.small_bytes += small_bytes;
-        stream.queue.chunks.push_back((chunk, small_bytes));
-        stream.schedule(id, &mut self.sendable);
+        // The application's memory budget counts only large chunks, so the connection counts the small ones.
+        let small_response_bytes = if is_small { length } else { 0 };
+        self.small_response_bytes += small_response_bytes;
+        stream.queue.chunks.push_back((chunk, small_response_bytes));
+        stream.schedule(id, &mut self.sendable_streams);
         false
     }
 
     /// Bytes of the small responses that wait for the client.
-    pub fn small_bytes(&self) -> usize {
-        self.small_bytes
+    pub fn small_response_bytes(&self) -> usize {
+        self.small_response_bytes
     }
 
     /// Reports the bytes of small responses that wait in the server's other connections.
-    pub fn set_small_bytes_elsewhere(&mut self, bytes: usize) {
-        self.small_bytes_elsewhere = bytes;
+    pub fn set_other_connections_response_bytes(&mut self, bytes: usize) {
+        self.other_connections_response_bytes = bytes;
     }
 
     /// Checks the memory of small responses, after those of this connection have grown.
@@ -153,15 +154,18 @@ impl Connection {
     /// # Errors
     /// The connection must be closed.
     pub fn check_small_responses(&mut self) -> Result<(), ProtocolError> {
-        if !self.has_small_responses_beyond(MAX_SMALL_BYTES_OF_ACCEPTED) {
+        if !self.exceeds_shared_queue_limit(DISCONNECT_QUEUED_BYTES) {
             return Ok(());
         }
         let error = ErrorCode::EnhanceYourCalm.because("too many responses are not read");
         Err(self.fail(error))
     }
 
-    pub(super) fn has_small_responses_beyond(&self, bytes: usize) -> bool {
-        self.small_bytes > FEW_SMALL_BYTES && self.small_bytes + self.small_bytes_elsewhere > bytes
+    /// Whether all connections together queue more than `limit` bytes of small responses. Always false for a connection
+    /// that queues little itself, so that a client that reads promptly does not suffer for the others.
+    pub(super) fn exceeds_shared_queue_limit(&self, limit: usize) -> bool {
+        self.small_response_bytes > EXEMPT_QUEUED_BYTES
+            && self.small_response_bytes + self.other_connections_response_bytes > limit
     }
 
     /// Whether a stream has data that is not in the output yet.
@@ -180,15 +184,18 @@ impl Connection {
             stream.queue.end = Some(end);
             return;
         }
+        let ends_stream = true;
         match end {
-            End::Plain => self
+            End::NoTrailers => self
                 .output
                 .push_frame(kind::DATA, flag::END_STREAM, id, &[]),
-            End::GrpcOk => self.push_block(id, true, |encoder, block| {
-                encoder.add(block, b"grpc-status", b"0");
+            End::GrpcOk => self.push_header_block(id, ends_stream, |encoder, header_block| {
+                encoder.add(header_block, b"grpc-status", b"0");
             }),
             End::Trailers(trailers) => {
-                self.push_block(id, true, |encoder, block| encoder.add_all(block, &trailers));
+                self.push_header_block(id, ends_stream, |encoder, header_block| {
+                    encoder.add_all(header_block, &trailers)
+                });
             }
         }
         self.record_response_ended(id);
@@ -196,14 +203,14 @@ impl Connection {
 
     /// Whether [`Connection::send_queued`] has anything to do.
     pub fn can_send_queued(&self) -> bool {
-        !self.sendable.is_empty() && self.send_window > 0 && !self.output.is_full()
+        !self.sendable_streams.is_empty() && self.send_window > 0 && !self.output.is_full()
     }
 
-    /// Moves queued data to the output, as far as the windows and its size allow. `wants_more` gets each stream that has
-    /// sent all its data and has not ended.
-    pub fn send_queued(&mut self, mut wants_more: impl FnMut(u32)) {
+    /// Moves queued data to the output, as far as the windows and its size allow. Calls `on_queue_drained` with the
+    /// ID of each stream whose queue has become empty and whose response has not ended.
+    pub fn send_queued(&mut self, mut on_queue_drained: impl FnMut(u32)) {
         while self.can_send_queued()
-            && let Some(id) = self.sendable.pop_front()
+            && let Some(id) = self.sendable_streams.pop_front()
         {
             let Some(stream) = self.streams.get_mut(&id) else {
                 continue;
@@ -211,28 +218,29 @@ impl Connection {
             stream.queue.is_scheduled = false;
 
             let window = stream.send_window.min(self.send_window);
-            let mut allowed = usize::try_from(window).unwrap_or(0).min(TURN_BYTES);
-            while allowed > 0
-                && let Some((chunk, small_bytes)) = stream.queue.chunks.front_mut()
+            // A negative window allows nothing.
+            let mut allowed_bytes = usize::try_from(window).unwrap_or(0).min(ROUND_ROBIN_BYTES);
+            while allowed_bytes > 0
+                && let Some((chunk, small_response_bytes)) = stream.queue.chunks.front_mut()
             {
-                let length = chunk.bytes.len().min(allowed).min(self.max_payload);
+                let length = chunk.bytes.len().min(allowed_bytes).min(self.max_payload);
                 push_data(&mut self.output, id, chunk, length);
-                self.pings.record_response();
-                allowed -= length;
+                self.pings.record_response_frame_sent();
+                allowed_bytes -= length;
                 stream.send_window -= length as i64;
                 self.send_window -= length as i64;
                 if chunk.bytes.is_empty() {
-                    self.small_bytes -= *small_bytes;
+                    self.small_response_bytes -= *small_response_bytes;
                     stream.queue.chunks.pop_front();
                 }
             }
 
             if !stream.queue.chunks.is_empty() {
-                stream.schedule(id, &mut self.sendable);
+                stream.schedule(id, &mut self.sendable_streams);
             } else if let Some(end) = stream.queue.end.take() {
                 self.send_end(id, end);
             } else {
-                wants_more(id);
+                on_queue_drained(id);
             }
         }
     }
@@ -246,41 +254,47 @@ impl Connection {
     }
 
     /// Sends the header block that `encode` writes.
-    fn push_block(
+    fn push_header_block(
         &mut self,
         id: u32,
         ends_stream: bool,
         encode: impl FnOnce(&mut Encoder, &mut Vec<u8>),
     ) {
-        self.encoder.begin(&mut self.block);
-        encode(&mut self.encoder, &mut self.block);
-        let mut rest = &self.block[..];
+        self.encoder.begin(&mut self.header_block);
+        encode(&mut self.encoder, &mut self.header_block);
+        // A block that exceeds the maximum frame size continues in CONTINUATION frames.
+        let mut rest = &self.header_block[..];
         let mut kind = kind::HEADERS;
-        let mut flags = if ends_stream { flag::END_STREAM } else { 0 };
+        let mut flags = if ends_stream {
+            flag::END_STREAM
+        } else {
+            flag::NONE
+        };
         while rest.len() > self.max_payload {
             let fragment;
             (fragment, rest) = rest.split_at(self.max_payload);
             self.output.push_frame(kind, flags, id, fragment);
-            (kind, flags) = (kind::CONTINUATION, 0);
+            (kind, flags) = (kind::CONTINUATION, flag::NONE);
         }
         self.output
             .push_frame(kind, flags | flag::END_HEADERS, id, rest);
-        self.block.clear();
-        self.block.shrink_to(IDLE_BLOCK_BYTES);
-        self.pings.record_response();
+        self.header_block.clear();
+        self.header_block.shrink_to(RETAINED_BLOCK_CAPACITY);
+        self.pings.record_response_frame_sent();
     }
 }
 
 /// Sends the first `length` bytes of a chunk as one frame.
 fn push_data(output: &mut Output, stream: u32, chunk: &mut Chunk, length: usize) {
-    let header = Header {
+    let header = FrameHeader {
         length,
         kind: kind::DATA,
-        flags: 0,
+        flags: flag::NONE,
         stream,
     };
-    output.push_data(header, &mut chunk.bytes, chunk.receipt.as_ref());
-    if let Some(receipt) = &chunk.receipt {
-        receipt.record_sent(length);
+    // The output keeps the memory reserved while it refers to the chunk. The budget also tracks the client's progress.
+    output.push_data(header, &mut chunk.bytes, chunk.reservation.as_ref());
+    if let Some(reservation) = &chunk.reservation {
+        reservation.record_sent(length);
     }
 }

@@ -20,7 +20,7 @@ pub struct Aborted;
 /// The body of a request. Reading it reopens the client's windows.
 #[derive(Debug)]
 pub struct RequestBody {
-    stream: u32,
+    stream_id: u32,
     pipe: Arc<Mutex<Pipe>>,
     signals: Arc<Signals>,
 }
@@ -29,18 +29,20 @@ pub struct RequestBody {
 #[derive(Debug)]
 pub(super) struct BodySender(Arc<Mutex<Pipe>>);
 
+/// The state that a [`BodySender`] shares with its [`RequestBody`].
 #[derive(Debug, Default)]
 struct Pipe {
     /// All unread frames in one buffer, so that tiny ones cost no more than their bytes.
     unread: Vec<u8>,
+    /// How the body ended; `None` while it is open.
     end: Option<Result<(), Aborted>>,
-    reader: Option<Waker>,
+    reader_waker: Option<Waker>,
     is_reader_dropped: bool,
 }
 
 /// Creates a body that begins with `unread`.
 pub(super) fn open(
-    stream: u32,
+    stream_id: u32,
     unread: Vec<u8>,
     signals: &Arc<Signals>,
 ) -> (BodySender, RequestBody) {
@@ -49,7 +51,7 @@ pub(super) fn open(
         ..Pipe::default()
     }));
     let body = RequestBody {
-        stream,
+        stream_id,
         pipe: Arc::clone(&pipe),
         signals: Arc::clone(signals),
     };
@@ -58,32 +60,33 @@ pub(super) fn open(
 
 impl BodySender {
     pub fn push(&self, data: &[u8]) {
-        self.change(|pipe| pipe.unread.extend_from_slice(data));
+        self.update_and_wake_reader(|pipe| pipe.unread.extend_from_slice(data));
     }
 
     pub fn finish(self) {
-        self.change(|pipe| pipe.end = Some(Ok(())));
+        self.update_and_wake_reader(|pipe| pipe.end = Some(Ok(())));
     }
 
     pub fn is_reader_dropped(&self) -> bool {
         self.0.lock().is_reader_dropped
     }
 
-    fn change(&self, change: impl FnOnce(&mut Pipe)) {
+    fn update_and_wake_reader(&self, update: impl FnOnce(&mut Pipe)) {
         let mut pipe = self.0.lock();
-        change(&mut pipe);
-        let reader = pipe.reader.take();
+        update(&mut pipe);
+        let reader_waker = pipe.reader_waker.take();
         drop(pipe);
-        if let Some(reader) = reader {
-            reader.wake();
+        if let Some(reader_waker) = reader_waker {
+            reader_waker.wake();
         }
     }
 }
 
 impl Drop for BodySender {
     fn drop(&mut self) {
-        self.change(|pipe| {
+        self.update_and_wake_reader(|pipe| {
             if pipe.end.is_none() {
+                // An aborted request is not served, so free its data at once.
                 pipe.unread = Vec::new();
                 pipe.end = Some(Err(Aborted));
             }
@@ -103,13 +106,14 @@ impl Body for RequestBody {
         if !pipe.unread.is_empty() {
             let data = std::mem::take(&mut pipe.unread);
             drop(pipe);
-            self.signals.report_consumed(self.stream, data.len());
+            self.signals.report_consumed(self.stream_id, data.len());
             return Poll::Ready(Some(Ok(Frame::data(data.into()))));
         }
         match pipe.end {
-            Some(end) => Poll::Ready(end.err().map(Err)),
+            Some(Ok(())) => Poll::Ready(None),
+            Some(Err(aborted)) => Poll::Ready(Some(Err(aborted))),
             None => {
-                pipe.reader = Some(cx.waker().clone());
+                pipe.reader_waker = Some(cx.waker().clone());
                 Poll::Pending
             }
         }
@@ -127,8 +131,9 @@ impl Drop for RequestBody {
         pipe.is_reader_dropped = true;
         let is_open = pipe.end.is_none();
         drop(pipe);
+        // Wake the connection's task, so that it discards the rest of the request.
         if is_open {
-            self.signals.report_ready(self.stream);
+            self.signals.report_ready(self.stream_id);
         }
     }
 }

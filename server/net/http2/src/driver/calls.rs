@@ -23,53 +23,59 @@ use super::{
 };
 use crate::{
     Chunk, Connection, End, ErrorCode, Event, Head, HotCall, HotReply, MAX_HOT_BYTES, Service,
-    connection::IDLE_STREAMS,
+    connection::RETAINED_STREAM_CAPACITY,
 };
 
-/// How long a request that may be hot waits for the rest of its body. After that it is served like any other, with the
-/// application's timeouts.
+/// How long a request that could become a hot call (a small unary call that bypasses the router) waits for the rest of
+/// its body. After that it is served like any other request, with the application's timeouts.
 const BODY_WAIT: Duration = Duration::from_millis(10);
-/// Maximum number of times that one turn polls the calls that have become ready meanwhile.
+/// How often one [`Calls::run`] may collect and poll the calls that have become ready meanwhile.
 const MAX_PASSES: usize = 8;
 
 /// The calls of a connection.
 pub(super) struct Calls<S: Service> {
     service: S,
     /// Requests that have not been passed to the service.
-    arriving: HashMap<u32, Arriving>,
-    /// Those of them that changed since the last turn.
-    changed: Vec<u32>,
-    /// Those of them that wait for their body, each with its deadline.
-    waiting: VecDeque<(u32, Instant)>,
-    running: HashMap<u32, Running<S::Body>>,
+    arriving: HashMap<u32, ArrivingRequest>,
+    /// The stream IDs of the arriving requests that got new input since the last [`Calls::run`].
+    ids_with_new_input: Vec<u32>,
+    /// The IDs of the arriving requests that wait for their body, each with its deadline, oldest first.
+    body_deadlines: VecDeque<(u32, Instant)>,
+    running: HashMap<u32, RunningCall<S::Body>>,
     signals: Arc<Signals>,
-    /// Lists that are swapped with those of `signals`.
-    ready: Vec<u32>,
-    consumed: Vec<(u32, usize)>,
+    /// Buffers that are swapped with the lists in `signals`, so that both keep their allocations.
+    ready_streams: Vec<u32>,
+    consumed_by_stream: Vec<(u32, usize)>,
     spawn_policy: SpawnPolicy,
 }
 
-struct Arriving {
+/// A request that has not been passed to the service yet.
+struct ArrivingRequest {
     head: Head,
     body: Vec<u8>,
-    is_ended: bool,
-    is_changed: bool,
-    is_waiting: bool,
+    is_body_complete: bool,
+    has_new_input: bool,
+    has_body_deadline: bool,
 }
 
-struct Running<B> {
+struct RunningCall<B> {
     stage: Stage<B>,
-    /// `None` once the request has ended or is discarded.
-    request: Option<BodySender>,
+    /// Feeds the request's body to its handler. `None` once the request has ended or is discarded.
+    body_sender: Option<BodySender>,
     waker: Arc<CallWaker>,
 }
 
+/// How far the response to a call has progressed.
 enum Stage<B> {
-    Hot(HotCall),
+    /// A small unary ("hot") call that the connection's task polls itself.
+    Inline(HotCall),
+    /// A small unary call that runs in a task of its own, because recent calls were slow.
     Spawned(AbortOnDropHandle<HotReply>),
+    /// Any other request. Its handler runs in a task of its own, and has not returned a response yet.
     Handler(AbortOnDropHandle<Response<B>>),
+    /// The response headers are sent, and the body is being streamed.
     Body(B),
-    /// The whole response is with the connection.
+    /// The whole response has been passed to the connection.
     Done,
 }
 
@@ -78,12 +84,12 @@ impl<S: Service> Calls<S> {
         Self {
             service,
             arriving: HashMap::new(),
-            changed: Vec::new(),
-            waiting: VecDeque::new(),
+            ids_with_new_input: Vec::new(),
+            body_deadlines: VecDeque::new(),
             running: HashMap::new(),
             signals: Arc::default(),
-            ready: Vec::new(),
-            consumed: Vec::new(),
+            ready_streams: Vec::new(),
+            consumed_by_stream: Vec::new(),
             spawn_policy: SpawnPolicy::default(),
         }
     }
@@ -96,41 +102,41 @@ impl<S: Service> Calls<S> {
         &self.signals
     }
 
-    /// When [`Calls::run`] is due without an event.
+    /// The time at which [`Calls::run`] must be called even if no event arrives.
     pub fn deadline(&self) -> Option<Instant> {
-        self.waiting.front().map(|(_, deadline)| *deadline)
+        self.body_deadlines.front().map(|(_, deadline)| *deadline)
     }
 
-    /// Records an event. Requests start only in [`Calls::run`], after all input of the turn.
+    /// Records an event. Requests start only in [`Calls::run`], after all input of one read.
     pub fn handle(&mut self, id: u32, event: Event<'_>) {
         match event {
             Event::Request(head) => {
-                let request = Arriving {
+                let request = ArrivingRequest {
                     head,
                     body: Vec::new(),
-                    is_ended: false,
-                    is_changed: true,
-                    is_waiting: false,
+                    is_body_complete: false,
+                    has_new_input: true,
+                    has_body_deadline: false,
                 };
                 self.arriving.insert(id, request);
-                self.changed.push(id);
+                self.ids_with_new_input.push(id);
             }
             Event::Data(data) => {
-                if let Some(request) = self.change_arriving(id) {
+                if let Some(request) = self.get_and_mark_new_input(id) {
                     request.body.extend_from_slice(data);
                 } else if let Some(call) = self.running.get(&id)
-                    && let Some(request) = &call.request
+                    && let Some(body_sender) = &call.body_sender
                 {
-                    request.push(data);
+                    body_sender.push(data);
                 }
             }
             Event::End => {
-                if let Some(request) = self.change_arriving(id) {
-                    request.is_ended = true;
+                if let Some(request) = self.get_and_mark_new_input(id) {
+                    request.is_body_complete = true;
                 } else if let Some(call) = self.running.get_mut(&id)
-                    && let Some(request) = call.request.take()
+                    && let Some(body_sender) = call.body_sender.take()
                 {
-                    request.finish();
+                    body_sender.finish();
                     if matches!(call.stage, Stage::Done) {
                         self.running.remove(&id);
                     }
@@ -143,50 +149,54 @@ impl<S: Service> Calls<S> {
         }
     }
 
-    fn change_arriving(&mut self, id: u32) -> Option<&mut Arriving> {
+    /// Returns an arriving request, and marks it so that the next [`Calls::run`] checks whether it can start.
+    fn get_and_mark_new_input(&mut self, id: u32) -> Option<&mut ArrivingRequest> {
         let request = self.arriving.get_mut(&id)?;
-        if !std::mem::replace(&mut request.is_changed, true) {
-            self.changed.push(id);
+        if !request.has_new_input {
+            request.has_new_input = true;
+            self.ids_with_new_input.push(id);
         }
         Some(request)
     }
 
     /// Starts the requests that have arrived, and polls the calls that are ready.
     pub fn run(&mut self, connection: &mut Connection, now: Instant) {
-        // Data that has waited goes first, or newer responses could keep it out of the output.
+        // Send queued data first. Otherwise newer responses could keep filling the output and starve it.
         self.send_queued(connection);
-        let mut hot_polls = self.start_arrived(connection, now);
+        let mut inline_polls = self.start_arrived(connection, now);
 
         for _ in 0..MAX_PASSES {
             self.send_queued(connection);
-            self.signals.take(&mut self.ready, &mut self.consumed);
-            for (id, bytes) in self.consumed.drain(..) {
-                connection.release(id, bytes);
+            self.signals
+                .take(&mut self.ready_streams, &mut self.consumed_by_stream);
+            for (id, bytes) in self.consumed_by_stream.drain(..) {
+                connection.reopen_windows(id, bytes);
             }
-            if self.ready.is_empty() {
+            if self.ready_streams.is_empty() {
                 break;
             }
-            for id in self.ready.drain(..) {
+            for id in self.ready_streams.drain(..) {
                 let Some(call) = self.running.get_mut(&id) else {
                     continue;
                 };
-                hot_polls += u32::from(matches!(call.stage, Stage::Hot(_)));
+                inline_polls += u32::from(matches!(call.stage, Stage::Inline(_)));
                 if call.poll(id, &self.service, connection).is_ready() {
                     self.running.remove(&id);
                 }
             }
         }
 
-        // A single call, which may be polled twice, delays no other.
-        if hot_polls > 2 {
+        // Time only batches of several calls: a single call, polled at its start and when it is ready, delays no other.
+        if inline_polls > 2 {
             let ended = tokio::time::Instant::now().into_std();
-            self.spawn_policy.record(hot_polls, now, ended);
+            self.spawn_policy.record(inline_polls, now, ended);
         }
         if self.running.is_empty() {
-            self.running.shrink_to(IDLE_STREAMS);
+            self.running.shrink_to(RETAINED_STREAM_CAPACITY);
         }
     }
 
+    /// Moves queued response data to the output, and wakes the calls that may produce their next chunk.
     fn send_queued(&mut self, connection: &mut Connection) {
         connection.send_queued(|id| {
             if let Some(call) = self.running.get(&id) {
@@ -195,66 +205,74 @@ impl<S: Service> Calls<S> {
         });
     }
 
-    /// Returns the number of hot calls that it polled.
+    /// Starts the arriving requests that are complete or cannot be hot calls. Returns how many hot calls it polled.
     fn start_arrived(&mut self, connection: &mut Connection, now: Instant) -> u32 {
-        let mut hot_polls = 0;
-        let mut changed = std::mem::take(&mut self.changed);
-        for id in changed.drain(..) {
+        let mut inline_polls = 0;
+        let mut ids_with_new_input = std::mem::take(&mut self.ids_with_new_input);
+        for id in ids_with_new_input.drain(..) {
             let Some(mut request) = self.arriving.remove(&id) else {
                 continue;
             };
             if request.body.len() > MAX_HOT_BYTES || !self.service.is_hot(&request.head) {
                 self.start_handler(id, request, connection);
-            } else if request.is_ended {
-                hot_polls += u32::from(self.start_hot(id, request, connection, now));
+            } else if request.is_body_complete {
+                let was_polled = self.start_hot(id, request, connection, now);
+                inline_polls += u32::from(was_polled);
             } else {
-                request.is_changed = false;
-                if !std::mem::replace(&mut request.is_waiting, true) {
-                    self.waiting.push_back((id, now + BODY_WAIT));
+                // The request may become a hot call, so it waits briefly for the rest of its body.
+                request.has_new_input = false;
+                if !request.has_body_deadline {
+                    request.has_body_deadline = true;
+                    self.body_deadlines.push_back((id, now + BODY_WAIT));
                 }
                 self.arriving.insert(id, request);
             }
         }
-        self.changed = changed;
-        while let Some(&(id, deadline)) = self.waiting.front()
+        self.ids_with_new_input = ids_with_new_input;
+
+        // A request whose body is late goes to a regular handler. Deadlines of started or reset requests are dropped.
+        while let Some(&(id, deadline)) = self.body_deadlines.front()
             && (deadline <= now || !self.arriving.contains_key(&id))
         {
-            self.waiting.pop_front();
+            self.body_deadlines.pop_front();
             if let Some(request) = self.arriving.remove(&id) {
                 self.start_handler(id, request, connection);
             }
         }
-        hot_polls
+        inline_polls
     }
 
-    /// Returns whether the call was polled in this task.
+    /// Starts a complete request as a hot (small unary) call. Returns true only if it was polled in this task.
     fn start_hot(
         &mut self,
         id: u32,
-        mut request: Arriving,
+        mut request: ArrivingRequest,
         connection: &mut Connection,
         now: Instant,
     ) -> bool {
         let body = Bytes::from(std::mem::take(&mut request.body));
         let Some(call) = self.service.call_hot(&request.head, &body) else {
+            // The service declined the hot call, so a regular handler serves the request.
             request.body = body.into();
             self.start_handler(id, request, connection);
             return false;
         };
-        connection.release(id, body.len());
-        let should_spawn = self.spawn_policy.is_on(now);
+        connection.reopen_windows(id, body.len());
+        let should_spawn = self.spawn_policy.should_spawn(now);
         let stage = if should_spawn {
             Stage::Spawned(AbortOnDropHandle::new(tokio::spawn(call)))
         } else {
-            Stage::Hot(call)
+            Stage::Inline(call)
         };
-        self.start(id, stage, None, connection);
+        let body_sender = None;
+        self.start(id, stage, body_sender, connection);
         !should_spawn
     }
 
-    fn start_handler(&mut self, id: u32, request: Arriving, connection: &mut Connection) {
+    /// Starts a request in a task of its own, with a streamed body.
+    fn start_handler(&mut self, id: u32, request: ArrivingRequest, connection: &mut Connection) {
         let (sender, body) = body::open(id, request.body, &self.signals);
-        let sender = if request.is_ended {
+        let sender = if request.is_body_complete {
             sender.finish();
             None
         } else {
@@ -267,16 +285,17 @@ impl<S: Service> Calls<S> {
         self.start(id, Stage::Handler(handler), sender, connection);
     }
 
+    /// Polls a new call once, and keeps it only if it is not finished.
     fn start(
         &mut self,
         id: u32,
         stage: Stage<S::Body>,
-        request: Option<BodySender>,
+        body_sender: Option<BodySender>,
         connection: &mut Connection,
     ) {
-        let mut call = Running {
+        let mut call = RunningCall {
             stage,
-            request,
+            body_sender,
             waker: CallWaker::new(id, &self.signals),
         };
         if call.poll(id, &self.service, connection).is_pending() {
@@ -285,9 +304,10 @@ impl<S: Service> Calls<S> {
     }
 }
 
-impl<B: Body<Data = Bytes> + Unpin> Running<B> {
-    /// Ready when nothing is left to do for the stream.
+impl<B: Body<Data = Bytes> + Unpin> RunningCall<B> {
+    /// Advances the call. Ready when the call has failed, or when both its response and its request are finished.
     fn poll(&mut self, id: u32, service: &impl Service, connection: &mut Connection) -> Poll<()> {
+        // Rearm before polling, so that a wake-up during the poll is not lost.
         self.waker.rearm();
         let waker = Waker::from(Arc::clone(&self.waker));
         let mut responder = Responder {
@@ -295,16 +315,19 @@ impl<B: Body<Data = Bytes> + Unpin> Running<B> {
             service,
             connection,
         };
-        let responded = responder.poll(&mut self.stage, &mut Context::from_waker(&waker));
-        if responded == Poll::Ready(Err(Failed)) {
+        let response_poll = responder.poll(&mut self.stage, &mut Context::from_waker(&waker));
+        if response_poll == Poll::Ready(Err(CallFailed)) {
             connection.reset(id, ErrorCode::Internal);
             return Poll::Ready(());
         }
-        let unread = self.request.take_if(|request| request.is_reader_dropped());
-        if unread.is_some() {
+        // If the handler has dropped the request's body, the rest of the request is not needed.
+        let abandoned_sender = self
+            .body_sender
+            .take_if(|sender| sender.is_reader_dropped());
+        if abandoned_sender.is_some() {
             connection.discard_request(id);
         }
-        if responded.is_ready() && self.request.is_none() {
+        if response_poll.is_ready() && self.body_sender.is_none() {
             Poll::Ready(())
         } else {
             Poll::Pending
@@ -314,7 +337,7 @@ impl<B: Body<Data = Bytes> + Unpin> Running<B> {
 
 /// A call panicked, or its body failed.
 #[derive(Debug, PartialEq, Eq)]
-struct Failed;
+struct CallFailed;
 
 /// Passes the response of one stream to the connection.
 struct Responder<'a, S> {
@@ -324,19 +347,20 @@ struct Responder<'a, S> {
 }
 
 impl<S: Service> Responder<'_, S> {
+    /// Moves a call through its stages, as far as it can go without waiting.
     fn poll<B: Body<Data = Bytes> + Unpin>(
         &mut self,
         stage: &mut Stage<B>,
         cx: &mut Context<'_>,
-    ) -> Poll<Result<(), Failed>> {
+    ) -> Poll<Result<(), CallFailed>> {
         loop {
             *stage = match stage {
-                Stage::Hot(call) => self.send_reply(ready!(call.as_mut().poll(cx))),
+                Stage::Inline(call) => self.send_unary_reply(ready!(call.as_mut().poll(cx))),
                 Stage::Spawned(task) => {
-                    self.send_reply(ready!(Pin::new(task).poll(cx)).map_err(|_| Failed)?)
+                    self.send_unary_reply(ready!(Pin::new(task).poll(cx)).map_err(|_| CallFailed)?)
                 }
                 Stage::Handler(task) => {
-                    self.send_head(ready!(Pin::new(task).poll(cx)).map_err(|_| Failed)?)
+                    self.send_head(ready!(Pin::new(task).poll(cx)).map_err(|_| CallFailed)?)
                 }
                 Stage::Body(body) => {
                     let end = ready!(self.poll_body(body, cx))?;
@@ -348,10 +372,12 @@ impl<S: Service> Responder<'_, S> {
         }
     }
 
-    fn send_reply<B>(&mut self, reply: HotReply) -> Stage<B> {
+    /// Sends the whole response of a small unary call, and returns the next stage.
+    fn send_unary_reply<B>(&mut self, reply: HotReply) -> Stage<B> {
         match reply {
             Ok(parts) => {
-                self.connection.send_grpc_head(self.id, None);
+                let error_status = None;
+                self.connection.send_grpc_head(self.id, error_status);
                 for part in parts.into_iter().filter(|part| !part.is_empty()) {
                     self.send_data(part);
                 }
@@ -362,13 +388,14 @@ impl<S: Service> Responder<'_, S> {
         Stage::Done
     }
 
+    /// Sends the headers of a handler's response, and returns the next stage.
     fn send_head<B: Body>(&mut self, response: Response<B>) -> Stage<B> {
         let (mut head, body) = response.into_parts();
         let is_grpc = head
             .headers
             .get(CONTENT_TYPE)
             .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"));
-        // HTTP requires the date. gRPC servers send none.
+        // HTTP requires a `date` header, but gRPC servers send none.
         if !is_grpc
             && let Ok(now) = HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now()))
         {
@@ -384,21 +411,21 @@ impl<S: Service> Responder<'_, S> {
         }
     }
 
-    /// Pending also while a chunk is queued. The call is woken when that is sent.
+    /// Streams a response's body. It pauses while a chunk is queued, and the call is woken when that chunk is sent.
     fn poll_body<B: Body<Data = Bytes> + Unpin>(
         &mut self,
         body: &mut B,
         cx: &mut Context<'_>,
-    ) -> Poll<Result<End, Failed>> {
-        let mut wants_more = !self.connection.has_queued(self.id);
-        while wants_more {
+    ) -> Poll<Result<End, CallFailed>> {
+        let mut is_queue_empty = !self.connection.has_queued(self.id);
+        while is_queue_empty {
             let Some(frame) = ready!(Pin::new(&mut *body).poll_frame(cx)) else {
-                return Poll::Ready(Ok(End::Plain));
+                return Poll::Ready(Ok(End::NoTrailers));
             };
-            match frame.map_err(|_| Failed)?.into_data() {
-                Ok(data) => wants_more = self.send_data(data),
+            match frame.map_err(|_| CallFailed)?.into_data() {
+                Ok(data) => is_queue_empty = self.send_data(data),
                 Err(frame) => {
-                    let trailers = frame.into_trailers().map_err(|_| Failed)?;
+                    let trailers = frame.into_trailers().map_err(|_| CallFailed)?;
                     return Poll::Ready(Ok(End::Trailers(Box::new(trailers))));
                 }
             }
@@ -406,8 +433,10 @@ impl<S: Service> Responder<'_, S> {
         Poll::Pending
     }
 
+    /// Sends a chunk, counted against the memory budget. Returns false if the chunk had to be queued.
     fn send_data(&mut self, bytes: Bytes) -> bool {
-        let receipt = self.service.count_response(bytes.len());
-        self.connection.send_data(self.id, Chunk { bytes, receipt })
+        let reservation = self.service.count_response(bytes.len());
+        self.connection
+            .send_data(self.id, Chunk { bytes, reservation })
     }
 }

@@ -10,7 +10,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// Consumed bytes of requests that are worth a wake-up. Fewer wait for the connection's next turn.
+/// The connection's task is woken once handlers have consumed this many request bytes. Fewer are not worth a wake-up.
 const WAKE_BYTES: usize = 64 << 10;
 
 /// The notifications of one connection.
@@ -20,57 +20,59 @@ pub(super) struct Signals(Mutex<Pending>);
 #[derive(Debug, Default)]
 struct Pending {
     /// The streams whose calls must be polled.
-    ready: Vec<u32>,
+    ready_streams: Vec<u32>,
     /// Streams, and how many bytes of their requests were consumed.
-    consumed: Vec<(u32, usize)>,
+    consumed_by_stream: Vec<(u32, usize)>,
     consumed_bytes: usize,
-    /// Set only while the task sleeps, so a batch of notifications wakes it once.
-    task: Option<Waker>,
+    /// The waker of the connection's task. Set only while the task sleeps, so a batch of notifications wakes it once.
+    task_waker: Option<Waker>,
 }
 
 impl Signals {
-    /// Records that the task runs.
-    pub fn unpark(&self) {
-        self.0.lock().task = None;
+    /// Records that the connection's task is running, so that notifications need not wake it.
+    pub fn clear_waker(&self) {
+        self.0.lock().task_waker = None;
     }
 
-    /// Registers the task for a wake-up. Returns false if it has work instead.
-    pub fn park(&self, task: &Waker) -> bool {
+    /// Registers the connection's task for a wake-up. Returns false, without registering, if work is already pending.
+    pub fn register_waker_if_idle(&self, task_waker: &Waker) -> bool {
         let mut pending = self.0.lock();
-        let is_idle = pending.ready.is_empty() && pending.consumed_bytes < WAKE_BYTES;
+        let is_idle = pending.ready_streams.is_empty() && pending.consumed_bytes < WAKE_BYTES;
         if is_idle {
-            pending.task = Some(task.clone());
+            pending.task_waker = Some(task_waker.clone());
         }
         is_idle
     }
 
-    /// Moves the notifications into two empty lists.
-    pub fn take(&self, ready: &mut Vec<u32>, consumed: &mut Vec<(u32, usize)>) {
+    /// Takes the ready stream IDs and the (stream ID, consumed bytes) pairs by swapping. Both arguments must be empty.
+    pub fn take(&self, ready_streams: &mut Vec<u32>, consumed_by_stream: &mut Vec<(u32, usize)>) {
         let mut pending = self.0.lock();
-        std::mem::swap(&mut pending.ready, ready);
-        std::mem::swap(&mut pending.consumed, consumed);
+        std::mem::swap(&mut pending.ready_streams, ready_streams);
+        std::mem::swap(&mut pending.consumed_by_stream, consumed_by_stream);
         pending.consumed_bytes = 0;
     }
 
+    /// Asks the connection's task to poll the call on `stream`.
     pub fn report_ready(&self, stream: u32) {
         let mut pending = self.0.lock();
-        pending.ready.push(stream);
-        let task = pending.task.take();
+        pending.ready_streams.push(stream);
+        let task_waker = pending.task_waker.take();
         drop(pending);
-        if let Some(task) = task {
-            task.wake();
+        if let Some(task_waker) = task_waker {
+            task_waker.wake();
         }
     }
 
+    /// Reports that a handler has read `bytes` of a request's body, so that the client's windows can reopen.
     pub fn report_consumed(&self, stream: u32, bytes: usize) {
         let mut pending = self.0.lock();
-        pending.consumed.push((stream, bytes));
+        pending.consumed_by_stream.push((stream, bytes));
         pending.consumed_bytes += bytes;
         let should_wake = pending.consumed_bytes >= WAKE_BYTES;
-        let task = pending.task.take_if(|_| should_wake);
+        let task_waker = pending.task_waker.take_if(|_| should_wake);
         drop(pending);
-        if let Some(task) = task {
-            task.wake();
+        if let Some(task_waker) = task_waker {
+            task_waker.wake();
         }
     }
 }
@@ -79,7 +81,7 @@ impl Signals {
 #[derive(Debug)]
 pub(super) struct CallWaker {
     stream: u32,
-    /// Whether the stream is among the ready ones.
+    /// Whether the stream has been reported as ready since the call was last polled.
     is_reported: AtomicBool,
     signals: Arc<Signals>,
 }
@@ -93,7 +95,8 @@ impl CallWaker {
         })
     }
 
-    /// Call it before the call is polled. A wake-up that found the flag set is then visible to that poll.
+    /// Lets the next wake-up notify the connection's task again. It must precede each poll. The swap synchronizes with
+    /// wake-ups that found the flag already set, so the poll sees their effects.
     pub fn rearm(&self) {
         self.is_reported.swap(false, Ordering::AcqRel);
     }

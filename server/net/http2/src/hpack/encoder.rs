@@ -5,13 +5,14 @@ use http::{HeaderMap, StatusCode};
 
 use super::{STATIC_TABLE, TABLE_BYTES};
 
-/// The fields that are worth an entry.
-const COMMON: [(&[u8], &[u8]); 2] = [
+/// The only fields that the encoder adds to the dynamic table.
+const GRPC_FIELDS: [(&[u8], &[u8]); 2] = [
     (b"content-type", b"application/grpc"),
     (b"grpc-status", b"0"),
 ];
 /// `:status: 200` in the static table.
 const STATUS_200: u8 = 0x88;
+// The first byte of each representation of a field, and of a table size update (RFC 7541, section 6).
 const INDEXED: u8 = 0x80;
 const LITERAL_WITH_INDEXING: u8 = 0x40;
 const LITERAL: u8 = 0;
@@ -20,16 +21,16 @@ const RESIZE_TO_ZERO: u8 = 0x20;
 /// The encoding state of one connection. Blocks must be sent in the order in which they are encoded.
 #[derive(Debug, Default)]
 pub(crate) struct Encoder {
-    /// For each of [`COMMON`], how many entries are newer. `None` until it is in the table.
-    ages: [Option<u8>; COMMON.len()],
-    table: Table,
+    /// For each of [`GRPC_FIELDS`], how many entries are newer. `None` until it is in the table.
+    dynamic_positions: [Option<u8>; GRPC_FIELDS.len()],
+    table_state: TableState,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Table {
+enum TableState {
     #[default]
     InUse,
-    /// The client has limited the table. The next block must confirm that.
+    /// The client allows less than HPACK's default table size. The next block must disable the dynamic table.
     ToDisable,
     Disabled,
 }
@@ -37,15 +38,15 @@ enum Table {
 impl Encoder {
     /// Applies the client's SETTINGS_HEADER_TABLE_SIZE.
     pub fn limit_table(&mut self, bytes: usize) {
-        if bytes < TABLE_BYTES && self.table == Table::InUse {
-            self.table = Table::ToDisable;
+        if bytes < TABLE_BYTES && self.table_state == TableState::InUse {
+            self.table_state = TableState::ToDisable;
         }
     }
 
-    /// Begins a block.
+    /// Begins a block, with a table size update if one is due.
     pub fn begin(&mut self, block: &mut Vec<u8>) {
-        if self.table == Table::ToDisable {
-            self.table = Table::Disabled;
+        if self.table_state == TableState::ToDisable {
+            self.table_state = TableState::Disabled;
             block.push(RESIZE_TO_ZERO);
         }
     }
@@ -68,19 +69,21 @@ impl Encoder {
         }
     }
 
+    /// Adds a field. One of [`GRPC_FIELDS`] is a literal the first time, and a one-byte table index from then on.
     pub fn add(&mut self, block: &mut Vec<u8>, name: &[u8], value: &[u8]) {
-        let common = COMMON.iter().position(|field| *field == (name, value));
-        let Some(position) = common.filter(|_| self.table == Table::InUse) else {
+        let grpc_position = GRPC_FIELDS.iter().position(|field| *field == (name, value));
+        let Some(position) = grpc_position.filter(|_| self.table_state == TableState::InUse) else {
             return add_literal(block, LITERAL, name, value);
         };
-        if let Some(age) = self.ages[position] {
-            return block.push(INDEXED | (STATIC_TABLE.len() as u8 + 1 + age));
+        if let Some(dynamic_position) = self.dynamic_positions[position] {
+            // Dynamic indexes follow the static ones, with the newest entry first.
+            return block.push(INDEXED | (STATIC_TABLE.len() as u8 + 1 + dynamic_position));
         }
         add_literal(block, LITERAL_WITH_INDEXING, name, value);
-        for age in self.ages.iter_mut().flatten() {
-            *age += 1;
+        for dynamic_position in self.dynamic_positions.iter_mut().flatten() {
+            *dynamic_position += 1;
         }
-        self.ages[position] = Some(0);
+        self.dynamic_positions[position] = Some(0);
     }
 }
 
@@ -92,7 +95,7 @@ fn add_literal(block: &mut Vec<u8>, kind: u8, name: &[u8], value: &[u8]) {
     }
 }
 
-/// Adds an integer with a prefix of seven bits.
+/// Adds a string's length as an HPACK integer: one byte below 0x7f, or else 0x7f and the rest in groups of seven bits.
 fn add_length(block: &mut Vec<u8>, length: usize) {
     let Some(mut rest) = length.checked_sub(0x7f) else {
         return block.push(length as u8);
@@ -111,7 +114,7 @@ mod tests {
     use crate::hpack::Decoder;
 
     /// Encodes and decodes fields, and returns the length of their block.
-    fn round_trip(
+    fn round_trip_length(
         encoder: &mut Encoder,
         decoder: &mut Decoder,
         fields: &[(&[u8], &[u8])],
@@ -131,15 +134,27 @@ mod tests {
 
     #[test]
     fn common_fields_are_indexed_until_table_is_limited() {
-        for first in [COMMON, [COMMON[1], COMMON[0]]] {
+        // The two fields may enter the table in either order.
+        for first_block in [GRPC_FIELDS, [GRPC_FIELDS[1], GRPC_FIELDS[0]]] {
             let mut encoder = Encoder::default();
             let mut decoder = Decoder::default();
-            let literal = round_trip(&mut encoder, &mut decoder, &first);
+            let literal_length = round_trip_length(&mut encoder, &mut decoder, &first_block);
+            // A generous limit keeps the table, so each of the two fields takes one byte.
             encoder.limit_table(1 << 16);
-            assert_eq!(round_trip(&mut encoder, &mut decoder, &COMMON), 2);
+            assert_eq!(
+                round_trip_length(&mut encoder, &mut decoder, &GRPC_FIELDS),
+                2
+            );
+            // A limit below the default of 4096 disables the table. The size update adds one byte to the next block.
             encoder.limit_table(100);
-            assert_eq!(round_trip(&mut encoder, &mut decoder, &COMMON), 1 + literal);
-            assert_eq!(round_trip(&mut encoder, &mut decoder, &COMMON), literal);
+            assert_eq!(
+                round_trip_length(&mut encoder, &mut decoder, &GRPC_FIELDS),
+                1 + literal_length
+            );
+            assert_eq!(
+                round_trip_length(&mut encoder, &mut decoder, &GRPC_FIELDS),
+                literal_length
+            );
         }
     }
 
@@ -147,8 +162,9 @@ mod tests {
     fn values_of_any_length_are_encoded() {
         let mut encoder = Encoder::default();
         let mut decoder = Decoder::default();
+        // The length needs a second byte from 127 on, and a third from 255 on.
         for length in [0, 126, 127, 128, 254, 255, 20_000] {
-            round_trip(&mut encoder, &mut decoder, &[(b"x", &vec![b'v'; length])]);
+            round_trip_length(&mut encoder, &mut decoder, &[(b"x", &vec![b'v'; length])]);
         }
     }
 }

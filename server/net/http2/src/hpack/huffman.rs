@@ -20,32 +20,33 @@ const MAX_LENGTH: usize = 30;
 struct Table {
     /// The symbols, in the order of their codes.
     symbols: [u16; LENGTHS.len()],
-    /// For each length: its first code, the first code after it, and the position of its first symbol.
+    /// For each code length: (its first code, one past its last code, the position of its first symbol).
     ranges: [(u32, u32, usize); MAX_LENGTH + 1],
 }
 
+/// The decoding table, built at compile time by assigning consecutive codes to the symbols of each length.
 static TABLE: Table = {
     let mut table = Table {
         symbols: [0; LENGTHS.len()],
         ranges: [(0, 0, 0); MAX_LENGTH + 1],
     };
     let mut length = MIN_LENGTH;
-    let mut code = 0;
+    let mut next_code = 0;
     let mut position = 0;
     while length <= MAX_LENGTH {
-        let first_code = code;
+        let first_code = next_code;
         let first_position = position;
         let mut symbol = 0;
         while symbol < LENGTHS.len() {
             if LENGTHS[symbol] as usize == length {
                 table.symbols[position] = symbol as u16;
                 position += 1;
-                code += 1;
+                next_code += 1;
             }
             symbol += 1;
         }
-        table.ranges[length] = (first_code, code, first_position);
-        code <<= 1;
+        table.ranges[length] = (first_code, next_code, first_position);
+        next_code <<= 1;
         length += 1;
     }
     table
@@ -53,28 +54,33 @@ static TABLE: Table = {
 
 /// Appends the decoded string. `None` if it holds the end-of-string symbol, or its padding is invalid.
 pub(super) fn decode(encoded: &[u8], decoded: &mut Vec<u8>) -> Option<()> {
-    // The lowest `count` bits are not decoded yet.
+    // The lowest `bit_count` bits are not decoded yet.
     let mut bits = 0_u64;
-    let mut count = 0;
+    let mut bit_count = 0;
     for &byte in encoded {
         bits = bits << 8 | u64::from(byte);
-        count += 8;
-        while let Some((symbol, length)) = next_symbol(bits, count) {
+        bit_count += 8;
+        while let Some((symbol, length)) = next_symbol(bits, bit_count) {
+            // Only the end-of-string symbol, 256, does not fit into a byte.
             decoded.push(u8::try_from(symbol).ok()?);
-            count -= length;
-            bits &= (1 << count) - 1;
+            bit_count -= length;
+            bits &= (1 << bit_count) - 1;
         }
     }
     // Padding is less than a byte, and all ones.
-    (count < 8 && bits == (1 << count) - 1).then_some(())
+    (bit_count < 8 && bits == (1 << bit_count) - 1).then_some(())
 }
 
-/// The symbol that `count` bits begin with, and the length of its code. `None` if the code is incomplete.
-fn next_symbol(bits: u64, count: usize) -> Option<(u16, usize)> {
-    (MIN_LENGTH..=count.min(MAX_LENGTH)).find_map(|length| {
-        let code = (bits >> (count - length)) as u32;
-        let (first, end, position) = TABLE.ranges[length];
-        (code < end).then(|| (TABLE.symbols[position + (code - first) as usize], length))
+/// The symbol that `bit_count` bits begin with, and the length of its code. `None` if the code is incomplete.
+fn next_symbol(bits: u64, bit_count: usize) -> Option<(u16, usize)> {
+    (MIN_LENGTH..=bit_count.min(MAX_LENGTH)).find_map(|length| {
+        let code = (bits >> (bit_count - length)) as u32;
+        let (first_code, end_code, first_position) = TABLE.ranges[length];
+        if code >= end_code {
+            return None;
+        }
+        let position = first_position + (code - first_code) as usize;
+        Some((TABLE.symbols[position], length))
     })
 }
 

@@ -1,4 +1,4 @@
-//! Forges certificates that libraries no longer create, from ones that they do. The end-to-end tests use this file too.
+//! Builds certificates that libraries no longer create, by editing valid ones. The end-to-end tests use this file too.
 
 use rcgen::{KeyPair, SigningKey};
 
@@ -8,7 +8,7 @@ const SEQUENCE: u8 = 0x30;
 const VERSION: u8 = 0xa0;
 const EXTENSIONS: u8 = 0xa3;
 
-/// A value in DER.
+/// Encodes a value in DER. A length from 0x80 on is preceded by 0x81 or 0x82, for one or two bytes of length.
 pub fn value(tag: u8, content: &[u8]) -> Vec<u8> {
     let length = u16::try_from(content.len()).unwrap().to_be_bytes();
     let header = match length {
@@ -19,23 +19,27 @@ pub fn value(tag: u8, content: &[u8]) -> Vec<u8> {
     [&header, content].concat()
 }
 
-/// The content of the first value, and where it ends.
+/// The content of the first DER value in `bytes`, and the offset at which that value ends.
 fn read_first_value(bytes: &[u8]) -> (&[u8], usize) {
-    let (start, length) = match bytes[1] {
+    let (header_bytes, length) = match bytes[1] {
         0x82 => (4, usize::from(u16::from_be_bytes([bytes[2], bytes[3]]))),
         0x81 => (3, usize::from(bytes[2])),
         short => (2, usize::from(short)),
     };
-    (&bytes[start..start + length], start + length)
+    (
+        &bytes[header_bytes..header_bytes + length],
+        header_bytes + length,
+    )
 }
 
-/// The signed parts of a certificate: version, serial number, algorithm, issuer, validity, subject, key and extensions.
+/// The TBSCertificate's fields in DER: version, serial, algorithm, issuer, validity, subject, key, extensions.
 pub fn parts(certificate: &[u8]) -> Vec<Vec<u8>> {
     let (outer, _) = read_first_value(certificate);
     let (mut rest, _) = read_first_value(outer);
     let mut parts = Vec::new();
     while !rest.is_empty() {
-        let (part, after) = rest.split_at(read_first_value(rest).1);
+        let (_, part_end) = read_first_value(rest);
+        let (part, after) = rest.split_at(part_end);
         parts.push(part.to_vec());
         rest = after;
     }
@@ -44,16 +48,22 @@ pub fn parts(certificate: &[u8]) -> Vec<Vec<u8>> {
 
 /// Signs modified parts. `algorithm` is the one with which `key` signed the original certificate.
 pub fn sign(parts: &[Vec<u8>], algorithm: &[u8], key: &KeyPair) -> Vec<u8> {
-    let inner = value(SEQUENCE, &parts.concat());
-    let signature = [&[0], key.sign(&inner).unwrap().as_slice()].concat();
+    let tbs_certificate = value(SEQUENCE, &parts.concat());
+    // A bit string begins with its number of unused bits.
+    let signature = [&[0], key.sign(&tbs_certificate).unwrap().as_slice()].concat();
     let signature = value(BIT_STRING, &signature);
-    value(SEQUENCE, &[&inner, algorithm, &signature].concat())
+    value(
+        SEQUENCE,
+        &[&tbs_certificate, algorithm, &signature].concat(),
+    )
 }
 
-/// What a bare `openssl x509 -req` makes of a certificate's request: version 1, without extensions.
+/// Reissues a certificate as version 1, without extensions, as a bare `openssl x509 -req` would.
 pub fn version_1(certificate: &[u8], issuer: &KeyPair) -> Vec<u8> {
     let mut parts = parts(certificate);
+    // The signature algorithm follows the version and the serial number.
     let algorithm = parts[2].clone();
+    // The first byte of a field is its tag.
     parts.retain(|part| ![VERSION, EXTENSIONS].contains(&part[0]));
     sign(&parts, &algorithm, issuer)
 }

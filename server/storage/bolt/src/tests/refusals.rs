@@ -1,8 +1,8 @@
-//! What no file can hold, and second passes that are not like the first.
+//! Input that no bbolt file can hold, and second passes that differ from the plan.
 
 use std::io::{self, Write};
 
-use super::{Bucket, Content, bucket, many, plan, write, write_as};
+use super::{Bucket, Content, bucket, numbered_rows, plan, write, write_with_plan};
 use crate::{
     Error, MAX_BUCKETS, MAX_KEY_BYTES, MAX_ROW_BYTES, MAX_VALUE_BYTES, PAGE_BYTES, Planner, Writer,
 };
@@ -24,15 +24,16 @@ fn invalid_lengths_are_refused() {
     planner.row(&[1; MAX_KEY_BYTES], 0).unwrap();
     let refused = error_text(planner.row(b"k", MAX_VALUE_BYTES + 1));
     assert!(refused.contains("0 to 2147483646"), "{refused}");
-    // bbolt takes a longer value, and then cannot read the page.
+    // The element (16 bytes), the key (1) and the value must fit MAX_ROW_BYTES. bbolt itself accepts a longer value,
+    // and then cannot read the page.
     assert!(planner.row(b"k", MAX_ROW_BYTES - 16).is_err());
     planner.row(b"k", MAX_ROW_BYTES - 17).unwrap();
-    // What was refused left no trace: this plan is that of what was taken.
-    let mut other = Planner::new();
-    other.bucket(&[1; MAX_KEY_BYTES]).unwrap();
-    other.row(&[1; MAX_KEY_BYTES], 0).unwrap();
-    other.row(b"k", MAX_ROW_BYTES - 17).unwrap();
-    assert_eq!(planner.finish().unwrap(), other.finish().unwrap());
+    // The refused calls left no trace: the plan equals one made from the accepted calls alone.
+    let mut accepted_only = Planner::new();
+    accepted_only.bucket(&[1; MAX_KEY_BYTES]).unwrap();
+    accepted_only.row(&[1; MAX_KEY_BYTES], 0).unwrap();
+    accepted_only.row(b"k", MAX_ROW_BYTES - 17).unwrap();
+    assert_eq!(planner.finish().unwrap(), accepted_only.finish().unwrap());
 }
 
 #[test]
@@ -44,11 +45,12 @@ fn too_many_buckets_are_refused() {
     assert!(planner.bucket(b"one more").is_err());
 }
 
-/// With lengths only, a file longer than any disk is planned in no time.
+/// The planner sees only lengths, so the test can plan a file that is larger than any disk.
 #[test]
 fn unmappable_file_size_is_refused() {
     let mut planner = Planner::new();
     planner.bucket(b"b").unwrap();
+    // Each row takes 2^31 bytes, so this many exceed the maximum file size.
     let rows = (crate::MAX_FILE_BYTES >> 31) + 2;
     let failed = (0..rows).find_map(|_| planner.row(b"k", MAX_ROW_BYTES - 17).err());
     let failed = failed.unwrap().to_string();
@@ -59,14 +61,14 @@ fn unmappable_file_size_is_refused() {
 #[test]
 fn unordered_keys_and_buckets_are_refused() {
     let content = Content::from([(b"b".to_vec(), bucket([("b", "x"), ("c", "y")]))]);
-    let begin = || {
+    let writer_after_key_b = || {
         let mut writer = Writer::new(plan(&content), Vec::new()).unwrap();
         writer.bucket(b"b").unwrap();
         writer.row(b"b", b"x").unwrap();
         writer
     };
 
-    let mut writer = begin();
+    let mut writer = writer_after_key_b();
     let refused = error_text(writer.row(b"a", b"y"));
     assert!(
         refused.contains(r#"the key "a" comes behind "b""#),
@@ -76,21 +78,21 @@ fn unordered_keys_and_buckets_are_refused() {
     assert!(matches!(writer.row(b"c", b"y"), Err(Error::Failed)));
     assert!(matches!(writer.finish(), Err(Error::Failed)));
 
-    let refused = error_text(begin().row(b"b", b"y"));
+    let refused = error_text(writer_after_key_b().row(b"b", b"y"));
     assert!(refused.contains(r#"the key "b" comes twice"#), "{refused}");
-    let refused = error_text(begin().bucket(b"a"));
+    let refused = error_text(writer_after_key_b().bucket(b"a"));
     assert!(
         refused.contains(r#"the bucket "a" comes behind "b""#),
         "{refused}"
     );
-    let refused = error_text(begin().bucket(b"b"));
+    let refused = error_text(writer_after_key_b().bucket(b"b"));
     assert!(
         refused.contains(r#"the bucket "b" comes twice"#),
         "{refused}"
     );
 
     // The order of keys starts over in each bucket.
-    let mut writer = begin();
+    let mut writer = writer_after_key_b();
     writer.bucket(b"c").unwrap();
     writer.row(b"a", b"").unwrap();
 }
@@ -98,7 +100,7 @@ fn unordered_keys_and_buckets_are_refused() {
 /// A file that differs from the plan is never completed.
 #[test]
 fn second_pass_must_match_the_plan() {
-    let rows = many(300, 30);
+    let rows = numbered_rows(300, 30);
     let planned = Content::from([
         (b"a".to_vec(), rows.clone()),
         (b"b".to_vec(), Bucket::new()),
@@ -111,28 +113,33 @@ fn second_pass_must_match_the_plan() {
         assert_ne!(content, planned);
         content
     };
-    let rows = |name: &str, content: &mut Content, change: &dyn Fn(&mut Bucket)| {
+    let change_bucket = |name: &str, content: &mut Content, change: &dyn Fn(&mut Bucket)| {
         change(content.get_mut(name.as_bytes()).unwrap());
     };
     let put = |content: &mut Content, name: &str, key: &str, value: &str| {
-        rows(name, content, &|rows| {
+        change_bucket(name, content, &|rows| {
             rows.insert(key.into(), value.into());
         });
     };
 
+    // Each variant differs from the plan in one way. `put` takes a bucket, a key and a value.
     let variants = [
+        // Buckets are missing or added.
         variant(&|content| content.clear()),
         variant(&|content| drop(content.remove(b"b".as_slice()))),
         variant(&|content| drop(content.insert(b"bb".to_vec(), Bucket::new()))),
-        variant(&|content| rows("a", content, &|rows| drop(rows.pop_first()))),
-        variant(&|content| rows("a", content, &|rows| drop(rows.pop_last()))),
+        // A row is missing or added.
+        variant(&|content| change_bucket("a", content, &|rows| drop(rows.pop_first()))),
+        variant(&|content| change_bucket("a", content, &|rows| drop(rows.pop_last()))),
         variant(&|content| put(content, "a", "z", "")),
+        // A value has another length.
         variant(&|content| put(content, "a", "key000100", "shorter")),
         variant(&|content| put(content, "a", "key000100", &"longer".repeat(10_000))),
         variant(&|content| put(content, "c", "k", "")),
         variant(&|content| put(content, "c", "k", "vv")),
+        // The empty bucket has a row.
         variant(&|content| put(content, "b", "k", "")),
-        // As many bytes, in another row.
+        // The total length is the same, but one byte has moved to another row.
         variant(&|content| {
             put(content, "c", "k", "");
             put(content, "c", "l", "vv");
@@ -141,19 +148,21 @@ fn second_pass_must_match_the_plan() {
 
     for variant in variants {
         let mut file = Vec::new();
-        let differs = write_as(plan(&planned), &variant, &mut file).unwrap_err();
-        assert!(matches!(differs, Error::PlanDiffers(_)), "{differs}");
+        let error = write_with_plan(plan(&planned), &variant, &mut file).unwrap_err();
+        assert!(matches!(error, Error::PlanDiffers(_)), "{error}");
         assert!(file.len() < write(&planned).len());
     }
 }
 
-/// Takes so many bytes and no more, like a disk that is full.
-struct Full(usize);
+/// A sink that fails like a full disk once its free bytes are used up.
+struct SmallDisk {
+    free_bytes: usize,
+}
 
-impl Write for Full {
+impl Write for SmallDisk {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0 = self
-            .0
+        self.free_bytes = self
+            .free_bytes
             .checked_sub(bytes.len())
             .ok_or(io::ErrorKind::StorageFull)?;
         Ok(bytes.len())
@@ -166,11 +175,15 @@ impl Write for Full {
 
 #[test]
 fn failed_write_stops_the_writer() {
-    let content = Content::from([(b"a".to_vec(), many(300, 100))]);
-    let pages = write(&content).len() / PAGE_BYTES;
-    for pages in 0..pages {
-        let Ok(mut writer) = Writer::new(plan(&content), Full(pages * PAGE_BYTES)) else {
-            assert!(pages < 3);
+    let content = Content::from([(b"a".to_vec(), numbered_rows(300, 100))]);
+    let file_pages = write(&content).len() / PAGE_BYTES;
+    for free_pages in 0..file_pages {
+        let disk = SmallDisk {
+            free_bytes: free_pages * PAGE_BYTES,
+        };
+        let Ok(mut writer) = Writer::new(plan(&content), disk) else {
+            // `new` writes three pages: two meta pages and the freelist.
+            assert!(free_pages < 3);
             continue;
         };
         writer.bucket(b"a").unwrap();
@@ -178,6 +191,7 @@ fn failed_write_stops_the_writer() {
             .iter()
             .filter_map(|(key, value)| writer.row(key, value).err())
             .collect();
+        // The first failure is the disk's error. All later calls report that the writer has failed.
         let mut failures = failures.iter();
         let first = failures.next();
         assert!(first.is_none_or(|first| matches!(first, Error::Io { .. })));

@@ -2,27 +2,31 @@
 
 use proptest::{collection, prelude::*};
 
-use super::{Bucket, Content, bucket, many, round_trip::check, write_as};
+use super::{
+    Bucket, Content, bucket, numbered_rows, round_trip::assert_file_holds, write_with_plan,
+};
 use crate::{Error, PAGE_BYTES, Plan, Planner};
 
 /// The bucket that is reserved.
 const RESERVED: &[u8] = b"key";
 
+/// The size of `rows` as `reserve_bucket` counts it: a 16-byte element for each row, plus its key and value.
 fn row_bytes(rows: &Bucket) -> u64 {
     rows.iter()
         .map(|(key, value)| 16 + key.len() + value.len())
         .sum::<usize>() as u64
 }
 
-/// The rows between two other buckets.
+/// A file's content with `rows` in the reserved bucket, between two ordinary buckets.
 fn content_with(rows: Bucket) -> Content {
     Content::from([
         (b"auth".to_vec(), bucket([("k", "v")])),
         (RESERVED.to_vec(), rows),
-        (b"lease".to_vec(), many(200, 30)),
+        (b"lease".to_vec(), numbered_rows(200, 30)),
     ])
 }
 
+/// Plans `content`, but reserves `bytes` for the bucket [`RESERVED`] instead of planning its rows.
 fn plan_with(content: &Content, bytes: u64) -> Plan {
     let mut planner = Planner::new();
     for (name, rows) in content {
@@ -46,19 +50,20 @@ fn round_trip(rows: Bucket) -> u64 {
     let plan = plan_with(&content, bytes);
     let length = plan.file_bytes();
     let mut file = Vec::new();
-    write_as(plan, &content, &mut file).unwrap();
+    write_with_plan(plan, &content, &mut file).unwrap();
     assert_eq!(file.len() as u64, length);
-    check(&file, &content);
+    assert_file_holds(&file, &content);
     length
 }
 
-/// Rows of just over half a page, or just over a whole one, would leave half of each page empty.
+/// The lengths include rows of just over half a page and just over a page, which would waste half of one-page leaves.
 #[test]
 fn reserved_file_wastes_under_five_percent() {
-    for value in [0, 256, 1400, 2048, 4056, 4096, 100_000] {
-        let rows = many((4 << 20) / (value + 25), value);
+    for value_len in [0, 256, 1400, 2048, 4056, 4096, 100_000] {
+        // About 4 MiB in all. A row takes 25 bytes besides its value: its element and a key of 9 bytes.
+        let rows = numbered_rows((4 << 20) / (value_len + 25), value_len);
         let bytes = row_bytes(&rows);
-        assert!(round_trip(rows) < bytes + bytes / 20, "{value}");
+        assert!(round_trip(rows) < bytes + bytes / 20, "{value_len}");
     }
 }
 
@@ -69,21 +74,22 @@ fn a_reserved_bucket_may_stay_empty() {
 
 #[test]
 fn rows_beyond_reservation_fail_the_file() {
-    let rows = many(3000, 100);
+    let rows = numbered_rows(3000, 100);
     let bytes = row_bytes(&rows);
     let content = content_with(rows);
     for reserved in [0, bytes / 2, bytes - 6 * PAGE_BYTES as u64] {
         let plan = plan_with(&content, reserved);
         let length = plan.file_bytes();
         let mut file = Vec::new();
-        let differs = write_as(plan, &content, &mut file).unwrap_err();
-        assert!(matches!(differs, Error::PlanDiffers(_)), "{differs}");
+        let error = write_with_plan(plan, &content, &mut file).unwrap_err();
+        assert!(matches!(error, Error::PlanDiffers(_)), "{error}");
         assert!((file.len() as u64) < length);
     }
 }
 
 #[test]
 fn impossible_reservations_are_refused() {
+    // Keys above 1000 bytes cannot be reserved for, and neither can more bytes than a file holds.
     assert!(Planner::new().reserve_bucket(RESERVED, 1, 1001).is_err());
     assert!(
         Planner::new()
@@ -95,11 +101,12 @@ fn impossible_reservations_are_refused() {
 proptest! {
     #[test]
     fn any_rows_fit_their_reservation(
-        key in prop_oneof![8..20usize, 900..=1000usize],
-        longest in prop_oneof![Just(100), Just(3000), Just(9000usize)],
+        key_len in prop_oneof![8..20usize, 900..=1000usize],
+        max_value_len in prop_oneof![Just(100), Just(3000), Just(9000usize)],
         lengths in collection::vec(any::<usize>(), 0..400),
     ) {
-        let row = |(i, length): (usize, usize)| (format!("{i:0key$}").into(), vec![1; length % longest]);
+        // The key is the row's number, padded with zeros to `key_len`.
+        let row = |(i, length): (usize, usize)| (format!("{i:0key_len$}").into(), vec![1; length % max_value_len]);
         round_trip(lengths.into_iter().enumerate().map(row).collect());
     }
 }

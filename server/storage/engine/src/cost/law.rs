@@ -6,22 +6,24 @@ use proto::etcdserverpb::{RangeRequest, range_request::SortOrder};
 
 use crate::cursor::MAX_SKIPPED_ENTRIES;
 
-/// A run of tombstones and old versions between two rows costs at most this many entries, however long it is: a cursor
-/// may reach its limit before the gap and behind it.
+/// A run of tombstones and old versions between two rows costs at most this many entries, however long it is. A cursor
+/// may skip its maximum twice: before it jumps over a known gap, and after the jump.
 pub const ENTRIES_PER_RUN: usize = 2 * (MAX_SKIPPED_ENTRIES as usize + 2);
-/// What any request may visit besides. Each single write since the last full scan may have cut a gap in two.
-const FIXED_ENTRIES: usize = (2 + super::WRITES_PER_SHAPE) * ENTRIES_PER_RUN;
-/// The most bytes that a row of this test has without a long value.
+/// The entries that any request may visit on top of its own limit. Each write since the last full scan may split a gap.
+const BASE_ENTRY_ALLOWANCE: usize = (2 + super::WRITES_PER_SHAPE) * ENTRIES_PER_RUN;
+/// Maximum size of a row in this test, unless it has a long value.
 pub const SHORT_ROW_BYTES: usize = 128;
 /// The rows that any request may look up or seek to.
-const FIXED_ROWS: usize = 8;
-/// A count scans up to one bucket of keys before each of its bounds, and a put scans the bucket that it splits.
+const BASE_ROW_ALLOWANCE: usize = 8;
+/// The keys of a count bucket when it splits: the maximum of 128, plus one. A count scans up to one bucket before each
+/// of its bounds, and a put scans the bucket that it splits.
 const BUCKET_KEYS: usize = 129;
 /// At least this many of the newest changes are in memory, with the short keys of this test.
 const RECENT_CHANGES: i64 = 50_000;
-/// A read of the past prefers family `hist` if its range has fewer keys than the changes since, divided by this.
-const CHANGES_PER_HIST_KEY: usize = 32;
-/// The recent changes are counted in whole chunks, which adds up to this many.
+/// A read at a past revision uses family `hist` if there are more than this many later changes for each key of its
+/// range.
+const HISTORY_READ_COST_PER_KEY: usize = 32;
+/// The store counts its recent changes in whole chunks, so its count may be too high by up to this many.
 const CHUNK_CHANGES: usize = 1000;
 
 /// The work of RocksDB for one request.
@@ -33,27 +35,41 @@ pub struct Cost {
     pub bytes: usize,
 }
 
-/// The limit for a request that may visit `max_entries`, and may read long values only for `value_bytes`.
-pub fn limit(cost: Cost, max_entries: usize, value_bytes: usize) -> Cost {
+/// The limit for a request that may visit `max_entries`, and may read `value_bytes` of long values. The allowance for
+/// short rows grows with the entries that the request was `measured` to visit.
+pub fn limit(measured: Cost, max_entries: usize, value_bytes: usize) -> Cost {
     Cost {
-        entries: FIXED_ENTRIES + max_entries,
+        entries: BASE_ENTRY_ALLOWANCE + max_entries,
         // Each entry may be a short row, and may lead to the lookup of another.
-        bytes: value_bytes + (FIXED_ROWS + 2 * cost.entries) * SHORT_ROW_BYTES,
+        bytes: value_bytes + (BASE_ROW_ALLOWANCE + 2 * measured.entries) * SHORT_ROW_BYTES,
     }
 }
 
-/// The changes of one key, the oldest first: the revision, and the length of the value unless the key was deleted.
+/// The changes of one key, the oldest first.
 #[derive(Debug, Default)]
-struct KeyChanges(Vec<(i64, Option<usize>)>);
+struct KeyChanges {
+    changes: Vec<Change>,
+}
+
+#[derive(Debug)]
+struct Change {
+    revision: i64,
+    /// The length of the new value; `None` if the key was deleted.
+    value_bytes: Option<usize>,
+}
 
 impl KeyChanges {
+    /// The changes up to and including `revision`.
+    fn up_to(&self, revision: i64) -> &[Change] {
+        let count = self
+            .changes
+            .partition_point(|change| change.revision <= revision);
+        &self.changes[..count]
+    }
+
     fn exists_at(&self, revision: i64) -> bool {
-        let known = self
-            .0
-            .partition_point(|(changed_at, _)| *changed_at <= revision);
-        self.0[..known]
-            .last()
-            .is_some_and(|(_, value_bytes)| value_bytes.is_some())
+        let last_change = self.up_to(revision).last();
+        last_change.is_some_and(|change| change.value_bytes.is_some())
     }
 
     fn exists_now(&self) -> bool {
@@ -61,10 +77,7 @@ impl KeyChanges {
     }
 
     fn count_after(&self, revision: i64) -> usize {
-        self.0.len()
-            - self
-                .0
-                .partition_point(|(changed_at, _)| *changed_at <= revision)
+        self.changes.len() - self.up_to(revision).len()
     }
 }
 
@@ -79,12 +92,13 @@ pub struct Model {
 }
 
 impl Model {
+    /// Records a put of a value of `value_bytes`, or a deletion if that is `None`.
     pub fn record(&mut self, key: String, revision: i64, value_bytes: Option<usize>) {
-        self.keys
-            .entry(key)
-            .or_default()
-            .0
-            .push((revision, value_bytes));
+        let change = Change {
+            revision,
+            value_bytes,
+        };
+        self.keys.entry(key).or_default().changes.push(change);
         self.revision = revision;
     }
 
@@ -97,10 +111,14 @@ impl Model {
         keys.map(|(key, _)| key.clone()).collect()
     }
 
+    /// The length of a key's current value; 0 if the key does not exist.
     pub fn value_bytes(&self, key: &str) -> usize {
-        let last_change = self.keys.get(key).and_then(|changes| changes.0.last());
+        let last_change = self
+            .keys
+            .get(key)
+            .and_then(|history| history.changes.last());
         last_change
-            .and_then(|(_, value_bytes)| *value_bytes)
+            .and_then(|change| change.value_bytes)
             .unwrap_or_default()
     }
 
@@ -119,17 +137,17 @@ impl Model {
             .count() as i64
     }
 
-    /// The entries that a put or a delete of one key may visit.
-    pub fn write_entries(&self, key: &str) -> usize {
+    /// The RocksDB entries that a put or a delete of one key may visit: one count bucket on each side of the key.
+    pub fn max_write_entries(&self, key: &str) -> usize {
         let following = self
             .keys
             .range::<str, _>((Bound::Included(key), Bound::Unbounded));
-        self.bucket_before(key) + bucket_entries(following.map(|(_, changes)| changes))
+        self.entries_from_bucket_start(key) + bucket_entries(following.map(|(_, changes)| changes))
     }
 
     /// The entries that a range may visit.
-    pub fn range_entries(&self, request: &RangeRequest) -> usize {
-        // It walks up to the first key beyond its limit. A sort needs all keys.
+    pub fn max_range_entries(&self, request: &RangeRequest) -> usize {
+        // A range reads up to the first key beyond its limit. A sorted range reads all keys.
         let wanted_keys = match request.limit {
             _ if request.count_only => 0,
             limit if limit > 0 && request.sort_order() == SortOrder::None => limit as usize + 1,
@@ -144,24 +162,25 @@ impl Model {
         let mut entries = scan_entries(walked, KeyChanges::exists_now);
 
         // The count needs the bucket at each end of the range.
-        entries +=
-            self.bucket_before(text(&request.key)) + self.bucket_before(text(&request.range_end));
+        entries += self.entries_from_bucket_start(text(&request.key))
+            + self.entries_from_bucket_start(text(&request.range_end));
 
-        // Without the recent changes, the walk and the count each read the history of the range. They step over a
-        // limited number of versions for each key.
-        if self.reads_family_hist(request) {
+        // Without the recent changes, listing and counting the keys each read the history of the range. They step over
+        // a limited number of versions for each key.
+        if self.reads_history_family(request) {
             let has_history = |key: &KeyChanges| key.count_after(self.compacted) > 0;
             entries += 2 * scan_entries(self.range(request), has_history);
         }
         entries
     }
 
-    fn reads_family_hist(&self, request: &RangeRequest) -> bool {
+    /// Whether a range may read family `hist`: the changes since its revision are not in memory, or cost more to check.
+    fn reads_history_family(&self, request: &RangeRequest) -> bool {
         let changes_since = (self.revision - request.revision).max(0) as usize;
         let live_keys = self.range(request).filter(|key| key.exists_now()).count();
         let is_recent = request.revision + 1 >= self.first_recent_revision();
         changes_since > 0
-            && (!is_recent || changes_since + CHUNK_CHANGES > live_keys * CHANGES_PER_HIST_KEY)
+            && (!is_recent || changes_since + CHUNK_CHANGES > live_keys * HISTORY_READ_COST_PER_KEY)
     }
 
     fn range(&self, request: &RangeRequest) -> impl Iterator<Item = &KeyChanges> {
@@ -174,8 +193,8 @@ impl Model {
             .map(|(_, changes)| changes)
     }
 
-    /// The entries of a scan from the start of the bucket of `key` up to that key.
-    fn bucket_before(&self, key: &str) -> usize {
+    /// The RocksDB entries that a scan visits from the start of the count bucket of `key` up to that key.
+    fn entries_from_bucket_start(&self, key: &str) -> usize {
         let preceding = self
             .keys
             .range::<str, _>((Bound::Unbounded, Bound::Excluded(key)));
@@ -183,7 +202,7 @@ impl Model {
     }
 }
 
-/// The entries of a scan of family `cur` that passes `keys` until it has found a bucket's worth.
+/// The RocksDB entries that a scan of family `cur` over `keys` visits until it has found one bucket of live keys.
 fn bucket_entries<'a>(keys: impl Iterator<Item = &'a KeyChanges>) -> usize {
     let mut found = 0;
     let bucket = keys.take_while(|key| {
@@ -193,22 +212,22 @@ fn bucket_entries<'a>(keys: impl Iterator<Item = &'a KeyChanges>) -> usize {
     scan_entries(bucket, KeyChanges::exists_now)
 }
 
-/// The entries of a scan that passes `keys`, of which some have a row. Each change of a key may have left an entry and a
-/// tombstone. But the entries between two rows count only up to [`ENTRIES_PER_RUN`].
+/// The RocksDB entries that a scan over `keys` visits. Each change of a key may have left two: a version and a
+/// tombstone. But the run of entries between two rows counts only up to [`ENTRIES_PER_RUN`].
 fn scan_entries<'a>(
     keys: impl Iterator<Item = &'a KeyChanges>,
     has_row: impl Fn(&KeyChanges) -> bool,
 ) -> usize {
     let mut entries = 0;
-    let mut run = 0;
+    let mut run_entries = 0;
     for key in keys {
-        run += 2 * key.0.len();
+        run_entries += 2 * key.changes.len();
         if has_row(key) {
-            entries += run.min(ENTRIES_PER_RUN);
-            run = 0;
+            entries += run_entries.min(ENTRIES_PER_RUN);
+            run_entries = 0;
         }
     }
-    entries + run.min(ENTRIES_PER_RUN)
+    entries + run_entries.min(ENTRIES_PER_RUN)
 }
 
 fn text(key: &[u8]) -> &str {

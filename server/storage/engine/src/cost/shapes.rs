@@ -1,4 +1,4 @@
-//! The writes that give a store its awkward shapes.
+//! The write patterns of the cost test. Each leaves the store in a shape that could make later requests expensive.
 
 use std::{ops::RangeInclusive, sync::Arc};
 
@@ -18,7 +18,7 @@ const LONG_VALUE_BYTES: RangeInclusive<usize> = 2000..=20_000;
 const KEYS: usize = 1_000_000;
 const WRITES_PER_BATCH: usize = 200;
 
-/// What happens to one prefix, or to the whole store.
+/// A write pattern for one prefix, or an operation on the whole store, that could make later requests expensive.
 #[derive(Clone, Copy, Debug)]
 pub enum Shape {
     /// Many new keys.
@@ -122,7 +122,7 @@ impl Run {
         writer.commit().unwrap();
     }
 
-    /// Gives a shape to a random prefix, or to the whole store.
+    /// Applies a write pattern to a random prefix, or an operation to the whole store.
     pub fn add_shape(mut self, shape: Shape) -> Self {
         let prefix = *PREFIXES.choose(&mut self.rng).unwrap();
         self.description += &format!(", {shape:?} {prefix}");
@@ -140,6 +140,7 @@ impl Run {
         self
     }
 
+    /// The writes that give `prefix` a shape. Shapes of the whole store need none.
     fn writes_of(&mut self, shape: Shape, prefix: &str) -> Vec<Write> {
         let count = self.rng.random_range(5000..15_000);
         let put_short = |key| Write::put(key, SHORT_VALUE_BYTES);
@@ -180,6 +181,7 @@ impl Run {
             }
             Shape::Thinned => {
                 let mut deleted = self.model.live_keys(prefix);
+                // One key in 500 is spared.
                 deleted.retain(|_| !self.rng.random_ratio(1, 500));
                 writes.extend(deleted.into_iter().map(Write::Delete));
             }

@@ -7,10 +7,10 @@ use std::{
 
 use pprof::{ProfilerGuardBuilder, Report};
 
-use super::format::{Builder, Unit};
+use super::format::{Builder, KindAndUnit};
 
 /// Samples in each second of CPU time, as in Go.
-const FREQUENCY: i32 = 100;
+const SAMPLES_PER_SECOND: i32 = 100;
 /// The default duration of a profile.
 const DEFAULT_SECONDS: u64 = 30;
 /// The maximum duration.
@@ -18,7 +18,7 @@ const MAX_SECONDS: u64 = 600;
 /// Unwinding within these libraries could wait for a lock that the thread holds already.
 const UNSAFE_TO_UNWIND: &[&str] = &["libc", "libgcc", "pthread", "vdso"];
 
-/// Takes a CPU profile for `seconds`.
+/// Takes a CPU profile. `seconds` is the duration as the client wrote it; if it is invalid, the default applies.
 ///
 /// # Errors
 /// Another profile is in progress.
@@ -28,21 +28,21 @@ pub async fn take(seconds: Option<&str>) -> anyhow::Result<Vec<u8>> {
         .unwrap_or(DEFAULT_SECONDS)
         .clamp(1, MAX_SECONDS);
     let duration = Duration::from_secs(seconds);
-    // Dropped with this future when the client goes away.
-    let (client, client_closed) = mpsc::channel::<()>();
-    let profile = tokio::task::spawn_blocking(move || sample(duration, &client_closed)).await;
-    drop(client);
+    // If the client disconnects, this future is dropped. That closes the channel, which stops the profiler early.
+    let (cancel_on_drop, cancelled) = mpsc::channel::<()>();
+    let profile = tokio::task::spawn_blocking(move || record_profile(duration, &cancelled)).await;
+    drop(cancel_on_drop);
     profile?
 }
 
-/// Takes one profile; the profiler allows no second one at a time.
-fn sample(duration: Duration, client_closed: &mpsc::Receiver<()>) -> anyhow::Result<Vec<u8>> {
+/// Samples stacks for `duration`, or until `cancelled` is closed. It fails if another profile is in progress.
+fn record_profile(duration: Duration, cancelled: &mpsc::Receiver<()>) -> anyhow::Result<Vec<u8>> {
     let guard = ProfilerGuardBuilder::default()
-        .frequency(FREQUENCY)
+        .frequency(SAMPLES_PER_SECOND)
         .blocklist(UNSAFE_TO_UNWIND)
         .build()?;
     let began = SystemTime::now();
-    if client_closed.recv_timeout(duration) == Err(RecvTimeoutError::Disconnected) {
+    if cancelled.recv_timeout(duration) == Err(RecvTimeoutError::Disconnected) {
         anyhow::bail!("the client is gone");
     }
     encode_profile(&guard.report().build()?, began, duration)
@@ -53,9 +53,9 @@ fn encode_profile(
     began: SystemTime,
     duration: Duration,
 ) -> anyhow::Result<Vec<u8>> {
-    const CPU: Unit = ("cpu", "nanoseconds");
-    let period = 1_000_000_000 / i64::from(FREQUENCY);
-    let mut builder = Builder::new(&[("samples", "count"), CPU], CPU, period, began);
+    const CPU: KindAndUnit = ("cpu", "nanoseconds");
+    let nanos_per_sample = 1_000_000_000 / i64::from(SAMPLES_PER_SECOND);
+    let mut builder = Builder::new(&[("samples", "count"), CPU], CPU, nanos_per_sample, began);
     builder.set_duration(duration);
     for (frames, count) in &report.data {
         let symbols = frames.frames.iter().flatten();
@@ -64,7 +64,7 @@ fn encode_profile(
             .collect();
         let count = *count as i64;
         let thread = ("thread", frames.thread_name.as_str());
-        builder.sample(stack, vec![count, count * period], Some(thread));
+        builder.sample(stack, vec![count, count * nanos_per_sample], Some(thread));
     }
     builder.finish()
 }

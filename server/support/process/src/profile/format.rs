@@ -11,7 +11,7 @@ use messages::{Function, Label, Line, Location, Profile, Sample, ValueType};
 use pprof::Symbol;
 use prost::Message;
 
-/// The messages.
+/// The messages of `profile.proto`. Names and other texts are stored as `i64` indexes into `Profile::string_table`.
 mod messages {
     #[derive(Clone, PartialEq, prost::Message)]
     pub(super) struct Profile {
@@ -41,6 +41,7 @@ mod messages {
 
     #[derive(Clone, PartialEq, prost::Message)]
     pub(super) struct ValueType {
+        /// What is measured, such as "cpu". Like `unit`, it is an index into the profile's string table.
         #[prost(int64, tag = "1")]
         pub kind: i64,
         #[prost(int64, tag = "2")]
@@ -49,7 +50,7 @@ mod messages {
 
     #[derive(Clone, PartialEq, prost::Message)]
     pub(super) struct Sample {
-        /// The leaf first.
+        /// The call stack, the innermost function first.
         #[prost(uint64, repeated, tag = "1")]
         pub location_id: Vec<u64>,
         #[prost(int64, repeated, tag = "2")]
@@ -58,6 +59,7 @@ mod messages {
         pub label: Vec<Label>,
     }
 
+    /// Both fields are indexes into the profile's string table.
     #[derive(Clone, PartialEq, prost::Message)]
     pub(super) struct Label {
         #[prost(int64, tag = "1")]
@@ -66,6 +68,7 @@ mod messages {
         pub text: i64,
     }
 
+    /// A place in the code. It has several lines if functions were inlined there.
     #[derive(Clone, PartialEq, prost::Message)]
     pub(super) struct Location {
         #[prost(uint64, tag = "1")]
@@ -82,6 +85,7 @@ mod messages {
         pub line: i64,
     }
 
+    /// The `i64` fields are indexes into the profile's string table.
     #[derive(Clone, PartialEq, prost::Message)]
     pub(super) struct Function {
         #[prost(uint64, tag = "1")]
@@ -95,25 +99,32 @@ mod messages {
     }
 }
 
-/// The type and the unit of a value.
-pub(super) type Unit = (&'static str, &'static str);
+/// What a value measures and its unit, such as `("cpu", "nanoseconds")`.
+pub(super) type KindAndUnit = (&'static str, &'static str);
 
 /// Builds a profile, and deduplicates strings, functions and locations.
 pub(super) struct Builder {
     profile: Profile,
     string_indexes: HashMap<String, i64>,
-    functions: HashMap<String, u64>,
-    locations: HashMap<Vec<(u64, u32)>, u64>,
+    function_ids: HashMap<String, u64>,
+    /// The key is the (function ID, line number) of each line of the location.
+    location_ids: HashMap<Vec<(u64, u32)>, u64>,
 }
 
 impl Builder {
-    /// A profile whose samples have one value of each type. There is one in each `period`.
-    pub fn new(types: &[Unit], period_type: Unit, period: i64, began: SystemTime) -> Self {
+    /// Starts a profile whose samples have one value for each of `types`. `period` is the distance between two samples,
+    /// measured in `period_type`.
+    pub fn new(
+        types: &[KindAndUnit],
+        period_type: KindAndUnit,
+        period: i64,
+        began: SystemTime,
+    ) -> Self {
         let mut builder = Self {
             profile: Profile::default(),
             string_indexes: HashMap::new(),
-            functions: HashMap::new(),
-            locations: HashMap::new(),
+            function_ids: HashMap::new(),
+            location_ids: HashMap::new(),
         };
         // The format requires an empty first string.
         builder.intern("");
@@ -136,11 +147,11 @@ impl Builder {
     }
 
     /// Makes tools drop the functions whose whole name matches this regular expression, and their callees.
-    pub fn hide_functions(&mut self, functions: &str) {
-        self.profile.drop_frames = self.intern(functions);
+    pub fn hide_functions(&mut self, name_pattern: &str) {
+        self.profile.drop_frames = self.intern(name_pattern);
     }
 
-    /// Adds a sample: the locations of its stack, leaf first, and one value of each type.
+    /// Adds a sample: the locations of its stack, leaf first, and one value for each of the profile's sample types.
     pub fn sample(&mut self, stack: Vec<u64>, value: Vec<i64>, label: Option<(&str, &str)>) {
         let label = label.map(|(key, text)| Label {
             key: self.intern(key),
@@ -153,27 +164,29 @@ impl Builder {
         });
     }
 
-    /// Adds a location: its function, followed by the functions that it was inlined into.
+    /// Returns the ID of a location, and adds it if it is new. `symbols` are its function, followed by the functions
+    /// that it was inlined into.
     pub fn add_location(&mut self, symbols: &[&Symbol]) -> u64 {
-        let line = |symbol: &&Symbol| (self.add_function(symbol), symbol.lineno());
-        let lines: Vec<(u64, u32)> = symbols.iter().map(line).collect();
-        if let Some(&id) = self.locations.get(&lines) {
+        let function_and_line = |symbol: &&Symbol| (self.add_function(symbol), symbol.lineno());
+        let lines: Vec<(u64, u32)> = symbols.iter().map(function_and_line).collect();
+        if let Some(&id) = self.location_ids.get(&lines) {
             return id;
         }
-        let id = self.locations.len() as u64 + 1;
-        let line = lines.iter().map(|&(function_id, line)| Line {
+        // The format reserves the ID 0.
+        let id = self.location_ids.len() as u64 + 1;
+        let line_messages = lines.iter().map(|&(function_id, line)| Line {
             function_id,
             line: i64::from(line),
         });
         self.profile.location.push(Location {
             id,
-            line: line.collect(),
+            line: line_messages.collect(),
         });
-        self.locations.insert(lines, id);
+        self.location_ids.insert(lines, id);
         id
     }
 
-    /// Encodes the profile with gzip, as the tools expect.
+    /// Encodes the profile with gzip, as pprof expects.
     ///
     /// # Errors
     /// None in practice: it writes to memory.
@@ -183,7 +196,7 @@ impl Builder {
         Ok(compressed.finish()?)
     }
 
-    fn value_type(&mut self, (kind, unit): Unit) -> ValueType {
+    fn value_type(&mut self, (kind, unit): KindAndUnit) -> ValueType {
         ValueType {
             kind: self.intern(kind),
             unit: self.intern(unit),
@@ -203,10 +216,11 @@ impl Builder {
 
     fn add_function(&mut self, symbol: &Symbol) -> u64 {
         let name = symbol.name();
-        if let Some(&id) = self.functions.get(&name) {
+        if let Some(&id) = self.function_ids.get(&name) {
             return id;
         }
-        let id = self.functions.len() as u64 + 1;
+        // The format reserves the ID 0.
+        let id = self.function_ids.len() as u64 + 1;
         let function = Function {
             id,
             name: self.intern(&name),
@@ -214,7 +228,7 @@ impl Builder {
             filename: self.intern(&symbol.filename()),
         };
         self.profile.function.push(function);
-        self.functions.insert(name, id);
+        self.function_ids.insert(name, id);
         id
     }
 }

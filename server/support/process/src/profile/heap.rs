@@ -4,18 +4,18 @@ use std::{collections::HashMap, ptr, time::SystemTime};
 
 use pprof::Symbol;
 
-use super::format::{Builder, Unit};
-use crate::allocator::{SAMPLE_INTERVAL_BYTES, Total, samples};
+use super::format::{Builder, KindAndUnit};
+use crate::allocator::{BlockCount, SAMPLE_INTERVAL_BYTES, samples};
 
 /// Allocation functions. They are hidden, so that a profile shows their callers.
 const ALLOCATORS: &str = ".*__rust_(alloc|alloc_zeroed|realloc)|<?alloc::(alloc|raw_vec)::.*";
 
-/// The default view of a profile. The samples are the same.
+/// Which values the pprof tools show by default. Both kinds of heap profile contain the same samples.
 #[derive(Clone, Copy, Debug)]
 pub enum Kind {
-    /// What is in use.
+    /// The memory that is allocated and not yet freed.
     InUse,
-    /// All that was allocated since the start.
+    /// All memory that was allocated since the start.
     Allocated,
 }
 
@@ -45,22 +45,23 @@ pub async fn take(kind: Kind) -> anyhow::Result<Vec<u8>> {
 }
 
 fn encode_profile(kind: Kind) -> anyhow::Result<Vec<u8>> {
-    const TYPES: [Unit; 4] = [
+    const TYPES: [KindAndUnit; 4] = [
         ("alloc_objects", "count"),
         ("alloc_space", "bytes"),
         ("inuse_objects", "count"),
         ("inuse_space", "bytes"),
     ];
-    let period = ("space", "bytes");
+    let period_type = ("space", "bytes");
     let mut builder = Builder::new(
         &TYPES,
-        period,
+        period_type,
         SAMPLE_INTERVAL_BYTES as i64,
         SystemTime::now(),
     );
     builder.set_default_type(kind.default_sample_type());
     builder.hide_functions(ALLOCATORS);
 
+    // Resolving symbols is slow, so each address is resolved only once.
     let mut location_ids = HashMap::new();
     for (stack, totals) in samples() {
         let locations = stack
@@ -72,7 +73,7 @@ fn encode_profile(kind: Kind) -> anyhow::Result<Vec<u8>> {
                 })
             })
             .collect();
-        let in_use = Total {
+        let in_use = BlockCount {
             count: totals.allocated.count - totals.freed.count,
             bytes: totals.allocated.bytes - totals.freed.bytes,
         };
@@ -83,12 +84,14 @@ fn encode_profile(kind: Kind) -> anyhow::Result<Vec<u8>> {
 }
 
 /// Estimates the count and the bytes of all blocks from their samples.
-fn estimate_totals(sampled: Total) -> [i64; 2] {
+fn estimate_totals(sampled: BlockCount) -> [i64; 2] {
     if sampled.count == 0 {
         return [0, 0];
     }
     let count = sampled.count as f64;
     let bytes = sampled.bytes as f64;
+    // A small block is rarely sampled, so its sample stands for many blocks. Divide by the probability that a block of
+    // the average size is sampled.
     let miss_probability = (-bytes / count / SAMPLE_INTERVAL_BYTES as f64).exp();
     let scale = 1.0 / (1.0 - miss_probability);
     [count, bytes].map(|value| (value * scale) as i64)
@@ -101,6 +104,7 @@ fn resolve_symbols(address: usize) -> Vec<Symbol> {
     let call = ptr::without_provenance_mut(address.saturating_sub(1));
     backtrace::resolve(call, |symbol| symbols.push(Symbol::from(symbol)));
     if symbols.is_empty() {
+        // An address without debug information still needs a frame.
         symbols.push(Symbol {
             name: None,
             addr: None,
@@ -117,12 +121,13 @@ mod tests {
 
     #[test]
     fn estimate_scales_samples_by_their_size() {
-        let scaled = |count, bytes| estimate_totals(Total { count, bytes });
-        assert_eq!(scaled(0, 0), [0, 0]);
-        // One of 100 bytes stands for about the rate, one of 100 MB for itself.
-        let [count, bytes] = scaled(1, 100);
+        let estimate = |count, bytes| estimate_totals(BlockCount { count, bytes });
+        assert_eq!(estimate(0, 0), [0, 0]);
+        // A sample of 100 bytes stands for a whole sample interval: 524,288 bytes, or about 5,243 such blocks.
+        let [count, bytes] = estimate(1, 100);
         assert!((5_200..5_300).contains(&count), "{count}");
         assert!((524_000..525_000).contains(&bytes), "{bytes}");
-        assert_eq!(scaled(1, 100_000_000), [1, 100_000_000]);
+        // A block of 100 MB is always sampled, so it stands only for itself.
+        assert_eq!(estimate(1, 100_000_000), [1, 100_000_000]);
     }
 }

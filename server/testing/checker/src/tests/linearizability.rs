@@ -1,26 +1,30 @@
-//! The search without a log.
+//! Tests of `check_keys`, which searches for a linearizable order without a log of events.
 
-use super::correct_store::{Rng, Store, delete, get, key, operation, put};
+use super::correct_store::{Rng, Store, bytes, delete, get, operation, put};
 use crate::{
     Compare, Comparison, KeyRange, Operation, Outcome, Request, Response, ResponseKind, Target,
     Txn, TxnOp, TxnResult, Violation, check_keys,
 };
 
-/// Overlapping operations on a few keys. Some get no response, whether or not they were applied.
+const OPERATION_COUNT: usize = 200;
+
+/// A linearizable history of overlapping operations on three keys. Some get no response.
 fn random_operations(seed: u64) -> Vec<Operation> {
     let mut rng = Rng(seed);
     let mut store = Store::new();
     let mut operations = Vec::new();
-    for n in 0..200 {
-        let now = 1000 + n * 100;
+    for request_number in 0..OPERATION_COUNT as u64 {
+        // Requests take effect 100 ns apart. Each is sent up to 400 ns earlier and answered up to 400 ns later.
+        let applied_at = 1000 + request_number * 100;
         let name = format!("k{}", rng.below(3));
         let request = match rng.below(4) {
-            0 => put(&name, &format!("v{n}")),
+            0 => put(&name, &format!("v{request_number}")),
             1 => delete(&name),
             _ => get(&name),
         };
-        let start = now - rng.below(400);
-        let end = now + 1 + rng.below(400);
+        let start = applied_at - rng.below(400);
+        let end = applied_at + 1 + rng.below(400);
+        // One request in 30 is lost, and one is applied but loses its response.
         operations.push(match rng.below(30) {
             0 => operation(request, start, None, Outcome::Unknown),
             1 => {
@@ -36,21 +40,22 @@ fn random_operations(seed: u64) -> Vec<Operation> {
     operations
 }
 
-/// The outcome of a read that finds this value and version, or nothing.
-fn read_returning(value: Option<(&str, i64)>) -> Outcome {
-    let kvs = value.map(|(value, version)| crate::KeyValue {
-        key: key("a"),
-        value: key(value),
+/// The outcome of a read that finds key `a` with this value and version.
+fn read_returning(value: &str, version: i64) -> Outcome {
+    let kv = crate::KeyValue {
+        key: bytes("a"),
+        value: bytes(value),
         version,
         ..crate::KeyValue::default()
-    });
+    };
     done(ResponseKind::Range {
-        count: i64::from(kvs.is_some()),
-        kvs: kvs.into_iter().collect(),
+        count: 1,
+        kvs: vec![kv],
         more: false,
     })
 }
 
+/// A successful outcome. `check_keys` ignores the revision.
 fn done(kind: ResponseKind) -> Outcome {
     Outcome::Done(Response { revision: 0, kind })
 }
@@ -59,7 +64,7 @@ fn put_succeeded() -> Outcome {
     done(ResponseKind::Put { prev: None })
 }
 
-fn is_rejected(operations: &[Operation]) -> bool {
+fn is_not_linearizable(operations: &[Operation]) -> bool {
     matches!(
         check_keys(operations),
         Err(Violation::NotLinearizable { .. })
@@ -71,7 +76,7 @@ fn correct_histories_are_linearizable() {
     for seed in 0..50 {
         assert_eq!(
             check_keys(&random_operations(seed)).unwrap(),
-            200,
+            OPERATION_COUNT,
             "seed {seed}"
         );
     }
@@ -82,7 +87,8 @@ fn altered_read_is_not_linearizable() {
     let mut rejected = 0;
     for seed in 0..50 {
         let mut operations = random_operations(seed);
-        operations
+        // Make the last read that found a key return a value from the very start of the history.
+        let last_read_kv = operations
             .iter_mut()
             .filter_map(|operation| match &mut operation.outcome {
                 Outcome::Done(Response {
@@ -92,64 +98,69 @@ fn altered_read_is_not_linearizable() {
                 _ => None,
             })
             .last()
-            .unwrap()
-            .value = key("v0");
-        rejected += usize::from(is_rejected(&operations));
+            .unwrap();
+        last_read_kv.value = bytes("v0");
+        rejected += usize::from(is_not_linearizable(&operations));
     }
     assert_eq!(rejected, 50);
 }
 
 #[test]
 fn stale_read_is_not_linearizable() {
+    // The read begins after the second put has ended, but returns the first value.
     let mut operations = vec![
+        // (request, start time, end time, outcome)
         operation(put("a", "1"), 0, Some(10), put_succeeded()),
         operation(put("a", "2"), 20, Some(30), put_succeeded()),
-        operation(get("a"), 40, Some(50), read_returning(Some(("1", 1)))),
+        operation(get("a"), 40, Some(50), read_returning("1", 1)),
     ];
-    assert!(is_rejected(&operations));
+    assert!(is_not_linearizable(&operations));
 
-    // During the second write either value may be read, but not the old one after the new one.
+    // A read that overlaps the second put may return the old value.
     operations[2].start = 25;
     check_keys(&operations).unwrap();
-    operations.push(operation(
-        get("a"),
-        22,
-        Some(23),
-        read_returning(Some(("2", 2))),
-    ));
-    assert!(is_rejected(&operations));
+
+    // It must not do so once an earlier read has returned the new value.
+    operations.push(operation(get("a"), 22, Some(23), read_returning("2", 2)));
+    assert!(is_not_linearizable(&operations));
 }
 
 #[test]
 fn unanswered_write_applies_once_after_its_start() {
-    let unknown = operation(put("a", "2"), 20, None, Outcome::Unknown);
-    let ending_with = |outcome| {
+    // The second put is sent at time 20 and gets no response. A read follows from time 40 to 50.
+    let unanswered_put = operation(put("a", "2"), 20, None, Outcome::Unknown);
+    let history_reading = |value: &str, version: i64| {
         vec![
             operation(put("a", "1"), 0, Some(10), put_succeeded()),
-            unknown.clone(),
-            operation(get("a"), 40, Some(50), outcome),
+            unanswered_put.clone(),
+            operation(get("a"), 40, Some(50), read_returning(value, version)),
         ]
     };
-    check_keys(&ending_with(read_returning(Some(("1", 1))))).unwrap();
-    check_keys(&ending_with(read_returning(Some(("2", 2))))).unwrap();
-    assert!(is_rejected(&ending_with(read_returning(Some(("2", 3))))));
-    let mut early = ending_with(read_returning(Some(("2", 2))));
-    early[1].start = 60;
-    assert!(is_rejected(&early));
+
+    // The put may be lost (version 1) or applied once (version 2), but not applied twice (version 3).
+    check_keys(&history_reading("1", 1)).unwrap();
+    check_keys(&history_reading("2", 2)).unwrap();
+    assert!(is_not_linearizable(&history_reading("2", 3)));
+
+    // The read cannot see the put if the put is sent after the read has ended.
+    let mut read_before_put = history_reading("2", 2);
+    read_before_put[1].start = 60;
+    assert!(is_not_linearizable(&read_before_put));
 }
 
 #[test]
 fn only_one_concurrent_create_succeeds() {
+    // A transaction that writes key `a` only if it does not exist.
     let create = |value: &str| {
         Request::Txn(Txn {
             compares: vec![Compare {
-                keys: KeyRange::one(key("a")),
+                keys: KeyRange::one(bytes("a")),
                 comparison: Comparison::Equal,
                 target: Target::CreateRevision(0),
             }],
             then: vec![TxnOp::Put {
-                key: key("a"),
-                value: key(value),
+                key: bytes("a"),
+                value: bytes(value),
                 lease: 0,
                 prev_kv: false,
             }],
@@ -157,30 +168,35 @@ fn only_one_concurrent_create_succeeds() {
         })
     };
 
-    let txn_outcome = |succeeded| {
-        let put = ResponseKind::Put { prev: None };
+    let txn_outcome = |succeeded: bool| {
+        let responses = if succeeded {
+            vec![ResponseKind::Put { prev: None }]
+        } else {
+            Vec::new()
+        };
         done(ResponseKind::Txn(TxnResult {
             succeeded,
-            responses: succeeded.then_some(put).into_iter().collect(),
+            responses,
         }))
     };
 
+    // Both transactions run from time 0 to 100. One of them may succeed, but not both.
     let mut operations = vec![
         operation(create("1"), 0, Some(100), txn_outcome(false)),
         operation(create("2"), 0, Some(100), txn_outcome(true)),
     ];
     check_keys(&operations).unwrap();
     operations[0].outcome = txn_outcome(true);
-    assert!(is_rejected(&operations));
+    assert!(is_not_linearizable(&operations));
 }
 
 #[test]
 fn range_delete_is_reported_as_unsupported() {
-    let all = Request::Delete {
+    let delete_all = Request::Delete {
         keys: KeyRange::all(),
         prev_kv: false,
     };
-    let operations = [operation(all, 0, None, Outcome::Unknown)];
+    let operations = [operation(delete_all, 0, None, Outcome::Unknown)];
     let violation = check_keys(&operations).unwrap_err();
     assert!(
         matches!(violation, Violation::Unsupported { .. }),

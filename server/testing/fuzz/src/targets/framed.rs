@@ -7,6 +7,8 @@ use proto::{
     mvccpb::{Event, KeyValue},
 };
 
+/// Decodes the input as a range and as a watch response. If the plain and the pre-encoded (`framed`) type both accept
+/// it, they must agree.
 pub(super) fn decode(input: &[u8]) {
     let plain = etcdserverpb::RangeResponse::decode(input);
     if let (Ok(plain), Ok(framed)) = (&plain, framed::RangeResponse::decode(input)) {
@@ -28,6 +30,7 @@ pub(super) fn decode(input: &[u8]) {
 }
 
 pub(super) fn seeds() -> Vec<Vec<u8>> {
+    // The numbers in the seeds are arbitrary. `n` varies the lengths and the revisions.
     let kv = |n: i64| KeyValue {
         key: vec![b'k'; n as usize].into(),
         value: vec![b'v'; 3 * n as usize].into(),
@@ -56,6 +59,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         created: true,
         events: (1..4)
             .map(|n| Event {
+                // Puts and deletes alternate.
                 r#type: (n % 2) as i32,
                 kv: Some(kv(n)),
                 prev_kv: (n == 3).then(|| kv(1)),

@@ -12,19 +12,21 @@ use http_body_util::{BodyExt, StreamBody};
 use tower::ServiceExt;
 
 /// The maximum message size.
-const MAX_BYTES: usize = 32 << 10;
-/// A valid response for any method: an empty header.
+const MAX_MESSAGE_BYTES: usize = 32 << 10;
+/// A gRPC frame that is a valid response for any method: not compressed, 2 bytes long, with an empty `header` field.
 const RESPONSE: &[u8] = b"\0\0\0\0\x02\x0a\0";
 
+/// Stands in for the gRPC services: checks the frames that the gateway sends, and answers with [`RESPONSE`].
 async fn fake_service(request: Request<Body>) -> Response {
     let frames = request.into_body().collect().await;
     let frames = frames.map(|frames| frames.to_bytes()).unwrap_or_default();
     // The services get only complete messages within the size limit.
     let mut rest = &frames[..];
     while let Some((prefix, after_prefix)) = rest.split_first_chunk::<5>() {
+        // A gRPC frame starts with a compression flag and a 4-byte length.
         let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
         assert!(prefix[0] == 0 && after_prefix.len() >= length, "{frames:?}");
-        assert!(length <= 2 * MAX_BYTES, "{length}");
+        assert!(length <= 2 * MAX_MESSAGE_BYTES, "{length}");
         rest = &after_prefix[length..];
     }
     assert!(rest.is_empty(), "{rest:?}");
@@ -39,16 +41,21 @@ async fn fake_service(request: Request<Body>) -> Response {
         .unwrap()
 }
 
-/// A path, then headers as `name: value`, a line each, an empty line, the body.
+/// Sends the input to the gateway as a POST: a path, one `name: value` header on each line, an empty line, and the
+/// body.
 pub(super) fn call(input: &[u8]) {
     let Some(request) = super::request(input, |_| "POST") else {
         return;
     };
     super::block_on(async {
-        let gateway =
-            Gateway::new(Router::new().fallback(fake_service), MAX_BYTES, |body| body).unwrap();
+        let gateway = Gateway::new(
+            Router::new().fallback(fake_service),
+            MAX_MESSAGE_BYTES,
+            |body| body,
+        )
+        .unwrap();
         let request: Request<Body> = request;
-        // A stream ends when its requests end, so none of these calls blocks.
+        // Even a streaming call ends when its request body ends, so this cannot hang.
         let response = gateway
             .router()
             .oneshot(request)
@@ -70,6 +77,7 @@ pub(super) fn call(input: &[u8]) {
 }
 
 pub(super) fn seeds() -> Vec<Vec<u8>> {
+    // Keys and values are in base64: "YQ==" is "a", "Yg==" is "b". The bodies vary the spelling of names and numbers.
     let seed =
         |path: &str, body: &str| format!("{path}\nauthorization: a.1\n\n{body}").into_bytes();
     vec![
@@ -107,10 +115,12 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
             "/v3/auth/role/grant",
             r#"{"name":"r","perm":{"permType":"READWRITE","key":"YQ==","range_end":"AA=="}}"#,
         ),
+        // A lease ID written as a float, and base64 without padding.
         seed(
             "/v3beta/election/campaign",
             r#"{"name":"YQ==","lease":1.0,"value":"Yg"}"#,
         ),
+        // A path, three headers, an empty line, and the body.
         b"/v3/kv/range\ngrpc-timeout: 5S\ngrpc-metadata-a: b\ncookie: token=a\n\n{}".to_vec(),
     ]
 }

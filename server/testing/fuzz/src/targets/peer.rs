@@ -1,11 +1,11 @@
-//! What other members send: the two streams, and requests with their bodies.
+//! Fuzzes what other members send: the message stream, the append stream, and requests with their bodies.
 
 use std::{io, sync::Arc, time::Duration};
 
 use ::peer::{
     Client, Config, Decoder, Handler, HandlerFuture, ListedFile, MemberHash, OutgoingSnapshot,
-    SnapshotBody, SnapshotForm, Stream, Transport, read_content, read_list, router, write_content,
-    write_list,
+    SnapshotBody, SnapshotForm, StreamKind, Transport, read_content, read_list, router,
+    write_content, write_list,
 };
 use bytes::Bytes;
 use http_body_util::BodyExt;
@@ -24,23 +24,24 @@ const LOCAL_ID: u64 = 1;
 const PEER_ID: u64 = 2;
 /// A member that the handler reports as removed.
 const REMOVED_ID: u64 = 9;
-const CLUSTER: u64 = 0xc;
-/// The first byte of a frame of the append stream that has only entries.
+const CLUSTER_ID: u64 = 0xc;
+/// The type byte of an entries-only frame on the append stream.
 const ENTRIES_FRAME: u8 = 1;
-/// Unused: the target makes no outgoing calls.
+/// The value does not matter, because the target makes no outgoing calls.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Decodes the input both in chunks and at once. Both ways must give the same messages. The lowest bit of the first
 /// byte selects the stream, and the other bits are the chunk size minus one.
 pub(super) fn streams(input: &[u8]) {
     let (&selector, frames) = input.split_first().unwrap_or((&0, &[]));
-    let stream = Stream::BOTH[usize::from(selector % 2)];
-    let decode = |size: usize| {
+    let stream = StreamKind::BOTH[usize::from(selector % 2)];
+    // Returns the decoded messages, and whether decoding failed.
+    let decode = |chunk_size: usize| {
         let mut decoder = Decoder::new(stream, LOCAL_ID, PEER_ID);
         let mut messages = Vec::new();
-        for piece in frames.chunks(size) {
-            match decoder.feed(piece) {
-                Ok(more) => messages.extend(more),
+        for chunk in frames.chunks(chunk_size) {
+            match decoder.feed(chunk) {
+                Ok(decoded) => messages.extend(decoded),
                 // The messages of the failing chunk are lost with the stream.
                 Err(_) => return (messages, true),
             }
@@ -49,15 +50,16 @@ pub(super) fn streams(input: &[u8]) {
     };
 
     let (at_once, has_failed) = decode(usize::MAX);
-    let (in_pieces, has_failed_in_pieces) = decode(usize::from(selector / 2) + 1);
-    assert_eq!(has_failed, has_failed_in_pieces);
-    assert!(has_failed || at_once == in_pieces);
+    let (in_chunks, has_failed_in_chunks) = decode(usize::from(selector / 2) + 1);
+    assert_eq!(has_failed, has_failed_in_chunks);
+    assert!(has_failed || at_once == in_chunks);
 
-    for message in &in_pieces {
+    for message in &in_chunks {
+        // Validation may refuse the message, but must not panic.
         let _ = validate::admit_message(message);
-        // An accepted message can be encoded and decoded again.
-        let frame = Stream::for_message(message).encode(message);
-        let decoded = Decoder::new(Stream::for_message(message), LOCAL_ID, PEER_ID)
+        // Every decoded message can be encoded and decoded again.
+        let frame = StreamKind::for_message(message).encode(message);
+        let decoded = Decoder::new(StreamKind::for_message(message), LOCAL_ID, PEER_ID)
             .feed(&frame)
             .unwrap();
         assert!(decoded.len() <= 1);
@@ -85,9 +87,9 @@ fn append(index: u64) -> Message {
 }
 
 pub(super) fn stream_seeds() -> Vec<Vec<u8>> {
-    let seed = |stream: Stream, chunk_size: u8| {
-        // The first byte as `streams` reads it.
-        let mut bytes = vec![chunk_size * 2 + u8::from(stream == Stream::Append)];
+    let seed = |stream: StreamKind, chunk_size_minus_one: u8| {
+        // The first byte has the chunk size in its upper bits, and selects the stream with its lowest bit.
+        let mut bytes = vec![chunk_size_minus_one * 2 + u8::from(stream == StreamKind::Append)];
         for index in 1..4 {
             bytes.extend(stream.heartbeat());
             bytes.extend(stream.encode(&append(index)));
@@ -99,30 +101,33 @@ pub(super) fn stream_seeds() -> Vec<Vec<u8>> {
     // its length, and the commit index.
     let entry_count: u64 = 2;
     let commit_index: u64 = 4;
-    let mut with_entries_frame = seed(Stream::Append, 5);
-    with_entries_frame.push(ENTRIES_FRAME);
-    with_entries_frame.extend(entry_count.to_be_bytes());
+    // The second argument of `seed` selects a chunk size of six bytes.
+    let mut seed_with_entries_frame = seed(StreamKind::Append, 5);
+    seed_with_entries_frame.push(ENTRIES_FRAME);
+    seed_with_entries_frame.extend(entry_count.to_be_bytes());
     for index in 5..5 + entry_count {
         let entry = append(index).entries[0].encode_to_vec();
-        with_entries_frame.extend((entry.len() as u64).to_be_bytes());
-        with_entries_frame.extend(entry);
+        seed_with_entries_frame.extend((entry.len() as u64).to_be_bytes());
+        seed_with_entries_frame.extend(entry);
     }
-    with_entries_frame.extend(commit_index.to_be_bytes());
+    seed_with_entries_frame.extend(commit_index.to_be_bytes());
 
     vec![
-        seed(Stream::Message, 0),
-        seed(Stream::Message, 100),
-        seed(Stream::Append, 2),
-        with_entries_frame,
+        // The stream is decoded in chunks of this number plus one bytes.
+        seed(StreamKind::Message, 0),
+        seed(StreamKind::Message, 100),
+        seed(StreamKind::Append, 2),
+        seed_with_entries_frame,
     ]
 }
 
-/// Parses the engine files of a snapshot.
+/// Parses the input as the engine files of a snapshot: a list of names and sizes, followed by the contents.
 pub(super) fn files(mut input: &[u8]) {
     let Ok(files) = read_list(&mut input) else {
         return;
     };
     for file in &files {
+        // An accepted name must not lead out of the snapshot's folder.
         assert!(!file.name.contains('/') && !file.name.starts_with('.'));
         if read_content(&mut input, file.bytes, |_| std::io::Result::Ok(())).is_err() {
             return;
@@ -145,11 +150,12 @@ pub(super) fn file_seeds() -> Vec<Vec<u8>> {
     vec![seed]
 }
 
-/// A member that accepts everything.
+/// A stub of the member behind the peer endpoints. It accepts every message, and answers with fixed values.
 struct AcceptingHandler;
 
 impl Handler for AcceptingHandler {
     fn step(&self, message: Message) -> HandlerFuture<'_, ()> {
+        // Validation may refuse the message, but must not panic.
         let _ = validate::admit_message(&message);
         Box::pin(async {})
     }
@@ -180,7 +186,7 @@ impl Handler for AcceptingHandler {
         })
     }
 
-    fn removed(&self) {}
+    fn report_self_removed(&self) {}
 
     fn is_removed(&self, id: u64) -> bool {
         id == REMOVED_ID
@@ -197,13 +203,14 @@ impl Handler for AcceptingHandler {
     ) -> HandlerFuture<'_, Result<Vec<Member>, Error>> {
         Box::pin(async move {
             match id {
-                1 => Ok(self.members()),
+                LOCAL_ID => Ok(self.members()),
                 _ => Err(Error::MemberNotFound),
             }
         })
     }
 
     fn renew_lease(&self, id: i64) -> HandlerFuture<'_, Result<i64, Error>> {
+        // Any TTL will do, so return the ID as one.
         Box::pin(async move { Ok(id) })
     }
 
@@ -243,23 +250,23 @@ impl Handler for AcceptingHandler {
     }
 }
 
-/// A path, then headers as `name: value`, a line each, an empty line, the body.
+/// Sends the input to the peer endpoints: a path, one `name: value` header on each line, an empty line, and the body.
 pub(super) fn requests(input: &[u8]) {
-    let method = |path: &str| {
+    let method_for_path = |path: &str| {
         if path.starts_with("/members") || path.contains("stream") {
             "GET"
         } else {
             "POST"
         }
     };
-    let Some(request) = super::request(input, method) else {
+    let Some(request) = super::request(input, method_for_path) else {
         return;
     };
 
     super::block_on(async {
         let config = Config {
             member_id: LOCAL_ID,
-            cluster_id: CLUSTER,
+            cluster_id: CLUSTER_ID,
             peer_urls: Vec::new(),
             version: Version::new(3, 7, 3),
             min_version: Version::new(3, 0, 0),
@@ -278,6 +285,7 @@ pub(super) fn requests(input: &[u8]) {
             .oneshot(request)
             .await
             .unwrap_or_else(|never| match never {});
+        // Bad input may be refused, but must never cause an internal server error.
         assert_ne!(response.status().as_u16(), 500, "{:?}", response.status());
         let _ = response.into_body().collect().await;
     });
@@ -301,23 +309,24 @@ pub(super) fn request_seeds() -> Vec<Vec<u8>> {
         }),
         ..append(7)
     };
+    // The body of a snapshot request: the length of the raft message, the message, and the database.
     let message = snapshot.encode_to_vec();
     let length = (message.len() as u64).to_be_bytes();
-    let snapshot = [&length[..], &message, b"database"].concat();
-    let internal = LeaseInternalRequest {
+    let snapshot_body = [&length[..], &message, b"database"].concat();
+    let time_to_live_request = LeaseInternalRequest {
         lease_time_to_live_request: Some(LeaseTimeToLiveRequest { id: 7, keys: true }),
     };
 
     vec![
         seed("/raft", &append(3).encode_to_vec()),
-        seed("/raft/snapshot", &snapshot),
+        seed("/raft/snapshot", &snapshot_body),
         seed("/raft/probing", b""),
         seed("/raft/stream/msgapp/2", b""),
         seed("/members", b""),
         seed("/members/hashkv", br#"{"revision":7}"#),
         seed("/members/promote/1", b""),
         seed("/leases", &LeaseKeepAliveRequest { id: 7 }.encode_to_vec()),
-        seed("/leases/internal", &internal.encode_to_vec()),
+        seed("/leases/internal", &time_to_live_request.encode_to_vec()),
         seed("/version", b"x"),
     ]
 }

@@ -12,22 +12,23 @@ use proto::raftpb::{
 use super::{join, pieces};
 
 const LOCAL_ID: u64 = 1;
-/// The first byte of a piece that advances the clock.
-const TICKS: u8 = 0xf0;
+/// Marks a piece of the input that advances raft's clock. The next byte is the number of ticks.
+const TICK_TAG: u8 = 0xf0;
 /// The maximum number of outputs for one input: no input may cause endless work.
 const MAX_OUTPUTS: usize = 1000;
 
-fn add_member_entry(node: u64) -> Entry {
+/// The bootstrap entry that adds a member. Its index equals the member's ID.
+fn add_member_entry(member_id: u64) -> Entry {
     let change = ConfChange {
-        id: Some(node),
+        id: Some(member_id),
         r#type: Some(ConfChangeType::ConfChangeAddNode as i32),
-        node_id: Some(node),
-        context: Some(Bytes::from(format!("{{\"id\":{node}}}"))),
+        node_id: Some(member_id),
+        context: Some(Bytes::from(format!("{{\"id\":{member_id}}}"))),
     };
     Entry {
         r#type: Some(EntryType::EntryConfChange as i32),
         term: Some(1),
-        index: Some(node),
+        index: Some(member_id),
         data: Some(change.encode_to_vec().into()),
     }
 }
@@ -41,7 +42,7 @@ fn entry(index: u64, term: u64) -> Entry {
     }
 }
 
-/// A member of three with some entries, two of which are not committed yet.
+/// One member of a cluster of three. Its log has the entries 1 to 8, of which 7 and 8 are not committed yet.
 struct Node {
     driver: Driver,
     log: Vec<Entry>,
@@ -50,13 +51,16 @@ struct Node {
 impl Node {
     fn new() -> Self {
         let mut log: Vec<Entry> = (1..=3).map(add_member_entry).collect();
-        log.extend((4..=8).map(|index| entry(index, 1 + index / 6)));
+        // Entries 4 and 5 have term 1, and entries 6 to 8 have term 2.
+        log.extend((4..=5).map(|index| entry(index, 1)));
+        log.extend((6..=8).map(|index| entry(index, 2)));
         let boot = Boot {
             hard_state: HardState {
                 term: Some(2),
                 vote: Some(0),
                 commit: Some(6),
             },
+            // The members are added when the first three entries are applied.
             conf_state: ConfState::default(),
             entries: log.clone(),
             first_index: 1,
@@ -70,12 +74,13 @@ impl Node {
 
     /// Handles all outputs of the driver, with a disk that is fast and never fails. Returns false if the process would
     /// exit.
-    fn drain_outputs(&mut self) -> bool {
+    fn drain_outputs_and_survive(&mut self) -> bool {
         for _ in 0..MAX_OUTPUTS {
             let Some(output) = self.driver.poll() else {
                 return true;
             };
             if let Some(append) = output.append {
+                // New entries replace the log from their first index on.
                 if let Some(first) = append.entries.first() {
                     let first = first.index.unwrap_or_default();
                     self.log.retain(|entry| entry.index < Some(first));
@@ -84,7 +89,7 @@ impl Node {
                 if append.snapshot.is_some() {
                     self.log.clear();
                 }
-                self.driver.persisted(append.number);
+                self.driver.report_persisted(append.number);
             }
             if let Some(install) = output.install {
                 self.driver
@@ -106,11 +111,11 @@ impl Node {
             }
 
             if let Some(fetch) = output.fetch {
-                let wanted = fetch.lo..fetch.hi;
+                let indexes = fetch.lo..fetch.hi;
                 let entries = self
                     .log
                     .iter()
-                    .filter(|item| wanted.contains(&item.index.unwrap_or_default()))
+                    .filter(|entry| indexes.contains(&entry.index.unwrap_or_default()))
                     .cloned()
                     .collect();
                 if self.driver.report_fetched(fetch, entries).is_err() {
@@ -118,26 +123,28 @@ impl Node {
                 }
             }
             for member in output.needs_snapshot {
-                self.driver.report_snapshot(member, false);
+                let was_delivered = false;
+                self.driver.report_snapshot(member, was_delivered);
             }
         }
         panic!("the driver has work without end");
     }
 }
 
+/// Each length-prefixed piece of the input is a raft message for the member, or a number of ticks.
 pub(super) fn step(input: &[u8]) {
     let mut node = Node::new();
-    if !node.drain_outputs() {
+    if !node.drain_outputs_and_survive() {
         return;
     }
 
     for piece in pieces(input) {
         match piece.split_first() {
-            Some((&TICKS, rest)) => {
+            Some((&TICK_TAG, rest)) => {
                 let ticks = rest.first().copied().unwrap_or(1) % 64;
                 for _ in 0..ticks {
                     node.driver.tick(0);
-                    if !node.drain_outputs() {
+                    if !node.drain_outputs_and_survive() {
                         return;
                     }
                 }
@@ -157,7 +164,7 @@ pub(super) fn step(input: &[u8]) {
             }
         }
 
-        if !node.drain_outputs() {
+        if !node.drain_outputs_and_survive() {
             return;
         }
         let status = node.driver.status();
@@ -174,6 +181,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         term: Some(term),
         ..Message::default()
     };
+    // A `MsgApp` from member 2. The tuple is the term and the index of the entry before `entries`.
     let append =
         |term: u64, (log_term, index): (u64, u64), entries: Vec<Entry>, commit: u64| Message {
             log_term: Some(log_term),
@@ -184,8 +192,10 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         };
     let join_messages =
         |messages: &[Message]| join(messages.iter().map(|item| item.encode_to_vec()));
-    let ticks = |n: u8| join([[TICKS, n]]);
+    let ticks = |n: u8| join([[TICK_TAG, n]]);
 
+    // Member 2 leads in term 3 and appends entries. Then it overwrites entry 10 in term 4.
+    // append(term, (previous term, previous index), [entry(index, term)], commit index); message(type, sender, term)
     let as_follower = join_messages(&[
         append(3, (2, 8), vec![entry(9, 3), entry(10, 3)], 8),
         append(3, (3, 10), vec![entry(11, 3)], 11),
@@ -193,6 +203,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         append(4, (3, 9), vec![entry(10, 4)], 10),
     ]);
 
+    // Member 3 campaigns for term 3, with a log that is as long as the local one.
     let votes = join_messages(&[
         Message {
             log_term: Some(2),
@@ -206,6 +217,8 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         },
     ]);
 
+    // The local member times out and wins term 3 with the vote of member 2. Then it gets each kind of message that a
+    // leader handles. The arguments of `message` are the type, the sender and the term.
     let as_leader = [
         ticks(25),
         join_messages(&[
@@ -229,6 +242,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
             },
             Message {
                 entries: vec![Entry {
+                    // The eight-byte ID of the read request.
                     data: Some(Bytes::from_static(b"12345678")),
                     ..Entry::default()
                 }],
@@ -251,6 +265,8 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         }),
         data: None,
     };
+    // Member 2 sends a snapshot at index 20 and the entry after it, and then transfers leadership to the local member.
+    // append(term, (previous term, previous index), [entry(index, term)], commit index); message(type, sender, term)
     let snapshot_install = join_messages(&[
         Message {
             snapshot: Some(snapshot),

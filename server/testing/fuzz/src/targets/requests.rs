@@ -17,27 +17,28 @@ use state::{cost, validate};
 
 const MAX_OPS: usize = 128;
 
+/// Decodes the input as each kind of request. Results are mostly ignored: the target looks for panics.
 pub(super) fn check(input: &[u8]) {
     if let Ok(range) = RangeRequest::decode(input) {
-        let _ = checks::range(&range);
+        let _ = checks::validate_range(&range);
         let _ = Text(&range).to_string();
     }
 
     if let Ok(put) = PutRequest::decode(input) {
-        let _ = checks::put(&put);
+        let _ = checks::validate_put(&put);
         assert!(cost::put(&put) >= 0);
         let _ = Text(&put).to_string();
     }
 
     if let Ok(delete) = DeleteRangeRequest::decode(input) {
-        let _ = checks::delete_range(&delete);
+        let _ = checks::validate_delete_range(&delete);
         let _ = Text(&delete).to_string();
     }
 
     if let Ok(txn) = TxnRequest::decode(input) {
         assert!(cost::txn(&txn) >= 0);
         let _ = Text(&txn).to_string();
-        if checks::txn(&txn, MAX_OPS).is_ok() {
+        if checks::validate_txn(&txn, MAX_OPS).is_ok() {
             let request = InternalRaftRequest {
                 header: Some(RequestHeader {
                     id: 1,
@@ -46,7 +47,7 @@ pub(super) fn check(input: &[u8]) {
                 txn: Some(txn),
                 ..InternalRaftRequest::default()
             };
-            // What may be proposed can be decoded by every member.
+            // Every member must be able to decode a request that passed validation.
             if validate::check_request(&request).is_ok() {
                 let decoded = InternalRaftRequest::decode(&request.encode_to_vec()[..]);
                 assert_eq!(decoded.as_ref(), Ok(&request));
@@ -57,6 +58,7 @@ pub(super) fn check(input: &[u8]) {
     let _ = WatchRequest::decode(input);
 }
 
+/// A seed transaction with a comparison, each kind of operation, and a nested transaction.
 pub(super) fn transaction() -> TxnRequest {
     let put = RequestOp {
         request: Some(Request::RequestPut(PutRequest {

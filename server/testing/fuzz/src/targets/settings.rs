@@ -6,7 +6,7 @@ use std::io;
 use contract::{Identity, Record};
 use state::{Version, auth};
 
-/// One argument on each line, then an empty line, then one `NAME=value` variable on each line.
+/// Parses a command line. The input has the arguments, an empty line, and the environment variables, one on each line.
 pub(super) fn command_line(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
     let (arguments, variables) = text.split_once("\n\n").unwrap_or((&*text, ""));
@@ -68,10 +68,11 @@ pub(super) fn config_file_seeds() -> Vec<Vec<u8>> {
     seeds.map(|seed| seed.as_bytes().to_vec()).into()
 }
 
+/// Parses the input as a bootstrap record and as a member's identity. Whatever is accepted must survive a round trip.
 pub(super) fn record(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
     if let Ok(record) = Record::parse(&text) {
-        // It becomes the name of a file.
+        // The record's ID becomes the name of a file.
         assert!(!record.record_id.contains(['/', '\0']) && !record.record_id.is_empty());
         let encoded = serde_json::to_string(&record).unwrap();
         assert_eq!(Record::parse(&encoded), Ok(record));
@@ -89,6 +90,7 @@ pub(super) fn record_seeds() -> Vec<Vec<u8>> {
     let seeds = [
         r#"{"recordID":"a-1.2_3","clusterUID":"u","member":"m","action":"new","memberPodUID":"p",
             "initialCluster":"m=http://a:1","token":"t"}"#,
+        // A bootstrap record with the unknown field "later", and then an identity file.
         r#"{"recordID":"b","clusterUID":"u","member":"m","action":"force-new","later":[1,{}]}"#,
         r#"{"clusterUID":"u","member":"m","clusterID":"cdf8","lastRecordID":"a",
             "begun":{"join":true,"initialCluster":"m=http://a:1"}}"#,
@@ -96,22 +98,23 @@ pub(super) fn record_seeds() -> Vec<Vec<u8>> {
     seeds.map(|seed| seed.as_bytes().to_vec()).into()
 }
 
+/// Gives the input to the parsers of short texts: tokens, MCP's parameters, versions, etcd's v2 store, and members.
 pub(super) fn texts(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
     let _ = auth::token_index(&text);
     mcp::check_parsers(input);
     let _ = Version::of_release(&text);
 
-    let v2_store = proto::raftpb::Snapshot {
+    let v2_snapshot = proto::raftpb::Snapshot {
         data: Some(input.to_vec().into()),
         metadata: None,
     };
     let mut survey = state::takeover::LogSurvey::new(0);
     survey.add(&proto::raftpb::Entry {
-        data: v2_store.data.clone(),
+        data: v2_snapshot.data.clone(),
         ..Default::default()
     });
-    let _ = survey.old_cluster(&v2_store);
+    let _ = survey.old_cluster(&v2_snapshot);
 
     if let Ok(version) = text.parse::<Version>() {
         assert_eq!(version.to_string().parse(), Ok(version));
@@ -127,13 +130,16 @@ pub(super) fn texts(input: &[u8]) {
 
 pub(super) fn text_seeds() -> Vec<Vec<u8>> {
     let seeds = [
+        // A simple token, and versions.
         "abcdefghijklmnop.17",
         "3.7.3",
         "3.6.0-rc.1+git",
         "3.6",
+        // Parameters of the MCP server, and an authorization header.
         "claims:1f2e3d:42:jobs/1",
         "42:YQA",
         "Basic YTpi",
+        // A v2 request in protobuf (PUT /1/k), a v2 store, and a member.
         "\x12\x03PUT\x1a\x04/1/k",
         r#"{"Root":{"Path":"/","Value":"","Children":{"1":{"Path":"/1/k","Value":"v","Children":null}}}}"#,
         r#"{"id":1,"peerURLs":["http://a:1"],"isLearner":true,"name":"m","clientURLs":["http://b:2"]}"#,
@@ -141,13 +147,13 @@ pub(super) fn text_seeds() -> Vec<Vec<u8>> {
     seeds.map(|seed| seed.as_bytes().to_vec()).into()
 }
 
-/// A file that is accepted must also be usable.
+/// Parses the input as a file of client limits. Rules that are accepted must work, even with a huge byte count.
 pub(super) fn limits(input: &[u8]) {
     match limiter::Rules::parse(input) {
         Ok(rules) => {
             let limiter = limiter::Limiter::default();
             limiter.set_rules(rules);
-            let account = limiter.client(limiter::Subject::User("a".into()));
+            let account = limiter.client_account(limiter::Subject::User("a".into()));
             account.count_sent(usize::MAX / 2);
             assert!(!limiter.usage().is_empty());
         }

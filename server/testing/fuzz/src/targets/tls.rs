@@ -54,23 +54,23 @@ static VALID_FILES: LazyLock<ValidFiles> = LazyLock::new(|| {
     }
 });
 
-// The kinds of files.
-const CERTIFICATE: u8 = 0;
-const KEY: u8 = 1;
-const CA: u8 = 2;
-const CRL: u8 = 3;
+// The values of an input's first byte, modulo 4: which file the input replaces.
+const FUZZ_CERTIFICATE: u8 = 0;
+const FUZZ_KEY: u8 = 1;
+const FUZZ_CA: u8 = 2;
+const FUZZ_CRL: u8 = 3;
 
-/// The first byte selects the kind of file, and the rest is its content.
+/// Loads TLS files, of which one is fuzzed. The input's first byte selects that file, and the rest is its content.
 pub(super) fn load(input: &[u8]) {
-    let (kind, content) = input.split_first().unwrap_or((&0, &[]));
-    let valid = &*VALID_FILES;
+    let (fuzzed_kind, fuzzed_content) = input.split_first().unwrap_or((&0, &[]));
+    let valid_files = &*VALID_FILES;
     let folder = tempfile::tempdir().unwrap();
-    let file = |name: &str, file_kind: u8, valid: &[u8]| {
+    let write_file = |name: &str, file_kind: u8, valid_content: &[u8]| {
         let path = folder.path().join(name);
-        let content = if kind % 4 == file_kind {
-            content
+        let content = if fuzzed_kind % 4 == file_kind {
+            fuzzed_content
         } else {
-            valid
+            valid_content
         };
         fs::write(&path, content).unwrap();
         path
@@ -78,11 +78,15 @@ pub(super) fn load(input: &[u8]) {
 
     let options = Options {
         certificate: Some(Pair {
-            certificate: file("certificate", CERTIFICATE, valid.certificate.as_bytes()),
-            key: file("key", KEY, valid.key.as_bytes()),
+            certificate: write_file(
+                "certificate",
+                FUZZ_CERTIFICATE,
+                valid_files.certificate.as_bytes(),
+            ),
+            key: write_file("key", FUZZ_KEY, valid_files.key.as_bytes()),
         }),
-        trusted_ca: Some(file("ca", CA, valid.ca.as_bytes())),
-        revoked: Some(file("revoked", CRL, &valid.crl_der)),
+        trusted_ca: Some(write_file("ca", FUZZ_CA, valid_files.ca.as_bytes())),
+        revoked: Some(write_file("revoked", FUZZ_CRL, &valid_files.crl_der)),
         client_cert_auth: true,
         ..Options::default()
     };
@@ -91,6 +95,7 @@ pub(super) fn load(input: &[u8]) {
             let _ = tls.status();
             let _ = tls.client_config();
         }
+        // An error must name the file.
         Err(error) => assert!(error.to_string().contains(folder.path().to_str().unwrap())),
     }
 }
@@ -100,12 +105,12 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     let seed = |kind: u8, content: &[u8]| [&[kind], content].concat();
     let chain = format!("{}{}", valid.certificate, valid.ca);
     vec![
-        seed(CERTIFICATE, valid.certificate.as_bytes()),
-        seed(CERTIFICATE, chain.as_bytes()),
-        seed(KEY, valid.key.as_bytes()),
-        seed(CA, valid.ca.as_bytes()),
-        seed(CA, chain.as_bytes()),
-        seed(CRL, valid.crl_pem.as_bytes()),
-        seed(CRL, &valid.crl_der),
+        seed(FUZZ_CERTIFICATE, valid.certificate.as_bytes()),
+        seed(FUZZ_CERTIFICATE, chain.as_bytes()),
+        seed(FUZZ_KEY, valid.key.as_bytes()),
+        seed(FUZZ_CA, valid.ca.as_bytes()),
+        seed(FUZZ_CA, chain.as_bytes()),
+        seed(FUZZ_CRL, valid.crl_pem.as_bytes()),
+        seed(FUZZ_CRL, &valid.crl_der),
     ]
 }

@@ -16,15 +16,16 @@ use std::{
 use sim::{Report, Settings, World};
 
 const USAGE: &str = "usage: sim [--seed FIRST] [--seeds COUNT] [--seconds OF-EACH-WORLD]";
-/// Worlds between two lines of progress.
+/// A progress line is printed after this many worlds.
 const REPORT_EVERY: u64 = 100;
 
-/// What all threads share.
+/// The work queue and the results that all threads share. A world is one simulated cluster, determined by its seed.
 struct Runs {
-    first: u64,
-    count: u64,
+    first_seed: u64,
+    seed_count: u64,
     settings: Settings,
-    next: AtomicU64,
+    /// The offset from `first_seed` of the next seed that a thread takes.
+    next_offset: AtomicU64,
     failed: AtomicBool,
     totals: Mutex<Totals>,
 }
@@ -37,7 +38,7 @@ struct Totals {
 }
 
 fn main() -> ExitCode {
-    let runs = match parse(std::env::args().skip(1)) {
+    let runs = match parse_arguments(std::env::args().skip(1)) {
         Ok(runs) => runs,
         Err(problem) => {
             eprintln!("{problem}\n{USAGE}");
@@ -49,7 +50,7 @@ fn main() -> ExitCode {
     let threads = thread::available_parallelism().map_or(1, usize::from);
     println!(
         "{} worlds from seed {} on {threads} threads",
-        runs.count, runs.first
+        runs.seed_count, runs.first_seed
     );
     thread::scope(|scope| {
         for _ in 0..threads {
@@ -59,11 +60,11 @@ fn main() -> ExitCode {
 
     let totals = runs.totals.lock().unwrap_or_else(PoisonError::into_inner);
     println!("{}", totals.report);
-    let cpu = totals.cpu_nanos as f64 / 1e9;
+    let cpu_seconds = totals.cpu_nanos as f64 / 1e9;
     println!(
-        "{:.0} s, {cpu:.0} s of CPU: {:.0} cluster-seconds for each",
+        "{:.0} s, {cpu_seconds:.0} s of CPU: {:.0} cluster-seconds for each",
         started.elapsed().as_secs_f64(),
-        totals.report.seconds as f64 / cpu.max(0.001)
+        totals.report.seconds as f64 / cpu_seconds.max(0.001)
     );
 
     if runs.failed.load(Ordering::Relaxed) {
@@ -73,14 +74,14 @@ fn main() -> ExitCode {
     }
 }
 
-fn parse(mut args: impl Iterator<Item = String>) -> Result<Runs, String> {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+fn parse_arguments(mut args: impl Iterator<Item = String>) -> Result<Runs, String> {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
     let mut runs = Runs {
-        // Different seeds in each run.
-        first: since.map_or(0, |since| since.as_secs() << 20),
-        count: 1,
+        // The default depends on the time, so that each run tests other seeds. Each second has 2^20 seeds of its own.
+        first_seed: since_epoch.map_or(0, |elapsed| elapsed.as_secs() << 20),
+        seed_count: 1,
         settings: Settings::default(),
-        next: AtomicU64::new(0),
+        next_offset: AtomicU64::new(0),
         failed: AtomicBool::new(false),
         totals: Mutex::default(),
     };
@@ -90,8 +91,8 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Runs, String> {
             .parse()
             .map_err(|_| format!("{flag} needs a number, and {value:?} is none"))?;
         match flag.as_str() {
-            "--seed" => runs.first = number,
-            "--seeds" => runs.count = number,
+            "--seed" => runs.first_seed = number,
+            "--seeds" => runs.seed_count = number,
             "--seconds" => runs.settings.seconds = number,
             _ => return Err(format!("there is no flag {flag}")),
         }
@@ -100,28 +101,30 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Runs, String> {
 }
 
 impl Runs {
+    /// Simulates one world after another, until all seeds are taken or a world fails on any thread.
     fn run_seeds(&self) {
         let mut last_cpu_time = cpu_time();
         while !self.failed.load(Ordering::Relaxed) {
-            let nth = self.next.fetch_add(1, Ordering::Relaxed);
-            if nth >= self.count {
+            let offset = self.next_offset.fetch_add(1, Ordering::Relaxed);
+            if offset >= self.seed_count {
                 break;
             }
-            let seed = self.first + nth;
-            let world = || World::new(seed, self.settings).run();
-            let Ok(report) = catch_unwind(AssertUnwindSafe(world)) else {
+            let seed = self.first_seed + offset;
+            // A violated invariant panics.
+            let run_world = || World::new(seed, self.settings).run();
+            let Ok(report) = catch_unwind(AssertUnwindSafe(run_world)) else {
                 self.failed.store(true, Ordering::Relaxed);
                 println!("seed {seed} failed; to see it again: make sim SEED={seed}");
                 break;
             };
 
-            let now = cpu_time();
+            let current_cpu_time = cpu_time();
             let mut totals = self.totals.lock().unwrap_or_else(PoisonError::into_inner);
             totals.report.add(&report);
-            totals.cpu_nanos += now - last_cpu_time;
-            last_cpu_time = now;
-            if (nth + 1).is_multiple_of(REPORT_EVERY) {
-                println!("{} worlds, {} events", nth + 1, totals.report.events);
+            totals.cpu_nanos += current_cpu_time - last_cpu_time;
+            last_cpu_time = current_cpu_time;
+            if (offset + 1).is_multiple_of(REPORT_EVERY) {
+                println!("{} worlds, {} events", offset + 1, totals.report.events);
             }
         }
     }
@@ -130,6 +133,6 @@ impl Runs {
 /// The CPU time of this thread in nanoseconds; 0 if the system does not report it.
 fn cpu_time() -> u64 {
     let stat = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-    let first = stat.split(' ').next().unwrap_or_default();
-    first.parse().unwrap_or_default()
+    let nanos_on_cpu = stat.split(' ').next().unwrap_or_default();
+    nanos_on_cpu.parse().unwrap_or_default()
 }

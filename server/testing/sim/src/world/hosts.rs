@@ -9,39 +9,46 @@ use proto::raftpb::{Message, MessageType};
 use rand::Rng;
 use state::{MemberChange, Members, Version, version};
 
-use super::{Event, Host, MILLI, SECOND, Step, Time, World};
+use super::{
+    Event, Host, MILLI, NORMAL_APPLY_DELAY, NORMAL_DISK_LATENCY, SECOND, Step, Time, World,
+};
 use crate::{
     clients, convert,
     disk::{Buckets, Crash, Disk},
     network::Delivery,
-    node::{DeathCause, LEASE_SCAN, Node, NodeOutput, Reader, TICK, Waiter},
+    node::{
+        DeathCause, LEASE_SCAN_INTERVAL, Node, NodeOutput, Reader, SnapshotReply, TICK, Waiter,
+    },
 };
 
 /// The probability that a crashed member restarts with the newest version.
 const UPGRADE_PROBABILITY: f64 = 0.3;
 /// The interval of a member's housekeeping for its log, engine and watchers.
 const HOUSEKEEPING_INTERVAL: Time = SECOND;
-/// How long a removed member keeps running.
+/// How long a member keeps running after it has applied its own removal.
 const REMOVAL_GRACE: Time = SECOND;
+/// The rate of a clock without drift, in parts per million.
+const DRIFTLESS_RATE_PPM: u64 = 1_000_000;
 
 impl World {
-    pub(crate) fn add_host(&mut self, id: u64, disk: Disk, server: Version) {
+    pub(crate) fn add_host(&mut self, id: u64, disk: Disk, server_version: Version) {
+        // Each clock runs up to 5 % fast or slow.
         let clock_rate_ppm = self.rng.random_range(950_000..1_050_000);
         self.hosts.insert(
             id,
             Host {
                 node: None,
                 disk: Some(disk),
-                persisted: 0,
+                durable_index: 0,
                 clock_rate_ppm,
                 clock_offset: 0,
                 paused_until: 0,
-                max_disk_latency: 2 * MILLI,
+                max_disk_latency: NORMAL_DISK_LATENCY,
                 disk_hung_until: 0,
-                max_apply_delay: MILLI,
+                max_apply_delay: NORMAL_APPLY_DELAY,
                 removed: false,
-                server,
-                scheduled: BTreeMap::new(),
+                server_version,
+                scheduled_steps: BTreeMap::new(),
             },
         );
     }
@@ -50,18 +57,20 @@ impl World {
         self.hosts.get_mut(&id)?.node.as_deref_mut()
     }
 
-    /// The time on a member's clock.
+    /// The time on a member's own clock, with its drift and its jumps.
     pub(crate) fn clock(&self, id: u64) -> Duration {
         let host = &self.hosts[&id];
-        Duration::from_nanos(self.now / 1000 * host.clock_rate_ppm / 1000 + host.clock_offset)
+        // The division by a million is split in two, so that the product does not overflow.
+        let drifted_nanos = self.now / 1000 * host.clock_rate_ppm / 1000;
+        Duration::from_nanos(drifted_nanos + host.clock_offset)
     }
 
-    /// Starts a member on its disk. If the log is damaged, the start fails and the disk is restored from an earlier
-    /// copy.
+    /// Starts a member on its disk. If the member detects a flipped bit and refuses to start, it is started on the
+    /// intact copy of its disk instead.
     pub(super) fn start(&mut self, id: u64) {
         let seed = self.rng.random();
-        self.incarnations += 1;
-        let incarnation = self.incarnations;
+        self.last_incarnation += 1;
+        let incarnation = self.last_incarnation;
         let intact_disk = self.admin.intact_disks.remove(&id);
         let Some(host) = self.hosts.get_mut(&id) else {
             return;
@@ -73,27 +82,28 @@ impl World {
         let disk = host.disk.take().unwrap();
         let mut node = match (Node::start(id, incarnation, disk, seed), intact_disk) {
             (Ok(node), _) => node,
-            (Err(_), Some(copy)) => {
+            (Err(_), Some(intact_disk)) => {
                 self.report.refused_starts += 1;
-                Node::start(id, incarnation, copy, seed).unwrap()
+                Node::start(id, incarnation, intact_disk, seed).unwrap()
             }
             (Err(error), None) => panic!("member {id} does not start: {error}"),
         };
         node.skips_sync = self.settings.disks_skip_sync;
         let members = node.machine.published().members.clone();
         host.node = Some(Box::new(node));
-        host.scheduled.clear();
+        host.scheduled_steps.clear();
         self.report.starts += 1;
 
-        for (step, period) in [(Step::Tick, TICK), (Step::Leases, LEASE_SCAN)] {
-            let first = self.rng.random_range(0..period.as_nanos() as u64);
-            self.schedule_step(first, id, incarnation, step);
+        // Each timer begins at a random point of its period, so that the members are not in lockstep.
+        for (step, period) in [(Step::Tick, TICK), (Step::ScanLeases, LEASE_SCAN_INTERVAL)] {
+            let first_delay = self.rng.random_range(0..period.as_nanos() as u64);
+            self.schedule_step(first_delay, id, incarnation, step);
         }
-        let first = self.rng.random_range(0..HOUSEKEEPING_INTERVAL);
-        self.schedule_step(first, id, incarnation, Step::Housekeeping);
+        let first_delay = self.rng.random_range(0..HOUSEKEEPING_INTERVAL);
+        self.schedule_step(first_delay, id, incarnation, Step::Housekeeping);
 
-        // The previous run may have crashed after it applied a change and before it reported it, with no other member
-        // to report it.
+        // Replay the whole membership. The member may have applied a change and crashed before the simulation saw it,
+        // and there may be no other member to report that change.
         for change in Members::default().changes_to(&members) {
             self.apply_member_change(&change);
         }
@@ -113,17 +123,27 @@ impl World {
         let Some(node) = host.node.take() else {
             return;
         };
-        self.report.snapshots += node.installed as u64;
-        host.persisted = if node.skips_sync { 0 } else { node.synced };
+        self.report.installed_snapshots += node.installed_snapshots as u64;
+        // A disk that only pretends to sync guarantees no entry.
+        host.durable_index = if node.skips_sync {
+            0
+        } else {
+            node.synced_index
+        };
         host.disk = Some(node.disk.crash(kind, entropy));
         host.paused_until = 0;
-        if let Some((sender, _)) = node.received {
-            // The connection ends with it.
-            self.report_snapshot_result(sender, id, false);
+        if let Some(pending) = &node.pending_snapshot {
+            // The crash breaks the connection on which the snapshot's sender waits for the result.
+            self.reply_to_snapshot(
+                id,
+                SnapshotReply::Rejected {
+                    sender: pending.sender,
+                },
+            );
         }
     }
 
-    /// Crashes a member, and restarts it after a while.
+    /// Crashes a member and schedules its restart. While it is down, it may be upgraded, or a bit of its log may flip.
     pub(crate) fn crash(&mut self, id: u64, kind: Crash) {
         self.stop_member(id, kind);
         self.report.crashes += 1;
@@ -131,7 +151,7 @@ impl World {
         if self.rng.random_bool(UPGRADE_PROBABILITY)
             && let Some(host) = self.hosts.get_mut(&id)
         {
-            host.server = version::SERVER;
+            host.server_version = version::SERVER;
         }
         if self.admin.should_flip_bit(&mut self.rng)
             && let Some(disk) = self.hosts.get(&id).and_then(|host| host.disk.as_ref())
@@ -143,6 +163,7 @@ impl World {
         self.schedule_after(downtime, Event::Start(id));
     }
 
+    /// Crashes a member whose step has failed. A disk error is a bug unless a disk fault was injected.
     fn handle_death(&mut self, id: u64, cause: &DeathCause) {
         if let DeathCause::Disk(error) = cause {
             let expected = self.node(id).is_some_and(|node| node.disk_may_fail);
@@ -160,11 +181,13 @@ impl World {
         }
     }
 
-    pub(super) fn step(&mut self, id: u64, incarnation: u64, step: Step) {
+    /// Runs a scheduled step of a member, or defers it while the member is paused or its disk hangs.
+    pub(super) fn handle_step(&mut self, id: u64, incarnation: u64, step: Step) {
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&id) else {
             return;
         };
+        // Ignore a step that was scheduled before the member crashed.
         if host
             .node
             .as_ref()
@@ -173,34 +196,35 @@ impl World {
             return;
         }
 
-        let wait = match step {
+        let blocked_until = match step {
             Step::Write | Step::Fetch => host.paused_until.max(host.disk_hung_until),
             _ => host.paused_until,
         };
-        if wait > now {
-            self.schedule_step(wait - now, id, incarnation, step);
+        if blocked_until > now {
+            self.schedule_step(blocked_until - now, id, incarnation, step);
             return;
         }
 
-        host.scheduled.remove(&step);
+        host.scheduled_steps.remove(&step);
         match self.run_step(id, step) {
             Ok(()) => self.run_raft_thread(id),
             Err(cause) => self.handle_death(id, &cause),
         }
 
-        // Timers follow the member's clock.
+        // Reschedule a periodic step. Timers follow the member's clock, so a fast clock shortens the period.
         if let Some(period) = timer_period(step) {
-            let rate = self
+            let clock_rate_ppm = self
                 .hosts
                 .get(&id)
-                .map_or(1_000_000, |host| host.clock_rate_ppm);
-            let delay = period * 1_000_000 / rate;
+                .map_or(DRIFTLESS_RATE_PPM, |host| host.clock_rate_ppm);
+            let delay = period * DRIFTLESS_RATE_PPM / clock_rate_ppm;
             self.schedule_step(delay, id, incarnation, step);
         }
     }
 
     fn run_step(&mut self, id: u64, step: Step) -> Result<(), DeathCause> {
-        let clock = self.clock(id);
+        let member_now = self.clock(id);
+        // Batch sizes vary, and housekeeping flushes often but rarely defragments.
         let max_batch = self.rng.random_range(1..5);
         let should_flush = self.rng.random_bool(0.4);
         let should_defragment = self.rng.random_bool(0.02);
@@ -210,17 +234,18 @@ impl World {
 
         match step {
             Step::Tick => {
-                node.tick(clock);
-                node.publish(clock);
+                node.tick(member_now);
+                node.publish_attributes(member_now);
             }
             Step::Write => {
-                let outputs = node.write(max_batch)?;
+                let outputs = node.write_log(max_batch)?;
                 self.dispatch_outputs(id, outputs);
             }
-            Step::Fetch => node.fetch(),
+            Step::Fetch => node.fetch_entries(),
             Step::Apply => {
-                let applied = node.apply(max_batch, clock);
-                if let Some((entries, events)) = node.unreported.take() {
+                let applied = node.apply(max_batch, member_now);
+                // If the member crashed within the batch, the checks must still see the entries that it applied.
+                if let Some((entries, events)) = node.unchecked_batch.take() {
                     self.checks
                         .check_entries_and_events(id, &entries, &events, self.now);
                 }
@@ -229,7 +254,7 @@ impl World {
             Step::Compact => {
                 node.compact();
             }
-            Step::Defragment => node.defragment(),
+            Step::Defragment => node.defragment_next_family(),
             Step::Housekeeping => {
                 if should_flush {
                     node.disk.engine.flush_all(true).unwrap();
@@ -237,18 +262,19 @@ impl World {
                 if should_defragment {
                     node.begin_defragment();
                 }
-                node.truncate()?;
-                node.hub.progress_tick();
+                node.truncate_log()?;
+                node.watch_hub.progress_tick();
+                // The engine's durable state must never be ahead of the published state.
                 let durable = state::persisted(&*node.disk.engine).unwrap();
                 let applied = node.machine.published().applied.index;
                 assert!(durable.is_none_or(|durable| durable.applied.index <= applied));
                 self.decide_version(id);
             }
-            Step::Leases => {
-                let requests = node.scan_leases(clock);
-                if !requests.is_empty() {
-                    self.checks.record_revocations(requests, self.now);
-                    self.disturb_revocation(id);
+            Step::ScanLeases => {
+                let revocation_ids = node.scan_leases(member_now);
+                if !revocation_ids.is_empty() {
+                    self.checks.record_revocations(revocation_ids, self.now);
+                    self.maybe_inject_revocation_fault(id);
                 }
             }
         }
@@ -257,7 +283,7 @@ impl World {
 
     /// A leader raises the cluster version to the highest one that all members support, if it can reach them all.
     fn decide_version(&mut self, id: u64) {
-        let clock = self.clock(id);
+        let member_now = self.clock(id);
         let Some(node) = self.hosts[&id].node.as_deref() else {
             return;
         };
@@ -265,14 +291,16 @@ impl World {
             return;
         }
         let published = node.machine.published();
-        let Some(decided) = self.allowed_version(&published.members) else {
+        let Some(supported_version) = self.allowed_version(&published.members) else {
             return;
         };
         if published
             .cluster_version
-            .is_none_or(|current| current < decided)
+            .is_none_or(|current| current < supported_version)
         {
-            self.node(id).unwrap().raise_version(decided, clock);
+            self.node(id)
+                .unwrap()
+                .raise_version(supported_version, member_now);
         }
     }
 
@@ -280,26 +308,26 @@ impl World {
     pub(super) fn allowed_version(&self, members: &Members) -> Option<Version> {
         let versions = members.iter().map(|member| {
             let host = self.hosts.get(&member.id)?;
-            host.node.as_ref().map(|_| host.server)
+            host.node.as_ref().map(|_| host.server_version)
         });
         version::next_cluster_version(None, versions, &version::Downgrade::default())
     }
 
-    /// Runs a member's raft thread after each of its steps, and dispatches the outputs.
+    /// Does the work of a member's raft thread, and dispatches the outputs. Called after every event at the member.
     pub(crate) fn run_raft_thread(&mut self, id: u64) {
-        let clock = self.clock(id);
+        let member_now = self.clock(id);
         let Some(node) = self.node(id) else {
             return;
         };
-        match node.run_raft_round(clock) {
+        match node.run_raft_round(member_now) {
             Ok(outputs) => self.dispatch_outputs(id, outputs),
             Err(cause) => return self.handle_death(id, &cause),
         }
-        if self
+        let was_just_elected = self
             .node(id)
-            .is_some_and(|node| std::mem::take(&mut node.elected))
-        {
-            self.disturb_leader(id);
+            .is_some_and(|node| std::mem::take(&mut node.has_unhandled_election_win));
+        if was_just_elected {
+            self.maybe_inject_leader_fault(id);
         }
         self.check_invariants(id);
         self.schedule_pending_work(id);
@@ -323,33 +351,38 @@ impl World {
             return;
         };
         let incarnation = node.incarnation;
-        let disk = host.max_disk_latency;
-        // Whether each step is needed, and its maximum delay.
+        let disk_latency = host.max_disk_latency;
+        // (whether the step has work, step, maximum delay before it runs)
         let steps = [
-            (!node.appends.is_empty(), Step::Write, disk),
-            (!node.fetches.is_empty(), Step::Fetch, disk),
+            (!node.appends.is_empty(), Step::Write, disk_latency),
+            (!node.fetches.is_empty(), Step::Fetch, disk_latency),
             (!node.to_apply.is_empty(), Step::Apply, host.max_apply_delay),
             (node.machine.compaction_pending(), Step::Compact, 20 * MILLI),
-            (!node.fragmented.is_empty(), Step::Defragment, 20 * MILLI),
+            (
+                !node.families_to_defragment.is_empty(),
+                Step::Defragment,
+                20 * MILLI,
+            ),
         ];
         for (is_needed, step, max_delay) in steps {
             let host = self.hosts.get_mut(&id).unwrap();
-            if is_needed && host.scheduled.insert(step, incarnation).is_none() {
+            if is_needed && host.scheduled_steps.insert(step, incarnation).is_none() {
                 let delay = self.rng.random_range(max_delay / 10..=max_delay);
                 self.schedule_step(delay, id, incarnation, step);
             }
         }
     }
 
+    /// Sends a member's messages and snapshot replies, and serves its reads that have become ready.
     fn dispatch_outputs(&mut self, id: u64, outputs: NodeOutput) {
-        for message in outputs.send {
+        for message in outputs.messages {
             self.send(message);
         }
-        for (sender, ok) in outputs.snapshot_results {
-            self.report_snapshot_result(sender, id, ok);
+        for reply in outputs.snapshot_replies {
+            self.reply_to_snapshot(id, reply);
         }
         for reader in outputs.reads {
-            let clock = self.clock(id);
+            let member_now = self.clock(id);
             let Some(node) = self.hosts[&id].node.as_deref() else {
                 return;
             };
@@ -359,12 +392,15 @@ impl World {
                     let outcome = clients::read(node, request);
                     self.send_response(operation, outcome);
                 }
-                Reader::LeaseRenewal(lease, since) if node.renew(lease, since, clock) => {
-                    self.report.renewed += 1;
+                Reader::LeaseRenewal { lease, started_at }
+                    if node.renew_lease(lease, started_at, member_now) =>
+                {
+                    self.report.lease_renewals += 1;
                     let until = self.now + self.clients.min_lease_lifetime;
                     self.checks.record_renewal(lease, until);
                 }
-                Reader::LeaseRenewal(..) => {}
+                // The renewal failed, so the lease keeps its previous deadline.
+                Reader::LeaseRenewal { .. } => {}
             }
         }
     }
@@ -375,7 +411,10 @@ impl World {
             .decide_delivery(&mut self.rng, &message, self.now)
         {
             Delivery::Lost => self.drop_message(&message),
-            Delivery::Arrives(delay, duplicate_delay) => {
+            Delivery::Arrives {
+                delay,
+                duplicate_delay,
+            } => {
                 if let Some(duplicate_delay) = duplicate_delay {
                     self.schedule_after(duplicate_delay, Event::Deliver(Box::new(message.clone())));
                 }
@@ -384,18 +423,32 @@ impl World {
         }
     }
 
-    fn report_snapshot_result(&mut self, sender: u64, member: u64, ok: bool) {
-        self.schedule_after(MILLI, Event::SnapshotResult { sender, member, ok });
+    /// Notifies the sender of a snapshot whether `member` has accepted it.
+    fn reply_to_snapshot(&mut self, member: u64, reply: SnapshotReply) {
+        let (sender, is_accepted) = match reply {
+            SnapshotReply::Accepted { sender } => (sender, true),
+            SnapshotReply::Rejected { sender } => (sender, false),
+        };
+        self.schedule_after(
+            MILLI,
+            Event::SnapshotResult {
+                sender,
+                member,
+                is_accepted,
+            },
+        );
     }
 
     /// Drops a message. If it carries a snapshot, its sender is notified.
     fn drop_message(&mut self, message: &Message) {
         self.report.lost += 1;
         if message.r#type() == MessageType::MsgSnap {
-            self.report_snapshot_result(message.from(), message.to(), false);
+            let sender = message.from();
+            self.reply_to_snapshot(message.to(), SnapshotReply::Rejected { sender });
         }
     }
 
+    /// Hands a message to its receiver. It is lost if the receiver is down, and deferred while the receiver is paused.
     pub(super) fn deliver(&mut self, message: Box<Message>) {
         let from = message.from();
         let to = message.to();
@@ -410,30 +463,34 @@ impl World {
             return;
         }
 
-        let mut state = None;
+        let mut database = None;
         if message.r#type() == MessageType::MsgSnap {
-            state = self.sent_state(from, &message);
-            if state.is_none() {
-                // Its sender crashed meanwhile, and with it the connection.
+            database = self.snapshot_database(from, &message);
+            if database.is_none() {
+                // The snapshot's sender has crashed meanwhile, so the transfer of the database fails.
                 return self.drop_message(&message);
             }
         }
 
         self.report.delivered += 1;
-        if state.is_some() {
-            self.disturb_install(to);
+        if database.is_some() {
+            self.maybe_inject_install_fault(to);
         }
         let mut outputs = NodeOutput::default();
-        self.node(to).unwrap().step(*message, state, &mut outputs);
+        self.node(to)
+            .unwrap()
+            .receive_message(*message, database, &mut outputs);
         self.dispatch_outputs(to, outputs);
         self.run_raft_thread(to);
     }
 
-    fn sent_state(&mut self, from: u64, message: &Message) -> Option<Arc<Buckets>> {
+    /// The database that belongs to a snapshot message, if its sender still has it.
+    fn snapshot_database(&mut self, from: u64, message: &Message) -> Option<Arc<Buckets>> {
         let index = message.snapshot.as_ref()?.metadata.as_ref()?.index();
         self.node(from)?.outgoing_snapshots.get(&index).cloned()
     }
 
+    /// Checks an applied batch, answers its clients, and follows its membership changes.
     fn handle_applied(&mut self, id: u64, applied: crate::node::Applied) {
         let node = self.hosts[&id].node.as_deref().unwrap();
         self.checks.check_batch(node, &applied, self.now);
@@ -454,8 +511,8 @@ impl World {
         }
     }
 
-    /// Shuts down a removed member. If at most two members remain, they must first know of the removal, or they may
-    /// wait for its vote forever. Users are advised to keep the other members up when they shrink a small cluster.
+    /// Shuts down a removed member. If at most two members remain, the shutdown waits until they have applied the
+    /// removal, because until then they may need the removed member's vote for a quorum.
     pub(super) fn stop_removed(&mut self, id: u64) {
         let mut remaining = self.hosts.values().filter(|host| !host.removed);
         let has_applied_removal = |host: &Host| {
@@ -467,26 +524,31 @@ impl World {
         }
         self.stop_member(id, Crash::Kill);
         if let Some(host) = self.hosts.remove(&id) {
-            self.stopped_members.insert(id, host.persisted);
+            self.durable_index_by_removed_member
+                .insert(id, host.durable_index);
         }
     }
 
     /// Follows a membership change: starts a new member, and eventually shuts down a removed one.
     fn apply_member_change(&mut self, change: &MemberChange) {
         match change {
-            // Each member reports the change. Only the first report counts.
+            // Every member reports the same addition. Only the first report creates the host.
             MemberChange::Add(member)
                 if !self.hosts.contains_key(&member.id)
-                    && !self.stopped_members.contains_key(&member.id)
+                    && !self
+                        .durable_index_by_removed_member
+                        .contains_key(&member.id)
                     && self.admin.started.insert(member.id) =>
             {
-                self.add_host(member.id, Disk::join(member.id), version::SERVER);
+                self.add_host(member.id, Disk::empty(member.id), version::SERVER);
                 self.schedule_after(100 * MILLI, Event::Start(member.id));
             }
             MemberChange::Remove(id) => {
+                // Likewise, only the first report of a removal schedules the shutdown.
                 if let Some(host) = self.hosts.get_mut(id)
                     && !std::mem::replace(&mut host.removed, true)
                 {
+                    // A small cluster may still need the removed member's vote, so it must not crash.
                     if let Some(node) = host.node.as_deref_mut() {
                         node.cancel_crashes();
                     }
@@ -506,22 +568,27 @@ impl World {
         let Some(node) = running.iter().find(|node| node.id == id) else {
             return;
         };
+        // The cluster version must never be newer than the member's own server version.
         let version = node.machine.published().cluster_version;
         assert!(
-            version <= Some(self.hosts[&id].server),
+            version <= Some(self.hosts[&id].server_version),
             "member {id} is of version {}, and the cluster of {version:?}",
-            self.hosts[&id].server
+            self.hosts[&id].server_version
         );
 
         let status = node.driver.status();
-        let stopped = self
+        let crashed_members = self
             .hosts
             .iter()
             .filter(|(_, host)| host.node.is_none())
-            .map(|(id, host)| (*id, host.persisted));
-        let stopped_members = self.stopped_members.iter().map(|(id, last)| (*id, *last));
-        let stopped = stopped.chain(stopped_members).collect();
-        self.checks.check_step(node, &status, &stopped, &running);
+            .map(|(id, host)| (*id, host.durable_index));
+        let removed_members = self
+            .durable_index_by_removed_member
+            .iter()
+            .map(|(id, durable_index)| (*id, *durable_index));
+        let durable_index_of_stopped = crashed_members.chain(removed_members).collect();
+        self.checks
+            .check_step(node, &status, &durable_index_of_stopped, &running);
     }
 }
 
@@ -529,7 +596,7 @@ impl World {
 fn timer_period(step: Step) -> Option<Time> {
     match step {
         Step::Tick => Some(TICK.as_nanos() as u64),
-        Step::Leases => Some(LEASE_SCAN.as_nanos() as u64),
+        Step::ScanLeases => Some(LEASE_SCAN_INTERVAL.as_nanos() as u64),
         Step::Housekeeping => Some(HOUSEKEEPING_INTERVAL),
         Step::Write | Step::Fetch | Step::Apply | Step::Compact | Step::Defragment => None,
     }

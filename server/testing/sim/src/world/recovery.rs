@@ -2,84 +2,86 @@
 
 use checker::{History, Outcome};
 
-use super::{CLIENTS, Host, SECOND, Time, World};
-use crate::{node::Node, report::Report, watchers::Session};
+use super::{CLIENT_COUNT, SECOND, Time, World};
+use crate::{node::Node, report::Report, watchers::WatchClient};
 
 /// After all faults are repaired, the cluster must converge within this time.
 const RECOVERY_TIMEOUT: Time = 60 * SECOND;
 /// How long the cluster must be unchanged to count as converged.
 const STABLE_PERIOD: Time = 2 * SECOND;
-/// The maximum number of reads that it takes to drain a stream.
+/// The maximum number of reads with which a client drains its watch stream at the end.
 const MAX_DRAIN_READS: usize = 10_000;
 
 impl World {
     /// The final recovery, without faults: all members converge, new requests succeed, and every watcher receives all
     /// events.
     pub(super) fn recover(&mut self) {
-        self.is_recovering = true;
+        self.is_winding_down = true;
         self.report.seconds = self.now / SECOND;
         self.repair_all();
 
-        let end = self.now + RECOVERY_TIMEOUT;
-        let mut last = None;
-        while self.now < end {
+        // The cluster has converged when two consecutive samples find all members at the same applied index.
+        let deadline = self.now + RECOVERY_TIMEOUT;
+        let mut previous_sample = None;
+        while self.now < deadline {
             let until = self.now + STABLE_PERIOD;
             self.run_until(until);
-            let converged = self.converged_index();
-            if converged.is_some() && converged == last {
+            let sample = self.converged_index();
+            if sample.is_some() && sample == previous_sample {
                 break;
             }
-            last = converged;
+            previous_sample = sample;
         }
         assert!(
-            last.is_some(),
+            previous_sample.is_some(),
             "the cluster does not come to rest: {}",
-            self.describe()
+            self.describe_members()
         );
 
-        // A recovered cluster must serve requests. Removed members may not have noticed their removal yet.
+        // Each member must answer one more request, from a new client. Removed members are skipped: they may still look
+        // like serving voters, because they have not applied their removal.
         let mut members = self.serving_members();
         members.retain(|id| !self.hosts[id].removed);
-        let first = self.clients.operations.len();
-        for (client, member) in (0..).zip(members) {
-            self.send_request(CLIENTS + client, member);
+        let first_new_operation = self.clients.operations.len();
+        for (new_client, member) in (CLIENT_COUNT..).zip(members) {
+            self.send_request(new_client, member);
         }
         let until = self.now + 2 * STABLE_PERIOD;
         self.run_until(until);
-        for operation in &self.clients.operations[first..] {
+        for operation in &self.clients.operations[first_new_operation..] {
             assert!(
                 operation.outcome != Outcome::Unknown,
                 "no response to {operation:?}: {}",
-                self.describe()
+                self.describe_members()
             );
         }
 
         let converged = self.converged_index();
-        assert!(converged.is_some(), "{}", self.describe());
+        assert!(converged.is_some(), "{}", self.describe_members());
     }
 
-    /// The cluster's applied index, if all members have reached it.
+    /// The cluster's applied index, if all members are running, have applied it, and agree on a leader.
     fn converged_index(&self) -> Option<u64> {
         let applied = self.checks.last_applied();
-        let nodes = self.hosts.values().filter(|host| !host.removed);
-        let applied_and_leader = |host: &Host| {
+        let mut common_leader: Option<u64> = None;
+        for host in self.hosts.values().filter(|host| !host.removed) {
+            let node = host.node.as_deref()?;
             // A member that is still paused has not converged, although its state does not change.
-            let node = host
-                .node
-                .as_deref()
-                .filter(|_| host.paused_until <= self.now)?;
-            Some((
-                node.machine.published().applied.index,
-                node.driver.status().leader,
-            ))
-        };
-        let states: Option<Vec<_>> = nodes.map(applied_and_leader).collect();
-        let states = states?;
-        let (_, leader) = *states.first()?;
-        (leader != 0 && states.iter().all(|state| *state == (applied, leader))).then_some(applied)
+            let is_paused = host.paused_until > self.now;
+            let has_applied_all = node.machine.published().applied.index == applied;
+            let leader = node.driver.status().leader;
+            let agrees_on_leader =
+                leader != 0 && common_leader.is_none_or(|common| common == leader);
+            if is_paused || !has_applied_all || !agrees_on_leader {
+                return None;
+            }
+            common_leader = Some(leader);
+        }
+        common_leader.map(|_| applied)
     }
 
-    fn describe(&self) -> String {
+    /// The raft status of all members, one per line, for failure messages.
+    fn describe_members(&self) -> String {
         self.hosts
             .iter()
             .map(|(id, host)| match host.node.as_deref() {
@@ -89,7 +91,7 @@ impl World {
             .collect()
     }
 
-    /// Checks that the cluster ends with the version that its members allow.
+    /// Checks that the final cluster version is the highest one that all members support.
     fn check_version(&mut self) {
         let node = self
             .hosts
@@ -101,65 +103,72 @@ impl World {
         let current = published.cluster_version;
         let allowed = self.allowed_version(&published.members);
         let members: Vec<u64> = published.members.iter().map(|member| member.id).collect();
-        assert_eq!(current, allowed, "of {members:?}: {}", self.describe());
+        assert_eq!(
+            current,
+            allowed,
+            "of {members:?}: {}",
+            self.describe_members()
+        );
         self.report.cluster_versions = self.checks.versions.len() as u64;
     }
 
-    /// Compares the members, and checks the history.
+    /// Checks that all members end in the same state, and that the history of clients and watchers is consistent.
     pub(super) fn check_final_state(mut self) -> Report {
         let now = self.now;
-        // Reopen the streams of members that are gone, and drain all streams.
-        for session in &mut self.sessions {
-            let (id, incarnation) = session.member().unwrap_or_default();
+        // Let every watcher receive all events. A stream that is closed, or whose member has crashed, is reopened.
+        for watch_client in &mut self.watch_clients {
+            // A closed stream yields the ID 0, which no member has.
+            let (id, incarnation) = watch_client.member().unwrap_or_default();
             let host = self.hosts.get_mut(&id);
             let node = host.and_then(|host| host.node.as_deref_mut());
             match node.filter(|node| node.incarnation == incarnation) {
-                Some(node) => drain_stream(session, node, now),
-                None => session.close(None, now),
+                Some(node) => drain_stream(watch_client, node, now),
+                None => watch_client.close(None, now),
             }
-            if session.member().is_none() {
+            if watch_client.member().is_none() {
                 let mut hosts = self.hosts.values_mut();
                 let node = hosts.find_map(|host| host.node.as_deref_mut()).unwrap();
-                session.open(node);
-                drain_stream(session, node, now);
+                watch_client.open(node);
+                drain_stream(watch_client, node, now);
             }
         }
 
+        // Finish pending compactions first, so that the members' states are comparable.
         for host in self.hosts.values_mut().filter(|host| !host.removed) {
             let node = host.node.as_deref_mut().unwrap();
             while node.compact() {}
             self.checks.check_state(node, self.checks.last_applied());
-            self.report.snapshots += node.installed as u64;
+            self.report.installed_snapshots += node.installed_snapshots as u64;
         }
 
         self.check_version();
-        let reached = self.checks.revision();
-        let sessions = std::mem::take(&mut self.sessions).into_iter();
+        let last_revision = self.checks.revision();
+        let watch_clients = std::mem::take(&mut self.watch_clients).into_iter();
         let history = History {
             operations: std::mem::take(&mut self.clients.operations),
-            watches: sessions
-                .flat_map(|session| session.into_records(reached))
+            watches: watch_clients
+                .flat_map(|watch_client| watch_client.into_records(last_revision))
                 .collect(),
-            log: self.checks.log(),
+            log: self.checks.all_events(),
             ..History::default()
         };
         let summary = checker::check(&history).unwrap_or_else(|violation| panic!("{violation}"));
 
         self.report.operations = history.operations.len() as u64;
-        self.report.leaders = self.checks.leaders.len() as u64;
+        self.report.terms_with_leader = self.checks.leaders.len() as u64;
         self.report.entries = self.checks.last_applied();
-        self.report.add_summary(&summary);
+        self.report.copy_from_summary(&summary);
         self.report
     }
 }
 
 /// Reads all responses that a member has for a stream.
-fn drain_stream(session: &mut Session, node: &mut Node, now: Time) {
+fn drain_stream(watch_client: &mut WatchClient, node: &mut Node, now: Time) {
     for _ in 0..MAX_DRAIN_READS {
-        session.read_responses(node, now);
-        if node.hub.gauges().pending_events == 0 && !node.hub.is_behind() {
+        watch_client.read_responses(node, now);
+        if node.watch_hub.gauges().pending_events == 0 && !node.watch_hub.can_catch_up() {
             break;
         }
     }
-    session.read_responses(node, now);
+    watch_client.read_responses(node, now);
 }

@@ -13,9 +13,9 @@ use crate::{
 const REQUEST_TIMEOUT: Time = SECOND;
 
 impl World {
-    /// A client begins an operation, with any member that serves.
+    /// Sends a client's next request to a random serving member. If there is none, the client tries again later.
     pub(super) fn begin_operation(&mut self, client: u64) {
-        if self.is_recovering {
+        if self.is_winding_down {
             return;
         }
         let serving = self.serving_members();
@@ -28,6 +28,7 @@ impl World {
         self.send_request(client, member);
     }
 
+    /// Records a random request in the history, with an unknown outcome, and schedules its arrival and its timeout.
     pub(super) fn send_request(&mut self, client: u64, member: u64) {
         let request = self.clients.random_request(&mut self.rng);
         let operation = self.clients.operations.len();
@@ -48,7 +49,7 @@ impl World {
         self.rng.random_range(50 * MICRO..2 * MILLI)
     }
 
-    /// Members that clients may use. Learners are excluded, because they serve few requests.
+    /// Members that clients may use. Learners are excluded, because they refuse most kinds of requests.
     pub(crate) fn serving_members(&self) -> Vec<u64> {
         self.hosts
             .iter()
@@ -61,9 +62,12 @@ impl World {
             .collect()
     }
 
+    /// Handles the arrival of a request at a member. `operation` is its index in the recorded history.
     pub(super) fn handle_request(&mut self, member: u64, operation: usize) {
-        let clock = self.hosts.get(&member).map(|_| self.clock(member));
+        // A removed member that has shut down has no host, and so no clock.
+        let member_now = self.hosts.get(&member).map(|_| self.clock(member));
         let paused_until = self.hosts.get(&member).map_or(0, |host| host.paused_until);
+        // A paused member receives the request when it resumes.
         if paused_until > self.now {
             let delay = paused_until - self.now;
             self.schedule_after(delay, Event::ClientRequest { member, operation });
@@ -72,11 +76,12 @@ impl World {
 
         let request = self.clients.operations[operation].request.clone();
         let node = self.node(member).filter(|node| node.serving);
-        let (Some(node), Some(clock)) = (node, clock) else {
-            // The connection is refused.
+        let (Some(node), Some(member_now)) = (node, member_now) else {
+            // The member is down or not serving yet, so it refuses the connection.
             return self.send_response(operation, Outcome::Refused(checker::Refusal::Other));
         };
 
+        // A serializable read is served at once. Other reads wait for ReadIndex, and writes go through the log.
         if let Request::Range {
             serializable: true, ..
         } = request
@@ -85,12 +90,12 @@ impl World {
             return self.send_response(operation, outcome);
         }
         if clients::is_read_only(&request) {
-            node.read(Reader::Client(operation))
+            node.queue_read(Reader::Client(operation))
         } else {
             node.propose(
-                convert::to_entry(&request),
+                convert::to_raft_request(&request),
                 Waiter::Client(operation),
-                clock,
+                member_now,
             )
         }
         self.run_raft_thread(member);
@@ -104,7 +109,7 @@ impl World {
     pub(super) fn handle_response(&mut self, operation: usize, outcome: Outcome) {
         let recorded = &mut self.clients.operations[operation];
         if recorded.end.is_some() {
-            // The client has timed out.
+            // The request has already timed out, so the client never sees this response.
             return;
         }
         recorded.end = Some(self.now);
@@ -117,6 +122,7 @@ impl World {
         self.schedule_next_operation(client);
     }
 
+    /// Ends an operation that has no response yet. Its outcome stays unknown, and its client moves on.
     pub(super) fn time_out(&mut self, operation: usize) {
         let recorded = &mut self.clients.operations[operation];
         if recorded.end.is_none() {
@@ -131,9 +137,10 @@ impl World {
         self.schedule_after(delay, Event::BeginOperation(client));
     }
 
-    /// The holder of a lease renews it at the leader that some member reports, sometimes too late.
-    pub(super) fn renew(&mut self, lease: i64) {
-        if self.is_recovering {
+    /// Sends a lease renewal to the leader that a random member reports, and schedules the next renewal. The interval
+    /// can exceed the TTL, so that some leases expire.
+    pub(super) fn request_lease_renewal(&mut self, lease: i64) {
+        if self.is_winding_down {
             return;
         }
         let delay = self.rng.random_range(200 * MILLI..4 * SECOND);
@@ -142,8 +149,9 @@ impl World {
         if serving.is_empty() {
             return;
         }
-        let contacted = serving[self.rng.random_range(0..serving.len())];
-        let leader = self.node(contacted).unwrap().driver.status().leader;
+        let contacted_member = serving[self.rng.random_range(0..serving.len())];
+        let leader = self.node(contacted_member).unwrap().driver.status().leader;
+        // The renewal is lost if that leader is unknown, paused or down.
         let Some(host) = self
             .hosts
             .get(&leader)
@@ -152,20 +160,25 @@ impl World {
             return;
         };
         if host.node.is_some() {
-            let clock = self.clock(leader);
+            let member_now = self.clock(leader);
             let node = self.node(leader).unwrap();
-            node.read(Reader::LeaseRenewal(lease, clock));
+            // Like a linearizable read, a renewal waits until a quorum has confirmed the leader.
+            node.queue_read(Reader::LeaseRenewal {
+                lease,
+                started_at: member_now,
+            });
             self.run_raft_thread(leader);
         }
     }
 
     /// A client polls its watch stream: it opens the stream, reads responses, or moves to another member.
-    pub(super) fn poll_watch(&mut self, session: usize) {
+    pub(super) fn poll_watch(&mut self, watch_client_index: usize) {
+        // One delay in ten is long. It simulates a slow client, whose stream buffer may overflow.
         let delay = match self.rng.random_range(0..10) {
             0 => self.rng.random_range(0..3 * SECOND),
             _ => self.rng.random_range(0..200 * MILLI),
         };
-        self.schedule_after(delay, Event::PollWatch(session));
+        self.schedule_after(delay, Event::PollWatch(watch_client_index));
 
         let serving = self.serving_members();
         let random_member = if serving.is_empty() {
@@ -177,11 +190,12 @@ impl World {
         let requests_progress = self.rng.random_bool(0.1);
 
         let now = self.now;
-        let session = &mut self.sessions[session];
-        let Some((id, incarnation)) = session.member() else {
+        let watch_client = &mut self.watch_clients[watch_client_index];
+        let Some((id, incarnation)) = watch_client.member() else {
+            // The stream is closed, so reopen it at a random member.
             if let Some(id) = random_member {
                 let node = self.hosts.get_mut(&id).unwrap().node.as_deref_mut();
-                session.open(node.unwrap());
+                watch_client.open(node.unwrap());
             }
             return;
         };
@@ -192,15 +206,16 @@ impl World {
         }
         let node = host.and_then(|host| host.node.as_deref_mut());
         let Some(node) = node.filter(|node| node.incarnation == incarnation) else {
-            return session.close(None, now);
+            // The member has crashed since the stream was opened.
+            return watch_client.close(None, now);
         };
 
-        session.read_responses(node, now);
+        watch_client.read_responses(node, now);
         if requests_progress {
-            session.request_progress(node);
+            watch_client.request_progress(node);
         }
-        if should_reconnect && !self.is_recovering {
-            session.close(Some(node), now);
+        if should_reconnect && !self.is_winding_down {
+            watch_client.close(Some(node), now);
         }
     }
 }

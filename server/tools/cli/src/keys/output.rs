@@ -28,7 +28,8 @@ pub(super) enum Format {
 pub(super) struct Printer {
     pub format: Format,
     hex: bool,
-    /// A terminal obeys control characters, and other clients choose the keys and values.
+    /// Whether control characters must be escaped: a terminal would obey those that other clients put into keys and
+    /// values.
     is_terminal: bool,
 }
 
@@ -85,8 +86,8 @@ impl Printer {
                 let object = json_object([
                     ("header", response.header.as_ref().map(header_json)),
                     ("kvs", json_list(&response.kvs, kv_json)),
-                    ("more", unless_default(response.more)),
-                    ("count", unless_default(response.count)),
+                    ("more", json_unless_default(response.more)),
+                    ("count", json_unless_default(response.count)),
                 ]);
                 writeln!(out, "{object}")
             }
@@ -95,15 +96,15 @@ impl Printer {
     }
 
     pub fn print_put(&self, response: &PutResponse) -> Result<(), CommandError> {
-        let mut previous = response.prev_kv.iter();
+        let mut previous_kvs = response.prev_kv.iter();
         print(|out| match self.format {
             Format::Simple => {
                 writeln!(out, "OK")?;
-                previous.try_for_each(|kv| self.write_key_and_value(out, kv))
+                previous_kvs.try_for_each(|kv| self.write_key_and_value(out, kv))
             }
             Format::Fields => {
                 self.write_header_fields(out, response.header.as_ref())?;
-                previous.try_for_each(|kv| self.write_kv_fields(out, "Prev", kv))
+                previous_kvs.try_for_each(|kv| self.write_kv_fields(out, "Prev", kv))
             }
             Format::Json => {
                 let object = json_object([
@@ -117,21 +118,21 @@ impl Printer {
     }
 
     pub fn print_delete(&self, response: &DeleteRangeResponse) -> Result<(), CommandError> {
-        let mut previous = response.prev_kvs.iter();
+        let mut previous_kvs = response.prev_kvs.iter();
         print(|out| match self.format {
             Format::Simple => {
                 writeln!(out, "{}", response.deleted)?;
-                previous.try_for_each(|kv| self.write_key_and_value(out, kv))
+                previous_kvs.try_for_each(|kv| self.write_key_and_value(out, kv))
             }
             Format::Fields => {
                 self.write_header_fields(out, response.header.as_ref())?;
                 writeln!(out, "\"Deleted\" : {}", response.deleted)?;
-                previous.try_for_each(|kv| self.write_kv_fields(out, "Prev", kv))
+                previous_kvs.try_for_each(|kv| self.write_kv_fields(out, "Prev", kv))
             }
             Format::Json => {
                 let object = json_object([
                     ("header", response.header.as_ref().map(header_json)),
-                    ("deleted", unless_default(response.deleted)),
+                    ("deleted", json_unless_default(response.deleted)),
                     ("prev_kvs", json_list(&response.prev_kvs, kv_json)),
                 ]);
                 writeln!(out, "{object}")
@@ -143,6 +144,7 @@ impl Printer {
     pub fn print_watch(&self, response: &WatchResponse) -> Result<(), CommandError> {
         let header = response.header.unwrap_or_default();
         print(|out| {
+            // A response without events is a progress notification. The line for it is printed in every format.
             if response.events.is_empty() && !response.canceled {
                 writeln!(out, "progress notify: {}", header.revision)?;
             }
@@ -179,14 +181,15 @@ impl Printer {
                     writeln!(out, "{object}")
                 }
                 Format::Protobuf => {
-                    let shown = WatchResponse {
+                    // Print only the fields that etcdctl prints.
+                    let printed = WatchResponse {
                         header: Some(header),
                         events: response.events.clone(),
                         compact_revision: response.compact_revision,
                         canceled: response.canceled,
                         ..WatchResponse::default()
                     };
-                    out.write_all(&shown.encode_to_vec())
+                    out.write_all(&printed.encode_to_vec())
                 }
             }
         })
@@ -197,6 +200,8 @@ impl Printer {
         self.write_line(out, &kv.value)
     }
 
+    /// Writes a key or a value, followed by a newline. With `--hex` it is written in hexadecimal. Otherwise control
+    /// characters are escaped if the output is a terminal.
     fn write_line(&self, out: &mut dyn Write, bytes: &[u8]) -> io::Result<()> {
         if self.hex {
             bytes
@@ -244,6 +249,7 @@ impl Printer {
             .try_for_each(|kv| self.write_kv_fields(out, "", kv))
     }
 
+    /// Writes a key-value pair for `--write-out=fields`. `prefix` is "Prev" for a previous value, and otherwise empty.
     fn write_kv_fields(&self, out: &mut dyn Write, prefix: &str, kv: &KeyValue) -> io::Result<()> {
         let lease = if self.hex {
             format!("{:016x}", kv.lease)
@@ -283,7 +289,7 @@ pub(super) fn event_type(event: &Event) -> &'static str {
     }
 }
 
-/// Bytes in double quotes, as Go's `%q` has them.
+/// Quotes and escapes bytes as Go's `%q` does.
 pub(super) fn quote(bytes: &[u8]) -> String {
     format!("\"{}\"", escape(bytes, is_plain_in_quotes))
 }
@@ -293,7 +299,8 @@ fn is_plain_in_quotes(c: char) -> bool {
     if c.is_ascii() {
         return !c.is_ascii_control() && c != '"' && c != '\\';
     }
-    // Rust and Go call the same characters printable, but Rust escapes an accent that begins a text. So a letter goes first.
+    // Rust and Go consider the same characters printable, but Rust escapes a combining accent at the start of a text.
+    // So test "a" followed by the character (up to 4 bytes): the result has 2 characters if nothing is escaped.
     let mut buffer = [b'a'; 5];
     let length = 1 + c.encode_utf8(&mut buffer[1..]).len();
     str::from_utf8(&buffer[..length]).is_ok_and(|text| text.escape_debug().count() == 2)
@@ -322,7 +329,7 @@ fn escape(bytes: &[u8], is_plain: impl Fn(char) -> bool) -> String {
     text
 }
 
-/// An object with the fields that have a value, in their order.
+/// A JSON object from names and encoded values, in their order. `None` omits the field, like Go's `omitempty`.
 fn json_object<const N: usize>(fields: [(&str, Option<String>); N]) -> String {
     let fields: Vec<String> = fields
         .into_iter()
@@ -340,33 +347,34 @@ fn json_bytes(bytes: &[u8]) -> Option<String> {
     (!bytes.is_empty()).then(|| format!("\"{}\"", BASE64_STANDARD.encode(bytes)))
 }
 
-fn unless_default<T: Default + PartialEq + ToString>(value: T) -> Option<String> {
+/// The JSON text of a number or boolean, or `None` for zero and false, which etcdctl omits.
+fn json_unless_default<T: Default + PartialEq + ToString>(value: T) -> Option<String> {
     (value != T::default()).then(|| value.to_string())
 }
 
 fn header_json(header: &ResponseHeader) -> String {
     json_object([
-        ("cluster_id", unless_default(header.cluster_id)),
-        ("member_id", unless_default(header.member_id)),
-        ("revision", unless_default(header.revision)),
-        ("raft_term", unless_default(header.raft_term)),
+        ("cluster_id", json_unless_default(header.cluster_id)),
+        ("member_id", json_unless_default(header.member_id)),
+        ("revision", json_unless_default(header.revision)),
+        ("raft_term", json_unless_default(header.raft_term)),
     ])
 }
 
 fn kv_json(kv: &KeyValue) -> String {
     json_object([
         ("key", json_bytes(&kv.key)),
-        ("create_revision", unless_default(kv.create_revision)),
-        ("mod_revision", unless_default(kv.mod_revision)),
-        ("version", unless_default(kv.version)),
+        ("create_revision", json_unless_default(kv.create_revision)),
+        ("mod_revision", json_unless_default(kv.mod_revision)),
+        ("version", json_unless_default(kv.version)),
         ("value", json_bytes(&kv.value)),
-        ("lease", unless_default(kv.lease)),
+        ("lease", json_unless_default(kv.lease)),
     ])
 }
 
 fn event_json(event: &Event) -> String {
     json_object([
-        ("type", unless_default(event.r#type)),
+        ("type", json_unless_default(event.r#type)),
         ("kv", event.kv.as_ref().map(kv_json)),
         ("prev_kv", event.prev_kv.as_ref().map(kv_json)),
     ])
@@ -383,6 +391,7 @@ mod tests {
             ("\"\\\n\0\x7f", r#""\"\\\n\x00\x7f""#),
             // A letter, a combining accent and an emoji are printable.
             ("é\u{301}\u{1f600}", "\"é\u{301}\u{1f600}\""),
+            // A zero-width space is not printable.
             ("\u{200b}", r#""\u200b""#),
         ] {
             assert_eq!(quote(text.as_bytes()), expected);
@@ -397,6 +406,9 @@ mod tests {
             is_terminal: true,
         };
         let mut out = Vec::new();
+        // The input: "é" in quotes, a tab, the sequence that clears the screen, a carriage return, the control
+        // character U+009B, an invalid byte and a newline. Only the quotes, the letter, the tab and the newline stay as
+        // they are.
         let written = printer.write_line(&mut out, b"\"\xc3\xa9\"\t\x1b[2J\r\xc2\x9b\xff\n");
         assert!(written.is_ok());
         assert_eq!(out, "\"é\"\t\\x1b[2J\\r\\u009b\\xff\n\n".as_bytes());

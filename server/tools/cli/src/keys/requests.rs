@@ -1,5 +1,5 @@
-//! Turns arguments and flags into requests. Where etcdctl refuses them too, the exit code is the same, and for most
-//! refusals also the message.
+//! Turns arguments and flags into requests. Input that etcdctl also refuses gets etcdctl's exit code, and in most cases
+//! its message.
 
 use std::io::{self, Read};
 
@@ -17,25 +17,27 @@ use proto::{
 
 use super::output::quote;
 
-/// As a key it is the first one. As the end of a range it means that there is no end.
+/// The key `\0`. As the start of a range it is the smallest key; as the end it means that the range has no end.
 const NUL_KEY: Bytes = Bytes::from_static(&[0]);
 
 pub(super) fn bad_arguments<T>(problem: impl Into<String>) -> Result<T, CommandError> {
     Err(CommandError::new(BAD_ARGUMENTS, problem.into()))
 }
 
-fn bad_value<T>(problem: String) -> Result<T, CommandError> {
+/// An error for an unsupported value of a flag. Its exit code differs from that of [`bad_arguments`].
+fn unsupported_flag_value<T>(problem: String) -> Result<T, CommandError> {
     Err(CommandError::new(BAD_FEATURE, problem))
 }
 
-/// The key and the end of the range of a `get` or a `del`.
+/// The `key` and `range_end` of a request, from its arguments and the flags `--prefix` and `--from-key`.
 fn key_range(
     command: &str,
-    words: &[Bytes],
+    arguments: &[Bytes],
     prefix: bool,
     from_key: bool,
 ) -> Result<(Bytes, Bytes), CommandError> {
-    match words {
+    match arguments {
+        // No argument, or more than two.
         [] | [_, _, _, ..] => bad_arguments(format!(
             "{command} command needs one argument as key and an optional argument as range_end"
         )),
@@ -46,6 +48,7 @@ fn key_range(
             "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
         ),
         [key, end] => Ok((key.clone(), end.clone())),
+        // An empty key with either flag selects all keys.
         [key] if key.is_empty() && (prefix || from_key) => Ok((NUL_KEY, NUL_KEY)),
         [key] if prefix => Ok((key.clone(), range_end(key).into())),
         [key] if from_key => Ok((key.clone(), NUL_KEY)),
@@ -53,17 +56,19 @@ fn key_range(
     }
 }
 
-pub(super) fn range(words: &[Bytes], flags: &GetFlags) -> Result<RangeRequest, CommandError> {
-    let (key, range_end) = key_range("get", words, flags.prefix, flags.from_key)?;
+/// Builds the request of `get`.
+pub(super) fn range(arguments: &[Bytes], flags: &GetFlags) -> Result<RangeRequest, CommandError> {
+    let (key, range_end) = key_range("get", arguments, flags.prefix, flags.from_key)?;
     if flags.keys_only && flags.count_only {
         return bad_arguments(
             "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
         );
     }
+    // "l" is linearizable and "s" is serializable.
     let serializable = match flags.consistency.as_str() {
         "l" => false,
         "s" => true,
-        other => return bad_value(format!("unknown consistency flag {other:?}")),
+        other => return unsupported_flag_value(format!("unknown consistency flag {other:?}")),
     };
 
     let sort_target = match flags.sort_by.to_uppercase().as_str() {
@@ -72,28 +77,30 @@ pub(super) fn range(words: &[Bytes], flags: &GetFlags) -> Result<RangeRequest, C
         "MODIFY" => SortTarget::Mod,
         "VALUE" => SortTarget::Value,
         "VERSION" => SortTarget::Version,
-        _ => return bad_value(format!("bad sort target {}", flags.sort_by)),
+        _ => return unsupported_flag_value(format!("bad sort target {}", flags.sort_by)),
     };
     let sort_order = match flags.order.to_uppercase().as_str() {
         "" => SortOrder::None,
-        // Keys are in this order anyway, and an etcd reads the whole range to sort it.
+        // Keys are returned in this order anyway, and an explicit order makes etcd read the whole range to sort it.
         "ASCEND" if sort_target == SortTarget::Key => SortOrder::None,
         "ASCEND" => SortOrder::Ascend,
         "DESCEND" => SortOrder::Descend,
-        _ => return bad_value(format!("bad sort order {}", flags.order)),
+        _ => return unsupported_flag_value(format!("bad sort order {}", flags.order)),
     };
 
     for (name, min, max) in [
         ("create", flags.min_create_rev, flags.max_create_rev),
         ("mod", flags.min_mod_rev, flags.max_mod_rev),
     ] {
+        // A maximum of 0 means that there is none.
         if max > 0 && min > max {
-            return bad_value(format!(
+            return unsupported_flag_value(format!(
                 "--min-{name}-rev={min} is above --max-{name}-rev={max}"
             ));
         }
     }
 
+    // A negative revision is sent as 0, which means that it is not set.
     Ok(RangeRequest {
         key,
         range_end,
@@ -111,22 +118,22 @@ pub(super) fn range(words: &[Bytes], flags: &GetFlags) -> Result<RangeRequest, C
     })
 }
 
-const PUT_ARGUMENTS: &str = "put command needs 1 argument and input from stdin or 2 arguments";
+const PUT_USAGE_ERROR: &str = "put command needs 1 argument and input from stdin or 2 arguments";
 
-pub(super) fn put(words: &[Bytes], flags: &PutFlags) -> Result<PutRequest, CommandError> {
+pub(super) fn put(arguments: &[Bytes], flags: &PutFlags) -> Result<PutRequest, CommandError> {
     let Ok(lease) = i64::from_str_radix(&flags.lease, 16) else {
         return bad_arguments(format!(
             "bad lease ID {:?}: give it in hexadecimal",
             flags.lease
         ));
     };
-    let (key, value) = match words {
-        [] => return bad_arguments(PUT_ARGUMENTS),
+    let (key, value) = match arguments {
+        [] => return bad_arguments(PUT_USAGE_ERROR),
         [key] if flags.ignore_value => (key, Bytes::new()),
         _ if flags.ignore_value => {
             return bad_arguments("put command needs only 1 argument when 'ignore-value' is set");
         }
-        [key] => (key, read_value()?),
+        [key] => (key, read_value_from_stdin()?),
         [key, value] => (key, value.clone()),
         [_, _, extra, ..] => {
             return bad_arguments(format!(
@@ -146,14 +153,14 @@ pub(super) fn put(words: &[Bytes], flags: &PutFlags) -> Result<PutRequest, Comma
     })
 }
 
-/// Reads a value from standard input. An empty one is refused: most likely the command before the pipe has failed.
-fn read_value() -> Result<Bytes, CommandError> {
+/// Reads a value from standard input. Empty input is refused, because most likely the command before the pipe failed.
+fn read_value_from_stdin() -> Result<Bytes, CommandError> {
     let mut value = Vec::new();
     let read = io::stdin()
         .take(MAX_MESSAGE_BYTES as u64)
         .read_to_end(&mut value);
     match read {
-        Ok(0) => bad_arguments(PUT_ARGUMENTS),
+        Ok(0) => bad_arguments(PUT_USAGE_ERROR),
         Ok(MAX_MESSAGE_BYTES) => bad_arguments(format!(
             "standard input has {MAX_MESSAGE_BYTES} bytes or more, which no member takes as a value"
         )),
@@ -166,10 +173,10 @@ fn read_value() -> Result<Bytes, CommandError> {
 }
 
 pub(super) fn delete(
-    words: &[Bytes],
+    arguments: &[Bytes],
     flags: &DelFlags,
 ) -> Result<DeleteRangeRequest, CommandError> {
-    let (key, range_end) = key_range("del", words, flags.prefix, flags.from_key)?;
+    let (key, range_end) = key_range("del", arguments, flags.prefix, flags.from_key)?;
     Ok(DeleteRangeRequest {
         key,
         range_end,
@@ -178,36 +185,40 @@ pub(super) fn delete(
 }
 
 pub(super) fn watch(
-    words: &[Bytes],
+    arguments: &[Bytes],
     flags: &WatchFlags,
 ) -> Result<WatchCreateRequest, CommandError> {
     if flags.interactive {
         let problem = "--interactive is not supported: start one 'cairn watch' for each range";
-        return bad_value(problem.to_owned());
+        return unsupported_flag_value(problem.to_owned());
     }
     if flags.program.as_ref().is_some_and(Vec::is_empty) {
         return bad_arguments("bad number of arguments (found separator --, but no commands)");
     }
 
-    let words: Vec<Bytes> = match (&flags.key_variable[..], &flags.range_end_variable[..]) {
-        ("", "") => words.to_vec(),
+    // The range comes from the arguments or from ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END, but not from both.
+    let arguments: Vec<Bytes> = match (&flags.key_variable[..], &flags.range_end_variable[..]) {
+        ("", "") => arguments.to_vec(),
         ("", end) => {
             return bad_arguments(format!(
                 "ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={end:?}"
             ));
         }
-        _ if !words.is_empty() => {
+        _ if !arguments.is_empty() => {
             return bad_arguments("bad number of arguments (found conflicting environment key)");
         }
         (key, "") => vec![key.to_owned().into()],
         (key, end) => vec![key.to_owned().into(), end.to_owned().into()],
     };
-    let (key, range_end) = match &words[..] {
+    let (key, range_end) = match &arguments[..] {
         [] | [_, _, _, ..] => return bad_arguments("bad number of arguments"),
         [_, _] if flags.prefix => {
             return bad_arguments("`range_end` and `--prefix` are mutually exclusive");
         }
-        words => key_range("watch", words, flags.prefix, false)?,
+        arguments => {
+            let from_key = false;
+            key_range("watch", arguments, flags.prefix, from_key)?
+        }
     };
 
     Ok(WatchCreateRequest {

@@ -11,6 +11,7 @@ use process::{
     command::{CommandError, INTERRUPTED},
     format_error,
 };
+use proto::HAS_LEADER;
 use proto::etcdserverpb::{
     WatchCreateRequest, WatchRequest, WatchResponse, watch_client::WatchClient,
     watch_request::RequestUnion,
@@ -18,43 +19,42 @@ use proto::etcdserverpb::{
 use tonic::{Code, Request, Status, Streaming, metadata::MetadataValue, transport::Channel};
 
 use super::{
-    connect, original_bytes,
+    connect,
     output::{Printer, event_type, quote},
-    refusal_error, requests,
+    raw_command_line_arguments, refusal_error, requests,
 };
 
 /// The pause before a watch is created again.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The metadata with which a call fails at a member that has no leader.
-const HAS_LEADER: &str = "hasleader";
 
 /// Why a watch at one member ended.
 enum WatchEnd {
-    /// The call failed.
+    /// The call failed. Depending on the status, the watch is created again.
     Failed(Status),
-    /// The command ends.
+    /// The command must exit with this error.
     Fatal(CommandError),
 }
 
 struct Watcher<'a> {
-    /// Its start revision is the first one that is not printed yet.
-    create: WatchCreateRequest,
+    /// The request that creates the watch. Its start revision advances, so that a new watch continues after the last
+    /// printed event.
+    create_request: WatchCreateRequest,
     printer: &'a Printer,
-    /// What runs for each event, with its arguments; empty if nothing does.
+    /// The program to run for each event, followed by its arguments. Empty if there is none.
     program: Vec<OsString>,
 }
 
-/// Watches until the watch is canceled.
+/// Prints events until the server cancels the watch, and reconnects after temporary failures.
 pub(super) async fn run(
     client: &Client,
-    words: &[Bytes],
+    arguments: &[Bytes],
     flags: &WatchFlags,
     printer: &Printer,
 ) -> Result<(), CommandError> {
     let mut watcher = Watcher {
-        create: requests::watch(words, flags)?,
+        create_request: requests::watch(arguments, flags)?,
         printer,
-        program: original_bytes(flags.program.as_deref().unwrap_or_default()),
+        program: raw_command_line_arguments(flags.program.as_deref().unwrap_or_default()),
     };
     let members = connect(client)?;
 
@@ -86,16 +86,16 @@ fn is_temporary(status: &Status) -> bool {
         )
 }
 
-/// Creates a watch, and returns the response to that with the stream of the following ones.
-async fn open(
+/// Creates a watch. Returns the server's response to the creation, and the stream of later responses.
+async fn open_watch(
     channel: Channel,
     request: Request<WatchCreateRequest>,
 ) -> Result<(WatchResponse, Streaming<WatchResponse>), Status> {
-    let mut request = request.map(|create| {
-        let request_union = Some(RequestUnion::CreateRequest(create));
+    let mut request = request.map(|create_request| {
+        let request_union = Some(RequestUnion::CreateRequest(create_request));
         stream::iter([WatchRequest { request_union }]).chain(stream::pending())
     });
-    // A member that is cut off from the others would keep the watch open, and send nothing.
+    // Require a leader. Otherwise a partitioned member would keep the watch open and send nothing.
     request
         .metadata_mut()
         .insert(HAS_LEADER, MetadataValue::from_static("true"));
@@ -113,7 +113,7 @@ async fn open(
     Ok((created, responses))
 }
 
-/// The next response, with all its fragments. So a lost connection never leaves a revision half printed.
+/// Receives the next response and joins its fragments, so that a lost connection never leaves a revision half printed.
 async fn next_response(responses: &mut Streaming<WatchResponse>) -> Result<WatchResponse, Status> {
     let mut events = Vec::new();
     loop {
@@ -135,12 +135,13 @@ fn revision_of(response: &WatchResponse) -> i64 {
 }
 
 impl Watcher<'_> {
-    /// Prints the events from one member.
+    /// Creates the watch at one member, and prints its events until it ends.
     async fn follow(&mut self, members: &Members, member: &Member) -> WatchEnd {
-        let (created, mut responses) = match members.send(member, &self.create, open).await {
-            Ok(opened) => opened,
-            Err(status) => return WatchEnd::Failed(status),
-        };
+        let (created, mut responses) =
+            match members.send(member, &self.create_request, open_watch).await {
+                Ok(opened) => opened,
+                Err(status) => return WatchEnd::Failed(status),
+            };
         if created.canceled {
             let refused = WatchResponse {
                 canceled: true,
@@ -148,8 +149,10 @@ impl Watcher<'_> {
             };
             return WatchEnd::Fatal(self.report_cancellation(&refused, &created.cancel_reason));
         }
-        if self.create.start_revision == 0 {
-            self.create.start_revision = revision_of(&created) + 1;
+        // A watch without a start revision begins after the current one. Record that, so that a reconnect misses
+        // nothing.
+        if self.create_request.start_revision == 0 {
+            self.create_request.start_revision = revision_of(&created) + 1;
         }
 
         loop {
@@ -174,10 +177,12 @@ impl Watcher<'_> {
         self.printer.print_watch(response)?;
         self.run_program(response)?;
 
-        // The header of a response with events can be ahead of them.
+        // Continue after the last event, because the header's revision can be ahead of it. Without events, use the
+        // header.
         let last_event = response.events.last().and_then(|event| event.kv.as_ref());
-        let printed = last_event.map_or(revision_of(response), |kv| kv.mod_revision);
-        self.create.start_revision = self.create.start_revision.max(printed + 1);
+        let printed_revision = last_event.map_or(revision_of(response), |kv| kv.mod_revision);
+        self.create_request.start_revision =
+            self.create_request.start_revision.max(printed_revision + 1);
         Ok(())
     }
 
@@ -189,7 +194,8 @@ impl Watcher<'_> {
         }
     }
 
-    /// Runs the program for each event, one after the other. The variables are etcdctl's, with their quotes.
+    /// Runs the program once for each event, in order, with the environment variables that etcdctl sets. As in etcdctl,
+    /// the event type, the key and the value are enclosed in double quotes.
     fn run_program(&self, response: &WatchResponse) -> anyhow::Result<()> {
         let Some((program, arguments)) = self.program.split_first() else {
             return Ok(());

@@ -24,6 +24,7 @@ pub(super) async fn restore(file: &Path, settings: SnapshotRestore) -> Result<()
         mark_compacted,
     } = settings;
     if (bump > 0) != mark_compacted {
+        // The message begins with etcdutl's text, which misnames the flag `--bump-revision`.
         let problem = "--mark-compacted required if --revision-bump > 0: give --bump-revision and \
                        --mark-compacted together or neither";
         return Err(CommandError::new(BAD_ARGUMENTS, problem));
@@ -38,7 +39,7 @@ pub(super) async fn restore(file: &Path, settings: SnapshotRestore) -> Result<()
 
     let path = file.to_owned();
     let stop = Arc::new(AtomicBool::new(false));
-    let stopped = Arc::clone(&stop);
+    let stop_for_thread = Arc::clone(&stop);
     let revisions = Revisions {
         bump,
         mark_compacted,
@@ -47,8 +48,8 @@ pub(super) async fn restore(file: &Path, settings: SnapshotRestore) -> Result<()
     let data_dir = target.data_dir.clone();
     let mut restoring = spawn_blocking(move || -> anyhow::Result<_> {
         let rows = InterruptibleSnapshot {
-            snapshot: open(&path, skip_hash_check)?,
-            stop: stopped,
+            snapshot: open_checked(&path, skip_hash_check)?,
+            stop: stop_for_thread,
         };
         Ok(snapshot::restore_rows(
             &rows,
@@ -62,7 +63,7 @@ pub(super) async fn restore(file: &Path, settings: SnapshotRestore) -> Result<()
         result = &mut restoring => result??,
         interrupt = wait_for_signal() => {
             interrupt?;
-            // The restore thread removes its partial output.
+            // Stop the restore thread and wait for it: it removes its partial output, unless it has just finished.
             stop.store(true, Ordering::Relaxed);
             return match restoring.await? {
                 Ok(_) => Ok(()),
@@ -88,10 +89,14 @@ async fn initial_members(member: &Config) -> anyhow::Result<InitialCluster> {
     let with_advice = |error: config::Error| anyhow!("{error}: {ADVICE}");
     let listed_urls = member.listed().map_err(with_advice)?;
     if let Err(error) = member.check_bootstrap() {
-        // As in etcd, URLs that resolve to the same address are equal.
-        let listed = discovery::resolve_urls(listed_urls.iter()).await;
-        let advertised = discovery::resolve_urls(member.advertise_peer.iter()).await;
-        ensure!(listed.is_some() && listed == advertised, with_advice(error));
+        // The advertised peer URLs may differ from those in `--initial-cluster` only in spelling. As in etcd, they are
+        // accepted if both resolve to the same addresses.
+        let listed_addresses = discovery::resolve_urls(listed_urls.iter()).await;
+        let advertised_addresses = discovery::resolve_urls(member.advertise_peer.iter()).await;
+        ensure!(
+            listed_addresses.is_some() && listed_addresses == advertised_addresses,
+            with_advice(error)
+        );
     }
     let members = member
         .initial_cluster
@@ -108,7 +113,7 @@ async fn initial_members(member: &Config) -> anyhow::Result<InitialCluster> {
 }
 
 /// Opens a snapshot and verifies its checksum. With `skip_hash_check`, checks its pages instead.
-fn open(path: &Path, skip_hash_check: bool) -> anyhow::Result<Snapshot> {
+fn open_checked(path: &Path, skip_hash_check: bool) -> anyhow::Result<Snapshot> {
     let snapshot = Snapshot::open(path)?;
     if skip_hash_check {
         snapshot.check_pages()?
@@ -124,7 +129,7 @@ fn open(path: &Path, skip_hash_check: bool) -> anyhow::Result<Snapshot> {
     Ok(snapshot)
 }
 
-/// A snapshot whose rows end with an error after a signal, so that the restore cleans up.
+/// A snapshot whose rows end with an error once `stop` is set by a signal, so that the restore cleans up.
 struct InterruptibleSnapshot {
     snapshot: Snapshot,
     stop: Arc<AtomicBool>,
@@ -141,6 +146,7 @@ impl Rows for InterruptibleSnapshot {
     }
 }
 
+/// Passes rows on to `sink` until `stop` is set.
 struct InterruptibleSink<'a, K> {
     sink: &'a mut K,
     stop: &'a AtomicBool,
@@ -149,16 +155,21 @@ struct InterruptibleSink<'a, K> {
 impl<K: BucketSink> BucketSink for InterruptibleSink<'_, K> {
     type Error = CopyError<K::Error>;
 
-    fn bucket(&mut self, name: &str) -> Result<(), Self::Error> {
-        self.sink.bucket(name).map_err(CopyError::Outside)
+    fn begin_bucket(&mut self, name: &str) -> Result<(), Self::Error> {
+        self.sink
+            .begin_bucket(name)
+            .map_err(CopyError::SinkOrSource)
     }
 
-    fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Self::Error> {
+    fn add_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Self::Error> {
         if self.stop.load(Ordering::Relaxed) {
+            // Any error ends the copy. After a signal, `restore` replaces this one with its own message.
             return Err(CopyError::Store(mvcc::Error::Damaged(
                 "interrupted".to_owned(),
             )));
         }
-        self.sink.row(key, value).map_err(CopyError::Outside)
+        self.sink
+            .add_row(key, value)
+            .map_err(CopyError::SinkOrSource)
     }
 }

@@ -21,13 +21,14 @@ const PARTIAL_SUFFIX: &str = ".part";
 /// The file is private because it contains password hashes.
 const FILE_MODE: u32 = 0o600;
 
-/// Saves a snapshot of the member that `client` names as `file`.
+/// Downloads a snapshot from the one member that `client` names, and saves it as `file`.
 pub(super) async fn save(
     client: &Client,
-    limit: Option<Duration>,
+    time_limit: Option<Duration>,
     file: &Path,
 ) -> Result<(), CommandError> {
     if client.endpoints.len() != 1 {
+        // etcdctl exits with `INTERRUPTED` for any failure of a save, so Cairn does too.
         return Err(CommandError::new(
             INTERRUPTED,
             format!(
@@ -37,10 +38,10 @@ pub(super) async fn save(
         ));
     }
 
-    let fetched = async {
-        match limit {
-            None => fetch(client, file).await,
-            Some(limit) => timeout(limit, fetch(client, file))
+    let download = async {
+        match time_limit {
+            None => download_snapshot(client, file).await,
+            Some(time_limit) => timeout(time_limit, download_snapshot(client, file))
                 .await
                 .unwrap_or_else(|_| {
                     bail!("the snapshot was not received within --command-timeout")
@@ -48,7 +49,7 @@ pub(super) async fn save(
         }
     };
     let version = select! {
-        fetched = fetched => fetched.map_err(|why| CommandError { code: INTERRUPTED, why })?,
+        result = download => result.map_err(|why| CommandError { code: INTERRUPTED, why })?,
         interrupt = wait_for_signal() => {
             interrupt?;
             return Err(CommandError::new(SIGNALED, "interrupted; nothing was saved"));
@@ -62,7 +63,7 @@ pub(super) async fn save(
     Ok(())
 }
 
-/// A partial file. Dropping it before the rename deletes it.
+/// The file of an incomplete download. It is deleted on drop, unless it was renamed to its final name.
 struct PartialFile {
     path: PathBuf,
     file: File,
@@ -92,33 +93,34 @@ impl Drop for PartialFile {
 }
 
 /// Downloads the snapshot to `path`. Returns the member's storage version.
-async fn fetch(client: &Client, path: &Path) -> anyhow::Result<String> {
+async fn download_snapshot(client: &Client, path: &Path) -> anyhow::Result<String> {
     ensure!(
         !path.is_dir(),
         "{} is a folder: name a file in it",
         path.display()
     );
     let members = Members::new(client)?;
-    let mut partial = PartialFile::create(path)?;
+    let mut partial_file = PartialFile::create(path)?;
 
     let (_, mut chunks) = members.snapshot().await?;
     let mut version = None;
     receive(&mut chunks, |chunk| {
+        // The first chunk gives the version and the remaining size.
         if version.is_none() {
             version = Some(chunk.version.clone());
             check_space(path, chunk.remaining_bytes)?;
         }
-        partial
+        partial_file
             .file
             .write_all(&chunk.blob)
-            .with_context(|| format!("could not write {}", partial.path.display()))
+            .with_context(|| format!("could not write {}", partial_file.path.display()))
     })
     .await?;
 
-    partial
+    partial_file
         .file
         .sync_all()
-        .and_then(|()| fs::rename(&partial.path, path))
+        .and_then(|()| fs::rename(&partial_file.path, path))
         .and_then(|()| sync_folder(folder_of(path)))
         .with_context(|| format!("could not save {}", path.display()))?;
     Ok(version.unwrap_or_default())

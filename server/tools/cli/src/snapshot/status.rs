@@ -1,4 +1,4 @@
-//! What is in a snapshot, in the formats of etcdutl.
+//! `cairn snapshot status`: prints a snapshot's hash, revision, key count and size in the formats of etcdutl.
 
 use std::path::Path;
 
@@ -6,10 +6,10 @@ use process::command::{BAD_FEATURE, CommandError};
 use serde_json::json;
 use snapshot::{Snapshot, Status};
 
-/// Prints what is in `file`.
+/// Prints the status of the snapshot `file` in the format that `--write-out` names.
 pub(super) fn print(file: &Path, write_out: &str) -> Result<(), CommandError> {
-    let show: fn(&Status) -> String = match write_out {
-        "simple" => |status| row(status).join(", ") + "\n",
+    let format_status: fn(&Status) -> String = match write_out {
+        "simple" => |status| status_cells(status).join(", ") + "\n",
         "table" => format_table,
         "json" => to_json,
         "fields" => format_fields,
@@ -23,13 +23,13 @@ pub(super) fn print(file: &Path, write_out: &str) -> Result<(), CommandError> {
     };
     let snapshot = Snapshot::open(file)?;
     snapshot.check_pages()?;
-    print!("{}", show(&snapshot.status()?));
+    print!("{}", format_status(&snapshot.status()?));
     Ok(())
 }
 
 const HEADER: [&str; 5] = ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"];
 
-fn row(status: &Status) -> [String; 5] {
+fn status_cells(status: &Status) -> [String; 5] {
     [
         format!("{:x}", status.hash),
         status.revision.to_string(),
@@ -40,15 +40,16 @@ fn row(status: &Status) -> [String; 5] {
 }
 
 fn format_table(status: &Status) -> String {
-    let row = row(status);
+    let row = status_cells(status);
     let widths: Vec<usize> = HEADER
         .iter()
         .zip(&row)
         .map(|(name, value)| name.len().max(value.len()))
         .collect();
     let border = |left: &str, between: &str, right: &str| {
-        let lines: Vec<String> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
-        format!("{left}{}{right}\n", lines.join(between))
+        // Each cell is padded with one space on either side.
+        let segments: Vec<String> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
+        format!("{left}{}{right}\n", segments.join(between))
     };
 
     let names: Vec<String> = HEADER
@@ -73,7 +74,7 @@ fn format_table(status: &Status) -> String {
 }
 
 fn to_json(status: &Status) -> String {
-    // By hand, since the order of the fields is etcdutl's.
+    // The JSON is written by hand, so that the fields are in etcdutl's order.
     format!(
         "{{\"hash\":{},\"revision\":{},\"totalKey\":{},\"totalSize\":{},\"version\":{}}}\n",
         status.hash,
@@ -103,7 +104,7 @@ pub(super) fn format_size(bytes: u64) -> String {
     }
     let power = bytes.ilog(1000);
     let unit = UNITS[power as usize];
-    // In tenths, rounded.
+    // The size in tenths of the unit, rounded to the nearest.
     let scale = u128::from(1000_u64.pow(power));
     let tenths = (u128::from(bytes) * 10 + scale / 2) / scale;
     match tenths {
@@ -112,7 +113,7 @@ pub(super) fn format_size(bytes: u64) -> String {
     }
 }
 
-/// As Go prints a number without decimals.
+/// Rounds tenths to a whole number, with ties to even, as Go does when it prints a number without decimals.
 fn round_half_even(tenths: u128) -> u128 {
     let units = tenths / 10;
     let remainder = tenths % 10;
@@ -135,6 +136,7 @@ mod tests {
         check(118_784, "119 kB");
         check(9_949, "9.9 kB");
         check(9_951, "10 kB");
+        // Ties round to the even number.
         check(10_500, "10 kB");
         check(11_500, "12 kB");
         check(1_073_741_824, "1.1 GB");

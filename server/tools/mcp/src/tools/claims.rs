@@ -12,13 +12,13 @@ use tokio::{sync::Semaphore, time::Instant};
 use super::{Access, Tool, default_ttl};
 use crate::{
     call::Call,
-    change::{Change, Effect, Receipt},
+    change::{AppliedChange, Change, Effect},
     entry::Entry,
     error::{Code, Error, Result, check_range},
     handle::Handle,
     layout::{KeyRange, Space, check_name},
-    limits::{TTL_SECONDS, WAIT_SECONDS},
-    record::Record,
+    limits::{TTL_RANGE, WAIT_RANGE},
+    record::IdempotencyRecord,
     server::Shared,
     txn, watch,
 };
@@ -31,11 +31,11 @@ pub(super) struct Claim {
     holder: String,
     /// The claim expires after this time, unless you renew it.
     #[serde(default = "default_ttl")]
-    #[schemars(range(min = *TTL_SECONDS.start(), max = *TTL_SECONDS.end()))]
+    #[schemars(range(min = *TTL_RANGE.start(), max = *TTL_RANGE.end()))]
     ttl_seconds: i64,
     /// How long to wait if the name is held. Stay below your timeout for a tool call, and call again after "held".
     #[serde(default)]
-    #[schemars(range(min = *WAIT_SECONDS.start(), max = *WAIT_SECONDS.end()))]
+    #[schemars(range(min = *WAIT_RANGE.start(), max = *WAIT_RANGE.end()))]
     wait_seconds: i64,
     /// A random string that no other agent can choose too; otherwise leave it out. A repeated call with the same key gets the same handle while the claim lasts.
     idempotency_key: Option<String>,
@@ -54,7 +54,7 @@ pub(super) struct Claimed {
 }
 
 impl Claimed {
-    fn new(name: String, holder: String, receipt: Receipt) -> Self {
+    fn new(name: String, holder: String, receipt: AppliedChange) -> Self {
         let handle = Handle {
             space: Space::Claims,
             lease: receipt.lease.id,
@@ -77,43 +77,45 @@ impl Tool for Claim {
     const DESCRIPTION: &'static str = "Become the only holder of a name: a lock, a leadership or a job. \
         Returns a handle and a fencing token. Renew the claim before ttl_seconds pass, and release it when you are done. \
         Fails with \"held\" if the name has a holder, even if that is you.";
-    const ACCESS: Access = Access::Coordinates;
+    const ACCESS: Access = Access::ChangesLeasedKeys;
     const IS_IDEMPOTENT: bool = false;
 
     type Answer = Claimed;
 
-    fn slots<'a>(&self, shared: &'a Shared) -> &'a Semaphore {
+    fn permits<'a>(&self, shared: &'a Shared) -> &'a Semaphore {
         if self.wait_seconds > 0 {
-            &shared.waits
+            &shared.wait_permits
         } else {
-            &shared.calls
+            &shared.call_permits
         }
     }
 
     async fn run(self, call: &Call) -> Result<Claimed> {
         let key = call.layout().key(Space::Claims, "name", &self.name)?;
         check_name("holder", &self.holder)?;
-        check_range("ttl_seconds", self.ttl_seconds, TTL_SECONDS)?;
-        let wait = check_range("wait_seconds", self.wait_seconds, WAIT_SECONDS)?;
+        check_range("ttl_seconds", self.ttl_seconds, TTL_RANGE)?;
+        let wait = check_range("wait_seconds", self.wait_seconds, WAIT_RANGE)?;
         let deadline = Instant::now() + Duration::from_secs(wait.unsigned_abs());
 
-        // Two agents that run one prompt choose the same holder and the same key.
-        let scope = match &call.identity.caller_id {
+        // Two agents that run the same prompt choose the same holder and idempotency key. Over stdio, the caller ID
+        // therefore separates their records.
+        let principal = match &call.identity.caller_id {
             Some(id) => &format!("stdio:{id}"),
-            None => &call.identity.scope,
+            None => &call.identity.principal,
         };
-        // A retry may wait for less, so the wait is not part of the record.
+        // A retry may have a shorter `wait_seconds`, so that argument is not part of the idempotency record.
         let arguments = (&self.name, &self.holder, self.ttl_seconds);
-        let record = Record::in_scope(
+        let record = IdempotencyRecord::for_principal(
             call,
-            scope,
+            principal,
             Self::NAME,
             self.idempotency_key.as_deref(),
             &arguments,
         )?;
 
         let receipt = self.acquire(call, &key, record.as_ref(), deadline).await?;
-        if call.cancelled.is_cancelled() {
+        // A cancelled caller never gets the handle, so the name must not stay claimed.
+        if call.cancel_token.is_cancelled() {
             abandon(call, &key.start, record.as_ref(), receipt).await;
             return Err(Error::cancelled());
         }
@@ -122,15 +124,16 @@ impl Tool for Claim {
 }
 
 impl Claim {
+    /// Claims the name. While another holder has it, waits for changes and retries until `deadline`.
     async fn acquire(
         &self,
         call: &Call,
         key: &KeyRange,
-        record: Option<&Record>,
+        record: Option<&IdempotencyRecord>,
         deadline: Instant,
-    ) -> Result<Receipt> {
+    ) -> Result<AppliedChange> {
         loop {
-            // Read first: a held name then costs no lease and no write.
+            // Read the claim and the idempotency record first, so that a held name costs no lease and no write.
             let mut reads = vec![txn::get(&key.start)];
             reads.extend(record.map(|record| txn::get(&record.key)));
             let request = TxnRequest {
@@ -141,47 +144,51 @@ impl Claim {
             let revision = txn::revision_of(response.header.as_ref());
 
             let mut values = response.responses.into_iter().map(txn::into_key_value);
-            let mut current = values.next().flatten();
-            if let Some((record, recorded)) = record.zip(values.next().flatten()) {
-                return record.replay(call, &key.start, &recorded).await;
+            let mut current_claim = values.next().flatten();
+            let stored_record = values.next().flatten();
+            if let (Some(record), Some(existing_record)) = (record, stored_record) {
+                return record.replay(call, &key.start, &existing_record).await;
             }
-            if call.cancelled.is_cancelled() {
+            if call.cancel_token.is_cancelled() {
                 return Err(Error::cancelled());
             }
 
-            if current.is_none() {
+            // The name is free. Create its key, on the condition that the key still does not exist (revision 0).
+            if current_claim.is_none() {
                 let change = Change {
                     key: &key.start,
                     effect: Effect::PutLeased(self.holder.clone().into(), self.ttl_seconds),
                     conditions: vec![txn::has_revision(&key.start, 0)],
-                    guard: None,
+                    fence_key: None,
                     record,
                 };
                 match change.commit(call).await? {
                     Ok(receipt) => return Ok(receipt),
-                    Err(refusal) => current = refusal.current,
+                    Err(refusal) => current_claim = refusal.current,
                 }
             }
 
-            if let Some(current) = current.filter(|_| Instant::now() >= deadline) {
-                return Err(self.held_error(call, &current).await);
+            if let Some(held) = current_claim.filter(|_| Instant::now() >= deadline) {
+                return Err(self.held_error(call, &held).await);
             }
 
-            let changed = watch::next_changes(call, key, revision, deadline);
-            let changed = async {
-                match changed.await {
-                    // The next read replaces the compacted history.
+            let next_changes = watch::next_changes(call, key, revision, deadline);
+            let wait_for_change = async {
+                match next_changes.await {
                     Err(error) if error.code != Code::Resync => Err(error),
+                    // A compacted history does not matter, because the loop reads the current state again.
                     _ => Ok(()),
                 }
             };
-            call.interruptible(changed).await?;
+            call.interruptible(wait_for_change).await?;
         }
     }
 
+    /// The error for a held name. It names the holder, and suggests a retry when the holder's lease would expire.
     async fn held_error(&self, call: &Call, current: &KeyValue) -> Error {
-        let lease = call.inspect_lease(current.lease, false).await;
-        // The store rounds the remaining time down.
+        let list_keys = false;
+        let lease = call.inspect_lease(current.lease, list_keys).await;
+        // Add a second, because the store rounds the remaining time down.
         let seconds = lease.map_or(0, |lease| lease.ttl.max(0)) + 1;
         let mut error = Error::new(
             Code::Held,
@@ -189,8 +196,11 @@ impl Claim {
             "Call claim with wait_seconds to get the name when it is free, or do other work.",
         );
         error.holder = Entry::new(current, 0).value;
+        // Without --caller-id, the holder may be this same caller in an earlier process, which cannot be recognized.
         let may_be_repeat = self.idempotency_key.is_some() && current.value == self.holder;
-        if may_be_repeat && call.identity.caller_id.as_ref() == Some(&call.shared.process) {
+        let has_default_caller_id =
+            call.identity.caller_id.as_ref() == Some(&call.shared.process_id);
+        if may_be_repeat && has_default_caller_id {
             error.next = "The holder has your name, but may be another agent: call claim with wait_seconds, or do other work. \
                           To repeat a claim in a new process, start cairn mcp with a --caller-id that only you use.";
         }
@@ -201,11 +211,16 @@ impl Claim {
 }
 
 /// Ends a claim whose handle the caller will never get.
-async fn abandon(call: &Call, key: &Bytes, record: Option<&Record>, receipt: Receipt) {
+async fn abandon(
+    call: &Call,
+    key: &Bytes,
+    record: Option<&IdempotencyRecord>,
+    receipt: AppliedChange,
+) {
     let Some(record) = record else {
         return call.discard_lease(receipt.lease.id).await;
     };
-    // A repeated call that has got the handle has changed the record. The claim is then its own.
+    // Delete the claim only if its idempotency record is unchanged. Otherwise a repeated call has taken the claim over.
     let keys = [key, &record.key];
     let request = TxnRequest {
         compare: keys
@@ -214,14 +229,14 @@ async fn abandon(call: &Call, key: &Bytes, record: Option<&Record>, receipt: Rec
         success: keys.map(txn::delete).into(),
         failure: Vec::new(),
     };
-    let step = move |call: Call| {
+    let cleanup = move |call: Call| {
         let request = request.clone();
         async move {
             call.txn(request).await?;
             call.revoke_if_unused(receipt.lease.id).await
         }
     };
-    call.clean_up(step).await;
+    call.clean_up(cleanup).await;
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -232,7 +247,7 @@ pub(super) struct HandOver {
     to: String,
     /// The claim expires after this time, unless the new holder renews it.
     #[serde(default = "default_ttl")]
-    #[schemars(range(min = *TTL_SECONDS.start(), max = *TTL_SECONDS.end()))]
+    #[schemars(range(min = *TTL_RANGE.start(), max = *TTL_RANGE.end()))]
     ttl_seconds: i64,
     /// A unique string, such as a UUID. A repeated call with the same key gets the same answer.
     idempotency_key: Option<String>,
@@ -243,7 +258,7 @@ impl Tool for HandOver {
     const TITLE: &'static str = "Hand a claim over";
     const DESCRIPTION: &'static str = "Transfer your claim to another holder. The name is never free in between. \
         Your handle and token stop working. Give the returned handle and token to the new holder.";
-    const ACCESS: Access = Access::Coordinates;
+    const ACCESS: Access = Access::ChangesLeasedKeys;
 
     type Answer = Claimed;
 
@@ -256,17 +271,22 @@ impl Tool for HandOver {
         }
         let key = handle.key(call.layout())?;
         check_name("to", &self.to)?;
-        check_range("ttl_seconds", self.ttl_seconds, TTL_SECONDS)?;
-        let record = Record::new(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
+        check_range("ttl_seconds", self.ttl_seconds, TTL_RANGE)?;
+        let record =
+            IdempotencyRecord::new(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
         let change = Change {
             key: &key.start,
             // With a new lease, a late renewal by the old holder cannot keep the claim alive.
             effect: Effect::PutLeased(self.to.clone().into(), self.ttl_seconds),
             conditions: handle.conditions(&key),
-            guard: None,
+            fence_key: None,
             record: record.as_ref(),
         };
-        let receipt = change.commit(call).await?.map_err(|_| handle.lost())?;
+        let receipt = change
+            .commit(call)
+            .await?
+            .map_err(|_| handle.lost_error())?;
+        // The key has moved to a new lease, so the old one is no longer needed.
         call.discard_unused_lease(handle.lease).await;
         Ok(Claimed::new(handle.name, self.to, receipt))
     }

@@ -1,5 +1,5 @@
-//! `renew` and `release`, for claims and registrations. Both touch a lease only after the store has confirmed that it
-//! belongs to the handle's key, so an invented handle reaches no other lease.
+//! The tools `renew` and `release`, for claims (locks) and service registrations. Both touch a lease only after the
+//! store has confirmed that it belongs to the handle's key, so a forged handle cannot affect another lease.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ use crate::{
     change::{Change, Effect},
     error::{Code, Error, Result},
     handle::Handle,
-    record::Record,
+    record::IdempotencyRecord,
     server::Shared,
 };
 
-/// How long a renewal waits to read its key. The time to live is running meanwhile.
+/// The timeout of the read that double-checks the key after a renewal. It is short because the new TTL is running.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Deserialize, JsonSchema)]
@@ -37,24 +37,29 @@ impl Tool for Renew {
     const TITLE: &'static str = "Renew a claim or a registration";
     const DESCRIPTION: &'static str = "Restart the time to live of a claim or a registration. \
         The handle and the token stay the same. Fails with \"lost\" if you no longer hold it: then stop the work.";
-    const ACCESS: Access = Access::Coordinates;
+    const ACCESS: Access = Access::ChangesLeasedKeys;
 
     type Answer = Renewed;
 
-    fn slots<'a>(&self, shared: &'a Shared) -> &'a Semaphore {
-        &shared.renewals
+    fn permits<'a>(&self, shared: &'a Shared) -> &'a Semaphore {
+        &shared.renewal_permits
     }
 
     async fn run(self, call: &Call) -> Result<Renewed> {
         let handle: Handle = self.handle.parse()?;
         let key = handle.key(call.layout())?.start;
 
-        // Cairn's limits hold back neither of the two requests for the lease.
-        let lease = call.inspect_lease(handle.lease, true).await?;
+        // The renewal depends only on lease requests, because Cairn's rate limits do not delay those.
+        let list_keys = true;
+        let lease = call.inspect_lease(handle.lease, list_keys).await?;
         if !lease.keys.contains(&key) {
-            return Err(handle.lost());
+            return Err(handle.lost_error());
         }
-        if !lease.keys.iter().all(|key| call.layout().contains(key)) {
+        if !lease
+            .keys
+            .iter()
+            .all(|key| call.layout().is_under_prefix(key))
+        {
             return Err(Error::new(
                 Code::PermissionDenied,
                 "another client has attached keys outside the prefix to the lease of this handle",
@@ -63,13 +68,14 @@ impl Tool for Renew {
         }
         let ttl_seconds = call.keep_alive(handle.lease).await?;
         if ttl_seconds <= 0 {
-            return Err(handle.lost());
+            return Err(handle.lost_error());
         }
 
-        // Each holder has its own lease, so this adds only the case that another client has rewritten the key with it.
+        // The lease proves ownership, unless another client has rewritten the key with the same lease. This read
+        // detects that case. If the read fails or is slow, the renewal still counts.
         match timeout(READ_TIMEOUT, call.get(&key)).await {
             Ok(Ok((kv, _))) if !kv.as_ref().is_some_and(|kv| handle.holds(kv)) => {
-                Err(handle.lost())
+                Err(handle.lost_error())
             }
             _ => Ok(Renewed { ttl_seconds }),
         }
@@ -95,21 +101,23 @@ impl Tool for Release {
     const TITLE: &'static str = "Release a claim or a registration";
     const DESCRIPTION: &'static str = "End your claim or registration now, instead of letting it expire. \
         It never affects a later holder, so it is safe to repeat.";
-    const ACCESS: Access = Access::Coordinates;
+    const ACCESS: Access = Access::ChangesLeasedKeys;
 
     type Answer = Released;
 
     async fn run(self, call: &Call) -> Result<Released> {
         let handle: Handle = self.handle.parse()?;
         let key = handle.key(call.layout())?;
-        let record = Record::new(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
+        let record =
+            IdempotencyRecord::new(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
         let change = Change {
             key: &key.start,
             effect: Effect::Delete,
             conditions: handle.conditions(&key),
-            guard: None,
+            fence_key: None,
             record: record.as_ref(),
         };
+        // The change is refused if the handle no longer holds the key.
         let released = change.commit(call).await?.is_ok();
         if released {
             call.discard_unused_lease(handle.lease).await;

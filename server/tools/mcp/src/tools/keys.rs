@@ -1,4 +1,4 @@
-//! `read`, `list`, `write` and `delete`. The first two see all spaces; the last two change only plain keys.
+//! The tools `read` and `list`, which see keys, claims and services; and `write` and `delete`, which change only keys.
 
 use proto::mvccpb::KeyValue;
 use schemars::JsonSchema;
@@ -11,9 +11,9 @@ use crate::{
     entry::{Encoding, Entry},
     error::{Code, Error, Result, check_range},
     layout::Space,
-    limits::PAGE_ENTRIES,
+    limits::PAGE_SIZE_RANGE,
     page,
-    record::Record,
+    record::IdempotencyRecord,
     txn,
 };
 
@@ -27,7 +27,7 @@ pub(super) struct Read {
 }
 
 #[derive(Serialize, JsonSchema)]
-pub(super) struct Found {
+pub(super) struct ReadAnswer {
     /// If false, revision is 0.
     found: bool,
     #[serde(flatten)]
@@ -43,15 +43,15 @@ impl Tool for Read {
         With space \"claims\", get the holder and the fencing token of a name.";
     const ACCESS: Access = Access::Reads;
 
-    type Answer = Found;
+    type Answer = ReadAnswer;
 
-    async fn run(self, call: &Call) -> Result<Found> {
+    async fn run(self, call: &Call) -> Result<ReadAnswer> {
         let key = call.layout().key(self.space, "key", &self.key)?;
         let (found, store_revision) = call.get(&key.start).await?;
-        Ok(Found {
+        Ok(ReadAnswer {
             found: found.is_some(),
             entry: match found {
-                Some(found) => Entry::new(&found, key.folder_bytes),
+                Some(found) => Entry::new(&found, key.hidden_prefix_len),
                 None => Entry {
                     key: self.key,
                     ..Entry::default()
@@ -72,7 +72,7 @@ pub(super) struct List {
     space: Space,
     /// Maximum number of entries. A page of large values has fewer.
     #[serde(default = "default_limit")]
-    #[schemars(range(min = *PAGE_ENTRIES.start(), max = *PAGE_ENTRIES.end()))]
+    #[schemars(range(min = *PAGE_SIZE_RANGE.start(), max = *PAGE_SIZE_RANGE.end()))]
     limit: i64,
     /// The next_cursor of the previous page. Keep prefix and space the same.
     cursor: Option<String>,
@@ -98,8 +98,8 @@ impl Tool for List {
     type Answer = Entries;
 
     async fn run(self, call: &Call) -> Result<Entries> {
-        let span = call.layout().range(self.space, &self.prefix)?;
-        let page = page::read(call, &span, self.cursor.as_deref(), self.limit).await?;
+        let key_range = call.layout().range(self.space, &self.prefix)?;
+        let page = page::read(call, &key_range, self.cursor.as_deref(), self.limit).await?;
         Ok(Entries {
             entries: page.entries,
             store_revision: page.revision,
@@ -153,7 +153,8 @@ impl Tool for Write {
     async fn run(self, call: &Call) -> Result<Written> {
         check_range("if_revision", self.if_revision, 0..=i64::MAX)?;
         let effect = Effect::Put(self.encoding.decode(&self.value)?);
-        let record = Record::new(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
+        let record =
+            IdempotencyRecord::new(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
         change_key(
             call,
             &self.key,
@@ -197,7 +198,8 @@ impl Tool for Delete {
             ));
         }
         check_range("if_revision", self.if_revision, 1..=i64::MAX)?;
-        let record = Record::new(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
+        let record =
+            IdempotencyRecord::new(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
         let effect = Effect::Delete;
         change_key(
             call,
@@ -211,32 +213,33 @@ impl Tool for Delete {
     }
 }
 
+/// Writes or deletes a key if its revision is `if_revision`, and if the claim in `fence` is still held with its token.
 async fn change_key(
     call: &Call,
     name: &str,
     if_revision: i64,
     fence: Option<Fence>,
     effect: Effect,
-    record: Option<Record>,
+    record: Option<IdempotencyRecord>,
 ) -> Result<Written> {
     let key = call.layout().key(Space::Keys, "key", name)?.start;
     let mut conditions = vec![txn::has_revision(&key, if_revision)];
-    let mut claim = None;
+    let mut claim_key = None;
     if let Some(fence) = &fence {
         // Token 0 would match a name that has no holder.
         check_range("fence.token", fence.token, 1..=i64::MAX)?;
-        let span = call
+        let claim_range = call
             .layout()
             .key(Space::Claims, "fence.name", &fence.name)?;
-        conditions.push(txn::has_revision(&span.start, fence.token));
-        claim = Some(span.start);
+        conditions.push(txn::has_revision(&claim_range.start, fence.token));
+        claim_key = Some(claim_range.start);
     }
 
     let change = Change {
         key: &key,
         effect,
         conditions,
-        guard: claim.as_ref(),
+        fence_key: claim_key.as_ref(),
         record: record.as_ref(),
     };
     let refusal = match change.commit(call).await? {
@@ -247,27 +250,28 @@ async fn change_key(
         Err(refusal) => refusal,
     };
 
+    // The conditions were false. Find out which one, to choose the error. A missing key has revision 0.
     let revision_of = |kv: Option<KeyValue>| kv.map_or(0, |kv| kv.mod_revision);
     let revision = revision_of(refusal.current);
-    let token = revision_of(refusal.guard);
+    let current_token = revision_of(refusal.fence_claim);
     if refusal.is_uncertain && revision != if_revision {
         let message = format!(
             "a connection to the store broke, and {name:?} has changed: possibly by this call"
         );
-        let next = "Read the key to see whether your change is there. An idempotency_key avoids this error.";
-        return Err(Error::new(Code::OutcomeUnknown, message, next).with_revision(revision));
+        let advice = "Read the key to see whether your change is there. An idempotency_key avoids this error.";
+        return Err(Error::new(Code::OutcomeUnknown, message, advice).with_revision(revision));
     }
 
-    if let Some(fence) = fence.filter(|fence| fence.token != token) {
+    if let Some(fence) = fence.filter(|fence| fence.token != current_token) {
         let message = format!("{:?} is not held with token {}", fence.name, fence.token);
-        let next = "Stop the work that needs this claim. Call claim to get a new token.";
-        return Err(Error::new(Code::Fenced, message, next));
+        let advice = "Stop the work that needs this claim. Call claim to get a new token.";
+        return Err(Error::new(Code::Fenced, message, advice));
     }
 
     let message = match revision {
         0 => format!("{name:?} does not exist"),
         _ => format!("{name:?} has revision {revision}, not {if_revision}"),
     };
-    let next = "Read the key, decide again, and call with its new revision.";
-    Err(Error::new(Code::Conflict, message, next).with_revision(revision))
+    let advice = "Read the key, decide again, and call with its new revision.";
+    Err(Error::new(Code::Conflict, message, advice).with_revision(revision))
 }

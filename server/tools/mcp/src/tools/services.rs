@@ -13,9 +13,9 @@ use crate::{
     error::{Error, Result, check_range},
     handle::Handle,
     layout::{Space, check_name},
-    limits::{MAX_METADATA_BYTES, PAGE_ENTRIES, TTL_SECONDS},
+    limits::{MAX_METADATA_BYTES, PAGE_SIZE_RANGE, TTL_RANGE},
     page,
-    record::Record,
+    record::IdempotencyRecord,
 };
 
 type Metadata = BTreeMap<String, String>;
@@ -31,7 +31,7 @@ pub(super) struct Register {
     metadata: Metadata,
     /// The registration expires after this time, unless you renew it.
     #[serde(default = "default_ttl")]
-    #[schemars(range(min = *TTL_SECONDS.start(), max = *TTL_SECONDS.end()))]
+    #[schemars(range(min = *TTL_RANGE.start(), max = *TTL_RANGE.end()))]
     ttl_seconds: i64,
     /// A unique string, such as a UUID. A repeated call with the same key gets the same answer.
     idempotency_key: Option<String>,
@@ -51,7 +51,7 @@ impl Tool for Register {
     const DESCRIPTION: &'static str = "Announce that an instance of a service is available at an address. \
         Renew the handle before ttl_seconds pass, and release it on shutdown. \
         Registering the same address again replaces its metadata and its handle.";
-    const ACCESS: Access = Access::Coordinates;
+    const ACCESS: Access = Access::ChangesLeasedKeys;
     const IS_IDEMPOTENT: bool = false;
 
     type Answer = Registered;
@@ -60,22 +60,24 @@ impl Tool for Register {
         check_name("address", &self.address)?;
         let name = service_prefix(&self.service)? + &self.address;
         let key = call.layout().key(Space::Services, "address", &name)?;
-        check_range("ttl_seconds", self.ttl_seconds, TTL_SECONDS)?;
+        check_range("ttl_seconds", self.ttl_seconds, TTL_RANGE)?;
         let value = json!(self.metadata).to_string();
         check_range("the size of metadata", value.len(), 0..=MAX_METADATA_BYTES)?;
 
-        let record = Record::new(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
+        let record =
+            IdempotencyRecord::new(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
         let change = Change {
             key: &key.start,
             effect: Effect::PutLeased(value.into(), self.ttl_seconds),
             conditions: Vec::new(),
-            guard: None,
+            fence_key: None,
             record: record.as_ref(),
         };
 
-        let refused = |_| Error::unavailable("the store did not apply the registration");
+        let to_refusal_error = |_| Error::unavailable("the store did not apply the registration");
+        // If the address is already registered, its old lease must be removed after the key has moved to the new one.
         let (replaced, _) = call.get(&key.start).await?;
-        let receipt = change.commit(call).await?.map_err(refused)?;
+        let receipt = change.commit(call).await?.map_err(to_refusal_error)?;
         let old_lease = replaced.map_or(0, |replaced| replaced.lease);
         if old_lease != 0 && old_lease != receipt.lease.id {
             call.discard_unused_lease(old_lease).await;
@@ -100,7 +102,7 @@ pub(super) struct Find {
     service: String,
     /// Maximum number of instances.
     #[serde(default = "default_limit")]
-    #[schemars(range(min = *PAGE_ENTRIES.start(), max = *PAGE_ENTRIES.end()))]
+    #[schemars(range(min = *PAGE_SIZE_RANGE.start(), max = *PAGE_SIZE_RANGE.end()))]
     limit: i64,
     /// The next_cursor of the previous page.
     cursor: Option<String>,
@@ -133,12 +135,13 @@ impl Tool for Find {
 
     async fn run(self, call: &Call) -> Result<Instances> {
         let prefix = service_prefix(&self.service)?;
-        let mut span = call.layout().range(Space::Services, &prefix)?;
-        span.folder_bytes += prefix.len();
-        let page = page::read(call, &span, self.cursor.as_deref(), self.limit).await?;
+        let mut key_range = call.layout().range(Space::Services, &prefix)?;
+        // Strip "SERVICE/" along with the server's prefix, so that the key of each entry is only the address.
+        key_range.hidden_prefix_len += prefix.len();
+        let page = page::read(call, &key_range, self.cursor.as_deref(), self.limit).await?;
         let instances = page.entries.into_iter().map(|entry| Instance {
             address: entry.key,
-            // Another client may have written a value of another form.
+            // Another client may have written a value that is not a JSON map. It is shown as empty metadata.
             metadata: serde_json::from_str(&entry.value.unwrap_or_default()).unwrap_or_default(),
         });
         Ok(Instances {

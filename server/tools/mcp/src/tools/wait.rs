@@ -1,4 +1,4 @@
-//! `wait`. The caller keeps the position, so a call that is lost can be repeated on any instance.
+//! The tool `wait`. The caller keeps track of the revision, so a lost call can be repeated on any server instance.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use tokio::{sync::Semaphore, time::Instant};
 
 use super::{Access, Tool};
 use crate::{
-    batch::Changed,
+    batch::KeyChange,
     call::Call,
     error::{Error, Result, check_range},
     layout::Space,
-    limits::{DEFAULT_WAIT_SECONDS, WAIT_SECONDS},
+    limits::{DEFAULT_WAIT_SECONDS, WAIT_RANGE},
     server::Shared,
     watch,
 };
@@ -31,7 +31,7 @@ pub(super) struct Wait {
     space: Space,
     /// How long to wait if nothing has changed yet.
     #[serde(default = "default_wait")]
-    #[schemars(range(min = *WAIT_SECONDS.start(), max = *WAIT_SECONDS.end()))]
+    #[schemars(range(min = *WAIT_RANGE.start(), max = *WAIT_RANGE.end()))]
     wait_seconds: i64,
 }
 
@@ -42,7 +42,7 @@ fn default_wait() -> i64 {
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Changes {
     /// The oldest changes after after_revision, in order. Empty if the time ran out.
-    changes: Vec<Changed>,
+    changes: Vec<KeyChange>,
     /// Pass it as after_revision to get the next changes.
     store_revision: i64,
 }
@@ -57,12 +57,12 @@ impl Tool for Wait {
 
     type Answer = Changes;
 
-    fn slots<'a>(&self, shared: &'a Shared) -> &'a Semaphore {
-        &shared.waits
+    fn permits<'a>(&self, shared: &'a Shared) -> &'a Semaphore {
+        &shared.wait_permits
     }
 
     async fn run(self, call: &Call) -> Result<Changes> {
-        let span = match (&self.key, &self.prefix) {
+        let key_range = match (&self.key, &self.prefix) {
             (Some(_), Some(_)) => return Err(Error::invalid("give key or prefix, not both")),
             (Some(key), None) => call.layout().key(self.space, "key", key)?,
             (None, prefix) => {
@@ -71,17 +71,17 @@ impl Tool for Wait {
             }
         };
 
-        let after = check_range("after_revision", self.after_revision, 0..=i64::MAX)?;
-        let wait = check_range("wait_seconds", self.wait_seconds, WAIT_SECONDS)?;
-        let deadline = Instant::now() + Duration::from_secs(wait.unsigned_abs());
+        let after_revision = check_range("after_revision", self.after_revision, 0..=i64::MAX)?;
+        let wait_seconds = check_range("wait_seconds", self.wait_seconds, WAIT_RANGE)?;
+        let deadline = Instant::now() + Duration::from_secs(wait_seconds.unsigned_abs());
 
-        // The store would accept a future revision, and skip all changes before it.
-        let (_, current) = call.get(&span.start).await?;
-        if after > current {
+        // Refuse a future revision here. The store would accept it, and the caller would miss all changes before it.
+        let (_, store_revision) = call.get(&key_range.start).await?;
+        if after_revision > store_revision {
             return Err(Error::future_revision());
         }
 
-        let changes = watch::next_changes(call, &span, after, deadline);
+        let changes = watch::next_changes(call, &key_range, after_revision, deadline);
         let batch = call.interruptible(changes).await?;
         Ok(Changes {
             changes: batch.changes,

@@ -18,7 +18,7 @@ const TTL: Duration = Duration::from_secs(1);
 /// Maximum number of cached responses, as in etcd.
 const MAX_RESPONSES: usize = 2048;
 /// Maximum size of a cached response, in bytes.
-pub(crate) const MAX_RESPONSE_BYTES: usize = 1 << 20;
+pub(crate) const MAX_CACHEABLE_BYTES: usize = 1 << 20;
 /// Maximum total size of cached responses, in bytes.
 const MAX_BYTES: usize = 64 << 20;
 /// Maximum number of recent writes that are remembered for reads in progress.
@@ -63,6 +63,7 @@ impl KeyRange {
 
     fn begins_before_end_of(&self, other: &Self) -> bool {
         match &other.end[..] {
+            // An empty end means a single key, and a zero byte means no upper bound.
             [] => self.key <= other.key,
             [0] => true,
             end => self.key[..] < *end,
@@ -70,7 +71,7 @@ impl KeyRange {
     }
 }
 
-/// The number of writes before a read began.
+/// The cache's write count when a read began. It shows which writes may have overtaken the read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReadStart(u64);
 
@@ -78,17 +79,19 @@ pub(crate) struct ReadStart(u64);
 struct CacheEntry {
     keys: KeyRange,
     response: Bytes,
-    since: Instant,
+    cached_at: Instant,
 }
 
 #[derive(Debug, Default)]
 struct State {
     responses: HashMap<CacheKey, CacheEntry>,
-    /// In order of insertion.
-    order: VecDeque<(Instant, CacheKey)>,
+    /// The keys of `responses` in order of insertion, each with the time of the insertion.
+    insertion_order: VecDeque<(Instant, CacheKey)>,
+    /// The total size of `responses`.
     bytes: usize,
-    /// The most recent writes, and the total number of writes.
-    writes: VecDeque<KeyRange>,
+    /// The keys of the most recent writes, oldest first.
+    recent_writes: VecDeque<KeyRange>,
+    /// The total number of writes.
     write_count: u64,
     /// Writes in progress. Reads of their keys are not cached meanwhile.
     pending_writes: Vec<KeyRange>,
@@ -133,8 +136,8 @@ impl Cache {
         Self::new(Duration::MAX)
     }
 
-    /// Marks the start of a read whose response may be cached.
-    pub fn begin(&self) -> ReadStart {
+    /// Call this before a read. `add` uses the result to reject a response that raced with a write.
+    pub fn begin_read(&self) -> ReadStart {
         ReadStart(self.state.lock().write_count)
     }
 
@@ -143,7 +146,7 @@ impl Cache {
         let now = Instant::now();
         let state = self.state.lock();
         let entry = state.responses.get(cache_key);
-        let entry = entry.filter(|entry| now.duration_since(entry.since) < self.ttl);
+        let entry = entry.filter(|entry| now.duration_since(entry.cached_at) < self.ttl);
         match entry {
             Some(_) => self.hits.fetch_add(1, Relaxed),
             None => self.misses.fetch_add(1, Relaxed),
@@ -155,11 +158,15 @@ impl Cache {
     pub fn add(&self, cache_key: CacheKey, keys: KeyRange, response: Bytes, read_start: ReadStart) {
         let now = Instant::now();
         let mut state = self.state.lock();
-        let writes_since = usize::try_from(state.write_count - read_start.0).unwrap_or(usize::MAX);
-        let mut writes = state.writes.iter().rev().take(writes_since);
+        let ReadStart(write_count_at_start) = read_start;
+        let writes_since =
+            usize::try_from(state.write_count - write_count_at_start).unwrap_or(usize::MAX);
+        // If some of those writes are no longer remembered, assume that they touched the keys.
+        let has_forgotten_writes = writes_since > state.recent_writes.len();
+        let mut recent_writes = state.recent_writes.iter().rev().take(writes_since);
         let mut pending_writes = state.pending_writes.iter();
-        if writes_since > state.writes.len()
-            || writes.any(|write| write.overlaps(&keys))
+        if has_forgotten_writes
+            || recent_writes.any(|write| write.overlaps(&keys))
             || pending_writes.any(|write| write.overlaps(&keys))
         {
             return;
@@ -167,11 +174,11 @@ impl Cache {
 
         state.remove_response(&cache_key);
         state.bytes += response.len();
-        state.order.push_back((now, cache_key.clone()));
+        state.insertion_order.push_back((now, cache_key.clone()));
         let entry = CacheEntry {
             keys,
             response,
-            since: now,
+            cached_at: now,
         };
         state.responses.insert(cache_key, entry);
         state.evict(now, self.ttl);
@@ -205,9 +212,9 @@ impl Cache {
             state.remove_response(&cache_key);
         }
         state.write_count += 1;
-        state.writes.push_back(keys);
-        if state.writes.len() > MAX_WRITES {
-            state.writes.pop_front();
+        state.recent_writes.push_back(keys);
+        if state.recent_writes.len() > MAX_WRITES {
+            state.recent_writes.pop_front();
         }
     }
 
@@ -230,18 +237,19 @@ impl State {
 
     /// Evicts expired responses, and the oldest ones while a limit is exceeded.
     fn evict(&mut self, now: Instant, ttl: Duration) {
-        while let Some((since, cache_key)) = self.order.front() {
-            let is_over_limit = self.order.len() > MAX_RESPONSES || self.bytes > MAX_BYTES;
-            // A response that was invalidated or replaced leaves a stale entry in `order`.
+        while let Some((cached_at, cache_key)) = self.insertion_order.front() {
+            let is_over_limit =
+                self.insertion_order.len() > MAX_RESPONSES || self.bytes > MAX_BYTES;
+            // A response that was invalidated or replaced leaves a stale entry in `insertion_order`.
             let is_stale = self
                 .responses
                 .get(cache_key)
-                .is_none_or(|entry| entry.since != *since);
-            if !is_over_limit && !is_stale && now.duration_since(*since) < ttl {
+                .is_none_or(|entry| entry.cached_at != *cached_at);
+            if !is_over_limit && !is_stale && now.duration_since(*cached_at) < ttl {
                 break;
             }
             let cache_key = cache_key.clone();
-            self.order.pop_front();
+            self.insertion_order.pop_front();
             if !is_stale {
                 self.remove_response(&cache_key);
             }
@@ -260,12 +268,14 @@ mod tests {
         }
     }
 
+    /// A range as in requests: an empty `end` means the single key, and "\0" means all keys from `key` on.
     fn keys(key: &'static str, end: &'static str) -> KeyRange {
         KeyRange::new(key.into(), end.into())
     }
 
     #[test]
     fn range_overlap_follows_etcd() {
+        // (first range, second range, whether they overlap)
         for (first, second, expected) in [
             (keys("a", ""), keys("a", ""), true),
             (keys("a", ""), keys("b", ""), false),
@@ -285,18 +295,26 @@ mod tests {
     #[test]
     fn write_invalidates_cached_and_pending_reads() {
         let cache = Cache::default();
-        let read_start = cache.begin();
+        let read_start = cache.begin_read();
         cache.add(cache_key("a"), keys("a", ""), "1".into(), read_start);
         cache.add(cache_key("b"), keys("b", ""), "2".into(), read_start);
         assert_eq!(cache.get(&cache_key("a")), Some("1".into()));
+        // A write of "a" invalidates only the response for "a".
         cache.invalidate(keys("a", ""));
         assert_eq!(cache.get(&cache_key("a")), None);
         assert_eq!(cache.get(&cache_key("b")), Some("2".into()));
         // This read began before the write, so its response may be stale.
         cache.add(cache_key("a"), keys("a", ""), "1".into(), read_start);
         assert_eq!(cache.get(&cache_key("a")), None);
-        cache.add(cache_key("a"), keys("a", ""), "3".into(), cache.begin());
+        // A read that began after the write is cached.
+        cache.add(
+            cache_key("a"),
+            keys("a", ""),
+            "3".into(),
+            cache.begin_read(),
+        );
         assert_eq!(cache.get(&cache_key("a")), Some("3".into()));
+        // After more writes than the cache remembers, an old read is not cached, whatever its key.
         for _ in 0..=MAX_WRITES {
             cache.invalidate(keys("z", ""));
         }
@@ -315,7 +333,7 @@ mod tests {
             caller: caller.into(),
             request: "a".into(),
         };
-        cache.add(key_for("x"), keys("a", ""), "1".into(), cache.begin());
+        cache.add(key_for("x"), keys("a", ""), "1".into(), cache.begin_read());
         assert_eq!(cache.get(&key_for("y")), None);
         assert_eq!(cache.get(&key_for("x")), Some("1".into()));
     }
@@ -323,17 +341,18 @@ mod tests {
     #[test]
     fn cache_size_is_bounded() {
         let cache = Cache::default();
-        let response = Bytes::from(vec![0; MAX_RESPONSE_BYTES]);
+        let response = Bytes::from(vec![0; MAX_CACHEABLE_BYTES]);
+        // 200 responses of 1 MiB are more than the 64 MiB that the cache holds.
         for n in 0..200 {
             let key = CacheKey {
                 caller: Bytes::new(),
                 request: vec![n].into(),
             };
-            cache.add(key, keys("a", ""), response.clone(), cache.begin());
+            cache.add(key, keys("a", ""), response.clone(), cache.begin_read());
         }
         let state = cache.state.lock();
         assert!(state.bytes <= MAX_BYTES);
-        assert_eq!(state.responses.len(), MAX_BYTES / MAX_RESPONSE_BYTES);
-        assert_eq!(state.order.len(), state.responses.len());
+        assert_eq!(state.responses.len(), MAX_BYTES / MAX_CACHEABLE_BYTES);
+        assert_eq!(state.insertion_order.len(), state.responses.len());
     }
 }

@@ -1,5 +1,5 @@
-//! Calls with a single request, as nearly all of etcd's are. The request is buffered, so that it can go to the next
-//! member if the first is unreachable. The response is streamed through.
+//! Calls with a single request, which are nearly all of etcd's calls. The request is buffered, so that it can go to the
+//! next member if the first is unreachable. The response is streamed through.
 
 use std::{
     io::Read,
@@ -23,10 +23,12 @@ use tokio::{
 };
 use tonic::{Code, Status};
 
-use super::cache::MAX_RESPONSE_BYTES;
+use super::cache::MAX_CACHEABLE_BYTES;
 
-/// Length of a gRPC message's prefix: the compression flag and the length.
-const PREFIX_BYTES: usize = 5;
+/// Length of a gRPC message's frame header: the compression flag and the length.
+const FRAME_HEADER_BYTES: usize = 5;
+/// The first byte of the frame header of an uncompressed message.
+const UNCOMPRESSED_FLAG: u8 = 0;
 /// Maximum size of a received request, as in grpc-go.
 const MAX_REQUEST_BYTES: usize = 4 << 20;
 /// Headers that concern the client's own connection, or compression, which the proxy does not use.
@@ -41,10 +43,10 @@ const HOP_HEADERS: [&str; 8] = [
     "te",
 ];
 
-/// The memory budget for buffered requests, in bytes. Beyond it clients get backpressure. Small requests do not count,
-/// so other clients cannot block them.
+/// The memory budget for buffered requests, in bytes. Beyond it clients get backpressure.
 const MEMORY_BUDGET: usize = 256 << 20;
-const MAX_UNCOUNTED_BYTES: usize = 64 << 10;
+/// Requests up to this size do not count against the budget, so large requests of other clients cannot block them.
+const MAX_UNBUDGETED_BYTES: usize = 64 << 10;
 /// Bytes per semaphore permit.
 const BYTES_PER_PERMIT: usize = 1 << 10;
 /// The timeout for receiving a whole request.
@@ -65,7 +67,7 @@ impl Default for MemoryBudget {
 pub(crate) struct Call {
     path: PathAndQuery,
     headers: HeaderMap,
-    /// The request with its prefix.
+    /// The encoded request, with its gRPC frame header.
     framed: Bytes,
     /// The request's share of the memory budget, held until the call ends.
     _permit: Option<Arc<OwnedSemaphorePermit>>,
@@ -107,11 +109,11 @@ impl Call {
                 continue;
             };
             framed.put(data);
-            if let Some((is_compressed, length)) = parse_prefix(&framed) {
+            if let Some((is_compressed, length)) = parse_frame_header(&framed) {
                 if length > MAX_REQUEST_BYTES {
                     return Err(too_large("grpc: received", length, MAX_REQUEST_BYTES));
                 }
-                if framed.len() > PREFIX_BYTES + length {
+                if framed.len() > FRAME_HEADER_BYTES + length {
                     return Err(Status::internal("more than one request for one answer"));
                 }
                 // The decompressed size is unknown, so assume the maximum.
@@ -120,24 +122,25 @@ impl Call {
                 } else {
                     length
                 };
-                if permit.is_none() && reserved_bytes > MAX_UNCOUNTED_BYTES {
-                    // The client gets backpressure while this waits. Bounded by `MAX_REQUEST_BYTES`.
-                    let permits =
+                if permit.is_none() && reserved_bytes > MAX_UNBUDGETED_BYTES {
+                    // The client gets backpressure while this waits. The count fits in a `u32`, because the size
+                    // is at most `MAX_REQUEST_BYTES`.
+                    let permit_count =
                         u32::try_from(reserved_bytes / BYTES_PER_PERMIT + 1).unwrap_or(u32::MAX);
-                    let permits = Arc::clone(&budget.0).acquire_many_owned(permits).await;
-                    permit = permits.ok().map(Arc::new);
+                    let acquired = Arc::clone(&budget.0).acquire_many_owned(permit_count).await;
+                    permit = acquired.ok().map(Arc::new);
                 }
             }
         }
 
-        if let Some((true, _)) = parse_prefix(&framed) {
+        if parse_frame_header(&framed).is_some_and(|(is_compressed, _)| is_compressed) {
             framed = decompress(&framed)?;
         }
         match message_length(&framed)? {
             Some(length) if length > max_bytes => {
                 Err(too_large("trying to send", length, max_bytes))
             }
-            Some(length) if framed.len() == PREFIX_BYTES + length => Ok(Self {
+            Some(length) if framed.len() == FRAME_HEADER_BYTES + length => Ok(Self {
                 path: path_of(&parts.uri),
                 headers: forwarded_headers(&parts.headers),
                 framed: framed.freeze(),
@@ -152,7 +155,7 @@ impl Call {
         Self {
             path: PathAndQuery::from_static(path),
             headers: forwarded_headers(headers),
-            framed: encode_with_prefix(request),
+            framed: encode_framed(request),
             _permit: None,
         }
     }
@@ -160,7 +163,7 @@ impl Call {
     /// Replaces the request.
     pub fn with_request(self, request: &impl Message) -> Self {
         Self {
-            framed: encode_with_prefix(request),
+            framed: encode_framed(request),
             ..self
         }
     }
@@ -168,9 +171,9 @@ impl Call {
     /// Decodes the request.
     ///
     /// # Errors
-    /// It is not a valid message of this type.
+    /// The request is not a valid message of this type.
     pub fn decode<M: Message + Default>(&self) -> Result<M, Status> {
-        M::decode(self.framed.slice(PREFIX_BYTES..)).map_err(|error| {
+        M::decode(self.framed.slice(FRAME_HEADER_BYTES..)).map_err(|error| {
             Status::internal(format!("grpc: error unmarshalling request: {error}"))
         })
     }
@@ -202,7 +205,7 @@ fn path_of(uri: &Uri) -> PathAndQuery {
 }
 
 /// Like [`forwarded_headers`], without the deadline: a shared call must not end when one client times out.
-pub(crate) fn shared_headers(headers: &HeaderMap) -> HeaderMap {
+pub(crate) fn headers_without_deadline(headers: &HeaderMap) -> HeaderMap {
     let mut shared = forwarded_headers(headers);
     shared.remove("grpc-timeout");
     shared
@@ -220,37 +223,40 @@ pub(crate) fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
     forwarded
 }
 
-/// The caller's credentials and leader requirement. Responses are shared only if these are equal.
-pub(crate) fn caller_key(headers: &HeaderMap) -> Bytes {
-    let names = ["token", "authorization", "hasleader"];
+/// The caller's credentials and leader requirement, joined by zero bytes. Only callers with equal keys share responses.
+pub(crate) fn caller_identity(headers: &HeaderMap) -> Bytes {
+    let names = ["token", "authorization", proto::HAS_LEADER];
     names
         .map(|name| headers.get(name).map_or(&b""[..], |value| value.as_bytes()))
         .join(&0)
         .into()
 }
 
-pub(crate) fn encode_with_prefix(message: &impl Message) -> Bytes {
+/// Encodes a message with its gRPC frame header.
+pub(crate) fn encode_framed(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
-    let mut framed = BytesMut::with_capacity(PREFIX_BYTES + length);
-    framed.put_u8(0);
-    // The length fits: grpc-go's maximum message size is smaller.
+    let mut framed = BytesMut::with_capacity(FRAME_HEADER_BYTES + length);
+    framed.put_u8(UNCOMPRESSED_FLAG);
+    // Messages are far smaller than 4 GiB, so the fallback is never used.
     framed.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
     message.encode_raw(&mut framed);
     framed.freeze()
 }
 
-/// The compression flag and length of the message that begins here; `None` while the prefix is incomplete.
-fn parse_prefix(framed: &[u8]) -> Option<(bool, usize)> {
-    let (prefix, _) = framed.split_first_chunk::<PREFIX_BYTES>()?;
-    let [is_compressed, length @ ..] = *prefix;
+/// Returns whether the message at the start of `framed` is compressed, and its length. `None` if the frame header is
+/// incomplete.
+fn parse_frame_header(framed: &[u8]) -> Option<(bool, usize)> {
+    let (frame_header, _) = framed.split_first_chunk::<FRAME_HEADER_BYTES>()?;
+    let [is_compressed, length @ ..] = *frame_header;
     Some((is_compressed != 0, u32::from_be_bytes(length) as usize))
 }
 
-/// The length of a message that must be uncompressed. The proxy never asks members for compression.
+/// The length in the frame header, or `None` if that is incomplete. Fails for a compressed message: the proxy never
+/// asks members for compression.
 fn message_length(framed: &[u8]) -> Result<Option<usize>, Status> {
-    match parse_prefix(framed) {
+    match parse_frame_header(framed) {
         Some((true, _)) => Err(Status::internal("grpc: received a compressed message")),
-        prefix => Ok(prefix.map(|(_, length)| length)),
+        frame_header => Ok(frame_header.map(|(_, length)| length)),
     }
 }
 
@@ -266,11 +272,11 @@ fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
     }
 }
 
-/// Decompresses a complete request.
+/// Decompresses a complete request, and returns it with a new frame header.
 fn decompress(framed: &[u8]) -> Result<BytesMut, Status> {
     let mut message = Vec::new();
     // Read one extra byte to detect a request that is too large.
-    GzDecoder::new(framed.get(PREFIX_BYTES..).unwrap_or_default())
+    GzDecoder::new(framed.get(FRAME_HEADER_BYTES..).unwrap_or_default())
         .take(MAX_REQUEST_BYTES as u64 + 1)
         .read_to_end(&mut message)
         .map_err(|error| {
@@ -281,25 +287,26 @@ fn decompress(framed: &[u8]) -> Result<BytesMut, Status> {
             "grpc: received message after decompression larger than max {MAX_REQUEST_BYTES}"
         )));
     }
-    let mut framed = BytesMut::with_capacity(PREFIX_BYTES + message.len());
-    framed.put_u8(0);
+    let mut framed = BytesMut::with_capacity(FRAME_HEADER_BYTES + message.len());
+    framed.put_u8(UNCOMPRESSED_FLAG);
     framed.put_u32(message.len() as u32);
     framed.put(&message[..]);
     Ok(framed)
 }
 
-fn too_large(what: &str, length: usize, max_bytes: usize) -> Status {
+/// grpc-go's error for a message above a size limit. `action` is the beginning of its text.
+fn too_large(action: &str, length: usize, max_bytes: usize) -> Status {
     Status::resource_exhausted(format!(
-        "{what} message larger than max ({length} vs. {max_bytes})"
+        "{action} message larger than max ({length} vs. {max_bytes})"
     ))
 }
 
 /// A response with one message.
 pub(crate) fn reply(message: &impl Message) -> Response {
-    reply_encoded(encode_with_prefix(message))
+    reply_encoded(encode_framed(message))
 }
 
-/// A response with one message that already has its prefix.
+/// A response with one message that already has its frame header.
 pub(crate) fn reply_encoded(framed: Bytes) -> Response {
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
@@ -327,7 +334,7 @@ pub(crate) async fn decode_response<M: Message + Default>(
         )));
     }
 
-    let body = Limited::new(body, max_bytes.saturating_add(PREFIX_BYTES));
+    let body = Limited::new(body, max_bytes.saturating_add(FRAME_HEADER_BYTES));
     let collected = body.collect().await.map_err(|error| {
         if error.is::<http_body_util::LengthLimitError>() {
             Status::resource_exhausted(format!(
@@ -343,14 +350,15 @@ pub(crate) async fn decode_response<M: Message + Default>(
 
     let framed = collected.to_bytes();
     match message_length(&framed)? {
-        Some(length) if framed.len() == PREFIX_BYTES + length => {
-            M::decode(framed.slice(PREFIX_BYTES..))
+        Some(length) if framed.len() == FRAME_HEADER_BYTES + length => {
+            M::decode(framed.slice(FRAME_HEADER_BYTES..))
                 .map_err(|error| Status::internal(format!("the answer cannot be read: {error}")))
         }
         _ => Err(Status::internal("the answer is no single message")),
     }
 }
 
+/// Fails if the headers or trailers carry a gRPC status other than OK.
 fn check_status(headers: &HeaderMap) -> Result<(), Status> {
     match Status::from_header_map(headers) {
         Some(status) if status.code() != Code::Ok => Err(status),
@@ -358,14 +366,15 @@ fn check_status(headers: &HeaderMap) -> Result<(), Status> {
     }
 }
 
-/// Streams a member's response through. If it succeeded and is no larger than `MAX_RESPONSE_BYTES`, `on_complete` gets it in the form
-/// that [`reply_encoded`] takes.
+/// Streams a member's response through to the client. If the call succeeds and the response is no larger than
+/// `MAX_CACHEABLE_BYTES`, `on_complete` gets a copy in the form that [`reply_encoded`] takes.
 pub(crate) fn stream_through(
     response: http::Response<Incoming>,
     max_bytes: usize,
     on_complete: Option<CacheCallback>,
 ) -> Response {
     let (mut parts, body) = response.into_parts();
+    // These headers describe the member's connection, not the client's.
     for name in ["content-length", "transfer-encoding", "connection"] {
         parts.headers.remove(name);
     }
@@ -373,8 +382,8 @@ pub(crate) fn stream_through(
         body,
         max_bytes,
         remaining_bytes: 0,
-        prefix: BytesMut::new(),
-        cacheable: on_complete.map(|on_complete| (BytesMut::new(), on_complete)),
+        frame_header: BytesMut::new(),
+        copy_for_cache: on_complete.map(|on_complete| (BytesMut::new(), on_complete)),
         ended: false,
     };
     Response::from_parts(parts, Body::new(body))
@@ -389,52 +398,55 @@ struct ForwardedBody {
     max_bytes: usize,
     /// Remaining bytes of the current message.
     remaining_bytes: usize,
-    /// The received part of the next message's prefix.
-    prefix: BytesMut,
+    /// The received part of the next message's frame header.
+    frame_header: BytesMut,
     /// A copy of the forwarded bytes, as long as the response is cacheable.
-    cacheable: Option<(BytesMut, CacheCallback)>,
+    copy_for_cache: Option<(BytesMut, CacheCallback)>,
     ended: bool,
 }
 
 impl ForwardedBody {
-    /// Checks the lengths of messages.
-    fn check_lengths(&mut self, mut data: &[u8]) -> Result<(), Status> {
+    /// Follows the message boundaries through the next chunk of the body, and fails if a message exceeds `max_bytes`.
+    fn check_message_sizes(&mut self, mut data: &[u8]) -> Result<(), Status> {
         while !data.is_empty() {
+            // Skip the rest of the current message.
             if self.remaining_bytes > 0 {
-                let passed = self.remaining_bytes.min(data.len());
-                self.remaining_bytes -= passed;
-                data = &data[passed..];
+                let skipped_bytes = self.remaining_bytes.min(data.len());
+                self.remaining_bytes -= skipped_bytes;
+                data = &data[skipped_bytes..];
                 continue;
             }
-            let taken = (PREFIX_BYTES - self.prefix.len()).min(data.len());
-            self.prefix.put(&data[..taken]);
-            data = &data[taken..];
-            if let Some(length) = message_length(&self.prefix)? {
+            // Collect the frame header of the next message, which may be split over several chunks.
+            let copied_bytes = (FRAME_HEADER_BYTES - self.frame_header.len()).min(data.len());
+            self.frame_header.put(&data[..copied_bytes]);
+            data = &data[copied_bytes..];
+            if let Some(length) = message_length(&self.frame_header)? {
                 if length > self.max_bytes {
                     return Err(too_large("grpc: received", length, self.max_bytes));
                 }
                 self.remaining_bytes = length;
-                self.prefix.clear();
+                self.frame_header.clear();
             }
         }
         Ok(())
     }
 
-    fn buffer_frame(&mut self, frame: &Frame<Bytes>) {
+    /// Copies a frame for the cache. At successful trailers, passes the complete response to the callback.
+    fn copy_frame_for_cache(&mut self, frame: &Frame<Bytes>) {
         if let Some(data) = frame.data_ref()
-            && let Some((cacheable, _)) = &mut self.cacheable
+            && let Some((copy, _)) = &mut self.copy_for_cache
         {
-            if cacheable.len() + data.len() <= MAX_RESPONSE_BYTES {
-                cacheable.put(&data[..])
+            if copy.len() + data.len() <= MAX_CACHEABLE_BYTES {
+                copy.put(&data[..])
             } else {
-                self.cacheable = None;
+                self.copy_for_cache = None;
             }
         }
         if let Some(trailers) = frame.trailers_ref()
-            && let Some((cacheable, on_complete)) = self.cacheable.take()
+            && let Some((copy, on_complete)) = self.copy_for_cache.take()
             && check_status(trailers).is_ok()
         {
-            on_complete(cacheable.freeze());
+            on_complete(copy.freeze());
         }
     }
 }
@@ -455,17 +467,18 @@ impl HttpBody for ForwardedBody {
             self.ended = true;
             return Poll::Ready(None);
         };
+        // An oversized message ends the response, with the error in its trailers.
         if let Some(data) = frame.data_ref()
-            && let Err(status) = self.check_lengths(data)
+            && let Err(status) = self.check_message_sizes(data)
         {
             self.ended = true;
-            self.cacheable = None;
+            self.copy_for_cache = None;
             let mut trailers = HeaderMap::new();
             // If the text is not a valid header value, only the code is sent.
             let _ = status.add_header(&mut trailers);
             return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
         }
-        self.buffer_frame(&frame);
+        self.copy_frame_for_cache(&frame);
         Poll::Ready(Some(Ok(frame)))
     }
 
@@ -474,7 +487,7 @@ impl HttpBody for ForwardedBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        // Error trailers may replace the announced data.
+        // The size is unknown even if the member announced it, because error trailers may replace the data.
         SizeHint::default()
     }
 }

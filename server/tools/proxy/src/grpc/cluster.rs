@@ -1,4 +1,4 @@
-//! Proxies as members. A member list request returns the proxies, which find each other through keys in the store.
+//! Advertises proxies as members. A member list request returns the proxies, which register under keys in the store.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -24,30 +24,33 @@ use super::{
 
 /// The retry delay for registering and for watching other proxies, as in etcd.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Number of renewals per lease TTL.
-const RENEWALS: u32 = 3;
+/// How often the lease is renewed within its TTL.
+const RENEWALS_PER_TTL: u32 = 3;
 /// The timeout of the proxy's own calls.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The watch ID of the proxy's own watcher of registrations, which is alone in its stream.
+const WATCH_ID: i64 = 0;
 
 /// What the proxy returns as the member list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Advertised {
+pub struct AdvertiseOptions {
     /// This proxy's address. When empty, clients get the real members.
     pub url: String,
     /// This machine's name.
     pub host: String,
-    /// The key prefix under which proxies register. When empty, they do not know each other.
+    /// The key prefix under which proxies register. When empty, each proxy lists only itself.
     pub prefix: String,
     /// The TTL of a registration, in seconds.
     pub ttl: i64,
 }
 
-/// Other proxies, and this one, by their keys.
+/// All registered proxies, including this one, by the keys of their registrations.
 #[derive(Debug, Default)]
 pub(crate) struct KnownProxies(Mutex<BTreeMap<Bytes, Member>>);
 
 impl Proxy {
-    /// The member list, by etcd's rules for proxies.
+    /// Returns the registered proxies as the member list, or only this one if none is known. Without an advertised URL,
+    /// returns the real members.
     pub(super) async fn member_list(&self, call: &Call) -> Result<Response, Status> {
         let advertised = &self.advertised;
         if advertised.url.is_empty() {
@@ -65,7 +68,7 @@ impl Proxy {
 
     /// Keeps this proxy registered for as long as it runs.
     pub(super) async fn register(&self) {
-        let Advertised { url, ttl, .. } = &self.advertised;
+        let AdvertiseOptions { url, ttl, .. } = &self.advertised;
         loop {
             match self.begin_session().await {
                 Ok(lease) => {
@@ -74,7 +77,7 @@ impl Proxy {
                         "lease-ttl" = ttl,
                         "registered session with lease"
                     );
-                    self.keep_session(lease).await;
+                    self.renew_until_expired(lease).await;
                     warn!("session expired; possible network partition or server restart");
                     warn!("creating a new session to rejoin");
                 }
@@ -84,9 +87,9 @@ impl Proxy {
         }
     }
 
-    /// Registers this proxy in the store, under a lease.
+    /// Registers this proxy in the store under a new lease, and returns the ID of the lease.
     async fn begin_session(&self) -> Result<i64, Status> {
-        let Advertised {
+        let AdvertiseOptions {
             url,
             host,
             prefix,
@@ -98,7 +101,7 @@ impl Proxy {
             .await?;
 
         let name = json!({ "name": host }).to_string();
-        // In the order of etcd's fields.
+        // Write the JSON by hand, exactly as etcd's proxy does: `Op` 0 means "add", and `Metadata` is JSON in a string.
         let value = format!(
             "{{\"Op\":0,\"Addr\":{},\"Metadata\":{}}}",
             json!(url),
@@ -123,17 +126,18 @@ impl Proxy {
     }
 
     /// Renews the lease until it is gone.
-    async fn keep_session(&self, lease: i64) {
+    async fn renew_until_expired(&self, lease: i64) {
         let ttl = Duration::from_secs(self.advertised.ttl.unsigned_abs());
         let mut expiry = Instant::now() + ttl;
         while Instant::now() < expiry {
-            sleep(ttl / RENEWALS).await;
+            sleep(ttl / RENEWALS_PER_TTL).await;
             let headers = HeaderMap::new();
             let renewed = self.renewals.renew(&self.members, &headers, lease);
             match timeout(CALL_TIMEOUT, renewed).await {
                 Ok(Ok(response)) if response.ttl > 0 => expiry = Instant::now() + ttl,
+                // A TTL of 0 means that the lease has expired.
                 Ok(Ok(_)) => return,
-                // There is time to retry.
+                // After an error or a timeout, retry until the lease would have expired.
                 Ok(Err(_)) | Err(_) => {}
             }
         }
@@ -142,7 +146,7 @@ impl Proxy {
     /// Keeps the list of registered proxies current.
     pub(super) async fn follow_proxies(&self) {
         loop {
-            if let Err(status) = self.follow_once().await {
+            if let Err(status) = self.follow_until_error().await {
                 let prefix = &self.advertised.prefix;
                 let error = status.message();
                 warn!(prefix, error, "failed to establish endpoint watch");
@@ -151,9 +155,10 @@ impl Proxy {
         }
     }
 
-    /// Reads all proxies, and again after each change.
-    async fn follow_once(&self) -> Result<(), Status> {
+    /// Reads all registrations, and reads them again after each change. Returns when the watch or a read fails.
+    async fn follow_until_error(&self) -> Result<(), Status> {
         let key = Bytes::from(format!("{}/", self.advertised.prefix));
+        // '0' is the character after '/', so the range has all keys under the prefix.
         let end = Bytes::from(format!("{}0", self.advertised.prefix));
         let mut range = RangeRequest {
             key: key.clone(),
@@ -169,13 +174,13 @@ impl Proxy {
             prev_kv: false,
             needs_leader: false,
         });
-        let mut has_joined = false;
-        let stream = self.feeds.next_id();
+        let mut is_watching = false;
+        let stream_id = self.shared_watches.next_id();
         let _guard = WatcherGuard {
             proxy: self,
             spec: Arc::clone(&spec),
             outbox: Arc::clone(&outbox),
-            stream,
+            stream_id,
         };
 
         loop {
@@ -191,28 +196,31 @@ impl Proxy {
             });
             *self.known_proxies.0.lock() = members.collect();
 
-            if !has_joined {
-                has_joined = true;
-                self.feeds.join(Watcher {
-                    stream,
-                    id: 0,
+            // After the first read, watch for changes from the revision after it.
+            if !is_watching {
+                is_watching = true;
+                self.shared_watches.join(Watcher {
+                    stream_id,
+                    id: WATCH_ID,
                     outbox: Arc::clone(&outbox),
                     headers: Arc::default(),
                     spec: Arc::clone(&spec),
-                    next: registrations.header.map_or(0, |header| header.revision) + 1,
+                    next_revision: registrations.header.map_or(0, |header| header.revision) + 1,
                     no_put: false,
                     no_delete: false,
-                    progress: false,
+                    progress_notify: false,
                     fragment: false,
                 });
             }
 
+            // The events only trigger the next read. Their content is not needed.
             let batch = outbox.take().await?;
             if batch.responses.iter().any(|response| response.canceled) {
                 return Err(Status::aborted("the watch was ended"));
             }
-            for watcher in batch.behind {
-                self.feeds.join(watcher);
+            // A watcher is parked when its buffer overflows. The buffer is drained now, so it can resume.
+            for watcher in batch.parked {
+                self.shared_watches.join(watcher);
             }
         }
     }
@@ -230,17 +238,19 @@ impl Proxy {
     }
 }
 
-/// Removes the watcher of [`Proxy::follow_once`] when it is dropped.
+/// Removes the watcher of [`Proxy::follow_until_error`] when it is dropped.
 struct WatcherGuard<'a> {
     proxy: &'a Proxy,
     spec: Arc<WatchSpec>,
     outbox: Arc<Outbox>,
-    stream: u64,
+    stream_id: u64,
 }
 
 impl Drop for WatcherGuard<'_> {
     fn drop(&mut self) {
-        self.proxy.feeds.remove_watcher(&self.spec, self.stream, 0);
+        self.proxy
+            .shared_watches
+            .remove_watcher(&self.spec, self.stream_id, WATCH_ID);
         self.outbox.close();
     }
 }
@@ -256,9 +266,9 @@ fn member(name: &str, url: &str) -> Member {
 /// Parses a proxy's registration: its address, and its name as JSON nested in JSON.
 fn parse_registration(value: &[u8]) -> Option<Member> {
     let value: Value = serde_json::from_slice(value).ok()?;
-    let name = value["Metadata"].as_str().unwrap_or_default();
-    let name: Value = serde_json::from_str(name).unwrap_or_default();
-    let name = name["name"].as_str().unwrap_or_default();
+    let metadata_text = value["Metadata"].as_str().unwrap_or_default();
+    let metadata: Value = serde_json::from_str(metadata_text).unwrap_or_default();
+    let name = metadata["name"].as_str().unwrap_or_default();
     Some(member(name, value["Addr"].as_str()?))
 }
 

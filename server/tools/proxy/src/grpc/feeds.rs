@@ -1,6 +1,5 @@
-//! Watch coalescing. Watchers of the same events share one watch on a member, called a feed, once they have all the
-//! events that it has sent. A watcher that needs older events gets its own feed until that has caught up. A feed never
-//! waits: a slow client falls behind alone.
+//! Watch coalescing. Client watchers of the same events use one shared watch on a member. A watcher that needs older
+//! events gets a separate watch until it has caught up. A shared watch never waits: a slow client falls behind alone.
 
 use std::{
     collections::HashMap,
@@ -45,7 +44,7 @@ const MAX_FRAGMENT_BYTES: usize = 2 << 20;
 pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
 const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
 
-/// What a feed watches.
+/// What a shared watch watches.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct WatchSpec {
     /// The first key, without the namespace prefix.
@@ -53,45 +52,46 @@ pub(crate) struct WatchSpec {
     /// The end of the range, as in requests.
     pub end: Bytes,
     pub prev_kv: bool,
-    /// Whether it ends when the member has no leader.
+    /// Whether the watch ends when the member has no leader.
     pub needs_leader: bool,
 }
 
 /// A client's watcher.
 #[derive(Debug)]
 pub(crate) struct Watcher {
-    /// Its client's stream; never used twice.
-    pub stream: u64,
-    /// Its watch ID in that stream.
+    /// The ID of the client's stream. IDs are never reused.
+    pub stream_id: u64,
+    /// The watch ID within that stream.
     pub id: i64,
     pub outbox: Arc<Outbox>,
     /// The client's headers that are sent to members.
     pub headers: Arc<HeaderMap>,
     pub spec: Arc<WatchSpec>,
-    /// The first revision that it has not seen.
-    pub next: i64,
+    /// The first revision that the watcher has not seen.
+    pub next_revision: i64,
+    // The remaining fields are the options of the client's create request.
     pub no_put: bool,
     pub no_delete: bool,
-    pub progress: bool,
+    pub progress_notify: bool,
     pub fragment: bool,
 }
 
-type WatcherKey = (u64, i64);
+/// Identifies a watcher: its stream ID and its watch ID.
+type WatcherId = (u64, i64);
 
-/// One watch on a member.
+/// A single watch on a member that serves several client watchers.
 #[derive(Debug)]
-struct Feed {
+struct SharedWatch {
     id: u64,
-    /// All events before this revision were sent to the feed's watchers, and none of them needs these again. A watch on
-    /// a member starts here.
-    next: i64,
-    watchers: HashMap<WatcherKey, Watcher>,
+    /// The first revision that a watcher of this shared watch may still need. A new watch on a member starts here.
+    next_revision: i64,
+    watchers: HashMap<WatcherId, Watcher>,
     /// Sends progress requests to the member. One pending request serves all watchers.
     requests: Option<mpsc::Sender<WatchRequest>>,
     task: Option<AbortHandle>,
 }
 
-impl Drop for Feed {
+impl Drop for SharedWatch {
     fn drop(&mut self) {
         if let Some(task) = &self.task {
             task.abort();
@@ -99,8 +99,8 @@ impl Drop for Feed {
     }
 }
 
-/// The feeds of one spec. Nearly always one.
-type Group = Arc<Mutex<Vec<Feed>>>;
+/// The shared watches of one key range. There is more than one only while some watchers catch up.
+type Group = Arc<Mutex<Vec<SharedWatch>>>;
 
 /// Coalescing statistics, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -111,16 +111,16 @@ pub(crate) struct CoalescingStats {
     pub events: u64,
 }
 
-/// All feeds.
+/// All shared watches.
 #[derive(Debug)]
-pub(crate) struct Feeds {
+pub(crate) struct SharedWatches {
     members: Members,
     namespace: Namespace,
     max_recv_bytes: usize,
-    /// Locked before any group.
+    /// Lock order: lock this map before any group in it.
     groups: Mutex<HashMap<Arc<WatchSpec>, Group>>,
-    last_id: AtomicU64,
-    saved_events: AtomicU64,
+    id_counter: AtomicU64,
+    coalesced_events: AtomicU64,
 }
 
 /// Why a watch on a member ended.
@@ -130,77 +130,81 @@ enum WatchEnd {
     /// No watcher can get these events; the response cancels them.
     Canceled(WatchResponse),
     /// The member rejected the watcher whose credentials were used.
-    Refused(WatcherKey, String),
+    Refused(WatcherId, String),
     /// There is no leader, and the clients require one.
     Leaderless(Status),
     /// No watcher is left.
     NoWatchers,
 }
 
-impl Feeds {
+impl SharedWatches {
     pub fn new(members: Members, namespace: Namespace, max_recv_bytes: usize) -> Arc<Self> {
         Arc::new(Self {
             members,
             namespace,
             max_recv_bytes,
             groups: Mutex::default(),
-            last_id: AtomicU64::new(0),
-            saved_events: AtomicU64::new(0),
+            id_counter: AtomicU64::new(0),
+            coalesced_events: AtomicU64::new(0),
         })
     }
 
-    /// A unique number.
+    /// Returns a new unique ID for a client's stream or a shared watch.
     pub fn next_id(&self) -> u64 {
-        self.last_id.fetch_add(1, Ordering::Relaxed)
+        self.id_counter.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Adds a watcher to a feed.
+    /// Adds a watcher to the most advanced shared watch that has not passed its next revision, or starts a new one.
     pub fn join(self: &Arc<Self>, watcher: Watcher) {
         let mut groups = self.groups.lock();
         let spec = Arc::clone(&watcher.spec);
         let group = Arc::clone(groups.entry(spec).or_default());
-        let mut feeds = group.lock();
-        let key = (watcher.stream, watcher.id);
-        let usable = feeds.iter_mut().filter(|feed| feed.next <= watcher.next);
-        if let Some(feed) = usable.max_by_key(|feed| feed.next) {
-            feed.watchers.insert(key, watcher);
+        let mut shared_watches = group.lock();
+        let watcher_id = (watcher.stream_id, watcher.id);
+        let usable = shared_watches
+            .iter_mut()
+            .filter(|shared_watch| shared_watch.next_revision <= watcher.next_revision);
+        if let Some(shared_watch) = usable.max_by_key(|shared_watch| shared_watch.next_revision) {
+            shared_watch.watchers.insert(watcher_id, watcher);
             return;
         }
 
         let id = self.next_id();
-        let task = FeedTask {
-            feeds: Arc::downgrade(self),
+        let task = SharedWatchTask {
+            shared_watches: Arc::downgrade(self),
             group: Arc::downgrade(&group),
             spec: Arc::clone(&watcher.spec),
             id,
-            partial: PartialRevision::default(),
+            partial_revision: PartialRevision::default(),
         };
-        feeds.push(Feed {
+        shared_watches.push(SharedWatch {
             id,
-            next: watcher.next,
-            watchers: HashMap::from([(key, watcher)]),
+            next_revision: watcher.next_revision,
+            watchers: HashMap::from([(watcher_id, watcher)]),
             requests: None,
             task: Some(tokio::spawn(task.watch_members()).abort_handle()),
         });
     }
 
-    /// Removes a watcher. A feed without watchers ends.
-    pub fn remove_watcher(&self, spec: &WatchSpec, stream: u64, id: i64) {
-        self.update_feeds(spec, |feeds| {
-            for feed in feeds {
-                feed.watchers.remove(&(stream, id));
+    /// Removes a watcher. A shared watch without watchers ends.
+    pub fn remove_watcher(&self, spec: &WatchSpec, stream_id: u64, id: i64) {
+        self.update_group(spec, |shared_watches| {
+            for shared_watch in shared_watches {
+                shared_watch.watchers.remove(&(stream_id, id));
             }
         });
     }
 
-    /// Sends a progress request on a watcher's feed.
-    pub fn request_progress(&self, spec: &WatchSpec, stream: u64, id: i64) {
-        self.update_feeds(spec, |feeds| {
-            let has_watcher = |feed: &&mut Feed| feed.watchers.contains_key(&(stream, id));
-            if let Some(requests) = feeds
+    /// Sends a progress request on a watcher's shared watch.
+    pub fn request_progress(&self, spec: &WatchSpec, stream_id: u64, id: i64) {
+        self.update_group(spec, |shared_watches| {
+            let has_watcher = |shared_watch: &&mut SharedWatch| {
+                shared_watch.watchers.contains_key(&(stream_id, id))
+            };
+            if let Some(requests) = shared_watches
                 .iter_mut()
                 .find(has_watcher)
-                .and_then(|feed| feed.requests.as_ref())
+                .and_then(|shared_watch| shared_watch.requests.as_ref())
             {
                 let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
                 // If the channel is full, a progress request is already pending.
@@ -215,41 +219,42 @@ impl Feeds {
     pub fn coalescing_stats(&self) -> CoalescingStats {
         let groups = self.groups.lock();
         let shared_watchers = |group: &Group| -> usize {
-            let feeds = group.lock();
-            feeds
+            let shared_watches = group.lock();
+            shared_watches
                 .iter()
-                .map(|feed| feed.watchers.len().saturating_sub(1))
+                // Without coalescing, each watcher but the first would need its own watch.
+                .map(|shared_watch| shared_watch.watchers.len().saturating_sub(1))
                 .sum()
         };
         CoalescingStats {
             watchers: groups.values().map(shared_watchers).sum(),
-            events: self.saved_events.load(Ordering::Relaxed),
+            events: self.coalesced_events.load(Ordering::Relaxed),
         }
     }
 
-    /// Whether there are no feeds.
+    /// Whether there are no shared watches.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.groups.lock().is_empty()
     }
 
-    /// Changes the feeds of a spec, and drops those without watchers.
-    fn update_feeds(&self, spec: &WatchSpec, change: impl FnOnce(&mut Vec<Feed>)) {
+    /// Changes the shared watches of a spec, and drops those without watchers.
+    fn update_group(&self, spec: &WatchSpec, change: impl FnOnce(&mut Vec<SharedWatch>)) {
         let mut groups = self.groups.lock();
         let Some(group) = groups.get(spec) else {
             return;
         };
-        let mut feeds = group.lock();
-        change(&mut feeds);
-        feeds.retain(|feed| !feed.watchers.is_empty());
-        let is_empty = feeds.is_empty();
-        drop(feeds);
+        let mut shared_watches = group.lock();
+        change(&mut shared_watches);
+        shared_watches.retain(|shared_watch| !shared_watch.watchers.is_empty());
+        let is_empty = shared_watches.is_empty();
+        drop(shared_watches);
         if is_empty {
             groups.remove(spec);
         }
     }
 
-    /// Opens a watch on a member.
+    /// Opens a watch on a member. Returns the sender for further requests, and the stream of responses.
     pub async fn open(
         &self,
         spec: &WatchSpec,
@@ -263,13 +268,13 @@ impl Feeds {
         Status,
     > {
         let key = match &spec.key[..] {
-            // An empty key means the smallest key.
+            // An empty key means the smallest key, which is one zero byte.
             [] if self.namespace.is_empty() => Bytes::from_static(&[0]),
-            _ => self.namespace.key(&spec.key),
+            _ => self.namespace.add_prefix(&spec.key),
         };
         let create = WatchCreateRequest {
             key,
-            range_end: self.namespace.prefix_range_end(&spec.end),
+            range_end: self.namespace.add_prefix_to_end(&spec.end),
             start_revision,
             progress_notify: true,
             prev_kv: spec.prev_kv,
@@ -311,53 +316,60 @@ impl PartialRevision {
     fn take_complete_revisions(&mut self, events: Vec<Event>, is_fragment: bool) -> Vec<Event> {
         self.bytes += events.iter().map(Message::encoded_len).sum::<usize>();
         self.events.extend(events);
+        // The last fragment of a response completes all its revisions.
         if !is_fragment {
             self.bytes = 0;
             return std::mem::take(&mut self.events);
         }
-        let last = self.events.last().map_or(0, revision);
-        let complete_count = self.events.partition_point(|event| revision(event) < last);
-        let rest = self.events.split_off(complete_count);
+        // The newest revision may continue in the next fragment, so hold its events back.
+        let last_revision = self.events.last().map_or(0, revision);
+        let complete_count = self
+            .events
+            .partition_point(|event| revision(event) < last_revision);
+        let held_back = self.events.split_off(complete_count);
         if complete_count > 0 {
-            self.bytes = rest.iter().map(Message::encoded_len).sum();
+            self.bytes = held_back.iter().map(Message::encoded_len).sum();
         }
-        std::mem::replace(&mut self.events, rest)
+        std::mem::replace(&mut self.events, held_back)
     }
 }
 
-/// The task of a feed.
-struct FeedTask {
-    feeds: Weak<Feeds>,
-    group: Weak<Mutex<Vec<Feed>>>,
+/// The task that runs a shared watch's watch on a member, and passes the events to the shared watch's watchers.
+struct SharedWatchTask {
+    shared_watches: Weak<SharedWatches>,
+    group: Weak<Mutex<Vec<SharedWatch>>>,
     spec: Arc<WatchSpec>,
     id: u64,
-    partial: PartialRevision,
+    partial_revision: PartialRevision,
 }
 
-impl FeedTask {
+impl SharedWatchTask {
     /// Watches until no watcher is left, and fails over between members.
     async fn watch_members(mut self) {
-        // A watcher may have joined while the last ones left; then the feed continues.
-        while self.with_feed(|_| ()).is_some() {
+        // Continue while the shared watch exists. It survives `NoWatchers` if a new watcher has joined meanwhile.
+        while self.with_shared_watch(|_| ()).is_some() {
             let ended = self.watch().await;
-            self.partial = PartialRevision::default();
+            self.partial_revision = PartialRevision::default();
             match ended {
                 WatchEnd::NoWatchers => {}
                 WatchEnd::Broken(status) => {
                     debug!(error = status.message(), "a watch ended; retrying");
                     sleep(RETRY_DELAY).await;
                 }
-                WatchEnd::Refused(key, reason) => {
-                    let watcher = self.with_feed(|feed| feed.watchers.remove(&key)).flatten();
+                WatchEnd::Refused(watcher_id, reason) => {
+                    let watcher = self
+                        .with_shared_watch(|shared_watch| shared_watch.watchers.remove(&watcher_id))
+                        .flatten();
                     if let Some(watcher) = watcher {
                         notify_rejected(&watcher, reason);
                     }
                 }
                 WatchEnd::Canceled(response) => {
-                    // Watchers that do not need the compacted revisions continue.
+                    // After a compaction, watchers that do not need the compacted revisions continue. Any other
+                    // cancellation (compact revision 0) removes all watchers.
                     let should_remove = |watcher: &Watcher| match response.compact_revision {
                         0 => true,
-                        compacted => watcher.next < compacted,
+                        compacted => watcher.next_revision < compacted,
                     };
                     self.remove_watchers(should_remove, |watcher| {
                         watcher.outbox.push_canceled(watcher, response.clone());
@@ -371,54 +383,72 @@ impl FeedTask {
                 }
             }
 
-            let Some(feeds) = self.feeds.upgrade() else {
+            let Some(shared_watches) = self.shared_watches.upgrade() else {
                 return;
             };
-            feeds.update_feeds(&self.spec, |_| {});
+            // An empty update drops the shared watch if it has no watchers left.
+            shared_watches.update_group(&self.spec, |_| {});
         }
     }
 
     /// Removes watchers and notifies each of them.
     fn remove_watchers(&self, should_remove: impl Fn(&Watcher) -> bool, notify: impl Fn(&Watcher)) {
-        self.with_feed(|feed| {
-            let removed = feed
+        self.with_shared_watch(|shared_watch| {
+            let removed = shared_watch
                 .watchers
                 .extract_if(|_, watcher| should_remove(watcher));
             removed.for_each(|(_, watcher)| notify(&watcher));
         });
     }
 
-    /// Runs `action` on the feed, if it still exists.
-    fn with_feed<T>(&self, action: impl FnOnce(&mut Feed) -> T) -> Option<T> {
+    /// Runs `action` on the shared watch, if it still exists.
+    fn with_shared_watch<T>(&self, action: impl FnOnce(&mut SharedWatch) -> T) -> Option<T> {
         let group = self.group.upgrade()?;
-        let mut feeds = group.lock();
-        feeds.iter_mut().find(|feed| feed.id == self.id).map(action)
+        let mut shared_watches = group.lock();
+        shared_watches
+            .iter_mut()
+            .find(|shared_watch| shared_watch.id == self.id)
+            .map(action)
     }
 
+    /// Runs one watch on a member, with the credentials of any one of the shared watch's watchers, until that watch
+    /// ends.
     async fn watch(&mut self) -> WatchEnd {
-        let Some(feeds) = self.feeds.upgrade() else {
+        let Some(shared_watches) = self.shared_watches.upgrade() else {
             return WatchEnd::NoWatchers;
         };
-        let start = self.with_feed(|feed| {
-            let (key, watcher) = feed.watchers.iter().next()?;
+        let start = self.with_shared_watch(|shared_watch| {
+            let (watcher_id, watcher) = shared_watch.watchers.iter().next()?;
             // Skip revisions that no watcher needs: they may be compacted. A later watcher that needs them gets another
-            // feed.
-            let first = feed.watchers.values().map(|watcher| watcher.next).min()?;
-            feed.next = feed.next.max(first);
-            Some((*key, Arc::clone(&watcher.headers), feed.next))
+            // shared watch.
+            let first_needed = shared_watch
+                .watchers
+                .values()
+                .map(|watcher| watcher.next_revision)
+                .min()?;
+            shared_watch.next_revision = shared_watch.next_revision.max(first_needed);
+            Some((
+                *watcher_id,
+                Arc::clone(&watcher.headers),
+                shared_watch.next_revision,
+            ))
         });
-        let Some((key, headers, start_revision)) = start.flatten() else {
+        let Some((watcher_id, headers, start_revision)) = start.flatten() else {
             return WatchEnd::NoWatchers;
         };
 
-        let opened = feeds.open(&self.spec, start_revision, &headers).await;
+        let opened = shared_watches
+            .open(&self.spec, start_revision, &headers)
+            .await;
         let (requests, mut responses) = match opened {
             Ok(opened) => opened,
-            Err(status) => return self.classify_status(key, status, feeds.max_recv_bytes),
+            Err(status) => {
+                return self.classify_status(watcher_id, status, shared_watches.max_recv_bytes);
+            }
         };
-        self.with_feed(|feed| feed.requests = Some(requests));
-        let max_bytes = feeds.max_recv_bytes;
-        drop(feeds);
+        self.with_shared_watch(|shared_watch| shared_watch.requests = Some(requests));
+        let max_bytes = shared_watches.max_recv_bytes;
+        drop(shared_watches);
 
         loop {
             let response = match responses.message().await {
@@ -426,60 +456,65 @@ impl FeedTask {
                 Ok(None) => {
                     return WatchEnd::Broken(Status::unavailable("the member ended the watch"));
                 }
-                Err(status) => return self.classify_status(key, status, max_bytes),
+                Err(status) => return self.classify_status(watcher_id, status, max_bytes),
             };
             if response.canceled {
-                return classify_cancel(key, response);
+                return classify_cancel(watcher_id, response);
             }
             if response.created {
                 continue;
             }
 
             let header = response.header.unwrap_or_default();
-            let is_wanted = if response.events.is_empty() {
-                self.handle_progress(response.watch_id == NO_WATCHER, header)
+            let has_watchers = if response.events.is_empty() {
+                // A member answers a progress request without a watch ID. Periodic notifications have one.
+                let was_requested = response.watch_id == NO_WATCHER;
+                self.handle_progress(was_requested, header)
             } else {
                 let events = self
-                    .partial
+                    .partial_revision
                     .take_complete_revisions(response.events, response.fragment);
-                if self.partial.bytes > max_bytes {
-                    return WatchEnd::Canceled(too_large(header, max_bytes));
+                if self.partial_revision.bytes > max_bytes {
+                    return WatchEnd::Canceled(too_large_response(header, max_bytes));
                 }
                 events.is_empty() || self.deliver(header, events)
             };
-            if !is_wanted {
+            if !has_watchers {
                 return WatchEnd::NoWatchers;
             }
         }
     }
 
-    fn classify_status(&self, key: WatcherKey, status: Status, max_bytes: usize) -> WatchEnd {
+    /// Decides what an error of the watch means. `watcher_id` is the watcher whose credentials were used.
+    fn classify_status(&self, watcher_id: WatcherId, status: Status, max_bytes: usize) -> WatchEnd {
         match status.code() {
             Code::Unavailable if status.message() == NO_LEADER && self.spec.needs_leader => {
                 WatchEnd::Leaderless(status)
             }
             Code::Unauthenticated | Code::PermissionDenied => {
-                WatchEnd::Refused(key, go_error_text(&status))
+                WatchEnd::Refused(watcher_id, go_error_text(&status))
             }
-            // The code for a message that is too large. Another member would send the same message.
-            Code::OutOfRange => WatchEnd::Canceled(too_large(ResponseHeader::default(), max_bytes)),
+            // tonic uses this code for a message that is too large. Another member would send the same message.
+            Code::OutOfRange => {
+                WatchEnd::Canceled(too_large_response(ResponseHeader::default(), max_bytes))
+            }
             _ => WatchEnd::Broken(status),
         }
     }
 
     /// Handles a progress notification. Returns false if no watcher is left.
     fn handle_progress(&self, was_requested: bool, header: ResponseHeader) -> bool {
-        let next = header.revision + 1;
-        self.advance(next, |feed| {
-            for watcher in feed.watchers.values_mut() {
+        let next_revision = header.revision + 1;
+        self.advance(next_revision, |shared_watch| {
+            for watcher in shared_watch.watchers.values_mut() {
                 // As in etcd, a watcher that waits for a later revision gets no notification yet.
-                if watcher.next > next {
+                if watcher.next_revision > next_revision {
                     continue;
                 }
-                watcher.next = next;
+                watcher.next_revision = next_revision;
                 if was_requested {
                     watcher.outbox.record_progress(watcher.id, header);
-                } else if watcher.progress && watcher.outbox.has_capacity() {
+                } else if watcher.progress_notify && watcher.outbox.has_capacity() {
                     watcher.outbox.push_response(WatchResponse {
                         header: Some(header),
                         watch_id: watcher.id,
@@ -492,64 +527,71 @@ impl FeedTask {
 
     /// Sends events to the watchers that need them. Returns false if no watcher is left.
     fn deliver(&self, header: ResponseHeader, events: Vec<Event>) -> bool {
-        let Some(feeds) = self.feeds.upgrade() else {
+        let Some(shared_watches) = self.shared_watches.upgrade() else {
             return false;
         };
-        let batch = Batch::new(header, events, &feeds.namespace);
-        self.advance(batch.next, |feed| {
-            let saved_events = feed.send(&batch).saturating_sub(1);
-            feeds
-                .saved_events
-                .fetch_add(saved_events, Ordering::Relaxed);
+        let batch = Batch::new(header, events, &shared_watches.namespace);
+        self.advance(batch.next_revision, |shared_watch| {
+            // The member sent the batch once, so each further recipient saved it one send.
+            let coalesced_events = shared_watch.send(&batch).saturating_sub(1);
+            shared_watches
+                .coalesced_events
+                .fetch_add(coalesced_events, Ordering::Relaxed);
         })
     }
 
-    /// Advances the feed to a revision, and calls `notify` to notify its watchers. If another feed has reached the same
-    /// revision, the watchers move to it. They never move to a feed that is behind, which might be stuck on a
-    /// partitioned member. Returns whether this feed is still needed.
-    fn advance(&self, next: i64, notify: impl FnOnce(&mut Feed)) -> bool {
+    /// Calls `notify` for the watchers, and advances this watch to `next_revision`. If another shared watch has
+    /// reached the same revision, the watchers move to it. They never move to a shared watch that is behind, which
+    /// might be stuck on a partitioned member. Returns whether this shared watch still has watchers.
+    fn advance(&self, next_revision: i64, notify: impl FnOnce(&mut SharedWatch)) -> bool {
         let Some(group) = self.group.upgrade() else {
             return false;
         };
-        let mut feeds = group.lock();
-        let Some(index) = feeds.iter().position(|feed| feed.id == self.id) else {
+        let mut shared_watches = group.lock();
+        let Some(index) = shared_watches
+            .iter()
+            .position(|shared_watch| shared_watch.id == self.id)
+        else {
             return false;
         };
-        notify(&mut feeds[index]);
-        feeds[index].next = feeds[index].next.max(next);
-        let next = feeds[index].next;
-        let is_at_same_revision = |other: &Feed| other.id != self.id && other.next == next;
-        if let Some(other) = feeds.iter().position(is_at_same_revision) {
-            let watchers = std::mem::take(&mut feeds[index].watchers);
-            feeds[other].watchers.extend(watchers);
+        notify(&mut shared_watches[index]);
+        shared_watches[index].next_revision =
+            shared_watches[index].next_revision.max(next_revision);
+        let next_revision = shared_watches[index].next_revision;
+        let is_at_same_revision =
+            |other: &SharedWatch| other.id != self.id && other.next_revision == next_revision;
+        if let Some(other) = shared_watches.iter().position(is_at_same_revision) {
+            let watchers = std::mem::take(&mut shared_watches[index].watchers);
+            shared_watches[other].watchers.extend(watchers);
         }
-        !feeds[index].watchers.is_empty()
+        !shared_watches[index].watchers.is_empty()
     }
 }
 
-impl Feed {
-    /// Sends a batch to the watchers that have not seen it, and returns their number.
+impl SharedWatch {
+    /// Sends a batch to the watchers that have not seen it, and returns their number. A watcher whose outbox is full
+    /// leaves the shared watch, and is parked until its client has read the outbox.
     fn send(&mut self, batch: &Batch) -> u64 {
-        let mut sent = 0;
-        let mut behind = Vec::new();
-        for (key, watcher) in &mut self.watchers {
+        let mut sent_count = 0;
+        let mut slow_watchers = Vec::new();
+        for (watcher_id, watcher) in &mut self.watchers {
             let responses = batch.for_watcher(watcher);
             if !responses.is_empty() {
                 if !watcher.outbox.push_events(responses) {
-                    behind.push(*key);
+                    slow_watchers.push(*watcher_id);
                     continue;
                 }
-                sent += 1;
+                sent_count += 1;
             }
-            watcher.next = watcher.next.max(batch.next);
+            watcher.next_revision = watcher.next_revision.max(batch.next_revision);
         }
-        for key in behind {
-            if let Some(watcher) = self.watchers.remove(&key) {
+        for watcher_id in slow_watchers {
+            if let Some(watcher) = self.watchers.remove(&watcher_id) {
                 let outbox = Arc::clone(&watcher.outbox);
                 outbox.park_watcher(watcher);
             }
         }
-        sent
+        sent_count
     }
 }
 
@@ -557,9 +599,9 @@ impl Feed {
 struct Batch {
     header: ResponseHeader,
     events: Vec<Event>,
-    first: i64,
+    first_revision: i64,
     /// The revision after the last one.
-    next: i64,
+    next_revision: i64,
     encoded: Events,
 }
 
@@ -570,13 +612,15 @@ impl Batch {
         }
         Self {
             header,
-            first: events.first().map_or(0, revision),
-            next: events.last().map_or(0, revision) + 1,
+            first_revision: events.first().map_or(0, revision),
+            next_revision: events.last().map_or(0, revision) + 1,
             encoded: events.iter().collect(),
             events,
         }
     }
 
+    /// The responses for one watcher: without the events that it has seen or filters out, and in fragments if it asked
+    /// for them. Empty if no event remains.
     fn for_watcher(&self, watcher: &Watcher) -> Vec<WatchResponse> {
         let response = |events, fragment| WatchResponse {
             header: Some(self.header),
@@ -586,10 +630,12 @@ impl Batch {
             ..WatchResponse::default()
         };
 
-        let needs_all = !watcher.no_put && !watcher.no_delete && watcher.next <= self.first;
+        let needs_whole_batch =
+            !watcher.no_put && !watcher.no_delete && watcher.next_revision <= self.first_revision;
         let fits_one_response = !watcher.fragment || self.encoded.byte_len() <= MAX_FRAGMENT_BYTES;
-        if needs_all && fits_one_response {
-            return vec![response(self.encoded.clone(), false)];
+        if needs_whole_batch && fits_one_response {
+            let is_fragment = false;
+            return vec![response(self.encoded.clone(), is_fragment)];
         }
 
         let wanted: Vec<&Event> = self
@@ -601,41 +647,42 @@ impl Batch {
                 } else {
                     watcher.no_put
                 };
-                revision(event) >= watcher.next && !is_filtered
+                revision(event) >= watcher.next_revision && !is_filtered
             })
             .collect();
         if wanted.is_empty() {
             return Vec::new();
         }
 
-        let parts = if fits_one_response {
+        let fragments = if fits_one_response {
             vec![&wanted[..]]
         } else {
             split_fragments(&wanted)
         };
-        let last = parts.len() - 1;
-        parts
+        // All responses but the last are marked as fragments.
+        let last_index = fragments.len() - 1;
+        fragments
             .into_iter()
             .enumerate()
-            .map(|(index, part)| response(part.iter().copied().collect(), index < last))
+            .map(|(index, part)| response(part.iter().copied().collect(), index < last_index))
             .collect()
     }
 }
 
-/// Splits events into fragments. Only a single event may exceed the fragment size.
+/// Splits events into fragments. An event that exceeds the fragment size gets a fragment of its own.
 fn split_fragments<'a, 'b>(mut events: &'a [&'b Event]) -> Vec<&'a [&'b Event]> {
-    let mut parts = Vec::new();
+    let mut fragments = Vec::new();
     while !events.is_empty() {
         let mut bytes = 0;
-        let fits = events.iter().take_while(|event| {
+        let fitting = events.iter().take_while(|event| {
             bytes += event.encoded_len();
             bytes < MAX_FRAGMENT_BYTES
         });
-        let (part, rest) = events.split_at(fits.count().max(1));
-        parts.push(part);
+        let (part, rest) = events.split_at(fitting.count().max(1));
+        fragments.push(part);
         events = rest;
     }
-    parts
+    fragments
 }
 
 fn revision(event: &Event) -> i64 {
@@ -651,8 +698,8 @@ pub(crate) fn go_error_text(status: &Status) -> String {
 /// Notifies a watcher that a member rejected it.
 fn notify_rejected(watcher: &Watcher, reason: String) {
     if reason.ends_with(INVALID_TOKEN) {
-        // The token was valid when the watcher was created. After a connection error clients reconnect with a new
-        // token, and miss no event.
+        // The token was valid when the watcher was created, and has expired since. Report a connection error, so that
+        // the client reconnects with a new token and misses no event.
         watcher
             .outbox
             .close_with(Status::unavailable(INVALID_TOKEN));
@@ -667,11 +714,12 @@ fn notify_rejected(watcher: &Watcher, reason: String) {
 }
 
 /// Classifies a member's cancellation of a watch.
-fn classify_cancel(key: WatcherKey, response: etcdserverpb::WatchResponse) -> WatchEnd {
-    // This includes a watcher whose user lost the permission. The other watchers of the feed continue.
+fn classify_cancel(watcher_id: WatcherId, response: etcdserverpb::WatchResponse) -> WatchEnd {
+    // A compact revision of 0 means that compaction is not the cause. A refusal at creation or a lost permission
+    // affects only the watcher whose credentials were used.
     let is_refused = response.created || response.cancel_reason.contains("PermissionDenied");
     if response.compact_revision == 0 && is_refused {
-        return WatchEnd::Refused(key, response.cancel_reason);
+        return WatchEnd::Refused(watcher_id, response.cancel_reason);
     }
     if response.compact_revision == 0 && response.cancel_reason.is_empty() {
         return WatchEnd::Broken(Status::unavailable("the member ended the watch"));
@@ -685,7 +733,8 @@ fn classify_cancel(key: WatcherKey, response: etcdserverpb::WatchResponse) -> Wa
     })
 }
 
-fn too_large(header: ResponseHeader, max_bytes: usize) -> WatchResponse {
+/// Logs that a revision exceeds the size limit, and returns the response that cancels its watchers.
+fn too_large_response(header: ResponseHeader, max_bytes: usize) -> WatchResponse {
     warn!(
         longest = max_bytes,
         "a revision is larger than --max-recv-bytes: its watchers are canceled"

@@ -10,7 +10,7 @@ use tonic::{Code, Status};
 use tracing::warn;
 
 use super::{
-    Grpc, Proxy,
+    GrpcProxy, Proxy,
     call::Call,
     feeds::{CoalescingStats, WatchSpec},
 };
@@ -20,18 +20,18 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for creating the health check's watch, as in etcd.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The key that probes read, as in etcd.
-const KEY: &str = "a";
+const PROBE_KEY: &str = "a";
 /// Maximum size of a member's metrics page, in bytes.
-const MAX_METRICS: usize = 16 << 20;
+const MAX_METRICS_BYTES: usize = 16 << 20;
 
-impl Grpc {
+impl GrpcProxy {
     /// Checks that members serve a read.
     ///
     /// # Errors
     /// The reason, in etcd's format.
     pub async fn health(&self) -> Result<(), String> {
         let mut request = RangeRequest {
-            key: KEY.into(),
+            key: PROBE_KEY.into(),
             ..RangeRequest::default()
         };
         self.0.namespace.prefix_range(&mut request);
@@ -55,14 +55,15 @@ impl Grpc {
         }
         self.health().await?;
         let spec = WatchSpec {
-            key: KEY.into(),
+            key: PROBE_KEY.into(),
             end: bytes::Bytes::new(),
             prev_kv: false,
             needs_leader: false,
         };
         let headers = HeaderMap::new();
         let watch = async {
-            let (_requests, mut responses) = self.0.feeds.open(&spec, 0, &headers).await?;
+            // Start revision 0 means the current one. The first response confirms the creation of the watch.
+            let (_requests, mut responses) = self.0.shared_watches.open(&spec, 0, &headers).await?;
             responses.message().await
         };
         match timeout(WATCH_TIMEOUT, watch).await {
@@ -71,13 +72,13 @@ impl Grpc {
         }
     }
 
-    /// The metrics of one member, for a client that sent the headers `headers`.
+    /// Fetches the metrics page of one member. `headers` are those of the client's request, and serve to detect loops.
     ///
     /// # Errors
     /// No member is reachable, or its response is invalid.
     pub async fn member_metrics(&self, headers: &HeaderMap) -> Result<bytes::Bytes, Status> {
         let response = self.0.members.get_page("/metrics", headers).await?;
-        let page = Limited::new(response.into_body(), MAX_METRICS)
+        let page = Limited::new(response.into_body(), MAX_METRICS_BYTES)
             .collect()
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
@@ -87,7 +88,8 @@ impl Grpc {
     /// Writes the proxy's own metrics in Prometheus' text form, under etcd's names.
     pub fn write_metrics(&self, text: &mut metrics::Text) {
         let cache = self.0.cache.stats();
-        let CoalescingStats { watchers, events } = self.0.feeds.coalescing_stats();
+        let CoalescingStats { watchers, events } = self.0.shared_watches.coalescing_stats();
+        // (name, type, help, value). The types are etcd's too, although it declares some totals as gauges.
         for (name, kind, help, value) in [
             (
                 "cache_hits_total",
@@ -140,6 +142,7 @@ impl Proxy {
             );
             match timeout(WATCH_TIMEOUT, self.call_unary::<MemberListResponse>(&call)).await {
                 Ok(Ok(list)) => {
+                    // A member has no name until it has started.
                     let urls = list
                         .members
                         .into_iter()

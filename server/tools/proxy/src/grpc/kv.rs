@@ -14,14 +14,14 @@ use tonic::Status;
 
 use super::{
     Proxy,
-    cache::{Cache, CacheKey, KeyRange, MAX_RESPONSE_BYTES},
-    call::{self, Call, caller_key},
+    cache::{Cache, CacheKey, KeyRange, MAX_CACHEABLE_BYTES},
+    call::{self, Call, caller_identity},
 };
 
-/// etcd's error text. The proxy checks this itself, because with a namespace the prefix alone would be a valid key.
+/// etcd's error for an empty key. With a namespace the proxy must check for that: members would accept the bare prefix.
 const EMPTY_KEY: &str = "etcdserver: key is not provided";
 
-/// The error text of etcd's client, which also tries members in turn.
+/// The error when no member has the revision that clients have seen. The text is that of etcd's client.
 const ALL_MEMBERS_BEHIND: &str = "etcdclient: no cluster members have a revision higher than the previously \
                       received revision";
 pub(super) const UNEXPECTED_RESPONSE: &str = "the answer is to something else";
@@ -29,8 +29,8 @@ const RANGE_STREAM_UNSUPPORTED: &str = "RangeStream is not supported by the gRPC
 /// Maximum number of attempts to find a member that has the revision that clients have seen.
 const MAX_ATTEMPTS: usize = 10;
 
-/// The keys that a call writes. They are invalidated when the call ends, whatever its outcome. A member starts its
-/// response only after it has written.
+/// When a write call ends, with any outcome, this guard invalidates the cached responses for its keys. The response may
+/// still be streaming then, but a member starts its response only after it has written.
 struct InvalidateOnDrop<'a> {
     cache: &'a Cache,
     keys: Vec<KeyRange>,
@@ -45,52 +45,57 @@ impl Drop for InvalidateOnDrop<'_> {
 }
 
 impl Proxy {
+    /// Serves a read: from the keys that this proxy owns, from the cache, or from a member.
     pub(super) async fn range(&self, call: Call) -> Result<Response, Status> {
         let mut request: RangeRequest = call.decode()?;
         self.check_key(&request.key)?;
-        if let Some(response) = self.read_owned(&call, &request).await? {
+        if let Some(response) = self.read_with_leasing(&call, &request).await? {
             return Ok(call::reply_encoded(response));
         }
-        let key = cache_key(&call, &request);
-        // With ordering, a cached response may be older than what clients have seen since.
-        let may_use_cache = request.serializable && !self.ordering;
-        if may_use_cache && let Some(response) = self.cache.get(&key) {
+        let response_key = cache_key(&call, &request);
+        // Monotonic reads bypass the cache, because a cached response may be older than what clients have seen since.
+        let may_use_cache = request.serializable && !self.monotonic_reads;
+        if may_use_cache && let Some(response) = self.cache.get(&response_key) {
             return Ok(call::reply_encoded(response));
         }
 
         let keys = KeyRange::new(request.key.clone(), request.range_end.clone());
-        let read_start = self.cache.begin();
+        let read_start = self.cache.begin_read();
         if self.is_passthrough() {
             let response = self.members.send_call(&call).await?;
             let cache = Arc::clone(&self.cache);
-            let add_to_cache = move |response| cache.add(key, keys, response, read_start);
+            let add_to_cache = move |response| cache.add(response_key, keys, response, read_start);
             return Ok(self.stream_through(response, Some(Box::new(add_to_cache))));
         }
 
         self.namespace.prefix_range(&mut request);
         let mut response = self.read_ordered(&call.with_request(&request)).await?;
         self.namespace.strip_range_response(&mut response);
-        let response = call::encode_with_prefix(&response);
-        if response.len() <= MAX_RESPONSE_BYTES {
-            self.cache.add(key, keys, response.clone(), read_start);
+        let response = call::encode_framed(&response);
+        if response.len() <= MAX_CACHEABLE_BYTES {
+            self.cache
+                .add(response_key, keys, response.clone(), read_start);
         }
         Ok(call::reply_encoded(response))
     }
 
-    /// Reads from a member. With ordering, tries members in turn until one has the revision that clients have seen.
+    /// Reads from a member. For monotonic reads, tries members in turn until one has the revision that clients have
+    /// seen.
     async fn read_ordered(&self, call: &Call) -> Result<RangeResponse, Status> {
         for _ in 0..MAX_ATTEMPTS {
-            let seen = self.seen_revision.load(Ordering::Relaxed);
+            let seen_revision = self.seen_revision.load(Ordering::Relaxed);
             let response: RangeResponse = self.call_unary(call).await?;
-            if !self.ordering || self.record_revision(response.header.as_ref()) >= seen {
+            if !self.monotonic_reads
+                || self.record_revision(response.header.as_ref()) >= seen_revision
+            {
                 return Ok(response);
             }
         }
         Err(Status::unavailable(ALL_MEMBERS_BEHIND))
     }
 
-    /// Forwards a range stream. With a namespace its pieces would have to be rewritten, so it is rejected. etcd's proxy
-    /// always rejects it.
+    /// Forwards a range stream. With a namespace, the keys in each chunk would have to be rewritten, so the call is
+    /// rejected. etcd's proxy always rejects it.
     pub(super) async fn range_stream(&self, call: Call) -> Result<Response, Status> {
         if self.namespace.is_empty() {
             self.forward(&call).await
@@ -102,10 +107,11 @@ impl Proxy {
     pub(super) async fn put(&self, call: Call) -> Result<Response, Status> {
         let mut request: PutRequest = call.decode()?;
         self.check_key(&request.key)?;
-        let _writes = self.track_writes(vec![KeyRange::single(request.key.clone())]);
+        let _invalidate_on_drop =
+            self.invalidate_on_drop(vec![KeyRange::single(request.key.clone())]);
         if let Some(leasing) = &self.leasing {
             let put = Request::RequestPut(request);
-            return match self.write_one(leasing, &call, put).await? {
+            return match self.write_with_leasing(leasing, &call, put).await? {
                 (header, Some(OpResponse::ResponsePut(put))) => {
                     Ok(call::reply(&PutResponse { header, ..put }))
                 }
@@ -127,10 +133,10 @@ impl Proxy {
         let mut request: DeleteRangeRequest = call.decode()?;
         self.check_key(&request.key)?;
         let keys = KeyRange::new(request.key.clone(), request.range_end.clone());
-        let _writes = self.track_writes(vec![keys]);
+        let _invalidate_on_drop = self.invalidate_on_drop(vec![keys]);
         if let Some(leasing) = &self.leasing {
             let delete = Request::RequestDeleteRange(request);
-            return match self.write_one(leasing, &call, delete).await? {
+            return match self.write_with_leasing(leasing, &call, delete).await? {
                 (header, Some(OpResponse::ResponseDeleteRange(deleted))) => {
                     Ok(call::reply(&DeleteRangeResponse { header, ..deleted }))
                 }
@@ -154,13 +160,14 @@ impl Proxy {
         let mut keys = Vec::new();
         match &request {
             Ok(request) => collect_written_keys(request, &mut keys),
-            // It may be nested too deeply for this decoder, but not for members.
+            // The transaction may be nested too deeply for this decoder, but not for members. Assume it writes all
+            // keys.
             Err(_) => keys.push(KeyRange::all()),
         }
         let has_writes = !keys.is_empty();
-        let _writes = self.track_writes(keys);
+        let _invalidate_on_drop = self.invalidate_on_drop(keys);
         if has_writes && let Some(leasing) = &self.leasing {
-            let response = self.write_owned(leasing, &call, request?).await?;
+            let response = self.txn_with_leasing(leasing, &call, request?).await?;
             return Ok(call::reply(&response));
         }
         if self.is_passthrough() {
@@ -176,14 +183,14 @@ impl Proxy {
     }
 
     pub(super) async fn compact(&self, call: Call) -> Result<Response, Status> {
-        // Old revisions of any key may be cached.
-        let _writes = self.track_writes(vec![KeyRange::all()]);
+        // Invalidate everything: cached reads of old revisions of any key must now fail as compacted.
+        let _invalidate_on_drop = self.invalidate_on_drop(vec![KeyRange::all()]);
         self.forward(&call).await
     }
 
     /// Whether responses can be forwarded without decoding.
     fn is_passthrough(&self) -> bool {
-        self.namespace.is_empty() && !self.ordering
+        self.namespace.is_empty() && !self.monotonic_reads
     }
 
     /// Records the revision that clients have seen, and returns it.
@@ -193,7 +200,8 @@ impl Proxy {
         revision
     }
 
-    fn track_writes(&self, keys: Vec<KeyRange>) -> InvalidateOnDrop<'_> {
+    /// Returns a guard that invalidates the cached responses for `keys` when it is dropped.
+    fn invalidate_on_drop(&self, keys: Vec<KeyRange>) -> InvalidateOnDrop<'_> {
         InvalidateOnDrop {
             cache: &self.cache,
             keys,
@@ -216,7 +224,7 @@ pub(super) fn cache_key(call: &Call, request: &RangeRequest) -> CacheKey {
         ..request.clone()
     };
     CacheKey {
-        caller: caller_key(call.headers()),
+        caller: caller_identity(call.headers()),
         request: request.encode_to_vec().into(),
     }
 }

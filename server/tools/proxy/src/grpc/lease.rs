@@ -25,7 +25,7 @@ use tower::service_fn;
 
 use super::{
     Proxy,
-    call::{self, Call, caller_key, shared_headers},
+    call::{self, Call, caller_identity, headers_without_deadline},
     members::Members,
 };
 
@@ -42,6 +42,7 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 type RenewalResult = Result<LeaseKeepAliveResponse, Status>;
 
+/// A client's request to renew the lease `id`.
 struct Renewal {
     id: i64,
     reply: oneshot::Sender<RenewalResult>,
@@ -57,7 +58,7 @@ impl Renewals {
     /// Renews a lease.
     ///
     /// # Errors
-    /// No member renewed it.
+    /// No member responded to the renewal.
     pub async fn renew(&self, members: &Members, headers: &HeaderMap, id: i64) -> RenewalResult {
         let (reply, result) = oneshot::channel();
         let mut renewal = Renewal { id, reply };
@@ -65,17 +66,18 @@ impl Renewals {
             let stream = self.stream_for_caller(members, headers);
             match stream.send(renewal).await {
                 Ok(()) => break,
-                // The stream has just closed because it was idle.
-                Err(unsent) => renewal = unsent.0,
+                // The stream has just closed because it was idle. Retry with a new one.
+                Err(mpsc::error::SendError(unsent)) => renewal = unsent,
             }
         }
         let lost = |_| Err(Status::unavailable("the renewal was lost"));
         result.await.unwrap_or_else(lost)
     }
 
+    /// Returns the keepalive stream for the caller's credentials, and starts one if there is none.
     fn stream_for_caller(&self, members: &Members, headers: &HeaderMap) -> mpsc::Sender<Renewal> {
         let mut streams = self.streams.lock();
-        let caller = caller_key(headers);
+        let caller = caller_identity(headers);
         if let Some(stream) = streams.get(&caller)
             && !stream.is_closed()
         {
@@ -87,7 +89,7 @@ impl Renewals {
             members: members.clone(),
             headers: headers.clone(),
             waiting: HashMap::new(),
-            failed_streams: 0,
+            failure_count: 0,
         };
         tokio::spawn(task.run(renewals));
         streams.insert(caller, stream.clone());
@@ -102,7 +104,7 @@ struct RenewalStream {
     /// The waiting clients, by lease ID.
     waiting: HashMap<i64, Vec<oneshot::Sender<RenewalResult>>>,
     /// Number of streams that failed since the last response.
-    failed_streams: usize,
+    failure_count: usize,
 }
 
 impl RenewalStream {
@@ -110,31 +112,34 @@ impl RenewalStream {
     async fn run(mut self, mut renewals: mpsc::Receiver<Renewal>) {
         loop {
             match timeout(IDLE_TIMEOUT, renewals.recv()).await {
-                Ok(Some(renewal)) => self.add(renewal),
+                // `renew_until_idle` sends the request, so the result of `add_waiter` is not needed.
+                Ok(Some(renewal)) => self.add_waiter(renewal),
                 Ok(None) => return,
                 Err(_) => {
-                    // Renewals that have just arrived are still served.
+                    // Accept no more renewals, but still serve those that have just arrived.
                     renewals.close();
                     continue;
                 }
             };
+            // Each retry opens a stream to the next member. After a permanent error or too many attempts, fail all
+            // clients.
             while let Err(status) = self.renew_until_idle(&mut renewals).await {
-                self.failed_streams += 1;
-                if status.code() != Code::Unavailable || self.failed_streams > MAX_ATTEMPTS {
+                self.failure_count += 1;
+                if status.code() != Code::Unavailable || self.failure_count > MAX_ATTEMPTS {
                     let waiting = self.waiting.drain().flat_map(|(_, waiting)| waiting);
                     for reply in waiting {
                         // The send fails only if the client has disconnected.
                         let _ = reply.send(Err(status.clone()));
                     }
-                    self.failed_streams = 0;
+                    self.failure_count = 0;
                     break;
                 }
             }
         }
     }
 
-    /// Returns whether a renewal must be sent, because none is pending for this lease.
-    fn add(&mut self, renewal: Renewal) -> bool {
+    /// Queues a client for the response. Returns whether a request must be sent, because none is pending for its lease.
+    fn add_waiter(&mut self, renewal: Renewal) -> bool {
         let waiting = self.waiting.entry(renewal.id).or_default();
         waiting.push(renewal.reply);
         waiting.len() == 1
@@ -145,7 +150,7 @@ impl RenewalStream {
         &mut self,
         renewals: &mut mpsc::Receiver<Renewal>,
     ) -> Result<(), Status> {
-        // The channel holds all pending renewals, so sending never waits.
+        // The channel has capacity for all pending renewals, so sending never has to wait.
         let (requests, receiver) = mpsc::channel(MAX_PENDING);
         let send = |id| {
             requests
@@ -169,26 +174,26 @@ impl RenewalStream {
             .into_inner();
 
         loop {
-            let (limit, is_idle) = if self.waiting.is_empty() {
+            let (time_limit, is_idle) = if self.waiting.is_empty() {
                 (IDLE_TIMEOUT, true)
             } else {
                 (RENEWAL_TIMEOUT, false)
             };
-            let next = async {
+            let next_input = async {
                 tokio::select! {
                     renewal = renewals.recv(), if self.waiting.len() < MAX_PENDING => Input::Renewal(renewal),
                     response = responses.message() => Input::Response(response),
                 }
             };
-            match timeout(limit, next).await {
+            match timeout(time_limit, next_input).await {
                 Ok(Input::Renewal(Some(renewal))) => {
                     let id = renewal.id;
-                    if self.add(renewal) {
+                    if self.add_waiter(renewal) {
                         send(id)?;
                     }
                 }
                 Ok(Input::Response(Ok(Some(response)))) => {
-                    self.failed_streams = 0;
+                    self.failure_count = 0;
                     for reply in self.waiting.remove(&response.id).into_iter().flatten() {
                         // The send fails only if the client has disconnected.
                         let _ = reply.send(Ok(response));
@@ -208,6 +213,7 @@ impl RenewalStream {
     }
 }
 
+/// What wakes a keepalive stream: a client's renewal, or a member's response.
 enum Input {
     Renewal(Option<Renewal>),
     Response(Result<Option<LeaseKeepAliveResponse>, Status>),
@@ -215,7 +221,7 @@ enum Input {
 
 impl Proxy {
     pub(super) async fn keep_alive(self: Arc<Self>, request: Request) -> Response {
-        let headers = Arc::new(shared_headers(request.headers()));
+        let headers = Arc::new(headers_without_deadline(request.headers()));
         let service = service_fn(move |requests: tonic::Request<_>| {
             let responses =
                 Arc::clone(&self).renew_leases(Arc::clone(&headers), requests.into_inner());

@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use address::{Dial, Url, name_host, request_uri, server_name};
+use address::{DialOptions, Url, request_uri, server_name, set_host_header};
 use arc_swap::ArcSwap;
 use http::{
     HeaderMap, HeaderValue, Request, Response, Uri,
@@ -39,15 +39,15 @@ use super::call::Call;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// An unreachable member is tried last for this long.
 const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(1);
-/// The flow-control window of one call, in bytes. This is the memory that a slow client costs.
+/// The flow-control window of one call, in bytes. It bounds the memory that a slow client costs.
 const STREAM_WINDOW: u32 = 1 << 20;
 /// The flow-control window of a connection. It is the maximum, so that slow clients do not block others.
 const CONNECTION_WINDOW: u32 = i32::MAX as u32;
-/// gRPC servers disconnect a client that pings an idle connection more often, whatever their flags say.
+/// The minimum keepalive interval. gRPC servers disconnect a client that pings more often, whatever their flags say.
 const MIN_KEEPALIVE: Duration = Duration::from_secs(10);
 
-/// Maximum number of concurrent unary calls to members; more wait. This also bounds a loop through another kind of
-/// proxy that does not forward headers.
+/// Maximum number of concurrent unary calls to members; more wait. This also limits the damage if calls loop back here
+/// through a foreign proxy that drops `PROXY_IDS_HEADER`.
 const MAX_CALLS: usize = 10_000;
 
 const NO_MEMBERS: &str = "there are no members to ask";
@@ -60,7 +60,7 @@ const LOOP_ERROR: &str =
 
 /// How to connect to members.
 #[derive(Clone, Debug)]
-pub struct Calls {
+pub struct MemberOptions {
     /// Members, as `host:port` with an optional http:// or https://. At least one.
     pub endpoints: Vec<String>,
     /// Whether endpoints without a scheme use TLS.
@@ -101,9 +101,9 @@ impl fmt::Display for BadEndpoint {
 struct Member {
     scheme: Scheme,
     authority: Authority,
-    /// When it was last unreachable.
+    /// When the member was found unreachable. `None` if it received the last call.
     unreachable_at: Mutex<Option<Instant>>,
-    /// Whether its last call looped back to this proxy.
+    /// Whether the last call to this endpoint looped back to a proxy.
     is_loop: AtomicBool,
 }
 
@@ -117,8 +117,9 @@ impl Member {
         Uri::from_parts(parts).unwrap_or_default()
     }
 
-    /// Whether a response reports that the call looped back to a proxy.
-    fn check_for_loop<B>(&self, response: &Response<B>) -> bool {
+    /// Returns whether a response reports that the call looped back to a proxy. Logs only the first of consecutive
+    /// loops.
+    fn detect_proxy_loop<B>(&self, response: &Response<B>) -> bool {
         let is_loop = response.headers().contains_key(LOOP_HEADER);
         let was_loop = self.is_loop.swap(is_loop, Ordering::Relaxed);
         if is_loop && !was_loop {
@@ -153,13 +154,16 @@ pub(crate) struct Members(Arc<Inner>);
 struct Inner {
     /// This proxy's ID in [`PROXY_IDS_HEADER`].
     id: HeaderValue,
-    calls: Semaphore,
+    /// Limits the number of concurrent calls to [`MAX_CALLS`].
+    call_permits: Semaphore,
     client: Client<Connector, Body>,
     /// The client for members' HTTP endpoints.
     http_client: Client<Connector, Body>,
+    /// Whether endpoints without a scheme use TLS.
     secure: bool,
     endpoints: ArcSwap<Vec<Arc<Member>>>,
-    next_turn: AtomicUsize,
+    /// Counts the calls, for round-robin.
+    round_robin_counter: AtomicUsize,
 }
 
 impl fmt::Debug for Members {
@@ -171,9 +175,9 @@ impl fmt::Debug for Members {
 impl Members {
     /// # Errors
     /// An endpoint is invalid.
-    pub fn new(calls: &Calls) -> Result<Self, BadEndpoint> {
-        let endpoints = parse_endpoints(&calls.endpoints, calls.secure)?;
-        let keepalive = calls.keepalive_time;
+    pub fn new(options: &MemberOptions) -> Result<Self, BadEndpoint> {
+        let endpoints = parse_endpoints(&options.endpoints, options.secure)?;
+        let keepalive = options.keepalive_time;
         let client = Client::builder(TokioExecutor::new())
             .timer(TokioTimer::new())
             .pool_timer(TokioTimer::new())
@@ -181,44 +185,41 @@ impl Members {
             .http2_initial_stream_window_size(STREAM_WINDOW)
             .http2_initial_connection_window_size(CONNECTION_WINDOW)
             .http2_keep_alive_interval(keepalive.map(|time| time.max(MIN_KEEPALIVE)))
-            .http2_keep_alive_timeout(calls.keepalive_timeout)
-            .http2_keep_alive_while_idle(calls.keepalive_while_idle)
-            .build(Connector::new(Arc::clone(&calls.tls), b"h2"));
+            .http2_keep_alive_timeout(options.keepalive_timeout)
+            .http2_keep_alive_while_idle(options.keepalive_while_idle)
+            .build(Connector::new(Arc::clone(&options.tls), b"h2"));
         let http_client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
-            .build(Connector::new(Arc::clone(&calls.tls), b"http/1.1"));
+            .build(Connector::new(Arc::clone(&options.tls), b"http/1.1"));
         // Letters and digits are always a valid header value.
         let id = HeaderValue::from_str(&format!("{:x}", rand::random::<u64>()));
         Ok(Self(Arc::new(Inner {
             id: id.unwrap_or_else(|_| HeaderValue::from_static("proxy")),
-            calls: Semaphore::new(MAX_CALLS),
+            call_permits: Semaphore::new(MAX_CALLS),
             client,
             http_client,
-            secure: calls.secure,
+            secure: options.secure,
             endpoints: ArcSwap::from_pointee(endpoints),
-            next_turn: AtomicUsize::new(0),
+            round_robin_counter: AtomicUsize::new(0),
         })))
     }
 
     /// Replaces the endpoints. Invalid ones are logged and skipped. If none is valid, nothing changes.
     pub fn replace(&self, endpoints: &[String]) {
-        let parsed = |endpoint: &String| match parse_endpoints(
-            std::slice::from_ref(endpoint),
-            self.0.secure,
-        ) {
-            Ok(members) => members,
-            Err(error) => {
+        let parse_or_skip = |endpoint: &String| {
+            let parsed = parse_endpoints(std::slice::from_ref(endpoint), self.0.secure);
+            parsed.unwrap_or_else(|error| {
                 warn!(%error, "a member's client URL is left out");
                 Vec::new()
-            }
+            })
         };
-        let members: Vec<Arc<Member>> = endpoints.iter().flat_map(parsed).collect();
+        let members: Vec<Arc<Member>> = endpoints.iter().flat_map(parse_or_skip).collect();
         if !members.is_empty() {
             self.0.endpoints.store(Arc::new(members));
         }
     }
 
-    /// Whether this proxy has already forwarded a request, which means that its endpoints form a loop.
+    /// Whether the request with these headers has passed through this proxy before, so the endpoints form a loop.
     pub fn has_forwarded(&self, headers: &HeaderMap) -> bool {
         headers
             .get_all(PROXY_IDS_HEADER)
@@ -226,7 +227,8 @@ impl Members {
             .any(|id| *id == self.0.id)
     }
 
-    /// A member's response to a GET of `path`, for a client that sent the headers `client_headers`.
+    /// Gets the HTTP page at `path` from the first member that serves it. `client_headers` are those of the client's
+    /// request.
     ///
     /// # Errors
     /// No member is reachable.
@@ -241,7 +243,8 @@ impl Members {
             *request.uri_mut() = member.uri(PathAndQuery::from_static(path));
             let uri = request.uri().clone();
             let headers = request.headers_mut();
-            name_host(&uri, headers);
+            set_host_header(&uri, headers);
+            // Pass on the IDs of the proxies so far, and add this one, so that a loop is detected.
             for id in client_headers
                 .get_all(PROXY_IDS_HEADER)
                 .iter()
@@ -250,7 +253,7 @@ impl Members {
                 headers.append(PROXY_IDS_HEADER, id.clone());
             }
             match self.0.http_client.request(request).await {
-                Ok(response) if member.check_for_loop(&response) => last_error = loop_detected(),
+                Ok(response) if member.detect_proxy_loop(&response) => last_error = loop_detected(),
                 Ok(response) if response.status().is_success() => return Ok(response),
                 Ok(response) => {
                     let status = response.status();
@@ -263,13 +266,13 @@ impl Members {
         Err(last_error)
     }
 
-    /// Sends a call. If a member is unreachable, it has not received the call, so the next one is tried. A read may
-    /// reach two members.
+    /// Sends a call to the next member. If the member is unreachable, it has not received the call, so the next one is
+    /// tried. A read is also retried after a broken connection, because it is safe to execute twice.
     ///
     /// # Errors
     /// No member is reachable, or the connection broke. In the second case the member may have executed the call.
     pub async fn send_call(&self, call: &Call) -> Result<Response<Incoming>, Status> {
-        let _permit = self.0.calls.acquire().await;
+        let _permit = self.0.call_permits.acquire().await;
         let mut last_error = Status::unavailable(NO_MEMBERS);
         for member in self.round_robin() {
             match self.send(&member, call.request()).await {
@@ -284,6 +287,7 @@ impl Members {
         Err(last_error)
     }
 
+    /// Sends a request to one member, and records whether that member was reachable.
     async fn send(
         &self,
         member: &Member,
@@ -291,11 +295,12 @@ impl Members {
     ) -> Result<Response<Incoming>, CallFailure> {
         let path = request.uri().path_and_query().cloned();
         *request.uri_mut() = member.uri(path.unwrap_or_else(|| PathAndQuery::from_static("/")));
+        // Add this proxy's ID, so that it recognizes the request if it loops back.
         request
             .headers_mut()
             .append(PROXY_IDS_HEADER, self.0.id.clone());
         let sent = match self.0.client.request(request).await {
-            Ok(response) if member.check_for_loop(&response) => Err(CallFailure {
+            Ok(response) if member.detect_proxy_loop(&response) => Err(CallFailure {
                 status: loop_detected(),
                 is_undelivered: true,
             }),
@@ -317,9 +322,11 @@ impl Members {
     /// All members in round-robin order. Those that were unreachable come last.
     fn round_robin(&self) -> Vec<Arc<Member>> {
         let endpoints = self.0.endpoints.load();
-        let first = self.0.next_turn.fetch_add(1, Ordering::Relaxed) % endpoints.len().max(1);
-        let (before, from_first) = endpoints.split_at(first);
+        let first_index =
+            self.0.round_robin_counter.fetch_add(1, Ordering::Relaxed) % endpoints.len().max(1);
+        let (before, from_first) = endpoints.split_at(first_index);
         let mut members: Vec<Arc<Member>> = from_first.iter().chain(before).cloned().collect();
+        // The sort is stable, so it only moves recently unreachable members to the end.
         members.sort_by_key(|member| {
             let unreachable_at = *member.unreachable_at.lock();
             unreachable_at.is_some_and(|time| time.elapsed() < UNREACHABLE_BACKOFF)
@@ -328,7 +335,7 @@ impl Members {
     }
 }
 
-/// For tonic's generated clients. Each call goes to one member.
+/// Lets tonic's generated clients use `Members` as their channel. Each call goes to one member, without failover.
 impl Service<Request<Body>> for Members {
     type Response = Response<Incoming>;
     type Error = Status;
@@ -353,15 +360,17 @@ impl Service<Request<Body>> for Members {
 }
 
 fn parse_endpoints(endpoints: &[String], secure: bool) -> Result<Vec<Arc<Member>>, BadEndpoint> {
-    let member = |text: &String| {
-        let bad = || BadEndpoint(text.clone());
+    let parse_endpoint = |text: &String| {
+        let bad_endpoint = || BadEndpoint(text.clone());
         let has_scheme = text.contains("://") || text.starts_with("unix");
-        let url = match (has_scheme, secure) {
-            (true, _) => Url::parse(text),
-            (false, true) => Url::parse(&format!("https://{text}")),
-            (false, false) => Url::parse(&format!("http://{text}")),
+        let url = if has_scheme {
+            Url::parse(text)
+        } else if secure {
+            Url::parse(&format!("https://{text}"))
+        } else {
+            Url::parse(&format!("http://{text}"))
         };
-        let url = url.map_err(|_| bad())?;
+        let url = url.map_err(|_| bad_endpoint())?;
 
         let is_complete = match url.scheme() {
             "http" | "https" => url.port().is_some() && url.host_str().is_some(),
@@ -381,10 +390,10 @@ fn parse_endpoints(endpoints: &[String], secure: bool) -> Result<Vec<Arc<Member>
                 unreachable_at: Mutex::new(None),
                 is_loop: AtomicBool::new(false),
             })),
-            _ => Err(bad()),
+            _ => Err(bad_endpoint()),
         }
     };
-    endpoints.iter().map(member).collect()
+    endpoints.iter().map(parse_endpoint).collect()
 }
 
 /// The root cause of an error, which has the system's message.
@@ -409,26 +418,26 @@ fn broken_connection_status(error: &dyn Error) -> Status {
     Status::unavailable(format!("error reading from server: {}", root_cause(error)))
 }
 
-/// Connects with the current certificates.
+/// Opens plain or TLS connections. Each TLS connection uses the certificates that are current at that time.
 #[derive(Clone)]
 struct Connector {
-    plain: address::Connector,
+    tcp_connector: address::Connector,
     tls: Arc<Tls>,
     /// The ALPN protocol, which servers require.
-    protocol: &'static [u8],
+    alpn_protocol: &'static [u8],
 }
 
 impl Connector {
-    fn new(tls: Arc<Tls>, protocol: &'static [u8]) -> Self {
-        let plain = address::Connector::new(Dial {
+    fn new(tls: Arc<Tls>, alpn_protocol: &'static [u8]) -> Self {
+        let tcp_connector = address::Connector::new(DialOptions {
             timeout: CONNECT_TIMEOUT,
-            local: None,
+            source_address: None,
             write_timeout: None,
         });
         Self {
-            plain,
+            tcp_connector,
             tls,
-            protocol,
+            alpn_protocol,
         }
     }
 }
@@ -439,21 +448,26 @@ impl Service<Uri> for Connector {
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Self::Error>> + Send>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.plain.poll_ready(context)
+        self.tcp_connector.poll_ready(context)
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let mut plain = self.plain.clone();
+        let mut tcp_connector = self.tcp_connector.clone();
         if uri.scheme() != Some(&Scheme::HTTPS) {
-            return Box::pin(async move { Ok(MaybeHttpsStream::Http(plain.call(uri).await?)) });
+            return Box::pin(
+                async move { Ok(MaybeHttpsStream::Http(tcp_connector.call(uri).await?)) },
+            );
         }
         let config = self.tls.client_config();
-        let protocol = self.protocol;
+        let alpn_protocol = self.alpn_protocol;
         Box::pin(async move {
             let mut config = (*config?).clone();
-            config.alpn_protocols = vec![protocol.to_vec()];
-            let name = |uri: &Uri| ServerName::try_from(server_name(uri));
-            let connecting = HttpsConnector::new(plain, config, true, Arc::new(name)).call(uri);
+            config.alpn_protocols = vec![alpn_protocol.to_vec()];
+            let resolve_name = |uri: &Uri| ServerName::try_from(server_name(uri));
+            let force_https = true;
+            let connecting =
+                HttpsConnector::new(tcp_connector, config, force_https, Arc::new(resolve_name))
+                    .call(uri);
             match timeout(CONNECT_TIMEOUT, tls::with_go_errors(connecting)).await {
                 Ok(connected) => connected,
                 Err(_) => Err("the TLS handshake took too long".into()),

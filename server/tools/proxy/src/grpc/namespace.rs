@@ -24,7 +24,7 @@ impl Namespace {
     }
 
     /// Adds the prefix to a key.
-    pub fn key(&self, key: &Bytes) -> Bytes {
+    pub fn add_prefix(&self, key: &Bytes) -> Bytes {
         if self.is_empty() {
             return key.clone();
         }
@@ -34,13 +34,14 @@ impl Namespace {
         prefixed.freeze()
     }
 
-    /// Adds the prefix to a range end. The end of all keys becomes the end of the prefix.
-    pub fn prefix_range_end(&self, end: &Bytes) -> Bytes {
+    /// Adds the prefix to a range end. An empty end (a single key) stays empty. A zero byte (no upper bound) becomes
+    /// the end of the namespace.
+    pub fn add_prefix_to_end(&self, end: &Bytes) -> Bytes {
         match &end[..] {
             _ if self.is_empty() => end.clone(),
             [] => Bytes::new(),
             [0] => self.prefix_end(),
-            _ => self.key(end),
+            _ => self.add_prefix(end),
         }
     }
 
@@ -49,7 +50,8 @@ impl Namespace {
         let Some(mut end) = proto::keys::prefix_end(&self.0) else {
             return Bytes::from_static(&[0]);
         };
-        // As in etcd's package, the trailing bytes stay, as zeros.
+        // Like etcd's Go client, keep the length of the prefix: trailing 0xff bytes become zeros instead of being cut
+        // off.
         end.resize(self.0.len(), 0);
         end.into()
     }
@@ -72,27 +74,25 @@ impl Namespace {
     }
 
     pub fn prefix_range(&self, request: &mut RangeRequest) {
-        (request.key, request.range_end) = (
-            self.key(&request.key),
-            self.prefix_range_end(&request.range_end),
-        );
+        request.key = self.add_prefix(&request.key);
+        request.range_end = self.add_prefix_to_end(&request.range_end);
     }
 
     pub fn prefix_put(&self, request: &mut PutRequest) {
-        request.key = self.key(&request.key);
+        request.key = self.add_prefix(&request.key);
     }
 
     pub fn prefix_delete(&self, request: &mut DeleteRangeRequest) {
-        (request.key, request.range_end) = (
-            self.key(&request.key),
-            self.prefix_range_end(&request.range_end),
-        );
+        request.key = self.add_prefix(&request.key);
+        request.range_end = self.add_prefix_to_end(&request.range_end);
     }
 
-    /// The decoder's depth limit bounds the recursion.
+    /// Adds the prefix to all keys of a transaction and its nested ones. The decoder's depth limit bounds the
+    /// recursion.
     pub fn prefix_txn(&self, request: &mut TxnRequest) {
         for Compare { key, range_end, .. } in &mut request.compare {
-            (*key, *range_end) = (self.key(key), self.prefix_range_end(range_end));
+            *key = self.add_prefix(key);
+            *range_end = self.add_prefix_to_end(range_end);
         }
         for op in request.success.iter_mut().chain(&mut request.failure) {
             match &mut op.request {
@@ -138,6 +138,7 @@ mod tests {
 
     #[test]
     fn ranges_stay_in_the_namespace() {
+        // (namespace prefix, range end of the request, prefixed range end). "\0" means all keys, and '0' follows '/'.
         for (prefix, end, expected) in [
             (&b"p/"[..], &b""[..], &b""[..]),
             (b"p/", b"x", b"p/x"),
@@ -148,7 +149,7 @@ mod tests {
         ] {
             let namespace = Namespace(prefix.into());
             assert_eq!(
-                namespace.prefix_range_end(&end.into()),
+                namespace.add_prefix_to_end(&end.into()),
                 expected,
                 "{prefix:?} {end:?}"
             );
@@ -179,6 +180,7 @@ mod tests {
             ..TxnRequest::default()
         };
 
+        // The prefix is added to the comparison and the nested put. The open range ends at "p0", as '0' follows '/'.
         namespace.prefix_txn(&mut txn);
         assert_eq!(txn.compare[0].key, "p/c");
         assert_eq!(txn.compare[0].range_end, "p0");
@@ -190,6 +192,7 @@ mod tests {
         };
         assert_eq!(put.key, "p/a");
 
+        // The prefix is removed from the previous key of a delete in a transaction's response.
         let kv = KeyValue {
             key: "p/a".into(),
             ..KeyValue::default()

@@ -32,21 +32,26 @@ use tonic::{Status, Streaming, server::Grpc as Server, transport::Endpoint};
 use tonic_prost::ProstCodec;
 use tower::{ServiceExt, service_fn};
 
-use super::{Advertised, Calls, Grpc, GrpcOptions, call, watch::NO_WATCHER};
+use super::{AdvertiseOptions, GrpcOptions, GrpcProxy, MemberOptions, call, watch::NO_WATCHER};
 
 /// How long anything may take on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// The start revision of a watcher that wants only future events.
+const FROM_NOW: i64 = 0;
+/// The size of event values where it does not matter.
+const SMALL_VALUE_BYTES: usize = 1;
 
-/// A fake member. Each revision has one event, with a value of a given length.
+/// A fake member that starts at revision 1. Each revision has one event on the key "k", with a value of `value_bytes`.
 struct FakeMember {
     value_bytes: usize,
-    /// Its revision. Watches break when `breaks` changes.
+    /// The current revision. Raising it sends the events up to that revision to all watches.
     revision: watch::Sender<i64>,
-    breaks: watch::Sender<()>,
+    /// Sending on this channel breaks all open watches.
+    break_watches: watch::Sender<()>,
     /// The compact revision.
     compacted: AtomicI64,
     /// Number of watches requested.
-    watches: AtomicUsize,
+    watches_created: AtomicUsize,
 }
 
 fn header(revision: i64) -> Option<ResponseHeader> {
@@ -61,9 +66,9 @@ impl FakeMember {
         Arc::new(Self {
             value_bytes,
             revision: watch::channel(1).0,
-            breaks: watch::channel(()).0,
+            break_watches: watch::channel(()).0,
             compacted: AtomicI64::new(0),
-            watches: AtomicUsize::new(0),
+            watches_created: AtomicUsize::new(0),
         })
     }
 
@@ -80,6 +85,7 @@ impl FakeMember {
         }
     }
 
+    /// Serves watches. Any other call gets an empty range response with the current revision.
     async fn serve(self: Arc<Self>, request: Request) -> Response {
         if request.uri().path() != "/etcdserverpb.Watch/Watch" {
             return call::reply(&RangeResponse {
@@ -98,11 +104,12 @@ impl FakeMember {
             .map(axum::body::Body::new)
     }
 
+    /// Serves a stream with one watch: confirms it, then sends events until it is broken or the client leaves.
     fn watch(
         self: Arc<Self>,
         mut requests: Streaming<WatchRequest>,
     ) -> ReceiverStream<Result<WatchResponse, Status>> {
-        self.watches.fetch_add(1, Ordering::Relaxed);
+        self.watches_created.fetch_add(1, Ordering::Relaxed);
         let (responses, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
             let create = requests.message().await.ok().flatten().unwrap();
@@ -128,31 +135,31 @@ impl FakeMember {
                 return;
             }
 
-            let mut breaks = self.breaks.subscribe();
+            let mut break_watches = self.break_watches.subscribe();
             let mut revisions = WatchStream::new(self.revision.subscribe());
-            let mut next = create.start_revision;
+            let mut next_revision = create.start_revision;
             let sending = async {
                 while let Some(revision) = revisions.next().await {
-                    while next <= revision {
+                    while next_revision <= revision {
                         let response = WatchResponse {
                             header: header(revision),
-                            events: vec![self.event(next)],
+                            events: vec![self.event(next_revision)],
                             ..WatchResponse::default()
                         };
                         if responses.send(Ok(response)).await.is_err() {
                             return;
                         }
-                        next += 1;
+                        next_revision += 1;
                     }
                 }
             };
 
             tokio::select! {
                 () = sending => {}
-                _ = breaks.changed() => {
+                _ = break_watches.changed() => {
                     let _ = responses.send(Err(Status::unavailable("the member ends"))).await;
                 }
-                // Keep reading requests, so that the stream stays open.
+                // The watch also ends when the proxy sends another request or closes the stream.
                 _ = requests.message() => {}
             }
         });
@@ -160,6 +167,7 @@ impl FakeMember {
     }
 }
 
+/// Serves `router` on a free local port, and returns the address.
 async fn listen(router: Router, tasks: &mut JoinSet<()>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -167,21 +175,26 @@ async fn listen(router: Router, tasks: &mut JoinSet<()>) -> SocketAddr {
     address
 }
 
-/// Starts a proxy in front of a member, and returns its endpoint too.
-async fn start(member: &Arc<FakeMember>) -> (Grpc, Endpoint, JoinSet<()>) {
+/// Starts a proxy in front of `member`. Returns the proxy, its endpoint, and the tasks that serve both.
+async fn start_proxy(member: &Arc<FakeMember>) -> (GrpcProxy, Endpoint, JoinSet<()>) {
     let mut tasks = JoinSet::new();
     let served = Arc::clone(member);
     let serve = move |request| Arc::clone(&served).serve(request);
     let address = listen(Router::new().fallback(serve), &mut tasks).await;
-    let grpc = proxy(vec![address.to_string()]);
-    let address = listen(grpc.router(|calls| calls, Router::new()), &mut tasks).await;
+    let proxy = new_proxy(vec![address.to_string()]);
+    let address = listen(
+        proxy.router(|unwrapped| unwrapped, Router::new()),
+        &mut tasks,
+    )
+    .await;
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
-    (grpc, endpoint, tasks)
+    (proxy, endpoint, tasks)
 }
 
-fn proxy(endpoints: Vec<String>) -> Grpc {
-    let grpc = Grpc::new(&GrpcOptions {
-        calls: Calls {
+/// A proxy without namespace, leasing or ordering. It sends requests of up to 1 MiB.
+fn new_proxy(endpoints: Vec<String>) -> GrpcProxy {
+    let proxy = GrpcProxy::new(&GrpcOptions {
+        members: MemberOptions {
             endpoints,
             secure: false,
             tls: Tls::load("test", tls::Options::default()).unwrap(),
@@ -193,21 +206,21 @@ fn proxy(endpoints: Vec<String>) -> Grpc {
         },
         namespace: String::new(),
         leasing_prefix: String::new(),
-        ordering: false,
-        advertised: Advertised::default(),
+        monotonic_reads: false,
+        advertised: AdvertiseOptions::default(),
     });
-    grpc.unwrap()
+    proxy.unwrap()
 }
 
-/// A client's watcher of the one key.
+/// A client's watcher of the fake member's key "k".
 struct Watcher {
     _requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
 }
 
 impl Watcher {
-    /// Uses its own connection, because a client that does not read blocks a whole connection.
-    async fn new(proxy: &Endpoint, start_revision: i64) -> Self {
+    /// Creates a watcher on its own connection, because a client that does not read blocks a whole connection.
+    async fn new(proxy_endpoint: &Endpoint, start_revision: i64) -> Self {
         let (requests, receiver) = mpsc::channel(1);
         let create = WatchCreateRequest {
             key: "k".into(),
@@ -218,8 +231,8 @@ impl Watcher {
             request_union: Some(RequestUnion::CreateRequest(create)),
         };
         requests.send(request).await.unwrap();
-        let mut client =
-            WatchClient::new(proxy.connect().await.unwrap()).max_decoding_message_size(1 << 30);
+        let mut client = WatchClient::new(proxy_endpoint.connect().await.unwrap())
+            .max_decoding_message_size(1 << 30);
         let responses = client.watch(ReceiverStream::new(receiver)).await.unwrap();
         let mut watcher = Self {
             _requests: requests,
@@ -243,11 +256,11 @@ impl Watcher {
 
     /// Expects the events of all revisions from `from` to `until`, in order.
     async fn expect_revisions(&mut self, from: i64, until: i64) {
-        let mut next = from;
-        while next <= until {
+        let mut expected_revision = from;
+        while expected_revision <= until {
             for event in self.next().await.events {
-                assert_eq!(event.kv.unwrap().mod_revision, next);
-                next += 1;
+                assert_eq!(event.kv.unwrap().mod_revision, expected_revision);
+                expected_revision += 1;
             }
         }
     }
@@ -255,91 +268,98 @@ impl Watcher {
 
 #[tokio::test]
 async fn watchers_of_one_key_share_one_watch() {
-    let member = FakeMember::new(1);
-    let (grpc, proxy, _tasks) = start(&member).await;
+    let member = FakeMember::new(SMALL_VALUE_BYTES);
+    let (proxy, proxy_endpoint, _tasks) = start_proxy(&member).await;
+    // Twenty watchers cause only one watch on the member.
     let mut watchers = Vec::new();
     for _ in 0..20 {
-        watchers.push(Watcher::new(&proxy, 0).await);
+        watchers.push(Watcher::new(&proxy_endpoint, FROM_NOW).await);
     }
-    assert_eq!(member.watches.load(Ordering::Relaxed), 1);
+    assert_eq!(member.watches_created.load(Ordering::Relaxed), 1);
 
+    // The member started at revision 1, so each watcher gets the events from revision 2 on.
     member.revision.send_replace(100);
     for watcher in &mut watchers {
         watcher.expect_revisions(2, 100).await;
     }
 
     // A watcher that starts in the past has its own watch until it has caught up.
-    let mut late = Watcher::new(&proxy, 50).await;
+    let mut late = Watcher::new(&proxy_endpoint, 50).await;
     late.expect_revisions(50, 100).await;
-    assert_eq!(member.watches.load(Ordering::Relaxed), 2);
+    assert_eq!(member.watches_created.load(Ordering::Relaxed), 2);
     member.revision.send_replace(101);
     for watcher in watchers.iter_mut().chain([&mut late]) {
         watcher.expect_revisions(101, 101).await;
     }
-    let shared = grpc.0.feeds.coalescing_stats().watchers;
+    let coalesced_count = proxy.0.shared_watches.coalescing_stats().watchers;
     assert_eq!(
-        shared,
+        coalesced_count,
         watchers.len(),
         "all but one need no watch of their own"
     );
     drop((watchers, late));
 
-    let all_feeds_end = async {
-        while !grpc.0.feeds.is_empty() {
+    let all_watches_end = async {
+        while !proxy.0.shared_watches.is_empty() {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(TIMEOUT, all_feeds_end)
+    timeout(TIMEOUT, all_watches_end)
         .await
         .expect("feeds end when their clients disconnect");
 }
 
 #[tokio::test]
 async fn slow_watcher_falls_behind_without_losing_events() {
+    // About 400 events of 100 KiB are far more than the proxy buffers for a client that does not read.
     let member = FakeMember::new(100 << 10);
-    let (_grpc, proxy, _tasks) = start(&member).await;
-    let mut fast = Watcher::new(&proxy, 0).await;
-    let mut slow = Watcher::new(&proxy, 0).await;
+    let (_proxy, proxy_endpoint, _tasks) = start_proxy(&member).await;
+    let mut fast = Watcher::new(&proxy_endpoint, FROM_NOW).await;
+    let mut slow = Watcher::new(&proxy_endpoint, FROM_NOW).await;
     for revision in 2..=400 {
         member.revision.send_replace(revision);
         fast.expect_revisions(revision, revision).await;
     }
+    // The slow watcher reads for the first time, and still gets every event.
     slow.expect_revisions(2, 400).await;
 }
 
 #[tokio::test]
 async fn broken_watch_resumes_at_next_revision() {
-    let member = FakeMember::new(1);
-    let (_grpc, proxy, _tasks) = start(&member).await;
-    let mut watcher = Watcher::new(&proxy, 0).await;
+    let member = FakeMember::new(SMALL_VALUE_BYTES);
+    let (_proxy, proxy_endpoint, _tasks) = start_proxy(&member).await;
+    let mut watcher = Watcher::new(&proxy_endpoint, FROM_NOW).await;
+    // Each round has ten revisions, and the member's watch breaks after five. The first event has revision 2.
     for round in 0..5 {
         let first = round * 10 + 2;
         member.revision.send_replace(first + 4);
         watcher.expect_revisions(first, first + 4).await;
-        member.breaks.send_replace(());
+        member.break_watches.send_replace(());
         member.revision.send_replace(first + 9);
         watcher.expect_revisions(first + 5, first + 9).await;
     }
-    assert!(member.watches.load(Ordering::Relaxed) > 1);
+    assert!(member.watches_created.load(Ordering::Relaxed) > 1);
 }
 
 /// A restarted watch begins at the oldest revision that its watchers still need.
 #[tokio::test]
 async fn watchers_past_the_compact_revision_continue() {
-    let member = FakeMember::new(1);
-    let (_grpc, proxy, _tasks) = start(&member).await;
-    let mut early = Watcher::new(&proxy, 10).await;
-    let mut late = Watcher::new(&proxy, 50).await;
-    assert_eq!(member.watches.load(Ordering::Relaxed), 1);
+    let member = FakeMember::new(SMALL_VALUE_BYTES);
+    let (_proxy, proxy_endpoint, _tasks) = start_proxy(&member).await;
+    // Two watchers that start at the future revisions 10 and 50 share one watch.
+    let mut early = Watcher::new(&proxy_endpoint, 10).await;
+    let mut late = Watcher::new(&proxy_endpoint, 50).await;
+    assert_eq!(member.watches_created.load(Ordering::Relaxed), 1);
+    // The watch restarts after a compaction at 20. That cancels only the watcher that needs revision 10.
     member.compacted.store(20, Ordering::Relaxed);
-    member.breaks.send_replace(());
+    member.break_watches.send_replace(());
     let compacted = early.next().await;
     assert!(
         compacted.canceled && compacted.compact_revision == 20,
         "{compacted:?}"
     );
-    // The watch is at 50 now.
-    let mut middle = Watcher::new(&proxy, 30).await;
+    // The shared watch has moved on to revision 50, so a new watcher from 30 needs its own.
+    let mut middle = Watcher::new(&proxy_endpoint, 30).await;
     member.revision.send_replace(60);
     middle.expect_revisions(30, 60).await;
     late.expect_revisions(50, 60).await;
@@ -347,19 +367,20 @@ async fn watchers_past_the_compact_revision_continue() {
 
 #[tokio::test]
 async fn invalid_calls_fail_with_grpc_go_messages() {
-    let member = FakeMember::new(1);
-    let (grpc, _proxy, _tasks) = start(&member).await;
+    let member = FakeMember::new(SMALL_VALUE_BYTES);
+    let (proxy, _proxy_endpoint, _tasks) = start_proxy(&member).await;
     let send = async |path: &str, framed: Vec<u8>| {
         let request = Request::builder()
             .uri(path)
             .header("content-type", "application/grpc")
             .body(axum::body::Body::from(framed))
             .unwrap();
-        let router = grpc.router(|calls| calls, Router::new());
+        let router = proxy.router(|unwrapped| unwrapped, Router::new());
         let response = router.oneshot(request).await.unwrap();
         Status::from_header_map(response.headers()).unwrap()
     };
 
+    // Five zero bytes are an empty gRPC message.
     let unknown = send("/grpc.health.v1.Health/Check", vec![0; 5]).await;
     assert_eq!(unknown.message(), "unknown service grpc.health.v1.Health");
 
@@ -372,6 +393,7 @@ async fn invalid_calls_fail_with_grpc_go_messages() {
         over_send_limit.message(),
         "trying to send message larger than max (2097152 vs. 1048576)"
     );
+    // This prefix announces almost 4 GiB, and is refused before any data arrives.
     let over_receive_limit = send(range, vec![0, 0xff, 0, 0, 0]).await;
     assert!(
         over_receive_limit
@@ -379,11 +401,14 @@ async fn invalid_calls_fail_with_grpc_go_messages() {
             .starts_with("grpc: received message larger than max")
     );
 
-    // Empty; truncated; compressed but not gzip; not a protobuf message.
     for malformed in [
+        // No message.
         &[][..],
+        // Nine bytes are announced, but only one follows.
         &[0, 0, 0, 0, 9, 1],
+        // Marked as compressed, but not gzip.
         &[1, 0, 0, 0, 0],
+        // One byte that is not a protobuf message.
         &[0, 0, 0, 0, 1, 0xff],
     ] {
         let status = send(range, malformed.to_vec()).await;
@@ -393,7 +418,8 @@ async fn invalid_calls_fail_with_grpc_go_messages() {
 
 #[test]
 fn message_round_trips_with_grpc_prefix() {
-    let framed = call::encode_with_prefix(&RangeResponse::default());
+    let framed = call::encode_framed(&RangeResponse::default());
+    // An empty message is only its prefix: the compression flag and a 4-byte length, all zero.
     assert_eq!(framed[..], [0; 5]);
     let call = call::Call::new("/x", &HeaderMap::new(), &RangeResponse::default());
     assert_eq!(call.decode::<RangeResponse>().unwrap().encode_to_vec(), b"");
@@ -403,10 +429,10 @@ fn message_round_trips_with_grpc_prefix() {
 #[tokio::test]
 async fn looping_calls_fail_or_reach_a_member() {
     let mut tasks = JoinSet::new();
-    let member = FakeMember::new(1);
+    let member = FakeMember::new(SMALL_VALUE_BYTES);
     let serve = move |request| Arc::clone(&member).serve(request);
     let member = listen(Router::new().fallback(serve), &mut tasks).await;
-    for endpoints in [vec![], vec![member.to_string()]] {
+    for member_endpoints in [vec![], vec![member.to_string()]] {
         let listeners = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
         let addresses = listeners
             .each_ref()
@@ -414,10 +440,11 @@ async fn looping_calls_fail_or_reach_a_member() {
         for (index, listener) in listeners.into_iter().enumerate() {
             listener.set_nonblocking(true).unwrap();
             let listener = TcpListener::from_std(listener).unwrap();
-            let mut endpoints = endpoints.clone();
-            endpoints.push(addresses[1 - index].to_string());
-            let grpc = proxy(endpoints);
-            let metrics_proxy = grpc.clone();
+            let mut endpoints = member_endpoints.clone();
+            let other_proxy = addresses[1 - index];
+            endpoints.push(other_proxy.to_string());
+            let proxy = new_proxy(endpoints);
+            let metrics_proxy = proxy.clone();
             let metrics = async move |headers: HeaderMap| match metrics_proxy
                 .member_metrics(&headers)
                 .await
@@ -426,16 +453,18 @@ async fn looping_calls_fail_or_reach_a_member() {
                 Err(_) => http::StatusCode::BAD_GATEWAY,
             };
             let pages = Router::new().route("/metrics", axum::routing::get(metrics));
-            let router = grpc.router(|calls| calls, pages);
+            let router = proxy.router(|unwrapped| unwrapped, pages);
             tasks.spawn(async move { axum::serve(listener, router).await.unwrap() });
         }
 
+        // Without a member, calls fail with the loop error. With one, they succeed whichever endpoint is tried first.
         let endpoint = Endpoint::from_shared(format!("http://{}", addresses[0])).unwrap();
         let mut kv = KvClient::new(endpoint.connect().await.unwrap());
+        // Several calls make the round-robin start at each endpoint.
         for _ in 0..4 {
             let range = kv.range(RangeRequest::default());
             let result = timeout(TIMEOUT, range).await.unwrap();
-            if endpoints.is_empty() {
+            if member_endpoints.is_empty() {
                 let status = result.unwrap_err();
                 assert_eq!(status.code(), tonic::Code::FailedPrecondition, "{status}");
                 assert!(status.message().contains("--endpoints"), "{status}");
@@ -444,10 +473,11 @@ async fn looping_calls_fail_or_reach_a_member() {
             }
         }
 
-        let page = proxy(vec![addresses[0].to_string()]);
-        let page = timeout(TIMEOUT, page.member_metrics(&HeaderMap::new()))
+        // The same holds for the metrics page, fetched through a third proxy.
+        let outer_proxy = new_proxy(vec![addresses[0].to_string()]);
+        let page = timeout(TIMEOUT, outer_proxy.member_metrics(&HeaderMap::new()))
             .await
             .unwrap();
-        assert_eq!(page.is_ok(), !endpoints.is_empty());
+        assert_eq!(page.is_ok(), !member_endpoints.is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! The Watch service: a client's stream with its watchers, which get their events from feeds.
+//! The Watch service: a client's stream with its watchers, which get their events from shared watches.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -21,16 +21,16 @@ use tower::service_fn;
 
 use super::{
     Proxy,
-    call::{Call, shared_headers},
+    call::{Call, headers_without_deadline},
     feeds::{NO_LEADER, WatchSpec, Watcher, go_error_text},
     outbox::Outbox,
 };
 
-/// A watch ID that means no watcher, or all of the stream.
+/// The watch ID of responses that belong to no single watcher: refusals, and progress of the whole stream.
 pub(crate) const NO_WATCHER: i64 = -1;
-/// Batches between the queue and the connection.
-const WAITING_BATCHES: usize = 1;
-/// The retry delay for reaching a member for a new watcher.
+/// The number of response batches that may wait between the outbox and the connection.
+const MAX_WAITING_BATCHES: usize = 1;
+/// The delay between attempts to reach a member while a watcher is being created.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 // etcd's error texts.
@@ -42,10 +42,10 @@ type Batch = Result<Vec<WatchResponse>, Status>;
 
 impl Proxy {
     pub(super) async fn watch(self: Arc<Self>, request: Request) -> Response {
-        let headers = Arc::new(shared_headers(request.headers()));
+        let headers = Arc::new(headers_without_deadline(request.headers()));
         let service = service_fn(move |requests: tonic::Request<Streaming<WatchRequest>>| {
-            let client = Client::new(Arc::clone(&self), Arc::clone(&headers));
-            let (batches, receiver) = mpsc::channel(WAITING_BATCHES);
+            let client = ClientStream::new(Arc::clone(&self), Arc::clone(&headers));
+            let (batches, receiver) = mpsc::channel(MAX_WAITING_BATCHES);
             tokio::spawn(client.serve(requests.into_inner(), batches));
             let responses = ReceiverStream::new(receiver).flat_map(|batch: Batch| {
                 let responses: Vec<Result<WatchResponse, Status>> = match batch {
@@ -62,37 +62,41 @@ impl Proxy {
     }
 }
 
-/// A client's stream.
-struct Client {
+/// The state of one client's watch stream.
+struct ClientStream {
     proxy: Arc<Proxy>,
     headers: Arc<HeaderMap>,
-    /// Its number among the proxy's streams.
-    stream: u64,
+    /// The unique ID of this stream within the proxy.
+    stream_id: u64,
     outbox: Arc<Outbox>,
+    /// The specs of the client's watchers, by watch ID.
     watchers: HashMap<i64, Arc<WatchSpec>>,
-    next_id: i64,
+    /// The next watch ID to try when the client lets the proxy choose one.
+    next_watch_id: i64,
     /// The header of the latest response from a member.
     header: ResponseHeader,
 }
 
-impl Drop for Client {
+impl Drop for ClientStream {
     fn drop(&mut self) {
         for (id, spec) in &self.watchers {
-            self.proxy.feeds.remove_watcher(spec, self.stream, *id);
+            self.proxy
+                .shared_watches
+                .remove_watcher(spec, self.stream_id, *id);
         }
         self.outbox.close();
     }
 }
 
-impl Client {
+impl ClientStream {
     fn new(proxy: Arc<Proxy>, headers: Arc<HeaderMap>) -> Self {
         Self {
-            stream: proxy.feeds.next_id(),
+            stream_id: proxy.shared_watches.next_id(),
             proxy,
             headers,
             outbox: Arc::default(),
             watchers: HashMap::new(),
-            next_id: 0,
+            next_watch_id: 0,
             header: ResponseHeader::default(),
         }
     }
@@ -121,7 +125,7 @@ impl Client {
         let mut is_reading = true;
         loop {
             let outbox = Arc::clone(&self.outbox);
-            let next = async {
+            let next_batch = async {
                 // Reserve channel space first: responses taken from the outbox must be sent.
                 let slot = batches.reserve().await;
                 (slot, outbox.take().await)
@@ -132,30 +136,33 @@ impl Client {
                     Some(request) => self.handle(request).await?,
                     None => is_reading = false,
                 },
-                (slot, batch) = next => {
+                (slot, batch) = next_batch => {
                     let batch = batch?;
                     let Ok(slot) = slot else {
                         return Ok(());
                     };
+                    // Remember the newest header, for the responses that the proxy creates itself.
                     let headers = batch.responses.iter().filter_map(|response| response.header);
                     self.header = headers.fold(self.header, newer_header);
                     for (id, spec) in &batch.canceled {
-                        // The ID may belong to another watcher by now.
+                        // The client may have reused the ID for another watcher by now, so compare the
+                        // specs too.
                         let current = self.watchers.get(id);
                         if current.is_some_and(|current| Arc::ptr_eq(current, spec)) {
                             self.watchers.remove(id);
                         }
                     }
                     slot.send(Ok(batch.responses));
-                    for watcher in batch.behind {
-                        self.proxy.feeds.join(watcher);
+                    // The outbox is drained, so watchers that had fallen behind can receive events again.
+                    for watcher in batch.parked {
+                        self.proxy.shared_watches.join(watcher);
                     }
                 }
             }
         }
     }
 
-    /// A request of an unknown type is ignored, as in etcd.
+    /// Handles one request of the client. A request of an unknown type is ignored, as in etcd.
     async fn handle(&mut self, request: WatchRequest) -> Result<(), Status> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(inner)) => self.create(inner).await?,
@@ -167,12 +174,13 @@ impl Client {
     }
 
     async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
-        let checked = self.check_access(&request).await?;
-        if let Ok(header) = checked {
+        let access = self.check_access(&request).await?;
+        if let Ok(header) = access {
             self.header = header;
         }
 
-        let refusal = match checked {
+        let refusal = match access {
+            // etcd also refuses a negative start revision as compacted.
             _ if request.start_revision < 0 => Some(COMPACTED.to_owned()),
             Err(reason) => Some(reason),
             Ok(_) if is_empty_range(&request) => Some(EMPTY_RANGE.to_owned()),
@@ -193,8 +201,9 @@ impl Client {
             return Ok(());
         }
 
+        // Watch ID 0 asks the server to choose one.
         let id = match request.watch_id {
-            0 => self.free_id(),
+            0 => self.allocate_id(),
             id => id,
         };
         self.outbox.push_response(WatchResponse {
@@ -210,47 +219,51 @@ impl Client {
             prev_kv: request.prev_kv,
             needs_leader: self
                 .headers
-                .get("hasleader")
+                .get(proto::HAS_LEADER)
                 .is_some_and(|value| value == "true"),
         });
         self.watchers.insert(id, Arc::clone(&spec));
+        // The new watcher may be behind the progress that the others have reported.
         self.outbox.cancel_progress_request();
-        self.proxy.feeds.join(Watcher {
-            stream: self.stream,
+        self.proxy.shared_watches.join(Watcher {
+            stream_id: self.stream_id,
             id,
             outbox: Arc::clone(&self.outbox),
             headers: Arc::clone(&self.headers),
             spec,
-            next: match request.start_revision {
+            next_revision: match request.start_revision {
+                // Start revision 0 means the changes after the current revision.
                 0 => self.header.revision + 1,
                 start => start,
             },
             no_put: request.filters.contains(&(FilterType::Noput as i32)),
             no_delete: request.filters.contains(&(FilterType::Nodelete as i32)),
-            progress: request.progress_notify,
+            progress_notify: request.progress_notify,
             fragment: request.fragment,
         });
         Ok(())
     }
 
-    fn free_id(&mut self) -> i64 {
-        while self.watchers.contains_key(&self.next_id) {
-            self.next_id += 1;
+    /// Returns the next watch ID that is not in use.
+    fn allocate_id(&mut self) -> i64 {
+        while self.watchers.contains_key(&self.next_watch_id) {
+            self.next_watch_id += 1;
         }
-        self.next_id += 1;
-        self.next_id - 1
+        self.next_watch_id += 1;
+        self.next_watch_id - 1
     }
 
-    /// Asks a member whether the client may read the watched range, and for the current revision. While no member is
-    /// reachable the client waits, as it would for a member that is down.
+    /// Asks a member whether the client may read the watched range. Returns the member's header, which has the current
+    /// revision, or the reason for a refusal. While no member is reachable, retries and lets the client wait.
     ///
     /// # Errors
-    /// There is no leader, and the client requires one. `Ok(Err(_))` is the reason why it may not watch.
+    /// There is no leader, and the client requires one.
     async fn check_access(
         &self,
         create: &WatchCreateRequest,
     ) -> Result<Result<ResponseHeader, String>, Status> {
         let mut request = RangeRequest {
+            // A watch accepts an empty key as the smallest key, but a Range call does not. A namespace adds a prefix.
             key: if create.key.is_empty() && self.proxy.namespace.is_empty() {
                 Bytes::from_static(&[0])
             } else {
@@ -275,13 +288,15 @@ impl Client {
         }
     }
 
-    /// An unknown ID is ignored, as in etcd.
+    /// Cancels a watcher. An unknown ID is ignored, as in etcd.
     fn cancel(&mut self, id: i64) {
         let Some(spec) = self.watchers.remove(&id) else {
             return;
         };
-        // Keep this order: a feed may be parking the watcher right now.
-        self.proxy.feeds.remove_watcher(&spec, self.stream, id);
+        // Leave the shared watch first. Otherwise it could park the watcher in the outbox after the removal there.
+        self.proxy
+            .shared_watches
+            .remove_watcher(&spec, self.stream_id, id);
         self.outbox.remove_watcher(id);
         self.outbox.push_response(WatchResponse {
             header: Some(self.header),
@@ -295,7 +310,9 @@ impl Client {
     fn request_progress(&self) {
         self.outbox.request_progress(self.watchers.keys().copied());
         for (id, spec) in &self.watchers {
-            self.proxy.feeds.request_progress(spec, self.stream, *id);
+            self.proxy
+                .shared_watches
+                .request_progress(spec, self.stream_id, *id);
         }
     }
 }
@@ -311,6 +328,7 @@ fn newer_header(first: ResponseHeader, second: ResponseHeader) -> ResponseHeader
 /// Whether no key is in the range.
 fn is_empty_range(request: &WatchCreateRequest) -> bool {
     match &request.range_end[..] {
+        // A single key, or all keys from `key` on.
         [] | [0] => false,
         end => request.key[..] >= *end,
     }

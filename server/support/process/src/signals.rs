@@ -1,6 +1,6 @@
-//! The signals that shut a member down: SIGINT and SIGTERM.
+//! The signals that shut a process down: SIGINT and SIGTERM.
 //!
-//! They are blocked until a task listens for them. A signal that arrived after the handler is installed but before the
+//! A server blocks them until a task listens for them. A signal that arrived after the handler is installed but before the
 //! listener exists would be lost, and it is sent only once.
 
 use anyhow::Context;
@@ -8,7 +8,7 @@ use nix::sys::signal::{SigSet, Signal};
 use tokio::signal::unix::{self, SignalKind, signal};
 
 /// Listens for the shutdown signals.
-pub(super) struct ShutdownSignals {
+pub struct ShutdownSignals {
     interrupt: unix::Signal,
     terminate: unix::Signal,
 }
@@ -21,7 +21,8 @@ impl ShutdownSignals {
             .context("could not block signals")
     }
 
-    /// Starts to listen, and unblocks the signals. Call it on the main thread. All others keep them blocked.
+    /// Starts to listen, and unblocks the signals. After [`ShutdownSignals::block`], call it on the main thread. All others keep
+    /// them blocked.
     pub fn listen() -> anyhow::Result<Self> {
         let signals = Self {
             interrupt: signal(SignalKind::interrupt()).context("could not watch for signals")?,

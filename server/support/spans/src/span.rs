@@ -1,6 +1,5 @@
-//! Child spans of a call, called parts. The current span follows from the running task, so code in between need not
-//! pass it on. Code outside a sampled call only reads a thread-local variable, or one global flag if tracing is
-//! disabled.
+//! Child spans of a call. The running task knows its current span, so functions need not pass it as an argument. Code
+//! outside a sampled call only reads a thread-local variable, or one global flag if tracing is disabled.
 
 use std::{
     borrow::Cow,
@@ -19,8 +18,8 @@ use opentelemetry::{
 use opentelemetry_sdk::{propagation::TraceContextPropagator, trace::SdkTracer};
 use pin_project_lite::pin_project;
 
-/// Maximum length of a string in a span, in bytes. Keys may be too long for the span queue.
-const MAX_TEXT: usize = 4096;
+/// Maximum length of a string in a span. Without a limit, long keys would make the export queue too large.
+const MAX_TEXT_BYTES: usize = 4096;
 
 /// Whether tracing is enabled in this process. Most processes never enable it, and should pay almost nothing.
 static IS_ENABLED: AtomicBool = AtomicBool::new(false);
@@ -37,22 +36,22 @@ fn is_enabled() -> bool {
 /// The tracer for child spans, stored in a call's context.
 pub(crate) struct ChildTracer(pub SdkTracer);
 
-/// A child span, or a no-op if the call is not sampled. The span ends when this and the work that runs in it are
-/// dropped.
+/// A handle to a span, or a no-op if the trace is not sampled. The span ends when all its handles, and the futures that
+/// run in it, are dropped.
 #[derive(Clone, Debug, Default)]
-#[must_use = "a part ends when it is dropped"]
-pub struct Part(Option<Context>);
+#[must_use = "a span ends when it is dropped"]
+pub struct Span(Option<Context>);
 
-/// Starts a child of the current span. `attributes` is called only if there is one.
+/// Starts a child of the current span. Without a current span, it returns a no-op and does not call `attributes`.
 pub fn start_child<const N: usize>(
     name: &'static str,
     attributes: impl FnOnce() -> [KeyValue; N],
-) -> Part {
+) -> Span {
     start_span(SpanKind::Internal, || (name.into(), attributes()))
 }
 
 /// Like [`start_child`], for a request to another process. `describe` returns its name and attributes.
-pub fn request<const N: usize>(describe: impl FnOnce() -> (String, [KeyValue; N])) -> Part {
+pub fn request<const N: usize>(describe: impl FnOnce() -> (String, [KeyValue; N])) -> Span {
     start_span(SpanKind::Client, || {
         let (name, attributes) = describe();
         (name.into(), attributes)
@@ -62,11 +61,12 @@ pub fn request<const N: usize>(describe: impl FnOnce() -> (String, [KeyValue; N]
 fn start_span<const N: usize>(
     kind: SpanKind,
     describe: impl FnOnce() -> (Cow<'static, str>, [KeyValue; N]),
-) -> Part {
+) -> Span {
     if !is_enabled() {
-        return Part::default();
+        return Span::default();
     }
-    Part(Context::map_current(|context| {
+    Span(Context::map_current(|context| {
+        // Only the context of a sampled trace has a tracer.
         let ChildTracer(tracer) = context.get()?;
         let (name, attributes) = describe();
         let span = tracer
@@ -79,11 +79,11 @@ fn start_span<const N: usize>(
 }
 
 /// The current span, to pass to another task.
-pub fn this_call() -> Part {
+pub fn current_span() -> Span {
     if !is_enabled() {
-        return Part::default();
+        return Span::default();
     }
-    Part(Context::map_current(|context| {
+    Span(Context::map_current(|context| {
         context.has_active_span().then(|| context.clone())
     }))
 }
@@ -108,20 +108,20 @@ pub fn attribute(key: &'static str, value: impl Into<Value>) -> KeyValue {
 
 /// Converts bytes to an attribute's text, truncated if it is long.
 pub fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_TEXT)]).into_owned()
+    String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_TEXT_BYTES)]).into_owned()
 }
 
-impl Part {
+impl Span {
     pub(crate) fn from_context(context: Context) -> Self {
         Self(Some(context))
     }
 
-    /// Whether there is a span.
+    /// Whether this is a real span, and not a no-op.
     pub fn is_traced(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Adds an attribute. `attribute` is called only if there is a span.
+    /// Adds an attribute. A no-op span does not call `attribute`.
     pub fn add_attribute(&self, attribute: impl FnOnce() -> KeyValue) {
         if let Some(context) = &self.0 {
             context.span().set_attribute(attribute());
@@ -151,11 +151,12 @@ impl Part {
     }
 }
 
+/// Writes the trace context into HTTP headers.
 struct HeaderInjector<'a>(&'a mut HeaderMap);
 
 impl Injector for HeaderInjector<'_> {
     fn set(&mut self, key: &str, value: String) {
-        // Omit an empty trace state.
+        // The propagator also sets `tracestate` when it is empty. Such a header is omitted.
         if let (Ok(key), Ok(value)) = (key.parse::<HeaderName>(), HeaderValue::try_from(value))
             && !value.is_empty()
         {
@@ -179,6 +180,7 @@ impl<F: Future> Future for Within<F> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<F::Output> {
         let this = self.project();
+        // The span is the thread's current span until this guard is dropped.
         let _attached = this.context.clone().map(Context::attach);
         this.future.poll(cx)
     }
