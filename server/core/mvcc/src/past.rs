@@ -16,6 +16,9 @@ use crate::{
 
 /// Reading one key's rows of family `hist` costs about as much as checking this many recent changes in memory.
 const HISTORY_READ_COST_PER_KEY: u64 = 32;
+/// The cost that is assumed for family `hist` even in a range without keys. The range may have the history of many deleted
+/// keys, as the prefix of a lock does.
+const MIN_HISTORY_READ_COST: u64 = 8192;
 /// A cursor steps over at most this many versions of one key. Beyond that, opening a new cursor costs less.
 const MAX_CURSOR_STEPS: usize = if cfg!(test) { 2 } else { 32 };
 
@@ -25,8 +28,8 @@ impl<R: Read> Reader<'_, R> {
     pub fn changes_after(&self, keys: KeyRange<'_>, revision: i64) -> Option<ChangeWindow> {
         let start = Revision::start(revision + 1);
         let window = self.recent?.between(start, self.revision);
-        let history_cost =
-            self.counts.count_at_most(keys.lower, keys.upper) * HISTORY_READ_COST_PER_KEY;
+        let live_keys = self.counts.count_at_most(keys.lower, keys.upper);
+        let history_cost = MIN_HISTORY_READ_COST + live_keys * HISTORY_READ_COST_PER_KEY;
         let is_complete = window.start == start;
         let is_cheaper = window.max_len() as u64 <= history_cost;
         (is_complete && is_cheaper).then_some(window)

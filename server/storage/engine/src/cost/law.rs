@@ -23,6 +23,8 @@ const RECENT_CHANGES: i64 = 50_000;
 /// A read at a past revision uses family `hist` if there are more than this many later changes for each key of its
 /// range.
 const HISTORY_READ_COST_PER_KEY: usize = 32;
+/// It never does so for fewer later changes than this.
+const MIN_HISTORY_READ_COST: usize = 8192;
 /// The store counts its recent changes in whole chunks, so its count may be too high by up to this many.
 const CHUNK_CHANGES: usize = 1000;
 
@@ -180,7 +182,9 @@ impl Model {
         let live_keys = self.range(request).filter(|key| key.exists_now()).count();
         let is_recent = request.revision + 1 >= self.first_recent_revision();
         changes_since > 0
-            && (!is_recent || changes_since + CHUNK_CHANGES > live_keys * HISTORY_READ_COST_PER_KEY)
+            && (!is_recent
+                || changes_since + CHUNK_CHANGES
+                    > MIN_HISTORY_READ_COST + live_keys * HISTORY_READ_COST_PER_KEY)
     }
 
     fn range(&self, request: &RangeRequest) -> impl Iterator<Item = &KeyChanges> {
