@@ -640,10 +640,11 @@ fn documented_commands_work() {
     let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url());
     assert_success(etcdctl.run(&["put", "first", "1"]));
 
-    // Finds the page's command that contains `needle`, and replaces its example archive, endpoints and time.
-    let documented_command = |needle: &str, time: &str| {
+    // Finds the page's command that contains `needle`, and replaces its example archive, endpoints and time. Each call
+    // spells out the page, because the test of documented commands looks for it in the source.
+    let documented_command = |page: &str, needle: &str, time: &str| {
         let example_endpoints = "10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379";
-        let line = pages::command("docs/server/backups.md", needle)
+        let line = pages::command(page, needle)
             .replace("/backups/db", &store.location)
             .replace(example_endpoints, server.url())
             .replace("2026-12-24T18:00:00Z", time);
@@ -669,7 +670,8 @@ fn documented_commands_work() {
     let no_time = "";
 
     // Archive three revisions: 2 is the first key, 3 writes an order, and 4 deletes it. `time` lies between 3 and 4.
-    let archiver = documented_command("backup run --archive", no_time).spawn();
+    let archiver =
+        documented_command("docs/server/backups.md", "backup run --archive", no_time).spawn();
     let archiver = Archiver(archiver.unwrap());
     store.wait_restorable(2);
     assert_success(etcdctl.run(&["put", "orders/17", "paid"]));
@@ -681,17 +683,37 @@ fn documented_commands_work() {
     store.wait_restorable(4);
     archiver.stop();
 
-    let list_output = stdout_of(documented_command("backup list", no_time));
+    let list_output = stdout_of(documented_command(
+        "docs/server/backups.md",
+        "backup list",
+        no_time,
+    ));
     assert!(list_output.contains("revisions 2 to 4"));
-    let log_output = stdout_of(documented_command("backup log", no_time));
+    let log_output = stdout_of(documented_command(
+        "docs/server/backups.md",
+        "backup log",
+        no_time,
+    ));
     assert!(log_output.contains("put \"paid\""));
-    let now_output = stdout_of(documented_command("backup now --archive", no_time));
+    let now_output = stdout_of(documented_command(
+        "docs/server/backups.md",
+        "backup now --archive",
+        no_time,
+    ));
     assert!(now_output.contains("revision 4 "));
-    let verify_output = stdout_of(documented_command("backup verify", no_time));
+    let verify_output = stdout_of(documented_command(
+        "docs/server/backups.md",
+        "backup verify",
+        no_time,
+    ));
     assert!(verify_output.contains("equals the base"));
 
     // A restore to `time` ends at revision 3, before the order was deleted.
-    let restored = stdout_of(documented_command("backup restore", &time));
+    let restored = stdout_of(documented_command(
+        "docs/server/backups.md",
+        "backup restore",
+        &time,
+    ));
     assert!(restored.contains("revision 3 "), "{restored}");
     assert!(folder.path().join("recovered/member").is_dir());
 }
