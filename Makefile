@@ -30,8 +30,8 @@ CARGO_SBOM := $(CACHE)/tools/cargo-sbom-0.10.0/bin/cargo-sbom
 
 # What tests need beyond Rust, Go, make, git and .ci/build-tools. First what the Kubernetes of tests and demo is made of beside its Go
 # modules: containers, their network, and the commands in the image of tools. Then the library that makes clocks jump, the tools that
-# build a package and make certificates, and two commands that a minimal Debian lacks: kill and curl.
-DEBIAN_PACKAGES := containerd runc containernetworking-plugins nftables iproute2 busybox-static ca-certificates libfaketime dpkg-dev openssl procps curl
+# build a package and make certificates, two commands that a minimal Debian lacks (kill and curl), and strace, which delays syncs.
+DEBIAN_PACKAGES := containerd runc containernetworking-plugins nftables iproute2 busybox-static ca-certificates libfaketime dpkg-dev openssl procps curl strace
 # Languages whose clients e2e runs, as command:package: any that is there will do.
 LANGUAGES := python3:python3 node:nodejs npm:npm javac:default-jdk-headless mvn:maven
 

@@ -8,9 +8,9 @@
 //! - [`Collector`] receives traces, and [`pages`] extracts commands from the docs.
 //!
 //! Only tests may depend on this crate. Start reading in `tests/project/direction.rs`, which lists the crates and their
-//! allowed dependencies, then `tests/api/differential.rs`. The Go helpers are in `waltool/`, `bolttool/`, `certtool/`
-//! and `prototool/`. Go modules pin the external programs: `go.mod` pins etcd and its tools, `k8s/go.mod` Kubernetes
-//! and helm, `suite/go.mod` etcd's tests, and `s3/go.mod` an S3 server.
+//! allowed dependencies, then `tests/api/differential.rs`. The Go helpers are in `waltool/`, `bolttool/`, `certtool/`,
+//! `kubeload/` and `prototool/`. Go modules pin the external programs: `go.mod` pins etcd and its tools, `k8s/go.mod`
+//! Kubernetes and helm, `suite/go.mod` etcd's tests, and `s3/go.mod` an S3 server.
 
 // This crate only supports tests, so a step that fails may panic: that fails the test.
 #![allow(clippy::unwrap_used)]

@@ -60,6 +60,7 @@ pub struct Server {
     kind: Kind,
     failpoints: Option<Failpoints>,
     child: Child,
+    sync_delay: Duration,
     arguments: Vec<String>,
     environment: Environment,
     log: PathBuf,
@@ -110,6 +111,7 @@ pub struct Member {
     failpoints: Option<String>,
     /// The parent of the data directory, if that is not the test's folder.
     disk: Option<PathBuf>,
+    sync_delay: Duration,
     environment: Environment,
 }
 
@@ -124,6 +126,7 @@ impl Member {
             flags: Vec::new(),
             failpoints: None,
             disk: None,
+            sync_delay: Duration::ZERO,
             environment: Vec::new(),
         }
     }
@@ -138,6 +141,12 @@ impl Member {
     /// Puts the data directory under the folder `disk`. The file with the server's output stays in the test's folder.
     pub fn with_data_on(mut self, disk: &Path) -> Self {
         self.disk = Some(disk.to_owned());
+        self
+    }
+
+    /// Makes each sync of a file take this much longer, as on a network disk. It needs strace.
+    pub fn with_sync_delay(mut self, delay: Duration) -> Self {
+        self.sync_delay = delay;
         self
     }
 
@@ -207,7 +216,15 @@ impl Member {
         let log = folder.join(format!("{}.log", self.name));
         let failpoints = self.failpoints.as_deref().map(Failpoints::new);
         let environment = self.environment.clone();
-        Server::launch(self.kind, failpoints, arguments, environment, log, url)
+        Server::launch(
+            self.kind,
+            failpoints,
+            self.sync_delay,
+            arguments,
+            environment,
+            log,
+            url,
+        )
     }
 }
 
@@ -248,12 +265,21 @@ impl Server {
         arguments.extend(extra_flags.iter().map(|&argument| argument.to_owned()));
 
         let (failpoints, environment) = (None, Vec::new());
-        Self::launch(kind, failpoints, arguments, environment, log, url)
+        Self::launch(
+            kind,
+            failpoints,
+            Duration::ZERO,
+            arguments,
+            environment,
+            log,
+            url,
+        )
     }
 
     fn launch(
         kind: Kind,
         failpoints: Option<Failpoints>,
+        sync_delay: Duration,
         arguments: Vec<String>,
         environment: Environment,
         log: PathBuf,
@@ -261,8 +287,16 @@ impl Server {
     ) -> Self {
         Self {
             kind,
-            child: spawn(kind, failpoints.as_ref(), &arguments, &environment, &log),
+            child: spawn(
+                kind,
+                failpoints.as_ref(),
+                sync_delay,
+                &arguments,
+                &environment,
+                &log,
+            ),
             failpoints,
+            sync_delay,
             arguments,
             environment,
             log,
@@ -336,6 +370,7 @@ impl Server {
         self.child = spawn(
             self.kind,
             failpoints,
+            self.sync_delay,
             &self.arguments,
             &self.environment,
             &self.log,
@@ -422,6 +457,7 @@ pub fn program(kind: Kind) -> PathBuf {
 fn spawn(
     kind: Kind,
     failpoints: Option<&Failpoints>,
+    sync_delay: Duration,
     arguments: &[String],
     environment: &Environment,
     log: &Path,
@@ -431,8 +467,14 @@ fn spawn(
         None => program(kind),
     };
 
+    let mut command = if sync_delay.is_zero() {
+        Command::new(&binary)
+    } else {
+        with_slow_syncs(&binary, sync_delay)
+    };
+
     let log = File::create(log).unwrap();
-    Command::new(&binary)
+    command
         .args(arguments)
         // Servers read flags from environment variables, so none may be inherited from the test.
         .env_clear()
@@ -447,5 +489,17 @@ fn spawn(
         .stdout(log.try_clone().unwrap())
         .stderr(log)
         .spawn()
-        .unwrap_or_else(|error| panic!("could not run {}: {error}", binary.display()))
+        .unwrap_or_else(|error| panic!("could not run {:?}: {error}", command.get_program()))
+}
+
+/// A command that runs `binary` with delayed syncs. The server keeps the command's process ID, and strace ends with it.
+/// A seccomp filter lets all other system calls pass at full speed.
+fn with_slow_syncs(binary: &Path, delay: Duration) -> Command {
+    let micros = delay.as_micros();
+    let mut strace = Command::new("strace");
+    strace.args(["--daemonize", "--follow-forks", "--seccomp-bpf"]);
+    strace.args(["--output=/dev/null", "--trace=fsync,fdatasync"]);
+    strace.arg(format!("--inject=fsync,fdatasync:delay_exit={micros}us"));
+    strace.arg(binary);
+    strace
 }

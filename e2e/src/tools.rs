@@ -64,8 +64,8 @@ fn go_build(name: &str, architecture: Architecture) -> PathBuf {
         "h2spec" => "github.com/summerwind/h2spec/cmd/h2spec".to_owned(),
         "benchmark" => "go.etcd.io/etcd/v3/tools/benchmark".to_owned(),
         "versitygw" => "github.com/versity/versitygw/cmd/versitygw".to_owned(),
-        "bolttool" | "certtool" | "unseal" | "waltool" | "clients/go" | "clients/go-oidc"
-        | "recipes/drivers/go" => format!("./{name}"),
+        "bolttool" | "certtool" | "kubeload" | "unseal" | "waltool" | "clients/go"
+        | "clients/go-oidc" | "recipes/drivers/go" => format!("./{name}"),
         name => format!("go.etcd.io/etcd/{name}/v3"),
     };
 

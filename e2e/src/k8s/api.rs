@@ -25,6 +25,7 @@ const PROGRAM: &str = "kube-apiserver";
 pub struct ApiServer {
     process: Process,
     layout: Layout,
+    url: String,
 }
 
 impl ApiServer {
@@ -44,8 +45,8 @@ impl ApiServer {
         }
 
         let port = free_port();
-        let server = format!("https://127.0.0.1:{port}");
-        let admin_kubeconfig = config::kubeconfig(&layout, "admin", &server)?;
+        let url = format!("https://127.0.0.1:{port}");
+        let admin_kubeconfig = config::kubeconfig(&layout, "admin", &url)?;
         fs::write(layout.kubeconfig(), admin_kubeconfig)?;
         let mut arguments =
             config::apiserver_arguments(&layout, &etcd_urls.join(","), ("127.0.0.1", port));
@@ -58,7 +59,13 @@ impl ApiServer {
         Ok(Self {
             process: Process::spawn(command, &log, &arguments, &[]),
             layout,
+            url,
         })
+    }
+
+    /// The URL of its API.
+    pub fn url(&self) -> &str {
+        &self.url
     }
 
     /// The administrator's kubeconfig.

@@ -1,6 +1,7 @@
 //! A Cairn or etcd cluster under test, with the benchmark client's connections to it.
 
 use std::{
+    path::Path,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -72,10 +73,22 @@ impl Cluster {
         value_bytes: usize,
         flags: &[String],
     ) -> Self {
+        let members = (0..member_count).map(|index| member_config(kind, index, flags));
+        Self::start_members(kind, members.collect(), value_bytes).await
+    }
+
+    /// Starts a cluster in which each sync takes `sync_delay` longer than the disk needs.
+    pub async fn start_with_sync_delay(
+        kind: Kind,
+        member_count: usize,
+        sync_delay: Duration,
+    ) -> Self {
+        let member = |index| member_config(kind, index, &[]).with_sync_delay(sync_delay);
+        Self::start_members(kind, (0..member_count).map(member).collect(), VALUE_BYTES).await
+    }
+
+    async fn start_members(kind: Kind, members: Vec<Member>, value_bytes: usize) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let members: Vec<Member> = (0..member_count)
-            .map(|index| member_config(kind, index, flags))
-            .collect();
         let servers = Server::start_cluster(folder.path(), &members);
         let mut cluster = Self {
             kind,
@@ -198,18 +211,26 @@ impl Cluster {
         used.join(",")
     }
 
-    /// Compacts all history, and waits until its rows are deleted.
-    pub fn compact(&self) -> impl Future<Output = ()> + use<> {
+    /// The store's current revision.
+    pub fn revision(&self) -> impl Future<Output = i64> + use<> {
         let mut kv = self.kv(0);
         async move {
-            // This read only serves to get the current revision from its header.
             let any_key = RangeRequest {
                 key: "none".into(),
                 ..RangeRequest::default()
             };
             let read = kv.range(any_key).await.unwrap().into_inner();
+            read.header.unwrap().revision
+        }
+    }
+
+    /// Compacts all history, and waits until its rows are deleted.
+    pub fn compact(&self) -> impl Future<Output = ()> + use<> {
+        let mut kv = self.kv(0);
+        let revision = self.revision();
+        async move {
             let request = CompactionRequest {
-                revision: read.header.unwrap().revision,
+                revision: revision.await,
                 physical: true,
             };
             kv.compact(request).await.unwrap();
@@ -261,7 +282,18 @@ impl Cluster {
 
     /// Seconds of CPU that the servers have used.
     pub fn cpu_seconds(&self) -> f64 {
-        self.servers.iter().map(Server::cpu).sum()
+        // Both figures can only be too low. The first counts whole ticks of 10 ms, the second misses ended threads.
+        let cpu = |server: &Server| {
+            server
+                .cpu()
+                .max(ThreadCpuSample::read(server.pid()).seconds())
+        };
+        self.servers.iter().map(cpu).sum()
+    }
+
+    /// The folder with the data and the logs of all members.
+    pub fn folder(&self) -> &Path {
+        self.folder.path()
     }
 
     /// Seconds of CPU that the first member has used.

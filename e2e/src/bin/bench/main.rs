@@ -7,6 +7,7 @@
 //! - `foreign.rs` repeats the benchmark cases with etcd's own load generator.
 //! - `threads.rs` splits the CPU by thread.
 //! - `scale.rs` measures how Cairn scales: `bench --scale`.
+//! - `kubernetes.rs` replays what the API server of a large cluster sends: `bench --kubernetes`.
 //! - `shapes.rs` measures reads on unfavorable data, such as many deleted keys: `bench --shapes`.
 //! - `backups.rs` measures backups and restores, here of 1000 MB: `bench --backups 1000`.
 //! - `timelines.rs` records latencies during a failover and a rolling restart: `bench --timelines FOLDER`.
@@ -18,6 +19,7 @@
 mod backups;
 mod cluster;
 mod foreign;
+mod kubernetes;
 mod neighbours;
 mod report;
 mod scale;
@@ -62,13 +64,13 @@ struct Arguments {
     /// Use short turns, and measure only one small member with our load generator unless --only names other lines
     #[arg(long)]
     quick: bool,
-    /// The lines to measure, or the parts of --scale or --shapes, separated by commas [default: all]
+    /// The lines to measure, or the parts of --scale, --shapes or --kubernetes, separated by commas [default: all]
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Length of one turn, in seconds [default: 2, quick: 1]
+    /// Length of one turn, in seconds [default: 2, quick: 1, kubernetes: 10]
     #[arg(long)]
     seconds: Option<f64>,
-    /// Number of turns for each server and line, at least 1 [default: 5, quick: 3]
+    /// Number of turns for each server and line, at least 1 [default: 5, quick: 3, kubernetes: 30]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=100))]
     rounds: Option<u64>,
     /// Compare with the newest released Cairn (e2e/previous) instead of etcd, to find regressions
@@ -83,6 +85,15 @@ struct Arguments {
     /// Measure each kind of read on stores of awkward shapes instead, and print the worst ratios first
     #[arg(long, conflicts_with_all = ["foreign", "scale", "backups"])]
     shapes: bool,
+    /// The first seed of the generated stores of --shapes
+    #[arg(long, default_value_t = 1, requires = "shapes")]
+    seed: u32,
+    /// Replay what the API server of a Kubernetes cluster sends to its store instead. The first run records that
+    #[arg(long, conflicts_with_all = ["quick", "before", "foreign", "scale", "shapes", "backups"])]
+    kubernetes: bool,
+    /// The nodes of that cluster, each with ten pods
+    #[arg(long, default_value_t = 5000, requires = "kubernetes", value_parser = clap::value_parser!(u32).range(10..=20_000))]
+    nodes: u32,
     /// Measure backups and restores instead, on a store of this many megabytes
     #[arg(long, value_name = "MB", conflicts_with_all = ["before", "foreign", "scale"], value_parser = clap::value_parser!(u64).range(1..=10_000))]
     backups: Option<u64>,
@@ -98,6 +109,26 @@ struct Arguments {
 }
 
 impl Arguments {
+    /// The names that `--only` accepts.
+    fn line_names(&self) -> Vec<String> {
+        if self.scale {
+            return scale::PARTS.map(str::to_owned).into();
+        } else if self.shapes {
+            return shapes::names();
+        } else if self.kubernetes {
+            return kubernetes::names();
+        }
+        let other_names = [RESTART_CASE, neighbours::FLOOD, neighbours::AUDIT];
+        let names = CASES.iter().map(|case| case.name).chain(other_names);
+        let etcd_generator_names = CASES
+            .iter()
+            .filter(|case| foreign::supports(case))
+            .map(|case| format!("{}{}", foreign::PREFIX, case.name));
+        names
+            .map(str::to_owned)
+            .chain(etcd_generator_names)
+            .collect()
+    }
     fn baseline(&self) -> Baseline {
         if self.before {
             Baseline::PreviousRelease
@@ -245,12 +276,24 @@ impl Bench {
     }
 
     fn rounds(&self) -> u64 {
-        let default = if self.arguments.quick { 3 } else { 5 };
+        let default = match self.arguments {
+            Arguments {
+                kubernetes: true, ..
+            } => 30,
+            Arguments { quick: true, .. } => 3,
+            _ => 5,
+        };
         self.arguments.rounds.unwrap_or(default)
     }
 
     fn round_duration(&self) -> Duration {
-        let default = if self.arguments.quick { 1.0 } else { 2.0 };
+        let default = match self.arguments {
+            Arguments {
+                kubernetes: true, ..
+            } => 10.0,
+            Arguments { quick: true, .. } => 1.0,
+            _ => 2.0,
+        };
         Duration::from_secs_f64(self.arguments.seconds.unwrap_or(default))
     }
 
@@ -338,22 +381,16 @@ impl Bench {
             ("", self.rounds(), case.required_speedup)
         };
 
-        let mut measurements = CaseMeasurements::default();
         let mut threads = ThreadUsage::default();
-        for round in 0..rounds {
-            // Alternate the order: the first server may find the machine in a different state than the second.
-            let is_cairn_first = round % 2 == 0;
-            for is_cairn in [is_cairn_first, !is_cairn_first] {
-                if is_cairn {
-                    let before = cairn.sample_thread_cpu();
-                    let measurement = measure_once(cairn).await;
-                    threads.add(&before, cairn.sample_thread_cpu(), measurement.work_units);
-                    measurements.cairn.push(measurement);
-                } else {
-                    measurements.baseline.push(measure_once(baseline).await);
-                }
-            }
-        }
+        let cairn_turn = async || {
+            let before = cairn.sample_thread_cpu();
+            let measurement = measure_once(cairn).await;
+            threads.add(&before, cairn.sample_thread_cpu(), measurement.work_units);
+            measurement
+        };
+        let baseline_turn = async || measure_once(baseline).await;
+        let [cairn, baseline] = workload::take_turns(rounds, cairn_turn, baseline_turn).await;
+        let measurements = CaseMeasurements { cairn, baseline };
 
         self.report.check_case(
             &format!("{prefix}{}", case.name),
@@ -435,25 +472,7 @@ async fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
 
-    let case_names = CASES.iter().map(|case| case.name).chain([
-        RESTART_CASE,
-        neighbours::FLOOD,
-        neighbours::AUDIT,
-    ]);
-    let etcd_generator_case_names = CASES
-        .iter()
-        .filter(|case| foreign::supports(case))
-        .map(|case| format!("{}{}", foreign::PREFIX, case.name));
-    let known: Vec<String> = if arguments.scale {
-        scale::PARTS.map(str::to_owned).into()
-    } else if arguments.shapes {
-        shapes::names()
-    } else {
-        case_names
-            .map(str::to_owned)
-            .chain(etcd_generator_case_names)
-            .collect()
-    };
+    let known = arguments.line_names();
     if let Some(unknown) = arguments.only.iter().find(|name| !known.contains(name)) {
         eprintln!("there is no line {unknown}; there are {}", known.join(", "));
         return ExitCode::from(2);
@@ -473,15 +492,9 @@ async fn main() -> ExitCode {
         scale::run(&mut bench.report, *quick, only).await;
         scale::print_verdict(&mut bench.report)
     } else if bench.arguments.shapes {
-        let baseline = bench.arguments.baseline().kind();
-        shapes::run(
-            &mut bench.report,
-            baseline,
-            &bench.arguments.only,
-            rounds,
-            round_duration,
-        )
-        .await
+        shapes::run(&mut bench.report, &bench.arguments, rounds, round_duration).await
+    } else if bench.arguments.kubernetes {
+        kubernetes::run(&mut bench.report, &bench.arguments, rounds, round_duration).await
     } else if let Some(megabytes) = bench.arguments.backups {
         backups::measure_leader(&mut bench.report, rounds, round_duration).await;
         backups::measure_commands(&mut bench.report, megabytes).await;

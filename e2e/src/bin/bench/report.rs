@@ -41,11 +41,44 @@ pub struct Measurement {
     pub worst_millis: f64,
 }
 
+impl Measurement {
+    /// Summarizes the seconds of each request, and the seconds of CPU that the servers have used.
+    pub fn of(
+        mut latencies: Vec<f64>,
+        work_units: f64,
+        elapsed: Duration,
+        cpu_seconds: f64,
+    ) -> Self {
+        latencies.sort_by(f64::total_cmp);
+        let percentile_millis = |share: f64| {
+            let index = (latencies.len() as f64 * share) as usize;
+            let seconds = latencies.get(index).or(latencies.last());
+            seconds.map_or(0.0, |seconds| seconds * 1e3)
+        };
+        Self {
+            work_units,
+            per_second: work_units / elapsed.as_secs_f64(),
+            cpu_micros_per_unit: cpu_seconds * 1e6 / work_units.max(1.0),
+            p50_millis: percentile_millis(0.5),
+            p99_millis: percentile_millis(0.99),
+            worst_millis: percentile_millis(1.0),
+        }
+    }
+}
+
 /// All measurements of one benchmark case, for each of the two servers.
 #[derive(Debug, Default)]
 pub struct CaseMeasurements {
     pub cairn: Vec<Measurement>,
     pub baseline: Vec<Measurement>,
+}
+
+impl CaseMeasurements {
+    /// Cairn's median CPU time per request, as a multiple of the baseline's.
+    pub fn cpu_ratio(&self) -> f64 {
+        let cpu = |turns: &[Measurement]| median(turns.iter().map(|turn| turn.cpu_micros_per_unit));
+        cpu(&self.cairn) / cpu(&self.baseline)
+    }
 }
 
 /// Cairn's figures relative to the baseline.
@@ -120,13 +153,18 @@ impl Report {
         ));
     }
 
-    /// Prints the header of the table.
-    pub fn print_header(&mut self) {
+    /// Prints etcd's version, if that is the baseline.
+    pub fn print_baseline_version(&mut self) {
         if self.baseline == Baseline::Etcd {
             self.print(&first_line(
                 Command::new(program(Kind::Etcd)).arg("--version"),
             ));
         }
+    }
+
+    /// Prints the header of the table.
+    pub fn print_header(&mut self) {
+        self.print_baseline_version();
         let baseline = self.baseline.name();
         // The latency columns are narrow, so their headers have only the first letter of each server's name.
         let initial = &baseline[..1];
@@ -213,7 +251,7 @@ impl Report {
         let cpu_spread = larger_spread(cpu);
 
         let rate_ratio = our_median(rate) / their_median(rate);
-        let cpu_ratio = our_median(cpu) / their_median(cpu);
+        let cpu_ratio = measurements.cpu_ratio();
         self.print(&format!(
             "{name:<23} {:>9.0} {:>9.0} {rate_ratio:>7.2} | {:>9.1} {:>9.1} {cpu_ratio:>6.2} {:>6.0}% | \
              {:>7.2} {:>7.2} | {:>7.2} {:>7.2}",

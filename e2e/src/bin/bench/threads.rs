@@ -49,6 +49,11 @@ impl ThreadCpuSample {
             by_id: threads.collect(),
         }
     }
+
+    /// The CPU time of all its threads.
+    pub fn seconds(&self) -> f64 {
+        self.by_id.values().map(|thread| thread.seconds).sum()
+    }
 }
 
 impl ThreadUsage {

@@ -7,15 +7,15 @@ use e2e::Kind;
 use crate::{
     CASES, Setup,
     cluster::{Cluster, VALUE_BYTES},
-    fill, foreign,
+    fill, foreign, kubernetes,
     workload::{self, Workload},
 };
 
 /// How long each workload runs. A short time is enough, because the compiler only needs relative branch counts.
 const WORKLOAD_DURATION: Duration = Duration::from_secs(2);
 
-/// Runs each workload with both load generators, then snapshots and a compaction. The servers write their profiles when
-/// they exit.
+/// Runs each workload with both load generators, then snapshots, a compaction and Kubernetes' requests. The servers write
+/// their profiles when they exit.
 pub async fn run() {
     for setup in [Setup::OneMember, Setup::ThreeMembers] {
         let mut cluster = Cluster::start(Kind::Cairn, setup.members(), VALUE_BYTES).await;
@@ -38,5 +38,8 @@ pub async fn run() {
         .await;
         cluster.compact().await;
         cluster.stop();
+
+        println!("kubernetes");
+        kubernetes::train(setup.members()).await;
     }
 }

@@ -146,31 +146,40 @@ pub async fn repeat<F: Future + Send + 'static>(
     time_workload(cluster, run).await
 }
 
+/// Gives Cairn and the baseline a turn in each round, and returns the results of both. The order alternates: the first
+/// server may find the machine in a different state than the second.
+pub async fn take_turns<T>(
+    rounds: u64,
+    mut cairn_turn: impl AsyncFnMut() -> T,
+    mut baseline_turn: impl AsyncFnMut() -> T,
+) -> [Vec<T>; 2] {
+    let [mut cairn, mut baseline] = [Vec::new(), Vec::new()];
+    for round in 0..rounds {
+        if round % 2 == 0 {
+            cairn.push(cairn_turn().await);
+            baseline.push(baseline_turn().await);
+        } else {
+            baseline.push(baseline_turn().await);
+            cairn.push(cairn_turn().await);
+        }
+    }
+    [cairn, baseline]
+}
+
 async fn time_workload(cluster: &Cluster, workload: impl Future<Output = Samples>) -> Measurement {
     let before = cluster.cpu_seconds();
     let began = Instant::now();
-    let mut samples = workload.await;
-    let elapsed = began.elapsed().as_secs_f64();
-    let cpu = cluster.cpu_seconds() - before;
-
-    samples.latencies.sort_by(f64::total_cmp);
-    let percentile = |share: f64| {
-        let index = (samples.latencies.len() as f64 * share) as usize;
-        let last = samples.latencies.len().saturating_sub(1);
-        samples
-            .latencies
-            .get(index.min(last))
-            .copied()
-            .unwrap_or_default()
-    };
-    Measurement {
-        work_units: samples.work_units,
-        per_second: samples.work_units / elapsed,
-        cpu_micros_per_unit: cpu * 1e6 / samples.work_units.max(1.0),
-        p50_millis: percentile(0.5) * 1e3,
-        p99_millis: percentile(0.99) * 1e3,
-        worst_millis: percentile(1.0) * 1e3,
-    }
+    let Samples {
+        latencies,
+        work_units,
+    } = workload.await;
+    let elapsed = began.elapsed();
+    Measurement::of(
+        latencies,
+        work_units,
+        elapsed,
+        cluster.cpu_seconds() - before,
+    )
 }
 
 async fn run_clients(

@@ -10,11 +10,12 @@ use proto::etcdserverpb::{
     watch_client::WatchClient,
     watch_request::RequestUnion,
 };
+use proto::keys::range_end;
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
 use tonic::{Streaming, transport::Channel};
 
-use super::{PREFIX, PREFIX_END, object_put};
+use super::steps::{PREFIX, object_put};
 use crate::{
     cluster::{Cluster, MAX_RESPONSE_BYTES, VALUE_BYTES, half_compressible_put, put},
     workload::{RangeSummary, send_range},
@@ -22,6 +23,8 @@ use crate::{
 
 /// The number of keys in the store for the workloads that write.
 pub const PLAIN_KEYS: u64 = 100_000;
+/// The number of keys in the store of [`Request::SpreadPut`].
+pub const LARGE_STORE_KEYS: u64 = 10_000_000;
 /// The number of keys that [`Request::UpdateObject`] writes.
 const OBJECT_KEYS: u64 = 5000;
 const OBJECT_PREFIX: &str = "objects/";
@@ -67,6 +70,8 @@ pub enum Request {
     Lock,
     /// Four gets for each put.
     MixedGetsAndPuts,
+    /// A put of any key of a large store, which the writer has not cached.
+    SpreadPut,
     LargePut,
     /// A transaction with a value of 2 to 20 KB, for a watcher that wants previous values, as Kubernetes writes.
     UpdateObject,
@@ -93,11 +98,20 @@ impl Request {
         ("put-1.4mb", Self::LargePut),
     ];
 
+    pub const ON_LARGE_STORE: &[(&str, Self)] = &[("put", Self::SpreadPut)];
+
+    /// The goal for the CPU per request as a multiple of etcd's, if it is not just to use less.
+    pub fn max_cpu_ratio(self) -> Option<f64> {
+        matches!(self, Self::MixedGetsAndPuts | Self::SpreadPut).then_some(0.35)
+    }
+
     pub fn clients(self) -> usize {
         match self {
             // etcd reads the history once for all watchers that are behind, so several clients would share its cost.
             Self::WatchFromPast => 1,
             Self::LargePut => 4,
+            // As in the lines of `make bench` with only gets or only puts.
+            Self::MixedGetsAndPuts | Self::SpreadPut => 256,
             _ => CLIENTS,
         }
     }
@@ -152,6 +166,11 @@ impl Request {
                 kv.put(random_put()).await.unwrap();
                 return None;
             }
+            Self::SpreadPut => {
+                let key = rand::random_range(0..LARGE_STORE_KEYS);
+                kv.put(put(PREFIX, key, VALUE_BYTES)).await.unwrap();
+                return None;
+            }
             Self::LargePut => {
                 kv.put(half_compressible_put("large/", 0, LARGE_VALUE_BYTES))
                     .await
@@ -174,7 +193,7 @@ impl Request {
 fn whole_prefix() -> RangeRequest {
     RangeRequest {
         key: PREFIX.into(),
-        range_end: PREFIX_END.into(),
+        range_end: range_end(PREFIX.as_bytes()).into(),
         ..RangeRequest::default()
     }
 }
@@ -213,7 +232,7 @@ fn update_object_txn() -> TxnRequest {
 
 /// Sends the requests with which etcd's Go client takes and releases a free lock: it creates a key, reads the oldest
 /// key of the prefix, and deletes its key. Unlike that client, it does not wait if another key is older.
-pub async fn lock_and_unlock(channel: Channel) {
+async fn lock_and_unlock(channel: Channel) {
     let mut kv = KvClient::new(channel);
     let key = format!("{PREFIX}{:x}", rand::random::<u64>());
     let create = PutRequest {
@@ -235,11 +254,10 @@ pub async fn lock_and_unlock(channel: Channel) {
     kv.delete_range(unlock).await.unwrap();
 }
 
-/// A watcher of a prefix that ends in a slash. The next byte after the slash is the digit 0.
 fn watch_prefix(prefix: &str) -> WatchCreateRequest {
     WatchCreateRequest {
         key: prefix.to_owned().into(),
-        range_end: format!("{}0", prefix.trim_end_matches('/')).into(),
+        range_end: range_end(prefix.as_bytes()).into(),
         ..WatchCreateRequest::default()
     }
 }
