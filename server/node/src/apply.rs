@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use proto::{
     entries::data_bytes,
-    etcdserverpb::InternalRaftRequest,
+    etcdserverpb::{AlarmType, InternalRaftRequest},
     raftpb::{ConfChange, Entry, SnapshotMetadata},
     text::Text,
 };
@@ -355,6 +355,7 @@ impl Applier {
             // Write the queued deletions to RocksDB, and publish a state without the rows. A defragmentation may follow
             // at once, and cannot drop rows that the published state still holds.
             self.drain()?;
+            self.merge_deleted_keys()?;
         } else {
             self.is_engine_queue_empty = false;
             self.shared.publish(self.machine.published());
@@ -375,6 +376,20 @@ impl Applier {
             );
             // The hasher wakes the callers of a physical compaction, once it has stored the compaction's hash.
             let _ = self.to_hasher.send(CompactionEvent::RowsDeleted(revision));
+        }
+        Ok(())
+    }
+
+    /// From a compaction on, etcd's reads no longer step over the keys that were deleted before it. So neither should
+    /// Cairn's.
+    fn merge_deleted_keys(&self) -> Result<(), state::Fatal> {
+        let published = self.machine.published();
+        // On a nearly full disk, the merge could be the write that fails.
+        if !published.alarms.is_raised(AlarmType::Nospace) {
+            let live_keys = published.view.key_count();
+            self.machine
+                .engine()
+                .merge_deleted_keys_if_many(live_keys)?;
         }
         Ok(())
     }

@@ -120,13 +120,19 @@ impl Index {
         for interest_id in self.keys.get(key).into_iter().flatten() {
             on_match(*interest_id);
         }
-        for (length, by_prefix) in self.ranges.range(..=key.len()) {
-            for (interest_id, range) in by_prefix.get(&key[..*length]).into_iter().flatten() {
-                if range.contains(key) {
-                    on_match(*interest_id);
-                }
+        for (interest_id, range) in self.candidate_ranges(key) {
+            if range.contains(key) {
+                on_match(*interest_id);
             }
         }
+    }
+
+    /// The ranges that are filed under a prefix of the key. No other range can contain it.
+    fn candidate_ranges(&self, key: &[u8]) -> impl Iterator<Item = &(InterestId, Keys)> {
+        let by_length = self.ranges.range(..=key.len());
+        by_length
+            .filter_map(|(length, by_prefix)| by_prefix.get(&key[..*length]))
+            .flatten()
     }
 
     /// What the watchers of a key need of its change. The previous value is selected if any of them wants it.
@@ -239,5 +245,24 @@ mod tests {
             index.remove(watcher, &interest);
         }
         assert!(index.ranges.is_empty() && index.keys.is_empty());
+    }
+
+    #[test]
+    fn change_checks_only_watchers_of_its_prefixes() {
+        let mut index = Index::default();
+        for watcher in 0..10_000 {
+            let prefix = format!("/registry/pods/team-{watcher}/");
+            let request = WatchCreateRequest {
+                range_end: proto::keys::range_end(prefix.as_bytes()).into(),
+                key: prefix.into(),
+                ..WatchCreateRequest::default()
+            };
+            let interest = Interest::new(Keys::of(&request).unwrap(), &request);
+            index.insert(watcher, &Arc::new(interest));
+        }
+        let checked = |key: &str| index.candidate_ranges(key.as_bytes()).count();
+        assert_eq!(checked("/registry/leases/node"), 0);
+        // The ranges are filed without their last byte, so those of the teams 1, 12 and 123 are checked too.
+        assert_eq!(checked("/registry/pods/team-1234/pod"), 4);
     }
 }

@@ -1,15 +1,17 @@
 //! Checks that no request costs more than `server/README.md` states under "What a request costs".
 //!
 //! A seeded run applies one awkward write pattern (a `Shape`) after another, and sends random requests in between.
-//! RocksDB counts the entries that each request visits and the bytes that it reads. The limits come from a model that
-//! knows every change, and no clock is involved.
+//! RocksDB counts the entries that each request visits and the bytes that it reads, and the allocator counts the bytes
+//! that it holds. The limits come from a model that knows every change, and no clock is involved.
 
 #![allow(clippy::unwrap_used)]
 
 mod law;
+#[path = "../../../testing/fuzz/src/memory.rs"]
+mod memory;
 mod shapes;
 
-use std::sync::Arc;
+use std::{path::Path, sync::Arc, time::Duration};
 
 use mvcc::{Family, Read, Revision, Selection, Store, View};
 use proto::etcdserverpb::{
@@ -28,6 +30,9 @@ use self::{
     shapes::{LEASES, PREFIXES, SHAPES, Write},
 };
 use crate::{Options, RocksEngine, RocksSnapshot};
+
+#[global_allocator]
+static ALLOCATOR: memory::CountingAllocator = memory::CountingAllocator;
 
 const SEED_COUNT: u64 = 3;
 /// How many times a run applies each shape, each time to a random prefix.
@@ -51,14 +56,7 @@ fn requests_cost_what_they_return() {
     let first_seed = std::env::var("CAIRN_SEED").map_or(1, |seed| seed.parse().unwrap());
     for seed in first_seed..first_seed + SEED_COUNT {
         let folder = tempfile::tempdir().unwrap();
-        let engine = RocksEngine::open(folder.path(), &Options::default()).unwrap();
-        let mut run = Run {
-            store: Store::open(Arc::new(engine)).unwrap(),
-            model: Model::default(),
-            rng: StdRng::seed_from_u64(seed),
-            description: format!("CAIRN_SEED={seed}"),
-        };
-        run.grant_leases();
+        let mut run = Run::new(folder.path(), seed);
         let mut shapes = SHAPES.repeat(ROUNDS_PER_SEED);
         shapes.shuffle(&mut run.rng);
         for shape in shapes {
@@ -72,7 +70,40 @@ fn requests_cost_what_they_return() {
     }
 }
 
-/// Runs `request`, and returns its result with the work that RocksDB has done for it on this thread.
+/// Between two of the remaining keys are too few tombstones for a gap, so only a merge keeps them from costing.
+#[test]
+fn merge_frees_scans_from_scattered_tombstones() {
+    const KEYS: usize = 20_000;
+    const KEPT_ONE_IN: usize = 10;
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let folder = tempfile::tempdir().unwrap();
+    let mut run = Run::new(folder.path(), 1);
+    let key = |number| format!("a/{number:07}");
+    run.write((0..KEYS).map(|number| Write::put(key(number), 0)).collect());
+    run.drained_view();
+    let deleted = (0..KEYS).filter(|number| number % KEPT_ONE_IN != 0);
+    run.write(deleted.map(|number| Write::Delete(key(number))).collect());
+    let view = run.drained_view();
+
+    let all_keys = RangeRequest {
+        key: "a/".into(),
+        range_end: "a0".into(),
+        ..RangeRequest::default()
+    };
+    let visited_entries = || measure(|| view.range(&all_keys).unwrap()).1.entries;
+    assert!(visited_entries() > KEYS);
+    run.store
+        .engine()
+        .merge_deleted_keys_if_many(view.key_count())
+        .unwrap();
+    let is_merged = (0..6000).any(|_| {
+        std::thread::sleep(Duration::from_millis(10));
+        visited_entries() <= KEYS / KEPT_ONE_IN
+    });
+    assert!(is_merged, "{} entries", visited_entries());
+}
+
+/// Runs `request`, and returns its result with what it has cost on this thread.
 fn measure<T>(request: impl FnOnce() -> T) -> (T, Cost) {
     use PerfMetric::{
         GetReadBytes, InternalDeleteSkippedCount, InternalKeySkippedCount, IterReadBytes,
@@ -80,7 +111,8 @@ fn measure<T>(request: impl FnOnce() -> T) -> (T, Cost) {
     };
     let mut counters = PerfContext::default();
     counters.reset();
-    let result = request();
+    let mut result = None;
+    let held_bytes = memory::peak_of(|| result = Some(request()));
     let sum = |metrics: &[PerfMetric]| {
         metrics
             .iter()
@@ -91,11 +123,23 @@ fn measure<T>(request: impl FnOnce() -> T) -> (T, Cost) {
         // RocksDB counts each step from a row as a skip, so these counters include the visited rows.
         entries: sum(&[InternalKeySkippedCount, InternalDeleteSkippedCount]),
         bytes: sum(&[GetReadBytes, MultigetReadBytes, IterReadBytes]),
+        held_bytes,
     };
-    (result, cost)
+    (result.unwrap(), cost)
 }
 
 impl Run {
+    fn new(folder: &Path, seed: u64) -> Self {
+        let engine = RocksEngine::open(folder, &Options::default()).unwrap();
+        let mut run = Self {
+            store: Store::open(Arc::new(engine)).unwrap(),
+            model: Model::default(),
+            rng: StdRng::seed_from_u64(seed),
+            description: format!("CAIRN_SEED={seed}"),
+        };
+        run.grant_leases();
+        run
+    }
     /// The newest state, with all its rows in RocksDB. Reads of queued batches would not show in RocksDB's counters.
     fn drained_view(&mut self) -> View<RocksSnapshot> {
         self.store.engine().drain().unwrap();
@@ -120,12 +164,14 @@ impl Run {
         }
     }
 
-    /// Fails if a request has visited more than `max_entries`, or has read more than `value_bytes` of long values in
-    /// total.
+    /// Fails if a request has visited more than `max_entries`, or has read or held more than `value_bytes` of long
+    /// values allow.
     fn assert_within(&self, request: &str, cost: Cost, max_entries: usize, value_bytes: usize) {
         let limit = law::limit(cost, max_entries, value_bytes);
         assert!(
-            cost.entries <= limit.entries && cost.bytes <= limit.bytes,
+            cost.entries <= limit.entries
+                && cost.bytes <= limit.bytes
+                && cost.held_bytes <= limit.held_bytes,
             "{request}\ncosts {cost:?}, and may cost {limit:?}\nafter {}",
             self.description
         );

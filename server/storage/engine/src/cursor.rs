@@ -135,8 +135,6 @@ pub(crate) struct GapCursor<'a> {
     /// The scan has passed all rows below this key. The search for the next row resumes here.
     position: Vec<u8>,
     upper: End,
-    /// Whether the current row lies directly behind a gap.
-    is_behind_gap: bool,
 }
 
 impl<'a> GapCursor<'a> {
@@ -161,7 +159,6 @@ impl<'a> GapCursor<'a> {
             no_skip_limit: None,
             position: lower.to_vec(),
             upper: upper.map_or(End::Unbounded, |upper| End::Before(upper.to_vec())),
-            is_behind_gap: false,
         };
         if cursor.skip_limited.hit_skip_limit {
             cursor.cross_gaps()?;
@@ -174,7 +171,7 @@ impl<'a> GapCursor<'a> {
     fn cross_gaps(&mut self) -> Result<(), EngineError> {
         let database = self.snapshot.database();
         let family = self.skip_limited.family;
-        self.is_behind_gap = true;
+
         loop {
             let lookup = database
                 .gaps(family)
@@ -254,17 +251,6 @@ impl Cursor for GapCursor<'_> {
         self.position.clear();
         self.position.extend_from_slice(current.key());
         self.position.push(0);
-
-        // In a prefix where most keys were deleted, a gap follows each row. Jump at once, without first stepping up to the
-        // limit.
-        let gaps = self.snapshot.database().gaps(self.skip_limited.family);
-        if std::mem::take(&mut self.is_behind_gap)
-            && gaps.contains(&self.position, self.snapshot.generation)
-        {
-            self.no_skip_limit = None;
-            self.skip_limited.row = None;
-            return self.cross_gaps();
-        }
 
         match self.no_skip_limit.take() {
             // After crossing a run, return to the cursor with the skip limit, so that the next run is noticed too. That

@@ -4,7 +4,10 @@
 //! batch, and readers see the queue over a snapshot of RocksDB. A background thread drains the queue with one sorted
 //! write. That write is atomic, so RocksDB still holds a prefix of whole batches at any time.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering::Relaxed},
+};
 
 use mvcc::{EngineError, Family, Layered, WriteBatch, last_changes};
 use parking_lot::{Mutex, MutexGuard};
@@ -47,6 +50,7 @@ pub(crate) struct Queue {
     /// Held while batches are inserted, so that they reach RocksDB in their order.
     draining: Mutex<()>,
     backlog: Backlog,
+    deleted_keys: AtomicU64,
 }
 
 struct State {
@@ -74,6 +78,7 @@ impl Queue {
             }),
             draining: Mutex::new(()),
             backlog: Backlog::default(),
+            deleted_keys: AtomicU64::new(0),
         }
     }
 
@@ -83,6 +88,11 @@ impl Queue {
 
     pub fn backlog(&self) -> &Backlog {
         &self.backlog
+    }
+
+    /// Counts the tombstones that drains write to family `cur`.
+    pub fn deleted_keys(&self) -> &AtomicU64 {
+        &self.deleted_keys
     }
 
     /// The state after the last batch.
@@ -152,6 +162,10 @@ impl Queue {
                     .iter()
                     .filter_map(|(key, value)| value.map(|_| *key));
                 self.database.gaps(family).before_write(generation, puts);
+            }
+            if family == Family::Current {
+                let deleted = changes.iter().filter(|(_, value)| value.is_none());
+                self.deleted_keys.fetch_add(deleted.count() as u64, Relaxed);
             }
             // Only family `hist` gets range tombstones. In other families they would slow down lookups.
             if family == Family::History {

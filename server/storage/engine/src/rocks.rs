@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use mvcc::{Cursor, Engine, EngineError, Family, Fault, Read, WriteBatch};
 use rocksdb::{
-    BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, ErrorKind, FlushOptions,
+    AsRawPtr, BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, ErrorKind, FlushOptions,
     ReadOptions, ReadTier,
 };
 use rustix::fs::{FlockOperation, fcntl_lock};
@@ -40,6 +40,12 @@ const DAMAGE_ADVICE: &str = "A file of this member's engine is damaged, so the m
                        its data directory and add it again, or restore a snapshot if it is the \
                        only member";
 
+/// Family `cur` is merged when the keys deleted since its last merge reach the live keys divided by this. Each deletion
+/// thus pays for rewriting a bounded number of rows.
+const LIVE_KEYS_PER_DELETION: u64 = 16;
+/// Fewer tombstones cost a scan less than a millisecond, which is not worth a flush.
+const MIN_MERGED_DELETIONS: u64 = 1000;
+
 /// [`mvcc::Engine`] on RocksDB.
 ///
 /// When an engine and all its snapshots are dropped while `CURRENT` names another database, its database is removed
@@ -50,6 +56,8 @@ pub struct RocksEngine {
     /// Runs background flushes. RocksDB's own non-waiting flush is not used: it still waits for the previous flush, and
     /// fails with `TryAgain` while writes are stopped.
     flusher: Worker,
+    /// Merges the tombstones of deleted keys away.
+    merger: Worker,
     queue: Arc<Queue>,
     /// The total time spent writing batches, in nanoseconds.
     write_nanos: AtomicU64,
@@ -104,9 +112,11 @@ impl RocksEngine {
         })));
         let to_drain = Arc::clone(&queue);
         let to_flush = Arc::clone(&queue);
+        let to_merge = Arc::clone(&queue);
         Self {
             drainer: Worker::new("engine-write", move || to_drain.drain()),
             flusher: Worker::new("engine-flush", move || flush(&to_flush)),
+            merger: Worker::new("engine-merge", move || merge(&to_merge, &[Family::Current])),
             queue,
             write_nanos: AtomicU64::new(0),
         }
@@ -248,6 +258,21 @@ impl RocksEngine {
         self.queue.drain()
     }
 
+    /// Starts to merge the tombstones of deleted keys away, if there are many beside the `live_keys`. Gaps hide only
+    /// long runs of tombstones from a scan, and each gap still costs a seek.
+    ///
+    /// # Errors
+    /// RocksDB accepts no more writes.
+    pub fn merge_deleted_keys_if_many(&self, live_keys: u64) -> Result<(), EngineError> {
+        let deleted_keys = self.queue.deleted_keys();
+        let threshold = MIN_MERGED_DELETIONS.max(live_keys / LIVE_KEYS_PER_DELETION);
+        if deleted_keys.load(Relaxed) < threshold {
+            return Ok(());
+        }
+        deleted_keys.store(0, Relaxed);
+        self.merger.request()
+    }
+
     pub(crate) fn path(&self) -> &Path {
         self.queue.database().location.path()
     }
@@ -361,6 +386,31 @@ fn flush(queue: &Queue) -> Result<(), EngineError> {
     flushed.map_err(|cause| engine_error("flush all families", &cause))
 }
 
+/// Rewrites all files of these families, without their deleted rows.
+fn merge(queue: &Queue, families: &[Family]) -> Result<(), EngineError> {
+    queue.drain()?;
+    let db = &queue.database().db;
+    let mut options = CompactOptions::default();
+    // Rewrite each file of the last level once, so that it drops deleted rows. By default RocksDB skips the files that no
+    // newer file overlaps, and plain `Force` also rewrites those that this call has just written.
+    options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+    // Let RocksDB's automatic compactions continue meanwhile, so that writes need not wait for this one.
+    options.set_exclusive_manual_compaction(false);
+    for family in families {
+        db.compact_range_cf_opt(handle(db, *family)?, None::<&[u8]>, None::<&[u8]>, &options);
+    }
+    Ok(())
+}
+
+impl Drop for RocksEngine {
+    /// Aborts a running merge, for which a shutdown would otherwise wait. RocksDB then keeps the merge's input files.
+    #[allow(unsafe_code)]
+    fn drop(&mut self) {
+        // SAFETY: the database is open, and the call is thread-safe and does not keep the pointer.
+        unsafe { librocksdb_sys::rocksdb_disable_manual_compaction(self.db().as_raw_ptr()) }
+    }
+}
+
 /// Reads of the engine first drain the queue into RocksDB, which may block. Reads of a snapshot never do.
 impl Read for RocksEngine {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
@@ -424,19 +474,7 @@ impl Engine for RocksEngine {
 
     fn defragment(&self) -> Result<(), EngineError> {
         failpoint::DEFRAG_BEFORE_COPY.hit();
-        self.drain()?;
-        let mut options = CompactOptions::default();
-        // Rewrite each file of the last level once, so that it drops deleted rows. By default RocksDB skips the files
-        // that no newer file overlaps, and plain `Force` also rewrites those that this call has just written.
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        // Let RocksDB's automatic compactions continue meanwhile, so that writes need not wait for this one.
-        options.set_exclusive_manual_compaction(false);
-        for family in Family::ALL {
-            let handle = handle(self.db(), family)?;
-            self.db()
-                .compact_range_cf_opt(handle, None::<&[u8]>, None::<&[u8]>, &options);
-        }
-        Ok(())
+        merge(&self.queue, &Family::ALL)
     }
 }
 

@@ -28,13 +28,22 @@ const MIN_HISTORY_READ_COST: usize = 8192;
 /// The store counts its recent changes in whole chunks, so its count may be too high by up to this many.
 const CHUNK_CHANGES: usize = 1000;
 
-/// The work of RocksDB for one request.
+/// Any request may hold this much: a list reserves up to 4 MiB by the size of its first rows.
+const BASE_HELD_BYTES: usize = (4 << 20) + (256 << 10);
+/// A value is held as it was read and in the response, whose buffer doubles when it grows.
+const COPIES_PER_VALUE: usize = 3;
+/// The memory of a visited row while it is sorted: its bytes, and its decoded fields in a buffer that doubles.
+const HELD_BYTES_PER_ENTRY: usize = 512;
+
+/// The work for one request.
 #[derive(Clone, Copy, Debug)]
 pub struct Cost {
     /// Rows, old versions and tombstones that its cursors have passed.
     pub entries: usize,
     /// Bytes of the rows that it has read.
     pub bytes: usize,
+    /// The peak of the memory that it has allocated outside of RocksDB.
+    pub held_bytes: usize,
 }
 
 /// The limit for a request that may visit `max_entries`, and may read `value_bytes` of long values. The allowance for
@@ -44,6 +53,9 @@ pub fn limit(measured: Cost, max_entries: usize, value_bytes: usize) -> Cost {
         entries: BASE_ENTRY_ALLOWANCE + max_entries,
         // Each entry may be a short row, and may lead to the lookup of another.
         bytes: value_bytes + (BASE_ROW_ALLOWANCE + 2 * measured.entries) * SHORT_ROW_BYTES,
+        held_bytes: BASE_HELD_BYTES
+            + COPIES_PER_VALUE * value_bytes
+            + measured.entries * HELD_BYTES_PER_ENTRY,
     }
 }
 
