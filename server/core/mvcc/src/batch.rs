@@ -4,7 +4,7 @@ use std::{hash::BuildHasher, ops::Range, sync::OnceLock};
 
 use rustc_hash::FxBuildHasher;
 
-use crate::{engine::Family, sort};
+use crate::engine::Family;
 
 /// The key of a row, and what the row becomes: `None` when it is deleted.
 pub type RowChange<'a> = (&'a [u8], Option<&'a [u8]>);
@@ -241,9 +241,26 @@ impl WriteBatch {
         if rows.written.len() <= 1 {
             return &rows.written;
         }
-        let sort = || sort::sort_keeping_last(rows.written.clone(), |row| self.bytes_at(row.key));
+        let sort = || sort_keeping_last(rows.written.clone(), |row| self.bytes_at(row.key));
         rows.sorted.get_or_init(sort)
     }
+}
+
+/// The last row of each key, in the order of keys.
+pub(crate) fn sort_keeping_last<'a, T>(
+    mut rows: Vec<T>,
+    key_of: impl Fn(&T) -> &'a [u8],
+) -> Vec<T> {
+    // The sort is stable, and takes one pass over the rows of family `key`, which are written in order.
+    rows.sort_by(|a, b| key_of(a).cmp(key_of(b)));
+    rows.dedup_by(|later, earlier| {
+        let is_same_key = key_of(later) == key_of(earlier);
+        if is_same_key {
+            std::mem::swap(later, earlier);
+        }
+        is_same_key
+    });
+    rows
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! bucket. Both may wait for the disk. But keys are mostly created near earlier ones, and the first split of a bucket
 //! has read all its keys. With those cached, later creations in that bucket need neither read.
 
-use std::{collections::HashMap, hash::BuildHasher, hint::black_box};
+use std::{collections::HashMap, hash::BuildHasher};
 
 use bytes::Bytes;
 use rustc_hash::FxBuildHasher;
@@ -81,17 +81,6 @@ impl KeyList {
     /// Whether a key is certainly not in the list.
     pub fn lacks(&self, key: &[u8]) -> bool {
         !self.hashes.contains(&short_hash(key))
-    }
-
-    /// Loads into the CPU caches the start, middle and end of the hashes for a lookup, and the last key for an insert.
-    pub fn warm_cpu_cache(&self) {
-        let positions = [
-            0,
-            self.hashes.len() / 2,
-            self.hashes.len().saturating_sub(1),
-        ];
-        black_box(positions.map(|position| self.hashes.get(position).copied()));
-        black_box(self.bytes.last().copied());
     }
 
     fn memory_bytes(&self) -> usize {

@@ -12,7 +12,6 @@ use crate::{
     bucket_keys::{BucketKeys, KeyList},
     engine::{Family, Read},
     error::Error,
-    first_keys::FirstKeys,
     overlay::{Overlaid, Overlay},
 };
 
@@ -34,7 +33,7 @@ type Bucket = (Bytes, u32);
 #[derive(Clone, Debug, Default)]
 struct Chunk {
     /// The first key of each bucket. It is shared, because most changes of a chunk only need to copy `counts`.
-    first_keys: Arc<FirstKeys>,
+    first_keys: Arc<Vec<Bytes>>,
     /// The number of keys in each bucket.
     counts: Vec<u32>,
     /// The sum of `counts`.
@@ -83,7 +82,7 @@ impl Counts {
     /// The buckets, in order: the first key of each, and how many keys it holds.
     pub fn buckets(&self) -> impl Iterator<Item = Bucket> {
         self.chunks.iter().flat_map(|chunk| {
-            let first_keys = chunk.first_keys.iter().map(Bytes::copy_from_slice);
+            let first_keys = chunk.first_keys.iter().cloned();
             first_keys.zip(chunk.counts.iter().copied())
         })
     }
@@ -150,12 +149,14 @@ impl Counts {
     }
 
     fn find_bucket(&self, key: &[u8]) -> BucketPosition {
-        let starts_at_or_before = |chunk: &Arc<Chunk>| chunk.first_keys.get(0) <= key;
+        let starts_at_or_before = |chunk: &Arc<Chunk>| chunk.first_keys[0] <= key;
         let chunk = self
             .chunks
             .partition_point(starts_at_or_before)
             .saturating_sub(1);
-        let started_buckets = self.chunks[chunk].first_keys.count_at_or_before(key);
+        let started_buckets = self.chunks[chunk]
+            .first_keys
+            .partition_point(|first| *first <= key);
         BucketPosition {
             chunk,
             bucket: started_buckets.saturating_sub(1),
@@ -177,14 +178,14 @@ impl Counts {
     }
 
     fn first_key(&self, position: BucketPosition) -> &[u8] {
-        self.chunks[position.chunk].first_keys.get(position.bucket)
+        &self.chunks[position.chunk].first_keys[position.bucket]
     }
 
     /// The first key of a bucket, and its number of keys.
     fn bucket(&self, position: BucketPosition) -> (&[u8], u32) {
         let chunk = &self.chunks[position.chunk];
         (
-            chunk.first_keys.get(position.bucket),
+            &chunk.first_keys[position.bucket],
             chunk.counts[position.bucket],
         )
     }
@@ -193,34 +194,6 @@ impl Counts {
     pub fn is_known_absent(&self, key_lists: &BucketKeys, key: &[u8]) -> bool {
         let list = || key_lists.get(self.first_key(self.find_bucket(key)));
         !key_lists.is_empty() && list().is_some_and(|list| list.lacks(key))
-    }
-
-    /// Removes from `keys` those for which [`Counts::is_known_absent`] holds, and returns them. Each step is done for
-    /// all keys, so that their CPU cache misses overlap.
-    pub fn take_absent<'a>(
-        &self,
-        key_lists: &BucketKeys,
-        keys: &mut Vec<&'a [u8]>,
-    ) -> Vec<&'a [u8]> {
-        if key_lists.is_empty() {
-            return Vec::new();
-        }
-        let positions: Vec<_> = keys.iter().map(|key| self.find_bucket(key)).collect();
-        let buckets: Vec<_> = positions
-            .into_iter()
-            .map(|position| self.bucket(position))
-            .collect();
-        let lists: Vec<_> = buckets
-            .iter()
-            .map(|(first_key, _)| key_lists.get(first_key))
-            .collect();
-        lists
-            .iter()
-            .flatten()
-            .for_each(|list| list.warm_cpu_cache());
-        let mut lists = lists.into_iter();
-        let mut is_absent = |key| lists.next().flatten().is_some_and(|list| list.lacks(key));
-        keys.extract_if(.., |key| is_absent(key)).collect()
     }
 
     /// Accounts for a created key. The overlay must already have its row in `cur`.
@@ -303,7 +276,7 @@ impl Counts {
         let chunk = self.chunk_mut(position.chunk);
         let old_count = std::mem::replace(&mut chunk.counts[position.bucket], key_count);
         chunk.total = chunk.total - u64::from(old_count) + u64::from(key_count);
-        let first_key = chunk.first_keys.get(position.bucket);
+        let first_key = &chunk.first_keys[position.bucket];
         overlay
             .batch
             .put(Family::Count, first_key, encode(key_count));
@@ -321,15 +294,17 @@ impl Counts {
             .put(Family::Count, &first_key, encode(key_count));
         let chunk = self.chunk_mut(previous.chunk);
         chunk.total += u64::from(key_count);
-        chunk.first_keys = Arc::new(
-            chunk
-                .first_keys
-                .with_inserted(previous.bucket + 1, &first_key),
-        );
+        Arc::make_mut(&mut chunk.first_keys).insert(previous.bucket + 1, first_key);
         chunk.counts.insert(previous.bucket + 1, key_count);
         if chunk.counts.len() > MAX_CHUNK_BUCKETS {
             let half = MAX_CHUNK_BUCKETS / 2;
-            let buckets = || chunk.first_keys.iter().zip(chunk.counts.iter().copied());
+            let buckets = || {
+                chunk
+                    .first_keys
+                    .iter()
+                    .cloned()
+                    .zip(chunk.counts.iter().copied())
+            };
             let tail = Chunk::of(buckets().skip(half));
             *chunk = Chunk::of(buckets().take(half));
             Arc::make_mut(&mut self.chunks).insert(previous.chunk + 1, Arc::new(tail));
@@ -338,9 +313,8 @@ impl Counts {
 
     fn remove(&mut self, position: BucketPosition, overlay: &mut Overlay) {
         let chunk = self.chunk_mut(position.chunk);
-        let first_key = chunk.first_keys.get(position.bucket);
+        let first_key = Arc::make_mut(&mut chunk.first_keys).remove(position.bucket);
         overlay.batch.delete(Family::Count, first_key);
-        chunk.first_keys = Arc::new(chunk.first_keys.without(position.bucket));
         chunk.total -= u64::from(chunk.counts.remove(position.bucket));
         if chunk.counts.is_empty() {
             Arc::make_mut(&mut self.chunks).remove(position.chunk);
@@ -349,11 +323,11 @@ impl Counts {
 }
 
 impl Chunk {
-    fn of<K: AsRef<[u8]>>(buckets: impl Iterator<Item = (K, u32)>) -> Self {
-        let (first_keys, counts): (Vec<K>, Vec<u32>) = buckets.unzip();
+    fn of(buckets: impl Iterator<Item = Bucket>) -> Self {
+        let (first_keys, counts): (Vec<Bytes>, Vec<u32>) = buckets.unzip();
         Self {
             total: counts.iter().map(|count| u64::from(*count)).sum(),
-            first_keys: Arc::new(first_keys.into_iter().collect()),
+            first_keys: Arc::new(first_keys),
             counts,
         }
     }
@@ -499,15 +473,6 @@ mod tests {
                     itertools::assert_equal(itertools::sorted(list.iter()), keys);
                 }
             }
-
-            // The batched lookup agrees with the single one.
-            let sought: Vec<_> = (0..100).map(|_| key(rng.random_range(0..80_000))).collect();
-            let mut sought: Vec<_> = sought.iter().map(Vec::as_slice).collect();
-            let expected = sought
-                .iter()
-                .partition(|key| counts.is_known_absent(&key_lists, key));
-            let absent = counts.take_absent(&key_lists, &mut sought);
-            assert_eq!((absent, sought), expected);
 
             // Random ranges are counted exactly, and the estimate is at most two buckets too high.
             for _ in 0..5 {

@@ -6,9 +6,8 @@ use bytes::Bytes;
 use itertools::Itertools;
 
 use crate::{
-    batch::{Lookup, RowChange, WriteBatch},
+    batch::{Lookup, RowChange, WriteBatch, sort_keeping_last},
     engine::{Cursor, EngineError, Family, Read},
-    sort,
 };
 
 /// A state, and the batches that follow it. With it, an engine can show a batch before it has stored its rows.
@@ -69,7 +68,7 @@ pub fn last_changes(batches: &[Arc<WriteBatch>], family: Family) -> Vec<RowChang
     let runs = || batches.iter().map(|batch| batch.changes(family));
     let mut changes = Vec::with_capacity(runs().map(|run| run.len()).sum());
     runs().for_each(|run| changes.extend(run));
-    sort::sort_keeping_last(changes, |(key, _)| key)
+    sort_keeping_last(changes, |(key, _)| key)
 }
 
 /// The last change of each row with `lower <= key < upper`, in key order. Each batch is sorted once for all its

@@ -23,7 +23,7 @@ mod counts;
 mod engine;
 mod error;
 mod event;
-mod first_keys;
+
 mod hash;
 mod history;
 mod import;
@@ -38,7 +38,7 @@ mod recent;
 mod revision;
 mod rows;
 mod size;
-mod sort;
+
 mod store;
 mod sweep;
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! The cache holds no values. Its records lie in one buffer, so a lookup touches only a hash table slot and a record.
 //! When that buffer is full, its older half is dropped.
 
-use std::{hash::BuildHasher, hint::black_box, ops::BitOr};
+use std::hash::BuildHasher;
 
 use proto::mvccpb::KeyValue;
 use rustc_hash::FxBuildHasher;
@@ -143,43 +143,21 @@ impl VersionCache {
     }
 
     /// Adds the `keys` that are not cached yet. `rows` must have all changes that were passed to [`VersionCache::set`].
-    /// `take_absent` removes and returns the keys that are known not to exist in the store, which saves their reads.
-    pub fn fill<'a, R: Read>(
+    /// A key for which `is_known_absent` holds needs no read.
+    pub fn fill<R: Read>(
         &mut self,
         rows: &R,
-        mut keys: Vec<&'a [u8]>,
-        take_absent: impl FnOnce(&mut Vec<&'a [u8]>) -> Vec<&'a [u8]>,
+        mut keys: Vec<&[u8]>,
+        is_known_absent: impl Fn(&[u8]) -> bool,
     ) -> Result<(), Error> {
-        self.warm_cpu_cache(&keys);
-        let is_cached = |key: &[u8]| self.find(key).is_ok();
-        keys.retain(|key| key.len() <= MAX_KEY_BYTES && !is_cached(key));
-        let absent = take_absent(&mut keys);
+        keys.retain(|key| key.len() <= MAX_KEY_BYTES && self.find(key).is_err());
+        let absent: Vec<_> = keys.extract_if(.., |key| is_known_absent(key)).collect();
         let read = keys.iter().zip(VersionInfo::read_all(rows, &keys)?);
         for (key, newest) in read.chain(absent.iter().map(|key| (key, None))) {
             let position = self.find(key).unwrap_or_else(|_| self.add(key));
             self.write(position, newest);
         }
         Ok(())
-    }
-
-    /// Loads the slots of `keys` into the CPU caches, and then each record's start and key. The loads of a pass are
-    /// independent, so the processor waits for all at once. The ORs only keep the compiler from dropping the loads.
-    fn warm_cpu_cache(&self, keys: &[&[u8]]) {
-        let mask = self.slots.len().saturating_sub(1);
-        let slot_indexes: Vec<_> = keys.iter().map(|key| hash_and_tag(key).0 & mask).collect();
-        let slots = || {
-            slot_indexes
-                .iter()
-                .filter_map(|index| self.slots.get(*index).copied())
-        };
-        black_box(slots().fold(0, BitOr::bitor));
-        let record_offsets =
-            slots().flat_map(|slot| [0, KEY_OFFSET].map(|offset| position_of(slot) + offset));
-        black_box(
-            record_offsets
-                .filter_map(|offset| self.records.get(offset))
-                .fold(0, u8::bitor),
-        );
     }
 
     /// Writes the integer fields of the record at `position`. All zeros mean that the key does not exist.

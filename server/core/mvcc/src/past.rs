@@ -9,16 +9,13 @@ use crate::{
     engine::{Cursor, Family, Read},
     error::Error,
     reader::{KeyRange, Reader},
-    recent::ChangeWindow,
+    recent::{ChangeWindow, FEW_CHANGES},
     revision::Revision,
     rows,
 };
 
 /// Reading one key's rows of family `hist` costs about as much as checking this many recent changes in memory.
 const HISTORY_READ_COST_PER_KEY: u64 = 32;
-/// The cost that is assumed for family `hist` even in a range without keys. The range may have the history of many deleted
-/// keys, as the prefix of a lock does.
-const MIN_HISTORY_READ_COST: u64 = 8192;
 /// A cursor steps over at most this many versions of one key. Beyond that, opening a new cursor costs less.
 const MAX_CURSOR_STEPS: usize = if cfg!(test) { 2 } else { 32 };
 
@@ -26,13 +23,11 @@ impl<R: Read> Reader<'_, R> {
     /// The recent changes after `revision`. Returns `None` if some are no longer in memory, or if it is cheaper to read
     /// family `hist` for `keys`.
     pub fn changes_after(&self, keys: KeyRange<'_>, revision: i64) -> Option<ChangeWindow> {
-        let start = Revision::start(revision + 1);
-        let window = self.recent?.between(start, self.revision);
+        let window = self.recent?.all_after(revision, self.revision)?;
         let live_keys = self.counts.count_at_most(keys.lower, keys.upper);
-        let history_cost = MIN_HISTORY_READ_COST + live_keys * HISTORY_READ_COST_PER_KEY;
-        let is_complete = window.start == start;
-        let is_cheaper = window.max_len() as u64 <= history_cost;
-        (is_complete && is_cheaper).then_some(window)
+        // Even a range without keys may have the history of many deleted ones, as the prefix of a lock does.
+        let history_cost = FEW_CHANGES as u64 + live_keys * HISTORY_READ_COST_PER_KEY;
+        (window.max_len() as u64 <= history_cost).then_some(window)
     }
 
     /// The number of keys that a range has now, minus the number that it had at `revision`.

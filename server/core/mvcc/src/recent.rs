@@ -16,6 +16,9 @@ const MAX_BYTES: usize = if cfg!(test) { 2000 } else { 4 << 20 };
 /// holds it.
 const CHUNK_BYTES: usize = if cfg!(test) { 200 } else { 32 << 10 };
 
+/// Looking through this many changes takes some tens of microseconds, as a small read of the engine does.
+pub(crate) const FEW_CHANGES: usize = 8192;
+
 /// One put or delete of a key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RecentChange {
@@ -94,6 +97,13 @@ impl RecentChanges {
             }
             locked.fill_last_chunk(&mut changes);
         }
+    }
+
+    /// All changes after `revision`, up to and including revision `until`. `None` if some are not in memory.
+    pub fn all_after(&self, revision: i64, until: i64) -> Option<ChangeWindow> {
+        let start = Revision::start(revision + 1);
+        let window = self.between(start, until);
+        (window.start == start).then_some(window)
     }
 
     /// The known changes from `from` up to and including revision `until`.

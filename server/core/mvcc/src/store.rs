@@ -19,8 +19,7 @@ use crate::{
     hash::{KeyValueHash, MAX_KEPT_HASHES},
     newest::VersionCache,
     reader::{KeyRange, ReadBudget, Reader, decode_row_key, max_keys_to_read},
-    recent::RecentChanges,
-    revision::Revision,
+    recent::{FEW_CHANGES, RecentChanges},
     rows::{self, Counters},
     txn::BranchPath,
     write::{Writer, first_lease_keys, lease_keys},
@@ -29,9 +28,8 @@ use crate::{
 /// Minimum number of keys for a prefetch. Fewer keys are looked up just as fast one by one.
 const MIN_PREFETCHED: usize = 4;
 
-/// Up to this many keys, and this many recent changes, count as few for [`View::visits_few_rows`].
+/// Up to this many keys count as few for [`View::visits_few_rows`].
 const FEW_KEYS: u64 = 512;
-const FEW_CHANGES: usize = 8192;
 
 /// The revision store on an engine. One thread writes to it; readers use its views.
 #[derive(Debug)]
@@ -131,9 +129,9 @@ impl<E: Engine> Store<E> {
         if keys.len() < MIN_PREFETCHED {
             return Ok(());
         }
-        self.version_cache.fill(self.view.snapshot(), keys, |keys| {
-            self.view.counts.take_absent(&self.bucket_keys, keys)
-        })
+        let is_known_absent = |key: &[u8]| self.view.counts.is_known_absent(&self.bucket_keys, key);
+        self.version_cache
+            .fill(self.view.snapshot(), keys, is_known_absent)
     }
 
     /// Begins a batch.
@@ -266,10 +264,8 @@ impl<S: Read> View<S> {
         let visits_all_keys = !request.count_only && max_keys_to_read(request).is_none();
         let is_current = request.revision <= 0 || request.revision >= self.revision();
         let has_few_changes = || {
-            let start = Revision::start(request.revision + 1);
-            let window = self.recent.between(start, self.revision());
-            let is_in_memory = window.start == start;
-            is_in_memory && window.max_len() <= FEW_CHANGES
+            let window = self.recent.all_after(request.revision, self.revision());
+            window.is_some_and(|window| window.max_len() <= FEW_CHANGES)
         };
         let is_single_key = request.range_end.is_empty();
         is_single_key
