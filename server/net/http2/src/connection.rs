@@ -183,8 +183,7 @@ impl Connection {
 
     /// The bytes to write.
     pub fn output(&mut self) -> &mut Output {
-        // A write happens anyway, so a delayed ping acknowledgement goes out with it.
-        if !self.output.is_empty() {
+        if !self.pings.may_delay_acknowledgement() {
             self.acknowledge_ping();
         }
         &mut self.output

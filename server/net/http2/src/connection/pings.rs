@@ -4,9 +4,12 @@ use std::time::{Duration, Instant};
 
 use crate::{ErrorCode, ProtocolError, Settings};
 
-/// How long an acknowledgement may wait for other output. gRPC clients ping after nearly every response, to measure the
-/// bandwidth. A write for each acknowledgement would cost as much as a small call.
-pub(super) const ACK_DELAY: Duration = Duration::from_millis(5);
+/// How long an acknowledgement may wait. gRPC clients ping to measure the bandwidth, with the first response after each
+/// acknowledgement. Each ping wakes the connection's task, which costs nearly as much as a small call.
+pub(super) const ACK_DELAY: Duration = Duration::from_millis(50);
+/// After this many bytes of responses an acknowledgement does not wait, because the client may be about to enlarge its
+/// window. It does so when two thirds of the window, which begins at 64 KiB, arrive during one ping.
+pub(super) const BYTES_PER_ACK: usize = 32 << 10;
 /// The number of consecutive early pings that are tolerated, as in Go's gRPC server.
 const MAX_EARLY_PINGS: u8 = 2;
 /// The minimum ping interval while no stream is open, as in Go's gRPC server.
@@ -19,6 +22,8 @@ pub(super) struct Pings {
     keepalive_sent_at: Option<Instant>,
     /// The payload of the client's last ping until it is acknowledged, and the deadline for that.
     delayed_ack: Option<([u8; 8], Instant)>,
+    /// The bytes of responses that were sent since the last acknowledgement.
+    bytes_since_ack: usize,
     last_ping: Option<Instant>,
     /// The number of pings that came too early since the server last sent a response.
     early_pings: u8,
@@ -32,6 +37,7 @@ impl Pings {
             last_input: now,
             keepalive_sent_at: None,
             delayed_ack: None,
+            bytes_since_ack: 0,
             last_ping: None,
             early_pings: 0,
             has_sent_response: false,
@@ -43,7 +49,8 @@ impl Pings {
         self.keepalive_sent_at = None;
     }
 
-    pub fn record_response_frame_sent(&mut self) {
+    pub fn record_response_frame_sent(&mut self, bytes: usize) {
+        self.bytes_since_ack = self.bytes_since_ack.saturating_add(bytes);
         self.has_sent_response = true;
     }
 
@@ -82,7 +89,13 @@ impl Pings {
     }
 
     pub fn take_unacknowledged(&mut self) -> Option<[u8; 8]> {
-        self.delayed_ack.take().map(|(payload, _)| payload)
+        let (payload, _) = self.delayed_ack.take()?;
+        self.bytes_since_ack = 0;
+        Some(payload)
+    }
+
+    pub fn may_delay_acknowledgement(&self) -> bool {
+        self.bytes_since_ack < BYTES_PER_ACK
     }
 
     pub fn is_acknowledgement_due(&self, now: Instant) -> bool {

@@ -128,7 +128,7 @@ impl Connection {
             stream.send_window -= length as i64;
             self.send_window -= length as i64;
             push_data(&mut self.output, id, &mut chunk, length);
-            self.pings.record_response_frame_sent();
+            self.pings.record_response_frame_sent(length);
             return true;
         }
         // The application's memory budget counts only large chunks, so the connection counts the small ones.
@@ -225,7 +225,7 @@ impl Connection {
             {
                 let length = chunk.bytes.len().min(allowed_bytes).min(self.max_payload);
                 push_data(&mut self.output, id, chunk, length);
-                self.pings.record_response_frame_sent();
+                self.pings.record_response_frame_sent(length);
                 allowed_bytes -= length;
                 stream.send_window -= length as i64;
                 self.send_window -= length as i64;
@@ -278,9 +278,10 @@ impl Connection {
         }
         self.output
             .push_frame(kind, flags | flag::END_HEADERS, id, rest);
+        self.pings
+            .record_response_frame_sent(self.header_block.len());
         self.header_block.clear();
         self.header_block.shrink_to(RETAINED_BLOCK_CAPACITY);
-        self.pings.record_response_frame_sent();
     }
 }
 

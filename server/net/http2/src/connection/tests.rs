@@ -7,7 +7,10 @@ use std::sync::{
 
 use bytes::Bytes;
 
-use super::{pings::ACK_DELAY, *};
+use super::{
+    pings::{ACK_DELAY, BYTES_PER_ACK},
+    *,
+};
 use crate::{Reservation, frame::FrameHeader};
 
 const SETTINGS: Settings = Settings {
@@ -488,29 +491,36 @@ fn reset_streams_are_freed_despite_closed_window() {
 }
 
 #[test]
-fn ping_ack_waits_briefly_for_other_output() {
+fn ping_ack_waits_unless_responses_are_large() {
     let mut fixture = Fixture::new();
     let ping = frame(kind::PING, flag::NONE, CONNECTION_STREAM_ID, b"12345678");
-    // The acknowledgement is held back, and then goes out with the next response.
+    let acknowledgement = (kind::PING, CONNECTION_STREAM_ID, 8);
+    // A small response leaves the acknowledgement waiting until `ACK_DELAY` has passed.
     fixture
         .client_sends(&[request(STREAM_ID, flag::NONE), ping.clone()].concat())
         .unwrap();
-    assert_eq!(fixture.read_frames(), []);
     fixture.server.send_data(STREAM_ID, chunk(5));
-    assert_eq!(
-        fixture.read_frame_headers(),
-        [
-            (kind::DATA, STREAM_ID, 5),
-            (kind::PING, CONNECTION_STREAM_ID, 8)
-        ]
-    );
-
-    // Without other output, the acknowledgement goes out after `ACK_DELAY`.
-    fixture.client_sends(&ping).unwrap();
+    assert_eq!(fixture.read_frame_headers(), [(kind::DATA, STREAM_ID, 5)]);
     assert_eq!(fixture.server.deadline(), Some(fixture.now + ACK_DELAY));
     fixture.advance_time(ACK_DELAY).unwrap();
     let (_, ping_payload) = fixture.read_frames().remove(0);
     assert_eq!(ping_payload, b"12345678");
+
+    // A large response ends the wait, whether the ping arrives before or after it.
+    fixture.client_sends(&ping).unwrap();
+    assert_eq!(fixture.read_frames(), []);
+    fixture.server.send_data(STREAM_ID, chunk(BYTES_PER_ACK));
+    assert_eq!(fixture.read_frame_headers().last(), Some(&acknowledgement));
+    fixture
+        .client_sends(&window_update(CONNECTION_STREAM_ID, 1 << 20))
+        .unwrap();
+    fixture
+        .client_sends(&window_update(STREAM_ID, 1 << 20))
+        .unwrap();
+    fixture.server.send_data(STREAM_ID, chunk(BYTES_PER_ACK));
+    fixture.read_frames();
+    fixture.client_sends(&ping).unwrap();
+    assert_eq!(fixture.read_frame_headers(), [acknowledgement]);
 }
 
 /// Sends pings, each given as (seconds since the previous ping, whether a response precedes it). Returns whether the
