@@ -306,5 +306,7 @@ mod tests {
             pods_by_store.push(pods);
         }
         assert_eq!(pods_by_store[0], pods_by_store[1]);
+        // The next run must test the recording too.
+        fs::remove_file(recording).unwrap();
     }
 }
