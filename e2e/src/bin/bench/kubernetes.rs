@@ -13,7 +13,7 @@ use rustix::fs::{major, minor};
 use self::kubeload::{Replay, recording};
 use crate::{
     Arguments,
-    cluster::{Cluster, SINGLE_MEMBER},
+    cluster::{Cluster, SINGLE_MEMBER, VALUE_BYTES},
     report::{Measurement, Report, median},
     workload,
 };
@@ -53,20 +53,15 @@ pub fn names() -> Vec<String> {
 }
 
 /// Measures the lines that `--only` names, or all but the hour. Returns whether all goals are met.
-pub async fn run(
-    report: &mut Report,
-    arguments: &Arguments,
-    rounds: u64,
-    round_duration: Duration,
-) -> bool {
+pub async fn run(report: &mut Report, arguments: &Arguments) -> bool {
+    let (rounds, round_duration) = (arguments.rounds(), arguments.round_duration());
     let recording = recording(arguments.nodes, LAP);
     let interval = round_duration * rounds as u32;
-    let is_named = |name: &str| arguments.only.iter().any(|only| only == name);
     report.print_baseline_version();
     report.print(&format!("{} nodes", arguments.nodes));
 
     for (name, members, sync_delay) in LINES {
-        if !arguments.only.is_empty() && !is_named(name) {
+        if !arguments.selects(name) {
             continue;
         }
         let start = async |kind| {
@@ -92,7 +87,7 @@ pub async fn run(
         compare(report, name, &ours, &theirs);
     }
 
-    if is_named(HOUR) {
+    if arguments.names(HOUR) {
         run_for_an_hour(report, &recording).await;
     }
     report.conclude("all goals for Kubernetes are met")
@@ -100,7 +95,7 @@ pub async fn run(
 
 /// Gives an instrumented server the requests of a small cluster, for profile-guided optimization.
 pub async fn train(members: usize) {
-    let cluster = Cluster::start_with_sync_delay(Kind::Cairn, members, Duration::ZERO).await;
+    let cluster = Cluster::start(Kind::Cairn, members, VALUE_BYTES).await;
     let recording = recording(TRAINING_NODES, LAP);
     let mut store = LoadedStore::fill(cluster, &recording, COMPACTION_INTERVAL).await;
     store.run(LAP);
@@ -217,7 +212,7 @@ fn compare(report: &mut Report, name: &str, ours: &Total, theirs: &Total) {
 
 /// Checks that CPU, memory and disk space stay level.
 async fn run_for_an_hour(report: &mut Report, recording: &Path) {
-    let cluster = Cluster::start_with_sync_delay(Kind::Cairn, SINGLE_MEMBER, Duration::ZERO).await;
+    let cluster = Cluster::start(Kind::Cairn, SINGLE_MEMBER, VALUE_BYTES).await;
     let mut store = LoadedStore::fill(cluster, recording, COMPACTION_INTERVAL).await;
     let mut intervals = Vec::new();
     for number in 1..=HOUR_INTERVALS {

@@ -129,6 +129,38 @@ impl Arguments {
             .chain(etcd_generator_names)
             .collect()
     }
+
+    /// Whether `--only` names a line.
+    fn names(&self, line: &str) -> bool {
+        self.only.iter().any(|name| name == line)
+    }
+
+    /// Whether a line runs that is among the default ones.
+    fn selects(&self, line: &str) -> bool {
+        self.only.is_empty() || self.names(line)
+    }
+
+    /// The number of turns and the seconds of each, unless flags set them.
+    fn default_turns(&self) -> (u64, f64) {
+        if self.kubernetes {
+            (30, 10.0)
+        } else if self.quick {
+            (3, 1.0)
+        } else {
+            (5, 2.0)
+        }
+    }
+
+    fn rounds(&self) -> u64 {
+        let (default, _) = self.default_turns();
+        self.rounds.unwrap_or(default)
+    }
+
+    fn round_duration(&self) -> Duration {
+        let (_, default) = self.default_turns();
+        Duration::from_secs_f64(self.seconds.unwrap_or(default))
+    }
+
     fn baseline(&self) -> Baseline {
         if self.before {
             Baseline::PreviousRelease
@@ -275,28 +307,6 @@ impl Bench {
         is_generator_selected && (setup == Setup::OneMember || !quick)
     }
 
-    fn rounds(&self) -> u64 {
-        let default = match self.arguments {
-            Arguments {
-                kubernetes: true, ..
-            } => 30,
-            Arguments { quick: true, .. } => 3,
-            _ => 5,
-        };
-        self.arguments.rounds.unwrap_or(default)
-    }
-
-    fn round_duration(&self) -> Duration {
-        let default = match self.arguments {
-            Arguments {
-                kubernetes: true, ..
-            } => 10.0,
-            Arguments { quick: true, .. } => 1.0,
-            _ => 2.0,
-        };
-        Duration::from_secs_f64(self.arguments.seconds.unwrap_or(default))
-    }
-
     async fn run_setup(&mut self, setup: Setup) {
         let mut cases = Vec::new();
         for uses_etcd_generator in [false, true] {
@@ -362,7 +372,7 @@ impl Bench {
             workload::measure(cluster, case.workload, case.clients, WARM_UP).await;
         }
 
-        let round_duration = self.round_duration();
+        let round_duration = self.arguments.round_duration();
         let measure_once = async |cluster| {
             if uses_etcd_generator {
                 foreign::measure(cluster, case)
@@ -374,11 +384,11 @@ impl Bench {
             // etcd's generator decodes whole lists and is then the bottleneck, so no speedup is required.
             (
                 foreign::PREFIX,
-                self.rounds().min(ETCD_GENERATOR_ROUNDS),
+                self.arguments.rounds().min(ETCD_GENERATOR_ROUNDS),
                 None,
             )
         } else {
-            ("", self.rounds(), case.required_speedup)
+            ("", self.arguments.rounds(), case.required_speedup)
         };
 
         let mut threads = ThreadUsage::default();
@@ -407,11 +417,12 @@ impl Bench {
     /// Measures the slowest put of one client while snapshots are sent.
     async fn measure_puts_during_snapshots(&mut self, cairn: &Cluster, baseline: &Cluster) {
         let mut worst = [Vec::new(), Vec::new()];
-        for _ in 0..self.rounds() {
+        for _ in 0..self.arguments.rounds() {
             for (cluster, worst) in [cairn, baseline].into_iter().zip(&mut worst) {
                 let clients = 1;
-                let run =
-                    |workload| workload::measure(cluster, workload, clients, self.round_duration());
+                let run = |workload| {
+                    workload::measure(cluster, workload, clients, self.arguments.round_duration())
+                };
                 let (_, puts) = tokio::join!(run(Workload::Snapshot), run(Workload::Put));
                 worst.push(puts.worst_millis);
             }
@@ -483,18 +494,17 @@ async fn main() -> ExitCode {
     let mut bench = Bench { arguments, report };
     bench
         .report
-        .print_machine_and_settings(bench.rounds(), bench.round_duration());
-    let rounds = bench.rounds();
-    let round_duration = bench.round_duration();
+        .print_machine_and_settings(bench.arguments.rounds(), bench.arguments.round_duration());
+    let rounds = bench.arguments.rounds();
+    let round_duration = bench.arguments.round_duration();
 
     let meets_limits = if bench.arguments.scale {
-        let Arguments { quick, only, .. } = &bench.arguments;
-        scale::run(&mut bench.report, *quick, only).await;
+        scale::run(&mut bench.report, &bench.arguments).await;
         scale::print_verdict(&mut bench.report)
     } else if bench.arguments.shapes {
-        shapes::run(&mut bench.report, &bench.arguments, rounds, round_duration).await
+        shapes::run(&mut bench.report, &bench.arguments).await
     } else if bench.arguments.kubernetes {
-        kubernetes::run(&mut bench.report, &bench.arguments, rounds, round_duration).await
+        kubernetes::run(&mut bench.report, &bench.arguments).await
     } else if let Some(megabytes) = bench.arguments.backups {
         backups::measure_leader(&mut bench.report, rounds, round_duration).await;
         backups::measure_commands(&mut bench.report, megabytes).await;

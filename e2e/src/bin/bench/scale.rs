@@ -5,6 +5,7 @@
 use std::time::{Duration, Instant};
 
 use crate::{
+    Arguments,
     cluster::{Cluster, SINGLE_MEMBER, VALUE_BYTES, half_compressible_put},
     report::{Measurement, Report, median},
     workload::{self, Watchers, Workload},
@@ -86,14 +87,15 @@ const CASES: [(&str, Workload, usize); 5] = [
 /// The names of the parts, for `--only`: the two large stores, then the streams and the leases.
 pub const PARTS: [&str; 4] = ["short-values", "long-values", "streams", "leases"];
 
-/// Measures the parts in `only`, or all if that is empty.
-pub async fn run(report: &mut Report, quick: bool, only: &[String]) {
+/// Measures the parts that `--only` names, or all of them.
+pub async fn run(report: &mut Report, arguments: &Arguments) {
+    let quick = arguments.quick;
     let [
         runs_short_values,
         runs_long_values,
         runs_streams,
         runs_leases,
-    ] = PARTS.map(|part| only.is_empty() || only.iter().any(|name| name == part));
+    ] = PARTS.map(|part| arguments.selects(part));
     let large_stores = if quick {
         QUICK_LARGE_DATA_SETS
     } else {

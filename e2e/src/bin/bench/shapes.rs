@@ -84,17 +84,11 @@ pub fn names() -> Vec<String> {
 }
 
 /// Measures the shapes that `--only` names, or all of them. Returns whether all results are within their limits.
-pub async fn run(
-    report: &mut Report,
-    arguments: &Arguments,
-    rounds: u64,
-    round_duration: Duration,
-) -> bool {
-    let is_selected =
-        |name: &str| arguments.only.is_empty() || arguments.only.iter().any(|only| only == name);
+pub async fn run(report: &mut Report, arguments: &Arguments) -> bool {
+    let (rounds, round_duration) = (arguments.rounds(), arguments.round_duration());
     let mut shapes = known_shapes();
-    shapes.retain(|shape| is_selected(&shape.name));
-    if is_selected(GENERATED) {
+    shapes.retain(|shape| arguments.selects(&shape.name));
+    if arguments.selects(GENERATED) {
         let first_seed = u64::from(arguments.seed);
         shapes.extend((first_seed..first_seed + GENERATED_COUNT).map(generated_shape));
     }
