@@ -316,20 +316,15 @@ pub async fn measure_leader(report: &mut Report, rounds: u64, round_duration: Du
     let archive_folder = ArchiveFolder::new();
     let _archiver = archive_folder.start_archiver_and_wait(&clusters[WITH_ARCHIVER]);
 
-    let mut measurements = [Vec::new(), Vec::new()];
-    for round in 0..rounds {
-        // Alternate the order, so that neither cluster always runs first.
-        let order = if round % 2 == 0 {
-            [WITHOUT_ARCHIVER, WITH_ARCHIVER]
-        } else {
-            [WITH_ARCHIVER, WITHOUT_ARCHIVER]
-        };
-        for index in order {
-            measurements[index].push(
-                workload::measure(&clusters[index], Workload::Put, CLIENTS, round_duration).await,
-            );
-        }
-    }
+    let measure = async |index: usize| {
+        workload::measure(&clusters[index], Workload::Put, CLIENTS, round_duration).await
+    };
+    let measurements = workload::take_turns(
+        rounds,
+        async || measure(WITHOUT_ARCHIVER).await,
+        async || measure(WITH_ARCHIVER).await,
+    )
+    .await;
 
     let mut print_ratio = |name: &str, metric: Metric| {
         let [without, with] = measurements

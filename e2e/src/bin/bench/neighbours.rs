@@ -123,19 +123,17 @@ pub async fn measure_costs(report: &mut Report, rounds: u64, round_duration: Dur
             start_filled_cluster(Kind::Cairn, &[]).await,
         ];
         for (case_name, workload) in [("put-256", Workload::Put), ("get-256", Workload::Get)] {
-            let mut measurements = [Vec::new(), Vec::new()];
             for cluster in &clusters {
                 workload::measure(cluster, workload, CLIENTS, WARM_UP).await;
             }
-            for round in 0..rounds as usize {
-                // Alternate which server runs first.
-                for index in [round % 2, 1 - round % 2] {
-                    measurements[index].push(
-                        workload::measure(&clusters[index], workload, CLIENTS, round_duration)
-                            .await,
-                    );
-                }
-            }
+            let measure =
+                async |cluster| workload::measure(cluster, workload, CLIENTS, round_duration).await;
+            let measurements = workload::take_turns(
+                rounds,
+                async || measure(&clusters[0]).await,
+                async || measure(&clusters[1]).await,
+            )
+            .await;
 
             let [with_feature, without_feature] = &measurements;
             let pairs = || with_feature.iter().zip(without_feature);

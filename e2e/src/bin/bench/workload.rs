@@ -146,24 +146,24 @@ pub async fn repeat<F: Future + Send + 'static>(
     time_workload(cluster, run).await
 }
 
-/// Gives Cairn and the baseline a turn in each round, and returns the results of both. The order alternates: the first
-/// server may find the machine in a different state than the second.
+/// Gives each of two servers a turn in each round, and returns the results of both. The order alternates: the earlier
+/// turn may find the machine in a different state than the later one.
 pub async fn take_turns<T>(
     rounds: u64,
-    mut cairn_turn: impl AsyncFnMut() -> T,
-    mut baseline_turn: impl AsyncFnMut() -> T,
+    mut first_turn: impl AsyncFnMut() -> T,
+    mut second_turn: impl AsyncFnMut() -> T,
 ) -> [Vec<T>; 2] {
-    let [mut cairn, mut baseline] = [Vec::new(), Vec::new()];
+    let [mut first, mut second] = [Vec::new(), Vec::new()];
     for round in 0..rounds {
         if round % 2 == 0 {
-            cairn.push(cairn_turn().await);
-            baseline.push(baseline_turn().await);
+            first.push(first_turn().await);
+            second.push(second_turn().await);
         } else {
-            baseline.push(baseline_turn().await);
-            cairn.push(cairn_turn().await);
+            second.push(second_turn().await);
+            first.push(first_turn().await);
         }
     }
-    [cairn, baseline]
+    [first, second]
 }
 
 async fn time_workload(cluster: &Cluster, workload: impl Future<Output = Samples>) -> Measurement {
