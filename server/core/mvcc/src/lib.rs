@@ -33,10 +33,12 @@ mod mem;
 mod newest;
 mod overlay;
 mod past;
+mod past_counts;
 mod reader;
 mod recent;
 mod revision;
 mod rows;
+mod shortlist;
 mod size;
 
 mod store;

@@ -30,20 +30,42 @@ impl<R: Read> Reader<'_, R> {
         (window.max_len() as u64 <= history_cost).then_some(window)
     }
 
-    /// The number of keys that a range has now, minus the number that it had at `revision`.
-    pub fn keys_gained_since(&self, keys: KeyRange<'_>, revision: i64) -> Result<i64, Error> {
-        let mut growth = 0;
+    /// How many keys a range had at a past revision.
+    pub fn count_past(&self, keys: KeyRange<'_>, revision: i64) -> Result<u64, Error> {
+        if keys.upper.is_some_and(|upper| upper <= keys.lower) {
+            return Ok(0);
+        }
         if let Some(window) = self.changes_after(keys, revision) {
-            window.iter().for_each(|(change, key)| {
-                let is_creation = change.superseded == Revision::NONE;
-                if (is_creation || change.is_deletion) && keys.contains(key) {
-                    growth += if is_creation { 1 } else { -1 };
-                }
-            });
-            return Ok(growth);
+            return self.count_before_growth(keys, growth_in(&window, keys));
         }
 
-        // Without the recent changes, compare the past and the present of each key that has changed.
+        let known = self
+            .past_counts
+            .and_then(|counts| counts.smallest_around(keys, revision));
+        let count = match known {
+            Some(known) if known.lower == keys.lower => return Ok(known.count),
+            Some(known) => {
+                let earlier_pages = KeyRange {
+                    lower: &known.lower,
+                    upper: Some(keys.lower),
+                    single: false,
+                };
+                let earlier_keys = self.count_from_history(earlier_pages, revision)?;
+                known.count.checked_sub(earlier_keys).ok_or_else(|| {
+                    Error::Damaged("a range has fewer keys than a part of it".to_owned())
+                })?
+            }
+            None => self.count_from_history(keys, revision)?,
+        };
+        if let Some(counts) = self.past_counts {
+            counts.record(keys, revision, count);
+        }
+        Ok(count)
+    }
+
+    /// Counts without the recent changes, by comparing the past and the present of each key that has changed.
+    fn count_from_history(&self, keys: KeyRange<'_>, revision: i64) -> Result<u64, Error> {
+        let mut growth = 0;
         let mut changed_keys = ChangedKeys::open(self.rows, keys, revision)?;
         while let Some((key, superseded)) = changed_keys.next_until(None)? {
             // `superseded` belongs to the key's first change after `revision`, so it is the version at `revision`.
@@ -51,8 +73,27 @@ impl<R: Read> Reader<'_, R> {
             let exists = self.rows.get(Family::Current, &key)?.is_some();
             growth += i64::from(exists) - i64::from(existed);
         }
-        Ok(growth)
+        self.count_before_growth(keys, growth)
     }
+
+    /// How many keys a range had before it gained `growth` keys.
+    fn count_before_growth(&self, keys: KeyRange<'_>, growth: i64) -> Result<u64, Error> {
+        let current = self.counts.count(self.rows, keys.lower, keys.upper)?;
+        u64::try_from(current as i64 - growth)
+            .map_err(|_| Error::Damaged("history has more creations than keys".to_owned()))
+    }
+}
+
+/// The keys that the changes of `window` have created in a range, minus those that they have deleted.
+fn growth_in(window: &ChangeWindow, keys: KeyRange<'_>) -> i64 {
+    let mut growth = 0;
+    window.iter().for_each(|(change, key)| {
+        let is_creation = change.superseded == Revision::NONE;
+        if (is_creation || change.is_deletion) && keys.contains(key) {
+            growth += if is_creation { 1 } else { -1 };
+        }
+    });
+    growth
 }
 
 /// The versions that a range had at a past revision and that were superseded since, in the order of their keys.

@@ -25,9 +25,11 @@ use crate::{
     error::Error,
     newest::VersionCache,
     past::{ChangedKeys, SupersededVersions},
+    past_counts::PastCounts,
     recent::RecentChanges,
     revision::{Revision, RowKey},
     rows::{self, Current},
+    shortlist::Shortlist,
 };
 
 /// Maximum number of rows of family `key` that one `multi_get` fetches.
@@ -134,6 +136,8 @@ pub(crate) struct Reader<'a, R> {
     pub version_cache: Option<&'a VersionCache>,
     /// The recent changes in memory. The writer has none, because they lack the changes of its uncommitted batch.
     pub recent: Option<&'a RecentChanges>,
+    /// The counts of earlier reads. The writer has none, because its batch may still be dropped.
+    pub past_counts: Option<&'a PastCounts>,
     /// The newest revision in the state.
     pub revision: i64,
     /// The compacted revision; -1 before the first compaction.
@@ -201,13 +205,16 @@ impl<R: Read> Reader<'_, R> {
         }
 
         let max_keys = max_keys_to_read(request);
-        let mut sink = DecodedSink::default();
+        let mut sink = DecodedSink {
+            shortlist: Shortlist::of(request),
+            ..DecodedSink::default()
+        };
         self.walk(keys, revision, max_keys, &mut sink)?;
         let mut versions = sink.versions;
         // The count covers the whole range, so it takes extra work if the walk stopped at its limit.
         response.count = match max_keys {
             Some(max_keys) if versions.len() >= max_keys => self.count(keys, revision)? as i64,
-            _ => versions.len() as i64,
+            _ => (versions.len() + sink.ruled_out) as i64,
         };
 
         // Filters and most orders need no values, so long values are read only for the keys that are returned.
@@ -216,7 +223,9 @@ impl<R: Read> Reader<'_, R> {
             _ => ScanOutput::Metadata,
         };
         self.read_missing_parts(&mut versions, output_for_sorting)?;
-        versions.retain(|version| passes_filters(request, &version.kv));
+        versions.retain(|DecodedVersion { kv, .. }| {
+            passes_filters(request, kv.create_revision, kv.mod_revision)
+        });
         sort(request, &mut versions);
         if request.limit > 0 && versions.len() as u64 > request.limit as u64 {
             versions.truncate(request.limit as usize);
@@ -426,13 +435,10 @@ impl<R: Read> Reader<'_, R> {
                 .collect(keys, revision, None, ScanOutput::Metadata)?
                 .len() as u64);
         }
-        let current = self.counts.count(self.rows, keys.lower, keys.upper)?;
-        if revision >= self.revision {
-            return Ok(current);
+        if revision < self.revision {
+            return self.count_past(keys, revision);
         }
-        let growth = self.keys_gained_since(keys, revision)?;
-        u64::try_from(current as i64 - growth)
-            .map_err(|_| Error::Damaged("history has more creations than keys".to_owned()))
+        self.counts.count(self.rows, keys.lower, keys.upper)
     }
 
     /// Reads from family `key` what the `versions` lack for `output`.
@@ -495,8 +501,12 @@ trait Sink {
 
 /// Collects decoded versions.
 #[derive(Default)]
-struct DecodedSink {
+struct DecodedSink<'a> {
     versions: Vec<DecodedVersion>,
+    /// If there is one, only the current versions that it admits are collected.
+    shortlist: Option<Shortlist<'a>>,
+    /// The number of versions that `shortlist` did not admit.
+    ruled_out: usize,
 }
 
 /// A KeyValue, as far as it is read.
@@ -513,8 +523,14 @@ enum Unread {
     Everything(Revision),
 }
 
-impl Sink for DecodedSink {
+impl Sink for DecodedSink<'_> {
     fn add_current(&mut self, row: Row<'_>) -> Result<(), Error> {
+        if let (Some(shortlist), Row::Borrowed(row)) = (&mut self.shortlist, &row)
+            && !shortlist.admits(rows::key_value_of_current(row))?
+        {
+            self.ruled_out += 1;
+            return Ok(());
+        }
         let current = rows::decode_current(match row {
             Row::Owned(row) => row,
             Row::Borrowed(row) => Bytes::copy_from_slice(row),
@@ -647,7 +663,7 @@ impl<R: Read> Sink for EncodedSink<'_, R> {
 }
 
 /// The limit of a request, if it has one.
-fn limit(request: &RangeRequest) -> Option<usize> {
+pub(crate) fn limit(request: &RangeRequest) -> Option<usize> {
     usize::try_from(request.limit)
         .ok()
         .filter(|limit| *limit > 0)
@@ -671,16 +687,20 @@ fn is_filtered(request: &RangeRequest) -> bool {
 }
 
 /// Whether a version is within the request's bounds of revisions. A bound of 0 is not set.
-fn passes_filters(request: &RangeRequest, kv: &KeyValue) -> bool {
+pub(crate) fn passes_filters(
+    request: &RangeRequest,
+    create_revision: i64,
+    mod_revision: i64,
+) -> bool {
     let within =
         |value: i64, min: i64, max: i64| (max == 0 || value <= max) && (min == 0 || value >= min);
 
     within(
-        kv.mod_revision,
+        mod_revision,
         request.min_mod_revision,
         request.max_mod_revision,
     ) && within(
-        kv.create_revision,
+        create_revision,
         request.min_create_revision,
         request.max_create_revision,
     )

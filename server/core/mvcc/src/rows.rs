@@ -76,6 +76,11 @@ pub(crate) fn split_current(row: &[u8]) -> Result<(Revision, Option<&[u8]>), Err
     }
 }
 
+/// The encoded KeyValue in a row of family `cur`. It lacks a long value.
+pub(crate) fn key_value_of_current(row: &[u8]) -> &[u8] {
+    row.get(CURRENT_HEAD_BYTES..).unwrap_or_default()
+}
+
 /// Reads a row of family `cur`.
 pub(crate) fn decode_current(row: Bytes) -> Result<Current, Error> {
     let (revision, inline) = split_current(&row)?;

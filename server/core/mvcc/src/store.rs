@@ -18,6 +18,7 @@ use crate::{
     error::Error,
     hash::{KeyValueHash, MAX_KEPT_HASHES},
     newest::VersionCache,
+    past_counts::PastCounts,
     reader::{KeyRange, ReadBudget, Reader, decode_row_key, max_keys_to_read},
     recent::{FEW_CHANGES, RecentChanges},
     rows::{self, Counters},
@@ -54,6 +55,7 @@ pub struct View<S> {
     pub(crate) counters: Counters,
     pub(crate) compacted: i64,
     pub(crate) recent: RecentChanges,
+    past_counts: PastCounts,
     /// Hashes of compactions, the oldest revision first; all views share them.
     hashes: Arc<Mutex<Vec<KeyValueHash>>>,
 }
@@ -87,6 +89,7 @@ impl<E: Engine> Store<E> {
             counters,
             compacted: scheduled.max(finished),
             recent: RecentChanges::after(counters.revision),
+            past_counts: PastCounts::default(),
             hashes: Arc::default(),
         };
 
@@ -343,6 +346,7 @@ impl<S: Read> View<S> {
             counts: &self.counts,
             version_cache: None,
             recent: Some(&self.recent),
+            past_counts: Some(&self.past_counts),
             revision: self.counters.revision,
             compacted: self.compacted,
             budget: ReadBudget::new(max_bytes),

@@ -446,8 +446,14 @@ impl Harness {
 
     /// Compares random ranges, the key count, the keys of each lease and a hash with the model.
     fn check_view(&mut self, view: &View<MemSnapshot>) {
-        for _ in 0..12 {
-            let request = self.range_request();
+        let mut request = self.range_request();
+        for _ in 0..16 {
+            // As in a list with pages, some requests differ from the previous one only in their first key.
+            if self.rng.random_ratio(1, 3) {
+                request.key = self.random_key();
+            } else {
+                request = self.range_request();
+            }
             let expected = self.model.range(&request);
             let response = view.range(&request);
             let framed = response.clone().map(framed::RangeResponse::from);

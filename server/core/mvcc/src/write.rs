@@ -153,6 +153,7 @@ impl<'a, E: Engine> Writer<'a, E> {
             counts: &self.counts,
             version_cache: Some(&self.version_cache),
             recent: None,
+            past_counts: None,
             revision: self.visible_revision(),
             compacted: self.compacted,
             budget: ReadBudget::default(),

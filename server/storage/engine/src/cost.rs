@@ -103,6 +103,40 @@ fn merge_frees_scans_from_scattered_tombstones() {
     assert!(is_merged, "{} entries", visited_entries());
 }
 
+/// After a restart the recent changes are gone, and the count of the first page needs the history of the whole range.
+#[test]
+fn later_pages_of_an_old_list_read_only_their_own_history() {
+    const KEYS: usize = 5000;
+    const PAGE_KEYS: usize = 100;
+    // Each key has a row of family `cur` and two of family `hist`. A page reads them for its list and for its count.
+    const MAX_ENTRIES: usize = 6 * PAGE_KEYS + 4 * law::BUCKET_KEYS;
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let folder = tempfile::tempdir().unwrap();
+    let mut run = Run::new(folder.path(), 1);
+    let key = |number| format!("a/{number:07}");
+    let put_all = || (0..KEYS).map(|number| Write::put(key(number), 0)).collect();
+    run.write(put_all());
+    let past = run.store.view().revision();
+    run.write(put_all());
+    let view = run.add_shape(shapes::Shape::Restarted).drained_view();
+
+    for first in (0..KEYS).step_by(PAGE_KEYS) {
+        let page = RangeRequest {
+            key: key(first).into(),
+            range_end: "a0".into(),
+            revision: past,
+            limit: PAGE_KEYS as i64,
+            ..RangeRequest::default()
+        };
+        let (response, cost) = measure(|| view.range(&page).unwrap());
+        assert_eq!(response.count as usize, KEYS - first);
+        assert!(
+            first == 0 || cost.entries <= MAX_ENTRIES,
+            "{first}: {cost:?}"
+        );
+    }
+}
+
 /// Runs `request`, and returns its result with what it has cost on this thread.
 fn measure<T>(request: impl FnOnce() -> T) -> (T, Cost) {
     use PerfMetric::{

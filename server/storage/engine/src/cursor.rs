@@ -135,6 +135,8 @@ pub(crate) struct GapCursor<'a> {
     /// The scan has passed all rows below this key. The search for the next row resumes here.
     position: Vec<u8>,
     upper: End,
+    /// Whether a gap lies just before the current row. Then another one probably follows it, as between a lock's keys.
+    follows_gap: bool,
 }
 
 impl<'a> GapCursor<'a> {
@@ -159,6 +161,7 @@ impl<'a> GapCursor<'a> {
             no_skip_limit: None,
             position: lower.to_vec(),
             upper: upper.map_or(End::Unbounded, |upper| End::Before(upper.to_vec())),
+            follows_gap: false,
         };
         if cursor.skip_limited.hit_skip_limit {
             cursor.cross_gaps()?;
@@ -171,6 +174,7 @@ impl<'a> GapCursor<'a> {
     fn cross_gaps(&mut self) -> Result<(), EngineError> {
         let database = self.snapshot.database();
         let family = self.skip_limited.family;
+        self.follows_gap = true;
 
         loop {
             let lookup = database
@@ -252,12 +256,23 @@ impl Cursor for GapCursor<'_> {
         self.position.extend_from_slice(current.key());
         self.position.push(0);
 
-        match self.no_skip_limit.take() {
-            // After crossing a run, return to the cursor with the skip limit, so that the next run is noticed too. That
-            // is needless if the scan has reached its upper bound.
-            Some(_) if self.upper.key() == Some(&self.position[..]) => return Ok(()),
-            Some(_) => self.skip_limited.seek(&self.position)?,
-            None => self.skip_limited.next()?,
+        let has_crossed_run = self.no_skip_limit.take().is_some();
+        if std::mem::take(&mut self.follows_gap) {
+            let gaps = self.snapshot.database().gaps(self.skip_limited.family);
+            if self.upper.key() == Some(&self.position[..]) {
+                self.skip_limited.row = None;
+                return Ok(());
+            } else if gaps.covers(&self.position, self.snapshot.generation) {
+                self.skip_limited.row = None;
+                return self.cross_gaps();
+            }
+        }
+
+        if has_crossed_run {
+            // Return to the cursor with the skip limit, so that the next run is noticed too.
+            self.skip_limited.seek(&self.position)?;
+        } else {
+            self.skip_limited.next()?;
         }
         if self.skip_limited.hit_skip_limit {
             self.cross_gaps()?;

@@ -100,6 +100,13 @@ impl Gaps {
         }
     }
 
+    /// Whether `position` is in a gap that a snapshot of `generation` may jump over.
+    pub fn covers(&self, position: &[u8], generation: u64) -> bool {
+        let state = self.0.lock();
+        let gap = state.gap_around(position);
+        gap.is_some_and(|(_, gap)| gap.empty_since <= generation)
+    }
+
     /// Returns what a snapshot of `generation` may assume about the keys from `position` on.
     pub fn look_up(&self, position: &[u8], generation: u64) -> Lookup<'_> {
         let mut state = self.0.lock();

@@ -17,7 +17,7 @@ pub const SHORT_ROW_BYTES: usize = 128;
 const BASE_ROW_ALLOWANCE: usize = 8;
 /// The keys of a count bucket when it splits: the maximum of 128, plus one. A count scans up to one bucket before each
 /// of its bounds, and a put scans the bucket that it splits.
-const BUCKET_KEYS: usize = 129;
+pub const BUCKET_KEYS: usize = 129;
 /// At least this many of the newest changes are in memory, with the short keys of this test.
 const RECENT_CHANGES: i64 = 50_000;
 /// A read at a past revision uses family `hist` if there are more than this many later changes for each key of its
