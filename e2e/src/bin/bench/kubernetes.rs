@@ -90,7 +90,7 @@ pub async fn run(report: &mut Report, arguments: &Arguments) -> bool {
     if arguments.names(HOUR) {
         run_for_an_hour(report, &recording).await;
     }
-    report.conclude("all goals for Kubernetes are met")
+    report.conclude("the measured lines meet their goals")
 }
 
 /// Gives an instrumented server the requests of a small cluster, for profile-guided optimization.

@@ -12,7 +12,6 @@ use proto::etcdserverpb::{
 };
 use proto::keys::range_end;
 use tokio::task::JoinSet;
-use tokio_stream::StreamExt;
 use tonic::{Streaming, transport::Channel};
 
 use super::steps::{PREFIX, object_put};
@@ -271,7 +270,9 @@ async fn open_watch(
     let requests = watchers.into_iter().map(|create| WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(create)),
     });
-    let requests = tokio_stream::iter(requests).chain(tokio_stream::pending());
+    // The stream of requests must end. Otherwise it would keep the watchers open after their responses are dropped, and
+    // the server that has served more watches would pay for more events in the next line.
+    let requests = tokio_stream::iter(requests);
     let mut client = WatchClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
     let mut responses = client.watch(requests).await.unwrap().into_inner();
     for _ in 0..count {
