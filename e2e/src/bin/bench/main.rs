@@ -295,7 +295,7 @@ impl Bench {
             } else {
                 ""
             };
-            return only.contains(&format!("{prefix}{name}"));
+            return self.arguments.names(&format!("{prefix}{name}"));
         }
 
         // By default both generators run. A quick run, and a comparison with the previous release, use only ours.
