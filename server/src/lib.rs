@@ -8,7 +8,7 @@
 
 use std::process::ExitCode;
 
-use cli::{check, export, grpc_proxy, keys, mcp_server, snapshot, tcp_gateway, usage};
+use cli::{check, export, grpc_proxy, keys, mcp_server, migrate, snapshot, tcp_gateway, usage};
 use config::Command;
 use process::{
     allocator::{self, Allocator},
@@ -45,6 +45,7 @@ pub fn main() -> ExitCode {
         Ok(Command::GrpcProxy(proxy)) => grpc_proxy::start(&proxy),
         Ok(Command::Backup(backup)) => archiver::start(&backup),
         Ok(Command::Snapshot(snapshot)) => snapshot::start(*snapshot),
+        Ok(Command::Migrate(command)) => migrate::start(&command),
         Ok(Command::Mcp(settings)) => mcp_server::start(&settings),
         Ok(Command::Keys(command)) => keys::start(&command),
         Ok(Command::Usage { client, json }) => usage::start(&client, json),

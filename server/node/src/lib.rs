@@ -7,7 +7,8 @@
 //! Start reading in `run.rs`, then at `Node::start` in `node.rs`.
 //!
 //! - `open.rs` opens a data directory, `bootstrap.rs` finds the initial cluster, and `takeover.rs` checks the data that
-//!   an etcd left. `guard.rs` decides whether a member may start under the operator.
+//!   an etcd left. `guard.rs` decides whether a member may start under the operator, and `follow.rs` waits for a
+//!   migration.
 //! - `raft.rs`, `log.rs` and `apply.rs` are the threads. `shared.rs` is their shared state, and `inbox.rs` batches
 //!   what goes to the raft thread.
 //! - `tasks.rs` has the periodic tasks.
@@ -30,6 +31,7 @@ mod debug;
 mod discover;
 mod disk;
 mod downgrade;
+mod follow;
 mod force_new_cluster;
 mod guard;
 mod hasher;

@@ -1,7 +1,7 @@
 //! The process of a member: the order of its start and its shutdown.
 
 mod exit;
-mod listeners;
+pub(crate) mod listeners;
 
 use std::{process::ExitCode, sync::Arc, time::Duration};
 
@@ -17,8 +17,8 @@ use tracing::{info, warn};
 pub use self::exit::report_invalid_flags;
 use self::listeners::{ClientRoutes, Listeners, Servers};
 use crate::{
-    addresses, discover, guard, node::Node, security::MemberTls, settings, shared::StopReason,
-    startup_router::StartupRouter,
+    addresses, discover, follow, guard, node::Node, security::MemberTls, settings,
+    shared::StopReason, startup_router::StartupRouter,
 };
 
 /// How long shutdown waits for the tasks of interrupted calls to finish their spans and audit records.
@@ -90,6 +90,11 @@ async fn run(
         config.client_memory_bytes = budget::default_bytes();
     }
 
+    let migration_routes = tokio::select! {
+        routes = follow::wait_until_promoted(config) => routes?,
+        () = signals.recv() => return Ok(StopReason::Signal),
+    };
+
     // Bind sockets first, so that a port in use fails the start before the data is touched.
     let listen_options = listen::Options::of(config);
     let listeners = Listeners::bind(config, listen_options)?;
@@ -108,7 +113,7 @@ async fn run(
     // Serve probes from the start: a member that waits, or replays its WAL, is alive.
     let mut servers = Servers::new(&tls, listen_options);
     let startup_router = StartupRouter::new();
-    servers.serve_metrics(listeners.metrics, &startup_router);
+    servers.serve_metrics(listeners.metrics, &startup_router.router());
 
     let start_node = async {
         match config.guard.clone() {
@@ -126,7 +131,8 @@ async fn run(
     *audit = node.audit();
 
     startup_router.forward_to(api::metrics_router(node.backend()));
-    servers.serve_peers(listeners.peers, config, &node);
+    let peer_routes = node.peer_router().merge(migration_routes);
+    servers.serve_peers(listeners.peers, config, &peer_routes, node.peer_runtime());
     let urls = json!(settings::select(
         &effective_settings,
         &settings::URL_SETTINGS

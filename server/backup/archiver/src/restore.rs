@@ -1,14 +1,13 @@
 //! `cairn backup restore`: writes the state at a point in time as a snapshot or a data directory.
 
 use std::{
-    fs::{self, File},
-    io::{self, BufWriter, Write},
+    fs,
     path::{Path, PathBuf},
 };
 
 use anyhow::{Context, ensure};
 use archive::{Archive, Listing, plan};
-use aws_lc_rs::digest;
+
 use config::{BackupRestore, RestoreOutput};
 use contract::{IDENTITY_FILE, Identity, backup::Restored};
 use datadir::{folder_of, read_identity, sync_folder, write_synced};
@@ -28,8 +27,6 @@ use super::{
 const REVISION_MARGIN: u64 = 1_000_000_000;
 /// When the operator runs a restore, this file in the data directory keeps the result in case the pod runs again.
 const RESULT_FILE: &str = "cairn-restored.json";
-/// The size of the write buffer for a snapshot file.
-const BUFFER_BYTES: usize = 1 << 20;
 
 /// What a restore creates.
 #[derive(Clone)]
@@ -311,37 +308,8 @@ fn write_snapshot(rows: &impl Rows, path: &Path) -> anyhow::Result<()> {
     let folder = folder_of(path);
     let temp_dir = ScratchDir::new(folder.to_owned())?.create_temp_dir(0)?;
     let draft = tempfile::NamedTempFile::new_in(temp_dir.path())?;
-    write_with_checksum(rows, draft.as_file())?;
+    ::snapshot::write_with_checksum(rows, draft.as_file())?;
     draft.as_file().sync_all()?;
     draft.persist_noclobber(path).map_err(|error| error.error)?;
     Ok(sync_folder(folder)?)
-}
-
-fn write_with_checksum(rows: &impl Rows, file: &File) -> io::Result<()> {
-    let mut writer = HashingWriter {
-        file: BufWriter::with_capacity(BUFFER_BYTES, file),
-        hasher: digest::Context::new(&digest::SHA256),
-    };
-    ::snapshot::write(rows, ::snapshot::plan(rows)?, &mut writer)?;
-    let HashingWriter { mut file, hasher } = writer;
-    file.write_all(hasher.finish().as_ref())?;
-    file.flush()
-}
-
-/// Writes to a file, and hashes all written bytes.
-struct HashingWriter<'a> {
-    file: BufWriter<&'a File>,
-    hasher: digest::Context,
-}
-
-impl Write for HashingWriter<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = self.file.write(bytes)?;
-        self.hasher.update(&bytes[..written]);
-        Ok(written)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.file.flush()
-    }
 }

@@ -4,9 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use proto::etcdserverpb::{
-    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
-    ResponseHeader, TxnRequest, TxnResponse,
+use proto::{
+    etcdserverpb::{
+        DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
+        RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
+    },
+    mvccpb::{Event, event::EventType},
 };
 
 use crate::{
@@ -234,6 +237,34 @@ impl<'a, E: Engine> Writer<'a, E> {
         txn::set_revision(&mut response, self.visible_revision());
         self.finish_request();
         Ok(response)
+    }
+
+    /// Writes the next revision from the events that a watcher of all keys received from another store. Their leases
+    /// need not exist. Returns false if the events cannot follow this store's state: the batch must then be dropped.
+    ///
+    /// # Errors
+    /// An engine error.
+    pub fn replay(&mut self, events: &[Event]) -> Result<bool, Error> {
+        let revision = self.counters.revision + 1;
+        for event in events {
+            let Some(kv) = event.kv.as_ref().filter(|kv| kv.mod_revision == revision) else {
+                return Ok(false);
+            };
+            let is_known_absent = || self.counts.is_known_absent(&self.bucket_keys, &kv.key);
+            let old = self.cached_or_read_old_version(&kv.key, is_known_absent)?;
+            let expected = old.as_ref().map_or((revision, 1), |old| {
+                (old.info.create_revision, old.info.version + 1)
+            });
+            match (EventType::try_from(event.r#type), old) {
+                (Ok(EventType::Put), old) if (kv.create_revision, kv.version) == expected => {
+                    self.write_version(&kv.key, &kv.value, kv.lease, old)?;
+                }
+                (Ok(EventType::Delete), Some(old)) => self.write_tombstone(&kv.key, old)?,
+                _ => return Ok(false),
+            }
+        }
+        self.finish_request();
+        Ok(true)
     }
 
     /// Compacts up to a revision: from now on nothing older can be read. [`Store::compaction_step`] deletes the rows

@@ -3,7 +3,7 @@
 //! Owns: applying entries to the store ([`Machine`]), leases ([`Lessor`]), users and roles with their tokens ([`Auth`],
 //! [`Tokens`]), members, alarms, versions, the quota, and validating proposals ([`validate`]). It also has etcd's
 //! errors ([`Error`]) and identifiers ([`ids`]), and converts the state to and from etcd's buckets ([`export`],
-//! [`import`]).
+//! [`import`]). A [`Replica`] is the state of a migration's follower, which has no log.
 //!
 //! Must never know: tokio, tonic, RocksDB, sockets, a clock or a source of randomness. Time is passed as an argument,
 //! and affects only deadlines in memory, never the data.
@@ -26,7 +26,9 @@ mod lessor;
 mod machine;
 pub mod members;
 mod new_cluster;
+mod older_release;
 mod persisted;
+mod replica;
 mod request;
 mod revoked;
 mod short;
@@ -53,7 +55,9 @@ pub use machine::{
 pub use members::{Member, MemberChange, Members};
 pub use mvcc::is_read_only;
 pub use new_cluster::{NewCluster, RestorePass};
+pub use older_release::ForRelease;
 pub use persisted::{Persisted, applied_of, cluster_version_of, persisted};
+pub use replica::{Leases, Replica};
 pub use revoked::Revoked;
 pub use short::{is_short, is_short_txn};
 pub use v2store::{bootstrap_snapshot, raft_snapshot, v2_store};

@@ -474,14 +474,8 @@ fn load_published<S: Read>(view: View<S>) -> Result<Published<S>, Fatal> {
     };
     let removed_keys = removed_keys.map(|(key, _)| key);
 
-    let auth = Auth::load(
-        all_rows(snapshot, Family::Auth)?.into_iter(),
-        all_rows(snapshot, Family::AuthUsers)?.into_iter(),
-        all_rows(snapshot, Family::AuthRoles)?.into_iter(),
-    );
-
     Ok(Published {
-        auth: Arc::new(auth.map_err(Fatal::Store)?),
+        auth: Arc::new(load_auth(snapshot)?),
         applied: Applied {
             index: read_meta_number(snapshot, CONSISTENT_INDEX_KEY)?,
             term: read_meta_number(snapshot, TERM_KEY)?,
@@ -495,7 +489,16 @@ fn load_published<S: Read>(view: View<S>) -> Result<Published<S>, Fatal> {
     })
 }
 
-fn lease_rows<R: Read>(snapshot: &R) -> Result<Vec<Bytes>, Fatal> {
+pub(crate) fn load_auth<R: Read>(snapshot: &R) -> Result<Auth, Fatal> {
+    Auth::load(
+        all_rows(snapshot, Family::Auth)?.into_iter(),
+        all_rows(snapshot, Family::AuthUsers)?.into_iter(),
+        all_rows(snapshot, Family::AuthRoles)?.into_iter(),
+    )
+    .map_err(Fatal::Store)
+}
+
+pub(crate) fn lease_rows<R: Read>(snapshot: &R) -> Result<Vec<Bytes>, Fatal> {
     Ok(all_rows(snapshot, Family::Lease)?
         .into_iter()
         .map(|(_, row)| row)

@@ -3,16 +3,19 @@
 use std::{sync::Arc, time::Duration};
 
 use address::{DialOptions, Proxies, Url, request_uri, server_name};
-use anyhow::{Context, anyhow};
+use anyhow::Context;
 use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
+use hyper_util::rt::TokioIo;
 use tls::{ServerName, Tls};
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint, Uri};
-use tower::{Service, service_fn};
+use tower::{BoxError, Service, service_fn};
 
 /// The minimum keepalive interval. gRPC servers disconnect clients that ping more often.
 pub(crate) const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+
+type Stream = MaybeHttpsStream<TokioIo<address::Stream>>;
 
 /// The settings for connecting to an endpoint: TLS, proxies, the connect timeout and the keepalive.
 #[derive(Clone)]
@@ -35,21 +38,11 @@ pub fn collector_channel(url: &Url, tls: &Arc<Tls>, timeout: Duration) -> anyhow
     };
     // `default_to_tls` has no effect here, because the URL has a scheme.
     let default_to_tls = false;
-    channel(url.as_str(), default_to_tls, &dialer)
+    channel(parse_endpoint(url.as_str(), default_to_tls)?, &dialer)
 }
 
-/// A channel that connects on first use, and reconnects after a failure. `default_to_tls` chooses the scheme of an
-/// endpoint that has none.
-pub(crate) fn channel(
-    endpoint: &str,
-    default_to_tls: bool,
-    dialer: &Dialer,
-) -> anyhow::Result<Channel> {
-    let invalid_endpoint = || {
-        anyhow!(
-            "the endpoint {endpoint:?} names no member: give host:port, with http:// or https:// in front or nothing"
-        )
-    };
+/// The URI of an endpoint. `default_to_tls` chooses the scheme of an endpoint that has none.
+pub(crate) fn parse_endpoint(endpoint: &str, default_to_tls: bool) -> anyhow::Result<Uri> {
     let url = if endpoint.contains("://") {
         Url::parse(endpoint)
     } else if default_to_tls {
@@ -61,48 +54,56 @@ pub(crate) fn channel(
         let has_host_and_port = url.port().is_some() && url.host_str().is_some();
         has_host_and_port && matches!(url.scheme(), "http" | "https")
     });
-    let uri = url
-        .and_then(|url| request_uri(&url, "/").ok())
-        .with_context(invalid_endpoint)?;
-
-    let connect_timeout = dialer.connect_timeout;
-    let tcp_connector = address::Connector::new(DialOptions {
-        timeout: connect_timeout,
-        source_address: None,
-        write_timeout: None,
+    url.and_then(|url| request_uri(&url, "/").ok()).with_context(|| {
+        format!(
+            "the endpoint {endpoint:?} names no member: give host:port, with http:// or https:// in front or nothing"
+        )
     })
-    .with_proxies(dialer.proxies.clone());
-    let tls = Arc::clone(&dialer.tls);
-    let member_uri = uri.clone();
-    // tonic passes its own http:// URL, which is ignored in favor of the real one.
-    let connect = move |_: Uri| {
-        let mut tcp_connector = tcp_connector.clone();
-        let tls = Arc::clone(&tls);
-        let uri = member_uri.clone();
-        async move {
-            if uri.scheme_str() == Some("http") {
-                // Plain HTTP needs no CA bundle, and the machine may have none.
-                return Ok(MaybeHttpsStream::Http(tcp_connector.call(uri).await?));
-            }
-            let mut config = (*tls.client_config()?).clone();
-            config.alpn_protocols = vec![b"h2".to_vec()];
-            let resolve_name = |uri: &Uri| ServerName::try_from(server_name(uri));
-            let force_https = false;
-            let mut connector = HttpsConnector::new(
-                tcp_connector,
-                Arc::new(config),
-                force_https,
-                Arc::new(resolve_name),
-            );
-            match timeout(connect_timeout, tls::with_go_errors(connector.call(uri))).await {
-                Ok(connected) => connected,
-                Err(_) => Err("the connection took too long".into()),
-            }
+}
+
+impl Dialer {
+    /// Opens a connection. With TLS, it asks for the application `protocol`.
+    pub async fn connect(self, uri: Uri, protocol: &[u8]) -> Result<Stream, BoxError> {
+        let mut tcp_connector = address::Connector::new(DialOptions {
+            timeout: self.connect_timeout,
+            source_address: None,
+            write_timeout: None,
+        })
+        .with_proxies(self.proxies);
+        if uri.scheme_str() == Some("http") {
+            // Plain HTTP needs no CA bundle, and the machine may have none.
+            return Ok(MaybeHttpsStream::Http(tcp_connector.call(uri).await?));
         }
+
+        let mut config = (*self.tls.client_config()?).clone();
+        config.alpn_protocols = vec![protocol.to_vec()];
+        let resolve_name = |uri: &Uri| ServerName::try_from(server_name(uri));
+        let force_https = false;
+        let mut connector = HttpsConnector::new(
+            tcp_connector,
+            Arc::new(config),
+            force_https,
+            Arc::new(resolve_name),
+        );
+        let connecting = tls::with_go_errors(connector.call(uri));
+        match timeout(self.connect_timeout, connecting).await {
+            Ok(connected) => connected,
+            Err(_) => Err("the connection took too long".into()),
+        }
+    }
+}
+
+/// A channel that connects on first use, and reconnects after a failure.
+pub(crate) fn channel(uri: Uri, dialer: &Dialer) -> anyhow::Result<Channel> {
+    let connect = {
+        let dialer = dialer.clone();
+        let uri = uri.clone();
+        // tonic passes its own http:// URL, which is ignored in favor of the real one.
+        move |_: Uri| dialer.clone().connect(uri.clone(), b"h2")
     };
 
     // `connect` handles TLS itself. tonic therefore gets an http:// URL, and the real one only as the request origin.
-    let authority = uri.authority().with_context(invalid_endpoint)?;
+    let authority = uri.authority().context("the endpoint has no host")?;
     let endpoint = Endpoint::from_shared(format!("http://{authority}"))?
         .origin(uri)
         .http2_keep_alive_interval(dialer.keepalive_interval)

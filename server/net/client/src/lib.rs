@@ -9,9 +9,13 @@
 mod channel;
 mod journal;
 mod members;
+mod page;
 mod snapshot;
 
 pub use channel::collector_channel;
 pub use journal::{FollowError, JournalStream};
-pub use members::{MAX_MESSAGE_BYTES, Member, Members, describe_status, is_unanswered};
+pub use members::{
+    AUTH_NOT_ENABLED, MAX_MESSAGE_BYTES, Member, Members, describe_status, is_unanswered,
+};
+pub use page::Page;
 pub use snapshot::{CurrentSnapshot, receive};

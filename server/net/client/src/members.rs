@@ -20,13 +20,15 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{
     Code, Request, Status,
     metadata::{Ascii, MetadataValue},
-    transport::Channel,
+    transport::{Channel, Uri},
 };
 
-use crate::channel::{Dialer, KEEPALIVE_TIMEOUT, MIN_KEEPALIVE_INTERVAL, channel};
+use crate::channel::{Dialer, KEEPALIVE_TIMEOUT, MIN_KEEPALIVE_INTERVAL, channel, parse_endpoint};
 
 /// The error for a login while authentication is disabled.
-const AUTH_NOT_ENABLED: &str = "authentication is not enabled";
+pub const AUTH_NOT_ENABLED: &str = "authentication is not enabled";
+/// The error for a JWT from before the last change of users or roles.
+const AUTH_OLD_REVISION: &str = "revision of auth store is old";
 /// The pause before members that did not answer are asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum size of a gRPC message. It is generous, because a raft entry can be as large as `--max-request-bytes`.
@@ -42,7 +44,35 @@ type Token = MetadataValue<Ascii>;
 pub struct Member {
     /// The member's client URL, as it was configured or discovered.
     pub endpoint: String,
+    pub(crate) uri: Uri,
     channel: Channel,
+}
+
+impl Member {
+    fn new(endpoint: &str, default_to_tls: bool, dialer: &Dialer) -> anyhow::Result<Self> {
+        let uri = parse_endpoint(endpoint, default_to_tls)?;
+        Ok(Self {
+            endpoint: endpoint.to_owned(),
+            channel: channel(uri.clone(), dialer)?,
+            uri,
+        })
+    }
+
+    /// Whether connections to the member use TLS.
+    pub fn uses_tls(&self) -> bool {
+        self.uri.scheme_str() == Some("https")
+    }
+
+    /// Whether a server answers a call within `wait`, even with an error. The call has no credentials, because a
+    /// member without a quorum answers no login.
+    pub async fn is_running(&self, wait: Duration) -> bool {
+        let mut client = MaintenanceClient::new(self.channel.clone());
+        match timeout(wait, client.status(StatusRequest {})).await {
+            Ok(Ok(_)) => true,
+            Ok(Err(error)) => !is_unanswered(&error),
+            Err(_) => false,
+        }
+    }
 }
 
 /// A client for the members of one cluster. Clones are cheap and share connections.
@@ -51,12 +81,12 @@ pub struct Members {
     configured: Arc<Vec<Member>>,
     /// The members of the last member list. `None` if the list is not used, and calls go only to `configured`.
     discovered: Option<Arc<Mutex<Vec<Member>>>>,
-    dialer: Dialer,
+    pub(crate) dialer: Dialer,
     /// The name and password to log in with.
     name_and_password: Option<(String, String)>,
     token: Arc<Mutex<Option<Token>>>,
     /// The timeout of a call, including the time to connect.
-    call_timeout: Duration,
+    pub(crate) call_timeout: Duration,
 }
 
 impl Members {
@@ -95,12 +125,10 @@ impl Members {
             None => (None, None),
         };
 
-        let members = settings.endpoints.iter().map(|endpoint| {
-            Ok(Member {
-                endpoint: endpoint.clone(),
-                channel: channel(endpoint, settings.secure, &dialer)?,
-            })
-        });
+        let members = settings
+            .endpoints
+            .iter()
+            .map(|endpoint| Member::new(endpoint, settings.secure, &dialer));
         Ok(Self {
             configured: Arc::new(members.collect::<anyhow::Result<_>>()?),
             discovered: None,
@@ -117,11 +145,41 @@ impl Members {
         self
     }
 
+    /// The members at the configured endpoints.
+    pub fn configured(&self) -> &[Member] {
+        &self.configured
+    }
+
     /// The configured endpoints with their channels, for a client that sends its own requests.
     pub fn channels(&self) -> Vec<(String, Channel)> {
         let endpoint_and_channel =
             |member: &Member| (member.endpoint.clone(), member.channel.clone());
         self.configured.iter().map(endpoint_and_channel).collect()
+    }
+
+    /// The member at a URL from a member list, with this client's settings.
+    ///
+    /// # Errors
+    /// The URL is invalid.
+    pub fn at(&self, url: &str) -> anyhow::Result<Member> {
+        // This has no effect, because listed URLs have a scheme.
+        let default_to_tls = false;
+        Member::new(url, default_to_tls, &self.dialer)
+    }
+
+    /// The same client with another timeout for each call.
+    #[must_use]
+    pub fn with_call_timeout(&self, call_timeout: Duration) -> Self {
+        Self {
+            call_timeout,
+            ..self.clone()
+        }
+    }
+
+    /// Whether the last login returned a JWT, which has three parts. `None` without a token.
+    pub fn has_jwt(&self) -> Option<bool> {
+        let token = self.token.lock().clone()?;
+        Some(token.as_bytes().split(|byte| *byte == b'.').count() == 3)
     }
 
     /// The members to call: the configured endpoints, or with discovery the voters of a fresh member list.
@@ -138,12 +196,7 @@ impl Members {
             };
             let reuse_or_connect = |endpoint: String| {
                 let existing = known.iter().find(|known| known.endpoint == endpoint);
-                existing.cloned().or_else(|| {
-                    // This has no effect, because listed client URLs have a scheme.
-                    let default_to_tls = false;
-                    let channel = channel(&endpoint, default_to_tls, &self.dialer).ok()?;
-                    Some(Member { endpoint, channel })
-                })
+                existing.cloned().or_else(|| self.at(&endpoint).ok())
             };
             let members: Vec<Member> = urls.into_iter().filter_map(reuse_or_connect).collect();
             if !members.is_empty() {
@@ -191,6 +244,7 @@ impl Members {
         if cached_token.is_some() {
             match call_with_timeout(cached_token).await {
                 Err(status) if status.code() == Code::Unauthenticated => {}
+                Err(status) if status.message().contains(AUTH_OLD_REVISION) => {}
                 response => return response,
             }
         }
@@ -230,7 +284,11 @@ impl Members {
         (reachable, errors)
     }
 
-    async fn status(&self, member: &Member) -> Result<StatusResponse, Status> {
+    /// The status of a member.
+    ///
+    /// # Errors
+    /// The call or the login fails.
+    pub async fn status(&self, member: &Member) -> Result<StatusResponse, Status> {
         let response = self.send(member, &StatusRequest {}, async |channel, request| {
             MaintenanceClient::new(channel).status(request).await
         });

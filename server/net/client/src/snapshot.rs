@@ -9,7 +9,7 @@ use proto::etcdserverpb::{
     SnapshotRequest, SnapshotResponse, StatusResponse, maintenance_client::MaintenanceClient,
 };
 use tokio::time::timeout;
-use tonic::Streaming;
+use tonic::{Status, Streaming};
 
 use crate::{
     Member, Members, describe_status,
@@ -83,6 +83,22 @@ impl Members {
         })
     }
 
+    /// Opens the snapshot stream of one member.
+    ///
+    /// # Errors
+    /// The call or the login fails.
+    pub async fn snapshot_of(
+        &self,
+        member: &Member,
+    ) -> Result<Streaming<SnapshotResponse>, Status> {
+        let opened =
+            self.call_with_login(member, SNAPSHOT_START_TIMEOUT, async |channel, token| {
+                let request = with_token(token, SnapshotRequest {});
+                MaintenanceClient::new(channel).snapshot(request).await
+            });
+        Ok(opened.await?.into_inner())
+    }
+
     /// Opens the snapshot of the first candidate that sends one. If none does, the error also lists the earlier
     /// `errors`.
     async fn open_snapshot(
@@ -91,15 +107,9 @@ impl Members {
         mut errors: Vec<String>,
     ) -> anyhow::Result<(StatusResponse, Streaming<SnapshotResponse>)> {
         for (member, status) in candidates {
-            let member = &member;
-            let opened =
-                self.call_with_login(member, SNAPSHOT_START_TIMEOUT, async |channel, token| {
-                    let request = with_token(token, SnapshotRequest {});
-                    MaintenanceClient::new(channel).snapshot(request).await
-                });
-            match opened.await {
-                Ok(blobs) => return Ok((status, blobs.into_inner())),
-                Err(error) => errors.push(describe_status(member, &error)),
+            match self.snapshot_of(&member).await {
+                Ok(blobs) => return Ok((status, blobs)),
+                Err(error) => errors.push(describe_status(&member, &error)),
             }
         }
         bail!("no member sends a snapshot: {}", errors.join("; "))

@@ -164,6 +164,17 @@ impl Client {
         Ok((head.status, head.headers, collected.to_bytes()))
     }
 
+    /// The body of the page at `path`, from the first of a member's `urls` that has it.
+    pub async fn get(&self, urls: &[String], path: &str) -> Option<Bytes> {
+        for url in urls {
+            if let Ok((StatusCode::OK, _, body)) = self.call(Method::GET, url, path, NO_BODY).await
+            {
+                return Some(body);
+            }
+        }
+        None
+    }
+
     /// Fetches the cluster's ID and its members from the first of `urls` that responds.
     ///
     /// # Errors
@@ -207,8 +218,7 @@ impl Client {
     /// Reads the JSON `field` of `/version` from the first of `urls` that has a valid version there.
     async fn fetch_version(&self, urls: &[String], field: &str) -> Option<Version> {
         for url in urls {
-            let response = self.call(Method::GET, url, "/version", NO_BODY);
-            if let Ok((StatusCode::OK, _, body)) = response.await
+            if let Some(body) = self.get(std::slice::from_ref(url), "/version").await
                 && let Ok(json) = serde_json::from_slice::<serde_json::Value>(&body)
                 && let Some(version) = json[field].as_str()
                 && let Ok(version) = version.parse()

@@ -6,14 +6,14 @@ use axum::Router;
 use config::{Config, Url, is_secure};
 use listen::{BoundSockets, Options, Routes, http2_debug};
 use spans::Tracer;
-use tokio::{sync::watch, task::JoinSet};
+use tokio::{runtime::Handle, sync::watch, task::JoinSet};
 use tracing::info;
 
 use super::is_pprof_enabled;
-use crate::{debug, node::Node, security::MemberTls, startup_router::StartupRouter};
+use crate::{debug, node::Node, security::MemberTls};
 
 /// The sockets of one address, with its plain URL, its TLS URL, or both.
-pub(super) struct Listener {
+pub(crate) struct Listener {
     sockets: BoundSockets,
     plain_url: Option<Url>,
     tls_url: Option<Url>,
@@ -34,7 +34,7 @@ impl Listener {
 }
 
 /// The sockets of a member, before they are served.
-pub(super) struct Listeners {
+pub(crate) struct Listeners {
     pub clients: Vec<(Listener, Serves)>,
     pub metrics: Vec<(Url, BoundSockets)>,
     pub peers: Vec<Listener>,
@@ -56,6 +56,13 @@ impl Listeners {
             clients.push((listener, Serves::Http));
         }
 
+        Ok(Self {
+            clients,
+            ..Self::bind_without_clients(config, options)?
+        })
+    }
+
+    pub fn bind_without_clients(config: &Config, options: Options) -> anyhow::Result<Self> {
         let mut metrics = Vec::new();
         for url in &config.listen_metrics {
             metrics.push((url.clone(), listen::bind(url, options)?));
@@ -63,7 +70,7 @@ impl Listeners {
 
         let peers = bind_urls(&config.listen_peer, options)?;
         Ok(Self {
-            clients,
+            clients: Vec::new(),
             metrics,
             peers,
         })
@@ -101,7 +108,7 @@ fn tcp_address(url: &Url) -> Option<(Option<&str>, Option<u16>)> {
 }
 
 /// The routes of the client ports, for each kind of traffic.
-pub(super) struct ClientRoutes {
+pub(crate) struct ClientRoutes {
     all: Routes,
     grpc: Routes,
     http: Routes,
@@ -146,7 +153,7 @@ impl ClientRoutes {
 }
 
 /// The tasks that serve the ports. Dropping this value aborts them.
-pub(super) struct Servers<'a> {
+pub(crate) struct Servers<'a> {
     tasks: JoinSet<()>,
     stop_receiver: watch::Receiver<bool>,
     stop: watch::Sender<bool>,
@@ -166,25 +173,27 @@ impl<'a> Servers<'a> {
         }
     }
 
-    pub fn serve_metrics(
-        &mut self,
-        listeners: Vec<(Url, BoundSockets)>,
-        startup_router: &StartupRouter,
-    ) {
+    pub fn serve_metrics(&mut self, listeners: Vec<(Url, BoundSockets)>, routes: &Router) {
         for (url, sockets) in listeners {
             info!(address = %url, "serving metrics");
             self.tasks.spawn(listen::serve(
                 sockets,
                 "metrics",
                 self.tls.metrics_tls_mode(&url),
-                startup_router.router(),
+                routes.clone(),
                 self.options,
                 self.stop_receiver.clone(),
             ));
         }
     }
 
-    pub fn serve_peers(&mut self, listeners: Vec<Listener>, config: &Config, node: &Node) {
+    pub fn serve_peers(
+        &mut self,
+        listeners: Vec<Listener>,
+        config: &Config,
+        routes: &Router,
+        runtime: &Handle,
+    ) {
         let options = Options {
             write_timeout: Some(config.raft_write_timeout),
             ..self.options
@@ -200,11 +209,11 @@ impl<'a> Servers<'a> {
                 listener.sockets,
                 listen::PEER,
                 tls_mode,
-                node.peer_router(),
+                routes.clone(),
                 options,
                 self.stop_receiver.clone(),
             );
-            self.tasks.spawn_on(server, node.peer_runtime());
+            self.tasks.spawn_on(server, runtime);
         }
     }
 

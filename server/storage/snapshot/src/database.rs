@@ -1,13 +1,16 @@
 //! Writes rows into an etcd database file.
 
-use std::io::{self, Write};
+use std::io::{self, BufWriter, Write};
 
+use aws_lc_rs::digest;
 use bolt::{Plan, Planner, Writer};
 use mvcc::{Family, Read, View};
 use state::{BucketSink, CopyError};
 
 /// The longest key in bucket `key`: a revision of 17 bytes and the mark of a tombstone.
 const MAX_ROW_KEY_BYTES: usize = 18;
+/// The size of the write buffer for a snapshot file.
+const BUFFER_BYTES: usize = 1 << 20;
 
 /// A source of etcd's buckets that can be read repeatedly, and yields the same rows each time.
 pub trait Rows {
@@ -63,6 +66,39 @@ pub fn write<R: Rows>(rows: &R, plan: Plan, file: impl Write) -> io::Result<()> 
     let mut sink = DatabaseWriter::begin(plan, file)?;
     rows.copy_to(&mut sink).map_err(io::Error::other)?;
     sink.finish()
+}
+
+/// Writes a snapshot file for etcd's tools: the database, and then its SHA-256.
+///
+/// # Errors
+/// See [`write`].
+pub fn write_with_checksum<R: Rows>(rows: &R, file: impl Write) -> io::Result<()> {
+    let mut writer = HashingWriter {
+        file: BufWriter::with_capacity(BUFFER_BYTES, file),
+        hasher: digest::Context::new(&digest::SHA256),
+    };
+    write(rows, plan(rows)?, &mut writer)?;
+    let HashingWriter { mut file, hasher } = writer;
+    file.write_all(hasher.finish().as_ref())?;
+    file.flush()
+}
+
+/// Writes to a file, and hashes all written bytes.
+struct HashingWriter<W> {
+    file: W,
+    hasher: digest::Context,
+}
+
+impl<W: Write> Write for HashingWriter<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.file.write(bytes)?;
+        self.hasher.update(&bytes[..written]);
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
 }
 
 /// The first pass over the rows: it computes the layout of the file from their lengths.

@@ -21,13 +21,13 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 
-pub use database::{Rows, State, plan, plan_by_size, write};
+pub use database::{Rows, State, plan, plan_by_size, write, write_with_checksum};
 pub use error::Error;
 pub use snapshot::{Snapshot, has_intact_sum};
 use state::{Applied, Member, Members, NewCluster, ids};
 pub use status::Status;
 use target::StagingDir;
-pub use target::{read_snap, write_snap};
+pub use target::{read_snap, write_log, write_snap};
 use wal::Metadata;
 
 /// The raft term at which a restored cluster begins.
@@ -119,18 +119,12 @@ pub fn restore_rows<R: Rows>(
     revisions: &Revisions,
     target: &Target,
 ) -> Result<Restored, Error> {
-    let (local_id, members) = cluster.validate_and_derive_ids()?;
+    let (metadata, members) = cluster.validate_and_derive_ids()?;
     target.check()?;
-
-    let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
-    let metadata = Metadata {
-        node_id: local_id,
-        cluster_id: ids::cluster_id(&ids),
-    };
     let new_cluster = NewCluster {
         applied: Applied {
             // The log of any new cluster begins with one conf change for each member.
-            index: ids.len() as u64,
+            index: members.len() as u64,
             term: TERM,
         },
         members,
@@ -147,8 +141,11 @@ pub fn restore_rows<R: Rows>(
 }
 
 impl InitialCluster {
-    /// Validates the member list. Returns the ID of the member that the data is for, and all members.
-    fn validate_and_derive_ids(&self) -> Result<(u64, Members), Error> {
+    /// Returns the IDs of the cluster and of the member that the data is for, and all members.
+    ///
+    /// # Errors
+    /// The member list is invalid.
+    pub fn validate_and_derive_ids(&self) -> Result<(Metadata, Members), Error> {
         let invalid = |problem: String| Err(Error::InitialCluster(problem));
 
         let mut local_id = None;
@@ -205,6 +202,11 @@ impl InitialCluster {
                 duplicate[0]
             ));
         }
-        Ok((local_id, members.into_iter().collect()))
+        let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
+        let metadata = Metadata {
+            node_id: local_id,
+            cluster_id: ids::cluster_id(&ids),
+        };
+        Ok((metadata, members.into_iter().collect()))
     }
 }

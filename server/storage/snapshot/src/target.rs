@@ -13,7 +13,7 @@ use proto::{
     raftpb::{self, HardState},
     snappb,
 };
-use state::{BucketSink, CopyError, NewCluster};
+use state::{Applied, BucketSink, CopyError, Members, NewCluster};
 use wal::{Metadata, OsVfs, SnapshotMark, Vfs, Wal};
 
 use crate::{
@@ -78,6 +78,39 @@ impl Target {
             .as_deref()
             .filter(|wal_dir| *wal_dir != default_wal_dir)
     }
+}
+
+/// Creates the log of a new cluster's member in `folder`. It begins after a state that ends with `applied`. A crash
+/// may leave it incomplete, so give `folder` its final name afterwards.
+///
+/// # Errors
+/// The disk fails.
+pub fn write_log(
+    folder: &Path,
+    members: &Members,
+    applied: Applied,
+    metadata: Metadata,
+) -> Result<(), Error> {
+    let options = wal::Options {
+        // Nothing more is appended here, so no next segment is prepared.
+        prepare_ahead: false,
+        ..wal::Options::default()
+    };
+    let Applied { index, term } = applied;
+    let hard_state = HardState {
+        term: Some(term),
+        vote: Some(0),
+        commit: Some(index),
+    };
+    let mut log = Wal::create(Arc::new(OsVfs::new()), folder, metadata, options)?;
+    log.restart_at(
+        SnapshotMark { index, term },
+        members.conf_state(),
+        &hard_state,
+    )?;
+    // `restart_at` has begun a second segment. This deletes the first one.
+    log.release(index)?;
+    Ok(())
 }
 
 fn wal_dir_exists_error(wal_dir: &Path) -> Error {
@@ -210,7 +243,12 @@ impl<'a> StagingDir<'a> {
         self.sync(&snap_dir)?;
         self.sync(&self.staged_member_dir)?;
 
-        self.write_wal(new_cluster, metadata)?;
+        write_log(
+            &self.staged_wal_dir,
+            &new_cluster.members,
+            new_cluster.applied,
+            metadata,
+        )?;
         failpoint::RESTORE_BEFORE_RENAME.hit();
 
         if let Some(wal_dir) = self.target.external_wal_dir() {
@@ -284,34 +322,6 @@ impl<'a> StagingDir<'a> {
                 });
             }
         }
-        Ok(())
-    }
-
-    /// Writes a log that begins with the snapshot.
-    fn write_wal(&self, new_cluster: &NewCluster, metadata: Metadata) -> Result<(), Error> {
-        let options = wal::Options {
-            // Nothing more is appended here, so no next segment is prepared.
-            prepare_ahead: false,
-            ..wal::Options::default()
-        };
-        let snapshot_mark = SnapshotMark {
-            index: new_cluster.applied.index,
-            term: new_cluster.applied.term,
-        };
-        let hard_state = HardState {
-            term: Some(snapshot_mark.term),
-            vote: Some(0),
-            commit: Some(snapshot_mark.index),
-        };
-        let mut restored_wal = Wal::create(
-            Arc::clone(&self.vfs),
-            &self.staged_wal_dir,
-            metadata,
-            options,
-        )?;
-        restored_wal.restart_at(snapshot_mark, new_cluster.members.conf_state(), &hard_state)?;
-        // `restart_at` has begun a second segment. This deletes the first one.
-        restored_wal.release(snapshot_mark.index)?;
         Ok(())
     }
 

@@ -8,6 +8,7 @@ use crate::{
     grpc_proxy::{self, GRPC_PROXY},
     keys,
     mcp::{self, MCP},
+    migrate::{self, MIGRATE},
     offline::{self, CHECK, EXPORT},
     pflags::usage_error,
     server,
@@ -22,7 +23,7 @@ const HELP: &str = "help";
 /// The same as `--version`.
 pub(crate) const VERSION: &str = "version";
 
-const COMMAND_NAMES: [&str; 15] = [
+const COMMAND_NAMES: [&str; 16] = [
     BACKUP,
     CHECK,
     COMPLETION,
@@ -35,6 +36,7 @@ const COMMAND_NAMES: [&str; 15] = [
     GRPC_PROXY,
     HELP,
     MCP,
+    MIGRATE,
     SNAPSHOT,
     USAGE,
     VERSION,
@@ -61,6 +63,7 @@ pub(crate) fn dispatch(
         Some(GATEWAY) => tcp_gateway::parse(&args),
         Some(GRPC_PROXY) => grpc_proxy::parse(&args),
         Some(MCP) => mcp::parse(args, env),
+        Some(MIGRATE) => migrate::parse(args, env),
         Some(SNAPSHOT) => snapshot::parse(args, env),
         Some(USAGE) => usage::parse(args, env),
         Some(VERSION) => {
@@ -207,7 +210,7 @@ fn takes_value(command: &clap::Command, arg: &str) -> Option<bool> {
 /// resembles no command: it may be a stray value, and the server's parser reports those in etcd's words.
 fn check_for_typo(word: &str, is_first_argument: bool) -> Result<(), Error> {
     // The word may be a nested command without its group, such as `restore`.
-    let mut suggestions: Vec<String> = [SNAPSHOT, BACKUP]
+    let mut suggestions: Vec<String> = [SNAPSHOT, BACKUP, MIGRATE]
         .into_iter()
         .filter_map(|name| COMMAND_TREE.find_subcommand(name))
         .filter(|group| group.find_subcommand(word).is_some())
@@ -276,7 +279,7 @@ mod tests {
 
     #[test]
     fn every_command_has_its_own_help() {
-        let nested = [SNAPSHOT, BACKUP].into_iter().flat_map(|group| {
+        let nested = [SNAPSHOT, BACKUP, MIGRATE].into_iter().flat_map(|group| {
             let commands = COMMAND_TREE
                 .find_subcommand(group)
                 .unwrap()

@@ -15,6 +15,7 @@ use crate::{
     help::{CHECK_SUMMARY, CONFIG_FILE_HELP, EXPORT_SUMMARY},
     keys,
     mcp::McpArgs,
+    migrate::MigrateArgs,
     offline::{CHECK, EXPORT},
     pflags::CommandSpec,
     snapshot, tcp_gateway,
@@ -70,6 +71,7 @@ pub(crate) static COMMAND_TREE: LazyLock<clap::Command> = LazyLock::new(|| {
             snapshot::COMMANDS.to_clap(),
             BackupArgs::command(),
             McpArgs::command(),
+            MigrateArgs::command(),
             UsageArgs::command(),
         ])
         .subcommands(keys::COMMANDS.map(CommandSpec::to_clap))

@@ -346,6 +346,20 @@ flags! {
             "Memory budget in bytes for pending requests, responses and watch events; 0 means a quarter of the available memory.";
         "cairn-drop-v2-keys" Bool, "false", Works,
             "Take over the data of etcd 3.4 or 3.5 although keys were written through its v2 API. Those keys are lost.";
+        "cairn-follow" Text, "", Works,
+            "Client URLs of all members of an etcd. This member copies it, and serves only after 'cairn migrate cutover'.";
+        "cairn-follow-cacert" Text, "", Works,
+            "Path to the CA bundle that verifies the followed etcd.";
+        "cairn-follow-cert" Text, "", Works,
+            "Path to the client certificate for the followed etcd.";
+        "cairn-follow-key" Text, "", Works,
+            "Path to the key of that certificate.";
+        "cairn-follow-insecure-skip-tls-verify" Bool, "false", Works,
+            "Do not verify the followed etcd. Only for one that runs with --auto-tls.";
+        "cairn-follow-user" Text, "root", Works,
+            "A user of the followed etcd with the role root.";
+        "cairn-follow-password-file" Text, "", Works,
+            "Path to a file with the password of that user. Without it, the member does not log in.";
         "cairn-oidc-file" Text, "", Works,
             "Path to a file with the OIDC issuers whose tokens log users in. It is reloaded when it changes.";
         "cairn-limits-file" Text, "", Works,

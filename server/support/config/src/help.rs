@@ -3,7 +3,7 @@
 use crate::{Effect, Flag, flags};
 
 /// The usage and the summary of each command.
-const COMMANDS: [(&str, &str); 12] = [
+const COMMANDS: [(&str, &str); 13] = [
     ("[flags]", "Start a cairn server."),
     (
         "get|put|del|watch KEY [--help]",
@@ -26,6 +26,10 @@ const COMMANDS: [(&str, &str); 12] = [
     (
         "backup run|now|list|verify|log|restore [--help]",
         "Back up a cluster, and restore it to any point in time.",
+    ),
+    (
+        "migrate check|status|cutover|abort|back [--help]",
+        "Move from a running etcd to Cairn, and back.",
     ),
     (
         "mcp [--help]",

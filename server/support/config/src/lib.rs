@@ -22,6 +22,7 @@ mod discovery;
 mod experimental;
 mod flag_values;
 mod flags;
+mod follow;
 mod gates;
 mod grpc_proxy;
 mod guard;
@@ -29,6 +30,7 @@ mod help;
 mod keys;
 mod logging;
 mod mcp;
+mod migrate;
 mod offline;
 mod pflags;
 #[cfg(test)]
@@ -57,12 +59,14 @@ pub use compaction::AutoCompaction;
 pub use discovery::{Discovery, Registry, Secret, Srv};
 use flag_values::FlagValues;
 pub use flags::{Effect, FLAGS, Flag, Kind, OWN};
+pub use follow::Follow;
 pub use grpc_proxy::{GrpcProxy, ListenTls, MemberConnections};
 pub use guard::Guard;
 pub use help::help;
 pub use keys::{DelFlags, GetFlags, KeyCommand, KeyTask, PutFlags, WatchFlags};
 pub use logging::{JOURNAL, Log, LogRotation};
 pub use mcp::{Mcp, McpHttp, McpOAuth};
+pub use migrate::{Cutover, Migrate};
 pub use security::{KeyPair, Security, SharedTlsSettings, is_secure};
 pub use server::Config;
 pub use snapshot::{Snapshot, SnapshotRestore, SnapshotTask};
@@ -114,6 +118,8 @@ pub enum Command {
     Backup(Box<Backup>),
     /// Save a member's snapshot, or use a snapshot file.
     Snapshot(Box<Snapshot>),
+    /// Move from a running etcd, or back to one.
+    Migrate(Box<Migrate>),
     /// Serve the Model Context Protocol.
     Mcp(Box<Mcp>),
     /// Get, put, delete or watch keys.

@@ -166,6 +166,23 @@ points! {
     /// The restored data is renamed, but the directory is not synced.
     RESTORE_BEFORE_DIR_SYNC = "restoreBeforeDirSync";
 
+    /// A follower has downloaded its source's snapshot, and not imported it.
+    FOLLOW_AFTER_DOWNLOAD = "followAfterDownload";
+    /// A follower has compared its copy with the fenced source, and not reported that.
+    FOLLOW_AFTER_VERIFY = "followAfterVerify";
+    /// A follower's vote to commit is durable.
+    FOLLOW_AFTER_COMMIT = "followAfterCommit";
+    /// A follower's engine has the new cluster's members, and there is no log yet.
+    PROMOTE_AFTER_STATE = "promoteAfterState";
+    /// The log of a promoted follower is complete under its temporary name.
+    PROMOTE_BEFORE_RENAME = "promoteBeforeRename";
+    /// A cut-over has fenced the source, and no follower knows that.
+    CUTOVER_AFTER_FENCE = "cutoverAfterFence";
+    /// All followers hold the source's final state, and the source still runs.
+    CUTOVER_AFTER_HOLD = "cutoverAfterHold";
+    /// A cut-over has stopped the source, and no follower is asked to commit.
+    CUTOVER_AFTER_STOP = "cutoverAfterStop";
+
     /// A file of the bootstrap guard is durable under its temporary name.
     GUARD_BEFORE_RENAME = "guardBeforeRename";
     /// The bootstrap guard's file is renamed, but the directory is not synced.

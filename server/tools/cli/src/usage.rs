@@ -20,6 +20,8 @@ use process::{
 use proto::cairnpb::{Account, UsageResponse};
 use serde::Serialize;
 
+use crate::table;
+
 /// Rates are measured over this time.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The headings of the table, in the order of [`Row::to_cells`].
@@ -183,24 +185,8 @@ impl Row {
 }
 
 fn to_table(report: &Report) -> String {
-    let mut rows = vec![HEADINGS.map(str::to_owned)];
-    rows.extend(report.accounts.iter().map(Row::to_cells));
-    let widths: [usize; HEADINGS.len()] = std::array::from_fn(|column| {
-        rows.iter()
-            .map(|row| row[column].chars().count())
-            .max()
-            .unwrap_or_default()
-    });
-
-    let mut text = format!("{}\n", report.endpoint);
-    for row in &rows {
-        let line: String = row
-            .iter()
-            .zip(widths)
-            .map(|(cell, width)| format!("{cell:width$}   "))
-            .collect();
-        let _ = writeln!(text, "{}", line.trim_end());
-    }
+    let table = table::format(HEADINGS, report.accounts.iter().map(Row::to_cells));
+    let mut text = format!("{}\n{table}", report.endpoint);
     if report.omitted != 0 {
         let _ = writeln!(text, "and {} accounts with fewer requests", report.omitted);
     }

@@ -1,0 +1,35 @@
+//! The rules by which followers replace a running etcd, the *source*.
+//!
+//! Owns: the [`Fence`] that pauses the source's writes, each follower's durable [`Vote`], what follows from all votes
+//! ([`decide`], [`next_step`], [`plan`]), and the messages between a coordinator and the followers ([`Request`],
+//! [`Status`]).
+//!
+//! Must never know: sockets, clocks, files, or how the data is copied.
+//!
+//! A cut-over is a series of numbered *attempts*. In each, the coordinator does these steps:
+//!
+//! 1. **Prepare.** Each follower compares the hash of its copy with the source's.
+//! 2. **Fence** the source.
+//! 3. **Verify.** Each follower catches up, and compares what has changed since the hash.
+//! 4. **Hold.** Each follower durably records the final state.
+//! 5. **Stop** the source.
+//! 6. **Commit.** Each follower that no longer reaches the source votes to serve.
+//!
+//! A follower votes to abort if the fenced source runs for too long. Both votes are final. Followers serve after a
+//! majority has voted to commit, and lift the fence after a majority has voted to abort, so never both.
+//!
+//! Start reading in `vote.rs`. `tests.rs` tries every order of steps and crashes.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod fence;
+mod messages;
+mod steps;
+#[cfg(test)]
+mod tests;
+mod vote;
+
+pub use fence::Fence;
+pub use messages::{Activity, ClusterId, Clusters, PATH, Request, Status};
+pub use steps::{Observation, Plan, SourceState, Step, next_step, plan};
+pub use vote::{Attempt, Contents, Handover, Outcome, Peer, Phase, Refusal, Vote, decide};

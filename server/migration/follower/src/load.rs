@@ -1,0 +1,224 @@
+//! Makes a new copy from a snapshot of the source.
+//!
+//! The watch is opened before the snapshot, and its events wait in a file during the import. So no compaction can
+//! overtake the import. The source is also spared a watcher far behind: for each thousand revisions that etcd sends to
+//! one, it reads all later revisions again.
+
+use std::{
+    fs::{self, File},
+    io::{Read, Seek, Write},
+    path::Path,
+    sync::Arc,
+};
+
+use anyhow::{Context, ensure};
+use bytesize::ByteSize;
+use contract::room;
+use cutover::Activity;
+use datadir::free_bytes;
+use prost::Message;
+use proto::{etcdserverpb::WatchResponse, mvccpb::Event};
+use snapshot::Snapshot;
+use tracing::info;
+
+use crate::{
+    Follower, Voter, check_version,
+    events::Events,
+    follower::{Interruption, Task},
+    is_nearly_full,
+    replica::{Replica, run_blocking},
+};
+
+/// The downloaded snapshot, in the folder for snapshots.
+const DOWNLOAD_FILE: &str = "source.db";
+/// Engines are named after a raft index. A copy has none, and takes one below all of the new log.
+const ENGINE_INDEX: u64 = 1;
+/// Disk space that must stay free beside the copy: for the new log, and for the mark below which a member raises NOSPACE.
+const RESERVED_BYTES: u64 = 6 * wal::SEGMENT_BYTES;
+
+impl Follower {
+    /// Replaces the copy. Returns the watch that continues it, unless that has failed meanwhile.
+    pub(crate) async fn load(&self) -> Result<Option<Events>, Interruption> {
+        let folder = self.paths.snapshot_folder();
+        let file = folder.join(DOWNLOAD_FILE);
+        let voter = self.choose_voter().await?;
+        check_version(&voter.status.version)?;
+        let used_bytes = voter.status.db_size_in_use;
+        self.check_quota(used_bytes)?;
+        // The stale copy goes first, so that the disk needs space for only one.
+        let _ = fs::remove_file(&file);
+        if self.paths.engines().exists() {
+            let engine_folder = self.paths.engine();
+            run_blocking(move || Ok(engine::clear(&engine_folder)?)).await?;
+        }
+        let install_bytes = room::free_bytes_to_install(used_bytes.unsigned_abs());
+        let spare_bytes = check_disk(
+            &folder,
+            voter
+                .status
+                .db_size
+                .unsigned_abs()
+                .saturating_add(install_bytes),
+        )?;
+
+        let mut events = Some(voter.watch(voter.revision().await?).await?);
+        // The applied events will need space too.
+        let mut spool = Spool::create(&folder, spare_bytes / 3)?;
+        let imported = tokio::select! {
+            imported = self.download_and_import(&voter, &file) => imported,
+            never = spool.fill(&mut events) => match never {},
+        };
+        let _ = fs::remove_file(&file);
+        let replica = imported?;
+
+        let revision = replica.view().revision();
+        info!(revision, "imported a snapshot of the source");
+        self.replica.set(replica);
+        self.revision.send_replace(revision);
+        self.set_activity(Activity::Following);
+        for batch in spool.into_batches() {
+            self.apply(batch.map_err(Interruption::Fatal)?).await?;
+        }
+        Ok(events)
+    }
+
+    async fn download_and_import(
+        &self,
+        voter: &Voter,
+        path: &Path,
+    ) -> Result<Replica, Interruption> {
+        let mut chunks = voter.snapshot().await?;
+        info!(
+            endpoint = voter.member.endpoint,
+            "downloading a snapshot of the source"
+        );
+        self.report(Task::Feed, None);
+        self.progress.lock().snapshots += 1;
+
+        let write_error = || format!("could not write {}", path.display());
+        let mut file = File::create(path).with_context(write_error)?;
+        let mut bytes = 0;
+        let download = client::receive(&mut chunks, |chunk| {
+            bytes += chunk.blob.len() as u64;
+            let total_bytes = bytes.saturating_add(chunk.remaining_bytes);
+            self.set_activity(Activity::Downloading { bytes, total_bytes });
+            file.write_all(&chunk.blob).with_context(write_error)
+        });
+        download.await?;
+        failpoint::FOLLOW_AFTER_DOWNLOAD.hit();
+
+        self.set_activity(Activity::Importing);
+        let engines = self.paths.engines();
+        let path = path.to_owned();
+        run_blocking(move || {
+            let engine = engines.clear_and_build(ENGINE_INDEX, None)?;
+            state::import(&engine, &Snapshot::open(&path)?)
+                .context("could not import the source's snapshot")?;
+            engine.make_current()?;
+            Ok(Replica::open(Arc::new(engine))?)
+        })
+        .await
+    }
+
+    /// Refuses a store of `bytes` that this member's quota would soon stop.
+    pub(crate) fn check_quota(&self, bytes: i64) -> anyhow::Result<()> {
+        let quota = state::cost::quota(self.config.quota_bytes).unwrap_or(i64::MAX);
+        ensure!(
+            !is_nearly_full(bytes, quota),
+            "the data has {}, which is too much for this member's quota of {}. Raise its --quota-backend-bytes",
+            ByteSize(bytes.unsigned_abs()),
+            ByteSize(quota.unsigned_abs())
+        );
+        Ok(())
+    }
+}
+
+/// Checks that `bytes` fit into `folder` beside the reserve. Returns the bytes that would remain.
+pub(crate) fn check_disk(folder: &Path, bytes: u64) -> anyhow::Result<u64> {
+    let free =
+        free_bytes(folder).with_context(|| format!("could not inspect {}", folder.display()))?;
+    let needed = bytes.saturating_add(RESERVED_BYTES);
+    free.checked_sub(needed).with_context(|| {
+        format!(
+            "the migration needs {} free in {}. Free space there, or enlarge the disk",
+            ByteSize(needed),
+            folder.display()
+        )
+    })
+}
+
+/// Batches of events in a file without a name, each after its length.
+struct Spool {
+    file: File,
+    batches: u64,
+    free_bytes: u64,
+}
+
+impl Spool {
+    fn create(folder: &Path, max_bytes: u64) -> anyhow::Result<Self> {
+        Ok(Self {
+            file: tempfile::tempfile_in(folder).context("could not create a file for events")?,
+            batches: 0,
+            free_bytes: max_bytes,
+        })
+    }
+
+    /// Stores batches until it is cancelled. If the watch or the file fails, it closes the watch: a later one continues
+    /// after the stored batches.
+    async fn fill(&mut self, events: &mut Option<Events>) -> std::convert::Infallible {
+        while let Some(watch) = events {
+            let is_stored = watch.next_batch().await.is_ok_and(|batch| self.push(batch));
+            if !is_stored {
+                *events = None;
+            }
+        }
+        std::future::pending().await
+    }
+
+    fn push(&mut self, events: Vec<Event>) -> bool {
+        let response = WatchResponse {
+            events,
+            ..WatchResponse::default()
+        };
+        let mut bytes = (response.encoded_len() as u64).to_be_bytes().to_vec();
+        response.encode_raw(&mut bytes);
+        let Some(free_bytes) = self.free_bytes.checked_sub(bytes.len() as u64) else {
+            return false;
+        };
+        self.free_bytes = free_bytes;
+        let is_written = self.file.write_all(&bytes).is_ok();
+        self.batches += u64::from(is_written);
+        is_written
+    }
+
+    fn into_batches(mut self) -> impl Iterator<Item = anyhow::Result<Vec<Event>>> {
+        (0..self.batches).map(move |number| {
+            if number == 0 {
+                self.file.rewind()?;
+            }
+            let mut length = [0; 8];
+            self.file.read_exact(&mut length)?;
+            let mut bytes = Vec::new();
+            (&self.file)
+                .take(u64::from_be_bytes(length))
+                .read_to_end(&mut bytes)?;
+            Ok(WatchResponse::decode(&bytes[..])?.events)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_spool_keeps_its_first_batches() {
+        let folder = tempfile::tempdir().unwrap();
+        let batch = |events| vec![Event::default(); events];
+        let mut spool = Spool::create(folder.path(), 50).unwrap();
+        assert!(spool.push(batch(1)) && spool.push(batch(2)));
+        assert!(!spool.push(batch(20)));
+        let batches: Vec<_> = spool.into_batches().map(Result::unwrap).collect();
+        assert_eq!(batches, [batch(1), batch(2)]);
+    }
+}
