@@ -3,6 +3,7 @@
 //! - [`Server`] runs one Cairn or etcd member. [`Process`] runs any program, such as a `cairn` that may fail to start.
 //! - [`load::Load`] runs clients and checks their responses.
 //! - [`failpoints`] crashes a member at a chosen step, and [`powerfs::PowerFs`] simulates power cuts.
+//! - [`migration::Migration`] moves a running etcd to Cairn.
 //! - [`k8s`] runs a Kubernetes, and [`Helm`] renders charts.
 //! - [`suite::Suite`] runs etcd's own tests, and [`etcd_metrics`] lists its metrics.
 //! - [`Collector`] receives traces, and [`pages`] extracts commands from the docs.
@@ -29,6 +30,7 @@ mod helm;
 mod http_proxy;
 pub mod k8s;
 pub mod load;
+pub mod migration;
 pub mod pages;
 pub mod powerfs;
 pub mod previous;

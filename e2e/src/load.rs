@@ -79,8 +79,8 @@ impl Default for Options {
 #[derive(Clone)]
 struct Target {
     name: String,
-    /// Whether the member is real etcd, in the current or the previous minor version.
-    is_etcd: bool,
+    /// The server that answers. Some releases of etcd have faults that watchers must avoid.
+    kind: Kind,
     /// Identifies the member in the history. It gets a new number with each [`Targets::set`], such as after a restart.
     incarnation: u64,
     channel: Channel,
@@ -100,27 +100,29 @@ impl Targets {
     /// Adds a member, or replaces the one with this name. The checker treats it as a new member, so its serializable
     /// reads may be older than those of its predecessor.
     pub fn set(&self, name: &str, server: &Server) {
-        let is_etcd = matches!(server.kind(), Kind::Etcd | Kind::Etcd36);
-        self.register(name, channel(server.url()), is_etcd, None);
+        self.set_channel(name, server.kind(), channel(server.url()));
+    }
+
+    /// Like [`Targets::set`], with a channel that has its own settings, such as TLS.
+    pub fn set_channel(&self, name: &str, kind: Kind, channel: Channel) {
+        self.register(name, channel, kind, None);
     }
 
     /// Like [`Targets::set`], for a proxy in front of Cairn members.
     pub fn set_proxy(&self, name: &str, url: &str) {
-        let is_etcd = false;
-        self.register(name, channel(url), is_etcd, None);
+        self.set_channel(name, Kind::Cairn, channel(url));
     }
 
     /// Like [`Targets::set`], for a Kubernetes Service. The load fails if a read stays unanswered for a minute of
     /// retries.
     pub fn set_service(&self, name: &str, endpoint: Endpoint) {
-        let is_etcd = false;
-        self.register(name, endpoint.connect_lazy(), is_etcd, Some(endpoint));
+        self.register(name, endpoint.connect_lazy(), Kind::Cairn, Some(endpoint));
     }
 
-    fn register(&self, name: &str, channel: Channel, is_etcd: bool, service: Option<Endpoint>) {
+    fn register(&self, name: &str, channel: Channel, kind: Kind, service: Option<Endpoint>) {
         let target = Target {
             name: name.to_owned(),
-            is_etcd,
+            kind,
             incarnation: self.next_incarnation.fetch_add(1, Ordering::Relaxed),
             channel,
             service,

@@ -115,6 +115,11 @@ impl Process {
         }
     }
 
+    /// The ID of the process.
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
     /// The output of the process so far.
     pub fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap()

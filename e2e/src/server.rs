@@ -106,6 +106,8 @@ pub struct Member {
     name: String,
     scheme: &'static str,
     peer_url: String,
+    /// `None` takes a free port at each launch.
+    client_url: Option<String>,
     flags: Vec<String>,
     /// The failpoints to enable at the start. `None` runs the normal binary, which has none.
     failpoints: Option<String>,
@@ -123,6 +125,7 @@ impl Member {
             name: name.to_owned(),
             scheme: "http",
             peer_url: format!("http://127.0.0.1:{}", free_port()),
+            client_url: None,
             flags: Vec::new(),
             failpoints: None,
             disk: None,
@@ -164,6 +167,12 @@ impl Member {
         self
     }
 
+    /// Serves clients at this URL, such as that of a server which the member replaces.
+    pub fn with_client_url(mut self, url: &str) -> Self {
+        self.client_url = Some(url.to_owned());
+        self
+    }
+
     /// Adds flags.
     pub fn with_flags(mut self, flags: Vec<String>) -> Self {
         self.flags.extend(flags);
@@ -199,7 +208,8 @@ impl Member {
             .iter()
             .map(|member| member.initial_cluster_entry())
             .collect();
-        let url = format!("{}://127.0.0.1:{}", self.scheme, free_port());
+        let free_url = || format!("{}://127.0.0.1:{}", self.scheme, free_port());
+        let url = self.client_url.clone().unwrap_or_else(free_url);
         let data_dir = self.disk.as_deref().unwrap_or(folder).join(&self.name);
         let mut arguments = vec![
             format!("--name={}", self.name),

@@ -7,6 +7,7 @@ pub(crate) mod downgrade;
 pub(crate) mod force_new_cluster;
 pub(crate) mod lag;
 pub(crate) mod membership;
+pub(crate) mod migrate;
 pub(crate) mod migration;
 pub(crate) mod systemd;
 pub(crate) mod takeover;

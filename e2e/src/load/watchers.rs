@@ -22,6 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::{CALL_TIMEOUT, Shared, pause_randomly};
+use crate::Kind;
 
 /// The interval of progress requests on an idle stream.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(400);
@@ -140,9 +141,15 @@ impl Watcher<'_> {
         // The first events from real etcd may lack `prev_kv`. The watcher then restarts, but only once for each
         // revision.
         let has_retried = self.prev_kv_retry_revision == self.next_revision;
-        let may_lack_prev_kv = target.is_etcd && self.record.prev_kv && !has_retried;
-        self.read_responses(response.into_inner(), requests, may_lack_prev_kv)
-            .await;
+        let is_etcd = !matches!(target.kind, Kind::Cairn | Kind::CairnRelease(_));
+        let may_lack_prev_kv = is_etcd && self.record.prev_kv && !has_retried;
+        self.read_responses(
+            response.into_inner(),
+            requests,
+            target.kind,
+            may_lack_prev_kv,
+        )
+        .await;
 
         // If the stream delivered responses and broke off without a cancellation, record its end for the checker.
         let is_closed = matches!(
@@ -160,6 +167,7 @@ impl Watcher<'_> {
         &mut self,
         mut responses: Streaming<etcdserverpb::WatchResponse>,
         requests: mpsc::Sender<WatchRequest>,
+        kind: Kind,
         mut may_lack_prev_kv: bool,
     ) {
         let mut silent_for = Duration::ZERO;
@@ -181,6 +189,12 @@ impl Watcher<'_> {
                 }
             };
             silent_for = Duration::ZERO;
+
+            // In these releases, the answer to a progress request may overtake events.
+            let is_progress = response.events.is_empty() && !response.created && !response.canceled;
+            if is_progress && matches!(kind, Kind::Etcd34 | Kind::Etcd3512) {
+                return;
+            }
 
             // etcd starts a watcher before it records that `prev_kv` is requested, so the first events may lack it.
             // Retry only once: if the previous values are compacted, they are missing again.

@@ -22,6 +22,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("bolt", Core, ""),
     ("contract", Core, ""),
     ("crds", Core, ""),
+    ("cutover", Core, ""),
     ("failpoint", Core, ""),
     ("proto", Core, ""),
     ("x509", Core, ""),
@@ -62,16 +63,18 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("process", Io, "logging"),
     ("sim", Io, "checker consensus mvcc proto state wal watch"),
     ("datadir", Io, "bolt config consensus contract engine failpoint mvcc peer process snapshot state wal"),
+    ("follower", Io, "client config contract cutover datadir engine failpoint metrics mvcc peer process proto \
+        snapshot state wal"),
     ("fuzz", Io, "api archive bolt config consensus contract http2 limiter mcp mvcc oidc peer proto rest \
         state tls wal"),
     ("listen", Io, "api budget config contract http2 process spans tls"),
     ("operator", Io, "contract crds limiter mtls planner plugin proto spans tls"),
     ("archiver", Io, "archive bolt client config contract datadir engine listen logging metrics mvcc process \
         proto snapshot state"),
-    ("cli", Io, "address api budget client config datadir discovery engine failpoint listen logging mcp \
-        metrics mvcc oidc process proto proxy snapshot state tls wal"),
+    ("cli", Io, "address api budget client config cutover datadir discovery engine failpoint follower listen \
+        logging mcp metrics mvcc oidc process proto proxy snapshot state tls wal x509"),
     ("node", Io, "api archive audit budget client config consensus contract datadir discovery engine \
-        failpoint http2 jwt limiter listen logging metrics mvcc oidc peer process proto reload \
+        failpoint follower http2 jwt limiter listen logging metrics mvcc oidc peer process proto reload \
         snapshot spans state tls wal watch"),
     ("cairn", Io, "archiver cli config failpoint node process state"),
 ];

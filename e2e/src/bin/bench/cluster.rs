@@ -36,7 +36,7 @@ const PUTS_PER_FILL_TXN: u64 = 100;
 /// Concurrent transactions when filling the store.
 const FILL_CLIENTS: usize = 32;
 /// A quota of 32 GB, enough for the largest store that is measured.
-const QUOTA_FLAG: &str = "--quota-backend-bytes=32000000000";
+pub const QUOTA_FLAG: &str = "--quota-backend-bytes=32000000000";
 /// Maximum size of a response, in bytes.
 pub const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Timeout for the first response of a new cluster.
@@ -193,6 +193,11 @@ impl Cluster {
     /// The connection of client number `client`. Clients share the connections in round-robin order.
     pub fn channel(&self, client: usize) -> Channel {
         self.channels[client % self.channels.len()].clone()
+    }
+
+    /// The running members.
+    pub fn servers(&self) -> &[Server] {
+        &self.servers
     }
 
     /// The client URL of the first member.

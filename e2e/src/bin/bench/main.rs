@@ -10,6 +10,7 @@
 //! - `kubernetes.rs` replays what the API server of a large cluster sends: `bench --kubernetes`.
 //! - `shapes.rs` measures reads on unfavorable data, such as many deleted keys: `bench --shapes`.
 //! - `backups.rs` measures backups and restores, here of 1000 MB: `bench --backups 1000`.
+//! - `migration.rs` migrates an etcd, here of 2000 MB: `bench --migration 2000`.
 //! - `timelines.rs` records latencies during a failover and a rolling restart: `bench --timelines FOLDER`.
 //! - `neighbours.rs` measures noisy neighbours, and the cost of client rate limits and of the audit log.
 //! - `train.rs` is the training of profile-guided optimization: `bench --train`.
@@ -20,6 +21,7 @@ mod backups;
 mod cluster;
 mod foreign;
 mod kubernetes;
+mod migration;
 mod neighbours;
 mod report;
 mod scale;
@@ -64,7 +66,7 @@ struct Arguments {
     /// Use short turns, and measure only one small member with our load generator unless --only names other lines
     #[arg(long)]
     quick: bool,
-    /// The lines to measure, or the parts of --scale, --shapes or --kubernetes, separated by commas [default: all]
+    /// The lines to measure, or the parts of --scale, --shapes, --kubernetes or --migration, separated by commas [default: all]
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
     /// Length of one turn, in seconds [default: 2, quick: 1, kubernetes: 10]
@@ -97,6 +99,9 @@ struct Arguments {
     /// Measure backups and restores instead, on a store of this many megabytes
     #[arg(long, value_name = "MB", conflicts_with_all = ["before", "foreign", "scale"], value_parser = clap::value_parser!(u64).range(1..=10_000))]
     backups: Option<u64>,
+    /// Measure the migration of a running etcd instead, with a store of this many megabytes
+    #[arg(long, value_name = "MB", conflicts_with_all = ["before", "foreign", "scale", "shapes", "kubernetes", "backups"], value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    migration: Option<u64>,
     /// Record the latencies of one client during a failover and a rolling restart instead, into this folder
     #[arg(long, value_name = "FOLDER", exclusive = true)]
     timelines: Option<PathBuf>,
@@ -117,6 +122,8 @@ impl Arguments {
             return shapes::names();
         } else if self.kubernetes {
             return kubernetes::names();
+        } else if self.migration.is_some() {
+            return migration::PARTS.map(|(name, _)| name.to_owned()).into();
         }
         let other_names = [RESTART_CASE, neighbours::FLOOD, neighbours::AUDIT];
         let names = CASES.iter().map(|case| case.name).chain(other_names);
@@ -505,6 +512,8 @@ async fn main() -> ExitCode {
         shapes::run(&mut bench.report, &bench.arguments).await
     } else if bench.arguments.kubernetes {
         kubernetes::run(&mut bench.report, &bench.arguments).await
+    } else if let Some(megabytes) = bench.arguments.migration {
+        migration::run(&mut bench.report, &bench.arguments, megabytes).await
     } else if let Some(megabytes) = bench.arguments.backups {
         backups::measure_leader(&mut bench.report, rounds, round_duration).await;
         backups::measure_commands(&mut bench.report, megabytes).await;

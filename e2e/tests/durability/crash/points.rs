@@ -495,6 +495,7 @@ fn every_failpoint_has_test() {
         BOOTSTRAP_FAILPOINTS,
         TAKEOVER_FAILPOINTS,
         crate::cluster::takeover::FAILPOINTS,
+        crate::cluster::migrate::kills::FAILPOINTS,
         EXPORT_FAILPOINTS,
         RESTORE_FAILPOINTS,
         GUARD_FAILPOINTS,

@@ -1,0 +1,231 @@
+//! Each refusal names its remedy, and leaves the source as it was.
+
+use std::{io::Write, net::TcpStream, process::Command};
+
+use e2e::{
+    Kind, Member, Server,
+    client::{channel, put, status},
+    etcdctl::{Outcome, assert_success},
+    free_port,
+    migration::{Migration, endpoints, migrate, stop_command},
+    tool,
+};
+use proto::etcdserverpb::{
+    AlarmRequest, AlarmType, alarm_request::AlarmAction, maintenance_client::MaintenanceClient,
+};
+use serde_json::{Value, json};
+
+use super::{Source, assert_fails, wait_until};
+
+/// Runs the check on the first member only: it finds the others itself.
+fn check(source: &Source, flags: &[&str]) -> Outcome {
+    migrate(&[&["check", "--from", source.servers[0].url()], flags].concat())
+}
+
+#[track_caller]
+fn assert_check_refuses(source: &Source, flags: &[&str], reason: &str) {
+    let outcome = check(source, &[flags, &["-wjson"]].concat());
+    let report: Value = serde_json::from_str(&outcome.output).unwrap();
+    assert_eq!(
+        (outcome.code, &report["refusals"][0]["reason"]),
+        (1, &json!(reason)),
+        "{report:#}"
+    );
+    assert_fails(
+        &check(source, flags),
+        report["refusals"][0]["remedy"].as_str().unwrap(),
+    );
+}
+
+/// Asserts that a cut-over fails with this text, before it raises a fence or runs its stop command.
+#[track_caller]
+fn assert_cutover_refuses(source: &Source, migration: &Migration, flags: &[&str], text: &str) {
+    let state = || ["endpoint hashkv", "alarm list"].map(|command| source.etcdctl(command).output);
+    let before = state();
+    let stop = stop_command(&source.servers);
+    let outcome = migration.run("cutover", &[&["--stop-command", &stop], flags].concat());
+    assert_fails(&outcome, text);
+    assert!(!outcome.output.contains("Pausing"), "{outcome:?}");
+    assert_eq!(state(), before);
+}
+
+#[test]
+fn check_reports_what_the_source_has() {
+    let source = Source::start_secured(Kind::Etcd35);
+    for command in [
+        "put a 1",
+        "put a 2",
+        "put b 1",
+        "compact 3",
+        "lease grant 600",
+    ] {
+        assert_success(source.etcdctl(command));
+    }
+    let flags = source.client_flags();
+    let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
+    let text = assert_success(check(&source, &flags));
+    for expected in [
+        "Keys    2 at revision 4, history since revision 3",
+        "a quota of 2.0 GiB",
+        "Leases  1",
+        "Users   2, roles 1; authentication is enabled",
+        "certificates for 127.0.0.1, localhost",
+        &format!("--cairn-follow={}", endpoints(&source.servers)),
+    ] {
+        assert!(text.contains(expected), "{expected:?}: {text}");
+    }
+
+    let without_certificate = check(&source, &flags[..1]);
+    assert_eq!(without_certificate.code, 2);
+    assert_fails(&without_certificate, "--cert and --key");
+}
+
+#[test]
+fn check_needs_root() {
+    for kind in [Kind::Etcd34, Kind::Etcd] {
+        let mut source = Source::start(kind, 1, &[]);
+        source.enable_passwords();
+        for flags in [&[][..], &["--user=ann:ann"], &["--user=root:wrong"]] {
+            assert_check_refuses(&source, flags, "NoRootRights");
+        }
+        assert!(
+            assert_success(check(&source, &["--user=root:root"])).contains("with simple tokens")
+        );
+    }
+}
+
+#[tokio::test]
+async fn alarm_and_v2_keys_refuse_the_cutover() {
+    let source = Source::start(Kind::Etcd35, 1, &["--enable-v2"]);
+    let url = source.servers[0].url();
+    let mut migration = source.follow(&[]);
+    assert_success(check(&source, &[]));
+
+    let alarm = AlarmRequest {
+        action: AlarmAction::Activate.into(),
+        member_id: status(url).await.header.unwrap().member_id,
+        alarm: AlarmType::Nospace.into(),
+    };
+    MaintenanceClient::new(channel(url))
+        .alarm(alarm)
+        .await
+        .unwrap();
+    assert_check_refuses(&source, &[], "Alarm");
+    assert_cutover_refuses(&source, &migration, &[], "the alarm NOSPACE");
+    assert_success(source.etcdctl("alarm disarm"));
+
+    let mut connection = TcpStream::connect(url.trim_start_matches("http://")).unwrap();
+    write!(connection, "PUT /v2/keys/service?value=v HTTP/1.0\r\n\r\n").unwrap();
+    std::io::read_to_string(connection).unwrap();
+    assert_check_refuses(&source, &[], "V2Keys");
+    assert_cutover_refuses(&source, &migration, &[], "/service");
+    migration.flags.push("--drop-v2-keys".to_owned());
+    migration.cut_over(&source.servers);
+}
+
+#[tokio::test]
+async fn nearly_full_source_is_refused() {
+    let source = Source::start(Kind::Etcd34, 1, &["--quota-backend-bytes=1100000"]);
+    put(source.servers[0].url(), "large", &"v".repeat(1_000_000)).await;
+    wait_until("the database's size", || check(&source, &[]).code != 0);
+    assert_check_refuses(&source, &[], "NearlyFull");
+}
+
+#[tokio::test]
+async fn small_quota_of_a_follower_is_reported() {
+    let source = Source::start(Kind::Etcd, 1, &[]);
+    let migration = source
+        .follow_with(|member| member.with_flags(vec!["--quota-backend-bytes=1000".to_owned()]));
+    migration.wait_for_all(|status| {
+        status["problem"]
+            .as_str()
+            .is_some_and(|problem| problem.contains("quota"))
+    });
+    assert_fails(
+        &migration.run("status", &[]),
+        "Raise its --quota-backend-bytes",
+    );
+}
+
+#[test]
+fn stopped_or_diverged_member_is_refused() {
+    let mut source = Source::start(Kind::Etcd, 3, &[]);
+    assert_success(source.etcdctl("put key original"));
+    assert_success(check(&source, &[]));
+    source.servers[2].stop();
+    assert_check_refuses(&source, &[], "MemberUnreachable");
+
+    let database = source.folder.path().join("old2/member/snap/db");
+    let mut replace = Command::new(tool("bolttool"));
+    replace
+        .arg("replace")
+        .arg(database)
+        .args(["key", "original", "diverged"]);
+    assert!(replace.status().unwrap().success());
+    source.servers[2].restart();
+    assert_check_refuses(&source, &[], "HashesDiffer");
+}
+
+#[test]
+fn other_cluster_is_refused() {
+    let [source, other] = [Kind::Etcd; 2].map(|kind| Source::start(kind, 1, &[]));
+    let migration = source.follow(&[]);
+    let [own_url, other_url] = [&source, &other].map(|source| source.servers[0].url());
+    assert_cutover_refuses(
+        &source,
+        &migration,
+        &["--from", other_url],
+        "and the followers copy",
+    );
+    assert_check_refuses(
+        &source,
+        &["--from", &format!("{own_url},{other_url}")],
+        "DifferentClusters",
+    );
+    assert_fails(
+        &migrate(&["status", "--to", own_url]),
+        "is not the peer URL",
+    );
+}
+
+/// Each of these would otherwise serve the wrong data, or fail after the source is stopped.
+#[test]
+fn follower_refuses_unusable_settings_at_its_start() {
+    let source = Source::start(Kind::Etcd, 1, &[]);
+    let folder = source.folder.path();
+    let follow = format!("--cairn-follow={}", source.servers[0].url());
+    let assert_refused = |member: Member, flags: &[&str], text: &str| {
+        let member = member.with_flags(flags.iter().map(|&flag| flag.to_owned()).collect());
+        let mut server = member.launch(folder, &[&member], "new");
+        wait_until(text, || server.exit_status().is_some());
+        assert!(server.log().contains(text), "{}", server.log());
+    };
+
+    let used = Member::new(Kind::Cairn, "used");
+    drop(Server::start_cluster(folder, std::slice::from_ref(&used)));
+    assert_refused(used, &[&follow], "needs an empty data directory");
+    drop(source.follow(&[]));
+    assert_refused(
+        Member::new(Kind::Cairn, "new0"),
+        &[],
+        "has an unfinished migration",
+    );
+
+    let taken_port = std::net::TcpListener::bind(("127.0.0.1", free_port())).unwrap();
+    let taken_url = format!(
+        "--listen-client-urls=http://{}",
+        taken_port.local_addr().unwrap()
+    );
+    let unusable_log = format!("--wal-dir={}", folder.display());
+    for (flag, text) in [
+        (&taken_url[..], "could not listen"),
+        (&unusable_log, "could not create the log"),
+        (
+            "--auth-token=jwt,priv-key=/missing,sign-method=HS256",
+            "--auth-token=jwt cannot be used",
+        ),
+        ("--cairn-follow-password-file=/missing", "does not exist"),
+    ] {
+        assert_refused(Member::new(Kind::Cairn, "fresh"), &[&follow, flag], text);
+    }
+}

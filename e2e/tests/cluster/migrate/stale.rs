@@ -1,0 +1,121 @@
+//! What a watch does not show, or cannot show any more: the follower notices it, and the new cluster has it.
+
+use e2e::{
+    Kind,
+    client::{channel, get, put, status},
+    etcdctl::assert_success,
+};
+use proto::etcdserverpb::{
+    PutRequest, RequestOp, TxnRequest, kv_client::KvClient, request_op::Request,
+};
+
+use super::Source;
+
+async fn revision(source: &Source) -> i64 {
+    status(source.servers[0].url())
+        .await
+        .header
+        .unwrap()
+        .revision
+}
+
+/// etcd 3.4.23 omits the delete at the compacted revision from a watch that begins there.
+#[tokio::test]
+async fn delete_at_the_compacted_revision_is_not_missed() {
+    let source = Source::start(Kind::Etcd34, 1, &[]);
+    assert_success(source.etcdctl("put deleted v"));
+    let mut migration = source.follow(&[]);
+    migration.new[0].kill();
+    assert_success(source.etcdctl("del deleted"));
+    assert_success(source.etcdctl(&format!("compact --physical {}", revision(&source).await)));
+
+    migration.new[0].relaunch();
+    migration.wait_until_following();
+    migration.cut_over(&source.servers);
+    assert_eq!(assert_success(source.etcdctl("get deleted")), "");
+    assert_eq!(revision(&source).await, 3);
+}
+
+#[test]
+fn users_that_change_while_following_are_copied() {
+    for kind in [Kind::Etcd34, Kind::Etcd35] {
+        let mut source = Source::start(kind, 1, &[]);
+        source.enable_passwords();
+        let mut migration = source.follow(&[]);
+        assert_success(source.etcdctl("user add bob:secret"));
+        assert_success(source.etcdctl("user grant-role bob a"));
+
+        migration.cut_over(&source.servers);
+        assert_success(source.etcdctl("put a v --user=bob:secret"));
+    }
+}
+
+/// Enabling authentication does not raise the auth revision.
+#[test]
+fn authentication_that_is_enabled_while_following_stays_enabled() {
+    let mut source = Source::start(Kind::Etcd34, 1, &[]);
+    source.enable_passwords();
+    assert_success(source.etcdctl("auth disable"));
+    let mut migration = source.follow(&[]);
+    assert_success(source.etcdctl("auth enable"));
+
+    migration.cut_over(&source.servers);
+    source.has_password = false;
+    super::assert_fails(&source.etcdctl("get a"), "user name is empty");
+}
+
+#[tokio::test]
+async fn empty_source_is_migrated() {
+    let source = Source::start(Kind::Etcd34, 1, &[]);
+    let mut migration = source.follow(&[]);
+    migration.cut_over(&source.servers);
+    assert_eq!(revision(&source).await, 1);
+
+    // The member keeps --cairn-follow, and must not follow again.
+    put(source.servers[0].url(), "key", "value").await;
+    migration.new[0].kill();
+    migration.new[0].restart();
+    let serializable = false;
+    assert_eq!(
+        get(source.servers[0].url(), "key", serializable)
+            .await
+            .unwrap(),
+        "value"
+    );
+}
+
+/// The source accepts larger requests than the follower would, and sends their revisions in fragments.
+#[tokio::test]
+async fn revisions_beyond_request_limits_are_copied() {
+    const KEYS: usize = 20_000;
+    let source = Source::start(Kind::Etcd35, 1, &["--max-txn-ops=20000"]);
+    let mut migration = source.follow(&["--max-request-bytes=1000"]);
+    let mut kv = KvClient::new(channel(source.servers[0].url()));
+    for prefix in ["gone/a", "gone/b", "gone/c", "kept"] {
+        let put = |number| RequestOp {
+            request: Some(Request::RequestPut(PutRequest {
+                key: format!("{prefix}/{number:050}").into(),
+                ..PutRequest::default()
+            })),
+        };
+        let txn = TxnRequest {
+            success: (0..KEYS).map(put).collect(),
+            ..TxnRequest::default()
+        };
+        kv.txn(txn).await.unwrap();
+    }
+    assert_success(source.etcdctl("del gone --prefix"));
+
+    let output = migration.cut_over(&source.servers);
+    assert!(
+        output.contains(&format!("revision 6. Keys: {KEYS},")),
+        "{output}"
+    );
+    assert_eq!(
+        migration.new[0]
+            .log()
+            .matches("downloading a snapshot")
+            .count(),
+        1
+    );
+}
