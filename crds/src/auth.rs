@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use kube::KubeSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::{backup::DURATION_PATTERN, users::SecretKeyRef};
+
 /// The name of the issuer that [`Auth::service_accounts`] configures.
 pub const KUBERNETES_ISSUER: &str = "kubernetes";
 /// The pattern of a DNS label.
@@ -16,9 +18,15 @@ const HTTPS_URL_PATTERN: &str = r"^https://[^\s/?#@]+([/?][^\s#]*)?$";
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct Auth {
-    /// Enables authentication: a client may then do only what the roles of its user permit. This needs TLS. With false, the operator disables authentication.
+    /// Enables authentication: a client may then do only what the roles of its user permit. This needs TLS, or rootPasswordSecretRef. With false, the operator disables authentication.
     #[serde(default = "default_enabled")]
     pub enabled: bool,
+    /// The password of the user root. Without TLS, the operator and backups log in with it, and passwords travel in clear text. The operator sets it when it enables authentication, and never changes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub root_password_secret_ref: Option<SecretKeyRef>,
+    /// Makes logins return JWTs, which stay valid across restarts and migrations. A change restarts the members one by one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub jwt: Option<Jwt>,
     /// Accepts tokens of this Kubernetes' ServiceAccounts, as the issuer kubernetes. Write {} for the defaults.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_accounts: Option<ServiceAccounts>,
@@ -36,6 +44,8 @@ impl Default for Auth {
     fn default() -> Self {
         Self {
             enabled: default_enabled(),
+            root_password_secret_ref: None,
+            jwt: None,
             service_accounts: None,
             issuers: Vec::new(),
         }
@@ -56,6 +66,21 @@ impl Auth {
         let found = self.issuers.iter().find(|known| known.name == issuer);
         found.map(Issuer::prefix)
     }
+}
+
+/// How members sign the tokens of logins.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct Jwt {
+    /// The private key in PEM form, or the shared secret. Members read it when they start.
+    pub key_secret_ref: SecretKeyRef,
+    /// The algorithm, such as RS256.
+    #[schemars(regex(pattern = "^((RS|PS|ES|HS)(256|384|512)|EdDSA)$"))]
+    pub sign_method: String,
+    /// How long a token is valid. If unset, 5m.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(regex(pattern = DURATION_PATTERN), length(min = 2, max = 21))]
+    pub ttl: Option<String>,
 }
 
 /// Tokens of this Kubernetes' ServiceAccounts. The operator reads the issuer and its keys from the API server, and keeps them up to date for the members.

@@ -11,7 +11,10 @@ use kube::{KubeSchema, core::Rule};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{cpu_rule, memory_rule, size_rule};
+use crate::{
+    cluster::{cpu_rule, memory_rule, size_rule},
+    migration::Migrate,
+};
 
 /// The pattern of the name of a Kubernetes object.
 pub(crate) const OBJECT_NAME_PATTERN: &str = "^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$";
@@ -209,7 +212,11 @@ pub struct Keep {
 /// The data that a new cluster starts with.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
+#[x_kube(validation = Rule::new("!has(self.restore) || !has(self.migrate)").message("a cluster starts either from a backup or from a running etcd: remove restore or migrate"))]
 pub struct Bootstrap {
+    /// Copies a running etcd, and replaces it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migrate: Option<Box<Migrate>>,
     /// Restores the data from an archive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<BootstrapRestore>,

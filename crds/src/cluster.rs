@@ -22,7 +22,9 @@ use crate::{
     backup::{Backup, Bootstrap, SecretRef},
     duration,
     limits::{Audit, ClientLimits},
+    migration::Migrate,
     status::EtcdClusterStatus,
+    users::SecretKeyRef,
 };
 
 /// Maximum length of a cluster's name in bytes, so that the names of its pods and Services are valid DNS labels.
@@ -116,7 +118,8 @@ pub const OPERATOR_FLAGS: &[&str] = &[
     printcolumn(name = "Message", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].message", priority = 1)
 )]
 #[serde(rename_all = "camelCase")]
-#[x_kube(validation = Rule::new("!has(self.auth) || !self.auth.enabled || !has(self.tls) || !has(self.tls.enabled) || self.tls.enabled").message("authentication needs TLS: the operator is identified by its certificate. Set tls.enabled to true, or auth.enabled to false"))]
+#[x_kube(validation = Rule::new("!has(self.auth) || !self.auth.enabled || has(self.auth.rootPasswordSecretRef) || !has(self.tls) || !has(self.tls.enabled) || self.tls.enabled").message("authentication needs TLS: the operator is identified by its certificate. Set tls.enabled to true, auth.enabled to false, or auth.rootPasswordSecretRef"))]
+#[x_kube(validation = Rule::new("!has(self.auth) || !has(self.auth.jwt) || !has(self.etcd) || !has(self.etcd.extraArgs) || !self.etcd.extraArgs.exists(arg, arg.name == 'auth-token')").message("auth.jwt replaces the flag auth-token: remove it from etcd.extraArgs"))]
 #[x_kube(validation = Rule::new("has(self.backup) || !has(self.bootstrap) || !has(self.bootstrap.onExistingBackup) || self.bootstrap.onExistingBackup != 'Restore'").message("bootstrap.onExistingBackup: Restore reads the archive in spec.backup: set backup, or remove onExistingBackup"))]
 pub struct EtcdClusterSpec {
     /// Number of voting members: odd, 1 to 9.
@@ -222,6 +225,16 @@ impl EtcdClusterSpec {
     /// Whether members accept tokens of any issuer.
     pub fn has_issuers(&self) -> bool {
         self.auth.as_deref().is_some_and(Auth::has_issuers)
+    }
+
+    /// The etcd that the cluster replaces.
+    pub fn migrate(&self) -> Option<&Migrate> {
+        self.bootstrap.as_ref()?.migrate.as_deref()
+    }
+
+    /// Where the password of the user root is.
+    pub fn root_password(&self) -> Option<&SecretKeyRef> {
+        self.auth.as_ref()?.root_password_secret_ref.as_ref()
     }
 
     /// Whether members read settings from a ConfigMap, which they reload while they run.
@@ -1030,6 +1043,9 @@ pub struct ClientTls {
         length(min = 2, max = 21)
     )]
     pub bundle_grace: String,
+    /// With true, members also accept clients without a certificate. Enable authentication then: otherwise everyone that reaches a member may do everything. A change restarts the members one by one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificates_optional: Option<bool>,
     /// Secret with your own server certificate, used instead of the cluster's own CA: tls.crt and tls.key, valid for every member and for the client Service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server_secret_ref: Option<SecretRef>,
@@ -1082,6 +1098,7 @@ impl Default for ClientTls {
         Self {
             extra_sans: Vec::new(),
             bundle_grace: default_ca_bundle_grace(),
+            certificates_optional: None,
             server_secret_ref: None,
             trusted_ca_secret_ref: None,
             operator_client_secret_ref: None,

@@ -16,6 +16,7 @@ pub mod cluster;
 pub mod duration;
 pub mod limits;
 pub mod manifests;
+pub mod migration;
 pub mod quantity;
 pub mod reference;
 pub mod requests;

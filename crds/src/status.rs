@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::backup::BackupStatus;
+use crate::{backup::BackupStatus, migration::MigrationStatus};
 
 /// Names of the conditions, in the order in which they are shown. The first three are what helm
 /// and GitOps tools wait for.
@@ -104,6 +104,9 @@ pub struct EtcdClusterStatus {
     /// State of the backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupStatus>,
+    /// State of the migration from a running etcd.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration: Option<Box<MigrationStatus>>,
     /// When the cluster was created from a backup. EtcdUsers and EtcdRoles that are created until an hour later take over the users and roles with their names.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created_from_backup_at: Option<Time>,
@@ -286,6 +289,8 @@ pub enum Phase {
     Creating,
     /// The cluster is being restored from a backup, and does not serve yet.
     Restoring,
+    /// The first member copies a running etcd, and does not serve yet.
+    Migrating,
     /// Members are being added.
     Growing,
     /// Members are being removed.
@@ -314,9 +319,10 @@ pub enum Phase {
 
 impl Phase {
     /// All of them.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::Creating,
         Self::Restoring,
+        Self::Migrating,
         Self::Growing,
         Self::Shrinking,
         Self::Repairing,

@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 use crate::root;
 
 /// The documentation pages whose commands and cluster manifests are checked by the chart tests.
-pub const PAGES: [&str; 25] = [
+pub const PAGES: [&str; 26] = [
     "README.md",
     "SECURITY.md",
     "docs/reference/security.md",
@@ -26,6 +26,7 @@ pub const PAGES: [&str; 25] = [
     "docs/troubleshooting/status.md",
     "docs/kubernetes/annotations.md",
     "docs/kubernetes/kubectl.md",
+    "docs/kubernetes/migration.md",
     "docs/start/migration.md",
     "docs/reference/performance.md",
     "docs/start/comparison.md",

@@ -8,6 +8,7 @@ mod backups;
 mod certificates;
 mod etcd_calls;
 mod members;
+mod migration;
 mod shared_objects;
 mod volumes;
 
@@ -132,6 +133,9 @@ impl<E: Etcd> Executor<'_, E> {
             }
             Step::Backup(step) => {
                 Box::pin(self.execute_backup_step(observed, &desired, step)).await
+            }
+            Step::Migration(step) => {
+                Box::pin(self.execute_migration_step(observed, &desired, step)).await
             }
             Step::Relabel(object) => Box::pin(self.relabel(observed, object)).await,
             // These steps have no effect, and the reconciler handles them without calling this function.

@@ -9,7 +9,10 @@ use std::{
 use contract::{backup::Report, clients::Client};
 use futures::future::join_all;
 use http::{Request, Response};
-use mtls::connect::{ConnectionSettings, Dialer, Ports};
+use mtls::{
+    connect::{ConnectionSettings, Dialer, Ports},
+    login::RootChannel,
+};
 use planner::{
     etcd::{
         Alarm, AlarmKind, Entry, Hash, Hashes, LAST_ENTRY, Member, SnapshotRoom, StatusReport,
@@ -26,10 +29,7 @@ use proto::etcdserverpb::{
     downgrade_request::DowngradeAction, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
 use spans::{Within, attribute};
-use tonic::{
-    body::Body,
-    transport::{self, Channel, channel::ResponseFuture},
-};
+use tonic::{body::Body, transport};
 use tower::Service;
 
 use crate::slow::SlowCalls;
@@ -76,6 +76,12 @@ pub trait Etcd: Send + Sync + Sized + 'static {
         address: &str,
         timeout: Duration,
     ) -> impl Future<Output = Result<Report, String>> + Send;
+    /// Sends a request, if any, to a member that follows an etcd, and returns its status.
+    fn ask_follower(
+        &self,
+        address: &str,
+        request: Option<cutover::Request>,
+    ) -> impl Future<Output = Result<cutover::Status, String>> + Send;
     /// Fetches one member's status, within `timeout`.
     fn status(
         &self,
@@ -170,14 +176,14 @@ pub trait Etcd: Send + Sync + Sized + 'static {
 /// A connection that records its calls in the current trace, and propagates the trace to the server.
 #[derive(Clone)]
 pub(crate) struct Traced {
-    channel: Channel,
+    channel: RootChannel,
     address: String,
 }
 
 impl Service<Request<Body>> for Traced {
     type Response = Response<Body>;
     type Error = transport::Error;
-    type Future = Within<ResponseFuture>;
+    type Future = Within<<RootChannel as Service<Request<Body>>>::Future>;
 
     fn poll_ready(&mut self, context: &mut task::Context<'_>) -> Poll<Result<(), Self::Error>> {
         self.channel.poll_ready(context)
@@ -221,7 +227,7 @@ impl Grpc {
     ) -> Result<Traced, String> {
         let dialer = self.dialer.for_cluster(settings);
         Ok(Traced {
-            channel: dialer.channel(address, timeout).await?,
+            channel: dialer.root_channel(address, timeout).await?,
             address: address.to_owned(),
         })
     }
@@ -240,7 +246,7 @@ impl Grpc {
         let mut last_error = "no member is reachable".to_owned();
         for address in addresses {
             let attempt = async {
-                let channel = self.dialer.channel(address, timeout).await?;
+                let channel = self.dialer.root_channel(address, timeout).await?;
                 let response = call(Traced {
                     channel,
                     address: address.clone(),
@@ -306,6 +312,16 @@ impl Etcd for Grpc {
             .metrics_page(address, contract::backup::REPORT_PATH, timeout)
             .await?;
         serde_json::from_str(&page).map_err(|error| error.to_string())
+    }
+
+    async fn ask_follower(
+        &self,
+        address: &str,
+        request: Option<cutover::Request>,
+    ) -> Result<cutover::Status, String> {
+        self.dialer
+            .ask_follower(address, request, CALL_TIMEOUT)
+            .await
     }
 
     async fn status(&self, address: &str, timeout: Duration) -> Result<StatusReport, String> {

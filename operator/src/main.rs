@@ -582,12 +582,18 @@ async fn run_controller(
         .owns(apis.api::<NetworkPolicy>(), managed_by_operator.clone())
         // Pods and PVCs are mapped to their cluster by label, because it need not be their owner.
         .watches(apis.api::<Pod>(), managed_by_operator.clone(), |pod| {
-            cluster_of(&pod)
+            cluster_in_label(&pod, names::CLUSTER)
         })
         .watches(
             apis.api::<PersistentVolumeClaim>(),
             managed_by_operator,
-            |pvc| cluster_of(&pvc),
+            |pvc| cluster_in_label(&pvc, names::CLUSTER),
+        )
+        // Clients of a migrated etcd fail until a Service that Helm has reverted is moved again.
+        .watches(
+            apis.api::<Service>(),
+            watcher::Config::default().labels(names::MIGRATE_TO),
+            |service| cluster_in_label(&service, names::MIGRATE_TO),
         )
         .reconcile_on(requests::watch(
             apis.api::<EtcdBackup>(),
@@ -614,7 +620,10 @@ async fn run_controller(
 }
 
 /// The cluster that an object's label names.
-fn cluster_of<K: ResourceExt>(object: &K) -> Option<ObjectRef<DeserializeGuard<EtcdCluster>>> {
-    let name = object.labels().get(names::CLUSTER)?;
+fn cluster_in_label<K: ResourceExt>(
+    object: &K,
+    label: &str,
+) -> Option<ObjectRef<DeserializeGuard<EtcdCluster>>> {
+    let name = object.labels().get(label)?;
     Some(ObjectRef::new(name).within(&object.namespace()?))
 }

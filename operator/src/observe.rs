@@ -3,10 +3,11 @@
 //! Nothing comes from a watch cache: a list that lags behind our own write would cause a member to be created twice.
 //!
 //! This file orders the reads. `objects.rs` records the objects with the cluster's label in [`Observed`], `statuses.rs`
-//! queries the members, and the other submodules read backups, certificates and nodes.
+//! queries the members, and the other submodules read backups, certificates, nodes and the source of a migration.
 
 mod backups;
 mod certificates;
+mod migration;
 mod nodes;
 mod objects;
 mod statuses;
@@ -20,15 +21,19 @@ use std::{
 use crds::{EtcdCluster, quantity};
 use futures::future::join4;
 use jiff::Timestamp;
-use k8s_openapi::{api::storage::v1::StorageClass, apimachinery::pkg::apis::meta::v1::ObjectMeta};
+use k8s_openapi::{
+    api::{core::v1::Secret, storage::v1::StorageClass},
+    apimachinery::pkg::apis::meta::v1::ObjectMeta,
+};
 use kube::{Api, Client, ResourceExt, api::ListParams};
 use mtls::connect::ConnectionSettings;
 use planner::{
     Settings,
+    access::store::Password,
     desired::{Desired, TemplateId},
     metadata::annotation,
     names::{self, Names},
-    observed::{Failure, Observed, backups::Backups, member::Volume},
+    observed::{Failure, Observed, backups::Backups, certificates::text, member::Volume},
     pki::Pki,
     schedule::Maintenance,
 };
@@ -85,6 +90,7 @@ pub async fn observe<E: Etcd>(
     observed.template = desired.template_id();
 
     certificates::read_external_certificates(client, &mut observed).await?;
+    read_root_password(client, &mut observed).await?;
     Box::pin(backups::read_backups(
         client,
         &desired,
@@ -95,7 +101,9 @@ pub async fn observe<E: Etcd>(
     read_storage_classes(client, &mut observed).await?;
     nodes::read_relevant_nodes(client, &mut observed).await?;
 
-    query_members_and_archiver(etcd, &mut observed).await;
+    let etcd = etcd.for_cluster(&ConnectionSettings::for_cluster(&observed));
+    Box::pin(migration::read_migration(client, &etcd, &mut observed)).await?;
+    query_members_and_archiver(&etcd, &mut observed).await;
     Ok(Some(observed))
 }
 
@@ -136,6 +144,8 @@ fn observe_cluster_object(
         // `observe` fills in the remaining fields from later reads.
         template: TemplateId::default(),
         members: BTreeMap::new(),
+        migration: Box::default(),
+        root_password: None,
         foreign: Vec::new(),
         relabel: None,
         peer_service: None,
@@ -158,18 +168,17 @@ fn observe_cluster_object(
 
 /// Queries all members and the archiver in parallel. Then asks the voters for the member list and the alarms.
 async fn query_members_and_archiver<E: Etcd>(etcd: &E, observed: &mut Observed) {
-    let etcd = etcd.for_cluster(&ConnectionSettings::for_cluster(observed));
     let (member_statuses, presented_certificates, connected_clients, archiver_report) = join4(
-        statuses::fetch_statuses(&etcd, observed),
-        certificates::fetch_presented_certificates(&etcd, observed),
-        Box::pin(certificates::fetch_connected_clients(&etcd, observed)),
-        backups::fetch_archiver_report(&etcd, observed),
+        statuses::fetch_statuses(etcd, observed),
+        certificates::fetch_presented_certificates(etcd, observed),
+        Box::pin(certificates::fetch_connected_clients(etcd, observed)),
+        backups::fetch_archiver_report(etcd, observed),
     )
     .await;
     observed.pki.connected = connected_clients;
     observed.backups.report = archiver_report;
     observed.pki.record_presented(presented_certificates);
-    statuses::query_cluster(&etcd, observed, member_statuses).await;
+    statuses::query_cluster(etcd, observed, member_statuses).await;
 }
 
 /// Runs a read request to the API server with a timeout. `action` describes it in the error.
@@ -212,6 +221,19 @@ fn annotated_members(metadata: &ObjectMeta, key: &str, names: &Names) -> BTreeSe
     members
         .filter_map(|member| names.parse_member_name(member))
         .collect()
+}
+
+async fn read_root_password(client: &Client, observed: &mut Observed) -> Result<(), Error> {
+    let Some(entry) = observed.spec.root_password() else {
+        return Ok(());
+    };
+    let api: Api<Secret> = Api::namespaced(client.clone(), &observed.names.namespace);
+    let secret = read("read the password of root", api.get_opt(&entry.name)).await?;
+    let password = secret.map(|secret| text(&secret.data.unwrap_or_default(), &entry.key));
+    observed.root_password = password
+        .filter(|password| !password.is_empty())
+        .map(Password);
+    Ok(())
 }
 
 /// Records for each PVC that is smaller than the spec whether its StorageClass allows volume expansion.

@@ -26,7 +26,7 @@ use planner::{
     event::EventType,
     names::Names,
     observed::Observed,
-    plan::{Plan, Step, plan},
+    plan::{Plan, Step, is_cutting_over, plan},
     time::backoff,
 };
 use spans::{WorkTracer, attribute, start_child};
@@ -50,6 +50,8 @@ use self::memory::ClusterState;
 const MAX_PASSES: usize = 40;
 /// Requeue interval while an operation waits for etcd's members, whose changes no watch reports.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The wait between passes while a cut-over pauses the writes of clients.
+const CUTOVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Requeue interval of an idle cluster. It detects drift that no watch reported.
 pub const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum backoff after failed reconciliations.
@@ -220,7 +222,7 @@ impl<E: Etcd> Context<E> {
             return Ok(PassOutcome::Again);
         }
         match plan.step {
-            Step::Wait => return Ok(PassOutcome::Waiting),
+            Step::Wait => return Ok(wait(&observed).await),
             Step::Rest => return Ok(self.clear_failure(key)),
             _ => {}
         }
@@ -242,11 +244,13 @@ impl<E: Etcd> Context<E> {
                 {
                     let mut states = self.cluster_states.lock();
                     let state = states.entry(key).or_default();
-                    if outcome == Outcome::NotYet {
-                        state.record_postponed(&plan.step, observed.now);
-                        return Ok(PassOutcome::Waiting);
+                    match outcome {
+                        Outcome::NotYet => state.record_postponed(&plan.step, observed.now),
+                        Outcome::Done => state.record_success(&plan.step),
                     }
-                    state.record_success(&plan.step);
+                }
+                if outcome == Outcome::NotYet {
+                    return Ok(wait(&observed).await);
                 }
                 self.announce_step(&observed, &plan.step).await;
                 Ok(PassOutcome::Again)
@@ -390,6 +394,15 @@ impl<E: Etcd> Context<E> {
             debug!(reason, "failed to publish an event");
         }
     }
+}
+
+/// The outcome of a pass that has to wait.
+async fn wait(observed: &Observed) -> PassOutcome {
+    if !is_cutting_over(&observed.status, observed.now) {
+        return PassOutcome::Waiting;
+    }
+    tokio::time::sleep(CUTOVER_POLL_INTERVAL).await;
+    PassOutcome::Again
 }
 
 /// A reference to the EtcdCluster, for events about it.

@@ -7,6 +7,7 @@ mod certificates;
 mod defrag;
 mod generate;
 mod invariants;
+mod migration;
 mod recover;
 mod rules;
 mod tls;

@@ -10,7 +10,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use e2e::{Etcdctl, Kind, Member, Server, etcdctl::assert_success, tool};
+use e2e::{
+    Etcdctl, Kind, Member, Server,
+    etcdctl::assert_success,
+    migration::{Migration, successors},
+    tool,
+};
 
 use crate::clients::libraries::{fetch_pinned, install_python_packages, write_tls_files};
 
@@ -24,20 +29,25 @@ struct Cluster {
     folder: tempfile::TempDir,
     /// The CA bundle with which clients verify the members.
     ca_bundle: PathBuf,
+    tls_flags: Vec<String>,
     servers: Vec<Server>,
 }
 
 impl Cluster {
     /// Starts a cluster with root and the user `name`, which has full access below `prefix`.
     fn start(name: &str, password: &str, prefix: &str) -> Self {
+        Self::start_as(Kind::Cairn, name, password, prefix)
+    }
+
+    fn start_as(kind: Kind, name: &str, password: &str, prefix: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let (ca_bundle, flags) = write_tls_files(folder.path());
-        let members =
-            ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name).with_tls(flags.clone()));
+        let members = ["a", "b", "c"].map(|name| Member::new(kind, name).with_tls(flags.clone()));
         let servers = Server::start_cluster(folder.path(), &members);
         let cluster = Self {
             folder,
             ca_bundle,
+            tls_flags: flags,
             servers,
         };
 
@@ -63,6 +73,36 @@ impl Cluster {
             assert_success(etcdctl.run(command));
         }
         cluster
+    }
+
+    /// Replaces the members with Cairn, at the same client URLs. Returns the output of the cut-over.
+    fn migrate(&mut self) -> String {
+        let password_file = self.folder.path().join("root-password");
+        std::fs::write(&password_file, ROOT_PASSWORD).unwrap();
+        let ca_bundle = self.ca_bundle.display();
+        let mut flags = self.tls_flags.clone();
+        flags.push(format!("--cairn-follow-cacert={ca_bundle}"));
+        flags.push(format!(
+            "--cairn-follow-password-file={}",
+            password_file.display()
+        ));
+        let members = successors(&self.servers).into_iter();
+        let members = members
+            .map(|member| member.with_tls(flags.clone()))
+            .collect();
+
+        let mut migration = Migration::start(self.folder.path(), &self.servers, members);
+        migration.flags = vec![
+            format!("--cacert={ca_bundle}"),
+            format!("--user=root:{ROOT_PASSWORD}"),
+            format!("--peer-cacert={ca_bundle}"),
+            format!("--peer-cert={}/server.crt", self.folder.path().display()),
+            format!("--peer-key={}/server.key", self.folder.path().display()),
+        ];
+        migration.wait_until_following();
+        let output = migration.cut_over(&self.servers);
+        self.servers = migration.new;
+        output
     }
 
     fn etcdctl(&self, member: usize) -> Etcdctl {

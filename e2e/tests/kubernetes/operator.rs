@@ -7,6 +7,7 @@
 
 mod backups;
 mod load;
+mod migration;
 mod nodes;
 mod plugin;
 mod quorum;

@@ -30,7 +30,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("config", Core, "address"),
     ("consensus", Core, "proto"),
     ("mvcc", Core, "failpoint proto"),
-    ("planner", Core, "contract crds proto x509"),
+    ("planner", Core, "contract crds cutover proto x509"),
     ("wal", Core, "failpoint proto"),
     ("state", Core, "failpoint mvcc proto"),
     ("watch", Core, "mvcc proto"),
@@ -52,7 +52,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("e2e", Io, "checker proto"),
     ("engine", Io, "failpoint mvcc"),
     ("logging", Io, "config"),
-    ("mtls", Io, "contract planner tls"),
+    ("mtls", Io, "contract cutover planner proto tls"),
     ("oidc", Io, "address jwt reload tls"),
     ("proxy", Io, "address metrics proto tls"),
     // (crate, layer, the workspace crates that it may depend on)
@@ -64,15 +64,15 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("sim", Io, "checker consensus mvcc proto state wal watch"),
     ("datadir", Io, "bolt config consensus contract engine failpoint mvcc peer process snapshot state wal"),
     ("follower", Io, "client config contract cutover datadir engine failpoint metrics mvcc peer process proto \
-        snapshot state wal"),
+        snapshot state wal x509"),
     ("fuzz", Io, "api archive bolt config consensus contract http2 limiter mcp mvcc oidc peer proto rest \
         state tls wal"),
     ("listen", Io, "api budget config contract http2 process spans tls"),
-    ("operator", Io, "contract crds limiter mtls planner plugin proto spans tls"),
+    ("operator", Io, "contract crds cutover limiter mtls planner plugin proto spans tls"),
     ("archiver", Io, "archive bolt client config contract datadir engine listen logging metrics mvcc process \
         proto snapshot state"),
     ("cli", Io, "address api budget client config cutover datadir discovery engine failpoint follower listen \
-        logging mcp metrics mvcc oidc process proto proxy snapshot state tls wal x509"),
+        logging mcp metrics mvcc oidc process proto proxy snapshot state tls wal"),
     ("node", Io, "api archive audit budget client config consensus contract datadir discovery engine \
         failpoint follower http2 jwt limiter listen logging metrics mvcc oidc peer process proto reload \
         snapshot spans state tls wal watch"),

@@ -10,13 +10,17 @@ use std::{
 
 use contract::clients::{CLIENTS_PATH, Client};
 use futures::future::join;
-use http::{Request, Uri, header::HOST};
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper::client::conn::http1;
+use http::{
+    Method, Request, Uri,
+    header::{CONTENT_TYPE, HOST},
+};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::{body::Bytes, client::conn::http1};
 use hyper_util::rt::TokioIo;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use planner::{
+    access::store::Password,
     names::{CLIENT_PORT, METRICS_PORT, PEER_PORT, Side},
     observed::Observed,
     pki::{Certificate, Issuer, Pair, Pki, Port, PresentedCertificates},
@@ -31,7 +35,10 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
-use crate::issue::{OPERATOR_CERTIFICATE_LIFETIME, Use, sign};
+use crate::{
+    issue::{OPERATOR_CERTIFICATE_LIFETIME, Use, sign},
+    login::{LOGIN_TIMEOUT, Login, RootChannel, Tokens},
+};
 
 /// Common name of the operator's client certificate. With authentication enabled, etcd treats it as the user `root`.
 pub const ROOT: &str = "root";
@@ -49,6 +56,16 @@ pub struct ConnectionSettings {
     tls_settings: Option<Arc<TlsSettings>>,
     /// Whether members are called without TLS although some have certificates, during a switch to or from TLS.
     use_plaintext: bool,
+    /// How the operator logs in without TLS.
+    login: Option<LoginSettings>,
+}
+
+#[derive(Clone, Debug)]
+struct LoginSettings {
+    cluster_uid: String,
+    password: Password,
+    /// The pod IPs of the members that run.
+    addresses: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -140,8 +157,20 @@ impl ConnectionSettings {
     /// The settings for an observed cluster.
     pub fn for_cluster(observed: &Observed) -> Self {
         let names = &observed.names;
+        let password = observed.root_password.clone().filter(|_| !names.uses_tls);
+        let login = password.map(|password| LoginSettings {
+            cluster_uid: names.uid.clone(),
+            password,
+            addresses: observed
+                .callable_members()
+                .map(|(_, address, _)| address.to_owned())
+                .collect(),
+        });
         if !names.tls_mode().has_certificates() {
-            return Self::default();
+            return Self {
+                login,
+                ..Self::default()
+            };
         }
         let hosts = observed.members.iter().filter_map(|(number, member)| {
             let address = member.pod.as_ref()?.ip.clone()?;
@@ -149,6 +178,7 @@ impl ConnectionSettings {
         });
         Self {
             use_plaintext: !names.uses_tls,
+            login,
             ..Self::new(hosts.collect(), &observed.pki)
         }
     }
@@ -163,6 +193,7 @@ impl ConnectionSettings {
         Self {
             tls_settings: Some(Arc::new(tls_settings)),
             use_plaintext: false,
+            login: None,
         }
     }
 
@@ -173,10 +204,8 @@ impl ConnectionSettings {
 
     /// The etcd user as which the operator authenticates: the common name of its client certificate.
     pub fn user(&self) -> String {
-        let material = self
-            .tls_settings
-            .as_ref()
-            .map(|tls_settings| &tls_settings.client);
+        let tls_settings = self.tls_settings.as_ref().filter(|_| self.login.is_none());
+        let material = tls_settings.map(|tls_settings| &tls_settings.client);
         let Some(external) =
             material.and_then(|material| material.external_pair(Credential::Current))
         else {
@@ -261,6 +290,7 @@ pub struct Dialer {
     settings: ConnectionSettings,
     /// TLS configurations with generated certificates, by the fingerprints of the signing CA and the trusted CAs.
     configs: Arc<Mutex<HashMap<String, CachedConfig>>>,
+    tokens: Tokens,
 }
 
 /// A TLS configuration with a generated client certificate.
@@ -295,6 +325,7 @@ impl Dialer {
             ports: self.ports,
             settings: settings.clone(),
             configs: Arc::clone(&self.configs),
+            tokens: Arc::clone(&self.tokens),
         }
     }
 
@@ -350,23 +381,59 @@ impl Dialer {
         Ok(config)
     }
 
-    /// Connects to a member's client port.
+    /// Connects to a member's client port, as root.
     ///
     /// # Errors
     /// The connection failed. The message is one line and includes the address.
-    pub async fn channel(&self, address: &str, timeout: Duration) -> Result<Channel, String> {
-        let prefix_with_address = |error: String| format!("{address}: {error}");
+    pub async fn root_channel(
+        &self,
+        address: &str,
+        timeout: Duration,
+    ) -> Result<RootChannel, String> {
+        let login = self.settings.login.as_ref().map(|settings| {
+            // This member comes first, because it is known to answer.
+            let others = settings
+                .addresses
+                .iter()
+                .map(String::as_str)
+                .filter(|other| *other != address);
+            let endpoints = [address]
+                .into_iter()
+                .chain(others)
+                .filter_map(|address| self.endpoint(address, LOGIN_TIMEOUT).ok());
+            Arc::new(Login {
+                cluster_uid: settings.cluster_uid.clone(),
+                password: settings.password.clone(),
+                members: endpoints.map(|endpoint| endpoint.connect_lazy()).collect(),
+                tokens: Arc::clone(&self.tokens),
+            })
+        });
+        let channel = self.channel(address, timeout).await?;
+        Ok(RootChannel { channel, login })
+    }
+
+    fn endpoint(&self, address: &str, timeout: Duration) -> Result<Endpoint, String> {
         // An IPv6 address needs brackets in a URL.
         let host = if address.contains(':') {
             format!("[{address}]")
         } else {
             address.to_owned()
         };
+        let endpoint = Endpoint::from_shared(format!("http://{host}:{}", self.ports.client));
+        let endpoint = endpoint.map_err(|error| error.to_string())?;
+        Ok(endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(timeout))
+    }
+
+    /// Connects to a member's client port.
+    ///
+    /// # Errors
+    /// The connection failed. The message is one line and includes the address.
+    pub async fn channel(&self, address: &str, timeout: Duration) -> Result<Channel, String> {
+        let prefix_with_address = |error: String| format!("{address}: {error}");
         let port = self.ports.client;
-        let endpoint = Endpoint::from_shared(format!("http://{host}:{port}"))
-            .map_err(|error| prefix_with_address(error.to_string()))?
-            .connect_timeout(CONNECT_TIMEOUT)
-            .timeout(timeout);
+        let endpoint = self
+            .endpoint(address, timeout)
+            .map_err(prefix_with_address)?;
 
         // During a switch to or from TLS, the settings exist although members are called in plaintext.
         let tls_settings = self.settings.tls_settings.as_ref();
@@ -395,6 +462,42 @@ impl Dialer {
             fetch_page(connect(address, self.ports.metrics).await?, address, path).await
         })
         .await
+    }
+
+    /// Sends a request, if any, to the peer port of a member that follows an etcd, and returns its status.
+    ///
+    /// # Errors
+    /// The member does not answer, is no follower, or refuses the request.
+    pub async fn ask_follower(
+        &self,
+        address: &str,
+        request: Option<cutover::Request>,
+        timeout: Duration,
+    ) -> Result<cutover::Status, String> {
+        let body = request.map(|request| serde_json::json!(request).to_string());
+        let page = with_timeout(timeout, async {
+            let stream = connect(address, self.ports.peer).await?;
+            let Some(tls_settings) = self
+                .settings
+                .tls_settings
+                .as_ref()
+                .filter(|_| self.settings.is_secure())
+            else {
+                return send_request(stream, address, cutover::PATH, body).await;
+            };
+            let config = self.config(tls_settings, Side::Peer, Credential::Current)?;
+            let stream = TlsConnector::from(config)
+                .connect(tls_settings.host(address)?, stream)
+                .await;
+            send_request(
+                stream.map_err(|error| error.to_string())?,
+                address,
+                cutover::PATH,
+                body,
+            )
+            .await
+        });
+        serde_json::from_str(&page.await?).map_err(|error| error.to_string())
     }
 
     /// Fetches the hashes of a member's CA bundles from its metrics. Fetches the hashes of its certificates by
@@ -526,13 +629,31 @@ async fn fetch_page<S>(stream: S, host: &str, path: &str) -> Result<String, Stri
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
+    send_request(stream, host, path, None).await
+}
+
+/// Like [`fetch_page`], but posts `json` if it is given.
+async fn send_request<S>(
+    stream: S,
+    host: &str,
+    path: &str,
+    json: Option<String>,
+) -> Result<String, String>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
     let describe_error = |error: hyper::Error| error.to_string();
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
         .await
         .map_err(describe_error)?;
-    let request = Request::get(path)
-        .header(HOST, host)
-        .body(Empty::<&[u8]>::new())
+    let mut request = Request::get(path).header(HOST, host);
+    if json.is_some() {
+        request = request
+            .method(Method::POST)
+            .header(CONTENT_TYPE, "application/json");
+    }
+    let request = request
+        .body(Full::new(Bytes::from(json.unwrap_or_default())))
         .map_err(|error| error.to_string())?;
 
     let response = async {

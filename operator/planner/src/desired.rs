@@ -3,6 +3,7 @@
 pub mod access;
 mod backup;
 pub mod certificates;
+pub mod migration;
 mod network;
 mod placement;
 mod wal;
@@ -44,6 +45,8 @@ const DATA_MOUNT_PATH: &str = "/var/lib/cairn";
 /// Maximum number of learners in a cluster. All members need the same value, or they would decide the same request
 /// differently.
 pub const MAX_LEARNERS: usize = 2;
+/// File mode of mounted Secrets. They are readable by the group, because root owns them and the pod is not root.
+const SECRET_MODE: i32 = 0o440;
 /// Size limit of the volume with the marker files of used bootstrap records.
 const MARKER_VOLUME_SIZE: &str = "4Mi";
 /// Flags for corruption checks. Members compare hashes after each compaction. A cluster might never compact, so they
@@ -248,6 +251,7 @@ impl Desired<'_> {
             "image": self.spec.image.as_ref().filter(|image| **image != Image::default()),
             "version": self.version,
             "access": Some(self.access_flags()).filter(|flags| !flags.is_empty()),
+            "jwt": self.jwt_volume(),
         }));
         TemplateId {
             spec_hash,
@@ -530,8 +534,14 @@ impl Desired<'_> {
         }
         if let Some(volumes) = spec["volumes"].as_array_mut() {
             volumes.extend(self.access_volume());
+            volumes.extend(self.secret_volumes());
         }
         spec
+    }
+
+    /// The volumes with the user's Secrets. Each is mounted at the root, under its name.
+    fn secret_volumes(&self) -> impl Iterator<Item = Value> {
+        self.jwt_volume().into_iter().chain(self.source_volume())
     }
 
     /// The fields that all containers of the cluster share, extended by `fields`.
@@ -617,6 +627,10 @@ impl Desired<'_> {
         }
         if let Some(mounts) = container["volumeMounts"].as_array_mut() {
             mounts.extend(self.access_mount());
+            mounts.extend(self.secret_volumes().map(|volume| {
+                let name = volume["name"].as_str().unwrap_or_default();
+                json!({ "name": name, "mountPath": format!("/{name}"), "readOnly": true })
+            }));
         }
         container
     }
@@ -660,6 +674,7 @@ impl Desired<'_> {
             arguments.extend(self.certificates_flags());
         }
         arguments.extend(self.access_flags());
+        arguments.extend(self.follow_flags());
 
         let etcd = &self.spec.etcd;
         let level = match etcd.log_level {

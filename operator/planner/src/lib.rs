@@ -21,6 +21,7 @@ pub mod etcd;
 pub mod event;
 pub mod message;
 pub mod metadata;
+pub mod migration;
 pub mod names;
 pub mod observed;
 pub mod pki;

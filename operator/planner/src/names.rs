@@ -119,6 +119,15 @@ pub const RESTORE: &str = "cairn.dev/restore";
 /// Finalizer of an EtcdCluster with `spec.backup.beforeDeletion`.
 pub const FINAL_BACKUP_FINALIZER: &str = "cairn.dev/final-backup";
 
+/// Label of another etcd's StatefulSet and Services: the EtcdCluster that may stop and change them.
+pub const MIGRATE_TO: &str = "cairn.dev/migrate-to";
+/// Annotation of an EtcdCluster that migrates: each new value triggers one cut-over, and removing it aborts that.
+pub const CUTOVER: &str = "cairn.dev/cutover";
+/// Annotation of the StatefulSet that a cut-over has stopped: the ID of the etcd cluster that replaces it.
+pub const STOPPED_FOR: &str = "cairn.dev/stopped-for";
+/// Annotation of that StatefulSet: its earlier number of replicas.
+pub const EARLIER_REPLICAS: &str = "cairn.dev/earlier-replicas";
+
 /// Finalizer of an EtcdUser or EtcdRole: its user or role is deleted from etcd first.
 pub const ACCESS_FINALIZER: &str = "cairn.dev/access";
 /// Annotation of a pod: the hash of the ConfigMap with its issuers and limits. A change makes its kubelet refresh the

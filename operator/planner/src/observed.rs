@@ -18,10 +18,12 @@ use kube::Resource;
 
 use crate::{
     Settings,
+    access::store::Password,
     common::{Common, Kind, Relabel},
     desired::TemplateId,
     etcd::{Alarm, Hash, Member},
     metadata::{ObjectVersion, annotation, is_labelled},
+    migration::ObservedMigration,
     names::{self, Names},
     pki::Pki,
     schedule::Maintenance,
@@ -100,6 +102,10 @@ pub struct Observed {
     pub pki: Pki,
     /// Its backups and restores.
     pub backups: Backups,
+    /// The etcd that it replaces.
+    pub migration: Box<ObservedMigration>,
+    /// The password in `spec.auth.rootPasswordSecretRef`, if that entry exists.
+    pub root_password: Option<Password>,
     /// The last step that failed in this operator process.
     pub failure: Option<Failure>,
     /// Failed steps that no other step depends on, by step name. They are retried with a backoff.

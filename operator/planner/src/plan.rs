@@ -29,6 +29,7 @@ mod grow;
 mod leadership;
 mod leave;
 mod member_objects;
+mod migration;
 mod operation;
 mod origin;
 mod outdated_clients;
@@ -99,6 +100,7 @@ pub use self::{
     create::new_record,
     facts::{Facts, quorum},
     leave::departing_members,
+    migration::is_cutting_over,
     recover::{hash_recovery_request, recovery_message},
     step::{Step, WalStep},
 };
@@ -176,6 +178,8 @@ pub const RULES: &[Rule] = &[
     Rule::new("IsolateForeignMembers", ReadOnly(isolate_foreign_members)),
     // Services, NetworkPolicy and PodDisruptionBudget. The budget is raised before the change that needs it.
     Rule::new("MaintainSharedObjects", ReadOnly(maintain_shared_objects)),
+    // Clients wait for each step of a cut-over, and for a Service that Helm has reverted.
+    Rule::new("CutOver", WithStatus(migration::cut_over)),
     Rule::new("MaintainMemberObjects", WithStatus(maintain_member_objects)),
     Rule::new("SetVolumeOwners", ReadOnly(set_volume_owners)),
     // These three rules come early, so that backups continue while a later rule waits. They block later rules only in a
@@ -208,6 +212,8 @@ pub const RULES: &[Rule] = &[
         "UpdateCrowdingMembers",
         WithStatus(update_to_lift_anti_affinity),
     ),
+    // The bootstrap of a member that follows a running etcd ends only after the cut-over.
+    Rule::new("FollowSource", WithStatus(migration::follow_source)),
     // One operation runs at a time, and the observed state determines which. The order is: clean up removed members,
     // replace members, scale the cluster to `spec.replicas`.
     Rule::new("ContinueOperation", WithStatus(continue_operation)),
@@ -254,7 +260,8 @@ pub fn plan(observed: &Observed) -> Plan {
         let refusal = deferred::report_refusal(&facts, &verdict.step);
         // Report problems that need a user, whichever rule decided: they block any step that waits for a new pod or
         // volume. The first one wins.
-        verdict.stalled = refusal
+        verdict.stalled = migration::find_problem(&facts, &status)
+            .or(refusal)
             .or_else(|| sizes_too_small(&facts))
             .or_else(|| deferred::certificate_refusal(&facts))
             .or_else(|| deferred::retention_refusal(&facts))

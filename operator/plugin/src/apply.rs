@@ -51,10 +51,20 @@ pub async fn change_cluster(
         Some(patch) => print(&format!("{subject}: {summary}{suffix}\npatch: {patch}"))?,
     }
     if let (Some(goal), Some(wait), DryRun::None) = (&change.goal, wait, target.dry_run) {
-        let poll = async || poll_cluster(session, &target.cluster, goal).await;
-        wait_for(&subject, wait, poll).await?;
+        wait_for_goal(session, &target.cluster, goal, wait).await?;
     }
     Ok(())
+}
+
+/// With `--wait`, waits until a cluster has reached a goal.
+pub async fn wait_for_goal(
+    session: &Session,
+    name: &str,
+    goal: &Goal,
+    wait: &WaitFlags,
+) -> Result<()> {
+    let poll = async || poll_cluster(session, name, goal).await;
+    wait_for(&format!("etcdcluster/{name}"), wait, poll).await
 }
 
 /// Reads the cluster, plans the change and sends its patch with the resourceVersion that was read. After a concurrent

@@ -64,6 +64,10 @@ pub enum Command {
     },
     /// Restore the cluster to an earlier moment. All later writes are undone.
     Restore(RestoreArgs),
+    /// Create a cluster that copies the etcd of a StatefulSet. That etcd runs on, unchanged.
+    Migrate(MigrateArgs),
+    /// Replace the copied etcd: pause its writes, stop its pods, and move its Services.
+    Cutover(CutoverArgs),
     /// Restart all members, one by one.
     Restart {
         #[command(flatten)]
@@ -227,6 +231,43 @@ pub struct RestoreArgs {
 }
 
 #[derive(Args)]
+pub struct MigrateArgs {
+    #[command(flatten)]
+    pub target: Target,
+    /// The StatefulSet of the etcd, in the same namespace.
+    #[arg(long, value_name = "statefulset/NAME", value_parser = parse_stateful_set)]
+    pub from: String,
+    /// Secret with root's password in the entry password. Default: the one in the StatefulSet, if any.
+    #[arg(long, value_name = "NAME")]
+    pub password_secret: Option<String>,
+    /// With TLS: Secret with the old CA, and a certificate of it for the old names and the new ones.
+    #[arg(long, value_name = "NAME", requires = "client_secret")]
+    pub server_secret: Option<String>,
+    /// With TLS: Secret with a client certificate of the old CA, for the user root.
+    #[arg(long, value_name = "NAME", requires = "server_secret")]
+    pub client_secret: Option<String>,
+    /// Do all except create the EtcdCluster, because Git applies that.
+    #[arg(long, conflicts_with = "wait")]
+    pub grant_only: bool,
+    /// Namespace of the operator. Default: search all namespaces.
+    #[arg(long, value_name = "NAMESPACE", add = NameKind::Namespace.completer())]
+    pub operator_namespace: Option<String>,
+    #[command(flatten)]
+    pub wait: WaitFlags,
+}
+
+#[derive(Args)]
+pub struct CutoverArgs {
+    #[command(flatten)]
+    pub target: Target,
+    /// Withdraw the request. This works until the old pods are being stopped.
+    #[arg(long)]
+    pub abort: bool,
+    #[command(flatten)]
+    pub wait: WaitFlags,
+}
+
+#[derive(Args)]
 pub struct RecoverArgs {
     #[command(flatten)]
     pub target: Target,
@@ -316,6 +357,24 @@ pub struct EtcdctlArgs {
     /// The arguments of etcdctl. Put -- before them if they begin with a flag.
     #[arg(required = true, trailing_var_arg = true, value_name = "ARGUMENT")]
     pub arguments: Vec<String>,
+}
+
+/// The name in a reference to a StatefulSet, as kubectl writes them.
+fn parse_stateful_set(text: &str) -> Result<String, String> {
+    let is_name = |name: &str| {
+        !name.is_empty()
+            && name
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '.')
+    };
+    match text.split_once('/') {
+        Some(("statefulset" | "statefulsets" | "statefulset.apps" | "sts", name))
+            if is_name(name) =>
+        {
+            Ok(name.to_owned())
+        }
+        _ => Err("expected a StatefulSet, such as statefulset/etcd".to_owned()),
+    }
 }
 
 fn parse_time(text: &str) -> Result<Timestamp, String> {

@@ -3,6 +3,7 @@
 use anyhow::{Result, anyhow};
 use crds::{
     EtcdCluster,
+    migration::MigrationStatus,
     status::{AuthorityStatus, MemberStatus, Role, TlsStatus},
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
@@ -20,6 +21,7 @@ pub trait ClusterExt {
     fn true_condition(&self, name: &str) -> Option<&Condition>;
     /// Whether the operator has observed the current generation of the spec.
     fn has_operator_seen_spec(&self) -> bool;
+    fn migration(&self) -> Option<&MigrationStatus>;
     /// The status of TLS, if members use it.
     fn tls(&self) -> Option<&TlsStatus>;
     fn ca_status(&self, ca: Ca) -> Option<&AuthorityStatus>;
@@ -63,6 +65,10 @@ impl ClusterExt for EtcdCluster {
         self.status
             .as_ref()
             .is_some_and(|status| status.observed_generation == self.metadata.generation)
+    }
+
+    fn migration(&self) -> Option<&MigrationStatus> {
+        self.status.as_ref()?.migration.as_deref()
     }
 
     fn tls(&self) -> Option<&TlsStatus> {

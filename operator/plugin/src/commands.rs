@@ -14,6 +14,7 @@ use crate::{
     cli::{Cli, Command, DryRun, RecoverArgs, RestoreArgs, RotateArgs, Target},
     complete, etcdctl, explain, leader,
     members::{self, LiveStatuses, find_leader},
+    migrate,
     recovery::{self, Recovery},
     report,
     session::{Session, api_error},
@@ -55,6 +56,8 @@ pub async fn run(cli: Cli) -> Result<ExitCode> {
             .await
         }
         Command::Restore(args) => restore(&pending_session.await?, &args).await,
+        Command::Migrate(args) => migrate::migrate(&pending_session.await?, &args).await,
+        Command::Cutover(args) => migrate::cut_over(&pending_session.await?, &args, now).await,
         Command::Restart { target, wait } => {
             let plan = |cluster: &_| Ok(changes::restart(cluster, now));
             change_cluster(&pending_session.await?, &target, Some(&wait), plan).await

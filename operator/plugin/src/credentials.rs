@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use mtls::issue::{Use, sign};
 use planner::{
     names::{Names, Side},
+    observed::certificates::text,
     pki::Issuer,
 };
 use tempfile::TempDir;
@@ -137,6 +138,23 @@ impl Credentials {
         }
         Ok(folder)
     }
+}
+
+/// The password of root, if the cluster has no TLS and its spec names one.
+pub async fn find_root_password(
+    session: &Session,
+    cluster: &EtcdCluster,
+) -> Result<Option<String>> {
+    let Some(entry) = cluster
+        .spec
+        .root_password()
+        .filter(|_| cluster.tls().is_none())
+    else {
+        return Ok(None);
+    };
+    let secret = session.api::<Secret>().get(&entry.name).await;
+    let secret = secret.map_err(|error| api_error("read the password of root", error))?;
+    Ok(Some(text(&secret.data.unwrap_or_default(), &entry.key)))
 }
 
 async fn read_ca_bundle(session: &Session, name: &str) -> Result<String> {

@@ -19,7 +19,7 @@ use tokio::process::Command;
 use crate::{
     cli::{Ca, DryRun, EtcdctlArgs},
     cluster::ClusterExt,
-    credentials::{CA_FILE, CERTIFICATE_FILE, Credentials, KEY_FILE, User},
+    credentials::{CA_FILE, CERTIFICATE_FILE, Credentials, KEY_FILE, User, find_root_password},
     members::{Connection, host_name},
     session::Session,
     signal_exit_code,
@@ -136,6 +136,16 @@ async fn run_locally(
             Some(folder) => command.env(variable, folder.path().join(file)),
             None => command.env_remove(variable),
         };
+    }
+    // etcdctl refuses a flag whose variable is set too.
+    let has_own_user = env::var_os("ETCDCTL_USER").is_some()
+        || arguments
+            .iter()
+            .any(|argument| argument.starts_with("--user"));
+    if !has_own_user && let Some(password) = find_root_password(session, cluster).await? {
+        command
+            .env("ETCDCTL_USER", "root")
+            .env("ETCDCTL_PASSWORD", password);
     }
     if tls_folder.is_some() && cluster.has_external_ca(Ca::Client) {
         // An external certificate need not be valid for 127.0.0.1, and etcdctl has no flag for the server name. So

@@ -2,6 +2,7 @@
 
 use crds::{
     EtcdCluster,
+    migration::MigrationPhase,
     status::{
         MemberPhase, OperationType, Phase,
         condition::{AVAILABLE, READY, RECONCILING, STALLED},
@@ -31,6 +32,10 @@ pub enum Goal {
     Ready,
     /// The cluster has a quorum again.
     Recovered,
+    /// The first member follows an etcd, which accepts writes.
+    Following,
+    /// The cut-over for this value of the annotation has ended.
+    CutOver(String),
 }
 
 /// The state of an operation that is waited for.
@@ -96,6 +101,25 @@ impl Goal {
                 .all(|member| member.phase == MemberPhase::Ready),
             Self::Hibernated => status.phase == Some(Phase::Hibernated) && pods.is_empty(),
             Self::Ready => is_ready,
+            Self::Following => cluster.migration().is_some_and(|migration| {
+                let is_following = cluster
+                    .true_condition(RECONCILING)
+                    .is_some_and(|condition| condition.reason == "Following");
+                migration.phase == MigrationPhase::Completed
+                    || (migration.phase == MigrationPhase::Following && is_following)
+            }),
+            Self::CutOver(request) => cluster.migration().is_some_and(|migration| match migration
+                .phase
+            {
+                // The clients of a Service that could not be moved are not served.
+                MigrationPhase::Completed => cluster
+                    .true_condition(STALLED)
+                    .is_none_or(|condition| condition.reason != "ServiceNotMoved"),
+                MigrationPhase::Preparing | MigrationPhase::CuttingOver => false,
+                _ => migration.cutover.as_ref().is_some_and(|cutover| {
+                    cutover.request == *request && cutover.failure.is_some()
+                }),
+            }),
             Self::Recovered => {
                 let operation = status.operation.as_ref();
                 is_available
@@ -104,13 +128,24 @@ impl Goal {
         }
     }
 
-    /// Why a finished operation failed. Only a defragmentation can fail, by ending before it has reached all members.
+    /// Why a finished operation failed. A defragmentation fails by ending before it has reached all members.
     fn failure_message(&self, cluster: &EtcdCluster) -> Option<String> {
-        let Self::Defragmented(_) = self else {
-            return None;
+        let is_completed = || {
+            cluster
+                .migration()
+                .is_some_and(|migration| migration.phase == MigrationPhase::Completed)
         };
-        let defrag = cluster.status.as_ref()?.defrag.as_ref()?;
-        defrag.history.first()?.message.clone()
+        match self {
+            Self::Defragmented(_) => {
+                let defrag = cluster.status.as_ref()?.defrag.as_ref()?;
+                defrag.history.first()?.message.clone()
+            }
+            Self::Following if is_completed() => Some("the cut-over is completed".to_owned()),
+            Self::CutOver(_) if !is_completed() => {
+                cluster.migration()?.cutover.as_ref()?.failure.clone()
+            }
+            _ => None,
+        }
     }
 }
 

@@ -26,6 +26,7 @@ mod fixtures;
 mod goal;
 mod leader;
 mod members;
+mod migrate;
 mod recovery;
 mod redact;
 mod report;

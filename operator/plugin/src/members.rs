@@ -1,6 +1,6 @@
 //! Calls etcd's API on members, through tunnels.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow};
 use crds::{
@@ -9,18 +9,21 @@ use crds::{
 };
 use futures::future::join_all;
 use kube::ResourceExt;
-use mtls::connect::connect_tls;
-use planner::{etcd::LAST_ENTRY, names::Names};
+use mtls::{
+    connect::connect_tls,
+    login::{Login, RootChannel, Tokens},
+};
+use planner::{access::store::Password, etcd::LAST_ENTRY, names::Names};
 use proto::etcdserverpb::{
     MoveLeaderRequest, StatusRequest, maintenance_client::MaintenanceClient,
 };
 use rustls_pki_types::ServerName;
 use tokio::time::timeout;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 use crate::{
     cluster::ClusterExt,
-    credentials::{Credentials, User},
+    credentials::{Credentials, User, find_root_password},
     session::Session,
     tunnel::{LOOPBACK_IP, Tunnel},
 };
@@ -86,7 +89,7 @@ pub fn host_name(cluster: &EtcdCluster, member: &MemberStatus) -> String {
 /// A connection to one member.
 pub struct Connection {
     pub tunnel: Tunnel,
-    channel: Channel,
+    channel: RootChannel,
 }
 
 impl Connection {
@@ -120,6 +123,15 @@ impl Connection {
                     .map_err(anyhow::Error::msg)?
                 }
             };
+            let login = find_root_password(session, cluster).await?.map(|password| {
+                Arc::new(Login {
+                    cluster_uid: cluster.uid().unwrap_or_default(),
+                    password: Password(password),
+                    members: vec![channel.clone()],
+                    tokens: Tokens::default(),
+                })
+            });
+            let channel = RootChannel { channel, login };
             Ok(Self { tunnel, channel })
         };
         timeout(CONNECT_TIMEOUT, connect)

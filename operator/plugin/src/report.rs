@@ -35,7 +35,8 @@ use crate::{
 };
 
 /// The labels that the operator's chart always gives its pods.
-const OPERATOR_PODS: &str = "app.kubernetes.io/part-of=cairn,app.kubernetes.io/component=operator";
+pub const OPERATOR_PODS: &str =
+    "app.kubernetes.io/part-of=cairn,app.kubernetes.io/component=operator";
 
 /// The contents of a report by file name, not yet redacted.
 #[derive(Default)]

@@ -106,7 +106,23 @@ fn activity_node(cluster: &EtcdCluster, status: &EtcdClusterStatus, now: Timesta
         lines.push("spec.paused is true: the operator only renews certificates.".to_owned());
     }
 
-    if let Some(operation) = &status.operation {
+    if let Some(migration) = &status.migration {
+        let progress = migration
+            .progress
+            .as_ref()
+            .map(|progress| format!(", {}", progress.message));
+        lines.push(format!(
+            "Migration: {:?}{}",
+            migration.phase,
+            progress.unwrap_or_default()
+        ));
+    }
+    // The bootstrap of a member that follows an etcd has no deadline.
+    if let Some(operation) = status
+        .operation
+        .as_ref()
+        .filter(|_| status.migration.is_none() || status.cluster_id.is_some())
+    {
         let members: Vec<String> = operation
             .members()
             .map(|number| format!("{}-{number}", cluster.name_any()))

@@ -110,6 +110,7 @@ pub(super) fn cluster_facts(observed: &Observed) -> Cluster {
         names: observed.names.clone(),
         spec: observed.spec.clone(),
         operator: ConnectionSettings::for_cluster(observed).user(),
+        root_password: observed.root_password.clone(),
         signer,
         access: observed.status.access.clone(),
         created_from_backup_at: observed

@@ -10,6 +10,7 @@ use k8s_openapi::api::{
 };
 use kube::{Api, Client, Resource, ResourceExt, api::ListParams, core::NamespaceResourceScope};
 use planner::{
+    access::store::Password,
     common::Kind,
     desired::{Desired, hash},
     metadata::{ObjectVersion, annotation, is_labelled},
@@ -121,8 +122,9 @@ pub(crate) async fn read_backups(
     let mut desired_archiver = Deployment::default();
     let mut archive_pvc = None;
     if let Some(backup) = &desired.spec.backup {
+        let password = observed.root_password.as_ref().filter(|_| !names.uses_tls);
         (backups.secrets, backups.missing_secret) =
-            hash_and_check_secrets(client, names, backup).await?;
+            hash_and_check_secrets(client, names, backup, password).await?;
         desired_archiver =
             desired.archiver_deployment(backup, &backups.secrets, desired.spec.hibernated)?;
         // If the spec gives a size, the operator creates the archive's PVC, and so must observe it.
@@ -222,11 +224,13 @@ async fn hash_and_check_secrets(
     client: &Client,
     names: &Names,
     backup: &Backup,
+    root_password: Option<&Password>,
 ) -> Result<(String, Option<String>), Error> {
     let api: Api<Secret> = Api::namespaced(client.clone(), &names.namespace);
     let bucket = backup.s3.clone().unwrap_or_default();
     // The hash is public, so the cluster's UID is added as a salt.
     let mut contents = vec![json!(names.uid)];
+    contents.extend(root_password.map(|password| json!(password.0)));
     let mut missing_message = None;
     // (reference to a Secret, the keys that its data must have)
     let mut references = vec![

@@ -33,7 +33,7 @@ fn check_operator_certificate(pair: &Pair, trusted: &str) -> Result<(), String> 
 }
 
 /// Describes a certificate error without the file path, because there is no file.
-fn describe_error(error: &tls::Error) -> String {
+pub(super) fn describe_error(error: &tls::Error) -> String {
     match error {
         tls::Error::Unusable { what, problem, .. } => format!("{what}: {problem}"),
         other => other.to_string(),

@@ -2,10 +2,12 @@
 
 use crds::{
     EtcdClusterStatus,
+    migration::MigrationPhase,
     status::{OperationType, TlsChange, condition},
 };
 use planner::{
     event::EventType,
+    migration::{Step as MigrationStep, helm_advice},
     observed::{Observed, pod::OUT_OF_MEMORY},
     plan::{Step, recovery_message},
 };
@@ -87,6 +89,7 @@ impl<E: Etcd> Context<E> {
         self.announce_defragmentation(observed, status).await;
         self.announce_tls(observed, status).await;
         self.announce_backups(observed, status).await;
+        self.announce_migration(observed, status).await;
 
         if observed.status.cluster_id.is_none()
             && let Some(id) = &status.cluster_id
@@ -103,6 +106,32 @@ impl<E: Etcd> Context<E> {
         }
 
         self.announce_readiness(observed, status).await;
+    }
+
+    /// Publishes an event when a migration reaches a phase. The condition `Stalled` reports a failed cut-over.
+    async fn announce_migration(&self, observed: &Observed, status: &EtcdClusterStatus) {
+        let phase =
+            |status: &EtcdClusterStatus| status.migration.as_ref().map(|migration| migration.phase);
+        let (reason, note) = match phase(status).filter(|new| Some(*new) != phase(&observed.status))
+        {
+            Some(MigrationPhase::Following) => (
+                "Following",
+                "the copy equals the source, and follows it".to_owned(),
+            ),
+            Some(MigrationPhase::CuttingOver) => {
+                ("CuttingOver", "the source's writes are paused".to_owned())
+            }
+            Some(MigrationPhase::Completed) => (
+                "Migrated",
+                format!(
+                    "the cluster has replaced the source. {}",
+                    helm_advice(&observed.names)
+                ),
+            ),
+            _ => return,
+        };
+        self.publish_event(observed, EventType::Normal, reason, "Migrate", &note)
+            .await;
     }
 
     /// Publishes an event when the condition `Ready` becomes true, or ceases to be true.
@@ -257,6 +286,26 @@ impl<E: Etcd> Context<E> {
                     .await;
             }
             return;
+        }
+        let migration = observed.status.migration.as_ref();
+        if let Step::Migration(
+            MigrationStep::MoveService(name) | MigrationStep::RecreateService(name),
+        ) = step
+            && migration.is_some_and(|migration| migration.phase == MigrationPhase::Completed)
+        {
+            let advice = helm_advice(&observed.names);
+            let note = format!(
+                "the Service {name} did not lead to this cluster, and does again. {advice}"
+            );
+            return self
+                .publish_event(
+                    observed,
+                    EventType::Warning,
+                    "ServiceReverted",
+                    "Migrate",
+                    &note,
+                )
+                .await;
         }
         if let Step::Backup(step) = step
             && let Some((kind, reason, note)) = step.event()

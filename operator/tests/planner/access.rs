@@ -47,6 +47,7 @@ fn cluster_with_auth(auth: Value) -> Cluster {
         },
         spec: serde_json::from_value(json!({ "auth": auth })).unwrap(),
         operator: "root".into(),
+        root_password: None,
         signer: None,
         access: None,
         created_from_backup_at: None,
@@ -612,6 +613,15 @@ fn authentication_needs_operator_as_root() {
         let users = &mut cluster.store.as_mut().unwrap().users;
         users.insert("admin".into(), Some(vec!["root".into()]));
     };
+    let without_password: Edit = |cluster| {
+        cluster.names.uses_tls = false;
+        let secret = serde_json::from_value(json!({ "name": "root" })).unwrap();
+        cluster.spec.auth.as_mut().unwrap().root_password_secret_ref = secret;
+    };
+    let with_password: Edit = |cluster| {
+        cluster.names.uses_tls = false;
+        cluster.root_password = Some(Password("sesame".into()));
+    };
     let on = true;
     let off = false;
 
@@ -628,6 +638,8 @@ fn authentication_needs_operator_as_root() {
         ),
         (on, off, operator_not_root, "", (false, "OperatorNotRoot")),
         (on, off, without_tls, "", (false, "TLSRequired")),
+        (on, off, without_password, "", (false, "SecretMissing")),
+        (on, off, with_password, enable_all, (false, "Applying")),
         (on, off, during_tls_change, "", (false, "TLSRequired")),
         (on, on, unchanged, "", (true, "AuthenticationEnabled")),
         (

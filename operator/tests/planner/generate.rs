@@ -459,6 +459,8 @@ fn unbiased_state(random: &mut RandomBytes) -> Observed {
 
     Observed {
         backups: Default::default(),
+        migration: Box::default(),
+        root_password: None,
         names: cluster_names(),
         spec: random_spec(random),
         status: random_status(random, operation),

@@ -31,6 +31,7 @@ use crate::planner::{
         CURRENT_SPEC, FOREIGN_CLUSTER_ID, GIB, OLDER_SPEC, etcd_id_of, healthy_cluster, in_minutes,
         minutes_ago, template_of,
     },
+    migration::{request_cutover, start_following},
     plan_until_stable, with_stable_status,
 };
 
@@ -603,6 +604,17 @@ const TABLES: &[TruthTable] = &[
         ],
     },
     TruthTable {
+        rule: "CutOver",
+        rows: &[
+            (no_change, NO_DECISION),
+            (start_following, NO_DECISION),
+            (
+                request_cutover,
+                step("PrepareCutover").reconciling("CuttingOver"),
+            ),
+        ],
+    },
+    TruthTable {
         rule: "MaintainMemberObjects",
         rows: &[
             (no_change, NO_DECISION),
@@ -1048,6 +1060,13 @@ const TABLES: &[TruthTable] = &[
                 },
                 NO_DECISION,
             ),
+        ],
+    },
+    TruthTable {
+        rule: "FollowSource",
+        rows: &[
+            (no_change, NO_DECISION),
+            (start_following, step("Rest").reconciling("Following")),
         ],
     },
     TruthTable {

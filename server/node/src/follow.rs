@@ -8,33 +8,51 @@ use axum::Router;
 use config::{Config, Follow, Url};
 use follower::{Follower, Start};
 use listen::Options;
-use process::systemd;
+use process::{signals::ShutdownSignals, systemd};
 use tls::ExpectedName;
 
 use crate::{
     addresses,
     auth::Authenticator,
-    interceptor,
+    guard, interceptor,
     run::listeners::{Listeners, Servers},
     security::MemberTls,
     startup_router::StartupRouter,
 };
 
 /// Follows the source until the cut-over, if this member is part of a migration. Returns additional routes for its
-/// peer port.
+/// peer port, or `None` after a signal.
 ///
 /// # Errors
 /// The member cannot follow, or could not serve afterwards.
-pub(crate) async fn wait_until_promoted(config: &Config) -> anyhow::Result<Router> {
+pub(crate) async fn wait_until_promoted(
+    config: &mut Config,
+    signals: &mut ShutdownSignals,
+) -> anyhow::Result<Option<Router>> {
     loop {
-        match Start::decide(config)? {
-            Start::Serve(routes) => return Ok(routes),
-            Start::Follow(settings) => follow(config, &settings).await?,
+        let settings = match Start::decide(config)? {
+            Start::Serve(routes) => return Ok(Some(routes)),
+            Start::Follow(settings) => settings,
+        };
+        let mut follower = None;
+        tokio::select! {
+            result = follow(config, &settings, &mut follower) => result?,
+            () = signals.recv() => {
+                if let Some(follower) = follower {
+                    follower.abandon().await;
+                }
+                return Ok(None);
+            }
         }
     }
 }
 
-async fn follow(config: &Config, settings: &Follow) -> anyhow::Result<()> {
+/// Returns when the member can start. It puts the follower into `opened`, for the caller to use after a signal.
+async fn follow(
+    config: &mut Config,
+    settings: &Follow,
+    opened: &mut Option<Arc<Follower>>,
+) -> anyhow::Result<()> {
     // Try all that could fail the later start. By then the source is stopped.
     let options = Options::of(config);
     let listeners = Listeners::bind_without_clients(config, options)?;
@@ -48,17 +66,24 @@ async fn follow(config: &Config, settings: &Follow) -> anyhow::Result<()> {
     Authenticator::from_config(config, Arc::default())?;
     interceptor::open(config)?;
 
+    let startup_router = StartupRouter::new();
+    let mut servers = Servers::new(&tls, options);
+    servers.serve_metrics(listeners.metrics, &startup_router.router());
+    if let Some(guard) = config.guard.clone() {
+        let has_begun = Follower::has_begun(config)?;
+        guard::admit_follower(config, &guard, &startup_router, has_begun).await?;
+        if config.join {
+            servers.shut_down().await;
+            return Ok(());
+        }
+    }
+
     let local_address = addresses::local_address(config);
     let peers = peer::Client::new(tls.peer(), config.raft_write_timeout, local_address);
-    let follower = Follower::open(config, settings, peers)?;
-
-    let startup_router = StartupRouter::new();
-    startup_router.set_wait_reason("the member follows an etcd until the cut-over");
-    let metrics_routes = follower
-        .metrics_routes()
-        .fallback_service(startup_router.router());
-    let mut servers = Servers::new(&tls, options);
-    servers.serve_metrics(listeners.metrics, &metrics_routes);
+    let follower = opened.insert(Follower::open(config, settings, peers)?);
+    let waiting = StartupRouter::new();
+    waiting.set_wait_reason("the member follows an etcd until the cut-over");
+    startup_router.forward_to(follower.metrics_routes().fallback_service(waiting.router()));
     let runtime = tokio::runtime::Handle::current();
     servers.serve_peers(listeners.peers, config, &follower.peer_routes(), &runtime);
     // Otherwise `systemctl start` would wait for the cut-over.

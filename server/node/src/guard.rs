@@ -68,6 +68,32 @@ pub(crate) async fn start(
     }
 }
 
+/// Waits until a member without data may follow an etcd or join, and sets the bootstrap flags in `config`. A follower
+/// that `has_begun` needs no record for its new pod: it may have a fence to lift while no operator runs.
+///
+/// # Errors
+/// A [`Refusal`], or the disk fails.
+pub(crate) async fn admit_follower(
+    config: &mut Config,
+    guard: &Guard,
+    startup_router: &StartupRouter,
+    has_begun: bool,
+) -> anyhow::Result<()> {
+    let own_settings = read_identity(&config.data_dir)?
+        .filter(|identity| {
+            identity.cluster_uid == guard.cluster_uid && identity.member == config.name
+        })
+        .and_then(|identity| identity.begun);
+    match own_settings.filter(|_| has_begun) {
+        Some(settings) => {
+            Ok(config.begin(settings.join, &settings.initial_cluster, &settings.token)?)
+        }
+        None => wait_until_admitted(config, guard, startup_router)
+            .await
+            .map(drop),
+    }
+}
+
 /// Writes the refusal as the pod's termination message, for the operator.
 pub(crate) fn write_termination_message(guard: &Guard, refusal: &Refusal) {
     let path = &guard.termination_log;

@@ -90,9 +90,8 @@ async fn run(
         config.client_memory_bytes = budget::default_bytes();
     }
 
-    let migration_routes = tokio::select! {
-        routes = follow::wait_until_promoted(config) => routes?,
-        () = signals.recv() => return Ok(StopReason::Signal),
+    let Some(migration_routes) = follow::wait_until_promoted(config, &mut signals).await? else {
+        return Ok(StopReason::Signal);
     };
 
     // Bind sockets first, so that a port in use fails the start before the data is touched.

@@ -144,6 +144,7 @@ fn load_tls(
         forbids_common_name: false,
         trusted_ca: security.trusted_ca.clone(),
         client_cert_auth: security.client_cert_auth,
+        client_cert_optional: security.client_cert_optional,
         revoked: security.crl.clone(),
         allowed: match (&security.allowed_cns, &security.allowed_hostnames) {
             (names, _) if !names.is_empty() => Allowed::CommonNames(names.clone()),

@@ -27,9 +27,9 @@ use super::{auth, bootstrap, open::BOOTSTRAP_TERM};
 /// Bytes of entries that are read at once.
 const BATCH_BYTES: usize = 4 << 20;
 /// Advice for a cluster that Cairn cannot be a member of.
-pub(super) const UPGRADE_OR_MOVE_ADVICE: &str = "Upgrade the cluster to etcd 3.6 first, one minor release at a time. Or move its \
-     data to a new cluster: stop the clients, and use 'cairn snapshot save' and 'cairn snapshot restore'. A \
-     snapshot has no keys of the v2 API";
+pub(super) const UPGRADE_OR_MOVE_ADVICE: &str = "Migrate the cluster while it runs: begin with 'cairn migrate check'. \
+     Or upgrade it to etcd 3.6 first, one minor release at a time. Or stop the clients, and use 'cairn snapshot save' \
+     and 'cairn snapshot restore'. A snapshot has no keys of the v2 API";
 /// Advice for a database that lags behind its WAL, which only the etcd that wrote it can repair.
 const RERUN_ETCD_ADVICE: &str =
     "Stop the clients, start that etcd once more, write a key, and stop it with SIGTERM";

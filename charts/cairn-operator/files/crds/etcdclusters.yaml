@@ -3,7 +3,7 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
-    cairn.dev/schema: "11"
+    cairn.dev/schema: "12"
   name: etcdclusters.cairn.dev
 spec:
   group: cairn.dev
@@ -96,7 +96,7 @@ spec:
                 properties:
                   enabled:
                     default: true
-                    description: "Enables authentication: a client may then do only what the roles of its user permit. This needs TLS. With false, the operator disables authentication."
+                    description: "Enables authentication: a client may then do only what the roles of its user permit. This needs TLS, or rootPasswordSecretRef. With false, the operator disables authentication."
                     type: boolean
                   issuers:
                     description: >-
@@ -194,6 +194,67 @@ spec:
                       rule: self.all(issuer, self.exists_one(other, other.name == issuer.name))
                     - message: "two issuers have the same url: list all its audiences in one"
                       rule: self.all(issuer, self.exists_one(other, other.url == issuer.url))
+                  jwt:
+                    description: >-
+                      Makes logins return JWTs, which stay valid across restarts and migrations. A
+                      change restarts the members one by one.
+                    nullable: true
+                    properties:
+                      keySecretRef:
+                        description: >-
+                          The private key in PEM form, or the shared secret. Members read it when they
+                          start.
+                        properties:
+                          key:
+                            default: password
+                            description: Key of the entry.
+                            maxLength: 253
+                            pattern: ^[-._a-zA-Z0-9]+$
+                            type: string
+                          name:
+                            description: Name of the Secret.
+                            maxLength: 253
+                            pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                            type: string
+                        required:
+                        - name
+                        type: object
+                      signMethod:
+                        description: The algorithm, such as RS256.
+                        pattern: ^((RS|PS|ES|HS)(256|384|512)|EdDSA)$
+                        type: string
+                      ttl:
+                        description: How long a token is valid. If unset, 5m.
+                        maxLength: 21
+                        minLength: 2
+                        nullable: true
+                        pattern: ^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$
+                        type: string
+                    required:
+                    - keySecretRef
+                    - signMethod
+                    type: object
+                  rootPasswordSecretRef:
+                    description: >-
+                      The password of the user root. Without TLS, the operator and backups log in
+                      with it, and passwords travel in clear text. The operator sets it when it enables
+                      authentication, and never changes it.
+                    nullable: true
+                    properties:
+                      key:
+                        default: password
+                        description: Key of the entry.
+                        maxLength: 253
+                        pattern: ^[-._a-zA-Z0-9]+$
+                        type: string
+                      name:
+                        description: Name of the Secret.
+                        maxLength: 253
+                        pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                        type: string
+                    required:
+                    - name
+                    type: object
                   serviceAccounts:
                     description: >-
                       Accepts tokens of this Kubernetes' ServiceAccounts, as the issuer kubernetes.
@@ -631,6 +692,78 @@ spec:
                   data.
                 nullable: true
                 properties:
+                  migrate:
+                    description: Copies a running etcd, and replaces it.
+                    nullable: true
+                    properties:
+                      caSecretRef:
+                        description: "Secret with the CAs that sign its certificates: ca.crt."
+                        nullable: true
+                        properties:
+                          name:
+                            description: Name of the Secret.
+                            maxLength: 253
+                            pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                            type: string
+                        required:
+                        - name
+                        type: object
+                      clientSecretRef:
+                        description: "Secret with a client certificate for it: tls.crt and tls.key. With authentication and no password, its user needs the role root."
+                        nullable: true
+                        properties:
+                          name:
+                            description: Name of the Secret.
+                            maxLength: 253
+                            pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                            type: string
+                        required:
+                        - name
+                        type: object
+                      endpoints:
+                        description: >-
+                          The client URL of each of its members, such as
+                          http://etcd-0.etcd-headless.prod.svc:2379.
+                        items:
+                          maxLength: 512
+                          pattern: ^https?://[-A-Za-z0-9.:\[\]]+:[0-9]{1,5}$
+                          type: string
+                        maxItems: 16
+                        minItems: 1
+                        type: array
+                      maxPause:
+                        description: >-
+                          The source accepts writes again if it still runs this long after they were
+                          paused. If unset, 30s.
+                        maxLength: 21
+                        minLength: 2
+                        nullable: true
+                        pattern: ^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$
+                        type: string
+                        x-kubernetes-validations:
+                        - message: "a maxPause of 0 would abort each cut-over: write 30s"
+                          rule: self.matches('[1-9]')
+                      services:
+                        description: >-
+                          Its Services, which lead to this cluster after the cut-over. They need that
+                          label too.
+                        items:
+                          maxLength: 63
+                          pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                          type: string
+                        maxItems: 16
+                        type: array
+                      statefulSet:
+                        description: >-
+                          Its StatefulSet, which the cut-over scales to zero. It needs the label
+                          cairn.dev/migrate-to with the name of this cluster.
+                        maxLength: 253
+                        pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                        type: string
+                    required:
+                    - endpoints
+                    - statefulSet
+                    type: object
                   onExistingBackup:
                     description: "What a new cluster does if the archive in spec.backup already has a backup. Refuse (the default): it waits for your decision. Restore: it starts from the newest moment there. Ignore: it starts as with an empty archive, and adds its backups to the earlier ones. This has no effect if restore names that archive."
                     enum:
@@ -843,6 +976,9 @@ spec:
                     - message: set either s3 or volume
                       rule: has(self.s3) != has(self.volume)
                 type: object
+                x-kubernetes-validations:
+                - message: "a cluster starts either from a backup or from a running etcd: remove restore or migrate"
+                  rule: "!has(self.restore) || !has(self.migrate)"
               clientLimits:
                 description: >-
                   Limits for clients and prefixes. Adding or removing this field restarts the
@@ -2772,6 +2908,10 @@ spec:
                         minLength: 2
                         pattern: ^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$
                         type: string
+                      certificatesOptional:
+                        description: "With true, members also accept clients without a certificate. Enable authentication then: otherwise everyone that reaches a member may do everything. A change restarts the members one by one."
+                        nullable: true
+                        type: boolean
                       extraSANs:
                         description: >-
                           Additional host names and addresses that clients use, for example those of a
@@ -2939,8 +3079,10 @@ spec:
                 type: string
             type: object
             x-kubernetes-validations:
-            - message: "authentication needs TLS: the operator is identified by its certificate. Set tls.enabled to true, or auth.enabled to false"
-              rule: "!has(self.auth) || !self.auth.enabled || !has(self.tls) || !has(self.tls.enabled) || self.tls.enabled"
+            - message: "authentication needs TLS: the operator is identified by its certificate. Set tls.enabled to true, auth.enabled to false, or auth.rootPasswordSecretRef"
+              rule: "!has(self.auth) || !self.auth.enabled || has(self.auth.rootPasswordSecretRef) || !has(self.tls) || !has(self.tls.enabled) || self.tls.enabled"
+            - message: "auth.jwt replaces the flag auth-token: remove it from etcd.extraArgs"
+              rule: "!has(self.auth) || !has(self.auth.jwt) || !has(self.etcd) || !has(self.etcd.extraArgs) || !self.etcd.extraArgs.exists(arg, arg.name == 'auth-token')"
             - message: "bootstrap.onExistingBackup: Restore reads the archive in spec.backup: set backup, or remove onExistingBackup"
               rule: >-
                 has(self.backup) || !has(self.bootstrap) ||
@@ -3327,6 +3469,118 @@ spec:
                   - role
                   type: object
                 type: array
+              migration:
+                description: State of the migration from a running etcd.
+                nullable: true
+                properties:
+                  cutover:
+                    description: The last cut-over.
+                    nullable: true
+                    properties:
+                      attempt:
+                        description: Its number.
+                        format: int32
+                        type: integer
+                      failure:
+                        description: Why it was aborted.
+                        nullable: true
+                        type: string
+                      finalRevision:
+                        description: The last revision of the source.
+                        format: int64
+                        nullable: true
+                        type: integer
+                      pauseMilliseconds:
+                        description: The time from pausedAt until a member answered and the Services were changed.
+                        format: int64
+                        nullable: true
+                        type: integer
+                      pausedAt:
+                        description: When writes were paused.
+                        format: date-time
+                        nullable: true
+                        type: string
+                      request:
+                        description: The value of the annotation cairn.dev/cutover that asked for it.
+                        type: string
+                    required:
+                    - attempt
+                    - request
+                    type: object
+                  phase:
+                    description: How far the migration is.
+                    enum:
+                    - Copying
+                    - Following
+                    - Preparing
+                    - CuttingOver
+                    - Completed
+                    type: string
+                  podNames:
+                    description: The names of the source's pods. Its headless Services keep them.
+                    items:
+                      type: string
+                    type: array
+                  progress:
+                    description: The progress of the copy. It is updated every ten seconds.
+                    nullable: true
+                    properties:
+                      comparedRevision:
+                        description: The revision at which the hashes of the copy and the source were last equal.
+                        format: int64
+                        nullable: true
+                        type: integer
+                      lag:
+                        description: The number of the source's revisions that the copy lacks.
+                        format: int64
+                        type: integer
+                      message:
+                        description: What the first member does, and how far it is.
+                        type: string
+                      observedAt:
+                        description: When this was observed.
+                        format: date-time
+                        type: string
+                      revision:
+                        description: The revision of the copy.
+                        format: int64
+                        type: integer
+                    required:
+                    - lag
+                    - message
+                    - observedAt
+                    - revision
+                    type: object
+                  services:
+                    description: >-
+                      The source's Services. After the cut-over, one that is deleted is created again
+                      from this.
+                    items:
+                      description: A Service of the source.
+                      properties:
+                        headless:
+                          description: Whether it has no cluster IP.
+                          type: boolean
+                        name:
+                          description: Its name.
+                          type: string
+                        port:
+                          description: Its port for clients.
+                          format: int32
+                          type: integer
+                      required:
+                      - headless
+                      - name
+                      - port
+                      type: object
+                    type: array
+                  sourceClusterID:
+                    description: etcd's cluster ID of the source, in hexadecimal.
+                    nullable: true
+                    type: string
+                required:
+                - phase
+                type: object
               nextMember:
                 default: 0
                 description: Number of the next new member. It only increases, so names are never reused.
@@ -3409,6 +3663,7 @@ spec:
                 enum:
                 - Creating
                 - Restoring
+                - Migrating
                 - Growing
                 - Shrinking
                 - Repairing

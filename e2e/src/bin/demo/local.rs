@@ -1,18 +1,25 @@
-//! Three members on loopback, which a user can try with etcdctl while Kubernetes is built.
+//! Three members on loopback that replace a running etcd. A user can try them with etcdctl while Kubernetes is built.
 
 use std::{fs, io};
 
 use anyhow::{Result, ensure};
-use e2e::{Etcdctl, Kind, Member, Server, target_folder, tool};
+use e2e::{
+    Etcdctl, Kind, Member, Server,
+    migration::{Migration, endpoints, successors},
+    target_folder, tool,
+};
 
 use crate::{
     CLUSTER_SIZE,
     show::{ExpectedMinutes, Step},
 };
 
-/// Starts three members on loopback, and shows a put and a get. The members run until the result is dropped.
+/// Starts three members of etcd 3.5 on loopback, and replaces them with Cairn, which runs until the result is dropped.
 pub fn start_members() -> Result<Vec<Server>> {
-    let step = Step::begin("Three servers on this machine", ExpectedMinutes(1));
+    let step = Step::begin(
+        "Three servers on this machine replace a running etcd",
+        ExpectedMinutes(1),
+    );
     // The folder is fixed, because Ctrl-C would leave a temporary folder behind in each run.
     let folder = target_folder().join("demo-data");
     match fs::remove_dir_all(&folder) {
@@ -21,19 +28,26 @@ pub fn start_members() -> Result<Vec<Server>> {
     }
 
     let members: Vec<Member> = (0..CLUSTER_SIZE)
-        .map(|number| Member::new(Kind::Cairn, &format!("local-{number}")))
+        .map(|number| Member::new(Kind::Etcd35, &format!("etcd-{number}")))
         .collect();
-    let servers = Server::start_cluster(&folder, &members);
-    let urls: Vec<&str> = servers.iter().map(Server::url).collect();
-
+    let old = Server::start_cluster(&folder, &members);
     let program = tool("etcdctl");
-    let endpoints = urls.join(",");
+    let endpoints = endpoints(&old);
     let etcdctl = Etcdctl::new(&program, &endpoints);
-    for arguments in [&["put", "greeting", "hello"][..], &["get", "greeting"]] {
+    let show = |arguments: &[&str]| {
         let outcome = etcdctl.run(arguments);
         ensure!(outcome.code == 0, "etcdctl failed: {}", outcome.errors);
         step.show_command(&format!("etcdctl {}", arguments.join(" ")), &outcome.output);
-    }
+        Ok(())
+    };
+    step.report("etcd 3.5 runs with three members");
+    show(&["put", "greeting", "hello"])?;
+
+    let mut migration = Migration::start(&folder, &old, successors(&old));
+    migration.wait_until_following();
+    step.report("three members of Cairn follow it, with --cairn-follow");
+    step.show_command("cairn migrate cutover", &migration.cut_over(&old));
+    show(&["get", "greeting"])?;
 
     step.report("they run until the demo ends. Try them in another terminal:");
     step.quote(&format!(
@@ -41,5 +55,5 @@ pub fn start_members() -> Result<Vec<Server>> {
         program.display()
     ));
     step.end("ready");
-    Ok(servers)
+    Ok(migration.new)
 }

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use e2e::{Process, free_port, process::page};
+use e2e::{Kind, Process, free_port, process::page};
 
 use super::{Cluster, python_bin_folder, wait_for};
 
@@ -97,6 +97,19 @@ postgresql:
         });
     }
 
+    /// Watches the primary for longer than its lock would last without a renewal.
+    fn assert_stays_primary(&self, process: &Process) {
+        let began = Instant::now();
+        while began.elapsed() < Duration::from_secs(TTL_SECONDS + 5) {
+            assert!(
+                self.has_role("primary"),
+                "the primary gave up: {}",
+                process.log()
+            );
+            std::thread::sleep(Duration::from_millis(200));
+        }
+    }
+
     /// Runs an SQL statement on this node's PostgreSQL, and returns its output.
     fn sql(&self, statement: &str) -> String {
         let output = Command::new(postgres_bin_folder().join("psql"))
@@ -137,15 +150,7 @@ fn patroni_fails_over_only_when_primary_dies() {
     // Kill Cairn's leader, and keep it down for longer than the primary's TTL. Patroni must not fail over.
     let leader = cluster.leader();
     cluster.servers[leader].kill();
-    let began = Instant::now();
-    while began.elapsed() < Duration::from_secs(TTL_SECONDS + 5) {
-        assert!(
-            a.has_role("primary"),
-            "the primary gave up: {}",
-            process_a.log()
-        );
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    a.assert_stays_primary(&process_a);
     a.sql("INSERT INTO orders VALUES (2)");
     cluster.servers[leader].restart();
 
@@ -166,4 +171,28 @@ fn patroni_fails_over_only_when_primary_dies() {
     wait_for("orders on the old primary", "3".to_owned(), || {
         a.sql("SELECT count(*) FROM orders")
     });
+}
+
+#[test]
+#[ignore = "a minute, and needs PostgreSQL: make full SHARD=applications"]
+fn patroni_keeps_its_primary_across_a_cutover() {
+    let (user, password, prefix) = ("patroni", "secret", "/service/");
+    let mut cluster = Cluster::start_as(Kind::Etcd35, user, password, prefix);
+    let python_bin = python_bin_folder();
+    let [a, b] = ["a", "b"].map(|name| Node::new(&cluster, name));
+    let mut process_a = a.start(&python_bin);
+    a.wait_for_role("primary");
+    let _process_b = b.start(&python_bin);
+    b.wait_for_role("replica");
+    // A demotion restarts PostgreSQL.
+    let started_at = || a.sql("SELECT pg_postmaster_start_time()");
+    let before = started_at();
+
+    println!("{}", cluster.migrate());
+    a.assert_stays_primary(&process_a);
+    assert_eq!(started_at(), before, "{}", process_a.log());
+
+    // The replica has followed the lock into the new cluster.
+    process_a.kill();
+    b.wait_for_role("primary");
 }

@@ -1,4 +1,4 @@
-//! kube-apiserver on three members, whose leader is killed under load.
+//! kube-apiserver on three members under load, while their leader is killed, or while Cairn replaces an etcd.
 
 use std::{collections::BTreeMap, pin::pin};
 
@@ -6,6 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use e2e::{
     Kind, Member, Server,
     client::{LIMIT, status, wait_for_equal_hashes},
+    migration::{Migration, successors},
 };
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -102,6 +103,52 @@ async fn leader_kill_loses_no_object() {
     println!(
         "{failed_creates} of {OBJECTS} creates were tried again, {watch_count} watches were opened"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute: make full SHARD=kubernetes"]
+async fn watches_continue_across_a_cutover() {
+    let folder = tempfile::tempdir().unwrap();
+    let members = ["a", "b", "c"].map(|name| Member::new(Kind::Etcd35, name));
+    let old = Server::start_cluster(folder.path(), &members);
+    let urls: Vec<&str> = old.iter().map(Server::url).collect();
+    let (mut server, client) = start_apiserver(&folder.path().join("api"), &urls, &[])
+        .await
+        .unwrap();
+    let mut migration = Migration::start(folder.path(), &old, successors(&old));
+    migration.wait_until_following();
+
+    let objects: Api<ConfigMap> = Api::namespaced(client, NAMESPACE);
+    let list = objects.list(&ListParams::default()).await.unwrap();
+    let watcher = tokio::spawn(watch(
+        objects.clone(),
+        list.metadata.resource_version.unwrap(),
+    ));
+    let all = (0..OBJECTS)
+        .map(|n| config_map(&format!("o-{n:05}"), "a", "v"))
+        .collect();
+    let creator = {
+        let objects = objects.clone();
+        tokio::spawn(async move { create_all(&objects, all).await })
+    };
+    wait_for_objects(&objects, KILL_AT).await.unwrap();
+    println!("{}", migration.cut_over(&old));
+    assert!(
+        !creator.is_finished(),
+        "the load has ended before the cut-over"
+    );
+    creator.await.unwrap().unwrap();
+    create_all(&objects, vec![config_map("end", "a", "v")])
+        .await
+        .unwrap();
+
+    // The watch cache ends all watches if it has to list again.
+    let (watched_versions, watch_count) = watcher.await.unwrap().unwrap();
+    let watched = watched_versions
+        .keys()
+        .filter(|name| name.starts_with("o-"));
+    assert_eq!((watched.count(), watch_count), (OBJECTS, 1));
+    assert!(server.is_running(), "{}", server.log());
 }
 
 /// Waits until the object with the number `count` exists. Retries failed reads.

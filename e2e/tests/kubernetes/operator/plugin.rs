@@ -46,7 +46,7 @@ fn plugin_operates_cluster() {
     fixture.rotate_by_plugin();
 }
 
-fn assert_contains(output: &str, parts: &[&str]) {
+pub(super) fn assert_contains(output: &str, parts: &[&str]) {
     for part in parts {
         assert!(output.contains(part), "no {part:?} in:\n{output}");
     }
@@ -54,7 +54,7 @@ fn assert_contains(output: &str, parts: &[&str]) {
 
 impl Fixture {
     /// Runs a script in the working directory of the documented commands. The script may fail.
-    fn run_script(&self, script: &str) -> Output {
+    pub(super) fn run_script(&self, script: &str) -> Output {
         let work_dir = self.work_dir.path().display();
         self.k8s
             .script(&format!("cd {work_dir}\n{script}"))
@@ -62,7 +62,7 @@ impl Fixture {
     }
 
     /// Runs a command of the plugin that the page does not have. It must succeed.
-    fn run_plugin(&self, arguments: &str) -> String {
+    pub(super) fn run_plugin(&self, arguments: &str) -> String {
         let output = self.run_script(&format!("kubectl cairn -n {NS} {arguments}"));
         assert!(output.success, "{arguments}: {output:?}");
         output.stdout
@@ -95,7 +95,7 @@ impl Fixture {
         self.etcdctl("db", &["get", "greeting", "--print-value-only"])
     }
 
-    fn install_plugin(&self) {
+    pub(super) fn install_plugin(&self) {
         for name in ["kubectl-cairn", "kubectl_complete-cairn"] {
             let link = self.k8s.folder().join("bin").join(name);
             symlink(programs_folder().join("cairn-operator"), link).unwrap();

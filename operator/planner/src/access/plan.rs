@@ -55,6 +55,8 @@ pub struct Cluster {
     pub spec: EtcdClusterSpec,
     /// The common name of the operator's client certificate.
     pub operator: String,
+    /// The password with which the operator logs in without TLS.
+    pub root_password: Option<Password>,
     /// The CA that signs the certificates of users; `None` if the cluster has no CA of its own.
     pub signer: Option<Signer>,
     /// The cluster ID that users and roles were last applied to, and the names that were deleted (`status.access`).
@@ -767,7 +769,8 @@ fn password_of<'a>(
     if user.spec.login() != Login::Password {
         return Ok(None);
     }
-    if !cluster.names.uses_tls {
+    // With a password for root, the spec accepts passwords in clear text.
+    if !cluster.names.uses_tls && cluster.spec.root_password().is_none() {
         let message = "the operator sends no password without TLS. Set spec.tls.enabled to true in the EtcdCluster";
         return Err(ConditionReason::new("TLSRequired", message));
     }

@@ -413,9 +413,17 @@ fn authentication_changes(
         return Ok(vec![Change::Disable]);
     }
 
-    // The operator authenticates only by its certificate. While members accept both TLS and plaintext, the cluster may
-    // still return to plaintext, which would lock the operator out.
-    if !cluster.names.uses_tls || cluster.names.accepts_tls_and_plaintext {
+    let password = &cluster.root_password;
+    if let (Some(secret), None) = (cluster.spec.root_password(), password) {
+        let message = format!(
+            "authentication is not enabled yet. Create the Secret {} with the entry {}",
+            secret.name, secret.key
+        );
+        return Err(ConditionReason::new("SecretMissing", message));
+    }
+    // Without a password, the operator has only its certificate. While members accept both TLS and plaintext, the
+    // cluster may still return to plaintext, which would lock the operator out.
+    if password.is_none() && (!cluster.names.uses_tls || cluster.names.accepts_tls_and_plaintext) {
         let message = "authentication needs TLS, and is not enabled yet. Set spec.tls.enabled to true, and complete \
                        the change that the condition TLSReady describes";
         return Err(ConditionReason::new("TLSRequired", message));
@@ -434,11 +442,20 @@ fn authentication_changes(
     }
 
     let root = || ROOT.to_owned();
+    // An existing root may have been created without a password, and then cannot get one.
+    let is_replaced = password.is_some() && store.user(ROOT).is_some();
     // (is needed, change): etcd enables authentication only if the user root exists and has the role root.
     let needed = [
-        (store.user(ROOT).is_none(), Change::AddUser(root(), None)),
+        (is_replaced, Change::DeleteUser(root())),
+        (
+            is_replaced || store.user(ROOT).is_none(),
+            Change::AddUser(root(), password.clone()),
+        ),
         (store.role(ROOT).is_none(), Change::AddRole(root())),
-        (!has_root_role(ROOT), Change::GrantRole(root(), root())),
+        (
+            is_replaced || !has_root_role(ROOT),
+            Change::GrantRole(root(), root()),
+        ),
         (true, Change::Enable),
     ];
     Ok(needed

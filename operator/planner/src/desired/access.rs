@@ -4,12 +4,14 @@
 use crds::EtcdClusterSpec;
 use serde_json::{Value, json};
 
-use super::Desired;
+use super::{Desired, SECRET_MODE};
 
 /// The name of a pod's volume with the ConfigMap of OIDC issuers and client limits.
 pub const ACCESS_VOLUME: &str = "access";
 /// Its mount path. No subPath is used: the kubelet never refreshes a file that is mounted alone.
 pub(crate) const ACCESS_FOLDER: &str = "/access";
+/// The name of a pod's volume with the key for JWTs.
+const JWT_VOLUME: &str = "jwt";
 /// The file of issuers in the ConfigMap.
 pub(crate) const ISSUERS_FILE: &str = "issuers.json";
 /// The file of limits in the ConfigMap.
@@ -48,9 +50,31 @@ impl Desired<'_> {
         self.spec.needs_access_files().then_some(mount)
     }
 
-    /// The server's flags for issuers, limits and the audit stream.
+    /// The volume with the key for JWTs, if the spec has one.
+    pub(super) fn jwt_volume(&self) -> Option<Value> {
+        let key = &self.spec.auth.as_ref()?.jwt.as_ref()?.key_secret_ref;
+        let items = json!([{ "key": key.key, "path": "key" }]);
+        let secret = json!({ "secretName": key.name, "items": items, "defaultMode": SECRET_MODE });
+        Some(json!({ "name": JWT_VOLUME, "secret": secret }))
+    }
+
+    /// The server's flags for logins, issuers, limits and the audit stream.
     pub(super) fn access_flags(&self) -> Vec<String> {
         let mut flags = access_file_flags(self.spec);
+        if let Some(jwt) = self.spec.auth.as_ref().and_then(|auth| auth.jwt.as_ref()) {
+            let method = &jwt.sign_method;
+            let ttl = jwt
+                .ttl
+                .as_ref()
+                .map(|ttl| format!(",ttl={ttl}"))
+                .unwrap_or_default();
+            flags.push(format!(
+                "--auth-token=jwt,priv-key=/{JWT_VOLUME}/key,sign-method={method}{ttl}"
+            ));
+        }
+        if self.spec.tls.client.certificates_optional == Some(true) {
+            flags.push("--cairn-client-cert-optional=true".to_owned());
+        }
         if let Some(audit) = &self.spec.audit {
             let true_or_unset = |is_on: bool| is_on.then_some("true");
             let values = [

@@ -21,8 +21,8 @@ use crate::{
 };
 
 use super::{
-    DATA_MOUNT_PATH, Desired, SpecError, annotate_desired_hash, hash, parse_object, pvc_spec,
-    to_json,
+    DATA_MOUNT_PATH, Desired, SECRET_MODE, SpecError, annotate_desired_hash, hash, parse_object,
+    pvc_spec, to_json,
 };
 
 /// How long backups are kept by default: 14 days.
@@ -33,8 +33,6 @@ const CREDENTIALS: [(&str, bool); 3] = [
     ("AWS_SECRET_ACCESS_KEY", false),
     ("AWS_SESSION_TOKEN", true),
 ];
-/// File mode of mounted Secrets. They are readable by the group, because root owns them and the pod is not root.
-const SECRET_MODE: i32 = 0o440;
 
 /// A pod under construction.
 #[derive(Default)]
@@ -303,6 +301,13 @@ impl Desired<'_> {
         }
         builder.add_flag("endpoints", names.endpoint(&names.service_host()));
         builder.add_flag("cluster", true);
+        if let Some(password) = self.spec.root_password().filter(|_| !names.uses_tls) {
+            builder.add_flag("user", "root");
+            let entry = json!({ "name": password.name, "key": password.key });
+            builder.env.push(
+                json!({ "name": "ETCDCTL_PASSWORD", "valueFrom": { "secretKeyRef": entry } }),
+            );
+        }
 
         if names.tls_mode().has_certificates() {
             let sources = json!([

@@ -112,8 +112,8 @@ impl Desired<'_> {
         parse_object("the NetworkPolicy of backups", policy)
     }
 
-    /// The ports that members connect to outside the cluster: those of the OIDC issuers whose keys they fetch, and that
-    /// of the audit collector.
+    /// The ports that members connect to outside the cluster: those of the OIDC issuers whose keys they fetch, that of
+    /// the audit collector, and those of the etcd that they replace.
     fn external_ports(&self) -> Vec<i32> {
         let issuers = self.spec.auth.iter().flat_map(|auth| &auth.issuers);
         let ports = issuers
@@ -136,7 +136,20 @@ impl Desired<'_> {
             let url: Uri = audit.otlp_endpoint.as_ref()?.parse().ok()?;
             url.port_u16().map(i32::from)
         });
-        Vec::from_iter(ports.flatten().chain(collector).collect::<BTreeSet<i32>>())
+        let source_urls = self
+            .spec
+            .migrate()
+            .into_iter()
+            .flat_map(|migrate| &migrate.endpoints);
+        let source =
+            source_urls.filter_map(|url| url.parse::<Uri>().ok()?.port_u16().map(i32::from));
+        Vec::from_iter(
+            ports
+                .flatten()
+                .chain(collector)
+                .chain(source)
+                .collect::<BTreeSet<i32>>(),
+        )
     }
 
     /// The members' NetworkPolicy. It always allows traffic from other members and from the operator.

@@ -19,6 +19,7 @@ use super::{
     Facts, Verdict,
     backup_status::{backup_condition, backup_status, has_window_shrunk},
     leave::leaving_member,
+    migration::is_migrating,
     quorum,
     restore::is_restoring,
     roll::{UpdateState, pod_creation_failure, update_state},
@@ -392,6 +393,8 @@ fn phase(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) -> Ph
         Phase::Hibernated
     } else if is_restoring(facts) {
         Phase::Restoring
+    } else if is_migrating(status) {
+        Phase::Migrating
     } else if facts.cluster_id.is_none() {
         Phase::Creating
     } else if !is_available(facts) {

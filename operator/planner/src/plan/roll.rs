@@ -454,7 +454,10 @@ pub fn is_ready_but_unresponsive(facts: &Facts<'_>, number: i64, member: &Observ
         return false;
     };
     let silent_since = ready_since.max(down_since.0);
-    saturating_add(silent_since, READY_TIMEOUT) < facts.observed.now && !facts.is_responding(number)
+    // A follower is ready before it serves clients.
+    saturating_add(silent_since, READY_TIMEOUT) < facts.observed.now
+        && !facts.is_responding(number)
+        && facts.observed.migration.follower.is_none()
 }
 
 /// Whether a member that is unreachable only for the operator may be restarted: the others keep a quorum, and the spec

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use contract::Record;
 
-use crate::{backup, common::Relabel, etcd::Alarm, metadata::ObjectVersion, pki};
+use crate::{backup, common::Relabel, etcd::Alarm, metadata::ObjectVersion, migration, pki};
 
 /// One change in Kubernetes or etcd, or none. Members are identified by their number. An `ObjectVersion` is the
 /// observed UID and resourceVersion of the object to change.
@@ -233,6 +233,8 @@ pub enum Step {
     Relabel(Box<Relabel>),
     /// A step for backups or restores.
     Backup(Box<backup::Step>),
+    /// A step of a migration.
+    Migration(migration::Step),
     /// Do nothing: something is in progress.
     Wait,
     /// Do nothing: the cluster is in the desired state, or a user has to act.
@@ -258,10 +260,19 @@ impl From<backup::Step> for Step {
     }
 }
 
+impl From<migration::Step> for Step {
+    fn from(step: migration::Step) -> Self {
+        Self::Migration(step)
+    }
+}
+
 impl Step {
     /// Whether the step is deferred when it fails: it is retried after a backoff, and other steps continue meanwhile.
     /// That is safe for these steps, because work on other members does not depend on them.
     pub fn can_wait(&self) -> bool {
+        if let Self::Migration(step) = self {
+            return step.service().is_some();
+        }
         matches!(
             self,
             Self::ApplyPeerService
@@ -290,6 +301,9 @@ impl Step {
     pub fn key(&self) -> Cow<'static, str> {
         match self {
             Self::Certificates(step) => step.key(),
+            Self::Migration(step) => {
+                format!("{} {}", step.name(), step.service().unwrap_or_default()).into()
+            }
             _ => self.name().into(),
         }
     }
@@ -344,6 +358,7 @@ impl Step {
             Self::Certificates(step) => step.name(),
             Self::Relabel(_) => "Relabel",
             Self::Backup(step) => step.name(),
+            Self::Migration(step) => step.name(),
             Self::Wait => "Wait",
             Self::Rest => "Rest",
         }

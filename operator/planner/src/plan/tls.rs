@@ -169,8 +169,8 @@ fn update_peer_url(facts: &Facts<'_>) -> Option<Step> {
     })
 }
 
-/// Reports that authentication locks the operator out, or that it would if TLS were disabled as the spec asks. Only
-/// its client certificate identifies the operator as root.
+/// Reports that authentication locks the operator out, or that it would if TLS were disabled as the spec asks. Its
+/// client certificate or root's password identifies the operator.
 pub fn authentication_lockout(facts: &Facts<'_>) -> Option<ConditionReason> {
     let uses_tls = facts.observed.names.uses_tls;
     let mut members = facts.observed.members.keys();
@@ -178,6 +178,9 @@ pub fn authentication_lockout(facts: &Facts<'_>) -> Option<ConditionReason> {
     let message = if is_refused && uses_tls {
         "authentication is enabled, and members refuse the operator: its certificate names no user. The \
          certificate in spec.tls.client.secretRef.operatorClient needs the common name root"
+    } else if is_refused && facts.observed.spec.root_password().is_some() {
+        "authentication is enabled, and the operator cannot log in. Put the password of root into the Secret of \
+         spec.auth.rootPasswordSecretRef. A login also needs a quorum"
     } else if is_refused {
         "authentication is enabled, and members refuse the operator, which has no user without TLS. Clients are \
          served, but the operator cannot repair or change the cluster. Disable authentication ('etcdctl auth \

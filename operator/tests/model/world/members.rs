@@ -165,6 +165,14 @@ impl Etcd for ModelEtcd {
         }
     }
 
+    async fn ask_follower(
+        &self,
+        _: &str,
+        _: Option<cutover::Request>,
+    ) -> Result<cutover::Status, String> {
+        Err("no member of the model follows an etcd".to_owned())
+    }
+
     async fn fetch_certificates(
         &self,
         address: &str,

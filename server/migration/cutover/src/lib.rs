@@ -33,3 +33,6 @@ pub use fence::Fence;
 pub use messages::{Activity, ClusterId, Clusters, PATH, Request, Status};
 pub use steps::{Observation, Plan, SourceState, Step, next_step, plan};
 pub use vote::{Attempt, Contents, Handover, Outcome, Peer, Phase, Refusal, Vote, decide};
+
+/// The source is fenced only when the followers reach its revision within this time.
+pub const MAX_LAG: std::time::Duration = std::time::Duration::from_millis(500);

@@ -1,6 +1,10 @@
 //! What followers and their coordinator send each other, as JSON on the peer port.
 
-use std::{collections::BTreeMap, fmt, num::ParseIntError};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    num::ParseIntError,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -58,6 +62,12 @@ pub enum Request {
         attempt: Attempt,
         /// How long the source may stay fenced while it runs.
         max_pause_millis: u64,
+    },
+    /// Fence the source, verify and hold. It is for a coordinator that does not reach the source, and only a sole
+    /// follower accepts it.
+    Pause {
+        /// The attempt.
+        attempt: Attempt,
     },
     /// The source is fenced: catch up, and compare the rest. [`Status::verified`] shows the result.
     Verify {
@@ -127,6 +137,12 @@ pub struct Status {
     pub vote: Vote,
     /// Whether it has compared hashes for that attempt.
     pub is_prepared: bool,
+    /// Whether it was asked to pause the source in that attempt.
+    #[serde(default)]
+    pub is_pausing: bool,
+    /// The names in the certificates of the source. Only a follower under the operator reads them.
+    #[serde(default)]
+    pub certificate_names: BTreeSet<String>,
     /// The final state of the source in that attempt, once the copy equals it.
     pub verified: Option<Contents>,
     /// Why it cannot go on now, and what to do.

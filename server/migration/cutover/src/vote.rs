@@ -2,6 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+/// The new log begins this far above the source's. A simple token names the index of its login, and a member waits for
+/// that index before it refuses the token. Logins continue behind the fence.
+const INDEX_MARGIN: u64 = 1_000_000;
+
 /// The number of an attempt to cut over. The first is 1.
 pub type Attempt = u16;
 
@@ -35,6 +39,17 @@ pub struct Handover {
     pub index: u64,
     /// The raft term of that index.
     pub term: u64,
+}
+
+impl Handover {
+    /// The handover from a source that had this raft index and term before the fence.
+    pub fn new(contents: Contents, source_index: u64, source_term: u64) -> Self {
+        Self {
+            contents,
+            index: source_index + INDEX_MARGIN,
+            term: source_term + 1,
+        }
+    }
 }
 
 /// How far a follower is in its newest attempt.

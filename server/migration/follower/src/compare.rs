@@ -58,11 +58,14 @@ impl Follower {
 
     async fn compare_once(&self) -> Result<(), Interruption> {
         let status = self.status();
-        if status.vote.is_holding() || status.verified.is_some() {
+        if status.vote.is_holding() || (status.verified.is_some() && !status.is_pausing) {
             return Ok(());
         }
-        let voter = self.choose_voter().await?;
         let is_attempt_open = status.vote.phase == Phase::Prepared;
+        if status.compared_revision.is_none() || (is_attempt_open && !status.is_prepared) {
+            self.check_source_for_operator().await?;
+        }
+        let voter = self.choose_voter().await?;
         let is_verify_requested = self.progress.lock().is_verify_requested;
 
         // A result counts only if the vote has not changed meanwhile.
@@ -71,6 +74,9 @@ impl Follower {
                 self.prepare(&voter).await?;
                 let own = &mut self.progress.lock().status;
                 own.is_prepared = own.vote == status.vote;
+            }
+            Some(compared) if is_attempt_open && status.is_pausing => {
+                self.pause(&voter, status.vote.attempt, compared).await?;
             }
             Some(compared) if is_attempt_open && is_verify_requested => {
                 let contents = self.verify(&voter, status.vote.attempt, compared).await?;
@@ -175,7 +181,7 @@ impl Follower {
 
     /// Makes the copy durably equal to the fenced source. Hashes were equal at the revision `compared`. Each later
     /// event was checked against the version of its key.
-    async fn verify(
+    pub(crate) async fn verify(
         &self,
         voter: &Voter,
         attempt: Attempt,
@@ -236,7 +242,7 @@ impl Follower {
             .await
     }
 
-    async fn wait_for_revision(&self, revision: i64) {
+    pub(crate) async fn wait_for_revision(&self, revision: i64) {
         // This cannot fail, because `self` holds the sender.
         let _ = self
             .revision

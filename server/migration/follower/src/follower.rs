@@ -62,6 +62,8 @@ pub(crate) struct Progress {
     pub is_verify_requested: bool,
     pub is_commit_requested: bool,
     pub problems: BTreeMap<Task, String>,
+    /// When the source was last examined for the operator, and why it was refused.
+    pub survey: Option<(Instant, Option<String>)>,
     /// When the source last answered a linearizable read.
     pub last_contact: Option<Instant>,
     /// The number of snapshots that the source has begun to send.
@@ -106,6 +108,8 @@ impl Start {
             (Some(record), _, true) => Ok(Self::Serve(routes::promoted(&config.name, record))),
             // A member that is added later may have the settings of the first ones.
             (None, _, _) if config.join => Ok(Self::Serve(Router::new())),
+            // All pods of a cluster have the same flags, and the guard checks whose data these are.
+            (None, _, true) if config.guard.is_some() => Ok(Self::Serve(Router::new())),
             (None, _, true) => bail!(
                 "--cairn-follow needs an empty data directory, and {data_dir} has the data of a member. Give another \
                  --data-dir, or remove the flag"
@@ -121,6 +125,15 @@ impl Start {
 }
 
 impl Follower {
+    /// Whether an earlier process has reached the source with this data directory.
+    ///
+    /// # Errors
+    /// Its record cannot be read.
+    pub fn has_begun(config: &Config) -> anyhow::Result<bool> {
+        let paths = DataPaths::of(config);
+        Ok(paths.folder.is_dir() && Record::read(&paths)?.is_some())
+    }
+
     /// Checks the settings, and opens the copy if there is one. `peers` reaches the other followers.
     ///
     /// # Errors
@@ -131,12 +144,9 @@ impl Follower {
         peers: peer::Client,
     ) -> anyhow::Result<Arc<Self>> {
         ensure!(
-            config.discovery.is_none()
-                && config.guard.is_none()
-                && !config.force_new_cluster
-                && !config.join,
+            config.discovery.is_none() && !config.force_new_cluster && !config.join,
             "--cairn-follow needs a new cluster with all its members in --initial-cluster. Remove the flags of \
-             discovery and of the operator, --force-new-cluster and --initial-cluster-state=existing"
+             discovery, --force-new-cluster and --initial-cluster-state=existing"
         );
         config.check_bootstrap()?;
         let members = config.initial_cluster.iter();

@@ -25,9 +25,12 @@ impl Follower {
         routes.with_state(Arc::clone(self))
     }
 
-    /// The route `/metrics`.
+    /// The route `/metrics`, and under the operator `/readyz`.
     pub fn metrics_routes(self: &Arc<Self>) -> Router {
-        let routes = Router::new().route("/metrics", get(metrics_page));
+        let mut routes = Router::new().route("/metrics", get(metrics_page));
+        if self.config.guard.is_some() {
+            routes = routes.route("/readyz", get(readiness));
+        }
         routes.with_state(Arc::clone(self))
     }
 }
@@ -58,6 +61,16 @@ async fn execute(
         Ok(()) => Ok(Json(follower.status())),
         Err(error) => Err((StatusCode::CONFLICT, format_error(&error))),
     }
+}
+
+/// A pod is ready from just before the pause on. Otherwise the pause would include the wait for the kubelet's probe.
+async fn readiness(State(follower): State<Arc<Follower>>) -> (StatusCode, &'static str) {
+    let status = follower.status();
+    if status.is_prepared || status.vote.is_holding() {
+        return (StatusCode::OK, "ok\n");
+    }
+    let body = "[-]started failed: the member follows an etcd until the cut-over\n\n";
+    (StatusCode::SERVICE_UNAVAILABLE, body)
 }
 
 async fn metrics_page(State(follower): State<Arc<Follower>>) -> impl IntoResponse {

@@ -33,7 +33,7 @@ const PROBE_NAME: &str = "cairn-migration-probe";
 /// After the leader has answered, another member has this long to answer and be preferred.
 const PREFERENCE_DELAY: Duration = Duration::from_millis(50);
 /// A member that answers nothing for this long counts as stopped.
-const STOPPED_AFTER: Duration = Duration::from_secs(2);
+pub const STOPPED_AFTER: Duration = Duration::from_secs(2);
 /// Timeout for a hash or a count, which read all data or all keys.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum number of leases that are looked up at once.
@@ -133,15 +133,10 @@ impl Source {
         Ok(voter)
     }
 
-    /// The endpoints at which a server answers.
-    pub async fn running_endpoints(&self) -> Vec<&str> {
+    /// The endpoints at which a server answers within `timeout`.
+    pub async fn running_endpoints(&self, timeout: Duration) -> Vec<&str> {
         let members = self.members.iter();
-        let answers = join_all(
-            members
-                .clone()
-                .map(|member| member.is_running(STOPPED_AFTER)),
-        )
-        .await;
+        let answers = join_all(members.clone().map(|member| member.is_running(timeout))).await;
         let running = members.zip(answers).filter(|(_, is_running)| *is_running);
         running.map(|(member, _)| &member.endpoint[..]).collect()
     }
@@ -249,6 +244,24 @@ impl Voter {
             .map_err(|error| self.error(&error))?
             .count
             .unsigned_abs())
+    }
+
+    /// Whether a value below a prefix, which ends with a slash, contains `text`.
+    pub(crate) async fn has_value_with(&self, prefix: &str, text: &str) -> anyhow::Result<bool> {
+        let request = RangeRequest {
+            key: prefix.to_owned().into(),
+            // The character 0 follows the slash.
+            range_end: format!("{}0", prefix.trim_end_matches('/')).into(),
+            ..RangeRequest::default()
+        };
+        let response = self.send(request, async |channel, request| {
+            let mut client = KvClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+            client.range(request).await
+        });
+        let pairs = response.await?.kvs;
+        Ok(pairs
+            .iter()
+            .any(|pair| String::from_utf8_lossy(&pair.value).contains(text)))
     }
 
     /// The hash of all keys with their history up to a revision; 0 is the newest. etcd applies no write meanwhile.

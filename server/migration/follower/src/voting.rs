@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tracing::{info, warn};
 
 use crate::{
-    Alarm, Follower, Voter, alarms_of,
+    Alarm, Follower, STOPPED_AFTER, Voter, alarms_of,
     follower::{Progress, Task},
     record::Record,
 };
@@ -24,6 +24,9 @@ const BUSY_PERIOD: Duration = Duration::from_secs(30);
 /// Timeouts of one observation. A later one repeats it.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
+/// [`STOPPED_AFTER`] under the operator. The address of a deleted pod never answers, so the pause includes this time.
+/// It can be short, because the operator has seen the pods end.
+const POD_STOPPED_AFTER: Duration = Duration::from_millis(300);
 
 impl Follower {
     /// Executes a coordinator's request.
@@ -41,7 +44,20 @@ impl Follower {
                 let prepared = vote.prepare(attempt)?;
                 progress.max_pause_millis = max_pause_millis;
                 progress.status.abort_reason = None;
+                // A problem from before would end the new attempt.
+                progress.survey = None;
+                progress.problems.remove(&Task::Compare);
                 self.set_vote(&mut progress, prepared)?;
+            }
+            Request::Pause { attempt } => {
+                let is_open = (vote.attempt, vote.phase) == (attempt, Phase::Prepared);
+                ensure!(is_open, cutover::Refusal(vote));
+                ensure!(
+                    progress.status.is_prepared && progress.status.members.len() == 1,
+                    "only a sole follower that has compared hashes pauses the source"
+                );
+                progress.status.is_pausing = true;
+                self.wake.send_replace(());
             }
             Request::Verify { attempt } => {
                 let is_open = (vote.attempt, vote.phase) == (attempt, Phase::Prepared);
@@ -88,6 +104,7 @@ impl Follower {
         progress.status.vote = vote;
         if !vote.is_holding() {
             progress.status.is_prepared = false;
+            progress.status.is_pausing = false;
             progress.status.verified = None;
             progress.is_verify_requested = false;
             progress.is_commit_requested = false;
@@ -169,7 +186,7 @@ impl Follower {
         let Some(clusters) = clusters.filter(|_| vote.phase != Phase::Committed) else {
             return (SourceState::WithoutQuorum, None);
         };
-        if vote.is_holding() && self.source.running_endpoints().await.is_empty() {
+        if vote.is_holding() && self.is_source_stopped().await {
             return (SourceState::Stopped, None);
         }
 
@@ -200,6 +217,14 @@ impl Follower {
         )
     }
 
+    async fn is_source_stopped(&self) -> bool {
+        let timeout = match self.config.guard {
+            Some(_) => POD_STOPPED_AFTER,
+            None => STOPPED_AFTER,
+        };
+        self.source.running_endpoints(timeout).await.is_empty()
+    }
+
     /// The votes of all members of the new cluster.
     async fn observe_members(&self, own_vote: Vote) -> Vec<Peer> {
         let own = self.status();
@@ -224,7 +249,7 @@ impl Follower {
     }
 
     /// Votes to abort, unless a request has changed the vote since it was `observed`.
-    fn abort(&self, observed: Vote, reason: &str) -> anyhow::Result<()> {
+    pub(crate) fn abort(&self, observed: Vote, reason: &str) -> anyhow::Result<()> {
         let mut progress = self.progress.lock();
         if progress.status.vote == observed {
             warn!(attempt = observed.attempt, reason, "aborting the cut-over");
@@ -244,7 +269,7 @@ impl Follower {
         Ok(())
     }
 
-    async fn lift(&self, voter: Option<Voter>, attempt: Attempt) -> anyhow::Result<()> {
+    pub(crate) async fn lift(&self, voter: Option<Voter>, attempt: Attempt) -> anyhow::Result<()> {
         if let (Some(voter), Some(clusters)) = (voter, self.status().clusters) {
             let fence = Fence::new(clusters.target, attempt);
             voter

@@ -67,6 +67,8 @@ pub struct Options {
     pub trusted_ca: Option<PathBuf>,
     /// Whether all clients must present a certificate.
     pub client_cert_auth: bool,
+    /// Whether clients without a certificate are accepted in spite of `trusted_ca` and `client_cert_auth`.
+    pub client_cert_optional: bool,
     /// The revocation list (CRL), in DER or PEM. It applies to both incoming and outgoing connections.
     pub revoked: Option<PathBuf>,
     /// Which trusted certificates are allowed.

@@ -89,6 +89,7 @@ pub fn check(ca_bundle: &str, certificate: &str, key: &str, host: &str) -> Resul
 pub fn check_client(ca_bundle: &str, certificate: &str, key: &str) -> Result<(), Error> {
     parse_and_verify(ca_bundle, certificate, key, |anchors, chain, algorithms| {
         let verifier = ClientVerifier {
+            is_optional: false,
             anchors,
             revoked: None,
             allowed: Allowed::All,

@@ -361,6 +361,7 @@ impl LoadedFiles {
                 None => SYSTEM_ANCHORS.clone()?,
             };
             builder.with_client_cert_verifier(Arc::new(ClientVerifier {
+                is_optional: options.client_cert_optional,
                 anchors,
                 revoked: self.crls(),
                 allowed: options.allowed.clone(),

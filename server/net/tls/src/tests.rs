@@ -247,6 +247,14 @@ async fn mutual_tls_verifies_both_ends() {
     let foreign_client = load_tls(&client_options(&options, Some(foreign_pair)));
     assert_refused(&server, &foreign_client, "signed by unknown authority").await;
 
+    // With optional certificates, only the foreign one is still refused.
+    let lenient = load_tls(&Options {
+        client_cert_optional: true,
+        ..options.clone()
+    });
+    assert_accepted(&lenient, &without_certificate).await;
+    assert_refused(&lenient, &foreign_client, "signed by unknown authority").await;
+
     // The client refuses a server whose CA it does not trust.
     let trusts_other_ca = Options {
         trusted_ca: Some(other_ca.write(&folder.path().join("other.crt"))),

@@ -200,6 +200,8 @@ macro_rules! handshake_signature_methods {
 /// Verifies client certificates.
 #[derive(Debug)]
 pub(crate) struct ClientVerifier {
+    /// Whether a client without a certificate is accepted.
+    pub is_optional: bool,
     pub anchors: Arc<Anchors>,
     pub revoked: Option<Arc<RevocationLists>>,
     pub allowed: Allowed,
@@ -235,6 +237,9 @@ impl ClientVerifier {
 }
 
 impl ClientCertVerifier for ClientVerifier {
+    fn client_auth_mandatory(&self) -> bool {
+        !self.is_optional
+    }
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &self.anchors.hints
     }

@@ -360,6 +360,8 @@ flags! {
             "A user of the followed etcd with the role root.";
         "cairn-follow-password-file" Text, "", Works,
             "Path to a file with the password of that user. Without it, the member does not log in.";
+        "cairn-client-cert-optional" Bool, "false", Works,
+            "Accept clients without a certificate in spite of --client-cert-auth. A certificate that is shown must be valid.";
         "cairn-oidc-file" Text, "", Works,
             "Path to a file with the OIDC issuers whose tokens log users in. It is reloaded when it changes.";
         "cairn-limits-file" Text, "", Works,

@@ -34,6 +34,8 @@ pub struct Security {
     pub trusted_ca: Option<PathBuf>,
     /// Whether incoming connections must present a certificate.
     pub client_cert_auth: bool,
+    /// Whether incoming connections without a certificate are accepted all the same. Never set for peers.
+    pub client_cert_optional: bool,
     /// The revocation list (CRL).
     pub crl: Option<PathBuf>,
     /// Common names that are allowed; all when empty.
@@ -133,6 +135,7 @@ impl Security {
             )?,
             trusted_ca: flags.path(&flag_name("trusted-ca-file")),
             client_cert_auth: flags.bool(&flag_name("client-cert-auth")),
+            client_cert_optional: name == "client" && flags.bool("cairn-client-cert-optional"),
             crl: flags.path(&crl_flag),
             allowed_cns: Vec::new(),
             allowed_hostnames: flags.allowlist(&hostnames_flag),

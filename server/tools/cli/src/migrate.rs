@@ -1,6 +1,6 @@
 //! `cairn migrate`: moves from a running etcd, the *source*, to the members that follow it, and back.
 //!
-//! `survey.rs` examines a source, and `report.rs` prints the result. `cutover.rs` is the coordinator that the crate
+//! `report.rs` prints the survey of a source. `cutover.rs` is the coordinator that the crate
 //! `cutover` describes, and `abort.rs` ends its attempts.
 
 mod abort;
@@ -8,7 +8,6 @@ mod back;
 mod cutover;
 mod followers;
 mod report;
-mod survey;
 
 use std::{
     io::{self, Write},
@@ -21,7 +20,8 @@ use process::{
     format_error,
 };
 
-use self::{followers::Followers, survey::Survey};
+use self::followers::Followers;
+use follower::survey::Survey;
 
 /// Runs the command, and returns its exit code.
 pub fn start(command: &Migrate) -> ExitCode {

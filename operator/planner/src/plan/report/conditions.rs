@@ -13,6 +13,7 @@ use crate::{
     plan::{
         Facts, Verdict,
         certificates::status::certificates_condition,
+        migration::is_migrating,
         quorum,
         restore::is_restoring,
         roll::{UpdateState, update_state},
@@ -163,6 +164,7 @@ fn work_in_progress(
     }
     if let Some(operation) = &status.operation
         && facts.observed.now > operation.deadline.0
+        && !is_migrating(status)
     {
         let progress = cause.map_or("", |cause| cause.message.as_str());
         let message = format!("{} takes longer than expected: {progress}", operation.id);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use config::Client;
 use cutover::{Attempt, ClusterId, Clusters, Fence, Outcome, Request, decide};
-use follower::{Alarm, Source, alarms_of};
+use follower::{Alarm, STOPPED_AFTER, Source, alarms_of};
 use tokio::time::sleep;
 
 use super::{followers::Followers, print};
@@ -117,7 +117,7 @@ pub(super) async fn lift(
         match lift_once().await {
             Err(_)
                 if began.elapsed() < LIFT_TIMEOUT
-                    && !source.running_endpoints().await.is_empty() =>
+                    && !source.running_endpoints(STOPPED_AFTER).await.is_empty() =>
             {
                 sleep(RETRY_DELAY).await;
             }

@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, bail, ensure};
 use config::Cutover;
 use cutover::{
-    Attempt, Clusters, Contents, Fence, Handover, Outcome, Plan, Request, Status, decide, plan,
+    Attempt, Clusters, Contents, Fence, Handover, MAX_LAG, Outcome, Plan, Request, Status, decide,
+    plan,
 };
-use follower::{Source, alarms_of};
+use follower::{STOPPED_AFTER, Source, alarms_of, survey::Survey};
 use process::{format_error, signals::ShutdownSignals};
 use tokio::{
     process::Command,
@@ -19,7 +20,6 @@ use super::{
     followers::{Answers, Followers},
     print,
     report::{describe_activity, describe_refusals},
-    survey::Survey,
 };
 
 /// How often followers are asked while writes are paused, and before that.
@@ -29,8 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Before the fence, a follower may have a problem, or be too far behind, for this long.
 const PROBLEM_TIMEOUT: Duration = Duration::from_secs(15);
-/// The source is fenced only when the followers reach its revision within this time.
-const MAX_LAG: Duration = Duration::from_millis(500);
+
 /// Timeout for the stop command. While the source has a quorum, the maximum pause ends it earlier.
 const STOP_COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long members of the source may still answer after the stop command.
@@ -38,9 +37,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long most members may take to serve, and then the rest.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(60);
 const LAST_MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
-/// The new log begins this far above the source's. A simple token names the index of its login, and a member waits for
-/// that index before it refuses the token. Logins continue behind the fence.
-const INDEX_MARGIN: u64 = 1_000_000;
 
 /// What a failed attempt must undo.
 #[derive(Clone, Copy)]
@@ -251,11 +247,7 @@ impl Coordinator<'_> {
             );
         };
         let contents = contents?;
-        let handover = Handover {
-            contents,
-            index: voter.status.raft_index + INDEX_MARGIN,
-            term: voter.status.raft_term + 1,
-        };
+        let handover = Handover::new(contents, voter.status.raft_index, voter.status.raft_term);
         self.stage = Stage::Holding;
         let request = Request::Hold { attempt, handover };
         self.followers.ask(Some(request)).await.require_all()?;
@@ -311,7 +303,7 @@ impl Coordinator<'_> {
 
         let began = Instant::now();
         loop {
-            let running = self.source.running_endpoints().await;
+            let running = self.source.running_endpoints(STOPPED_AFTER).await;
             if running.is_empty() {
                 return Ok(());
             }
@@ -356,7 +348,7 @@ impl Coordinator<'_> {
             "the source has the alarms {remaining:?}"
         );
 
-        let running = self.source.running_endpoints().await;
+        let running = self.source.running_endpoints(STOPPED_AFTER).await;
         Ok(if running.len() < self.source.members.len() {
             "the source accepts writes again. Start those of its members that are stopped"
         } else {

@@ -5,11 +5,9 @@ use std::{collections::BTreeSet, fmt::Write as _};
 use bytesize::ByteSize;
 use config::Client;
 use cutover::{Activity, Phase, Status};
+use follower::survey::{Auth, Data, Refusal, Survey};
 
-use super::{
-    followers::Answers,
-    survey::{Auth, Data, Refusal, Survey},
-};
+use super::followers::Answers;
 use crate::table;
 
 /// What was found, and then either the refusals or what a migration does.

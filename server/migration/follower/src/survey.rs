@@ -6,7 +6,6 @@ use anyhow::bail;
 use bytesize::ByteSize;
 use client::{Member, describe_status, is_unanswered};
 use cutover::ClusterId;
-use follower::{Alarm, Source, Voter, alarms_of, check_version, is_nearly_full};
 use futures::future::join_all;
 use proto::etcdserverpb::{
     self, AuthRoleListRequest, AuthUserListRequest, MemberListRequest, StatusResponse,
@@ -16,6 +15,8 @@ use serde::Serialize;
 use state::version::MIN_CLUSTER;
 use tokio::time::sleep;
 use x509::X509;
+
+use crate::{Alarm, Source, Voter, alarms_of, check_version, is_nearly_full};
 
 const QUOTA_METRIC: &str = "etcd_server_quota_backend_bytes";
 /// Hashes are comparable only if no compaction comes between them. This many rounds are tried.
@@ -32,47 +33,69 @@ const AUTH_ERRORS: [&str; 4] = [
 /// All that is known of a source. A part is missing if a refusal explains why.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Survey {
+pub struct Survey {
+    /// Its ID.
     pub cluster_id: Option<ClusterId>,
+    /// Its members that answer, by name.
     pub members: Vec<MemberReport>,
+    /// Its data.
     pub data: Option<Data>,
+    /// Its users and roles.
     pub auth: Option<Auth>,
+    /// Empty if it can be migrated.
     pub refusals: Vec<Refusal>,
     /// The source, also with the members that only its member list names.
     #[serde(skip)]
     pub source: Source,
 }
 
+/// One member of a source.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct MemberReport {
+pub struct MemberReport {
+    /// Its name.
     pub name: String,
+    /// The URL at which it has answered.
     pub endpoint: String,
+    /// `leader`, `voter` or `learner`.
     pub role: &'static str,
+    /// Its release of etcd.
     pub version: String,
+    /// The size of its database in bytes.
     pub db_size: i64,
     /// The names and addresses in its certificate; `None` without TLS.
     pub certificate_names: Option<Vec<String>>,
 }
 
+/// What a source stores.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Data {
+pub struct Data {
+    /// The newest revision.
     pub revision: i64,
+    /// `None` before the first compaction.
     pub compact_revision: Option<i64>,
+    /// The number of keys.
     pub keys: u64,
+    /// The number of leases.
     pub leases: usize,
+    /// The size of the largest database in bytes.
     pub db_size: i64,
+    /// The bytes of a database that are not free.
     pub db_size_in_use: i64,
     /// `None` if the source does not show it, and negative if it has none.
     pub quota_bytes: Option<i64>,
 }
 
+/// A source's authentication.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Auth {
+pub struct Auth {
+    /// Whether authentication is enabled.
     pub enabled: bool,
+    /// The number of users.
     pub users: usize,
+    /// The number of roles.
     pub roles: usize,
     /// Whether logins get JWTs. `None` if the check had no password to log in with.
     pub uses_jwt: Option<bool>,
@@ -80,14 +103,18 @@ pub(super) struct Auth {
 
 /// A reason why the source cannot be migrated now.
 #[derive(Serialize)]
-pub(super) struct Refusal {
+pub struct Refusal {
     /// A constant name, for scripts.
     pub reason: &'static str,
+    /// What was found.
     pub problem: String,
+    /// What to do, as sentences.
     pub remedy: &'static str,
 }
 
 impl Survey {
+    /// Examines a source. With `drop_v2_keys`, keys of the v2 API are no reason to refuse it.
+    ///
     /// # Errors
     /// No member answers.
     pub async fn take(source: Source, drop_v2_keys: bool) -> anyhow::Result<Self> {

@@ -1,0 +1,215 @@
+//! The source's StatefulSet and Services: whether the operator may and can take their clients, and doing that.
+
+use crds::migration::{MigrationStatus, SourceService};
+use kube::ResourceExt;
+
+use crate::{
+    desired::{
+        has_desired_fields,
+        migration::{describe_service, move_patch, pod_names},
+    },
+    message::ConditionReason,
+    migration::{Step as MigrationStep, pod_names_slice, refusal},
+    names::{CLIENT_PORT, MIGRATE_TO},
+    plan::{Facts, Step, Verdict, deferred},
+};
+
+/// Maximum number of pod names that are kept. No etcd has that many members.
+const MAX_POD_NAMES: i32 = 64;
+
+fn is_granted(facts: &Facts<'_>, object: &impl ResourceExt) -> bool {
+    object.labels().get(MIGRATE_TO) == Some(&facts.observed.names.cluster)
+}
+
+/// Why a cut-over would fail, or would lose clients or the way back.
+pub(super) fn find_refusal(facts: &Facts<'_>) -> Option<ConditionReason> {
+    let problem = find_stateful_set_problem(facts)
+        .or_else(|| find_service_problem(facts))
+        .or_else(|| find_tls_problem(facts));
+    problem.map(refusal)
+}
+
+fn describe_missing_label(facts: &Facts<'_>, kind: &str, name: &str) -> String {
+    let names = &facts.observed.names;
+    format!(
+        "the operator may not change {kind}/{name}. Allow it: 'kubectl -n {} label {kind}/{name} {MIGRATE_TO}={}'",
+        names.namespace, names.cluster
+    )
+}
+
+fn find_stateful_set_problem(facts: &Facts<'_>) -> Option<String> {
+    let name = &facts.observed.spec.migrate()?.stateful_set;
+    let Some(set) = &facts.observed.migration.stateful_set else {
+        return Some(format!(
+            "there is no StatefulSet {name}. Correct spec.bootstrap.migrate.statefulSet"
+        ));
+    };
+    if !is_granted(facts, set) {
+        return Some(describe_missing_label(facts, "statefulset", name));
+    }
+    let retention = set
+        .spec
+        .as_ref()?
+        .persistent_volume_claim_retention_policy
+        .as_ref()?;
+    (retention.when_scaled.as_deref() == Some("Delete")).then(|| {
+        format!(
+            "stopping the StatefulSet {name} would delete its volumes. Set its \
+             persistentVolumeClaimRetentionPolicy.whenScaled to Retain"
+        )
+    })
+}
+
+fn find_service_problem(facts: &Facts<'_>) -> Option<String> {
+    let source = &facts.observed.migration;
+    facts.observed.spec.migrate()?.services.iter().find_map(|name| {
+        let remove = "Remove it from spec.bootstrap.migrate.services";
+        let Some(service) = source.services.get(name) else {
+            return Some(format!("there is no Service {name}. {remove}"));
+        };
+        if !is_granted(facts, service) {
+            return Some(describe_missing_label(facts, "service", name));
+        }
+        let Some(described) = describe_service(service) else {
+            return Some(format!("the Service {name} has no port {CLIENT_PORT}, and none named client. {remove}"));
+        };
+        if described.headless && described.port != CLIENT_PORT {
+            return Some(format!(
+                "clients of the headless Service {name} use the port {}, and Cairn has {CLIENT_PORT}. {remove}, and \
+                 give them the new endpoints",
+                described.port
+            ));
+        }
+        let error = source.pod_names.get(name)?.as_ref().err()?;
+        Some(format!(
+            "{error}. The names of the source's pods need get, create and patch for the EndpointSlice {}. 'kubectl \
+             cairn migrate' grants that",
+            pod_names_slice(name)
+        ))
+    })
+}
+
+fn find_tls_problem(facts: &Facts<'_>) -> Option<String> {
+    let observed = facts.observed;
+    let migrate = observed.spec.migrate()?;
+    let uses_tls = observed.names.uses_tls;
+    if migrate.client_secret_ref.is_some() && !uses_tls && observed.spec.root_password().is_none() {
+        return Some(
+            "without TLS the operator could not log in as it does at the source. Enable spec.tls"
+                .to_owned(),
+        );
+    }
+    if migrate.services.is_empty() {
+        return None;
+    }
+    if migrate.uses_tls() != uses_tls {
+        return Some(format!(
+            "the clients of the source's Services could not connect. Create the EtcdCluster with spec.tls.enabled: {}",
+            migrate.uses_tls()
+        ));
+    }
+    observed.migration.certificate_problem.clone()
+}
+
+/// Records the source's pod names, and the Services that the user has given to the cluster. A Service stays recorded
+/// while the spec lists it, because a revert may remove its label.
+pub(super) fn record(facts: &Facts<'_>, migration: &mut MigrationStatus) {
+    let source = &facts.observed.migration;
+    let Some(migrate) = facts.observed.spec.migrate() else {
+        return;
+    };
+    let describe = |name: &String| {
+        let granted = source
+            .services
+            .get(name)
+            .filter(|service| is_granted(facts, *service));
+        let recorded = migration
+            .services
+            .iter()
+            .find(|service| service.name == *name);
+        granted.and_then(describe_service).or(recorded.cloned())
+    };
+    migration.services = migrate.services.iter().filter_map(describe).collect();
+
+    let clusters = source
+        .follower
+        .as_ref()
+        .and_then(|(_, follower)| follower.clusters);
+    let cluster_id = facts
+        .cluster_id
+        .clone()
+        .or(clusters.map(|clusters| clusters.target.to_string()));
+    let stopped = cluster_id.and_then(|id| source.replicas_before_stop(&id));
+    let replicas = stopped
+        .unwrap_or(source.source_replicas())
+        .min(MAX_POD_NAMES);
+    if let Some(spec) = source
+        .stateful_set
+        .as_ref()
+        .and_then(|set| set.spec.as_ref())
+        && replicas > 0
+    {
+        let first = spec
+            .ordinals
+            .as_ref()
+            .and_then(|ordinals| ordinals.start)
+            .unwrap_or_default();
+        let ordinals = first..first.saturating_add(replicas);
+        migration.pod_names = ordinals
+            .map(|ordinal| format!("{}-{ordinal}", migrate.stateful_set))
+            .collect();
+    }
+}
+
+fn due_step(
+    facts: &Facts<'_>,
+    migration: &MigrationStatus,
+    recorded: &SourceService,
+) -> Option<MigrationStep> {
+    let source = &facts.observed.migration;
+    let names = &facts.observed.names;
+    let name = recorded.name.clone();
+    let Some(service) = source.services.get(&name) else {
+        return Some(MigrationStep::RecreateService(name));
+    };
+    if move_patch(names, service, recorded).is_some() {
+        return Some(MigrationStep::MoveService(name));
+    }
+
+    let address = source
+        .client_addresses
+        .first()
+        .filter(|_| recorded.headless)?;
+    let desired = pod_names(names, &name, &migration.pod_names, address).ok()?;
+    let is_kept = matches!(source.pod_names.get(&name), Some(Ok(Some(slice))) if has_desired_fields(slice, &desired));
+    (!is_kept).then_some(MigrationStep::KeepPodNames(name))
+}
+
+fn due_steps(facts: &Facts<'_>, migration: &MigrationStatus) -> impl Iterator<Item = Step> {
+    let services = migration.services.iter();
+    services.filter_map(|recorded| due_step(facts, migration, recorded).map(Step::from))
+}
+
+/// The next step that leads the source's clients to the cluster.
+pub(super) fn move_services(facts: &Facts<'_>, migration: &MigrationStatus) -> Option<Verdict> {
+    let step = deferred::first_not_deferred(facts, due_steps(facts, migration))?;
+    Some(Verdict::working(
+        step,
+        "CuttingOver",
+        "moving the Services of the source",
+    ))
+}
+
+/// Reports a Service whose clients do not reach the cluster, because a step for it has failed.
+pub(super) fn find_failure(
+    facts: &Facts<'_>,
+    migration: &MigrationStatus,
+) -> Option<ConditionReason> {
+    let failed = due_steps(facts, migration)
+        .find_map(|step| facts.observed.deferred.get(step.key().as_ref()))?;
+    let message = format!(
+        "clients of the old etcd do not reach this cluster: {}. This is retried",
+        failed.message
+    );
+    Some(ConditionReason::new("ServiceNotMoved", message))
+}

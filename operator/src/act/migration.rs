@@ -1,0 +1,163 @@
+//! Executes the steps of a migration. They change objects that belong to the source, so they add no common labels.
+
+use futures::future::try_join_all;
+use k8s_openapi::api::{
+    apps::v1::StatefulSet,
+    core::v1::{Pod, Service},
+};
+use kube::{
+    Api, ResourceExt,
+    api::{DeleteParams, Preconditions},
+};
+use planner::{
+    desired::{
+        Desired,
+        migration::{move_patch, pod_names},
+    },
+    migration::Step,
+    names::{EARLIER_REPLICAS, STOPPED_FOR},
+    observed::Observed,
+};
+use serde_json::{Value, json};
+
+use crate::{Error, etcd::Etcd};
+
+use super::{
+    Executor, Outcome,
+    api::{api_error, post_params, within_lease},
+};
+
+impl<E: Etcd> Executor<'_, E> {
+    pub(super) async fn execute_migration_step(
+        &self,
+        observed: &Observed,
+        desired: &Desired<'_>,
+        step: &Step,
+    ) -> Result<Outcome, Error> {
+        let source = &observed.migration;
+        let migration = observed.status.migration.clone().unwrap_or_default();
+        let recorded = migration
+            .services
+            .iter()
+            .find(|service| Some(service.name.as_str()) == step.service());
+        match (step, recorded) {
+            (Step::Ask(address, request), _) => {
+                let action = "ask the member that follows the source";
+                let ask = async {
+                    let answer = self.etcd.ask_follower(address, Some(*request)).await;
+                    answer.map_err(|response| Error::Etcd {
+                        action: action.to_owned(),
+                        response,
+                    })
+                };
+                within_lease(self.lease_deadline, action, ask).await?;
+                // The follower commits a moment later. Until then the plan repeats this step.
+                let is_commit = matches!(request, cutover::Request::Commit { .. });
+                Ok(if is_commit {
+                    Outcome::NotYet
+                } else {
+                    Outcome::Done
+                })
+            }
+            (Step::StopSource(cluster_id), _) => {
+                let replicas = source.source_replicas().to_string();
+                let annotations = json!({ STOPPED_FOR: cluster_id, EARLIER_REPLICAS: replicas });
+                self.scale_source(observed, 0, annotations).await
+            }
+            (Step::StartSource(replicas), _) => {
+                let annotations = json!({ STOPPED_FOR: null, EARLIER_REPLICAS: null });
+                self.scale_source(observed, *replicas, annotations).await
+            }
+            (Step::DeleteSourcePods(pods), _) => {
+                try_join_all(
+                    pods.iter()
+                        .map(|(name, uid)| self.delete_source_pod(observed, name, uid)),
+                )
+                .await?;
+                Ok(Outcome::Done)
+            }
+            (Step::MoveService(name), Some(recorded)) => {
+                let service = source.services.get(name);
+                let Some(patch) =
+                    service.and_then(|service| move_patch(&observed.names, service, recorded))
+                else {
+                    return Ok(Outcome::NotYet);
+                };
+                self.merge::<Service>(&format!("change the Service {name}"), observed, name, patch)
+                    .await
+            }
+            (Step::RecreateService(name), Some(recorded)) => {
+                let action = format!("create the Service {name}");
+                let api: Api<Service> =
+                    Api::namespaced(self.client.clone(), &observed.names.namespace);
+                let service = desired.recreated_service(recorded)?;
+                let create = async {
+                    api.create(&post_params(), &service)
+                        .await
+                        .map_err(api_error(&action))
+                };
+                within_lease(self.lease_deadline, &action, create)
+                    .await
+                    .map(|_| Outcome::Done)
+            }
+            (Step::KeepPodNames(name), _) => {
+                let address = source.client_addresses.first().map_or("", String::as_str);
+                // An apply creates the object too, and a Role can limit it to this name.
+                self.apply(
+                    observed,
+                    pod_names(&observed.names, name, &migration.pod_names, address)?,
+                )
+                .await
+            }
+            (Step::MoveService(_) | Step::RecreateService(_), None) => Ok(Outcome::NotYet),
+        }
+    }
+
+    /// One patch changes replicas and annotations, so that the source is never stopped without a trace. It has no
+    /// resource version, which the source's own controller changes all the time.
+    async fn scale_source(
+        &self,
+        observed: &Observed,
+        replicas: i32,
+        annotations: Value,
+    ) -> Result<Outcome, Error> {
+        let Some(set) = &observed.migration.stateful_set else {
+            return Ok(Outcome::NotYet);
+        };
+        let change = json!({
+            "metadata": { "uid": set.uid(), "annotations": annotations },
+            "spec": { "replicas": replicas },
+        });
+        self.merge::<StatefulSet>(
+            "scale the source's StatefulSet",
+            observed,
+            &set.name_any(),
+            change,
+        )
+        .await
+    }
+
+    /// With a grace period of 1 the kubelet still confirms the end of the containers. With 0 it would not.
+    async fn delete_source_pod(
+        &self,
+        observed: &Observed,
+        name: &str,
+        uid: &str,
+    ) -> Result<(), Error> {
+        let action = format!("delete the pod {name}");
+        let api: Api<Pod> = Api::namespaced(self.client.clone(), &observed.names.namespace);
+        let parameters = DeleteParams::default()
+            .grace_period(1)
+            .preconditions(Preconditions {
+                uid: Some(uid.to_owned()),
+                resource_version: None,
+            });
+        let delete = async {
+            match api.delete(name, &parameters).await {
+                Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
+                response => response.map(drop).map_err(api_error(&action)),
+            }
+        };
+        within_lease(self.lease_deadline, &action, delete).await
+    }
+}
