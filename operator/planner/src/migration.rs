@@ -56,12 +56,11 @@ impl ObservedMigration {
 pub enum Step {
     /// Send a request to the follower with this pod IP.
     Ask(String, Request),
-    /// Scale the source's StatefulSet to zero, for the etcd cluster with this ID.
+    /// Delete the source's pods and scale its StatefulSet to zero, for the etcd cluster with this ID.
     StopSource(String),
     /// Scale it back to this number of pods.
     StartSource(i32),
-    /// Shorten the grace period of the source's pods with these names and UIDs.
-    DeleteSourcePods(Vec<(String, String)>),
+
     /// Make the Service with this name lead to the cluster.
     MoveService(String),
     /// Create the moved Service with this name again.
@@ -80,7 +79,7 @@ impl Step {
             Self::Ask(..) => "PauseSource",
             Self::StopSource(_) => "StopSource",
             Self::StartSource(_) => "StartSource",
-            Self::DeleteSourcePods(_) => "DeleteSourcePods",
+
             Self::MoveService(_) => "MoveService",
             Self::RecreateService(_) => "RecreateService",
             Self::KeepPodNames(_) => "KeepPodNames",

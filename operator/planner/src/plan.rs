@@ -176,10 +176,10 @@ pub const RULES: &[Rule] = &[
     ),
     // Members with another cluster ID are removed from the client Service, and nothing else is changed.
     Rule::new("IsolateForeignMembers", ReadOnly(isolate_foreign_members)),
-    // Services, NetworkPolicy and PodDisruptionBudget. The budget is raised before the change that needs it.
-    Rule::new("MaintainSharedObjects", ReadOnly(maintain_shared_objects)),
     // Clients wait for each step of a cut-over, and for a Service that Helm has reverted.
     Rule::new("CutOver", WithStatus(migration::cut_over)),
+    // Services, NetworkPolicy and PodDisruptionBudget. The budget is raised before the change that needs it.
+    Rule::new("MaintainSharedObjects", ReadOnly(maintain_shared_objects)),
     Rule::new("MaintainMemberObjects", WithStatus(maintain_member_objects)),
     Rule::new("SetVolumeOwners", ReadOnly(set_volume_owners)),
     // These three rules come early, so that backups continue while a later rule waits. They block later rules only in a

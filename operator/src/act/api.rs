@@ -276,7 +276,7 @@ impl<E: Etcd> Executor<'_, E> {
     }
 
     /// Patches an object and returns the stored result.
-    async fn patch<K: Namespaced, P: Serialize + Debug>(
+    pub(super) async fn patch<K: Namespaced, P: Serialize + Debug>(
         &self,
         action: &str,
         observed: &Observed,

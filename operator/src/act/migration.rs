@@ -7,7 +7,7 @@ use k8s_openapi::api::{
 };
 use kube::{
     Api, ResourceExt,
-    api::{DeleteParams, Preconditions},
+    api::{DeleteParams, Patch, PatchParams, Preconditions},
 };
 use planner::{
     desired::{
@@ -24,7 +24,7 @@ use crate::{Error, etcd::Etcd};
 
 use super::{
     Executor, Outcome,
-    api::{api_error, post_params, within_lease},
+    api::{api_error, merge_params, post_params, within_lease},
 };
 
 impl<E: Etcd> Executor<'_, E> {
@@ -62,19 +62,25 @@ impl<E: Etcd> Executor<'_, E> {
             (Step::StopSource(cluster_id), _) => {
                 let replicas = source.source_replicas().to_string();
                 let annotations = json!({ STOPPED_FOR: cluster_id, EARLIER_REPLICAS: replicas });
-                self.scale_source(observed, 0, annotations).await
+                // The pods are deleted first. The StatefulSet's controller would give them their whole grace period,
+                // which a kubelet does not shorten once it has begun. If the operator dies between the two, the pods
+                // come back fenced, and the next operator repeats the step.
+                self.scale_source(observed, 0, &annotations, merge_params().dry_run())
+                    .await?;
+                try_join_all(
+                    source
+                        .pods
+                        .iter()
+                        .map(|pod| self.delete_source_pod(observed, pod)),
+                )
+                .await?;
+                self.scale_source(observed, 0, &annotations, merge_params())
+                    .await
             }
             (Step::StartSource(replicas), _) => {
                 let annotations = json!({ STOPPED_FOR: null, EARLIER_REPLICAS: null });
-                self.scale_source(observed, *replicas, annotations).await
-            }
-            (Step::DeleteSourcePods(pods), _) => {
-                try_join_all(
-                    pods.iter()
-                        .map(|(name, uid)| self.delete_source_pod(observed, name, uid)),
-                )
-                .await?;
-                Ok(Outcome::Done)
+                self.scale_source(observed, *replicas, &annotations, merge_params())
+                    .await
             }
             (Step::MoveService(name), Some(recorded)) => {
                 let service = source.services.get(name);
@@ -119,7 +125,8 @@ impl<E: Etcd> Executor<'_, E> {
         &self,
         observed: &Observed,
         replicas: i32,
-        annotations: Value,
+        annotations: &Value,
+        parameters: PatchParams,
     ) -> Result<Outcome, Error> {
         let Some(set) = &observed.migration.stateful_set else {
             return Ok(Outcome::NotYet);
@@ -128,32 +135,29 @@ impl<E: Etcd> Executor<'_, E> {
             "metadata": { "uid": set.uid(), "annotations": annotations },
             "spec": { "replicas": replicas },
         });
-        self.merge::<StatefulSet>(
+        let (action, name, change) = (
             "scale the source's StatefulSet",
-            observed,
-            &set.name_any(),
-            change,
-        )
-        .await
+            set.name_any(),
+            Patch::Merge(change),
+        );
+        let scaled = self.patch::<StatefulSet, _>(action, observed, &name, &parameters, &change);
+        scaled.await.map(|_| Outcome::Done)
     }
 
-    /// With a grace period of 1 the kubelet still confirms the end of the containers. With 0 it would not.
-    async fn delete_source_pod(
-        &self,
-        observed: &Observed,
-        name: &str,
-        uid: &str,
-    ) -> Result<(), Error> {
+    /// A fenced member has nothing to finish, and would wait for its clients' streams. With a grace period of 1 the
+    /// kubelet still confirms the end of the containers. With 0 it would not.
+    async fn delete_source_pod(&self, observed: &Observed, pod: &Pod) -> Result<(), Error> {
+        let name = pod.name_any();
         let action = format!("delete the pod {name}");
         let api: Api<Pod> = Api::namespaced(self.client.clone(), &observed.names.namespace);
         let parameters = DeleteParams::default()
             .grace_period(1)
             .preconditions(Preconditions {
-                uid: Some(uid.to_owned()),
+                uid: pod.uid(),
                 resource_version: None,
             });
         let delete = async {
-            match api.delete(name, &parameters).await {
+            match api.delete(&name, &parameters).await {
                 Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
                 response => response.map(drop).map_err(api_error(&action)),
             }

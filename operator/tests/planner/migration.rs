@@ -123,7 +123,7 @@ fn execute(observed: &mut Observed, step: &MigrationStep) {
             source_set(observed).annotations_mut().clear();
             observed.migration.pods = vec![Pod::default()];
         }
-        MigrationStep::DeleteSourcePods(_) => observed.migration.pods.clear(),
+
         MigrationStep::MoveService(name) => {
             let recorded = migration
                 .services
@@ -159,17 +159,20 @@ fn run(observed: &mut Observed, limit: usize) -> Vec<&'static str> {
                 execute(observed, &step);
                 steps.push(step.name());
             }
+            // The pods end while the planner waits.
+            Step::Wait
+                if observed.migration.source_replicas() == 0
+                    && observed.migration.pods.pop().is_some() => {}
             _ => return steps,
         }
     }
     panic!("the migration does not come to rest: {steps:?}");
 }
 
-const ALL_STEPS: [&str; 8] = [
+const ALL_STEPS: [&str; 7] = [
     "PrepareCutover",
     "PauseSource",
     "StopSource",
-    "DeleteSourcePods",
     "CommitCutover",
     "MoveService",
     "MoveService",
@@ -177,7 +180,7 @@ const ALL_STEPS: [&str; 8] = [
 ];
 /// The number of steps up to the first one that stops the source, and up to the commit.
 const UNTIL_STOP: usize = 3;
-const UNTIL_COMMIT: usize = 5;
+const UNTIL_COMMIT: usize = 4;
 
 fn stall_reason(observed: &Observed) -> &str {
     &observed.status.condition("Stalled").unwrap().reason

@@ -562,6 +562,17 @@ const TABLES: &[TruthTable] = &[
         ],
     },
     TruthTable {
+        rule: "CutOver",
+        rows: &[
+            (no_change, NO_DECISION),
+            (start_following, NO_DECISION),
+            (
+                request_cutover,
+                step("PrepareCutover").reconciling("CuttingOver"),
+            ),
+        ],
+    },
+    TruthTable {
         rule: "MaintainSharedObjects",
         rows: &[
             (no_change, NO_DECISION),
@@ -600,17 +611,6 @@ const TABLES: &[TruthTable] = &[
                     defer_step(observed, "CreateNetworkPolicy");
                 },
                 NO_DECISION,
-            ),
-        ],
-    },
-    TruthTable {
-        rule: "CutOver",
-        rows: &[
-            (no_change, NO_DECISION),
-            (start_following, NO_DECISION),
-            (
-                request_cutover,
-                step("PrepareCutover").reconciling("CuttingOver"),
             ),
         ],
     },

@@ -6,6 +6,7 @@ use super::{
     Facts, Step,
     grow::running_pod,
     leave::{is_removed_next, leaving_member},
+    migration::is_migrating,
     quorum,
     stopped::is_hibernated,
 };
@@ -32,7 +33,8 @@ fn ready_leaving_members(facts: &Facts<'_>) -> Vec<i64> {
 /// otherwise a voter could be evicted in its place.
 pub(super) fn budget_step(facts: &Facts<'_>) -> Option<Step> {
     let observed = facts.observed;
-    if is_hibernated(facts) {
+    // A member that follows an etcd serves no client, and must not block drains for days.
+    if is_hibernated(facts) || is_migrating(&observed.status) {
         let budget = observed.budget.as_ref();
         return budget.map(|budget| Step::DeleteBudget(budget.preconditions.clone()));
     }

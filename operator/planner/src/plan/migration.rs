@@ -317,19 +317,6 @@ fn stop_source(facts: &Facts<'_>, target: String) -> Option<Verdict> {
         return Some(working(MigrationStep::StopSource(target), message));
     }
 
-    // A fenced member has nothing to finish, and would wait for its clients' streams or its preStop hook.
-    let pods = source.pods.iter();
-    let slow_pods: Vec<(String, String)> = pods
-        .filter(|pod| {
-            pod.metadata
-                .deletion_grace_period_seconds
-                .is_none_or(|seconds| seconds > 1)
-        })
-        .map(|pod| (pod.name_any(), pod.uid().unwrap_or_default()))
-        .collect();
-    if !slow_pods.is_empty() {
-        return Some(working(MigrationStep::DeleteSourcePods(slow_pods), message));
-    }
     (!source.pods.is_empty()).then(|| working(Step::Wait, message))
 }
 
