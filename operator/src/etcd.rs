@@ -8,7 +8,7 @@ use std::{
 
 use contract::{backup::Report, clients::Client};
 use futures::future::join_all;
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response};
 use mtls::{
     connect::{ConnectionSettings, Dialer, Ports},
     login::RootChannel,
@@ -197,6 +197,9 @@ impl Service<Request<Body>> for Traced {
             (method, [system, server_address])
         });
         span.inject_context(request.headers_mut());
+        request
+            .headers_mut()
+            .insert(cutover::OPERATOR_HEADER, HeaderValue::from_static("true"));
         span.run(self.channel.call(request))
     }
 }

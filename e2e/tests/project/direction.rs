@@ -73,7 +73,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
         proto snapshot state"),
     ("cli", Io, "address api budget client config cutover datadir discovery engine failpoint follower listen \
         logging mcp metrics mvcc oidc process proto proxy snapshot state tls wal"),
-    ("node", Io, "api archive audit budget client config consensus contract datadir discovery engine \
+    ("node", Io, "api archive audit budget client config consensus contract cutover datadir discovery engine \
         failpoint follower http2 jwt limiter listen logging metrics mvcc oidc peer process proto reload \
         snapshot spans state tls wal watch"),
     ("cairn", Io, "archiver cli config failpoint node process state"),

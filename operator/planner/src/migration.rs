@@ -109,7 +109,7 @@ pub fn helm_advice(names: &Names) -> String {
     format!(
         "Switch the old etcd off in the release that installs it. A subchart has the value etcd.enabled=false. Milvus \
          then needs externalEtcd.enabled=true and externalEtcd.endpoints={{{host}}}, APISIX \
-         externalEtcd.host={{{url}}}, and Mayastor etcd.externalUrl={host}"
+         externalEtcd.host={{{url}}} and its externalEtcd.user, and Mayastor etcd.externalUrl={host}"
     )
 }
 

@@ -108,7 +108,12 @@ async fn grant(session: &Session, args: &MigrateArgs, proposal: &Proposal) -> Re
     let name = &args.target.cluster;
     let mut data = BTreeMap::new();
     for (key, credential) in &proposal.credentials {
-        data.insert(key, read_credential(session, credential).await?);
+        let mut value = read_credential(session, credential).await?;
+        // Scripts that read a password from a file drop the line break at its end.
+        while *key == source::PASSWORD_ENTRY
+            && value.0.pop_if(|byte| b"\r\n".contains(byte)).is_some()
+        {}
+        data.insert(key, value);
     }
     let headless = proposal.services.iter().filter(|service| service.headless);
     let slices: Vec<String> = headless

@@ -67,6 +67,14 @@ impl<E: Etcd> Executor<'_, E> {
                 // come back fenced, and the next operator repeats the step.
                 self.scale_source(observed, 0, &annotations, merge_params().dry_run())
                     .await?;
+                // The annotations forbid an abort from now on, because a pod that ends may remove its member.
+                self.scale_source(
+                    observed,
+                    source.source_replicas(),
+                    &annotations,
+                    merge_params(),
+                )
+                .await?;
                 try_join_all(
                     source
                         .pods
@@ -107,11 +115,15 @@ impl<E: Etcd> Executor<'_, E> {
                     .map(|_| Outcome::Done)
             }
             (Step::KeepPodNames(name), _) => {
-                let address = source.client_addresses.first().map_or("", String::as_str);
+                let (Some(service), Some(address)) =
+                    (source.services.get(name), source.client_addresses.first())
+                else {
+                    return Ok(Outcome::NotYet);
+                };
                 // An apply creates the object too, and a Role can limit it to this name.
                 self.apply(
                     observed,
-                    pod_names(&observed.names, name, &migration.pod_names, address)?,
+                    pod_names(&observed.names, service, &migration.pod_names, address)?,
                 )
                 .await
             }
@@ -119,8 +131,7 @@ impl<E: Etcd> Executor<'_, E> {
         }
     }
 
-    /// One patch changes replicas and annotations, so that the source is never stopped without a trace. It has no
-    /// resource version, which the source's own controller changes all the time.
+    /// The patch has no resource version, which the source's own controller changes all the time.
     async fn scale_source(
         &self,
         observed: &Observed,

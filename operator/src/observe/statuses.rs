@@ -42,10 +42,7 @@ pub(super) async fn query_cluster<E: Etcd>(
     }
     observed.member_list = with_timeout(etcd.members(&addresses)).await.ok();
     // TLS is about to be switched off. With authentication enabled, the operator would then be unable to log in.
-    if observed.names.uses_tls
-        && observed.spec.tls.enabled == Some(false)
-        && observed.root_password.is_none()
-    {
+    if observed.names.uses_tls && observed.spec.tls.enabled == Some(false) {
         observed.is_auth_enabled = with_timeout(etcd.is_auth_enabled(&addresses)).await.ok();
     }
 

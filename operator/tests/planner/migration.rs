@@ -5,6 +5,7 @@ use cutover::{Activity, ClusterId, Clusters, Handover, Phase, Request, Status};
 use k8s_openapi::api::{apps::v1::StatefulSet, core::v1::Pod};
 use kube::ResourceExt;
 use planner::{
+    access::store::Password,
     desired::migration::{move_patch, moved_selector, pod_names},
     migration::Step as MigrationStep,
     names::{CUTOVER, EARLIER_REPLICAS, MIGRATE_TO, STOPPED_FOR},
@@ -138,7 +139,13 @@ fn execute(observed: &mut Observed, step: &MigrationStep) {
         }
         MigrationStep::KeepPodNames(name) => {
             assert_eq!(migration.pod_names, ["etcd-0", "etcd-1", "etcd-2"]);
-            let slice = pod_names(&observed.names, name, &migration.pod_names, "10.0.0.2").unwrap();
+            let slice = pod_names(
+                &observed.names,
+                &observed.migration.services[name],
+                &migration.pod_names,
+                "10.0.0.2",
+            )
+            .unwrap();
             observed
                 .migration
                 .pod_names
@@ -245,7 +252,19 @@ fn stopped_source_is_left_alone_while_the_follower_is_silent() {
 
 #[test]
 fn refusals_come_before_the_first_step() {
-    let changes: [(fn(&mut Observed), &str); 7] = [
+    type Change = fn(&mut Observed);
+    let changes: [(Change, &str); 9] = [
+        (
+            |observed| observed.root_password = Some(Password("a\n".into())),
+            "line break",
+        ),
+        (
+            |observed| {
+                observed.spec.auth = Some(Box::default());
+                follower(observed).has_auth = Some(false);
+            },
+            "spec.auth.enabled to false",
+        ),
         (
             |observed| source_set(observed).labels_mut().clear(),
             "may not change statefulset/etcd",
@@ -298,18 +317,43 @@ fn refusals_come_before_the_first_step() {
 
 #[test]
 fn only_the_cluster_that_stopped_the_source_takes_its_services() {
-    for (cluster_id, expected) in [(TARGET_ID, Some(MigrationPhase::Completed)), (7, None)] {
+    for (cluster_id, expected) in [(TARGET_ID, true), (7, false)] {
         let mut observed = requested();
-        run(&mut observed, usize::MAX);
+        run(&mut observed, UNTIL_COMMIT);
         observed.status.migration = None;
         observed.status.cluster_id = Some(format!("{cluster_id:x}"));
-        assert_eq!(
-            plan(&observed)
-                .status
-                .migration
-                .map(|migration| migration.phase),
-            expected
-        );
+        assert_eq!(matches!(plan(&observed).step, Step::Migration(_)), expected);
+    }
+}
+
+#[test]
+fn pod_names_follow_the_client_service_after_an_adoption() {
+    let mut observed = requested();
+    run(&mut observed, usize::MAX);
+    (observed.status.migration, observed.migration.stateful_set) = (None, None);
+    observed.status.cluster_id = Some("7".to_owned());
+    let migration = plan(&observed).status.migration.unwrap();
+    assert_eq!(
+        (migration.phase, migration.pod_names.len()),
+        (MigrationPhase::Completed, 3)
+    );
+
+    observed.migration.client_addresses = vec!["10.0.0.9".to_owned()];
+    assert_eq!(plan(&observed).step.name(), "KeepPodNames");
+}
+
+#[test]
+fn abort_is_reported_only_after_the_fence_is_lifted() {
+    let mut observed = requested();
+    run(&mut observed, UNTIL_STOP - 1);
+    observed.annotations.clear();
+    for (is_fenced, expected) in [
+        (true, MigrationPhase::CuttingOver),
+        (false, MigrationPhase::Following),
+    ] {
+        follower(&mut observed).is_fenced = is_fenced;
+        run(&mut observed, usize::MAX);
+        assert_eq!(observed.status.migration.as_ref().unwrap().phase, expected);
     }
 }
 
@@ -318,7 +362,7 @@ fn removed_source_never_leads_to_an_empty_cluster() {
     let mut observed = requested();
     run(&mut observed, 0);
     observed.spec.bootstrap = None;
-    observed.migration = Box::default();
+    *observed.migration = Default::default();
     run(&mut observed, 0);
     assert_eq!(stall_reason(&observed), "MigrationRemoved");
 }

@@ -4,8 +4,14 @@
 use std::{io, sync::Arc};
 
 use anyhow::Context;
-use axum::Router;
+use axum::{
+    Router,
+    extract::Request,
+    middleware::{self, Next},
+    response::Response,
+};
 use config::{Config, Follow, Url};
+use cutover::OPERATOR_HEADER;
 use follower::{Follower, Start};
 use listen::Options;
 use process::{signals::ShutdownSignals, systemd};
@@ -97,6 +103,24 @@ async fn follow(
     follower.run(can_serve).await?;
     servers.shut_down().await;
     Ok(())
+}
+
+/// Under the operator, refuses changes of the membership from other clients. The old etcd's chart reaches this cluster
+/// by its old names and password. Its hooks remove the members that they do not know, and its pods add themselves.
+pub(crate) fn protect_members(config: &Config, router: Router) -> Router {
+    if config.guard.is_none() || config.follow.is_none() {
+        return router;
+    }
+    router.layer(middleware::from_fn(async |request: Request, next: Next| -> Response {
+        let method = request.uri().path().strip_prefix("/etcdserverpb.Cluster/");
+        let is_change = method.is_some_and(|method| method != "MemberList");
+        if !is_change || request.headers().contains_key(OPERATOR_HEADER) {
+            return next.run(request).await;
+        }
+        let message = "cairn: this cluster has replaced an etcd, and only its operator changes members while the \
+                       EtcdCluster has spec.bootstrap.migrate. Switch the old etcd's chart off";
+        tonic::Status::failed_precondition(message).into_http()
+    }))
 }
 
 /// The client URLs, without unix sockets: binding one would remove that of the source.

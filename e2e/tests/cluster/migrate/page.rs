@@ -120,6 +120,10 @@ fn documented_migration_moves_there_and_back() {
     };
     let old = machines.start_etcd("old");
     machines.try_run("cairn put first etcd").unwrap();
+    let from_readme = pages::command("README.md", "migrate check").replace("127.0.0.1", "10.0.0.1");
+    machines
+        .try_run(&format!("unset ETCDCTL_ENDPOINTS\n{from_readme}"))
+        .unwrap();
     assert!(
         machines
             .run_documented("migrate check")

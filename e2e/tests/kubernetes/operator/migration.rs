@@ -318,6 +318,15 @@ impl Fixture {
     }
 
     fn check_reverts_are_repaired(&self) {
+        // The chart's hook before an upgrade does this, and so does an old pod that has lost its data.
+        let member = self.status("db")["members"][1]["memberID"].clone();
+        for change in [
+            format!("remove {member}"),
+            "add etcd-0 --peer-urls http://etcd-0:2380".to_owned(),
+        ] {
+            let refused = self.shell(&format!("{ETCDCTL} member {change} 2>&1 || true"));
+            assert_contains(&refused, &["only its operator changes members"]);
+        }
         self.try_apply(SOURCE).unwrap();
         assert_contains(
             &self.wait_condition("db", "Stalled", "True"),

@@ -103,7 +103,7 @@ pub fn move_patch(names: &Names, service: &Service, recorded: &SourceService) ->
 /// change when members do, so the names need no operator.
 pub fn pod_names(
     names: &Names,
-    service: &str,
+    service: &Service,
     pod_names: &[String],
     address: &str,
 ) -> Result<EndpointSlice, SpecError> {
@@ -112,10 +112,12 @@ pub fn pod_names(
         "the EndpointSlice",
         json!({
             "metadata": {
-                "name": pod_names_slice(service),
+                "name": pod_names_slice(&service.name_any()),
+                // It must not outlive the Service, because it would join a later one of that name.
+                "ownerReferences": [{ "apiVersion": "v1", "kind": "Service", "name": service.name_any(), "uid": service.uid().unwrap_or_default() }],
                 "namespace": names.namespace,
                 "labels": {
-                    "kubernetes.io/service-name": service,
+                    "kubernetes.io/service-name": service.name_any(),
                     "endpointslice.kubernetes.io/managed-by": "cairn-operator",
                     MIGRATE_TO: names.cluster,
                 },

@@ -93,6 +93,7 @@ fn decide(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> 
             .is_some();
         let phase = status.migration.as_ref().map(|migration| migration.phase);
         if !is_stopped
+            && !services::is_any_moved(facts)
             && !matches!(
                 phase,
                 Some(MigrationPhase::CuttingOver | MigrationPhase::Completed)
@@ -352,11 +353,18 @@ fn follow(
         .clusters
         .map(|clusters| clusters.target.to_string());
     if let Some(replicas) = target.and_then(|target| source.replicas_before_stop(&target)) {
-        let step = MigrationStep::StartSource(replicas).into();
-        return Verdict::working(step, "Following", "starting the source again");
+        migration.phase = MigrationPhase::CuttingOver;
+        return working(
+            MigrationStep::StartSource(replicas),
+            "aborted: starting the source again",
+        );
     }
     if let Some(verdict) = update_first_member(facts) {
         return verdict;
+    }
+    if follower.is_fenced {
+        migration.phase = MigrationPhase::CuttingOver;
+        return working(Step::Wait, "aborted: lifting the fence");
     }
     if let Some(refusal) = services::find_refusal(facts) {
         return Verdict {
@@ -490,7 +498,7 @@ pub(super) fn find_problem(
     if migration.phase == MigrationPhase::Completed {
         return services::find_failure(facts, migration).or_else(|| {
             let message = format!(
-                "the StatefulSet {set} of the old etcd was scaled up again. It stays fenced, and gets no clients from \
+                "the StatefulSet {set} of the old etcd was scaled up again. Its data stays fenced, and it gets no clients from \
                  the moved Services. Scale it to zero. {}",
                 helm_advice(&observed.names)
             );
@@ -500,6 +508,10 @@ pub(super) fn find_problem(
 
     paused_for(status, observed.now).filter(|pause| *pause >= STUCK_AFTER)?;
     let message = match (&source.follower, source.pods.first()) {
+        _ if observed.spec.paused => "spec.paused is true in the middle of a cut-over. Set it to false".to_owned(),
+        (Some((_, follower)), _) if follower.vote.phase == Phase::Aborted => {
+            format!("the cut-over was aborted, and the fence stays until the StatefulSet {set} has a quorum again")
+        }
         (None, _) if source.source_replicas() > 0 => {
             "the first member does not answer, and the source may be fenced. Bring its pod back. If that is \
              impossible, run 'cairn migrate abort --force' against the source"

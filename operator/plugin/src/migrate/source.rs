@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::cli::MigrateArgs;
 
 /// The entries of the Secret with the copied credentials.
-const PASSWORD_ENTRY: &str = "password";
+pub const PASSWORD_ENTRY: &str = "password";
 const JWT_KEY_ENTRY: &str = "jwt-key";
 /// The most members that an EtcdCluster has.
 const MAX_REPLICAS: i32 = 9;

@@ -30,7 +30,7 @@ mod tests;
 mod vote;
 
 pub use fence::Fence;
-pub use messages::{Activity, ClusterId, Clusters, PATH, Request, Status};
+pub use messages::{Activity, ClusterId, Clusters, OPERATOR_HEADER, PATH, Request, Status};
 pub use steps::{Observation, Plan, SourceState, Step, next_step, plan};
 pub use vote::{Attempt, Contents, Handover, Outcome, Peer, Phase, Refusal, Vote, decide};
 

@@ -14,6 +14,9 @@ use crate::{Attempt, Contents, Handover, Peer, Vote};
 /// the reason for a refusal.
 pub const PATH: &str = "/cairn/migration";
 
+/// The header of the operator's calls. Members that have replaced an etcd change their membership only with it.
+pub const OPERATOR_HEADER: &str = "cairn-operator";
+
 /// The ID of a cluster. In JSON it is hexadecimal, as etcd's tools print it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
@@ -143,6 +146,11 @@ pub struct Status {
     /// The names in the certificates of the source. Only a follower under the operator reads them.
     #[serde(default)]
     pub certificate_names: BTreeSet<String>,
+    /// Whether the source has authentication. Only a follower under the operator reads that.
+    pub has_auth: Option<bool>,
+    /// Whether the source had a fence of this migration when it last answered.
+    #[serde(default)]
+    pub is_fenced: bool,
     /// The final state of the source in that attempt, once the copy equals it.
     pub verified: Option<Contents>,
     /// Why it cannot go on now, and what to do.

@@ -45,7 +45,11 @@ impl Follower {
             .members
             .into_iter()
             .filter_map(|member| member.certificate_names);
-        self.progress.lock().status.certificate_names = names.flatten().collect();
+        {
+            let status = &mut self.progress.lock().status;
+            status.certificate_names = names.flatten().collect();
+            status.has_auth = survey.auth.map(|auth| auth.enabled);
+        }
 
         if let Some(refusal) = survey.refusals.first() {
             return Ok(Some(format!("{}. {}", refusal.problem, refusal.remedy)));

@@ -208,6 +208,7 @@ impl Follower {
         };
         let fences: Vec<Attempt> = alarms.iter().filter_map(own_attempt).collect();
         let has_other_alarm = fences.len() < alarms.len();
+        progress.status.is_fenced = !fences.is_empty();
         (
             SourceState::Running {
                 fences,

@@ -10,7 +10,7 @@ use tokio::{runtime::Handle, sync::watch, task::JoinSet};
 use tracing::info;
 
 use super::is_pprof_enabled;
-use crate::{debug, node::Node, security::MemberTls};
+use crate::{debug, follow, node::Node, security::MemberTls};
 
 /// The sockets of one address, with its plain URL, its TLS URL, or both.
 pub(crate) struct Listener {
@@ -137,7 +137,7 @@ impl ClientRoutes {
             let router = router_config.router(node.backend(), traffic_kind)?;
             let hot_calls = router_config.hot_calls(node.backend(), traffic_kind);
             Ok(Routes {
-                router: http2_debug::wrap(router),
+                router: http2_debug::wrap(follow::protect_members(config, router)),
                 // Hot calls skip the router, and with it the debug layer that prints headers. So debugging disables
                 // them.
                 hot: hot_calls.filter(|_| !http2_debug::is_enabled()),

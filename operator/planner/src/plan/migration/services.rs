@@ -6,7 +6,7 @@ use kube::ResourceExt;
 use crate::{
     desired::{
         has_desired_fields,
-        migration::{describe_service, move_patch, pod_names},
+        migration::{describe_service, move_patch, moved_selector, pod_names},
     },
     message::ConditionReason,
     migration::{Step as MigrationStep, pod_names_slice, refusal},
@@ -25,6 +25,7 @@ fn is_granted(facts: &Facts<'_>, object: &impl ResourceExt) -> bool {
 pub(super) fn find_refusal(facts: &Facts<'_>) -> Option<ConditionReason> {
     let problem = find_stateful_set_problem(facts)
         .or_else(|| find_service_problem(facts))
+        .or_else(|| find_auth_problem(facts))
         .or_else(|| find_tls_problem(facts));
     problem.map(refusal)
 }
@@ -89,6 +90,25 @@ fn find_service_problem(facts: &Facts<'_>) -> Option<String> {
     })
 }
 
+fn find_auth_problem(facts: &Facts<'_>) -> Option<String> {
+    let observed = facts.observed;
+    // The follower drops a line break, and the operator and the archiver do not.
+    if observed
+        .root_password
+        .as_ref()
+        .is_some_and(|password| password.0.ends_with('\n'))
+    {
+        return Some(
+            "the password in spec.auth.rootPasswordSecretRef ends with a line break. Remove that"
+                .to_owned(),
+        );
+    }
+    let has_auth = observed.migration.follower.as_ref()?.1.has_auth?;
+    (observed.spec.auth.as_ref()?.enabled != has_auth).then(|| {
+        format!("the cut-over would switch authentication on or off. Set spec.auth.enabled to {has_auth}")
+    })
+}
+
 fn find_tls_problem(facts: &Facts<'_>) -> Option<String> {
     let observed = facts.observed;
     let migrate = observed.spec.migrate()?;
@@ -109,6 +129,18 @@ fn find_tls_problem(facts: &Facts<'_>) -> Option<String> {
         ));
     }
     observed.migration.certificate_problem.clone()
+}
+
+/// Whether a Service of the source leads to the cluster already.
+pub(super) fn is_any_moved(facts: &Facts<'_>) -> bool {
+    let services = facts.observed.migration.services.values();
+    services
+        .filter_map(|service| service.spec.as_ref()?.selector.as_ref())
+        .any(|selector| {
+            [true, false]
+                .map(|is_headless| moved_selector(&facts.observed.names, is_headless))
+                .contains(selector)
+        })
 }
 
 /// Records the source's pod names, and the Services that the user has given to the cluster. A Service stays recorded
@@ -159,6 +191,16 @@ pub(super) fn record(facts: &Facts<'_>, migration: &mut MigrationStatus) {
             .map(|ordinal| format!("{}-{ordinal}", migrate.stateful_set))
             .collect();
     }
+    // After a lost status, the StatefulSet may be gone.
+    if migration.pod_names.is_empty()
+        && let Some(slice) = source.pod_names.values().flatten().flatten().next()
+    {
+        migration.pod_names = slice
+            .endpoints
+            .iter()
+            .filter_map(|endpoint| endpoint.hostname.clone())
+            .collect();
+    }
 }
 
 fn due_step(
@@ -180,7 +222,7 @@ fn due_step(
         .client_addresses
         .first()
         .filter(|_| recorded.headless)?;
-    let desired = pod_names(names, &name, &migration.pod_names, address).ok()?;
+    let desired = pod_names(names, service, &migration.pod_names, address).ok()?;
     let is_kept = matches!(source.pod_names.get(&name), Some(Ok(Some(slice))) if has_desired_fields(slice, &desired));
     (!is_kept).then_some(MigrationStep::KeepPodNames(name))
 }

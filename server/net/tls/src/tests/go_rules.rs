@@ -86,6 +86,7 @@ fn verify_as_client_and_server(
         .unwrap()
         .signature_verification_algorithms;
     let client_verifier = ClientVerifier {
+        is_optional: false,
         anchors: Arc::clone(&anchors),
         revoked: None,
         allowed: Allowed::All,
