@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs};
 
-use e2e::{Authority, CertificateSpec, k8s, tool};
+use e2e::{Authority, CertificateSpec, k8s, programs_folder, tool};
 use serde_json::{Value, json};
 
 use super::{Fixture, NS, OPERATOR_NAMESPACE_FLAG, TIMEOUT, plugin::assert_contains, text};
@@ -48,6 +48,7 @@ fn clients_of_a_chart_continue_through_failed_cutovers_and_reverts() {
     fixture.check_applications_lost_nothing();
     fixture.check_password_serves_the_operator();
     fixture.check_reverts_are_repaired();
+    fixture.go_back();
 }
 
 #[test]
@@ -352,5 +353,43 @@ impl Fixture {
         ] {
             assert!(reasons.contains(reason), "{reason}: {reasons:?}");
         }
+    }
+
+    fn go_back(&self) {
+        self.run_doc_command("docs/kubernetes/migration.md", "paused", &[]);
+        self.wait_status("db", "the pause", TIMEOUT, |status| {
+            status["phase"] == "Paused"
+        });
+        let cairn = programs_folder().join("cairn").display().to_string();
+        let after_tunnel = format!(
+            "for n in $(seq 100); do busybox wget -q -O - 127.0.0.1:12379/version && break; sleep 0.2; done; {cairn} migrate"
+        );
+        // The store of this Kubernetes has the documented port.
+        let replacements = [
+            ("2379 &", "12379:2379 > /dev/null &"),
+            ("cairn migrate", &after_tunnel),
+            ("127.0.0.1:2379", "127.0.0.1:12379"),
+            ("PASSWORD", "secret"),
+        ];
+        self.run_doc_command(
+            "docs/kubernetes/migration.md",
+            "migrate back",
+            &replacements,
+        );
+        assert_contains(
+            &self.shell(&format!("{ETCDCTL} put late no 2>&1 || true")),
+            &["corrupt cluster"],
+        );
+
+        let value = self.run_ok(&format!(
+            "{cairn} snapshot restore back.db --data-dir returned >&2
+            url=http://127.0.0.1:22379
+            {} --data-dir returned --listen-client-urls $url --advertise-client-urls $url \\
+                --listen-peer-urls http://127.0.0.1:22380 > etcd.log 2>&1 &
+            etcdctl --endpoints $url --user root:secret --dial-timeout 30s get by-pod-name --print-value-only
+            kill $!",
+            tool("etcd35").display()
+        ));
+        assert_eq!(value, "yes\n");
     }
 }
