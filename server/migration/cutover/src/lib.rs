@@ -16,7 +16,7 @@
 //! 6. **Commit.** Each follower that no longer reaches the source votes to serve.
 //!
 //! A follower votes to abort if the fenced source runs for too long. Both votes are final. Followers serve after a
-//! majority has voted to commit, and lift the fence after a majority has voted to abort, so never both.
+//! majority has voted to commit, and lift the fence after at least half have voted to abort, so never both.
 //!
 //! Start reading in `vote.rs`. `tests.rs` tries every order of steps and crashes.
 

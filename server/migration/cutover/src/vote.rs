@@ -174,14 +174,18 @@ pub fn decide(attempt: Attempt, members: &[Peer]) -> Option<Outcome> {
     if members.contains(&Peer::Promoted(attempt)) {
         return Some(Outcome::Committed);
     }
-    let has_majority = |outcome: &Outcome| {
+    let is_decided = |outcome: &Outcome| {
         let voters = members.iter().filter(|member| match member {
             Peer::Follower(vote) => vote.outcome_for(attempt) == Some(*outcome),
             Peer::Unreachable | Peer::Promoted(_) => false,
         });
-        voters.count() > members.len() / 2
+        match outcome {
+            Outcome::Committed => voters.count() > members.len() / 2,
+            // With an even number of members, half of them already rule a commit out.
+            Outcome::Aborted => voters.count() >= members.len().div_ceil(2).max(1),
+        }
     };
     [Outcome::Committed, Outcome::Aborted]
         .into_iter()
-        .find(has_majority)
+        .find(is_decided)
 }

@@ -7,7 +7,7 @@ use bytesize::ByteSize;
 use config::Client;
 use cutover::Fence;
 use datadir::{folder_of, free_bytes, sync_folder};
-use follower::{Source, Voter};
+use follower::{Alarm, Source, Voter, alarms_of};
 use process::{format_error, signals::ShutdownSignals};
 use snapshot::{Rows, Snapshot};
 use state::{
@@ -60,6 +60,7 @@ pub(super) async fn run(source: &Client, release: &str, file: &Path) -> anyhow::
 
     // No attempt of a migration has the number 0.
     let fence = Fence::new(voter.cluster_id(), 0);
+    let was_fenced = alarms_of(&voter.current_status().await?).contains(&Alarm::Fence(fence));
     let mut signals = ShutdownSignals::listen()?;
     let save = async {
         print("Ending writes, and saving the data");
@@ -76,6 +77,11 @@ pub(super) async fn run(source: &Client, release: &str, file: &Path) -> anyhow::
 
     let revision = match result {
         Ok(revision) => revision,
+        // An earlier run has saved the final state, and later writes would be missing from its file.
+        Err(error) if was_fenced => bail!(
+            "{}\nNothing was saved, and the earlier fence stays",
+            format_error(&error)
+        ),
         Err(error) => {
             let error = format_error(&error);
             let lifted = lift(&source, Some(voter.cluster_id()), |raised| raised == fence).await;
@@ -102,6 +108,7 @@ async fn save_final_state(
     draft: &NamedTempFile,
     release: Version,
 ) -> anyhow::Result<i64> {
+    let auth = voter.auth().await?;
     // After this read, the member has all that came before the fence.
     let revision = voter.revision().await?;
     let mut chunks = voter.snapshot().await?;
@@ -118,6 +125,11 @@ async fn save_final_state(
     ensure!(
         voter.revision().await? == revision,
         "the cluster has accepted a write in spite of the fence"
+    );
+    // The fence does not stop these changes.
+    ensure!(
+        voter.auth().await? == auth,
+        "users or roles have changed meanwhile. Try again"
     );
     Ok(revision)
 }
