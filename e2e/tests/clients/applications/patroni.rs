@@ -134,17 +134,23 @@ fn postgres_bin_folder() -> PathBuf {
         .unwrap()
 }
 
+/// Starts the node `a`, and once that is the primary, `b` as its replica.
+fn start_primary_and_replica(cluster: &Cluster, python_bin: &Path) -> [(Node, Process); 2] {
+    [("a", "primary"), ("b", "replica")].map(|(name, role)| {
+        let node = Node::new(cluster, name);
+        let process = node.start(python_bin);
+        node.wait_for_role(role);
+        (node, process)
+    })
+}
+
 #[test]
 #[ignore = "minutes, and needs PostgreSQL: make full SHARD=applications"]
 fn patroni_fails_over_only_when_primary_dies() {
     let (user, password, prefix) = ("patroni", "secret", "/service/");
     let mut cluster = Cluster::start(user, password, prefix);
     let python_bin = python_bin_folder();
-    let [a, b] = ["a", "b"].map(|name| Node::new(&cluster, name));
-    let mut process_a = a.start(&python_bin);
-    a.wait_for_role("primary");
-    let _process_b = b.start(&python_bin);
-    b.wait_for_role("replica");
+    let [(a, mut process_a), (b, _process_b)] = start_primary_and_replica(&cluster, &python_bin);
     a.sql("CREATE TABLE orders (id int PRIMARY KEY); INSERT INTO orders VALUES (1)");
 
     // Kill Cairn's leader, and keep it down for longer than the primary's TTL. Patroni must not fail over.
@@ -179,11 +185,7 @@ fn patroni_keeps_its_primary_across_a_cutover() {
     let (user, password, prefix) = ("patroni", "secret", "/service/");
     let mut cluster = Cluster::start_as(Kind::Etcd35, user, password, prefix);
     let python_bin = python_bin_folder();
-    let [a, b] = ["a", "b"].map(|name| Node::new(&cluster, name));
-    let mut process_a = a.start(&python_bin);
-    a.wait_for_role("primary");
-    let _process_b = b.start(&python_bin);
-    b.wait_for_role("replica");
+    let [(a, mut process_a), (b, _process_b)] = start_primary_and_replica(&cluster, &python_bin);
     // A demotion restarts PostgreSQL.
     let started_at = || a.sql("SELECT pg_postmaster_start_time()");
     let before = started_at();
