@@ -18,7 +18,19 @@ const ETCD_FILES: &[&str] = &[
 ];
 
 /// The files that are Cairn's own and not etcd's.
-const CAIRN_FILES: &[&str] = &["cairnpb/journal.proto", "cairnpb/usage.proto"];
+const CAIRN_FILES: &[&str] = &[
+    "cairnpb/journal.proto",
+    "cairnpb/site.proto",
+    "cairnpb/usage.proto",
+];
+/// Messages that are also stored or printed as JSON.
+const JSON_MESSAGES: &[&str] = &[
+    ".cairnpb.FirstMember",
+    ".cairnpb.Fork",
+    ".cairnpb.SiteStatus",
+];
+const JSON_ATTRIBUTES: &str =
+    "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default, rename_all = \"camelCase\")]";
 
 /// Response types that servers use instead of the generated ones, as (protobuf type, Rust type). The wire format is the
 /// same, but their repeated fields are already encoded.
@@ -65,6 +77,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut config = prost_build::Config::new();
     // Bytes fields share the receive buffer instead of copying out of it.
     config.bytes(["."]);
+    for message in JSON_MESSAGES {
+        config.type_attribute(message, JSON_ATTRIBUTES);
+    }
     if env::var_os("CARGO_FEATURE_GRPC").is_some() {
         let clients = tonic_prost_build::configure().build_server(false);
         let servers = tonic_prost_build::configure().build_client(false);

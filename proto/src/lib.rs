@@ -35,7 +35,7 @@ macro_rules! package {
 package!(authpb, "Users, roles and permissions.");
 package!(
     cairnpb,
-    "Cairn's own messages: the stream of log entries for backups, their archived form, and usage reports."
+    "Cairn's own messages: the stream of log entries for backups, their archived form, the roles of sites, and usage reports."
 );
 package!(
     etcdserverpb,

@@ -9,7 +9,8 @@
 use std::process::ExitCode;
 
 use cli::{
-    check, export, grpc_proxy, inspect, keys, mcp_server, migrate, snapshot, tcp_gateway, usage,
+    check, export, grpc_proxy, inspect, keys, mcp_server, migrate, snapshot, standby, tcp_gateway,
+    usage,
 };
 use config::Command;
 use process::{
@@ -48,6 +49,7 @@ pub fn main() -> ExitCode {
         Ok(Command::Backup(backup)) => archiver::start(&backup),
         Ok(Command::Snapshot(snapshot)) => snapshot::start(*snapshot),
         Ok(Command::Migrate(command)) => migrate::start(&command),
+        Ok(Command::Standby(command)) => standby::start(&command),
         Ok(Command::Mcp(settings)) => mcp_server::start(&settings),
         Ok(Command::Keys(command)) => keys::start(&command),
         Ok(Command::Inspect(command)) => inspect::start(&command),

@@ -77,6 +77,8 @@ pub enum Action {
     Restore,
     /// Force a new one-member cluster from existing data, once for each record. An empty disk is refused.
     ForceNew,
+    /// Run on existing data. An empty disk becomes that of a standby, which can always be filled again.
+    Standby,
 }
 
 /// Identifies the owner of the data on a disk. It is written and synced before the first data.
@@ -136,7 +138,7 @@ pub struct Pod {
 /// What is on the member's disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Disk {
-    /// Whether the disk has data, that is, a write-ahead log.
+    /// Whether the disk has data, that is, a write-ahead log or a standby's record.
     pub data: bool,
     /// The identity file, if there is one.
     pub identity: Option<Identity>,
@@ -149,6 +151,8 @@ pub enum Decision {
     Run,
     /// Create or join a cluster, as the bootstrap record says.
     Begin,
+    /// Begin as a standby.
+    Standby,
     /// Force a new one-member cluster, for the record with this ID.
     Force(String),
     /// Stay alive and check again. The text says what the member waits for.
@@ -385,6 +389,7 @@ fn decide_without_data(record: Option<&Record>, has_acted_on_record: bool, pod: 
     };
     match record.action {
         Action::Hold => Decision::Wait("the operator has not said yet how to begin".to_owned()),
+        Action::Standby => Decision::Standby,
         Action::Run => refuse_as_data_lost("run"),
         Action::ForceNew => refuse_as_data_lost("force-new"),
         // This pod has bootstrapped before, so its data were lost since. The error calls such a record "done".
@@ -465,6 +470,7 @@ mod tests {
         match decision {
             Decision::Run => "run".into(),
             Decision::Begin => "begin".into(),
+            Decision::Standby => "standby".into(),
             Decision::Force(id) => format!("force {id}"),
             Decision::Wait(_) => "wait".into(),
             Decision::Refuse(refusal) => refusal.exit_code().to_string(),
@@ -504,6 +510,11 @@ mod tests {
         for action in [Action::Restore, Action::ForceNew] {
             assert_eq!(decide(&disk, Some(&record(action, OWN_POD))), "run");
         }
+
+        // A standby's record makes a standby only of an empty disk.
+        let standby = record(Action::Standby, None);
+        assert_eq!(decide(&disk, Some(&standby)), "run");
+        assert_eq!(decide(&Disk::default(), Some(&standby)), "standby");
     }
 
     #[test]

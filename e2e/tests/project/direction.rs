@@ -30,9 +30,10 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("config", Core, "address"),
     ("consensus", Core, "proto"),
     ("mvcc", Core, "failpoint proto"),
-    ("planner", Core, "contract crds cutover proto x509"),
+    ("succession", Core, "proto"),
+    ("planner", Core, "contract crds cutover proto succession x509"),
     ("wal", Core, "failpoint proto"),
-    ("state", Core, "failpoint mvcc proto"),
+    ("state", Core, "failpoint mvcc proto succession"),
     ("watch", Core, "mvcc proto"),
     ("snapshot", Core, "bolt failpoint mvcc proto state wal"),
     // (crate, layer, the workspace crates that it may depend on)
@@ -56,28 +57,31 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("oidc", Io, "address jwt reload tls"),
     ("proxy", Io, "address metrics proto tls"),
     // (crate, layer, the workspace crates that it may depend on)
-    ("api", Io, "audit budget failpoint http2 limiter logging metrics proto rest spans state"),
+    ("api", Io, "audit budget failpoint http2 limiter logging metrics proto rest spans state succession"),
     ("inspect", Io, "client mvcc proto"),
-    ("console", Io, "client inspect proto"),
+    ("console", Io, "client inspect proto succession"),
     ("mcp", Io, "client inspect metrics oidc proto"),
     ("peer", Io, "address failpoint proto state tls"),
     ("plugin", Io, "crds mtls planner proto tls"),
     ("process", Io, "logging"),
-    ("sim", Io, "checker consensus mvcc proto state wal watch"),
+    ("sim", Io, "checker consensus mvcc proto state succession wal watch"),
     ("datadir", Io, "bolt config consensus contract engine failpoint mvcc peer process snapshot state wal"),
     ("follower", Io, "client config contract cutover datadir engine failpoint metrics mvcc peer process proto \
         snapshot state wal x509"),
+    ("standby", Io, "archive client config contract datadir engine failpoint follower metrics mvcc peer process \
+        proto snapshot state succession wal"),
     ("fuzz", Io, "api archive bolt config consensus contract http2 inspect limiter mcp mvcc oidc peer proto \
-        rest state tls wal"),
+        rest state succession tls wal"),
     ("listen", Io, "api budget config contract http2 process spans tls"),
-    ("operator", Io, "contract crds cutover limiter mtls planner plugin proto spans tls"),
+    ("operator", Io, "contract crds cutover limiter mtls planner plugin proto spans succession tls"),
     ("archiver", Io, "archive bolt client config contract datadir engine inspect listen logging metrics mvcc \
-        process proto snapshot state"),
+        process proto snapshot state succession"),
     ("cli", Io, "address api archiver budget client config console contract cutover datadir discovery engine \
-        failpoint follower inspect listen logging mcp metrics mvcc oidc process proto proxy snapshot state tls wal"),
+        failpoint follower inspect listen logging mcp metrics mvcc oidc process proto proxy snapshot state \
+        succession tls wal"),
     ("node", Io, "api archive audit budget client config consensus contract cutover datadir discovery engine \
         failpoint follower http2 jwt limiter listen logging metrics mvcc oidc peer process proto reload \
-        snapshot spans state tls wal watch"),
+        snapshot spans standby state succession tls wal watch"),
     ("cairn", Io, "archiver cli config failpoint node process state"),
 ];
 

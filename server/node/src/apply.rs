@@ -11,8 +11,10 @@ use std::{
 };
 
 use anyhow::Context;
+use config::Config;
 use crossbeam_channel::Sender;
 use datadir::{
+    DataPaths,
     database::{Engines, Source},
     failure::Failure,
 };
@@ -71,6 +73,8 @@ pub(crate) enum ApplyInput {
     DeletionStep(Box<DeletionStep>),
     /// The engine was defragmented. The sender is notified when the database size is updated.
     Defragmented(oneshot::Sender<()>),
+    /// Make the engine durable. The sender is notified then.
+    Flush(oneshot::Sender<()>),
     /// Stop the thread.
     Stop,
 }
@@ -134,6 +138,10 @@ fn apply_inputs(applier: &Mutex<Applier>, inputs: &Receiver<ApplyInput>) -> anyh
             Ok(ApplyInput::Install(snapshot)) => applier.install(&snapshot)?,
             Ok(ApplyInput::DeletionStep(step)) => applier.apply_sweep(*step)?,
             Ok(ApplyInput::Defragmented(done)) => applier.finish_defragmentation(done)?,
+            Ok(ApplyInput::Flush(done)) => {
+                applier.flush_and_wait()?;
+                let _ = done.send(());
+            }
             Ok(ApplyInput::Stop) | Err(RecvTimeoutError::Disconnected) => return Ok(()),
             Err(RecvTimeoutError::Timeout) if applier.is_engine_queue_empty => {}
             Err(RecvTimeoutError::Timeout) => applier.drain()?,
@@ -159,6 +167,30 @@ fn gather_batch(entries: &mut Vec<Entry>, inputs: &Receiver<ApplyInput>) -> Opti
 }
 
 impl Applier {
+    pub fn new(
+        config: &Config,
+        shared: &Arc<Shared>,
+        machine: Machine<RocksEngine>,
+        to_hasher: mpsc::UnboundedSender<CompactionEvent>,
+        to_sweeper: Sender<Job>,
+    ) -> Self {
+        Self {
+            machine,
+            shared: Arc::clone(shared),
+            engines: DataPaths::of(config).engines(),
+            flush_at_bytes: FLUSH_AT_LOG_BYTES.min(config.wal_segment_bytes as usize / 2),
+            runtime: Handle::current(),
+            to_hasher,
+            unflushed_bytes: 0,
+            flush_requested_at: Instant::now(),
+            to_sweeper,
+            compaction_job_number: 0,
+            compaction_began: None,
+            is_engine_queue_empty: true,
+            is_poisoned: false,
+        }
+    }
+
     /// Applies entries if they follow the last applied one and all are quick to apply. Returns whether it took them.
     pub fn apply_if_short(&mut self, entries: &[Entry]) -> bool {
         let next_index = self.shared.applied.load(Ordering::Acquire) + 1;
@@ -305,6 +337,9 @@ impl Applier {
 
     /// Reports the applied index to raft. Only an urgent report wakes the raft thread.
     fn report_applied(&self, index: u64, changes: Vec<ConfChange>, is_urgent: bool) {
+        if self.shared.site.is_standby {
+            return;
+        }
         self.shared.inbox.push_applied(Applied { index, changes });
         if is_urgent {
             // Fails only during shutdown.

@@ -148,6 +148,10 @@ impl Authenticator {
         self.oidc.as_deref().filter(|_| oidc::is_jwt(token))
     }
 
+    pub fn simple_tokens(&self) -> &Mutex<Tokens> {
+        &self.tokens
+    }
+
     fn tokens(&self) -> MutexGuard<'_, Tokens> {
         self.tokens.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -281,6 +285,10 @@ impl NodeBackend {
             return signer.user_of(token).ok_or(Error::InvalidAuthToken);
         }
         let index = token_index(token).ok_or(Error::InvalidAuthToken)?;
+        // A standby knows only its own tokens, so waiting cannot help.
+        if shared.site.is_standby && index > shared.published.load().applied.index {
+            return Err(Error::InvalidAuthToken);
+        }
         // This member may lag behind the one that issued the token.
         let request_timeout = shared.settings.request_timeout();
         timeout(request_timeout, wait_for_entry(shared, index))
@@ -416,7 +424,10 @@ impl NodeBackend {
 
     /// Checks a password and issues a token. A simple token is replicated to all members. A JWT is self-contained.
     async fn authenticate(&self, request: AuthenticateRequest) -> Result<AuthReply, Error> {
-        self.wait_linearizable().await?;
+        let site = &self.shared().site;
+        if !site.is_standby && !site.is_superseded() {
+            self.wait_linearizable().await?;
+        }
         // A client may send an OIDC token as its password. A signed token is longer than any valid password, so a real
         // password is never mistaken for one.
         if request.password.len() > MAX_PASSWORD_BYTES

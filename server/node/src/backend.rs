@@ -12,7 +12,7 @@ use std::{
 };
 
 use api::{
-    Backend,
+    Backend, Caller,
     backend::{Identity, Limits, MemberState, Versions},
 };
 use budget::Budget;
@@ -83,6 +83,11 @@ impl NodeBackend {
         mut request: Box<InternalRaftRequest>,
     ) -> Result<Reply, Error> {
         let shared = &self.shared;
+        if let Err(refusal) = shared.site.check_primary()
+            && let Some(answer) = self.answer_without_log(&user, &request, refusal)
+        {
+            return answer;
+        }
         let id = self
             .assign_id_and_user(user, &mut request)
             .map_err(trace_failure)?;
@@ -139,6 +144,24 @@ impl NodeBackend {
         }
     }
 
+    /// The answer of a site that is not the primary; `None` if the request may go into its raft log. A superseded
+    /// cluster may never get a quorum again, and users must still log in to save its writes.
+    #[cold]
+    fn answer_without_log(
+        &self,
+        user: &AuthInfo,
+        request: &InternalRaftRequest,
+        refusal: Error,
+    ) -> Option<Result<Reply, Error>> {
+        let (shared, site) = (&self.shared, &self.shared.site);
+        let tokens = (shared.authenticator.simple_tokens(), shared.now());
+        let is_alone = site.is_standby || site.is_superseded();
+        let answer = is_alone
+            .then(|| state::site::answer_locally(&shared.published.load(), user, request, tokens));
+        let is_refused = site.is_standby || state::site::uses_data(request);
+        answer.flatten().or(is_refused.then_some(Err(refusal)))
+    }
+
     /// Refuses a request while too many entries are unapplied. As in etcd, call it before authenticating the caller.
     pub(super) fn check_apply_backlog(&self, request: &InternalRaftRequest) -> Result<(), Error> {
         let shared = &self.shared;
@@ -177,6 +200,7 @@ impl NodeBackend {
         let Some(quota) = state::cost::quota(self.shared.settings.quota_bytes) else {
             return Ok(());
         };
+        self.shared.site.check_primary()?;
         let is_alarm_raised = {
             let published = self.shared.published.load();
             if added_bytes == 0 || published.view.size().saturating_add(added_bytes) < quota {
@@ -273,6 +297,7 @@ impl Backend for NodeBackend {
             term: shared.raft.term.load(Ordering::Acquire),
             leader: shared.leader(),
             is_learner: own_member.is_some_and(|member| member.is_learner),
+            lacks_copy: shared.site.is_standby && published.applied.index == 0,
             leaderless_for: shared.leaderless_for(),
         }
     }
@@ -317,6 +342,9 @@ impl Backend for NodeBackend {
 
     async fn wait_linearizable(&self) -> Result<(), Error> {
         let shared = &self.shared;
+        if shared.site.is_standby {
+            return Err(Error::Standby);
+        }
         let committed = || shared.raft.committed.load(Ordering::Acquire);
         // The only voter of a cluster needs no ReadIndex round.
         if shared.raft.skips_read_index.load(Ordering::Acquire)
@@ -353,10 +381,35 @@ impl Backend for NodeBackend {
         }
     }
 
+    async fn wait_readable(&self, caller: &Caller) -> Result<(), Error> {
+        let site = &self.shared.site;
+        if site.is_standby && self.member_state().lacks_copy {
+            return Err(Error::NoCopy);
+        }
+        // Health checks must still tell a standby from the primary.
+        if site.allows_stale_reads() && !caller.is_server() {
+            return Ok(());
+        }
+        if !site.is_superseded() {
+            self.wait_linearizable().await?;
+        }
+        // After the wait, this member has the fence if the successor can have a write.
+        site.check_primary()
+    }
+
+    fn other_site(&self) -> Option<String> {
+        self.shared.site.describe_other()
+    }
+
+    fn is_superseded(&self) -> bool {
+        self.shared.site.is_superseded()
+    }
+
     fn is_serving(&self) -> bool {
         let shared = &self.shared;
         let stops_on_defrag = shared.settings.stop_service_on_defrag;
-        !stops_on_defrag || shared.counters.defragmenting.load(Ordering::Relaxed) == 0
+        let is_defragmenting = shared.counters.defragmenting.load(Ordering::Relaxed) > 0;
+        shared.site.check_primary().is_ok() && !(stops_on_defrag && is_defragmenting)
     }
 
     fn needs_credentials(&self) -> bool {

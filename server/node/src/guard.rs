@@ -22,6 +22,7 @@ use config::{Config, Guard};
 use contract::{Decision, Disk, IDENTITY_FILE, Identity, Pod, Record, Refusal, decide_start};
 use datadir::{read_identity, write_synced};
 use process::format_error;
+use standby::Role;
 use tracing::{info, warn};
 
 use crate::{
@@ -40,14 +41,19 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A [`Refusal`], or the node fails to start.
 pub(crate) async fn start(
     config: &mut Config,
+    mut role: Role,
     guard: &Guard,
     startup_router: &StartupRouter,
     tls: &MemberTls,
 ) -> anyhow::Result<Node> {
     loop {
         let admitted = wait_until_admitted(config, guard, startup_router).await?;
+        // The admission may have made this member a standby.
+        role.record = standby::Record::read(&config.data_dir)?;
+        role.set_bootstrap_flags(config);
         let is_guarded = true;
-        match Node::start(config, is_guarded, tls).await {
+        match Node::start(config, &role, is_guarded, tls).await {
+            Ok(node) if role.is_standby() => return Ok(node),
             Ok(node) => {
                 failpoint::GUARD_BEFORE_MARK.hit();
                 admitted.mark_started(node.cluster_id())?;
@@ -146,7 +152,7 @@ enum Admission {
 /// Decides once from the disk and the bootstrap record. Writes only to bootstrap, or to force a new cluster.
 fn check_admission(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Result<Admission> {
     let disk = Disk {
-        data: datadir::has_data(config)?,
+        data: datadir::has_data(config)? || is_standby(config)?,
         identity: read_identity(&config.data_dir)?,
     };
     let (record, problem) = match read_record(&guard.record) {
@@ -186,6 +192,13 @@ fn check_admission(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Res
                 None => Ok(Admission::Start(admitted)),
             }
         }
+        Decision::Standby => {
+            let admitted = AdmittedMember::new(config, guard, disk, None, pod);
+            datadir::create_private_folder(&config.data_dir)?;
+            admitted.write_identity()?;
+            standby::Record::new_standby().write(&config.data_dir)?;
+            Ok(Admission::Start(admitted))
+        }
         Decision::Force(record) => {
             let mut admitted = AdmittedMember::new(config, guard, disk, None, pod);
             admitted.force_new_cluster(config, record)?;
@@ -195,6 +208,11 @@ fn check_admission(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Res
         Decision::Wait(reason) => Ok(Admission::Wait(problem.unwrap_or(reason))),
         Decision::Refuse(refusal) => Err(refusal.into()),
     }
+}
+
+fn is_standby(config: &Config) -> anyhow::Result<bool> {
+    let record = standby::Record::read(&config.data_dir)?;
+    Ok(matches!(record, Some(standby::Record::Standby(_))))
 }
 
 /// A member that may start.

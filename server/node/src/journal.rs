@@ -168,6 +168,9 @@ pub(crate) async fn stream_entries(
     shared: &Arc<Shared>,
     after: Option<Position>,
 ) -> Result<Responses, JournalError> {
+    if shared.site.is_standby {
+        return Err(JournalError::Failed(state::Error::Standby));
+    }
     let permit = Arc::clone(&shared.journal.reader_permits)
         .try_acquire_owned()
         .map_err(|_| JournalError::Busy(MAX_READERS))?;
@@ -311,6 +314,7 @@ async fn send_entries(
             opened: unsent_header.take(),
             entries,
             moments,
+            applied_index: applied,
         };
         if responses.send(Ok(response)).await.is_err() {
             return Ok(());

@@ -11,6 +11,7 @@
 //!   migration.
 //! - `raft.rs`, `log.rs` and `apply.rs` are the threads. `shared.rs` is their shared state, and `inbox.rs` batches
 //!   what goes to the raft thread.
+//! - `site.rs` is the member's role in a pair of sites. A standby has the apply thread, and no raft.
 //! - `tasks.rs` has the periodic tasks.
 //! - `backend.rs` serves clients, and `peers.rs` serves other members.
 //! - `snapshots.rs` sends and receives snapshots, and `truncate.rs` truncates the WAL.
@@ -55,6 +56,7 @@ mod security;
 mod settings;
 mod shared;
 mod signer;
+mod site;
 mod snapshots;
 mod startup_router;
 mod sweeper;

@@ -2,9 +2,10 @@
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
+    path::PathBuf,
     sync::{Arc, atomic::Ordering},
     thread::{Builder, JoinHandle},
-    time::Instant,
+    time::Duration,
 };
 
 use anyhow::Context;
@@ -12,9 +13,11 @@ use budget::Budget;
 use config::Config;
 use consensus::{Append, Boot, Driver, FetchRequest};
 use crossbeam_channel::{Receiver, unbounded};
-use datadir::{DataPaths, has_data};
+use datadir::{DataPaths, failure::Failure, has_data};
+use engine::RocksEngine;
 use parking_lot::Mutex;
-use state::Published;
+use standby::{Role, Standby};
+use state::{Machine, Published};
 use tokio::{sync::mpsc, task::JoinSet};
 use wal::{OsVfs, Reader, Wal};
 
@@ -28,6 +31,7 @@ use crate::{
     reclaim,
     security::MemberTls,
     shared::{Settings, Shared, SharedParts, Snapshot, StopReason, min_lease_ttl},
+    site::{self, Site},
     sweeper, tasks, truncate,
 };
 
@@ -42,10 +46,64 @@ pub(crate) struct Node {
 /// The receiving ends of the channels to the node's threads.
 struct ThreadInputs {
     raft: Receiver<RaftInput>,
-    log: Receiver<Append>,
-    fetch: Receiver<FetchRequest>,
     apply: std::sync::mpsc::Receiver<ApplyInput>,
     sweep: Receiver<sweeper::Job>,
+    compactions: mpsc::UnboundedReceiver<hasher::CompactionEvent>,
+}
+
+/// What a member and a standby both begin with.
+struct Core {
+    settings: Settings,
+    site: Site,
+    interceptor: Option<api::Interceptor>,
+    engine: Arc<RocksEngine>,
+    machine: Machine<RocksEngine>,
+    log: Reader<OsVfs>,
+    ignore_peers_until_index: u64,
+}
+
+impl Core {
+    fn assemble(
+        mut self,
+        config: &Config,
+        tls: &MemberTls,
+    ) -> anyhow::Result<(Arc<Mutex<Applier>>, ThreadInputs)> {
+        let (to_raft, raft) = RaftQueue::new();
+        // Crossbeam's receiver yields the core a few times before it sleeps. That lets batches gather for raft and the
+        // WAL, but would only delay apply. So apply gets a channel of the standard library.
+        let (to_apply, apply) = std::sync::mpsc::channel();
+        let (to_sweeper, sweep) = unbounded();
+        let (to_hasher, compactions) = mpsc::unbounded_channel();
+
+        let authenticator = auth::Authenticator::from_config(config, self.machine.tokens())?;
+        let budget = Budget::new(config.client_memory_bytes);
+        self.machine.limit_responses(budget.max_response_bytes());
+        let shared = Arc::new(Shared::new(SharedParts {
+            settings: self.settings,
+            site: self.site,
+            engine: self.engine,
+            snapshot_folder: DataPaths::of(config).snapshot_folder(),
+            published: self.machine.published(),
+            log: self.log,
+            ignore_peers_until_index: self.ignore_peers_until_index,
+            lessor: self.machine.lessor(),
+            authenticator,
+            interceptor: self.interceptor,
+            tls: tls.all(),
+            extensive_metrics: config.extensive_metrics,
+            budget,
+            to_raft,
+            to_apply,
+        }));
+        let applier = Applier::new(config, &shared, self.machine, to_hasher, to_sweeper);
+        let inputs = ThreadInputs {
+            raft,
+            apply,
+            sweep,
+            compactions,
+        };
+        Ok((Arc::new(Mutex::new(applier)), inputs))
+    }
 }
 
 impl Node {
@@ -54,18 +112,27 @@ impl Node {
     ///
     /// # Errors
     /// The node cannot start. The error says what to do, and nothing is changed.
-    pub async fn start(config: &Config, is_guarded: bool, tls: &MemberTls) -> anyhow::Result<Self> {
+    pub async fn start(
+        config: &Config,
+        role: &Role,
+        is_guarded: bool,
+        tls: &MemberTls,
+    ) -> anyhow::Result<Self> {
         let election_timeout = config.heartbeat * u32::try_from(config.election_ticks)?;
         let local_address = addresses::local_address(config);
         let client = peer::Client::new(tls.peer(), config.raft_write_timeout, local_address);
         let interceptor = interceptor::open(config)?;
+        let site = Site::new(config, role)?;
+        if site.is_standby {
+            return Self::start_standby(config, (site, interceptor), election_timeout, client, tls);
+        }
 
         let had_data = has_data(config)?;
         let disk_policy = disk::Policy::from_config(config);
         disk_policy
             .release_ballast_if_disk_is_low()
             .context("could not delete the ballast file in the data directory")?;
-        let mut data = open::open(config, min_lease_ttl(election_timeout), &client).await?;
+        let data = open::open(config, min_lease_ttl(election_timeout), &client).await?;
 
         // Refuse data that this member must not serve.
         let members = &data.machine.published().members;
@@ -78,56 +145,24 @@ impl Node {
         }
 
         let driver = create_driver(config, settings.member_id, data.boot)?;
-        let (to_raft, raft_inputs) = RaftQueue::new();
-        // Crossbeam's receiver yields the core a few times before it sleeps. That lets batches gather for raft and the
-        // WAL, but would only delay apply. So apply gets a channel of the standard library.
-        let (to_apply, apply_inputs) = std::sync::mpsc::channel();
-        let (to_log, appends) = unbounded();
-        let (to_fetch, fetches) = unbounded();
-        let (to_sweeper, sweep_jobs) = unbounded();
-        let (to_hasher, compactions) = mpsc::unbounded_channel();
-
-        let authenticator = auth::Authenticator::from_config(config, data.machine.tokens())?;
-        let budget = Budget::new(config.client_memory_bytes);
-        data.machine.limit_responses(budget.max_response_bytes());
-        let shared = Arc::new(Shared::new(SharedParts {
+        let core = Core {
             settings,
+            site,
+            interceptor,
             engine: data.engine,
-            snapshot_folder: data.snapshot_folder,
-            published: data.machine.published(),
+            machine: data.machine,
             log: data.wal.reader(),
             ignore_peers_until_index: data.ignore_peers_until_index,
-            lessor: data.machine.lessor(),
-            authenticator,
-            interceptor,
-            tls: tls.all(),
-            extensive_metrics: config.extensive_metrics,
-            budget,
-            to_raft,
-            to_apply,
-        }));
+        };
+        let (applier, inputs) = core.assemble(config, tls)?;
+        let shared = Arc::clone(&applier.lock().shared);
 
         let peer_runtime = peer_runtime::start().context("could not start the peer thread")?;
         let transport = peers::start(&shared, client, &data.members, &peer_runtime);
         let outbox: Outbox = Arc::new(move |messages| transport.send(messages));
-
-        let wal_reader = data.wal.reader();
+        let (to_log, appends) = unbounded();
+        let (to_fetch, fetches) = unbounded();
         let wal = Arc::new(Mutex::new(data.wal));
-        let applier = Applier {
-            machine: data.machine,
-            shared: Arc::clone(&shared),
-            engines: data.engines,
-            flush_at_bytes: apply::FLUSH_AT_LOG_BYTES.min(config.wal_segment_bytes as usize / 2),
-            runtime: tokio::runtime::Handle::current(),
-            to_hasher,
-            unflushed_bytes: 0,
-            flush_requested_at: Instant::now(),
-            to_sweeper,
-            compaction_job_number: 0,
-            compaction_began: None,
-            is_engine_queue_empty: true,
-            is_poisoned: false,
-        };
         let raft = Raft {
             driver,
             wal: Arc::clone(&wal),
@@ -135,26 +170,87 @@ impl Node {
             to_log,
             to_fetch,
             outbox,
-            applier: Arc::new(Mutex::new(applier)),
+            applier: Arc::clone(&applier),
             pending: Pending::default(),
-        };
-        let inputs = ThreadInputs {
-            raft: raft_inputs,
-            log: appends,
-            fetch: fetches,
-            apply: apply_inputs,
-            sweep: sweep_jobs,
         };
 
         // Nothing can refuse the data any more, so no etcd has to restart on it. Retire the files that were imported.
         data.leftovers.retire_files()?;
-        let threads = spawn_threads(&shared, raft, wal_reader, inputs)?;
-        let tasks = spawn_tasks(&shared, config, wal, compactions, disk_policy);
+        let mut threads = spawn_raft_threads(&shared, raft, inputs.raft, appends, fetches)?;
+        threads.extend(spawn_apply_threads(
+            &shared,
+            applier,
+            inputs.apply,
+            inputs.sweep,
+        )?);
+        let log = (wal, DataPaths::of(config).log);
+        let mut tasks = spawn_tasks(&shared, config, log, inputs.compactions);
+        spawn_member_tasks(&mut tasks, &shared, config, disk_policy);
         Ok(Self {
             shared,
             threads,
             tasks,
             peer_runtime,
+        })
+    }
+
+    /// Starts a node without raft. It belongs to no cluster, so its responses have the cluster ID 0.
+    fn start_standby(
+        config: &Config,
+        (site, interceptor): (Site, Option<api::Interceptor>),
+        election_timeout: Duration,
+        client: peer::Client,
+        tls: &MemberTls,
+    ) -> anyhow::Result<Self> {
+        let (engine, log) = Standby::open_data(config)?;
+        let engine = Arc::new(engine);
+        let ids = wal::Metadata {
+            node_id: state::ids::member_id(&config.advertise_peer, &config.site.name, None),
+            cluster_id: 0,
+        };
+        let options = state::Options {
+            member_id: 0,
+            // No quota: the primary's alarms are in its entries.
+            quota_bytes: -1,
+            max_learners: usize::MAX,
+            min_lease_ttl: min_lease_ttl(election_timeout),
+        };
+        let core = Core {
+            settings: Settings::new(config, &ids, election_timeout),
+            site,
+            interceptor,
+            machine: Machine::open(Arc::clone(&engine), options)?,
+            engine,
+            log: log.reader.clone(),
+            ignore_peers_until_index: 0,
+        };
+        let (applier, inputs) = core.assemble(config, tls)?;
+        let shared = Arc::clone(&applier.lock().shared);
+
+        let files = (Arc::clone(&log.wal), log.folder.clone());
+        let host = Arc::new(site::host::Host(Arc::clone(&shared)));
+        let standby = Arc::new(Standby::new(
+            config,
+            log,
+            host,
+            Arc::clone(&shared.site.remote),
+            client,
+        )?);
+        // Cannot fail: this is the only caller.
+        let _ = shared.site.standby.set(Arc::clone(&standby));
+
+        let threads = spawn_apply_threads(&shared, applier, inputs.apply, inputs.sweep)?.into();
+        let mut tasks = spawn_tasks(&shared, config, files, inputs.compactions);
+        let task_shared = Arc::clone(&shared);
+        tasks.spawn(async move {
+            let error = standby.run().await;
+            task_shared.stop_node(StopReason::Fatal(Failure::from(&error)));
+        });
+        Ok(Self {
+            shared,
+            threads,
+            tasks,
+            peer_runtime: tokio::runtime::Handle::current(),
         })
     }
 
@@ -207,6 +303,9 @@ impl Node {
 
     /// The router of the peer port.
     pub fn peer_router(&self) -> axum::Router {
+        if let Some(standby) = self.shared.site.standby.get() {
+            return standby.peer_router();
+        }
         self.shared
             .transport()
             .map(Arc::clone)
@@ -223,9 +322,28 @@ impl Node {
         self.shared.interceptor.as_ref()?.audit.clone()
     }
 
-    /// Publishes this member's name and client URLs through raft, and waits until that succeeds. It may then serve.
-    pub async fn register_with_cluster(&self) {
-        tasks::publish_attributes(&self.shared).await;
+    /// Waits until this member may serve clients. A member of a primary publishes its name and client URLs through raft.
+    /// Meanwhile it asks the other site for a successor, unless it `is_new` in its role.
+    pub async fn wait_until_ready(&self, is_new: bool) {
+        let shared = &self.shared;
+        if let Some(standby) = shared.site.standby.get() {
+            return standby.wait_until_replayed().await;
+        }
+        if shared.site.is_superseded() {
+            return;
+        }
+        let look_for_successor = async {
+            // The task that watches the other site reports an error.
+            if !is_new {
+                let _ = site::look_for_successor(shared).await;
+            }
+        };
+        tokio::join!(tasks::publish_attributes(shared), look_for_successor);
+    }
+
+    /// Waits for the work that a restart for a new role must not interrupt.
+    pub async fn prepare_restart(&self) {
+        std::mem::forget(self.shared.restart_lock.write().await);
     }
 
     /// Waits until the node must stop, and returns the reason.
@@ -295,60 +413,83 @@ fn create_driver(config: &Config, member_id: u64, boot: Boot) -> anyhow::Result<
     Ok(driver)
 }
 
-fn spawn_threads(
+fn spawn_raft_threads(
     shared: &Arc<Shared>,
     raft: Raft,
-    wal_reader: Reader<OsVfs>,
-    inputs: ThreadInputs,
+    inputs: Receiver<RaftInput>,
+    appends: Receiver<Append>,
+    fetches: Receiver<FetchRequest>,
 ) -> anyhow::Result<Vec<JoinHandle<()>>> {
     let wal = Arc::clone(&raft.wal);
     let outbox = Arc::clone(&raft.outbox);
-    let applier = Arc::clone(&raft.applier);
-
     Ok(vec![
-        spawn_thread(shared, "raft", move |_| raft::run(raft, &inputs.raft))?,
+        spawn_thread(shared, "raft", move |_| raft::run(raft, &inputs))?,
         spawn_thread(shared, "log", move |shared| {
-            log::run(&wal, shared, &inputs.log, &outbox);
+            log::run(&wal, shared, &appends, &outbox);
         })?,
         spawn_thread(shared, "fetch", move |shared| {
-            log::serve_fetches(&wal_reader, shared, &inputs.fetch);
-        })?,
-        spawn_thread(shared, "apply", move |_| {
-            apply::run(&applier, &inputs.apply);
-        })?,
-        spawn_thread(shared, "sweep", move |shared| {
-            sweeper::run(shared, &inputs.sweep);
+            log::serve_fetches(&shared.log, shared, &fetches);
         })?,
     ])
 }
 
-/// Starts the background tasks. Dropping the set stops them.
+fn spawn_apply_threads(
+    shared: &Arc<Shared>,
+    applier: Arc<Mutex<Applier>>,
+    inputs: std::sync::mpsc::Receiver<ApplyInput>,
+    jobs: Receiver<sweeper::Job>,
+) -> anyhow::Result<[JoinHandle<()>; 2]> {
+    Ok([
+        spawn_thread(shared, "apply", move |_| apply::run(&applier, &inputs))?,
+        spawn_thread(shared, "sweep", move |shared| sweeper::run(shared, &jobs))?,
+    ])
+}
+
+/// Starts the background tasks of every node. Dropping the set stops them.
 fn spawn_tasks(
     shared: &Arc<Shared>,
     config: &Config,
-    wal: Arc<Mutex<Wal<OsVfs>>>,
+    (wal, folder): (Arc<Mutex<Wal<OsVfs>>>, PathBuf),
     compactions: mpsc::UnboundedReceiver<hasher::CompactionEvent>,
-    disk_policy: disk::Policy,
 ) -> JoinSet<()> {
     let truncation = truncate::Policy {
-        folder: DataPaths::of(config).log,
+        folder,
         segment_bytes: config.wal_segment_bytes,
         catch_up_entries: config.catch_up_entries,
     };
+    let mut tasks = tasks::spawn(shared, config.progress_interval);
+    tasks.spawn(hasher::run(Arc::clone(shared), compactions));
+    tasks.spawn(truncate::run(Arc::clone(shared), wal, truncation));
+    interceptor::spawn(&mut tasks, shared, config);
+    tasks.spawn(reclaim::run(Arc::clone(shared)));
+    if let Some(signer) = shared.authenticator.signer() {
+        tasks.spawn(Arc::clone(signer).reload_on_change());
+    }
+    if let Some(verifier) = shared.authenticator.oidc() {
+        tasks.spawn(Arc::clone(verifier).run());
+    }
+    tasks
+}
+
+/// Adds the tasks that need raft.
+fn spawn_member_tasks(
+    tasks: &mut JoinSet<()>,
+    shared: &Arc<Shared>,
+    config: &Config,
+    disk_policy: disk::Policy,
+) {
     let corruption_checks = corruption::CheckIntervals {
         keys: config.corrupt_check_time,
         compactions: config.compact_hash_check_time,
     };
-
-    let mut tasks = tasks::spawn(shared, config.progress_interval);
-    tasks.spawn(hasher::run(Arc::clone(shared), compactions));
-    tasks.spawn(truncate::run(Arc::clone(shared), wal, truncation));
-    corruption::spawn(&mut tasks, shared, corruption_checks);
-    interceptor::spawn(&mut tasks, shared, config);
-    tasks.spawn(reclaim::run(Arc::clone(shared)));
+    corruption::spawn(tasks, shared, corruption_checks);
     tasks.spawn(disk::run(Arc::clone(shared), disk_policy));
+    tasks.spawn(site::announce_promotion(Arc::clone(shared)));
 
     // The tasks of optional features.
+    if !config.site.name.is_empty() || shared.site.is_superseded() {
+        tasks.spawn(site::watch(Arc::clone(shared)));
+    }
     if config.lease_checkpoint {
         shared.lock_lessor().enable_checkpoints();
         tasks.spawn(tasks::checkpoint_leases(Arc::clone(shared)));
@@ -360,13 +501,6 @@ fn spawn_tasks(
     if let Some(policy) = config.auto_compaction {
         tasks.spawn(compactor::run(Arc::clone(shared), policy));
     }
-    if let Some(signer) = shared.authenticator.signer() {
-        tasks.spawn(Arc::clone(signer).reload_on_change());
-    }
-    if let Some(verifier) = shared.authenticator.oidc() {
-        tasks.spawn(Arc::clone(verifier).run());
-    }
-    tasks
 }
 
 /// A seed for the election timeouts. It differs for each start, so that members that start together do not campaign

@@ -12,7 +12,7 @@ use config::Config;
 use consensus::Boot;
 use datadir::{
     DataPaths, LOG, create_private_folder,
-    database::{self, Engines, Source},
+    database::{self, Source},
     failure::Damaged,
     has_log, owner, received, sync_folder,
 };
@@ -47,10 +47,6 @@ pub(crate) struct MemberData {
     pub members: Vec<Member>,
     pub wal: Wal<OsVfs>,
     pub engine: Arc<RocksEngine>,
-    /// Builds new engines from snapshots.
-    pub engines: Engines,
-    /// The folder for received snapshots.
-    pub snapshot_folder: PathBuf,
     pub machine: Machine<RocksEngine>,
     /// The state that raft starts with.
     pub boot: Boot,
@@ -208,8 +204,6 @@ pub(crate) async fn open(
         members: find_peers(config, client, &published.members, initial_cluster).await,
         wal,
         engine,
-        engines: paths.engines(),
-        snapshot_folder: paths.snapshot_folder(),
         machine,
         boot,
         ignore_peers_until_index,

@@ -12,6 +12,8 @@ use process::{allocator, files, format_error, signals::ShutdownSignals, systemd}
 use rustix::mm::{MlockAllFlags, mlockall};
 use serde_json::json;
 use spans::{Collector, Tracer};
+use standby::Role;
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 pub use self::exit::report_invalid_flags;
@@ -23,6 +25,10 @@ use crate::{
 
 /// How long shutdown waits for the tasks of interrupted calls to finish their spans and audit records.
 const TASK_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Before a restart for a new role, ports stay open this long, and then calls get this long to end.
+const RESTART_DELAY: Duration = Duration::from_millis(20);
+const RESTART_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Runs a member until a signal or a fatal error, and returns the exit code.
 pub fn start(mut config: Config) -> ExitCode {
@@ -51,7 +57,10 @@ fn run_in_runtime(config: &mut Config) -> anyhow::Result<StopReason> {
     let mut audit = None;
     let outcome = runtime.block_on(run(config, tracer, &mut audit));
 
-    let is_orderly = matches!(outcome, Ok(StopReason::Signal | StopReason::Removed));
+    let is_orderly = matches!(
+        outcome,
+        Ok(StopReason::Signal | StopReason::Removed | StopReason::NewRole)
+    );
     if is_orderly && (span_exporter.is_some() || audit.is_some()) {
         // Wait for the tasks of interrupted calls, which finish their spans and audit records when they are dropped.
         runtime.shutdown_timeout(TASK_DRAIN_TIMEOUT);
@@ -90,7 +99,13 @@ async fn run(
         config.client_memory_bytes = budget::default_bytes();
     }
 
-    let Some(migration_routes) = follow::wait_until_promoted(config, &mut signals).await? else {
+    let role = prepare_role(config)?;
+    let migration_routes = if role.is_standby() {
+        Some(axum::Router::new())
+    } else {
+        follow::wait_until_promoted(config, &mut signals).await?
+    };
+    let Some(migration_routes) = migration_routes else {
         return Ok(StopReason::Signal);
     };
 
@@ -116,10 +131,10 @@ async fn run(
 
     let start_node = async {
         match config.guard.clone() {
-            Some(guard) => guard::start(config, &guard, &startup_router, &tls).await,
+            Some(guard) => guard::start(config, role.clone(), &guard, &startup_router, &tls).await,
             None => {
                 let is_guarded = false;
-                Node::start(config, is_guarded, &tls).await
+                Node::start(config, &role, is_guarded, &tls).await
             }
         }
     };
@@ -142,7 +157,7 @@ async fn run(
     // Clients are served once the cluster knows this member.
     let client_routes = ClientRoutes::new(config, &node, tracer)?;
     let serve_clients = async {
-        node.register_with_cluster().await;
+        node.wait_until_ready(role.is_new).await;
         servers.serve_clients(listeners.clients, config, &client_routes);
         // A systemd unit of type "notify" counts as started only when clients are served.
         systemd::notify_ready();
@@ -154,13 +169,45 @@ async fn run(
         () = signals.recv() => StopReason::Signal,
     };
 
-    if let StopReason::Fatal(_) = reason {
+    shut_down(reason, node, servers, signals).await
+}
+
+/// Completes a change of the member's role, if there is one.
+fn prepare_role(config: &mut Config) -> anyhow::Result<Role> {
+    files::set_private_umask();
+    let role = standby::prepare(config);
+    files::restore_umask();
+    role.inspect(|role| role.set_bootstrap_flags(config))
+}
+
+async fn shut_down(
+    reason: StopReason,
+    node: Node,
+    mut servers: Servers<'_>,
+    mut signals: ShutdownSignals,
+) -> anyhow::Result<StopReason> {
+    match reason {
         // Do not wait: a thread may hang in the call that failed.
-        return Ok(reason);
-    }
-    if reason == StopReason::Signal {
-        info!("received signal; shutting down");
-        node.transfer_leadership().await;
+        StopReason::Fatal(_) => return Ok(reason),
+        // Clients wait for the new role, and the data is as safe as in a crash. So only responses are waited for.
+        StopReason::NewRole => {
+            node.prepare_restart().await;
+            // A later signal waits for the new process.
+            ShutdownSignals::block()?;
+            let finish = async {
+                sleep(RESTART_DELAY).await;
+                let _ = timeout(RESTART_DRAIN_TIMEOUT, servers.shut_down()).await;
+            };
+            return Ok(tokio::select! {
+                () = finish => reason,
+                () = signals.recv() => StopReason::Signal,
+            });
+        }
+        StopReason::Signal => {
+            info!("received signal; shutting down");
+            node.transfer_leadership().await;
+        }
+        StopReason::Removed => {}
     }
     servers.shut_down().await;
     node.stop().await;

@@ -29,7 +29,7 @@ use wal::{Metadata, OsVfs, Reader};
 
 use super::{
     apply::ApplyInput, auth::Authenticator, inbox::Inbox, journal::Journal, peers, raft::RaftQueue,
-    snapshots::Snapshots, telemetry::Counters, watches::Watches,
+    site::Site, snapshots::Snapshots, telemetry::Counters, watches::Watches,
 };
 
 /// The engine snapshot that readers hold.
@@ -150,6 +150,9 @@ pub(crate) struct Shared {
     /// The times at which entries were applied, for the clients that follow the WAL.
     pub journal: Journal,
     pub raft: RaftState,
+    pub site: Site,
+    /// Held for reading by work that a restart for a new role must wait for.
+    pub restart_lock: tokio::sync::RwLock<()>,
     /// The index of the last entry that is applied and published.
     pub applied: AtomicU64,
     /// After `--force-new-cluster`, peers are ignored until this entry, which removes them, is applied.
@@ -190,6 +193,8 @@ pub(crate) enum StopReason {
     Signal,
     /// It was removed from the cluster.
     Removed,
+    /// Its record names another role, which it gets by a restart.
+    NewRole,
     /// A fatal error occurred.
     Fatal(Failure),
 }
@@ -197,6 +202,7 @@ pub(crate) enum StopReason {
 /// The arguments of [`Shared::new`].
 pub(crate) struct SharedParts {
     pub settings: Settings,
+    pub site: Site,
     pub engine: Arc<RocksEngine>,
     /// The folder for received snapshots.
     pub snapshot_folder: PathBuf,
@@ -224,7 +230,12 @@ impl Shared {
         let view = &parts.published.view;
         let watch_fragment_bytes = parts.settings.max_request_bytes + GRPC_OVERHEAD_BYTES;
 
+        let is_fenced = parts.published.alarms.fence().is_some();
+        parts.site.is_fenced.store(is_fenced, Ordering::Release);
+
         Self {
+            site: parts.site,
+            restart_lock: tokio::sync::RwLock::default(),
             request_ids: Mutex::new(RequestIds::new(parts.settings.member_id, now_ms)),
             applied: AtomicU64::new(parts.published.applied.index),
             watches: Watches::new(
@@ -280,6 +291,8 @@ impl Shared {
         if is_auth_enabled {
             self.auth_enabled.store(true, Ordering::Release);
         }
+        let is_fenced = published.alarms.fence().is_some();
+        self.site.is_fenced.store(is_fenced, Ordering::Release);
         let previous = self.published.swap(published);
         if !is_auth_enabled {
             self.auth_enabled.store(false, Ordering::Release);

@@ -48,12 +48,14 @@ const WATCH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) fn spawn(shared: &Arc<Shared>, progress_interval: Duration) -> JoinSet<()> {
     shared.watches.set_progress_interval(progress_interval);
     let mut tasks = JoinSet::new();
-    tasks.spawn(expire_leases(Arc::clone(shared)));
-    tasks.spawn(update_cluster_version(Arc::clone(shared)));
-    tasks.spawn(probes::run(Arc::clone(shared)));
     tasks.spawn(catch_up_watchers(Arc::clone(shared)));
     tasks.spawn(disconnect_slow_clients(Arc::clone(shared)));
-    tasks.spawn(journal::record_times(Arc::clone(shared)));
+    if !shared.site.is_standby {
+        tasks.spawn(expire_leases(Arc::clone(shared)));
+        tasks.spawn(update_cluster_version(Arc::clone(shared)));
+        tasks.spawn(probes::run(Arc::clone(shared)));
+        tasks.spawn(journal::record_times(Arc::clone(shared)));
+    }
     tasks
 }
 
@@ -70,6 +72,11 @@ async fn expire_leases(shared: Arc<Shared>) {
         let (term, expired) = {
             let mut lessor = shared.lock_lessor();
             if !lessor.is_primary() {
+                continue;
+            }
+            if shared.site.check_primary().is_err() {
+                // Renewals are refused behind a fence, and the fence may be lifted again.
+                lessor.extend_by_pause(pause);
                 continue;
             }
             if pause > MAX_SCAN_GAP {
@@ -186,7 +193,7 @@ pub(crate) async fn checkpoint_leases(shared: Arc<Shared>) {
             let due = lessor.take_due_checkpoints(shared.now(), CHECKPOINTS_PER_ENTRY);
             (current_raft_term(&shared), due)
         };
-        if due.is_empty() || !shared.is_leader() {
+        if due.is_empty() || !shared.is_leader() || shared.site.check_primary().is_err() {
             continue;
         }
         if let Err(error) = propose_as_leader(&shared, term, checkpoint_request(due)).await {

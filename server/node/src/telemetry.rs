@@ -35,6 +35,7 @@ pub(crate) fn metrics(shared: &Shared) -> String {
     write_network_metrics(shared, &published, &mut text);
     snapshots::write(&shared.counters.snapshots, &mut text);
     write_cairn_metrics(shared, &mut text);
+    shared.site.write_metrics(&mut text);
     interceptor::write(shared, &mut text);
     tls::write(&shared.tls, &mut text);
     super::oidc::write_metrics(shared.authenticator.oidc(), &mut text);

@@ -118,7 +118,11 @@ fn truncate(shared: &Arc<Shared>, wal: &Mutex<Wal<OsVfs>>, policy: &Policy) -> a
     let mut wal = wal.lock();
     // Give up if a received snapshot has replaced the WAL meanwhile, and will soon replace this state. Also give up if
     // no segment can be deleted, to avoid writing a snapshot record every second.
-    if wal.first_index() > applied.index || !wal.is_releasable(keep_from) {
+    // A standby's new base can be ahead of its log.
+    if wal.first_index() > applied.index
+        || wal.last_index() < applied.index
+        || !wal.is_releasable(keep_from)
+    {
         return Ok(());
     }
     wal.save_snapshot_mark(mark, persisted.conf_state)

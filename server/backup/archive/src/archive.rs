@@ -2,6 +2,7 @@
 //! object holds the raft entries between two positions.
 
 mod inventory;
+mod sites;
 
 use std::{
     collections::HashSet,
@@ -21,7 +22,10 @@ use proto::cairnpb::LogObject;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{sync::mpsc, task::spawn_blocking, time::timeout};
 
-pub use self::inventory::Inventory;
+pub use self::{
+    inventory::Inventory,
+    sites::{Claim, Heartbeat, KeysHash},
+};
 use crate::{
     base::{compress, decompress},
     cloud::{Connection, Variables},

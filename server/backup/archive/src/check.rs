@@ -313,7 +313,8 @@ impl Trial {
             Ok(false) => "the store ignores the condition".to_owned(),
             Err(error) => error.reason(),
         };
-        let detail = format!("backups do not need it: {problem}");
+        let detail =
+            format!("backups do not need it, but two standbys could both be promoted: {problem}");
         self.add("conditional write", Outcome::Warning, detail);
     }
 

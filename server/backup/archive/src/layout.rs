@@ -8,6 +8,8 @@
 //! v1/<history>/bases/<index>-<unique>/verification.json
 //! v1/<history>/log/<before>.<last>.<since>-<until>.<revision>.<unique>.zst
 //! v1/<history>/damaged/<mark>
+//! v1/sites/<cluster>.heartbeat.json
+//! v1/sites/<cluster>.successor.json
 //! ```
 //!
 //! Encrypted objects end in `.enc`. `docs/reference/archive.md` describes the objects.

@@ -33,7 +33,7 @@ mod seal;
 pub mod timeline;
 mod upload;
 
-pub use archive::{Archive, Inventory, Listing, MAX_LOG_BYTES};
+pub use archive::{Archive, Claim, Heartbeat, Inventory, KeysHash, Listing, MAX_LOG_BYTES};
 pub use check::{Finding, Outcome, Report, check};
 pub use cloud::Variables;
 pub use coverage::{Cause, Coverage, Gap};

@@ -3,7 +3,7 @@
 
 use archive::{Archive, Base, History, HistoryId, Listing, Manifest, Parent};
 use client::{FollowError, JournalStream, Members};
-use proto::cairnpb::{Moment, Position};
+use proto::cairnpb::{Fork, Moment, Position};
 use state::journal::position;
 use tracing::info;
 
@@ -69,7 +69,7 @@ pub(super) enum Error {
 /// Finds the history whose last entry is in the cluster's log, and opens the journal there.
 pub(super) async fn find(archive: &Archive, members: &Members) -> Result<ResumedHistory, Error> {
     archive.check_encryption().await?;
-    let live_journal = members.open_journal(None).await?;
+    let mut live_journal = members.open_journal(None).await?;
     let cluster_id = format!("{:x}", live_journal.opened.cluster_id);
 
     // The histories that the cluster may continue after a gap, each with its last archived index.
@@ -121,10 +121,17 @@ pub(super) async fn find(archive: &Archive, members: &Members) -> Result<Resumed
     let is_unambiguous = gap_candidates.len() == 1 && parent.is_none();
     let (history, gap_after) = match gap_candidates.pop() {
         Some(only_candidate) if is_unambiguous => only_candidate,
-        _ => (
-            begin_history(archive, cluster_id, parent, Some(live_journal.after)).await?,
-            None,
-        ),
+        _ => {
+            if let Some((fork, journal)) = open_at_fork(members, &cluster_id).await {
+                live_journal = journal;
+                parent = parent.or(find_parent(archive, &fork).await?);
+            }
+            let start = Some(live_journal.after);
+            (
+                begin_history(archive, cluster_id, parent, start).await?,
+                None,
+            )
+        }
     };
     Ok(ResumedHistory {
         history,
@@ -133,6 +140,33 @@ pub(super) async fn find(archive: &Archive, members: &Members) -> Result<Resumed
         journal: live_journal,
         gap_after,
     })
+}
+
+/// The journal of a promoted standby from its first entry on, if a member still has that. The old primary can then
+/// follow this archive without a base.
+async fn open_at_fork(members: &Members, cluster_id: &str) -> Option<(Fork, JournalStream)> {
+    for (member, status) in members.site_statuses().await {
+        let fork = status.ok().and_then(|mut status| status.forks.pop());
+        if let Some(fork) = fork.filter(|fork| fork.cluster_id == cluster_id) {
+            let first = position(&succession::fork::first_entry(&fork));
+            if let Ok(journal) = members.open_journal_at(&member, Some(first)).await {
+                return Some((fork, journal));
+            }
+        }
+    }
+    None
+}
+
+/// The history of the cluster that a fork continues, if this archive has it.
+async fn find_parent(archive: &Archive, fork: &Fork) -> Result<Option<Parent>, archive::Error> {
+    let histories = archive.list_histories().await?;
+    let source = histories
+        .iter()
+        .rfind(|history| history.cluster_id == fork.source);
+    Ok(source.map(|history| Parent {
+        history: history.id,
+        index: fork.index,
+    }))
 }
 
 /// Opens the journal after `log_end`. If a base is newer than `log_end`, first checks that the cluster has its entry

@@ -12,6 +12,7 @@
 //! Writing: `run.rs` is the archiver. In it `follow.rs` archives the journal with the times that `clocks.rs` chooses,
 //! and `maintenance.rs` takes, verifies and deletes bases. `survey.rs` and `scrub.rs` check what the archive still has,
 //! and `status.rs` reports on all of them. `history.rs` finds the cluster's history, and `base.rs` takes a database.
+//! `site.rs` is the link to a standby.
 //!
 //! Reading: `newest.rs` chooses a history, `moment.rs` finds the objects for a moment, and `replay.rs` builds its
 //! state, for `restore.rs`, `verify.rs`, `log.rs`, and `source.rs`, through which the crate `inspect` reads it.
@@ -34,6 +35,7 @@ mod rows;
 mod run;
 mod scratch;
 mod scrub;
+mod site;
 mod source;
 mod status;
 mod survey;

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::{
-    follow::JournalArchiver, maintenance::Maintenance, scratch::ScratchDir, status::Status,
+    follow::JournalArchiver, maintenance::Maintenance, scratch::ScratchDir, site, status::Status,
 };
 
 /// How long the upload of the last log objects may take at shutdown.
@@ -43,6 +43,8 @@ pub(super) async fn run(
         ));
     }
     tokio::spawn(status.clone().watch_space(archive.location().clone()));
+    // It does not wait for the journal: a replaced cluster must be fenced even if it has no quorum.
+    tokio::spawn(site::run(archive.clone(), members.clone()));
 
     let mut signal = std::pin::pin!(wait_for_signal());
     let (mut archiver, journal) = tokio::select! {

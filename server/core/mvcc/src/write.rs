@@ -285,6 +285,23 @@ impl<'a, E: Engine> Writer<'a, E> {
         self.put_row(Family::Meta, rows::SCHEDULED_COMPACT, &scheduled)
     }
 
+    /// Jumps to a much later revision, and compacts all history before it. The store must be opened again afterwards.
+    ///
+    /// A snapshot has its revision only in its last row. So `unused_key` is put and deleted, which leaves a tombstone.
+    ///
+    /// # Errors
+    /// An engine error.
+    pub fn skip_to(&mut self, revision: i64, unused_key: Bytes) -> Result<(), Error> {
+        self.counters.revision = self.counters.revision.max(revision - 2);
+        self.put(&PutRequest {
+            key: unused_key.clone(),
+            ..PutRequest::default()
+        })?;
+        self.delete_single_key(&unused_key)?;
+        self.finish_request();
+        self.compact(self.counters.revision)
+    }
+
     /// Deletes all keys attached to a lease, in key order and in one revision, and returns their number. Calls
     /// `on_deleted` with each key. The caller must delete the lease's own row.
     ///

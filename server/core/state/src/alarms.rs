@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use prost::Message;
 use proto::etcdserverpb::{AlarmMember, AlarmType};
+use succession::Fence;
 
 /// The raised alarms. As in etcd, an unknown type is kept like any other.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -69,6 +70,12 @@ impl Alarms {
     /// Whether a member has raised an alarm of a type.
     pub fn is_raised_by(&self, member_id: u64, alarm: AlarmType) -> bool {
         self.raised.contains(&(alarm as i32, member_id))
+    }
+
+    /// The fence with which the cluster has stopped for a successor.
+    pub fn fence(&self) -> Option<Fence> {
+        let mut raised = self.raised.iter();
+        raised.find_map(|(alarm_type, member_id)| Fence::of_alarm(*alarm_type, *member_id))
     }
 
     /// Whether any member has raised an alarm of a type.

@@ -32,7 +32,7 @@ use crate::{
         DOWNGRADE_KEY, Options, Published, Reply, STORAGE_VERSION_KEY, TERM_KEY, header, lock,
     },
     members::{self, MemberChange},
-    request, v2request,
+    request, site, v2request,
     version::{self, Downgrade, STORAGE_VERSION_SINCE, Version},
 };
 
@@ -158,15 +158,13 @@ impl<E: Engine> Batch<'_, E> {
 
     /// CORRUPT blocks key-value requests, lease grants and revocations. NOSPACE blocks only requests that add data.
     fn find_blocking_alarm(&self, request: &InternalRaftRequest) -> Option<Error> {
-        let uses_store = request.put.is_some()
-            || request.delete_range.is_some()
-            || request.txn.is_some()
-            || request.range.is_some()
-            || request.compaction.is_some()
-            || request.lease_grant.is_some()
-            || request.lease_revoke.is_some();
         let alarms = &self.next_state.alarms;
-        if uses_store && alarms.is_raised(AlarmType::Corrupt) {
+        if let Some(fence) = alarms.fence()
+            && site::is_blocked_by(fence, request)
+        {
+            return Some(Error::Fenced);
+        }
+        if uses_store(request) && alarms.is_raised(AlarmType::Corrupt) {
             return Some(Error::Corrupt);
         }
         // A transaction has a cost only if it contains a put.
@@ -517,6 +515,17 @@ impl<E: Engine> Batch<'_, E> {
     fn delete_row(&mut self, family: Family, key: &[u8]) -> Result<(), Fatal> {
         Ok(self.writer.delete_row(family, key)?)
     }
+}
+
+/// Whether a request reads or changes keys, or grants or revokes a lease.
+pub(crate) fn uses_store(request: &InternalRaftRequest) -> bool {
+    request.put.is_some()
+        || request.delete_range.is_some()
+        || request.txn.is_some()
+        || request.range.is_some()
+        || request.compaction.is_some()
+        || request.lease_grant.is_some()
+        || request.lease_revoke.is_some()
 }
 
 /// Whether the response to a request may have KeyValues.

@@ -91,6 +91,11 @@ pub struct Lessor {
 }
 
 impl Lessor {
+    /// Changes the shortest TTL of later grants. A standby takes it from its primary.
+    pub fn set_min_ttl(&mut self, min_ttl: i64) {
+        self.min_ttl = min_ttl;
+    }
+
     /// A lessor that grants no less than `min_ttl` seconds.
     pub fn new(min_ttl: i64) -> Self {
         Self {

@@ -3,7 +3,8 @@
 //! Owns: applying entries to the store ([`Machine`]), leases ([`Lessor`]), users and roles with their tokens ([`Auth`],
 //! [`Tokens`]), members, alarms, versions, the quota, and validating proposals ([`validate`]). It also has etcd's
 //! errors ([`Error`]) and identifiers ([`ids`]), and converts the state to and from etcd's buckets ([`export`],
-//! [`import`]). A [`Replica`] is the state of a migration's follower, which has no log.
+//! [`import`]). A [`Replica`] is the state of a migration's follower, which has no log. [`site`] has what a standby
+//! and its primary need.
 //!
 //! Must never know: tokio, tonic, RocksDB, sockets, a clock or a source of randomness. Time is passed as an argument,
 //! and affects only deadlines in memory, never the data.
@@ -32,6 +33,7 @@ mod replica;
 mod request;
 mod revoked;
 mod short;
+pub mod site;
 pub mod takeover;
 #[cfg(test)]
 mod tests;

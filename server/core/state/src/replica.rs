@@ -3,9 +3,10 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use mvcc::{Engine, Family, Store, View};
+use mvcc::{Engine, Family, Read, Store, View};
 use prost::Message;
-use proto::{leasepb::Lease, mvccpb::Event};
+use proto::{cairnpb::Fork, leasepb::Lease, mvccpb::Event};
+use succession::fork::{MAX_FORKS, first_revision, log_start};
 
 use crate::{
     Applied, Auth, Fatal, Members,
@@ -14,6 +15,7 @@ use crate::{
         load_auth,
     },
     members::conf_state_json,
+    site,
 };
 
 /// The granted TTL of each lease in seconds, by its ID.
@@ -97,11 +99,7 @@ impl<E: Engine> Replica<E> {
 
     /// The leases of the snapshot, or of the last [`Replica::replace_leases`]. Events do not show grants and revocations.
     pub fn leases(&self) -> Result<Leases, Fatal> {
-        let decode = |row| match Lease::decode(row) {
-            Ok(lease) => Ok((lease.id, lease.ttl)),
-            Err(error) => Err(Fatal::Store(format!("a row of family lease: {error}"))),
-        };
-        lease_rows(self.engine())?.into_iter().map(decode).collect()
+        read_leases(self.engine())
     }
 
     /// Replaces all leases. Each will start with its whole TTL, because renewals cannot be copied.
@@ -135,6 +133,30 @@ impl<E: Engine> Replica<E> {
     /// Durably makes this the state of a new cluster, whose log begins after `applied`. The source's members, alarms
     /// and versions are dropped. The work does not depend on the number of keys, and can be repeated after a crash.
     pub fn promote(&mut self, members: &Members, applied: Applied) -> Result<(), Fatal> {
+        self.begin_cluster(members, applied, &[])
+    }
+
+    /// Like [`Replica::promote`], for the state of a standby or of its old primary. It does nothing if the state has the
+    /// fork already. Leases get their whole TTL: a checkpoint may be older than the last renewal.
+    pub fn fork(mut self, fork: &Fork, members: &Members) -> Result<(), Fatal> {
+        let mut forks = site::forks(&self.view())?;
+        if forks.last() == Some(fork) {
+            return Ok(());
+        }
+        forks.drain(..forks.len().saturating_sub(MAX_FORKS - 1));
+        forks.push(fork.clone());
+        self.replace_leases(&self.leases()?)?;
+        let (index, term) = log_start(fork);
+        self.begin_cluster(members, Applied { index, term }, &forks)
+    }
+
+    /// One write changes the cluster, so a crash leaves the state of the old one or of the new one.
+    fn begin_cluster(
+        &mut self,
+        members: &Members,
+        applied: Applied,
+        forks: &[Fork],
+    ) -> Result<(), Fatal> {
         let mut old_rows = vec![(Family::Meta, STORAGE_VERSION_KEY.into())];
         for family in CLUSTER_FAMILIES {
             let rows = all_rows(self.engine(), family)?;
@@ -156,11 +178,28 @@ impl<E: Engine> Replica<E> {
             &applied.index.to_be_bytes(),
         )?;
         writer.put_row(Family::Meta, TERM_KEY, &applied.term.to_be_bytes())?;
+        if let Some(fork) = forks.last() {
+            // Serializing strings and numbers cannot fail.
+            let row = serde_json::to_vec(forks).unwrap_or_default();
+            writer.put_row(Family::Cluster, site::FORKS_KEY, &row)?;
+            if fork.is_forced {
+                let unused_key = format!("cairn/fork/{}", fork.cluster_id);
+                writer.skip_to(first_revision(fork), unused_key.into())?;
+            }
+        }
         writer.commit()?;
 
         let wait = true;
         Ok(self.engine().flush_all(wait).map_err(mvcc::Error::from)?)
     }
+}
+
+pub(crate) fn read_leases(rows: &impl Read) -> Result<Leases, Fatal> {
+    let decode = |row| match Lease::decode(row) {
+        Ok(lease) => Ok((lease.id, lease.ttl)),
+        Err(error) => Err(Fatal::Store(format!("a row of family lease: {error}"))),
+    };
+    lease_rows(rows)?.into_iter().map(decode).collect()
 }
 
 #[cfg(test)]

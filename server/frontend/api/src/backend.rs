@@ -8,7 +8,7 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use budget::Budget;
 use proto::{
-    cairnpb::{FollowResponse, Position},
+    cairnpb::{FollowResponse, Position, SiteChanged, SiteStatus, site_change::Change},
     etcdserverpb::{
         AlarmMember, AlarmRequest, AlarmResponse, AuthRoleAddRequest, AuthRoleDeleteRequest,
         AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest,
@@ -52,6 +52,8 @@ pub struct MemberState {
     pub leader: u64,
     /// Whether this member is a learner.
     pub is_learner: bool,
+    /// Whether this member is a standby that has no data yet.
+    pub lacks_copy: bool,
     /// How long there has been no leader; `None` while there is one.
     pub leaderless_for: Option<Duration>,
 }
@@ -181,6 +183,12 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn needs_credentials(&self) -> bool;
     /// Waits until this member has applied every entry that was committed when the call began.
     fn wait_linearizable(&self) -> impl Future<Output = Result<(), Error>> + Send;
+    /// Like [`Backend::wait_linearizable`], before a caller reads keys. That also needs this site to be the primary.
+    fn wait_readable(&self, caller: &Caller) -> impl Future<Output = Result<(), Error>> + Send;
+    /// Names the other site, for a client that this one refuses.
+    fn other_site(&self) -> Option<String>;
+    /// Whether another site has replaced this cluster, which cannot follow it.
+    fn is_superseded(&self) -> bool;
 }
 
 /// The queries that the rate limiter and the audit stream make about callers and keys.
@@ -345,7 +353,7 @@ pub trait ClusterBackend: AuthBackend {
     ) -> impl Future<Output = Result<Vec<Member>, Error>> + Send;
 }
 
-/// The backend of the Maintenance and Journal services.
+/// The backend of the Maintenance, Journal and Site services.
 pub trait MaintenanceBackend: AuthBackend {
     /// Lists, raises or clears alarms.
     fn alarm(
@@ -376,6 +384,13 @@ pub trait MaintenanceBackend: AuthBackend {
     ) -> impl Future<
         Output = Result<mpsc::Receiver<Result<FollowResponse, JournalError>>, JournalError>,
     > + Send;
+    /// The role of this member's site.
+    fn site_status(&self) -> impl Future<Output = Result<SiteStatus, Error>> + Send;
+    /// Changes that role. The error is a message for the user.
+    fn change_site(
+        &self,
+        change: Change,
+    ) -> impl Future<Output = Result<SiteChanged, String>> + Send;
     /// Rewrites the local files to reclaim space.
     fn defragment(&self) -> impl Future<Output = Result<(), Error>> + Send;
     /// Validates, enables or cancels a downgrade to the previous release. Returns the cluster version, such as "3.7".

@@ -79,6 +79,10 @@ pub(crate) async fn admit<B: Backend>(
     is_allowed_on_learner: bool,
 ) -> Result<(), Status> {
     let mut member = backend.member_state();
+    // Its empty store would look like the primary's data, and has no users.
+    if member.lacks_copy {
+        return Err(status::naming_primary(backend, Error::NoCopy));
+    }
     if member.is_learner && !is_allowed_on_learner {
         if member.leader != 0 {
             // Few calls get here. Boxing keeps this large future from enlarging the future of every call.

@@ -8,8 +8,10 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use http::{StatusCode, header};
-use proto::etcdserverpb::{AlarmType, RangeRequest};
+use proto::etcdserverpb::{AlarmMember, AlarmType, RangeRequest};
 use serde_json::json;
+use state::Error;
+use succession::Fence;
 use tracing::warn;
 
 use crate::{
@@ -110,7 +112,7 @@ async fn find_health_problem<B: KvBackend>(
     excluded_alarms: &HashSet<&str>,
     serializable: bool,
 ) -> Option<String> {
-    for alarm in backend.alarms() {
+    for alarm in alarms(backend) {
         let name = AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |alarm| alarm.as_str_name());
         if !excluded_alarms.contains(name) {
             return Some(format!("ALARM {name}"));
@@ -123,8 +125,14 @@ async fn find_health_problem<B: KvBackend>(
     Some(format!("RANGE ERROR:{error}"))
 }
 
+/// The alarms without the fence between two sites. That makes the linearizable read fail, with a clearer reason.
+fn alarms<B: KvBackend>(backend: &B) -> impl Iterator<Item = AlarmMember> {
+    let alarms = backend.alarms().into_iter();
+    alarms.filter(|alarm| Fence::of_alarm(alarm.alarm, alarm.member_id).is_none())
+}
+
 /// Runs the cheapest possible read, to find out whether this member can serve reads.
-async fn read_one_key<B: KvBackend>(backend: &B, serializable: bool) -> Result<(), state::Error> {
+async fn read_one_key<B: KvBackend>(backend: &B, serializable: bool) -> Result<(), Error> {
     let request = RangeRequest {
         keys_only: true,
         limit: 1,
@@ -161,11 +169,11 @@ impl Check {
         }
     }
 
-    async fn run<B: KvBackend>(self, backend: &B) -> Result<(), String> {
+    async fn run<B: KvBackend>(self, backend: &B, query: &Query) -> Result<(), String> {
         match self {
             Self::DataCorruption => {
                 let corrupt = AlarmType::Corrupt as i32;
-                if backend.alarms().iter().any(|alarm| alarm.alarm == corrupt) {
+                if alarms(backend).any(|alarm| alarm.alarm == corrupt) {
                     Err("alarm activated: CORRUPT".to_owned())
                 } else {
                     Ok(())
@@ -173,9 +181,13 @@ impl Check {
             }
             Self::SerializableRead | Self::LinearizableRead => {
                 let serializable = self == Self::SerializableRead;
-                read_one_key(backend, serializable)
-                    .await
-                    .map_err(|error| error.to_string())
+                // With this, a member stays behind its load balancer while its site is a standby, or hands over to one.
+                let accepts_standby =
+                    query.first_value("standby") == Some("true") && !backend.is_superseded();
+                match read_one_key(backend, serializable).await {
+                    Err(Error::Standby | Error::Fenced) if accepts_standby => Ok(()),
+                    result => result.map_err(|error| error.to_string()),
+                }
             }
             Self::NonLearner => {
                 if backend.member_state().is_learner {
@@ -203,7 +215,7 @@ async fn run_checks<B: KvBackend>(
         if excluded.contains(name) {
             continue;
         }
-        let result = check.run(backend).await;
+        let result = check.run(backend, &query).await;
         backend
             .meter()
             .count_probe_check(probe_name, name, result.is_ok());

@@ -81,7 +81,7 @@ impl<B: KvBackend> Kv for KvService<B> {
             .backend
             .compact(&caller, request.into_inner())
             .await
-            .map_err(status::from_error)?;
+            .map_err(|error| status::naming_primary(&self.backend, error))?;
         status::fill_header(&self.backend, &mut response.header);
         Ok(Response::new(response))
     }
@@ -141,7 +141,7 @@ impl KvCall {
                 .clone()
                 .execute(backend, &self.caller)
                 .await
-                .map_err(status::from_error),
+                .map_err(|error| status::naming_primary(backend, error)),
             Err(refusal) => Err(refusal),
         };
         if let Ok(reply) = &mut reply {

@@ -36,7 +36,7 @@ impl<B: LeaseBackend> Lease for LeaseService<B> {
             .backend
             .lease_grant(&caller, request.into_inner())
             .await
-            .map_err(status::from_error)?;
+            .map_err(|error| status::naming_primary(&self.backend, error))?;
         status::fill_header(&self.backend, &mut response.header);
         Ok(Response::new(response))
     }
@@ -51,7 +51,8 @@ impl<B: LeaseBackend> Lease for LeaseService<B> {
             .backend
             .lease_revoke(&caller, request.into_inner())
             .await;
-        let (mut response, deleted_keys) = response.map_err(status::from_error)?;
+        let (mut response, deleted_keys) =
+            response.map_err(|error| status::naming_primary(&self.backend, error))?;
         status::fill_header(&self.backend, &mut response.header);
         let mut response = Response::new(response);
         if self.backend.interceptor().is_some() {
@@ -104,7 +105,7 @@ impl<B: LeaseBackend> Lease for LeaseService<B> {
                 ttl: -1,
                 ..LeaseTimeToLiveResponse::default()
             },
-            Err(error) => return Err(status::from_error(error)),
+            Err(error) => return Err(status::naming_primary(&self.backend, error)),
         };
         status::fill_header(&self.backend, &mut response.header);
         Ok(Response::new(response))
@@ -120,7 +121,7 @@ impl<B: LeaseBackend> Lease for LeaseService<B> {
             .backend
             .lease_leases(&caller)
             .await
-            .map_err(status::from_error)?;
+            .map_err(|error| status::naming_primary(&self.backend, error))?;
         status::fill_header(&self.backend, &mut response.header);
         Ok(Response::new(response))
     }
@@ -161,7 +162,7 @@ impl<B: LeaseBackend> KeepAliveStream<B> {
                 Ok(ttl) => ttl,
                 // TTL 0 is how etcd reports an expired lease.
                 Err(Error::LeaseNotFound) => 0,
-                Err(error) => return Err(status::from_error(error)),
+                Err(error) => return Err(status::naming_primary(backend, error)),
             };
             Ok(Some(response))
         };

@@ -39,6 +39,7 @@ mod meter;
 mod methods;
 mod range_stream;
 mod request_body;
+mod site;
 mod slow;
 mod snapshot;
 mod status;
@@ -53,7 +54,7 @@ use axum::{Router, extract::Request, response::IntoResponse};
 use budget::Budget;
 use http::{HeaderValue, Version, header};
 use proto::{
-    cairnpb::{journal_server::JournalServer, usage_server::UsageServer},
+    cairnpb::{journal_server::JournalServer, site_server::SiteServer, usage_server::UsageServer},
     etcdserverpb::{
         auth_server::AuthServer, cluster_server::ClusterServer, kv_server::KvServer,
         lease_server::LeaseServer, maintenance_server::MaintenanceServer,
@@ -211,6 +212,12 @@ fn services<B: FullBackend>(backend: B, tracer: Option<Tracer>) -> Router {
         .add_service(grpc_server!(
             JournalServer,
             Intercepted(journal::JournalService {
+                backend: backend.clone()
+            })
+        ))
+        .add_service(grpc_server!(
+            SiteServer,
+            Intercepted(site::SiteService {
                 backend: backend.clone()
             })
         ))

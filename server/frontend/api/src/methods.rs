@@ -33,6 +33,8 @@ const SERVER_STREAM: &str = "server_stream";
 /// All methods that a client port of Cairn or etcd serves: service, method, kind.
 pub(crate) const METHODS: &[(&str, &str, &str)] = &[
     ("cairnpb.Journal", "Follow", SERVER_STREAM),
+    ("cairnpb.Site", "Change", UNARY),
+    ("cairnpb.Site", "Status", UNARY),
     ("cairnpb.Usage", "List", UNARY),
     ("cairnpb.Usage", "Sample", UNARY),
     ("etcdserverpb.Auth", "AuthDisable", UNARY),

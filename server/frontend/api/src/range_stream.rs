@@ -37,9 +37,9 @@ pub(crate) async fn open<B: KvBackend>(
     let span = start_span(&request);
     if !request.serializable {
         backend
-            .wait_linearizable()
+            .wait_readable(&caller)
             .await
-            .map_err(status::from_error)?;
+            .map_err(|error| status::naming_primary(backend, error))?;
     }
     let permit = backend
         .permit_read(&caller, &request.key, &request.range_end)

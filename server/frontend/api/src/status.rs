@@ -25,6 +25,15 @@ pub(crate) fn from_error(error: Error) -> Status {
     Status::new(code, error.text())
 }
 
+/// Like [`from_error`]. If the call is refused because this site is not the primary, the message names the other one.
+pub(crate) fn naming_primary<B: Backend>(backend: &B, error: Error) -> Status {
+    let is_wrong_site = matches!(error, Error::Standby | Error::NoCopy | Error::Fenced);
+    match is_wrong_site.then(|| backend.other_site()).flatten() {
+        Some(other) => Status::unavailable(format!("{error}; use {other}")),
+        None => from_error(error),
+    }
+}
+
 /// Fills in a header's IDs and term, and the current revision if it has none.
 pub(crate) fn fill_header<B: Backend>(backend: &B, header: &mut Option<ResponseHeader>) {
     let header = header.get_or_insert_default();

@@ -162,7 +162,8 @@ impl Follower {
         let follower = Self {
             config: config.clone(),
             paths: DataPaths::of(config),
-            source: connect(follow)?,
+            source: Source::new(&with_password(follow, "--cairn-follow")?)
+                .context("--cairn-follow cannot be used")?,
             peers,
             replica: SharedReplica::default(),
             progress: Mutex::new(progress),
@@ -311,21 +312,20 @@ impl Follower {
     }
 }
 
-/// The source, with the password from its file.
-fn connect(follow: &Follow) -> anyhow::Result<Source> {
+/// The settings of the client for another cluster, with the password from its file. `flag` names its endpoints.
+///
+/// # Errors
+/// The file cannot be read.
+pub fn with_password(follow: &Follow, flag: &str) -> anyhow::Result<config::Client> {
     let mut settings = follow.source.clone();
     if let Some(path) = &follow.password_file {
-        let password = read_small_file(path)?.with_context(|| {
-            format!(
-                "--cairn-follow-password-file={} does not exist",
-                path.display()
-            )
-        })?;
+        let password = read_small_file(path)?
+            .with_context(|| format!("{flag}-password-file={} does not exist", path.display()))?;
         settings.credentials = Some(Credentials::Password {
             name: follow.user.clone(),
             // Editors and `echo` end a file with a line break.
             password: password.trim_end_matches(['\r', '\n']).to_owned(),
         });
     }
-    Source::new(&settings).context("--cairn-follow cannot be used")
+    Ok(settings)
 }

@@ -134,13 +134,16 @@ impl Follower {
 }
 
 /// Checks that `bytes` fit into `folder` beside the reserve. Returns the bytes that would remain.
-pub(crate) fn check_disk(folder: &Path, bytes: u64) -> anyhow::Result<u64> {
+///
+/// # Errors
+/// They do not.
+pub fn check_disk(folder: &Path, bytes: u64) -> anyhow::Result<u64> {
     let free =
         free_bytes(folder).with_context(|| format!("could not inspect {}", folder.display()))?;
     let needed = bytes.saturating_add(RESERVED_BYTES);
     free.checked_sub(needed).with_context(|| {
         format!(
-            "the migration needs {} free in {}. Free space there, or enlarge the disk",
+            "the copy needs {} free in {}. Free space there, or enlarge the disk",
             ByteSize(needed),
             folder.display()
         )

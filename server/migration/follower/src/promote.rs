@@ -54,7 +54,10 @@ impl Follower {
 
 /// Removes what an interrupted promotion has left, and tries the steps that could fail because of `--wal-dir`. Such a
 /// failure must come at the start, and not after the source is stopped.
-pub(crate) fn prepare_log_folder(log: &Path) -> anyhow::Result<()> {
+///
+/// # Errors
+/// The log could not be created.
+pub fn prepare_log_folder(log: &Path) -> anyhow::Result<()> {
     let staged_log = staged(log);
     let try_steps = || -> anyhow::Result<()> {
         ignore_missing(fs::remove_dir_all(&staged_log))?;
@@ -70,14 +73,19 @@ pub(crate) fn prepare_log_folder(log: &Path) -> anyhow::Result<()> {
     })
 }
 
-fn staged(log: &Path) -> PathBuf {
+/// The folder in which a log is written before it gets its name.
+pub fn staged(log: &Path) -> PathBuf {
     // Collecting the components drops a trailing slash.
     let mut path = log.components().collect::<PathBuf>().into_os_string();
     path.push(STAGING_SUFFIX);
     path.into()
 }
 
-fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
+/// Counts the removal of something that does not exist as a success.
+///
+/// # Errors
+/// Any other error.
+pub fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         result => result,

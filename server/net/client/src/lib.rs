@@ -11,6 +11,7 @@ mod failover;
 mod journal;
 mod members;
 mod page;
+mod site;
 mod snapshot;
 
 pub use channel::collector_channel;

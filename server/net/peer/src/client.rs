@@ -164,6 +164,23 @@ impl Client {
         Ok((head.status, head.headers, collected.to_bytes()))
     }
 
+    /// Posts `body` to `path` at the first of a member's `urls` that responds, and returns the response's body.
+    ///
+    /// # Errors
+    /// None responds, or the response is an error, whose text is returned.
+    pub async fn post(&self, urls: &[String], path: &str, body: Vec<u8>) -> Result<Bytes, String> {
+        let mut last_error = "the member has no URL".to_owned();
+        for url in urls {
+            match self.call(Method::POST, url, path, body.clone()).await {
+                Ok((StatusCode::OK, _, body)) => return Ok(body),
+                Ok((status, _, body)) if body.is_empty() => return Err(status.to_string()),
+                Ok((_, _, body)) => return Err(String::from_utf8_lossy(&body).trim().to_owned()),
+                Err(error) => last_error = error,
+            }
+        }
+        Err(last_error)
+    }
+
     /// The body of the page at `path`, from the first of a member's `urls` that has it.
     pub async fn get(&self, urls: &[String], path: &str) -> Option<Bytes> {
         for url in urls {

@@ -82,7 +82,7 @@ impl api::KvBackend for NodeBackend {
                 .shared
                 .budget
                 .hold_request(request.key.len() + request.range_end.len());
-            self.wait_linearizable().await?;
+            self.wait_readable(caller).await?;
         }
 
         let read_began = self.shared.now();
@@ -146,7 +146,7 @@ impl api::KvBackend for NodeBackend {
             let _span = child_spans::txn(&request);
             if !mvcc::is_serializable(&request) {
                 let _budget_hold = self.shared.budget.hold_request(request.encoded_len());
-                self.wait_linearizable().await?;
+                self.wait_readable(caller).await?;
             }
             let began = self.shared.now();
             let response = self.read_as_caller(caller, request).await;

@@ -247,6 +247,7 @@ impl api::LeaseBackend for NodeBackend {
 
     async fn lease_keep_alive(&self, caller: &Caller, id: i64) -> Result<i64, Error> {
         let _span = child_spans::lease_renew(id);
+        self.shared.site.check_primary()?;
         self.retry_while_leaderless(|| async move {
             match self.remote_leader() {
                 Some((client, urls)) => {
@@ -265,6 +266,7 @@ impl api::LeaseBackend for NodeBackend {
         caller: &Caller,
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Error> {
+        self.shared.site.check_primary()?;
         self.require_user(caller).await?;
         let permit = if request.keys {
             self.check_lease_key_permissions(caller, &[request.id], check_read_key)

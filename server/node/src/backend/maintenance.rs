@@ -11,14 +11,17 @@ use api::{
 };
 use mvcc::Engine;
 use peer::MemberHash;
+use process::format_error;
 use proto::{
-    cairnpb::{FollowResponse, Position},
+    cairnpb::{FollowResponse, Position, SiteChanged, SiteStatus, site_change::Change},
     etcdserverpb::{
         AlarmRequest, AlarmResponse, AlarmType, DowngradeInfo, DowngradeRequest, HashKvRequest,
         HashKvResponse, HashResponse, InternalRaftRequest, ResponseHeader, StatusResponse,
+        alarm_request::AlarmAction,
     },
 };
 use state::{Error, Published, Reply, version};
+use succession::Fence;
 use tokio::{
     sync::{mpsc, oneshot},
     time::{sleep, timeout},
@@ -31,7 +34,7 @@ use crate::{
     journal,
     raft::RaftInput,
     shared::{Shared, Snapshot},
-    snapshots,
+    site, snapshots,
 };
 
 impl NodeBackend {
@@ -81,6 +84,12 @@ async fn defragment(shared: Arc<Shared>) -> Result<(), Error> {
 
 impl api::MaintenanceBackend for NodeBackend {
     async fn alarm(&self, caller: &Caller, request: AlarmRequest) -> Result<AlarmResponse, Error> {
+        // `etcdctl alarm disarm` would otherwise let two sites write.
+        if request.action() != AlarmAction::Get
+            && Fence::of_alarm(request.alarm, request.member_id).is_some()
+        {
+            return Err(Error::FenceIsNoAlarm);
+        }
         let proposal = InternalRaftRequest {
             alarm: Some(request),
             ..InternalRaftRequest::default()
@@ -192,6 +201,20 @@ impl api::MaintenanceBackend for NodeBackend {
         after: Option<Position>,
     ) -> Result<mpsc::Receiver<Result<FollowResponse, JournalError>>, JournalError> {
         journal::stream_entries(&self.shared, after).await
+    }
+
+    async fn site_status(&self) -> Result<SiteStatus, Error> {
+        site::status(&self.shared).await.map_err(|error| {
+            self.shared.fail_node(format_error(&error));
+            Error::Stopped
+        })
+    }
+
+    async fn change_site(&self, change: Change) -> Result<SiteChanged, String> {
+        // A task of its own, so that a client that disconnects cannot leave a switchover halfway.
+        let changed = tokio::spawn(site::change(Arc::clone(&self.shared), change)).await;
+        let changed = changed.unwrap_or_else(|panic| Err(panic.into()));
+        changed.map_err(|error| format_error(&error))
     }
 
     async fn defragment(&self) -> Result<(), Error> {

@@ -1,13 +1,17 @@
 //! How the process ends: its last log lines, its exit code, and the termination message for the operator.
 
-use std::process::ExitCode;
+use std::{
+    env, io,
+    os::unix::process::CommandExt,
+    process::{Command, ExitCode},
+};
 
 use config::{Config, Guard, Log};
 use contract::Refusal;
 use datadir::failure::Failure;
 use mvcc::Fault;
-use process::{command::FAILED, format_error};
-use tracing::{Level, enabled, error, warn};
+use process::{command::FAILED, files, format_error};
+use tracing::{Level, enabled, error, info, warn};
 
 use crate::{guard, shared::StopReason};
 
@@ -39,6 +43,12 @@ pub fn report_invalid_flags(problem: &str, log: Option<&Log>) -> ExitCode {
 pub(super) fn report_outcome(config: &Config, outcome: anyhow::Result<StopReason>) -> ExitCode {
     match outcome {
         Ok(StopReason::Signal) => ExitCode::SUCCESS,
+        Ok(StopReason::NewRole) => {
+            info!("restarting for the new role");
+            let error = restart();
+            error!(%error, "could not restart; start this member again");
+            ExitCode::from(FAILED)
+        }
         Ok(StopReason::Removed) => {
             error!("the member has been permanently removed from the cluster");
             match &config.guard {
@@ -61,6 +71,19 @@ pub(super) fn report_outcome(config: &Config, outcome: anyhow::Result<StopReason
             }
         }
     }
+}
+
+/// Replaces this process with a new one that has the same ID, so that no supervisor notices. Returns only on a failure.
+fn restart() -> io::Error {
+    files::restore_umask();
+    // The link still works after an upgrade has replaced the file, but would name the process "exe".
+    let program = env::current_exe().ok().filter(|path| path.exists());
+    let mut arguments = env::args_os();
+    let mut command = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
+    command
+        .arg0(arguments.next().unwrap_or_default())
+        .args(arguments)
+        .exec()
 }
 
 /// Returns the exit code of a member that cannot start or continue. If a restart cannot help, the operator gets a

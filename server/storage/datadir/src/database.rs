@@ -178,6 +178,11 @@ impl Source {
         })
     }
 
+    /// The index of the state's last entry.
+    pub fn last_index(&self) -> u64 {
+        self.applied.index
+    }
+
     /// Checks that the state ends with entry `index`, as its sender or manifest claims.
     ///
     /// # Errors

@@ -458,6 +458,19 @@ pub fn record_owner(folder: &Path, owner: &str) -> Result<(), OpenError> {
     }
 }
 
+/// Removes the owner, because the engine's member leaves its cluster with the data.
+///
+/// # Errors
+/// I/O errors.
+pub fn forget_owner(folder: &Path) -> Result<(), OpenError> {
+    let path = folder.join(OWNER_FILE);
+    match fs::remove_file(&path) {
+        Ok(()) => sync_folder(folder),
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(cause) => Err(io_error("remove", &path)(cause)),
+    }
+}
+
 fn check_format(database: &Path) -> Result<(), OpenError> {
     let path = database.join(FORMAT_FILE);
     let found = read_one_line_file(&path)?.unwrap_or_default();

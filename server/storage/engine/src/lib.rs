@@ -45,7 +45,7 @@ mod worker;
 pub use fault::fault_of;
 pub use files::{Checkpoint, complete_checkpoint, is_checkpoint_file};
 pub use layout::{
-    FORMAT_VERSION, OpenError, check, clear, exists, owner, record_owner, spare_bytes,
+    FORMAT_VERSION, OpenError, check, clear, exists, forget_owner, owner, record_owner, spare_bytes,
 };
 pub use options::{MEMTABLE_BYTES, Options};
 pub use rocks::RocksEngine;

@@ -15,6 +15,7 @@ use crate::{
     server,
     snapshot::{self, SNAPSHOT},
     spelling::{closest, suggest},
+    standby::{self, STANDBY},
     tcp_gateway::{self, GATEWAY},
     usage::{self, USAGE},
 };
@@ -24,7 +25,7 @@ const HELP: &str = "help";
 /// The same as `--version`.
 pub(crate) const VERSION: &str = "version";
 
-const COMMAND_NAMES: [&str; 23] = [
+const COMMAND_NAMES: [&str; 24] = [
     BACKUP,
     CHECK,
     COMPLETION,
@@ -46,6 +47,7 @@ const COMMAND_NAMES: [&str; 23] = [
     MCP,
     MIGRATE,
     SNAPSHOT,
+    STANDBY,
     USAGE,
     VERSION,
 ];
@@ -76,6 +78,7 @@ pub(crate) fn dispatch(
         Some(MCP) => mcp::parse(args, env),
         Some(MIGRATE) => migrate::parse(args, env),
         Some(SNAPSHOT) => snapshot::parse(args, env),
+        Some(STANDBY) => standby::parse(args, env),
         Some(USAGE) => usage::parse(args, env),
         Some(VERSION) => {
             args.insert(0, "--version".to_owned());
@@ -221,7 +224,7 @@ fn takes_value(command: &clap::Command, arg: &str) -> Option<bool> {
 /// resembles no command: it may be a stray value, and the server's parser reports those in etcd's words.
 fn check_for_typo(word: &str, is_first_argument: bool) -> Result<(), Error> {
     // The word may be a nested command without its group, such as `restore`.
-    let mut suggestions: Vec<String> = [SNAPSHOT, BACKUP, MIGRATE]
+    let mut suggestions: Vec<String> = [SNAPSHOT, BACKUP, MIGRATE, STANDBY]
         .into_iter()
         .filter_map(|name| COMMAND_TREE.find_subcommand(name))
         .filter(|group| group.find_subcommand(word).is_some())
@@ -290,13 +293,15 @@ mod tests {
 
     #[test]
     fn every_command_has_its_own_help() {
-        let nested = [SNAPSHOT, BACKUP, MIGRATE].into_iter().flat_map(|group| {
-            let commands = COMMAND_TREE
-                .find_subcommand(group)
-                .unwrap()
-                .get_subcommands();
-            commands.map(move |command| format!("{group} {}", command.get_name()))
-        });
+        let nested = [SNAPSHOT, BACKUP, MIGRATE, STANDBY]
+            .into_iter()
+            .flat_map(|group| {
+                let commands = COMMAND_TREE
+                    .find_subcommand(group)
+                    .unwrap()
+                    .get_subcommands();
+                commands.map(move |command| format!("{group} {}", command.get_name()))
+            });
         let top_level = COMMAND_NAMES
             .into_iter()
             .filter(|name| ![HELP, VERSION].contains(name))

@@ -18,7 +18,9 @@ use crate::{
     migrate::MigrateArgs,
     offline::{CHECK, EXPORT},
     pflags::CommandSpec,
-    snapshot, tcp_gateway,
+    snapshot,
+    standby::StandbyArgs,
+    tcp_gateway,
     usage::UsageArgs,
 };
 
@@ -72,6 +74,7 @@ pub(crate) static COMMAND_TREE: LazyLock<clap::Command> = LazyLock::new(|| {
             BackupArgs::command(),
             McpArgs::command(),
             MigrateArgs::command(),
+            StandbyArgs::command(),
             UsageArgs::command(),
         ])
         .subcommands(keys::COMMANDS.map(CommandSpec::to_clap))

@@ -360,6 +360,32 @@ flags! {
             "A user of the followed etcd with the role root.";
         "cairn-follow-password-file" Text, "", Works,
             "Path to a file with the password of that user. Without it, the member does not log in.";
+        "cairn-site" Text, "", Works,
+            "Name of this member's site, such as east. A standby cluster and its primary have different ones.";
+        "cairn-standby" Bool, "false", Works,
+            "With an empty data directory, begin as a member of a standby of the other site. Afterwards the data has the role.";
+        "cairn-standby-delay" Duration, "0s", Works,
+            "As a standby, apply each write only this long after the primary did.";
+        "cairn-standby-stale-reads" Bool, "false", Works,
+            "As a standby, answer linearizable reads from the copy instead of refusing them.";
+        "cairn-remote" Text, "", Works,
+            "Client URLs of the cluster at the other site. A standby follows them, and a primary asks them whether it is replaced.";
+        "cairn-remote-cacert" Text, "", Works,
+            "Path to the CA bundle that verifies the other site.";
+        "cairn-remote-cert" Text, "", Works,
+            "Path to the client certificate for the other site.";
+        "cairn-remote-key" Text, "", Works,
+            "Path to the key of the client certificate for the other site.";
+        "cairn-remote-insecure-skip-tls-verify" Bool, "false", Works,
+            "Do not verify the other site. Only for one that runs with --auto-tls.";
+        "cairn-remote-user" Text, "root", Works,
+            "A user with the role root, for the other site.";
+        "cairn-remote-password-file" Text, "", Works,
+            "Path to a file with the password for the other site. Without it, the member does not log in.";
+        "cairn-remote-archive" Text, "", Works,
+            "Location of the other site's backups. A standby follows it while it cannot reach --cairn-remote, and claims a promotion in it.";
+        "cairn-remote-archive-key-file" Text, "", Works,
+            "Paths to the keys with which the other site's backups are encrypted, separated by commas.";
         "cairn-client-cert-optional" Bool, "false", Works,
             "Accept clients without a certificate in spite of --client-cert-auth. A certificate that is shown must be valid.";
         "cairn-oidc-file" Text, "", Works,

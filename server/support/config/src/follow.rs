@@ -1,23 +1,23 @@
-//! `--cairn-follow` and the flags that go with it.
+//! `--cairn-follow` and `--cairn-remote`, and the flags that go with each.
 
 use std::{path::PathBuf, time::Duration};
 
 use crate::{Client, Error, FlagValues, KeyPair, flags::default_of};
 
-/// The flags that make sense only with `--cairn-follow`.
+/// The endings of the flags that make sense only with the one that names the endpoints.
 const DEPENDENT_FLAGS: [&str; 6] = [
-    "cairn-follow-cacert",
-    "cairn-follow-cert",
-    "cairn-follow-key",
-    "cairn-follow-insecure-skip-tls-verify",
-    "cairn-follow-user",
-    "cairn-follow-password-file",
+    "cacert",
+    "cert",
+    "key",
+    "insecure-skip-tls-verify",
+    "user",
+    "password-file",
 ];
 /// The timeouts for the source, as etcdctl's defaults.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The etcd that a member copies until a cut-over.
+/// Another cluster that a member calls: the etcd that it copies until a cut-over, or the cluster at the other site.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Follow {
     /// How to connect to it, without credentials.
@@ -29,38 +29,39 @@ pub struct Follow {
 }
 
 impl Follow {
-    /// Reads the flags; `None` without `--cairn-follow`.
-    pub(crate) fn from_flags(flags: &FlagValues<'_>) -> Result<Option<Self>, Error> {
-        let invalid = |problem: &str| Err(Error::Invalid(problem.to_owned()));
-        let is_changed = |name: &str| flags.text(name) != default_of(name);
-        let endpoints = split_endpoints(&flags.text("cairn-follow"));
+    /// Reads the flag with this name, and those that begin with it. `None` without the former.
+    pub(crate) fn from_flags(flags: &FlagValues<'_>, flag: &str) -> Result<Option<Self>, Error> {
+        let invalid = |problem: String| Err(Error::Invalid(problem));
+        let name = |ending: &str| format!("{flag}-{ending}");
+        let is_changed = |ending: &str| flags.text(&name(ending)) != default_of(&name(ending));
+        let endpoints = split_endpoints(&flags.text(flag));
         if endpoints.is_empty() {
             // Without this refusal, the member would start an empty cluster that looks like the migrated one.
-            return match DEPENDENT_FLAGS.into_iter().find(|name| is_changed(name)) {
-                Some(name) => invalid(&format!("--{name} needs --cairn-follow")),
+            return match DEPENDENT_FLAGS
+                .into_iter()
+                .find(|ending| is_changed(ending))
+            {
+                Some(ending) => invalid(format!("--{flag}-{ending} needs --{flag}")),
                 None => Ok(None),
             };
         }
 
-        let certificate = match (
-            flags.path("cairn-follow-cert"),
-            flags.path("cairn-follow-key"),
-        ) {
+        let certificate = match (flags.path(&name("cert")), flags.path(&name("key"))) {
             (Some(certificate), Some(key)) => Some(KeyPair { certificate, key }),
             (None, None) => None,
             _ => {
-                return invalid(
-                    "--cairn-follow-cert and --cairn-follow-key belong together: give both",
-                );
+                return invalid(format!(
+                    "--{flag}-cert and --{flag}-key belong together: give both"
+                ));
             }
         };
-        let password_file = flags.path("cairn-follow-password-file");
-        if is_changed("cairn-follow-user") && password_file.is_none() {
-            return invalid("--cairn-follow-user needs --cairn-follow-password-file");
+        let password_file = flags.path(&name("password-file"));
+        if is_changed("user") && password_file.is_none() {
+            return invalid(format!("--{flag}-user needs --{flag}-password-file"));
         }
 
-        let ca = flags.path("cairn-follow-cacert");
-        let insecure_skip_verify = flags.bool("cairn-follow-insecure-skip-tls-verify");
+        let ca = flags.path(&name("cacert"));
+        let insecure_skip_verify = flags.bool(&name("insecure-skip-tls-verify"));
         let source = Client {
             endpoints,
             secure: certificate.is_some() || ca.is_some() || insecure_skip_verify,
@@ -76,7 +77,7 @@ impl Follow {
         };
         Ok(Some(Self {
             source,
-            user: flags.text("cairn-follow-user"),
+            user: flags.text(&name("user")),
             password_file,
         }))
     }

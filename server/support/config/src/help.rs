@@ -3,7 +3,7 @@
 use crate::{Effect, Flag, flags};
 
 /// The usage and the summary of each command.
-const COMMANDS: [(&str, &str); 16] = [
+const COMMANDS: [(&str, &str); 17] = [
     ("[flags]", "Start a cairn server."),
     (
         "get|put|del|watch KEY [--help]",
@@ -39,6 +39,10 @@ const COMMANDS: [(&str, &str); 16] = [
     (
         "migrate check|status|cutover|abort|back [--help]",
         "Move from a running etcd to Cairn, and back.",
+    ),
+    (
+        "standby status|switchover|demote|promote|cancel|rejoin [--help]",
+        "Watch a standby cluster, and change the roles of two sites.",
     ),
     (
         "mcp [--help]",

@@ -38,9 +38,11 @@ mod pflags;
 mod reference;
 mod security;
 mod server;
+mod site;
 mod snapshot;
 mod sources;
 mod spelling;
+mod standby;
 mod tcp_gateway;
 #[cfg(test)]
 mod tests;
@@ -74,7 +76,9 @@ pub use mcp::{Mcp, McpHttp, McpOAuth};
 pub use migrate::{Cutover, Migrate};
 pub use security::{KeyPair, Security, SharedTlsSettings, is_secure};
 pub use server::Config;
+pub use site::{Site, check_site_name};
 pub use snapshot::{Snapshot, SnapshotRestore, SnapshotTask};
+pub use standby::{PromotionWay, Standby, StandbyTask};
 pub use tcp_gateway::TcpGateway;
 pub use token::{AuthToken, Jwt};
 pub use tracing::Tracing;
@@ -125,6 +129,8 @@ pub enum Command {
     Snapshot(Box<Snapshot>),
     /// Move from a running etcd, or back to one.
     Migrate(Box<Migrate>),
+    /// Watch a standby, or change the roles of two sites.
+    Standby(Box<Standby>),
     /// Serve the Model Context Protocol.
     Mcp(Box<Mcp>),
     /// Get, put, delete or watch keys.

@@ -272,7 +272,7 @@ impl FollowerArgs {
 }
 
 impl FormatArgs {
-    fn is_json(&self) -> Result<bool, String> {
+    pub(crate) fn is_json(&self) -> Result<bool, String> {
         match self.write_out.as_str() {
             "json" => Ok(true),
             "simple" => Ok(false),

@@ -10,7 +10,7 @@ use std::{
 
 use crate::{
     Audit, AuthToken, AutoCompaction, Command, Discovery, Effect, Environment, Error, FlagValues,
-    Follow, Guard, Log, ReadFile, Security, SharedTlsSettings, Tracing, Url, config_file,
+    Follow, Guard, Log, ReadFile, Security, SharedTlsSettings, Site, Tracing, Url, config_file,
     experimental,
     flags::{all_flags, default_of},
     gates, security, sources, values,
@@ -178,6 +178,8 @@ pub struct Config {
     pub drop_v2_keys: bool,
     /// The etcd that this member copies before it serves.
     pub follow: Option<Follow>,
+    /// The settings for a standby cluster at another site, or for being one.
+    pub site: Site,
     /// Whether fsync is disabled.
     pub unsafe_no_fsync: bool,
     /// Set by the operator: the guard that stops a member with a lost volume from bootstrapping again.
@@ -343,7 +345,8 @@ impl Config {
             raft_write_timeout: read_peer_timeout(flags, "raft-write-timeout", &mut warnings),
             force_new_cluster: flags.bool("force-new-cluster"),
             drop_v2_keys: flags.bool("cairn-drop-v2-keys"),
-            follow: Follow::from_flags(flags)?,
+            follow: Follow::from_flags(flags, "cairn-follow")?,
+            site: Site::from_flags(flags)?,
             unsafe_no_fsync: flags.bool("unsafe-no-fsync"),
             guard: Guard::from_flags(flags)?,
             // The caller fills in where the values came from.

@@ -183,6 +183,19 @@ points! {
     /// A cut-over has stopped the source, and no follower is asked to commit.
     CUTOVER_AFTER_STOP = "cutoverAfterStop";
 
+    /// A standby has begun its log for a new base, and not loaded that.
+    STANDBY_BEFORE_BASE = "standbyBeforeBase";
+    /// A promotion has fenced the primary, and no member of the standby has stopped following.
+    SITE_AFTER_FENCE = "siteAfterFence";
+    /// A promotion has claimed the succession, and no member knows that.
+    SITE_AFTER_CLAIM = "siteAfterClaim";
+    /// A member's next role is durable, and its data is that of the old role.
+    SITE_AFTER_RECORD = "siteAfterRecord";
+    /// A member's engine has the fork, and its log is that of the old role.
+    SITE_AFTER_STATE = "siteAfterState";
+    /// A member has the log of its new role, and its record says that the change is not complete.
+    SITE_AFTER_LOG = "siteAfterLog";
+
     /// A file of the bootstrap guard is durable under its temporary name.
     GUARD_BEFORE_RENAME = "guardBeforeRename";
     /// The bootstrap guard's file is renamed, but the directory is not synced.

@@ -9,6 +9,8 @@ use rustix::{
 };
 use tracing::warn;
 
+static ORIGINAL_UMASK: std::sync::OnceLock<Mode> = std::sync::OnceLock::new();
+
 /// With this limit of open files or a lower one, the server refuses to start, as etcd does.
 const TOO_FEW_OPEN_FILES: u64 = 150;
 /// File descriptors reserved for the WAL, the engine and other essential files, but never more than half of the limit.
@@ -73,7 +75,15 @@ pub fn descriptors_for_engine() -> Option<i32> {
 /// Makes new files and folders accessible by their owner only, whatever the umask was. Call it after unix sockets are
 /// bound: their permissions follow the umask that the server was started with, as in etcd.
 pub fn set_private_umask() {
-    umask(Mode::RWXG | Mode::RWXO);
+    let original = umask(Mode::RWXG | Mode::RWXO);
+    ORIGINAL_UMASK.get_or_init(|| original);
+}
+
+/// Undoes [`set_private_umask`].
+pub fn restore_umask() {
+    if let Some(original) = ORIGINAL_UMASK.get() {
+        umask(*original);
+    }
 }
 
 /// Warns in etcd's words if other users have access to a folder. The folder is not changed: a pod's `fsGroup` may need

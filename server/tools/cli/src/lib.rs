@@ -17,6 +17,7 @@ pub mod migrate;
 mod proxy_loop;
 pub mod snapshot;
 mod srv;
+pub mod standby;
 mod table;
 pub mod tcp_gateway;
 pub mod usage;

@@ -90,12 +90,12 @@ async fn status(settings: &Client, as_json: bool) -> Result<(), CommandError> {
 }
 
 /// Prints lines. A closed pipe must not end a cut-over halfway, so a failed write is ignored.
-fn print(text: &str) {
+pub(crate) fn print(text: &str) {
     let _ = writeln!(io::stdout(), "{}", printable(text.trim_end()));
 }
 
 /// Escapes control characters except line breaks. Names and errors come from other servers, and go to a terminal.
-fn printable(text: &str) -> String {
+pub(crate) fn printable(text: &str) -> String {
     let escape = |c: char| {
         if c.is_control() && c != '\n' {
             c.escape_default().collect()

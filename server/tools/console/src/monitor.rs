@@ -9,6 +9,7 @@ use std::{
 use client::{Member, Members, describe_status};
 use futures::future::join_all;
 use inspect::{CallError, Cluster, Store};
+use proto::cairnpb::{SiteRole, SiteStatus};
 use proto::etcdserverpb::{
     self as pb, MemberListRequest, RangeRequest, StatusResponse, cluster_client::ClusterClient,
 };
@@ -27,6 +28,8 @@ pub(crate) struct Picture {
     /// The cluster's member list.
     pub members: Vec<pb::Member>,
     pub endpoints: Vec<Endpoint>,
+    /// The roles of the endpoints that belong to one of two sites.
+    pub sites: Vec<(String, SiteStatus)>,
     /// Why a linearizable read failed.
     pub read_problem: Option<String>,
     /// The oldest first.
@@ -89,6 +92,15 @@ impl Monitor {
 }
 
 impl Picture {
+    /// The status of an endpoint if none belongs to a primary that accepts writes.
+    pub fn passive_site(&self) -> Option<&SiteStatus> {
+        let mut statuses = self.sites.iter().map(|(_, status)| status);
+        let first = statuses.clone().next()?;
+        statuses
+            .all(|status| status.role() != SiteRole::Primary)
+            .then_some(first)
+    }
+
     pub fn statuses(&self) -> impl Iterator<Item = &StatusResponse> {
         self.endpoints
             .iter()
@@ -119,8 +131,15 @@ async fn sample(cluster: &Cluster, members: &Members, previous: &Picture) -> Pic
     let list = cluster.call(MemberListRequest::default(), |channel, request| async {
         ClusterClient::new(channel).member_list(request).await
     });
-    let (endpoints, list, read) = tokio::join!(endpoints, list, time_read(cluster));
+    let (endpoints, list, read, sites) =
+        tokio::join!(endpoints, list, time_read(cluster), members.site_statuses());
+    let sites = sites
+        .into_iter()
+        .filter_map(|(member, status)| Some((member.endpoint, status.ok()?)));
     let mut picture = Picture {
+        sites: sites
+            .filter(|(_, status)| !status.site.is_empty() || status.role() != SiteRole::Primary)
+            .collect(),
         members: list.map_or_else(|_| previous.members.clone(), |list| list.members),
         endpoints,
         read_problem: read.as_ref().err().map(ToString::to_string),

@@ -67,6 +67,12 @@ fn advice(status: &Status) -> &'static str {
     }
 }
 
+/// Whether a member has refused a call because its site is not the primary.
+fn is_not_primary(status: &Status) -> bool {
+    let texts = ["cairn: this is a standby,", "cairn: this cluster is fenced"];
+    texts.iter().any(|text| status.message().starts_with(text))
+}
+
 impl Cluster {
     /// Sends a request that is safe to repeat to any member.
     ///
@@ -196,7 +202,19 @@ impl Store for Cluster {
         };
         let response = self.call(request, move |channel, request| async move {
             let mut client = KvClient::new(channel).max_decoding_message_size(max_bytes);
-            client.range(request).await
+            let (metadata, extensions, range) = request.into_parts();
+            let request = |serializable| {
+                let range = RangeRequest {
+                    serializable,
+                    ..range.clone()
+                };
+                Request::from_parts(metadata.clone(), extensions.clone(), range)
+            };
+            match client.range(request(range.serializable)).await {
+                // People look into a standby for an earlier state, and into a replaced primary for its lost writes.
+                Err(status) if is_not_primary(&status) => client.range(request(true)).await,
+                result => result,
+            }
         });
         response.await.map_err(|error| {
             // The first text is that of this client's limit, the second that of the server's.

@@ -4,7 +4,10 @@ use audit::{Details, Operation, OperationKind};
 use bytes::Bytes;
 use prost::Message;
 use proto::{
-    cairnpb::{FollowRequest, SampleRequest, SampleResponse, UsageRequest, UsageResponse},
+    cairnpb::{
+        FollowRequest, SampleRequest, SampleResponse, SiteChange, SiteChanged, SiteStatus,
+        SiteStatusRequest, UsageRequest, UsageResponse,
+    },
     etcdserverpb::{
         alarm_request::AlarmAction, range_request::SortTarget, request_op::Request,
         response_op::Response, *,
@@ -336,6 +339,8 @@ describe! {
     // A snapshot and following the journal only read, but they copy all keys, so they are always audited.
     SnapshotRequest => |_| always_audited(),
     FollowRequest => |_| always_audited(),
+    SiteStatusRequest => |_| read(),
+    SiteChange => |r| always_audited().with_detail("change", r.change.as_ref().map(|change| format!("{change:?}"))),
     UsageRequest => |_| read(),
     SampleRequest => |_| read(),
 }
@@ -403,14 +408,15 @@ impl DescribeResponse for () {
     }
 }
 
-impl DescribeResponse for UsageResponse {
-    fn size_in_bytes(&self) -> usize {
-        self.encoded_len()
-    }
+/// Implements [`DescribeResponse`] for responses without a header.
+macro_rules! headerless {
+    ($($response:ty),*) => {
+        $(impl DescribeResponse for $response {
+            fn size_in_bytes(&self) -> usize {
+                self.encoded_len()
+            }
+        })*
+    };
 }
 
-impl DescribeResponse for SampleResponse {
-    fn size_in_bytes(&self) -> usize {
-        self.encoded_len()
-    }
-}
+headerless!(UsageResponse, SampleResponse, SiteStatus, SiteChanged);

@@ -4,7 +4,7 @@
 use futures::{Stream, StreamExt, stream::BoxStream};
 use prost::Message;
 use proto::{
-    cairnpb::{self, journal_server::Journal, usage_server::Usage},
+    cairnpb::{self, journal_server::Journal, site_server::Site, usage_server::Usage},
     etcdserverpb::{
         auth_server::Auth, cluster_server::Cluster, kv_server::Kv, lease_server::Lease,
         maintenance_server::Maintenance, *,
@@ -19,7 +19,7 @@ use super::{Call, ClientInfo};
 use crate::{
     FullBackend, auth::AuthService, cluster::ClusterService, election::ElectionService,
     journal::JournalService, kv::KvService, lease::LeaseService, lock::LockService,
-    maintenance::MaintenanceService, methods::index_of, usage::UsageService,
+    maintenance::MaintenanceService, methods::index_of, site::SiteService, usage::UsageService,
 };
 
 /// A service whose calls are intercepted.
@@ -181,6 +181,11 @@ intercept! { Maintenance for MaintenanceService, "etcdserverpb.Maintenance" {
 intercept! { Journal for JournalService, "cairnpb.Journal" {} streams {
     follow "Follow" (cairnpb::FollowRequest) -> FollowStream of cairnpb::FollowResponse;
 } not_intercepted {}}
+
+intercept! { Site for SiteService, "cairnpb.Site" {
+    status "Status" (cairnpb::SiteStatusRequest) -> cairnpb::SiteStatus;
+    change "Change" (cairnpb::SiteChange) -> cairnpb::SiteChanged;
+} streams {} not_intercepted {}}
 
 intercept! { Usage for UsageService, "cairnpb.Usage" {
     list "List" (cairnpb::UsageRequest) -> cairnpb::UsageResponse;

@@ -6,7 +6,11 @@ use anyhow::Result;
 use inspect::text::{escape, number, size};
 use jiff::Timestamp;
 use maud::{Markup, html};
-use proto::etcdserverpb::{Member, StatusResponse};
+use proto::{
+    cairnpb::SiteRole,
+    etcdserverpb::{Member, StatusResponse},
+};
+use succession::text::{describe_lag, find_problem, role_name};
 
 use crate::{
     frame::Page,
@@ -75,12 +79,14 @@ async fn render(request: Request) -> Result<Markup> {
     let mut alarms: Vec<_> = picture
         .statuses()
         .flat_map(|status| &status.errors)
+        // The card of the site explains a fence, and a standby without its primary.
+        .filter(|error| picture.passive_site().is_none() || error.contains("NOSPACE"))
         .collect();
     alarms.sort();
     alarms.dedup();
 
     Ok(html! {
-        @if let Some(problem) = &picture.read_problem {
+        @if let Some(problem) = picture.read_problem.as_ref().filter(|_| picture.passive_site().is_none()) {
             p.notice.danger { strong { "Reads fail. " } (escape(problem.as_bytes())) }
         }
         @for alarm in &alarms { (alarm_notice(alarm)) }
@@ -100,6 +106,7 @@ async fn render(request: Request) -> Result<Markup> {
             (plot("Read latency", "ms, from here", &series(|point| point.read_millis)))
             (plot("Disk sync", "ms, mean", &series(|point| point.sync_millis)))
         }
+        @if !picture.sites.is_empty() { (widgets::card("Site", widgets::scrolling(site_table(&picture)))) }
         (widgets::card("Members", widgets::scrolling(members_table(&picture))))
     })
 }
@@ -122,7 +129,19 @@ fn alarm_notice(alarm: &str) -> Markup {
 
 fn health_tile(picture: &Picture, has_alarms: bool) -> Markup {
     let (answering, asked) = (picture.statuses().count(), picture.endpoints.len());
+    let passive_role = picture.passive_site().map(|status| status.role());
+    let has_site_problem = picture
+        .sites
+        .iter()
+        .any(|(_, status)| find_problem(status).is_some());
     let (tone, health) = match () {
+        () if passive_role == Some(SiteRole::Standby)
+            && (has_site_problem || answering < asked) =>
+        {
+            ("warning", "Standby")
+        }
+        () if passive_role == Some(SiteRole::Standby) => ("good", "Standby"),
+        () if passive_role.is_some() => ("danger", "Fenced"),
         () if picture.read_problem.is_some() => ("danger", "Unavailable"),
         () if has_alarms => ("danger", "Alarm"),
         () if answering < asked => ("warning", "Degraded"),
@@ -140,6 +159,29 @@ fn health_tile(picture: &Picture, has_alarms: bool) -> Markup {
             }
         },
     )
+}
+
+fn site_table(picture: &Picture) -> Markup {
+    let rows = html! {
+        @for (endpoint, status) in &picture.sites {
+            tr {
+                td { (widgets::name(endpoint.as_bytes())) }
+                td { (escape(status.site.as_bytes())) }
+                td { span.badge { (role_name(status)) } }
+                td { (escape(status.feed.as_bytes())) }
+                td { (describe_lag(status)) }
+                td.number { @if status.compared_revision > 0 { (number(status.compared_revision.unsigned_abs())) } }
+            }
+        }
+    };
+    let problems = picture
+        .sites
+        .iter()
+        .filter_map(|(endpoint, status)| Some(format!("{endpoint}: {}", find_problem(status)?)));
+    html! {
+        (widgets::table(&["Endpoint", "Site", "Role", "Feed", "Lag", "#Hash equal at"], rows))
+        (widgets::notes(&problems.collect::<Vec<_>>()))
+    }
 }
 
 fn member_id(status: &StatusResponse) -> u64 {

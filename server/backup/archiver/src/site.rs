@@ -1,0 +1,135 @@
+//! The archiver's part in a pair of sites. It fences a cluster whose succession is claimed in the archive, and writes
+//! the heartbeat for a standby that follows the archive.
+
+use std::time::Duration;
+
+use archive::{Archive, Heartbeat, KeysHash};
+use client::{Member, Members, describe_status};
+use process::format_error;
+use proto::cairnpb::{SiteRole, SiteStatus, site_change::Change};
+use succession::fork::find_successor;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+use tracing::warn;
+
+use super::now;
+
+/// The time between two looks at the archive, and between two heartbeats.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// The time between two hashes. Each makes a member read all keys.
+const HASH_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Runs until it is dropped.
+pub(super) async fn run(archive: Archive, members: Members) {
+    let (hashes, last_hash) = watch::channel(None);
+    let mut hashed: Option<(String, Instant)> = None;
+    let mut last_error = String::new();
+    loop {
+        let mut answers = Vec::new();
+        for (member, status) in members.site_statuses().await {
+            let status = status
+                .ok()
+                .filter(|status| status.role() != SiteRole::Standby);
+            answers.extend(status.map(|status| (member, status)));
+        }
+        let time = now();
+        let mut result = fence_if_replaced(&archive, &members, &answers).await;
+
+        // Only a cluster with a site name pays for heartbeats.
+        let current = answers.iter().filter(|(_, status)| {
+            status.has_leader && !status.site.is_empty() && status.role() != SiteRole::Superseded
+        });
+        if let Some((member, status)) = current.max_by_key(|(_, status)| status.index) {
+            let cluster_id = &status.cluster_id;
+            let is_recent =
+                |(id, at): &(String, Instant)| id == cluster_id && at.elapsed() < HASH_INTERVAL;
+            if !hashed.as_ref().is_some_and(is_recent) {
+                hashed = Some((cluster_id.clone(), Instant::now()));
+                tokio::spawn(take_hash(members.clone(), member.clone(), hashes.clone()));
+            }
+            let hash = last_hash.borrow().clone();
+            let heartbeat = Heartbeat {
+                time,
+                index: status.index,
+                forks: status.forks.clone(),
+                hash: hash
+                    .filter(|(id, _)| id == cluster_id)
+                    .map(|(_, hash)| hash),
+            };
+            let written = archive.put_heartbeat(cluster_id, &heartbeat).await;
+            result = result.and(written.map_err(Into::into));
+        }
+
+        let error = result
+            .err()
+            .map(|error| format_error(&error))
+            .unwrap_or_default();
+        if !error.is_empty() && error != last_error {
+            warn!(
+                error,
+                "could not exchange the state of the sites with the archive"
+            );
+        }
+        last_error = error;
+        sleep(INTERVAL).await;
+    }
+}
+
+async fn fence_if_replaced(
+    archive: &Archive,
+    members: &Members,
+    answers: &[(Member, SiteStatus)],
+) -> anyhow::Result<()> {
+    let unaware: Vec<_> = answers
+        .iter()
+        .filter(|(_, status)| status.successor.is_none())
+        .collect();
+    let Some((_, first)) = unaware.first() else {
+        return Ok(());
+    };
+    let claim = archive.successor(&first.cluster_id).await?;
+    for (member, status) in unaware {
+        if let Some(fork) = find_successor(status, claim.as_slice()) {
+            warn!(
+                endpoint = member.endpoint,
+                site = fork.site,
+                "another site has replaced this cluster; fencing the member"
+            );
+            if let Err(error) = members
+                .change_site(member, Change::Supersede(fork.clone()))
+                .await
+            {
+                warn!(
+                    error = describe_status(member, &error),
+                    "could not fence the member"
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Publishes a member's hash with the ID of its cluster.
+async fn take_hash(
+    members: Members,
+    member: Member,
+    hashes: watch::Sender<Option<(String, KeysHash)>>,
+) {
+    match members.hash_keys(&member).await {
+        Ok(response) => {
+            let cluster_id = response.header.unwrap_or_default().cluster_id;
+            let hash = KeysHash {
+                revision: response.hash_revision,
+                compact_revision: response.compact_revision,
+                hash: response.hash,
+            };
+            hashes.send_replace(Some((format!("{cluster_id:x}"), hash)));
+        }
+        Err(error) => warn!(
+            error = describe_status(&member, &error),
+            "could not take a hash for the standby"
+        ),
+    }
+}

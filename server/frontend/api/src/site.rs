@@ -1,0 +1,46 @@
+//! The Site service shows and changes the roles of a primary and its standby. etcd does not have it.
+
+use proto::cairnpb::{SiteChange, SiteChanged, SiteStatus, SiteStatusRequest, site_server::Site};
+use tonic::{Request, Response, Status};
+
+use crate::{MaintenanceBackend, caller::Caller, status};
+
+pub(crate) struct SiteService<B> {
+    pub backend: B,
+}
+
+impl<B: MaintenanceBackend> SiteService<B> {
+    async fn require_root<T: Sync>(&self, request: &Request<T>) -> Result<(), Status> {
+        let caller = Caller::from_request_if_auth_enabled(&self.backend, request);
+        let checked = self.backend.require_root(&caller).await;
+        checked.map_err(status::from_error)
+    }
+}
+
+#[tonic::async_trait]
+impl<B: MaintenanceBackend> Site for SiteService<B> {
+    async fn status(
+        &self,
+        request: Request<SiteStatusRequest>,
+    ) -> Result<Response<SiteStatus>, Status> {
+        self.require_root(&request).await?;
+        let status = self.backend.site_status().await;
+        status.map(Response::new).map_err(status::from_error)
+    }
+
+    async fn change(&self, request: Request<SiteChange>) -> Result<Response<SiteChanged>, Status> {
+        // A standby without a copy has no users, and so cannot tell who may change it.
+        if self.backend.member_state().lacks_copy {
+            return Err(Status::failed_precondition(state::Error::NoCopy.text()));
+        }
+        self.require_root(&request).await?;
+        let change = request.into_inner().change;
+        let change = change.ok_or_else(|| {
+            Status::invalid_argument("cairn: this release does not know the change")
+        })?;
+        let changed = self.backend.change_site(change).await;
+        changed
+            .map(Response::new)
+            .map_err(Status::failed_precondition)
+    }
+}

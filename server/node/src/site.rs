@@ -1,0 +1,458 @@
+//! The role of a member's site: what it refuses, and the changes that a primary makes. A primary is fenced before a
+//! switchover, and watches the other site for a successor. `site/host.rs` connects a standby to the node.
+
+pub(crate) mod host;
+
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use anyhow::{Context, anyhow, bail, ensure};
+use config::Config;
+use metrics::Text;
+use parking_lot::Mutex;
+use process::format_error;
+use proto::{
+    cairnpb::{
+        FirstMember, Fork, SiteChanged, SiteRole, SiteStatus, promote::Way, site_change::Change,
+    },
+    etcdserverpb::{AlarmRequest, InternalRaftRequest, alarm_request::AlarmAction},
+};
+use standby::{Record, Remote, Role, Standby};
+use state::Error;
+use succession::{
+    Fence, Token,
+    fork::{Relation, find_successor, relate},
+};
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use crate::{
+    backend::NodeBackend,
+    shared::{Shared, StopReason},
+};
+
+/// How often a primary asks the other site for a successor, and tells absent members of its own promotion.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A member's site.
+pub(crate) struct Site {
+    config: Config,
+    pub remote: Arc<Remote>,
+    pub is_standby: bool,
+    /// Set during the start of a standby.
+    pub standby: OnceLock<Arc<Standby>>,
+    /// Whether the published state has a fence.
+    pub is_fenced: AtomicBool,
+    /// The fork that has replaced this cluster.
+    successor: OnceLock<Fork>,
+    /// Whether the record names the next role.
+    is_restarting: Mutex<bool>,
+}
+
+impl Site {
+    pub fn new(config: &Config, role: &Role) -> anyhow::Result<Self> {
+        Ok(Self {
+            config: config.clone(),
+            remote: Arc::new(Remote::new(&config.site)?),
+            is_standby: role.is_standby(),
+            standby: OnceLock::new(),
+            is_fenced: AtomicBool::new(false),
+            successor: role
+                .successor()
+                .cloned()
+                .map(OnceLock::from)
+                .unwrap_or_default(),
+            is_restarting: Mutex::new(false),
+        })
+    }
+
+    pub fn is_superseded(&self) -> bool {
+        self.successor.get().is_some()
+    }
+
+    /// Fails unless this site may change data and vouch for it.
+    pub fn check_primary(&self) -> Result<(), Error> {
+        if self.is_standby {
+            Err(Error::Standby)
+        } else if self.is_fenced.load(Ordering::Acquire) || self.is_superseded() {
+            Err(Error::Fenced)
+        } else {
+            Ok(())
+        }
+    }
+
+    pub fn allows_stale_reads(&self) -> bool {
+        self.is_standby && self.config.site.stale_reads
+    }
+
+    /// Names the other site, for clients.
+    pub fn describe_other(&self) -> Option<String> {
+        let successor = self
+            .successor
+            .get()
+            .map(|fork| format!("site {}", fork.site));
+        let endpoints = self
+            .remote
+            .endpoints()
+            .map(|endpoints| format!("the primary at {endpoints}"));
+        let archive = self.config.site.archive.as_ref();
+        successor
+            .or(endpoints)
+            .or(archive.map(|archive| format!("the primary whose archive is {archive}")))
+    }
+
+    fn role(&self) -> SiteRole {
+        match self.check_primary() {
+            Ok(()) => SiteRole::Primary,
+            Err(Error::Standby) => SiteRole::Standby,
+            Err(_) if self.is_superseded() => SiteRole::Superseded,
+            Err(_) => SiteRole::Fenced,
+        }
+    }
+
+    /// Appends the metrics of a member that has a site, or was fenced by one.
+    pub fn write_metrics(&self, text: &mut Text) {
+        let own = self.role();
+        if self.config.site.name.is_empty() && own == SiteRole::Primary {
+            return;
+        }
+        text.family(
+            "cairn_site_role",
+            "gauge",
+            "Whether the member has this role in a pair of sites.",
+        );
+        for role in [
+            SiteRole::Primary,
+            SiteRole::Fenced,
+            SiteRole::Superseded,
+            SiteRole::Standby,
+        ] {
+            let labels = format!("role=\"{}\"", role.as_str_name().to_lowercase());
+            text.value("cairn_site_role", &labels, f64::from(role == own));
+        }
+        if let Some(standby) = self.standby.get() {
+            standby.write_metrics(text);
+        }
+    }
+}
+
+fn cluster_id(shared: &Shared) -> String {
+    format!("{:x}", shared.settings.cluster_id)
+}
+
+pub(crate) async fn status(shared: &Shared) -> anyhow::Result<SiteStatus> {
+    let site = &shared.site;
+    let mut status = match site.standby.get() {
+        Some(standby) => standby.status().await?,
+        None => {
+            standby::describe(
+                &site.config,
+                cluster_id(shared),
+                shared.published.load_full(),
+            )
+            .await?
+        }
+    };
+    status.has_leader = shared.leader() != 0;
+    if let Some(fork) = site.successor.get() {
+        status.set_role(SiteRole::Superseded);
+        status.successor = Some(fork.clone());
+    }
+    Ok(status)
+}
+
+/// Executes a user's change. The error says what to do.
+pub(crate) async fn change(shared: Arc<Shared>, change: Change) -> anyhow::Result<SiteChanged> {
+    let mut changed = SiteChanged::default();
+    match (change, shared.site.standby.get()) {
+        (Change::Promote(request), Some(standby)) => {
+            // The process must not restart before the other members are told.
+            let _no_restart = shared.restart_lock.read().await;
+            changed = Arc::clone(standby).promote(request).await?;
+        }
+        (Change::Rejoin(request), Some(standby)) => standby.rejoin(request.keep_data)?,
+        (_, Some(_)) => bail!("this is a standby: give the endpoints of the primary"),
+        (Change::Promote(request), None) => {
+            changed.fork = Some(find_promotion(&shared, request.way).await?)
+        }
+        (Change::Rejoin(request), None) => {
+            ensure!(
+                shared.site.is_superseded(),
+                "this is a primary that no site has replaced, so it keeps its data"
+            );
+            ensure!(
+                !shared.site.config.site.name.is_empty(),
+                "a standby needs --cairn-site and --cairn-remote: restart this member with them"
+            );
+            let (keep_data, members) = (request.keep_data, own_members(&shared));
+            restart_as(&shared, &Record::Clearing { keep_data, members })?;
+        }
+        (Change::Fence(successor), None) => fence(&shared, &successor).await?,
+        (Change::Unfence(request), None) => unfence(&shared, request.force).await?,
+        (Change::Supersede(fork), None) => {
+            let own = status(&shared).await?;
+            ensure!(
+                find_successor(&own, std::slice::from_ref(&fork)).is_some(),
+                "the promotion is not one of this cluster"
+            );
+            // Anyone who can write to the archive can cause this, so it never deletes data.
+            let may_clear = false;
+            give_way(&shared, fork, may_clear).await?;
+        }
+    }
+    changed.status = Some(status(&shared).await?);
+    Ok(changed)
+}
+
+/// The promotion that a repeated request has asked for.
+async fn find_promotion(shared: &Shared, way: Option<Way>) -> anyhow::Result<Fork> {
+    let source = match way {
+        Some(Way::Token(token)) => token.parse::<Token>().ok().map(|token| token.cluster_id),
+        Some(Way::Abandon(cluster_id)) => Some(cluster_id),
+        _ => None,
+    };
+    let mut own = status(shared).await?;
+    let is_done =
+        |fork: &Fork| Some(&fork.source) == source.as_ref() && fork.cluster_id == own.cluster_id;
+    let fork = own
+        .forks
+        .pop()
+        .filter(is_done)
+        .filter(|_| shared.site.check_primary().is_ok());
+    fork.context("this is no standby: give the endpoints of the site that is to become the primary")
+}
+
+async fn fence(shared: &Arc<Shared>, successor: &str) -> anyhow::Result<()> {
+    config::check_site_name(successor).map_err(anyhow::Error::msg)?;
+    ensure!(
+        successor != shared.site.config.site.name,
+        "{successor} is the name of the primary's own site, and a standby needs another one"
+    );
+    if let Some(fork) = shared.site.successor.get() {
+        ensure!(
+            fork.site == successor,
+            "another site, {}, has replaced this cluster",
+            fork.site
+        );
+    }
+    match propose_alarm(shared, AlarmAction::Activate, Fence::for_site(successor)).await {
+        Err(Error::Fenced) => bail!(
+            "the primary is fenced for another site than {successor}. 'cairn standby cancel' there lifts that fence"
+        ),
+        result => result.context("the fence may or may not be raised")?,
+    }
+    info!(successor, "this cluster is fenced for a successor");
+    Ok(())
+}
+
+async fn unfence(shared: &Arc<Shared>, force: bool) -> anyhow::Result<()> {
+    if let Some(fork) = shared.site.successor.get() {
+        bail!(
+            "site {} has replaced this cluster. 'cairn standby rejoin' makes it a standby",
+            fork.site
+        );
+    }
+    api::Backend::wait_linearizable(&NodeBackend::new(Arc::clone(shared))).await?;
+    let Some(fence) = shared.published.load().alarms.fence() else {
+        return Ok(());
+    };
+    if !force {
+        check_successor_is_standby(shared, fence).await?;
+    }
+    propose_alarm(shared, AlarmAction::Deactivate, fence).await?;
+    info!("the fence is lifted");
+    Ok(())
+}
+
+/// A member that does not answer may be the first of a promotion, so all must answer.
+async fn check_successor_is_standby(shared: &Shared, fence: Fence) -> anyhow::Result<()> {
+    let answers = shared.site.remote.ask().await;
+    let mut statuses = answers.statuses.iter();
+    let obstacle = statuses.find_map(|(member, status)| {
+        let obstacle = match () {
+            () if Fence::for_site(&status.site) != fence => "is not the successor",
+            () if status.role() != SiteRole::Standby => "is no standby",
+            () if status.is_promoting => "is being promoted",
+            () => return None,
+        };
+        Some(format!("{} {obstacle}", member.endpoint))
+    });
+    let unasked = answers
+        .statuses
+        .is_empty()
+        .then(|| "this member has no --cairn-remote".to_owned());
+    match obstacle.or(answers.errors.first().cloned()).or(unasked) {
+        Some(reason) => Err(anyhow!(
+            "the successor may be the primary by now: {reason}. If you know that it was not promoted, and will not be with this token, add --force"
+        )),
+        None => Ok(()),
+    }
+}
+
+async fn propose_alarm(
+    shared: &Arc<Shared>,
+    action: AlarmAction,
+    fence: Fence,
+) -> Result<(), Error> {
+    let alarm = fence.alarm();
+    let request = InternalRaftRequest {
+        alarm: Some(AlarmRequest {
+            action: action.into(),
+            member_id: alarm.member_id,
+            alarm: alarm.alarm,
+        }),
+        ..InternalRaftRequest::default()
+    };
+    let backend = NodeBackend::new(Arc::clone(shared));
+    backend
+        .propose_as_caller(&api::Caller::server(), request)
+        .await
+        .map(drop)
+}
+
+/// The voters of this cluster. They form the new cluster when this site is promoted again.
+fn own_members(shared: &Shared) -> Vec<FirstMember> {
+    let published = shared.published.load();
+    let voters = published
+        .members
+        .iter()
+        .filter(|member| !member.is_learner && !member.name.is_empty());
+    let mut members: Vec<_> = voters
+        .map(|member| FirstMember {
+            name: member.name.clone(),
+            peer_urls: member.peer_urls.clone(),
+        })
+        .collect();
+    members.sort_by(|a, b| a.name.cmp(&b.name));
+    members
+}
+
+/// Acts on the fork that has replaced this cluster. With `may_clear`, a member that only lacks entries gets a new copy.
+async fn give_way(shared: &Arc<Shared>, fork: Fork, may_clear: bool) -> anyhow::Result<()> {
+    let site = &shared.site;
+    let (own, digest) = standby::describe_with_digest(
+        &site.config,
+        cluster_id(shared),
+        shared.published.load_full(),
+    )
+    .await?;
+    let can_follow = !site.config.site.name.is_empty();
+    let members = own_members(shared);
+    match relate(&own, digest, &fork) {
+        // Without the fence, the log may have writes that are not applied yet.
+        Relation::Equal if can_follow && own.role() == SiteRole::Fenced => {
+            info!(
+                site = fork.site,
+                "the successor serves; restarting as its standby"
+            );
+            host::flush(shared).await;
+            restart_as(shared, &Record::Demoting(fork, members))
+        }
+        // A member that has only just started may still get the fence from its own log.
+        Relation::Behind
+            if can_follow
+                && may_clear
+                && !fork.is_forced
+                && shared.now() > shared.settings.request_timeout() =>
+        {
+            info!(
+                site = fork.site,
+                "this member has missed a switchover; restarting as a standby with a new copy"
+            );
+            let keep_data = false;
+            restart_as(shared, &Record::Clearing { keep_data, members })
+        }
+        _ if site.successor.set(fork.clone()).is_ok() => {
+            warn!(
+                site = fork.site,
+                revision = fork.revision,
+                "another site has replaced this cluster, which now refuses clients"
+            );
+            // The restart closes the watches, which would otherwise wait here for ever.
+            restart_as(shared, &Record::Superseded(fork))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Records the next role, and restarts to get it. Only the first call counts.
+fn restart_as(shared: &Shared, record: &Record) -> anyhow::Result<()> {
+    let mut is_restarting = shared.site.is_restarting.lock();
+    if !*is_restarting {
+        record.write(&shared.site.config.data_dir)?;
+        *is_restarting = true;
+        failpoint::SITE_AFTER_RECORD.hit();
+        shared.stop_node(StopReason::NewRole);
+    }
+    Ok(())
+}
+
+/// Asks the other site once whether it has replaced this cluster, and acts on that.
+pub(crate) async fn look_for_successor(shared: &Arc<Shared>) -> anyhow::Result<()> {
+    let answers = shared.site.remote.ask().await;
+    let forks: Vec<Fork> = answers
+        .statuses
+        .into_iter()
+        .flat_map(|(_, status)| status.forks)
+        .collect();
+    let known = shared.site.successor.get();
+    if forks.is_empty() && known.is_none() {
+        return Ok(());
+    }
+    match (find_successor(&status(shared).await?, &forks), known) {
+        (Some(fork), _) => give_way(shared, fork.clone(), true).await,
+        (None, Some(fork)) => give_way(shared, fork.clone(), false).await,
+        (None, None) => Ok(()),
+    }
+}
+
+/// The task of a primary's member that looks for a successor.
+pub(crate) async fn watch(shared: Arc<Shared>) {
+    loop {
+        sleep(WATCH_INTERVAL).await;
+        if let Err(error) = look_for_successor(&shared).await {
+            return shared.fail_node(format_error(&error));
+        }
+        // The fence stops the members that do not know the successor yet.
+        if let Some(fork) = shared.site.successor.get()
+            && !shared.site.is_fenced.load(Ordering::Acquire)
+            && shared.leader() != 0
+        {
+            let _ =
+                propose_alarm(&shared, AlarmAction::Activate, Fence::for_site(&fork.site)).await;
+        }
+    }
+}
+
+/// Tells the members that have missed this cluster's promotion about it, until all have started. One that has started
+/// is not told: after the loss of its disk it would come back without its votes.
+pub(crate) async fn announce_promotion(shared: Arc<Shared>) {
+    let fork = state::site::forks(&shared.published.load().view)
+        .ok()
+        .and_then(|mut forks| forks.pop());
+    let (Some(fork), Some(transport)) = (fork, shared.transport()) else {
+        return;
+    };
+    while fork.cluster_id == cluster_id(&shared) {
+        let is_absent = |first: &&FirstMember| {
+            let published = shared.published.load();
+            let mut members = published.members.iter();
+            first.name != shared.settings.name
+                && members.any(|member| member.name == first.name && member.client_urls.is_empty())
+        };
+        let absent: Vec<_> = fork.members.iter().filter(is_absent).collect();
+        if absent.is_empty() {
+            return;
+        }
+        let announcements = absent
+            .into_iter()
+            .map(|member| standby::announce(transport.client(), member, &fork));
+        futures::future::join_all(announcements).await;
+        sleep(WATCH_INTERVAL).await;
+    }
+}

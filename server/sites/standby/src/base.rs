@@ -1,0 +1,200 @@
+//! Loads a whole copy, the *base*: at first, and after a gap in the feeds. The old copy is served until the new one is
+//! complete, and can be promoted meanwhile.
+
+use std::{
+    fs::{self, File},
+    io::Write,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, anyhow, ensure};
+use archive::plan;
+use client::Member;
+use contract::room;
+use datadir::{database::Source, received};
+use follower::check_disk;
+use peer::SnapshotForm;
+use proto::cairnpb::{Position, SiteStatus};
+use tracing::info;
+
+use crate::{Standby, archive_feed::position_in, run_blocking, standby::Interruption};
+
+/// The base while it is downloaded, in the folder for snapshots.
+const DOWNLOAD_FILE: &str = "primary.db";
+
+impl Standby {
+    /// Loads a base from one of these members of the primary, or else from the archive.
+    pub(crate) async fn load_base(
+        &self,
+        primary: &[(Member, SiteStatus)],
+    ) -> Result<(), Interruption> {
+        let _ = fs::remove_file(self.download_path());
+        let loaded = match primary {
+            [] if self.remote.has_archive() => self.load_from_archive().await,
+            [] => Err(anyhow!("the member needs a new copy").into()),
+            _ => self.load_from_primary(primary).await,
+        };
+        let _ = fs::remove_file(self.download_path());
+        loaded
+    }
+
+    /// The journal is opened before the snapshot, and goes into the log during the import. So the primary's truncation
+    /// cannot overtake the import, however long that takes.
+    async fn load_from_primary(
+        &self,
+        primary: &[(Member, SiteStatus)],
+    ) -> Result<(), Interruption> {
+        let members = self
+            .remote
+            .members
+            .as_ref()
+            .context("there is no --cairn-remote")?;
+        // After an interrupted load, the journal may still continue the log.
+        let mut journal = None;
+        if let end @ Some(_) = self.log.extent().end {
+            journal = self.open_journal(primary, end).await?;
+        }
+        if journal.is_none() {
+            journal = self.open_journal(primary, None).await?;
+        }
+        let journal = journal.context("no member of the primary has a journal")?;
+        let member = members
+            .configured()
+            .iter()
+            .find(|member| member.endpoint == journal.endpoint);
+        let member = member.context("the journal has no endpoint")?;
+        let status = members
+            .status(member)
+            .await
+            .context("the primary does not answer")?;
+        self.begin_load(journal.after, status.db_size_in_use.unsigned_abs())
+            .await?;
+
+        info!(
+            endpoint = member.endpoint,
+            "downloading a base from the primary"
+        );
+        let load = async {
+            let mut chunks = members
+                .snapshot_of(member)
+                .await
+                .context("the primary sends no snapshot")?;
+            let path = self.download_path();
+            let write_error = || format!("could not write {}", path.display());
+            let mut file = File::create(&path).with_context(write_error)?;
+            client::receive(&mut chunks, |chunk| {
+                file.write_all(&chunk.blob).with_context(write_error)
+            })
+            .await?;
+            self.install(&path).await
+        };
+        let spool = async {
+            match self.follow_journal(journal).await {
+                // The next round continues the log.
+                Err(Interruption::Retry(_)) => std::future::pending().await,
+                Err(fatal) => fatal,
+            }
+        };
+        tokio::select! {
+            loaded = load => Ok(loaded?),
+            fatal = spool => Err(fatal),
+        }
+    }
+
+    async fn load_from_archive(&self) -> Result<(), Interruption> {
+        let archive = self.remote.archive().await?;
+        let history = self.choose_history(archive).await?;
+        let listing = archive
+            .list(history)
+            .await
+            .map_err(anyhow::Error::from)?
+            .intact();
+        let (own, extent) = (self.host.state(), self.log.extent());
+        let oldest = if self.needs_base() {
+            extent.start
+        } else {
+            extent.last_index() + 1
+        };
+        let base = listing.bases.last().filter(|base| {
+            let manifest = &base.manifest;
+            manifest.index >= oldest
+                && manifest.term >= own.applied.term
+                && manifest.revision >= own.view.revision()
+        });
+        let base = base.context("the archive has no base that is newer than the copy yet")?;
+        let manifest = &base.manifest;
+        drop(own);
+
+        // The journal is asked for the entry after the base, so its checksum is needed.
+        let (index, term) = (manifest.index, manifest.term);
+        let mut start = manifest.checksum.map(|checksum| Position {
+            index,
+            term,
+            checksum,
+        });
+        if start.is_none()
+            && let Some(name) = plan::chain(&listing.logs, index, term).first()
+        {
+            let object = archive.get_log(listing.history.id, name).await;
+            start = position_in(&object.map_err(anyhow::Error::from)?, index);
+        }
+        let start = start.context("the archive has no log after its newest base yet")?;
+        self.update_record(|following| following.min_lease_ttl = manifest.min_lease_ttl)?;
+        self.begin_load(start, manifest.bytes).await?;
+
+        info!(index, "downloading a base from the archive");
+        let path = self.download_path();
+        archive
+            .get_base(listing.history.id, base, &path)
+            .await
+            .map_err(anyhow::Error::from)?;
+        self.install(&path).await?;
+        self.progress.lock().times.add(index, base.time(), 0);
+        Ok(())
+    }
+
+    /// Checks that a base of `bytes` fits, and makes the log continue after `start`.
+    async fn begin_load(&self, start: Position, bytes: u64) -> Result<(), Interruption> {
+        let needed = bytes.saturating_add(room::free_bytes_to_install(bytes));
+        check_disk(&self.paths.folder, needed)?;
+        self.progress.lock().is_loading = true;
+        self.report(None);
+
+        let extent = self.log.extent();
+        if extent.end.is_none() || start.index > extent.last_index() {
+            // The primary may fail during the load. The old copy then has all that was received.
+            self.finish_replay().await;
+            self.update_record(|following| {
+                following.log_start = Some((start.index, start.term, start.checksum))
+            })?;
+            self.log.begin_after(start).await?;
+        }
+        failpoint::STANDBY_BEFORE_BASE.hit();
+        Ok(())
+    }
+
+    /// Replaces the state with a downloaded base.
+    async fn install(&self, download: &Path) -> anyhow::Result<()> {
+        let path = download.to_owned();
+        let index = run_blocking(move || Ok(Source::open(&path)?.last_index())).await?;
+        ensure!(
+            index >= self.log.extent().start,
+            "the member of the primary that sent the base lags behind"
+        );
+        if index <= self.applied() {
+            return Ok(());
+        }
+        let folder = self.paths.snapshot_folder();
+        fs::rename(
+            download,
+            received::received_path(&folder, index, SnapshotForm::Database),
+        )?;
+        self.host.install(index).await;
+        self.progress.lock().bases += 1;
+        Ok(())
+    }
+
+    fn download_path(&self) -> PathBuf {
+        self.paths.snapshot_folder().join(DOWNLOAD_FILE)
+    }
+}

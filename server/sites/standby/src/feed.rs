@@ -1,0 +1,388 @@
+//! Receives the primary's entries: from its journal, or else from its archive, or else by way of a new base.
+
+use std::{
+    convert::Infallible,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, anyhow};
+use client::{JournalStream, Member, describe_status};
+use process::format_error;
+use proto::{
+    cairnpb::{FollowResponse, Fork, Moment, Position, SiteRole, SiteStatus},
+    raftpb::Entry,
+};
+use succession::fork::{Relation, find_successor, relate};
+use tokio::time::{sleep, timeout};
+use tonic::Code;
+use tracing::info;
+
+use crate::{Record, Standby, archive_feed::Cursor, describe_with_digest, standby::Interruption};
+
+/// The names of the feeds.
+pub(crate) const JOURNAL: &str = "journal";
+pub(crate) const ARCHIVE: &str = "archive";
+
+/// The pause between two rounds in which the journal could not be read. It is also the interval of the archive's polls.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long the archive gets to show entries that the journal no longer has. An archiver uploads every ten seconds.
+const ARCHIVE_PATIENCE: Duration = Duration::from_secs(30);
+/// When a promotion reads the rest of the journal, it gives up after this time without a response.
+const REST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What a feed knows about the entries after the log's end.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Next {
+    /// None are known.
+    #[default]
+    Unknown,
+    /// There are some, and they may still arrive.
+    Missing,
+    /// They will not arrive, so a base is needed.
+    Lost,
+}
+
+/// What the rounds remember.
+#[derive(Default)]
+struct Rounds {
+    cursor: Option<Cursor>,
+    /// The log's end while entries are missing after it, and since when.
+    stuck: Option<(u64, Instant)>,
+}
+
+impl Standby {
+    pub(crate) async fn receive(&self) -> anyhow::Result<Infallible> {
+        let mut control = self.control.subscribe();
+        let mut rounds = Rounds::default();
+        loop {
+            let _ = control.wait_for(|control| !control.stops_feeds).await;
+            let stopped = async { drop(control.wait_for(|control| control.stops_feeds).await) };
+            let result = tokio::select! {
+                result = self.run_round(&mut rounds) => result,
+                () = stopped => Ok(()),
+            };
+            self.progress.lock().is_loading = false;
+            match result {
+                Ok(()) => continue,
+                Err(Interruption::Retry(error)) => self.report(Some(&error)),
+                Err(Interruption::Fatal(error)) => return Err(error),
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Follows the journal as long as it can. Otherwise it polls the archive once, and loads a base if it must.
+    async fn run_round(&self, rounds: &mut Rounds) -> Result<(), Interruption> {
+        let mut problems = Vec::new();
+        let mut note = |error| match error {
+            Interruption::Retry(error) => {
+                problems.push(format_error(&error));
+                Ok(())
+            }
+            fatal @ Interruption::Fatal(_) => Err(fatal),
+        };
+        let primary = match self.find_primary().await {
+            Ok(members) => members,
+            Err(error) => note(error).map(|()| Vec::new())?,
+        };
+
+        let mut next = if self.needs_base() {
+            Next::Lost
+        } else {
+            Next::Unknown
+        };
+        if next != Next::Lost && !primary.is_empty() {
+            match self.open_journal(&primary, self.log.extent().end).await {
+                Ok(Some(journal)) => {
+                    rounds.cursor = None;
+                    let Err(error) = self.follow_journal(journal).await;
+                    self.progress.lock().feed = "";
+                    return Err(error);
+                }
+                Ok(None) if self.remote.has_archive() => next = Next::Missing,
+                Ok(None) => next = Next::Lost,
+                Err(error) => note(error)?,
+            }
+        }
+        if next != Next::Lost && self.remote.has_archive() {
+            let polled = self.poll_archive(&mut rounds.cursor).await;
+            self.progress.lock().feed = if polled.is_ok() { ARCHIVE } else { "" };
+            match polled {
+                Ok(archived) => next = next.max(archived),
+                Err(error) => note(error)?,
+            }
+        }
+
+        let end = self.log.extent().last_index();
+        let stuck = rounds.stuck.filter(|(index, _)| *index == end);
+        rounds.stuck = (next == Next::Missing).then(|| stuck.unwrap_or((end, Instant::now())));
+        if next == Next::Lost
+            || rounds
+                .stuck
+                .is_some_and(|(_, since)| since.elapsed() > ARCHIVE_PATIENCE)
+        {
+            rounds.cursor = None;
+            match self.load_base(&primary).await {
+                Ok(()) => return Ok(()),
+                Err(error) => note(error)?,
+            }
+        }
+
+        if self.remote.members.is_none() && !self.remote.has_archive() {
+            problems.push("this member knows no primary: start it with --cairn-remote".to_owned());
+        }
+        if !problems.is_empty() {
+            return Err(anyhow!(problems.join("; ")).into());
+        }
+        self.report(None);
+        sleep(RETRY_DELAY).await;
+        Ok(())
+    }
+
+    /// The members of the followed cluster that answer. Without `--cairn-remote` there are none.
+    async fn find_primary(&self) -> Result<Vec<(Member, SiteStatus)>, Interruption> {
+        if self.remote.members.is_none() {
+            return Ok(Vec::new());
+        }
+        let answers = self.remote.ask().await;
+        let Some((_, newest)) = answers
+            .statuses
+            .iter()
+            .find(|(_, status)| status.role() != SiteRole::Standby)
+        else {
+            return Err(match answers.statuses.first() {
+                Some((member, _)) => anyhow!(
+                    "{} is a standby too: promote one of the two sites",
+                    member.endpoint
+                ),
+                None => anyhow!("the primary does not answer: {}", answers.errors.join("; ")),
+            }
+            .into());
+        };
+        if let Some(fork) = answers
+            .statuses
+            .iter()
+            .find_map(|(_, status)| status.successor.as_ref())
+            && fork.source == newest.cluster_id
+        {
+            return Err(replaced_error(fork).into());
+        }
+        self.check_source(&newest.cluster_id, &newest.forks).await?;
+        Ok(self.members_of_source(answers.statuses))
+    }
+
+    /// Those of the other site's members that belong to the followed cluster. Members with a leader come first.
+    pub(crate) fn members_of_source(
+        &self,
+        mut members: Vec<(Member, SiteStatus)>,
+    ) -> Vec<(Member, SiteStatus)> {
+        let source = self.source();
+        members.retain(|(_, status)| {
+            status.role() != SiteRole::Standby && status.cluster_id == source
+        });
+        members.sort_by_key(|(_, status)| !status.has_leader);
+        members
+    }
+
+    /// Checks that the other site has the cluster that this member follows. If that cluster was replaced by one with
+    /// these forks, the member restarts to follow the new one. No data is given up that the new one lacks.
+    pub(crate) async fn check_source(
+        &self,
+        cluster_id: &str,
+        forks: &[Fork],
+    ) -> Result<(), Interruption> {
+        let source = self.source();
+        if source.is_empty() {
+            return self.update_record(|following| cluster_id.clone_into(&mut following.source));
+        }
+        if source == cluster_id {
+            return Ok(());
+        }
+        if self.has_unapplied_entries() || self.is_held() {
+            return Err(anyhow!("the other site has a new cluster, and this member has entries of the old one to apply").into());
+        }
+
+        let described = describe_with_digest(&self.config, source.clone(), self.host.state()).await;
+        let (own, digest) = described.map_err(Interruption::Fatal)?;
+        let members = self.stored_members();
+        let successor = find_successor(&own, forks).map(|fork| (fork, relate(&own, digest, fork)));
+        let keep_data = false;
+        let record = match successor {
+            _ if own.index == 0 => Record::Clearing { keep_data, members },
+            Some((fork, Relation::Equal)) => Record::Demoting(fork.clone(), members),
+            Some((_, Relation::Behind)) => Record::Clearing { keep_data, members },
+            Some((fork, Relation::Ahead)) => {
+                return Err(anyhow!(
+                    "site {} was promoted at revision {}, and this copy has later writes. Save them, and run 'cairn standby rejoin'",
+                    fork.site,
+                    fork.revision
+                )
+                .into());
+            }
+            None => {
+                return Err(anyhow!(
+                    "the other site has cluster {cluster_id}, which does not continue this copy of cluster {source}. \
+                     If it is the right one, 'cairn standby rejoin' replaces the copy"
+                )
+                .into());
+            }
+        };
+        info!(
+            "cluster-id" = cluster_id,
+            "the primary was replaced; restarting to follow the new one"
+        );
+        self.host.flush().await;
+        self.restart_as(&record)?;
+        std::future::pending().await
+    }
+
+    /// Opens the journal of the first member that continues `after`. `None` if all have truncated the next entry.
+    pub(crate) async fn open_journal(
+        &self,
+        primary: &[(Member, SiteStatus)],
+        after: Option<Position>,
+    ) -> Result<Option<JournalStream>, Interruption> {
+        let members = self
+            .remote
+            .members
+            .as_ref()
+            .context("there is no --cairn-remote")?;
+        let own = self.host.state();
+        let mut errors = Vec::new();
+        for (member, status) in primary {
+            // No entry can be compared after a gap. But a cluster's term and revision never decrease.
+            let may_continue =
+                status.term >= own.applied.term && status.revision >= own.view.revision();
+            match members.open_journal_at(member, after).await {
+                Ok(journal) if format!("{:x}", journal.opened.cluster_id) == self.source() => {
+                    self.update_record(|following| following.min_lease_ttl = journal.opened.min_lease_ttl)?;
+                    return Ok(Some(journal));
+                }
+                Ok(_) => errors.push(format!("{} leads to more than one cluster", member.endpoint)),
+                Err(error) if error.code() == Code::OutOfRange && may_continue => {}
+                Err(error) if matches!(error.code(), Code::OutOfRange | Code::FailedPrecondition) => errors.push(format!(
+                    "{} has another history than this copy: it was restored, or created again. If its data is the right \
+                     one, 'cairn standby rejoin' replaces the copy",
+                    member.endpoint
+                )),
+                Err(error) => errors.push(describe_status(member, &error)),
+            }
+        }
+        // One member may only lack a leader, while the others have truncated their logs.
+        if errors.len() == primary.len() {
+            return Err(anyhow!(errors.join("; ")).into());
+        }
+        Ok(None)
+    }
+
+    /// Appends the entries of a journal until it fails.
+    pub(crate) async fn follow_journal(
+        &self,
+        mut journal: JournalStream,
+    ) -> Result<Infallible, Interruption> {
+        let members = self
+            .remote
+            .members
+            .as_ref()
+            .context("there is no --cairn-remote")?;
+        let endpoint = journal.endpoint.clone();
+        info!(
+            endpoint,
+            index = journal.after.index,
+            "following the journal"
+        );
+        let read = async {
+            loop {
+                let response = journal
+                    .next()
+                    .await
+                    .with_context(|| format!("the journal of {endpoint} has ended"))?;
+                self.take_response(response).await?;
+                self.progress.lock().feed = JOURNAL;
+                self.report(None);
+            }
+        };
+        tokio::select! {
+            result = read => result,
+            error = members.wait_until_stale(&endpoint) => Err(error.into()),
+        }
+    }
+
+    async fn take_response(&self, response: FollowResponse) -> Result<(), Interruption> {
+        self.take_entries(response.entries, &response.moments)
+            .await?;
+        let mut progress = self.progress.lock();
+        progress.primary_index = response.applied_index;
+        progress.last_contact = Some(Instant::now());
+        Ok(())
+    }
+
+    /// Appends entries that continue the log, and notes their times.
+    pub(crate) async fn take_entries(
+        &self,
+        entries: Vec<Entry>,
+        moments: &[Moment],
+    ) -> Result<(), Interruption> {
+        if !entries.is_empty() {
+            // A delayed standby can fill its disk. It stops before, and keeps serving.
+            follower::check_disk(&self.log.folder, 0)?;
+        }
+        self.log
+            .append(entries)
+            .await
+            .map_err(Interruption::Fatal)?;
+        let delay = self.delay_millis();
+        let mut progress = self.progress.lock();
+        for moment in moments {
+            progress.times.add(moment.index, moment.until, delay);
+        }
+        Ok(())
+    }
+
+    /// Reads what the feeds still have, for a forced promotion. Returns what could not be read.
+    pub(crate) async fn read_rest(&self, tries_journal: bool, tries_archive: bool) -> Vec<String> {
+        let mut results = Vec::new();
+        if self.needs_base() {
+            return Vec::new();
+        }
+        if tries_journal {
+            results.push((JOURNAL, self.read_rest_of_journal().await));
+        }
+        if tries_archive {
+            results.push((ARCHIVE, self.poll_archive(&mut None).await.map(drop)));
+        }
+        let failures = results.into_iter().filter_map(|(feed, result)| {
+            let (Interruption::Retry(error) | Interruption::Fatal(error)) = result.err()?;
+            Some(format!(
+                "the rest of the {feed} could not be read: {}",
+                format_error(&error)
+            ))
+        });
+        failures.collect()
+    }
+
+    async fn read_rest_of_journal(&self) -> Result<(), Interruption> {
+        let mut primary = self.members_of_source(self.remote.ask().await.statuses);
+        let end = self.log.extent().last_index();
+        primary.retain(|(_, status)| status.index > end);
+        primary.sort_by_key(|(_, status)| std::cmp::Reverse(status.index));
+        let Some(goal) = primary.first().map(|(_, status)| status.index) else {
+            return Ok(());
+        };
+        let journal = self.open_journal(&primary, self.log.extent().end).await?;
+        let mut journal = journal.context("it no longer has the next entry")?;
+        while self.log.extent().last_index() < goal {
+            let response = timeout(REST_TIMEOUT, journal.next()).await;
+            self.take_response(response.context("it has stopped")??)
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn replaced_error(fork: &Fork) -> anyhow::Error {
+    anyhow!(
+        "site {} has replaced the cluster that this member follows. If that is another site, give its endpoints and archive",
+        fork.site
+    )
+}

@@ -1,0 +1,609 @@
+//! Leads a promotion. Any member of the standby can do that:
+//!
+//! 1. It refuses what cannot succeed, and reserves a majority of the members. Nothing is changed up to here.
+//! 2. It fences the primary, unless a token says that this is done.
+//! 3. The members receive the last entries, and stop.
+//! 4. It claims the succession in the primary's archive. From here on the fence is never lifted.
+//! 5. The member with the newest state becomes the first member of the fork, and then all others join.
+//!
+//! If it stops before step 5, the promotion can be repeated. Afterwards the first member tells the others itself.
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::{Context, anyhow, bail, ensure};
+use client::describe_status;
+use futures::future::{join, join_all};
+use process::format_error;
+use proto::cairnpb::{
+    FirstMember, Fork, Promote, SiteChanged, SiteRole, Unfence, promote::Way, site_change::Change,
+};
+use succession::{Fence, Token, fork::is_same_standby};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Code;
+use tracing::{info, warn};
+
+use crate::{
+    Standby,
+    feed::JOURNAL,
+    hold::{self, Goal, HOLD_TIMEOUT, POLL_INTERVAL, Report, Request},
+    remote::within_timeout,
+    role::new_cluster,
+};
+
+/// Maximum number of members of a new cluster.
+const MAX_MEMBERS: usize = 15;
+/// A member that needs longer to answer counts as down.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+/// A switchover needs members that lag less. An idle primary confirms its last entry once a second.
+const MAX_SWITCHOVER_LAG_MILLIS: i64 = 3000;
+/// How long members get for the last entries: in a switchover, whose fence is then lifted, and otherwise.
+const SWITCHOVER_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a planned promotion waits for the other members once a majority has the last entry.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
+const WITHOUT_CLAIM_HINT: &str =
+    "If the archive is gone, and you know that no other standby is promoted, add --without-claim";
+
+/// One attempt to promote.
+struct Attempt<'a> {
+    standby: &'a Standby,
+    number: u64,
+    source: String,
+    /// All members of the new cluster.
+    members: Vec<FirstMember>,
+    /// The members that take part, with their last reports.
+    reserved: Vec<(FirstMember, Report)>,
+    /// Why the others do not.
+    absences: Vec<String>,
+    claims: bool,
+    /// Whether a failure must lift the primary's fence.
+    owns_fence: bool,
+    warnings: Vec<String>,
+}
+
+impl Standby {
+    /// Promotes this member's site. The members restart afterwards.
+    ///
+    /// # Errors
+    /// What has prevented it, and what to do.
+    pub async fn promote(self: Arc<Self>, request: Promote) -> anyhow::Result<SiteChanged> {
+        let way = request
+            .way
+            .context("the promotion has no token, and is not forced")?;
+        let source = self.source();
+        self.check_way(&way, &source)?;
+        let is_own_list = request.members.is_empty();
+        let mut attempt = Attempt {
+            standby: &self,
+            number: rand::random(),
+            source,
+            members: if is_own_list {
+                self.members()
+            } else {
+                request.members
+            },
+            reserved: Vec::new(),
+            absences: Vec::new(),
+            claims: self.remote.has_archive() && !request.without_claim,
+            owns_fence: false,
+            warnings: Vec::new(),
+        };
+        ensure!(
+            attempt.members.len() <= MAX_MEMBERS,
+            "a new cluster has at most {MAX_MEMBERS} members"
+        );
+        new_cluster(&attempt.blank_fork(), &self.config.name)?;
+
+        match attempt.run(&way, is_own_list).await {
+            Ok(fork) => Ok(SiteChanged {
+                status: None,
+                fork: Some(fork),
+                warnings: attempt.warnings,
+            }),
+            Err(error) => {
+                let error = attempt.give_up(error).await;
+                warn!(error = format_error(&error), "the promotion has failed");
+                self.progress.lock().promotion_failure = format_error(&error);
+                Err(error)
+            }
+        }
+    }
+
+    fn check_way(&self, way: &Way, source: &str) -> anyhow::Result<()> {
+        let site = &self.config.site.name;
+        ensure!(
+            !site.is_empty(),
+            "this member has no --cairn-site: start it with the name of its site"
+        );
+        match way {
+            Way::Token(text) => {
+                let token: Token = text.parse().map_err(anyhow::Error::msg)?;
+                ensure!(
+                    token.cluster_id == source,
+                    "the token is of cluster {}, and this standby follows cluster {source}. It may be that of an earlier switchover",
+                    token.cluster_id
+                );
+                ensure!(
+                    token.fence == Fence::for_site(site),
+                    "the token is for another successor than site {site}"
+                );
+            }
+            Way::Abandon(cluster_id) => ensure!(
+                cluster_id == source,
+                "this standby follows cluster {source}, and not the one that is to be abandoned"
+            ),
+            Way::Switchover(_) => ensure!(
+                self.remote.members.is_some(),
+                "a switchover needs --cairn-remote. Use 'cairn standby demote', and then 'promote' with its token"
+            ),
+        }
+        Ok(())
+    }
+}
+
+impl Attempt<'_> {
+    async fn run(&mut self, way: &Way, is_own_list: bool) -> anyhow::Result<Fork> {
+        let earlier_claim = self.read_claim().await?;
+        self.reserve(is_own_list).await?;
+        let is_forced = matches!(way, Way::Abandon(_));
+        match way {
+            Way::Token(token) => {
+                self.drain_to_token(token.trim(), DRAIN_TIMEOUT).await?;
+                self.check_still_fenced().await?;
+            }
+            Way::Switchover(_) => {
+                self.check_switchover()?;
+                let token = self.fence().await??;
+                failpoint::SITE_AFTER_FENCE.hit();
+                self.drain_to_token(&token, SWITCHOVER_DRAIN_TIMEOUT)
+                    .await?;
+            }
+            Way::Abandon(_) => self.drain_rest().await?,
+        }
+
+        let (first, mut fork) = self.choose_fork(is_forced)?;
+        // The old primary may have acted on the claim of an interrupted attempt, so that fork is kept if possible.
+        if let Some(earlier) = earlier_claim
+            .filter(|earlier| earlier.members == fork.members && earlier.is_forced >= is_forced)
+            && (earlier.revision, earlier.digest) == (fork.revision, fork.digest)
+        {
+            fork = earlier;
+        }
+        self.owns_fence = false;
+        self.claim(&fork).await?;
+        failpoint::SITE_AFTER_CLAIM.hit();
+
+        // This process ends soon after its own request, so that is the last one unless only it has the state.
+        let begin = Request::Begin(self.number, fork.clone());
+        let begun = self.send(&first, &begin).await;
+        begun.with_context(|| {
+            format!(
+                "member {} may not have been promoted: look at the status, and try again",
+                first.name
+            )
+        })?;
+        info!(
+            revision = fork.revision,
+            forced = is_forced,
+            "cluster-id" = fork.cluster_id,
+            "promoting the standby"
+        );
+        let join = Request::Join(fork.clone());
+        let others = self.reserved.iter().filter(|(member, _)| *member != first);
+        join_all(others.map(|(member, _)| self.send(member, &join))).await;
+
+        self.warnings.extend(
+            self.absences
+                .iter()
+                .map(|absence| format!("{absence}. It joins when it is back")),
+        );
+        Ok(fork)
+    }
+
+    fn blank_fork(&self) -> Fork {
+        Fork {
+            source: self.source.clone(),
+            site: self.standby.config.site.name.clone(),
+            members: self.members.clone(),
+            ..Fork::default()
+        }
+    }
+
+    fn majority(&self) -> usize {
+        self.members.len() / 2 + 1
+    }
+
+    async fn send(&self, member: &FirstMember, request: &Request) -> anyhow::Result<Report> {
+        let response = timeout(
+            PEER_TIMEOUT,
+            hold::send(&self.standby.peers, &member.peer_urls, request),
+        )
+        .await;
+        Ok(serde_json::from_slice(
+            &response.context("it does not answer")??,
+        )?)
+    }
+
+    /// Sends a request to the members that take part, and leaves out those that fail. A majority must remain.
+    async fn send_to_all(&mut self, request: &Request) -> anyhow::Result<()> {
+        let members: Vec<_> = self.reserved.drain(..).map(|(member, _)| member).collect();
+        let reports = join_all(members.iter().map(|member| self.send(member, request))).await;
+        for (member, report) in members.into_iter().zip(reports) {
+            match report.and_then(|report| self.check_report(&member, report)) {
+                Ok(report) => self.reserved.push((member, report)),
+                Err(error) => self.absences.push(format!(
+                    "member {} takes no part: {}",
+                    member.name,
+                    format_error(&error)
+                )),
+            }
+        }
+        ensure!(
+            self.reserved.len() >= self.majority(),
+            "a promotion needs {} of the {} members: {}. If they are gone for good, name the others with --members",
+            self.majority(),
+            self.members.len(),
+            self.absences.join("; ")
+        );
+        Ok(())
+    }
+
+    fn check_report(&self, member: &FirstMember, report: Report) -> anyhow::Result<Report> {
+        let status = &report.status;
+        ensure!(
+            status.member == member.name && status.site == self.standby.config.site.name,
+            "its URL leads to member {} of site {}",
+            status.member,
+            status.site
+        );
+        ensure!(
+            status.cluster_id.is_empty() || status.cluster_id == self.source,
+            "it follows cluster {}",
+            status.cluster_id
+        );
+        Ok(report)
+    }
+
+    async fn reserve(&mut self, is_own_list: bool) -> anyhow::Result<()> {
+        self.reserved = self
+            .members
+            .iter()
+            .map(|member| (member.clone(), Report::default()))
+            .collect();
+        let list = if is_own_list {
+            self.members.clone()
+        } else {
+            Vec::new()
+        };
+        self.send_to_all(&Request::Reserve(self.number, list))
+            .await?;
+        self.standby.progress.lock().promotion_failure.clear();
+        Ok(())
+    }
+
+    /// Asks all members for new reports, which also keeps them reserved.
+    async fn poll(&mut self) -> anyhow::Result<()> {
+        self.send_to_all(&Request::Reserve(self.number, Vec::new()))
+            .await
+    }
+
+    /// Refuses a switchover that would pause writes for long, or has no proof that the copies are right.
+    fn check_switchover(&self) -> anyhow::Result<()> {
+        let find_obstacle = |(member, Report { status, .. }): &(FirstMember, Report)| {
+            let obstacle = match () {
+                () if status.differs => "has another hash than the primary".to_owned(),
+                () if status.is_loading || status.index == 0 => "is loading a copy".to_owned(),
+                () if status.feed != JOURNAL => {
+                    format!("does not follow the journal: {}", status.problem)
+                }
+                () if status.lag_millis > MAX_SWITCHOVER_LAG_MILLIS => {
+                    format!("is {} s behind", status.lag_millis / 1000)
+                }
+                () if status.compared_revision == 0 => "has not compared its hash yet".to_owned(),
+                () => return None,
+            };
+            Some(format!("member {} {obstacle}", member.name))
+        };
+        let obstacles: Vec<String> = self.reserved.iter().filter_map(find_obstacle).collect();
+        ensure!(
+            self.reserved.len() - obstacles.len() >= self.majority(),
+            "{}. The primary is unchanged. Try again, or accept a longer pause with 'cairn standby demote' and 'promote'",
+            obstacles.join("; ")
+        );
+        Ok(())
+    }
+
+    /// Fences the primary, and returns its token. The inner error says why it could not be reached. The outer one is
+    /// its refusal.
+    async fn fence(&mut self) -> anyhow::Result<anyhow::Result<String>> {
+        let standby = self.standby;
+        let answers = standby.remote.ask().await;
+        let primary = standby.members_of_source(answers.statuses);
+        let (Some(members), Some((member, status))) = (&standby.remote.members, primary.first())
+        else {
+            return Ok(Err(anyhow!(
+                "no member of the primary answers: {}",
+                answers.errors.join("; ")
+            )));
+        };
+        if !status.has_leader {
+            return Ok(Err(anyhow!("the primary has no leader")));
+        }
+
+        // A call that times out may still take effect.
+        self.owns_fence = status.role() == SiteRole::Primary;
+        let change = Change::Fence(standby.config.site.name.clone());
+        match members
+            .with_call_timeout(HOLD_TIMEOUT / 3)
+            .change_site(member, change)
+            .await
+        {
+            Ok(changed) => Ok(Ok(changed.status.unwrap_or_default().token)),
+            Err(error)
+                if error.code() == Code::FailedPrecondition
+                    && error.message().contains("another site") =>
+            {
+                self.owns_fence = false;
+                bail!("{}", describe_status(member, &error))
+            }
+            Err(error) => Ok(Err(anyhow!(describe_status(member, &error)))),
+        }
+    }
+
+    /// Waits until a majority has stopped at the state of a token.
+    async fn drain_to_token(&mut self, token: &str, limit: Duration) -> anyhow::Result<()> {
+        self.send_to_all(&Request::Drain(self.number, Goal::Token(token.to_owned())))
+            .await?;
+        let is_there = |report: &Report| {
+            report.digest.is_some() && report.status.token == token && !report.status.differs
+        };
+        let mut deadline = Instant::now() + limit;
+        loop {
+            let there = self
+                .reserved
+                .iter()
+                .filter(|(_, report)| is_there(report))
+                .count();
+            let has_majority = there >= self.majority();
+            if has_majority {
+                deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
+            }
+            if there == self.reserved.len() || (has_majority && Instant::now() >= deadline) {
+                break;
+            }
+            if Instant::now() >= deadline {
+                let states = self.reserved.iter().map(|(member, Report { status, .. })| {
+                    let problem = if status.differs {
+                        "its hash differs"
+                    } else {
+                        &status.problem
+                    };
+                    format!(
+                        "member {} is at revision {} {problem}",
+                        member.name, status.revision
+                    )
+                    .trim()
+                    .to_owned()
+                });
+                bail!(
+                    "no majority has reached the state of the token {token}: {}. Check that the primary is still fenced, and try again",
+                    states.collect::<Vec<_>>().join("; ")
+                );
+            }
+            sleep(POLL_INTERVAL).await;
+            self.poll().await?;
+        }
+        // The others cannot be the first member.
+        for (_, report) in self
+            .reserved
+            .iter_mut()
+            .filter(|(_, report)| !is_there(report))
+        {
+            report.digest = None;
+        }
+        Ok(())
+    }
+
+    /// Refuses the token of a demotion that was cancelled, as far as the primary can be asked.
+    async fn check_still_fenced(&self) -> anyhow::Result<()> {
+        let indexes = self
+            .reserved
+            .iter()
+            .filter(|(_, report)| report.digest.is_some());
+        let fenced_at = indexes
+            .map(|(_, report)| report.status.index)
+            .min()
+            .unwrap_or_default();
+        let primary = self
+            .standby
+            .members_of_source(self.standby.remote.ask().await.statuses);
+        ensure!(
+            !primary
+                .iter()
+                .any(|(_, status)| status.role() == SiteRole::Primary && status.index > fenced_at),
+            "the primary accepts writes again, so its token is void. Demote it again"
+        );
+        Ok(())
+    }
+
+    /// Fences the primary if it can be reached, and brings all members to the newest state that any can get.
+    async fn drain_rest(&mut self) -> anyhow::Result<()> {
+        let mut is_reachable = false;
+        if self.standby.remote.members.is_some() {
+            let fenced = self.fence().await?;
+            failpoint::SITE_AFTER_FENCE.hit();
+            // A primary that was not fenced may still have a member that answers.
+            is_reachable = !fenced
+                .as_ref()
+                .is_err_and(|error| error.to_string().starts_with("no member"));
+            if let Err(error) = fenced {
+                self.warnings
+                    .push(format!("the old primary is not fenced yet: {error}"));
+            }
+        }
+        let goal = Goal::Rest {
+            journal: is_reachable,
+            archive: self.claims,
+        };
+        self.drain_all(goal).await?;
+
+        let (newest, fork) = self.choose_fork(true)?;
+        let is_behind =
+            |(_, report): &(FirstMember, Report)| report.status.index > 0 && !report.is_at(&fork);
+        if self.reserved.iter().any(is_behind) {
+            self.drain_all(Goal::Peer(fork.index, newest.peer_urls))
+                .await?;
+        }
+        for warning in self
+            .reserved
+            .iter()
+            .flat_map(|(_, report)| &report.warnings)
+        {
+            if !self.warnings.contains(warning) {
+                self.warnings.push(warning.clone());
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until all members have stopped, because any may have the newest state.
+    async fn drain_all(&mut self, goal: Goal) -> anyhow::Result<()> {
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        self.send_to_all(&Request::Drain(self.number, goal)).await?;
+        while let Some((member, _)) = self
+            .reserved
+            .iter()
+            .find(|(_, report)| report.digest.is_none())
+        {
+            ensure!(
+                Instant::now() < deadline,
+                "member {} is still applying the last entries. Try again, or stop that member",
+                member.name
+            );
+            sleep(POLL_INTERVAL).await;
+            self.poll().await?;
+        }
+        Ok(())
+    }
+
+    /// The member with the newest state, and the fork at that state.
+    fn choose_fork(&mut self, is_forced: bool) -> anyhow::Result<(FirstMember, Fork)> {
+        let own_name = &self.standby.config.name;
+        let stopped = self
+            .reserved
+            .iter()
+            .filter(|(_, report)| report.digest.is_some() && report.status.index > 0);
+        let newest = stopped.max_by_key(|(member, Report { status, .. })| {
+            (!status.differs, status.index, member.name != *own_name)
+        });
+        let (member, Report { status, digest, .. }) = newest.context("no member has a copy")?;
+        let times = self
+            .reserved
+            .iter()
+            .map(|(_, report)| report.status.current_at);
+        let mut fork = Fork {
+            index: status.index,
+            term: status.term,
+            revision: status.revision,
+            digest: digest.unwrap_or_default(),
+            is_forced,
+            current_at: times.max().unwrap_or_default(),
+            ..self.blank_fork()
+        };
+        fork.cluster_id = format!("{:x}", new_cluster(&fork, own_name)?.0.cluster_id);
+        let warning =
+            "the hashes of all copies have differed from the primary's: check the data".to_owned();
+        if status.differs && !self.warnings.contains(&warning) {
+            self.warnings.push(warning);
+        }
+        Ok((member.clone(), fork))
+    }
+
+    /// The claim of an earlier attempt of this standby. That of another one is an error.
+    async fn read_claim(&self) -> anyhow::Result<Option<Fork>> {
+        if !self.claims {
+            return Ok(None);
+        }
+        let read = async {
+            within_timeout(self.standby.remote.archive().await?.successor(&self.source)).await
+        };
+        let claim = read.await.map_err(|error| {
+            anyhow!(
+                "the primary's archive cannot be read: {}. {WITHOUT_CLAIM_HINT}",
+                format_error(&error)
+            )
+        })?;
+        claim.map(|claim| self.check_winner(claim)).transpose()
+    }
+
+    async fn claim(&mut self, fork: &Fork) -> anyhow::Result<()> {
+        if !self.claims {
+            if fork.is_forced {
+                self.warnings.push(
+                    "the succession is not claimed in an archive: do not promote another standby"
+                        .to_owned(),
+                );
+            }
+            return Ok(());
+        }
+        let standby = self.standby;
+        let write = async { within_timeout(standby.remote.archive().await?.claim(fork)).await };
+        let (claim, polled) = join(write, self.poll()).await;
+        let claim = claim.map_err(|error| {
+            anyhow!("the succession could not be claimed in the primary's archive: {}. Try again. {WITHOUT_CLAIM_HINT}", format_error(&error))
+        })?;
+        if !claim.is_exclusive {
+            self.warnings.push("the archive's store has no conditional writes: check that no other standby is promoted".to_owned());
+        }
+        self.check_winner(claim.winner)?;
+        polled
+    }
+
+    fn check_winner(&self, winner: Fork) -> anyhow::Result<Fork> {
+        ensure!(
+            is_same_standby(&winner, &self.blank_fork()),
+            "site {} has claimed the succession of cluster {} already. Make this standby follow that site",
+            winner.site,
+            self.source
+        );
+        Ok(winner)
+    }
+
+    /// Lifts the fence of this attempt, and lets the members follow again. Returns `error` with the outcome.
+    async fn give_up(&mut self, error: anyhow::Error) -> anyhow::Error {
+        let mut error = error;
+        if let Some(members) = self
+            .standby
+            .remote
+            .members
+            .as_ref()
+            .filter(|_| self.owns_fence)
+        {
+            // The members are still reserved, so no other attempt can rely on this fence.
+            let primary = self
+                .standby
+                .members_of_source(self.standby.remote.ask().await.statuses);
+            let is_lifted = match primary.first() {
+                Some((member, _)) => members
+                    .change_site(member, Change::Unfence(Unfence { force: true }))
+                    .await
+                    .is_ok(),
+                None => false,
+            };
+            let outcome = if is_lifted {
+                "The primary accepts writes again"
+            } else {
+                "The primary may be fenced: try again, or run 'cairn standby cancel' there"
+            };
+            error = anyhow!("{}. {outcome}", format_error(&error));
+        }
+        let release = Request::Release(self.number);
+        join_all(
+            self.members
+                .iter()
+                .map(|member| self.send(member, &release)),
+        )
+        .await;
+        error
+    }
+}

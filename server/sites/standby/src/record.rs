@@ -1,0 +1,88 @@
+//! The file with a member's role, and with a change of it that is not complete.
+
+use std::path::Path;
+
+use anyhow::Context;
+use datadir::{create_private_folder, failure::Damaged, read_small_file, write_synced};
+use proto::cairnpb::{FirstMember, Fork};
+use serde::{Deserialize, Serialize};
+
+/// The file's name. It is beside the folder `member`, because some changes remove that.
+const RECORD_FILE: &str = "cairn-site.json";
+
+/// A member's role. A member that has always been a primary has no record.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Record {
+    /// It is a standby.
+    Standby(Following),
+    /// It was promoted with its data.
+    Promoted,
+    /// It was promoted without data, and gets that from the other members of this fork.
+    Joined(Fork),
+    /// It belongs to a primary that this fork has replaced.
+    Superseded(Fork),
+
+    /// Its data becomes that of a member of this fork.
+    Promoting(Fork),
+    /// Its data is deleted, and it joins this fork.
+    Joining(Fork),
+    /// Its data becomes that of a standby of this fork. The members are those of its own site.
+    Demoting(Fork, Vec<FirstMember>),
+    /// Its data is removed, and it becomes an empty standby.
+    Clearing {
+        /// Whether the data is only renamed.
+        keep_data: bool,
+        /// The members of its own site.
+        members: Vec<FirstMember>,
+    },
+}
+
+/// What a standby knows beside its engine and its log.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Following {
+    /// The ID of the cluster that it follows. It is written before the first entry.
+    pub(crate) source: String,
+    /// The shortest lease of that cluster, in seconds.
+    pub(crate) min_lease_ttl: i64,
+    /// Index, term and checksum of the entry after which the log was last begun.
+    pub(crate) log_start: Option<(u64, u64, u32)>,
+    /// The members of its site when it was demoted. If empty, `--initial-cluster` names them.
+    pub(crate) members: Vec<FirstMember>,
+}
+
+impl Record {
+    /// The record of a new standby.
+    pub fn new_standby() -> Self {
+        Self::Standby(Following::default())
+    }
+
+    /// Reads the record of a data directory.
+    ///
+    /// # Errors
+    /// It is unreadable or damaged.
+    pub fn read(data_dir: &Path) -> anyhow::Result<Option<Self>> {
+        let path = data_dir.join(RECORD_FILE);
+        // The start of the node reports a data directory that is no directory.
+        if !data_dir.is_dir() {
+            return Ok(None);
+        }
+        let Some(text) = read_small_file(&path)? else {
+            return Ok(None);
+        };
+        let advice =
+            "It says whether this member is a standby. Replace the member with an empty one";
+        serde_json::from_str(&text)
+            .with_context(|| Damaged(format!("{} is damaged. {advice}", path.display())))
+    }
+
+    /// Replaces the record durably.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn write(&self, data_dir: &Path) -> anyhow::Result<()> {
+        create_private_folder(data_dir)?;
+        write_synced(data_dir, RECORD_FILE, &serde_json::to_vec(self)?)
+    }
+}

@@ -1,0 +1,108 @@
+//! Applies the entries of the log when they are due.
+
+use std::{convert::Infallible, time::Duration};
+
+use datadir::{read_small_file, write_synced};
+use state::journal::without_members;
+use tokio::time::{sleep, timeout};
+
+use crate::{Standby, now, run_blocking, times::Times};
+
+/// How often a delayed standby looks for entries that have become due.
+const DUE_INTERVAL: Duration = Duration::from_millis(100);
+/// The file with the times of the entries that wait. Without it, each restart would begin their delay again.
+const TIMES_FILE: &str = "cairn-standby-times.json";
+/// How often the contact is judged, and after how many of these turns the times are saved.
+const TICK: Duration = Duration::from_millis(250);
+const TICKS_PER_SAVE: u64 = 20;
+/// After this time without a sign of the primary, the member shows no leader. Watches that require one then end.
+const MAX_SILENCE: Duration = Duration::from_secs(30);
+
+impl Standby {
+    pub(crate) async fn replay(&self) -> anyhow::Result<Infallible> {
+        let mut extent = self.log.extent.subscribe();
+        loop {
+            let last = extent.borrow_and_update().last_index();
+            let applied = self.applied();
+            let due = self.last_due_index(applied).min(last);
+            let entries = if applied < due && !self.needs_base() {
+                self.log.read(applied, due).await?
+            } else {
+                Vec::new()
+            };
+            if entries.is_empty() {
+                let _ = timeout(DUE_INTERVAL, extent.changed()).await;
+            } else {
+                self.host
+                    .apply(entries.into_iter().map(without_members).collect())
+                    .await;
+            }
+        }
+    }
+
+    fn last_due_index(&self, applied: u64) -> u64 {
+        let skips_delay = self.control.borrow().skips_delay;
+        let mut progress = self.progress.lock();
+        progress.times.forget_before(applied);
+        match self.delay_millis() {
+            delay if delay == 0 || skips_delay || progress.is_loading => u64::MAX,
+            delay => progress.times.index_at(now().saturating_sub(delay)),
+        }
+    }
+
+    /// Returns when all entries of the log are applied that can be, and the engine is durable. The delay must be off.
+    pub(crate) async fn finish_replay(&self) {
+        // A base that is being imported may let the log continue.
+        self.host.flush().await;
+        if self.has_unapplied_entries() {
+            while self.has_unapplied_entries() {
+                sleep(Duration::from_millis(5)).await;
+            }
+            self.host.flush().await;
+        }
+    }
+
+    /// Returns when the entries that were due at the start are applied. The member may have served them before a crash.
+    pub async fn wait_until_replayed(&self) {
+        let last = self
+            .last_due_index(self.applied())
+            .min(self.log.extent().last_index());
+        while !self.needs_base() && self.applied() < last {
+            sleep(DUE_INTERVAL / 10).await;
+        }
+    }
+
+    pub(crate) fn has_unapplied_entries(&self) -> bool {
+        !self.needs_base() && self.applied() < self.log.extent().last_index()
+    }
+
+    /// Shows whether the primary runs, and saves the times.
+    pub(crate) async fn keep_time(&self) -> anyhow::Result<Infallible> {
+        let mut ticks = 0_u64;
+        loop {
+            let source = u64::from_str_radix(&self.source(), 16).unwrap_or_default();
+            self.host.show_leader(if self.has_contact(MAX_SILENCE) {
+                source
+            } else {
+                0
+            });
+
+            ticks += 1;
+            if self.delay_millis() > 0 && ticks.is_multiple_of(TICKS_PER_SAVE) {
+                let content = serde_json::to_vec(&self.progress.lock().times)?;
+                let folder = self.paths.folder.clone();
+                run_blocking(move || write_synced(&folder, TIMES_FILE, &content)).await?;
+            }
+            sleep(TICK).await;
+        }
+    }
+
+    /// The saved times. A file that cannot be read only makes entries wait longer.
+    pub(crate) fn read_times(&self) -> Times {
+        let text = read_small_file(&self.paths.folder.join(TIMES_FILE))
+            .ok()
+            .flatten();
+        text.and_then(|text| serde_json::from_str(&text).ok())
+            .unwrap_or_default()
+    }
+}

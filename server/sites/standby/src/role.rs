@@ -1,0 +1,277 @@
+//! Finds a member's role at its start, and completes a change of it. Each change can be repeated after a crash at any
+//! step, because the record names it until its last step is durable. None reads the keys.
+
+use std::{fs, path::Path, sync::Arc};
+
+use anyhow::{Context, ensure};
+use config::Config;
+use datadir::{DataPaths, create_private_folder, folder_of, has_data, sync_folder};
+use follower::{ignore_missing, staged};
+use proto::{
+    cairnpb::{FirstMember, Fork},
+    raftpb::HardState,
+};
+use snapshot::{InitialCluster, InitialMember};
+use state::{Applied, Members, Replica};
+use succession::fork::{cluster_token, first_entry, log_start};
+use tracing::{info, warn};
+use wal::{Metadata, OsVfs, Wal};
+
+use crate::{
+    Record,
+    log::{self, NO_IDS},
+    record::Following,
+};
+
+/// What is appended to the name of a folder whose data is kept.
+const KEPT_SUFFIX: &str = ".superseded";
+
+/// How a member starts.
+#[derive(Clone, Debug, Default)]
+pub struct Role {
+    /// Its record, which names no incomplete change.
+    pub record: Option<Record>,
+    /// Whether this start has completed a change.
+    pub is_new: bool,
+}
+
+impl Role {
+    /// Whether it starts as a standby.
+    pub fn is_standby(&self) -> bool {
+        matches!(self.record, Some(Record::Standby(_)))
+    }
+
+    /// The fork that has replaced its cluster.
+    pub fn successor(&self) -> Option<&Fork> {
+        match &self.record {
+            Some(Record::Superseded(fork)) => Some(fork),
+            _ => None,
+        }
+    }
+
+    /// Names the other members to one that has joined a fork without data. It needs them until its snapshot arrives.
+    pub fn set_bootstrap_flags(&self, config: &mut Config) {
+        if let Some(Record::Joined(fork)) = &self.record {
+            let urls = fork.members.iter().flat_map(|member| {
+                let urls = member.peer_urls.iter();
+                urls.map(move |url| format!("{}={url}", member.name))
+            });
+            let join = false;
+            // Ignore the error: the member may have got other URLs long after it has joined.
+            let _ = config.begin(
+                join,
+                &urls.collect::<Vec<_>>().join(","),
+                &cluster_token(fork),
+            );
+        }
+    }
+}
+
+/// Completes a change of the role, and returns the role.
+///
+/// # Errors
+/// The flags contradict the data, or the disk fails.
+pub fn prepare(config: &Config) -> anyhow::Result<Role> {
+    let paths = DataPaths::of(config);
+    let record = match Record::read(&config.data_dir)? {
+        // A member that is added to a promoted standby may have the flags of the first ones.
+        None if config.site.begins_as_standby && !config.join => begin_standby(config, &paths)?,
+        Some(Record::Promoting(fork)) => promote(config, &paths, &fork)?,
+        Some(Record::Joining(fork)) => join(config, &paths, fork)?,
+        Some(Record::Demoting(fork, members)) => demote(&paths, &fork, members)?,
+        Some(Record::Clearing { keep_data, members }) => clear(&paths, keep_data, members)?,
+        record => {
+            let is_new = false;
+            return Ok(Role { record, is_new });
+        }
+    };
+    failpoint::SITE_AFTER_LOG.hit();
+    record.write(&config.data_dir)?;
+    Ok(Role {
+        record: Some(record),
+        is_new: true,
+    })
+}
+
+fn begin_standby(config: &Config, paths: &DataPaths) -> anyhow::Result<Record> {
+    ensure!(
+        !has_data(config)? && !paths.engine().exists() && !paths.database().exists(),
+        "--cairn-standby needs an empty data directory, and {} has the data of a primary. Give another --data-dir, or \
+         remove the flag. 'cairn standby switchover' changes the role of a running cluster",
+        config.data_dir.display()
+    );
+    ensure!(
+        config.discovery.is_none(),
+        "--cairn-standby needs the members of the standby in --initial-cluster. Remove the flags of discovery"
+    );
+    config.check_bootstrap()?;
+    Ok(Record::new_standby())
+}
+
+/// The cluster that a fork makes, as one of its members sees it.
+pub(crate) fn new_cluster(fork: &Fork, name: &str) -> anyhow::Result<(Metadata, Members)> {
+    let members = fork.members.iter().map(|member| InitialMember {
+        name: member.name.clone(),
+        peer_urls: member.peer_urls.clone(),
+    });
+    let cluster = InitialCluster {
+        name: name.to_owned(),
+        members: members.collect(),
+        token: cluster_token(fork),
+    };
+    Ok(cluster.validate_and_derive_ids()?)
+}
+
+fn promote(config: &Config, paths: &DataPaths, fork: &Fork) -> anyhow::Result<Record> {
+    let (metadata, members) = new_cluster(fork, &config.name)?;
+    let replica = Replica::open(Arc::new(paths.engines().open()?))?;
+    ensure!(
+        is_at(&replica, fork)?,
+        "this member was promoted at revision {}, and its engine has another state. Remove it from the new cluster, \
+         delete its data directory, and add it again",
+        fork.revision
+    );
+    replica.fork(fork, &members)?;
+    failpoint::SITE_AFTER_STATE.hit();
+
+    // No raft has run on this log, because the record would have been replaced before.
+    replace_folder(&paths.log, |folder| {
+        write_first_log(folder, fork, &members, metadata)
+    })?;
+    remove_folder(&log::folder(paths))?;
+    info!(
+        revision = fork.revision,
+        "cluster-id" = fork.cluster_id,
+        "promoted: this is now a member of the primary"
+    );
+    Ok(Record::Promoted)
+}
+
+fn join(config: &Config, paths: &DataPaths, fork: Fork) -> anyhow::Result<Record> {
+    let (metadata, _) = new_cluster(&fork, &config.name)?;
+    remove_folder(&paths.folder)?;
+    create_private_folder(&paths.folder)?;
+    // The hard state keeps the start from bootstrapping. The member has never voted in the new cluster.
+    replace_folder(&paths.log, |folder| {
+        let hard_state = HardState {
+            term: Some(1),
+            vote: Some(0),
+            commit: Some(0),
+        };
+        let mut log = Wal::create(
+            Arc::new(OsVfs::new()),
+            folder,
+            metadata,
+            closed_log_options(),
+        )?;
+        let sync = true;
+        Ok(log.append(&[], Some(&hard_state), sync)?)
+    })?;
+    warn!(
+        "cluster-id" = fork.cluster_id,
+        "promoted without the last state: the other members send a snapshot"
+    );
+    Ok(Record::Joined(fork))
+}
+
+fn demote(paths: &DataPaths, fork: &Fork, members: Vec<FirstMember>) -> anyhow::Result<Record> {
+    let replica = Replica::open(Arc::new(paths.engines().open()?))?;
+    if !is_at(&replica, fork)? {
+        // The fence was lifted by force just before the restart.
+        return Ok(Record::Superseded(fork.clone()));
+    }
+    replica.fork(fork, &Members::default())?;
+    failpoint::SITE_AFTER_STATE.hit();
+
+    engine::forget_owner(&paths.engine())?;
+    remove_folder(&paths.log)?;
+    remove_folder(&paths.snapshot_folder())?;
+    replace_folder(&log::folder(paths), |folder| {
+        write_first_log(folder, fork, &Members::default(), NO_IDS)
+    })?;
+    info!(
+        revision = fork.revision,
+        site = fork.site,
+        "this member now follows the new primary, without a copy"
+    );
+    Ok(Record::Standby(Following {
+        source: fork.cluster_id.clone(),
+        members,
+        ..Following::default()
+    }))
+}
+
+fn clear(paths: &DataPaths, keep_data: bool, members: Vec<FirstMember>) -> anyhow::Result<Record> {
+    // With --wal-dir, the logs are outside of the folder. Otherwise they have gone with it.
+    for folder in [&paths.folder, &paths.log, &log::folder(paths)] {
+        if keep_data && folder.exists() {
+            let kept = log::with_suffix(folder, KEPT_SUFFIX);
+            remove_folder(&kept)?;
+            rename(folder, &kept)?;
+            info!(to = %kept.display(), "kept the old data; delete it when it is not needed any more");
+        }
+        remove_folder(folder)?;
+    }
+    Ok(Record::Standby(Following {
+        members,
+        ..Following::default()
+    }))
+}
+
+/// Whether a state is that at a fork, before or after it has become the new cluster's.
+fn is_at(replica: &Replica<engine::RocksEngine>, fork: &Fork) -> anyhow::Result<bool> {
+    let view = replica.view();
+    Ok(state::site::forks(&view)?.last() == Some(fork)
+        || (view.revision(), state::site::digest(&view)?) == (fork.revision, fork.digest))
+}
+
+fn write_first_log(
+    folder: &Path,
+    fork: &Fork,
+    members: &Members,
+    metadata: Metadata,
+) -> anyhow::Result<()> {
+    let (index, term) = log_start(fork);
+    snapshot::write_log(folder, members, Applied { index, term }, metadata)?;
+    let (mut log, recovered) =
+        Wal::open(Arc::new(OsVfs::new()), folder, index, closed_log_options())?;
+    let entry = first_entry(fork);
+    // All members begin with this entry, so it counts as committed.
+    let hard_state = HardState {
+        commit: entry.index,
+        ..recovered.hard_state
+    };
+    let sync = true;
+    Ok(log.append(&[entry], Some(&hard_state), sync)?)
+}
+
+/// The options of a log that is closed at once, and so needs no next segment.
+fn closed_log_options() -> wal::Options {
+    wal::Options {
+        prepare_ahead: false,
+        ..wal::Options::default()
+    }
+}
+
+/// Fills a new folder, and gives it its name when it is complete.
+fn replace_folder(
+    folder: &Path,
+    fill: impl FnOnce(&Path) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let draft = staged(folder);
+    remove_folder(&draft)?;
+    fill(&draft)?;
+    remove_folder(folder)?;
+    rename(&draft, folder)
+}
+
+fn rename(from: &Path, to: &Path) -> anyhow::Result<()> {
+    fs::rename(from, to)
+        .and_then(|()| sync_folder(folder_of(to)))
+        .with_context(|| format!("could not rename {}", from.display()))
+}
+
+fn remove_folder(folder: &Path) -> anyhow::Result<()> {
+    ignore_missing(fs::remove_dir_all(folder).and_then(|()| sync_folder(folder_of(folder))))
+        .with_context(|| format!("could not remove {}", folder.display()))
+}

@@ -1,0 +1,295 @@
+//! A standby's start, its tasks, and the state that they share.
+
+use std::{
+    convert::Infallible,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, bail, ensure};
+use archive::KeysHash;
+use config::Config;
+use datadir::{DataPaths, create_private_folder, received};
+use engine::RocksEngine;
+use parking_lot::Mutex;
+use process::format_error;
+use proto::{cairnpb::FirstMember, raftpb::Entry};
+use tokio::sync::watch;
+use tonic::async_trait;
+use tracing::{info, warn};
+
+use crate::{Log, Record, Remote, State, hold::Hold, record::Following, times::Times};
+
+/// The node that serves a standby's state, and applies entries to it.
+#[async_trait]
+pub trait Host: Send + Sync {
+    /// The applied state.
+    fn state(&self) -> Arc<State>;
+    /// Applies entries that follow the state, and returns when they are visible.
+    async fn apply(&self, entries: Vec<Entry>);
+    /// Replaces the state with the received snapshot that ends at `index`, and returns when that is visible.
+    async fn install(&self, index: u64);
+    /// Returns when all earlier work is done, and the engine is durable.
+    async fn flush(&self);
+    /// Sets the shortest lease, which affects how a grant is applied.
+    fn set_min_lease_ttl(&self, seconds: i64);
+    /// Shows clients a leader with this ID, or none for 0.
+    fn show_leader(&self, id: u64);
+    /// Starts the process again.
+    fn restart(&self);
+}
+
+/// Why a piece of work has ended early.
+#[derive(Debug)]
+pub(crate) enum Interruption {
+    /// The other site cannot be used now, or a user must act. The work is retried.
+    Retry(anyhow::Error),
+    /// The disk has failed.
+    Fatal(anyhow::Error),
+}
+
+impl From<anyhow::Error> for Interruption {
+    fn from(error: anyhow::Error) -> Self {
+        Self::Retry(error)
+    }
+}
+
+/// What the tasks report.
+#[derive(Default)]
+pub(crate) struct Progress {
+    /// The name of the feed in use.
+    pub feed: &'static str,
+    /// When a feed last showed that the primary runs.
+    pub last_contact: Option<Instant>,
+    /// The primary's last entry, as far as it is known.
+    pub primary_index: u64,
+    pub times: Times,
+    pub is_loading: bool,
+    /// The number of bases that were loaded.
+    pub bases: u64,
+    /// The hash in the primary's last heartbeat.
+    pub archived_hash: Option<KeysHash>,
+    pub compared_revision: i64,
+    pub differs: bool,
+    pub problem: String,
+    pub promotion_failure: String,
+}
+
+/// What a promotion or a base demands of the tasks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Control {
+    pub stops_feeds: bool,
+    pub skips_delay: bool,
+}
+
+/// A member that follows a primary.
+pub struct Standby {
+    pub(crate) config: Config,
+    pub(crate) paths: DataPaths,
+    pub(crate) host: Arc<dyn Host>,
+    pub(crate) remote: Arc<Remote>,
+    pub(crate) peers: peer::Client,
+    pub(crate) log: Log,
+    /// `None` once the record names the next role.
+    following: Mutex<Option<Following>>,
+    /// The ID of the followed cluster; empty before the first contact.
+    source: Mutex<String>,
+    pub(crate) progress: Mutex<Progress>,
+    pub(crate) control: watch::Sender<Control>,
+    pub(crate) hold: Mutex<Option<Hold>>,
+    pub(crate) started_at: Instant,
+}
+
+impl Standby {
+    /// Opens the engine and the log of a data directory whose record is that of a standby.
+    ///
+    /// # Errors
+    /// A setting is unusable, or the disk fails.
+    pub fn open_data(config: &Config) -> anyhow::Result<(RocksEngine, Log)> {
+        ensure!(
+            !config.force_new_cluster,
+            "--force-new-cluster cannot promote a standby. Remove it, and use 'cairn standby promote'"
+        );
+        let paths = DataPaths::of(config);
+        for folder in [&paths.folder, &paths.snapshot_folder()] {
+            create_private_folder(folder)?;
+        }
+        // The engine's lock keeps a second process out.
+        let engine = paths.engines().open()?;
+        ensure!(
+            !datadir::has_data(config)?,
+            "{} is the data directory of a standby, and {} has a raft log. Give --wal-dir as before",
+            config.data_dir.display(),
+            paths.log.display()
+        );
+        // A failure because of --wal-dir must come now, and not in a promotion.
+        follower::prepare_log_folder(&paths.log)?;
+        received::delete_received_in(&paths.snapshot_folder(), u64::MAX)
+            .context("could not remove an interrupted download")?;
+        Ok((
+            engine,
+            Log::open(config, read_following(config)?.log_start)?,
+        ))
+    }
+
+    /// A standby on that data. `peers` reaches the other members of its site.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn new(
+        config: &Config,
+        log: Log,
+        host: Arc<dyn Host>,
+        remote: Arc<Remote>,
+        peers: peer::Client,
+    ) -> anyhow::Result<Self> {
+        let following = read_following(config)?;
+        if following.min_lease_ttl > 0 {
+            host.set_min_lease_ttl(following.min_lease_ttl);
+        }
+        let standby = Self {
+            config: config.clone(),
+            paths: DataPaths::of(config),
+            host,
+            remote,
+            peers,
+            log,
+            source: Mutex::new(following.source.clone()),
+            following: Mutex::new(Some(following)),
+            progress: Mutex::default(),
+            control: watch::Sender::default(),
+            hold: Mutex::default(),
+            started_at: Instant::now(),
+        };
+        standby.progress.lock().times = standby.read_times();
+        Ok(standby)
+    }
+
+    /// Follows the primary, until the disk fails.
+    pub async fn run(&self) -> anyhow::Error {
+        info!(site = self.config.site.name, "this member is a standby");
+        let result: anyhow::Result<Infallible> = tokio::select! {
+            result = self.receive() => result,
+            result = self.replay() => result,
+            result = self.compare() => result,
+            result = self.keep_time() => result,
+        };
+        let Err(error) = result;
+        error
+    }
+
+    /// Restarts with an empty copy.
+    ///
+    /// # Errors
+    /// A promotion is in progress, or the disk fails.
+    pub fn rejoin(&self, keep_data: bool) -> anyhow::Result<()> {
+        ensure!(!self.is_held(), "a promotion is in progress");
+        let members = self.stored_members();
+        self.restart_as(&Record::Clearing { keep_data, members })
+    }
+
+    pub(crate) fn source(&self) -> String {
+        self.source.lock().clone()
+    }
+
+    pub(crate) fn applied(&self) -> u64 {
+        self.host.state().applied.index
+    }
+
+    /// Whether the log does not continue the state.
+    pub(crate) fn needs_base(&self) -> bool {
+        let (extent, applied) = (self.log.extent(), self.applied());
+        applied == 0 || extent.end.is_none() || applied < extent.start
+    }
+
+    pub(crate) fn delay_millis(&self) -> i64 {
+        self.config
+            .site
+            .delay
+            .as_millis()
+            .try_into()
+            .unwrap_or(i64::MAX)
+    }
+
+    pub(crate) fn stored_members(&self) -> Vec<FirstMember> {
+        let following = self.following.lock();
+        following
+            .as_ref()
+            .map(|following| following.members.clone())
+            .unwrap_or_default()
+    }
+
+    /// The members of this site.
+    pub(crate) fn members(&self) -> Vec<FirstMember> {
+        let mut members = self.stored_members();
+        if members.is_empty() {
+            let listed = self.config.initial_cluster.iter();
+            members.extend(listed.map(|(name, urls)| FirstMember {
+                name: name.clone(),
+                peer_urls: urls.iter().cloned().collect(),
+            }));
+        }
+        members
+    }
+
+    /// Changes the record durably.
+    pub(crate) fn update_record(
+        &self,
+        change: impl FnOnce(&mut Following),
+    ) -> Result<(), Interruption> {
+        let mut guard = self.following.lock();
+        let following = guard.as_mut().context("the member restarts")?;
+        let mut changed = following.clone();
+        change(&mut changed);
+        if changed != *following {
+            let record = Record::Standby(changed.clone());
+            record
+                .write(&self.config.data_dir)
+                .map_err(Interruption::Fatal)?;
+            self.source.lock().clone_from(&changed.source);
+            self.host.set_min_lease_ttl(changed.min_lease_ttl);
+            *following = changed;
+        }
+        Ok(())
+    }
+
+    /// Records the next role, and restarts to get it. Only the first call counts.
+    pub(crate) fn restart_as(&self, record: &Record) -> anyhow::Result<()> {
+        if self.following.lock().take().is_none() {
+            bail!("the member restarts");
+        }
+        // After a failure the file may have either content, and only a start finds out which.
+        let written = record.write(&self.config.data_dir);
+        failpoint::SITE_AFTER_RECORD.hit();
+        self.host.restart();
+        written
+    }
+
+    /// Sets or clears the reason why the member cannot follow. It is logged once.
+    pub(crate) fn report(&self, problem: Option<&anyhow::Error>) {
+        let problem = problem.map(format_error).unwrap_or_default();
+        let mut progress = self.progress.lock();
+        if !problem.is_empty() && problem != progress.problem {
+            warn!(problem, "the standby cannot follow as it should; retrying");
+        }
+        progress.problem = problem;
+    }
+
+    /// Whether a feed has shown within `limit` that the primary runs.
+    pub(crate) fn has_contact(&self, limit: Duration) -> bool {
+        self.progress
+            .lock()
+            .last_contact
+            .is_some_and(|time| time.elapsed() < limit)
+    }
+}
+
+fn read_following(config: &Config) -> anyhow::Result<Following> {
+    match Record::read(&config.data_dir)? {
+        Some(Record::Standby(following)) => Ok(following),
+        _ => bail!(
+            "{} is no data directory of a standby",
+            config.data_dir.display()
+        ),
+    }
+}

@@ -1,0 +1,146 @@
+//! What a member reports about its role.
+
+use std::sync::Arc;
+
+use config::Config;
+use metrics::Text;
+use proto::cairnpb::{SiteRole, SiteStatus};
+use succession::Token;
+
+use crate::{Standby, State, now, run_blocking};
+
+/// The status of a member of the primary `cluster_id` that has this state. It reads the leases if the state is fenced.
+///
+/// # Errors
+/// The engine fails.
+pub async fn describe(
+    config: &Config,
+    cluster_id: String,
+    state: Arc<State>,
+) -> anyhow::Result<SiteStatus> {
+    let mut status = SiteStatus {
+        site: config.site.name.clone(),
+        member: config.name.clone(),
+        cluster_id,
+        index: state.applied.index,
+        term: state.applied.term,
+        revision: state.view.revision(),
+        ..SiteStatus::default()
+    };
+    run_blocking(move || {
+        status.forks = state::site::forks(&state.view)?;
+        if let Some(fence) = state.alarms.fence() {
+            let token = Token {
+                cluster_id: status.cluster_id.clone(),
+                revision: status.revision,
+                digest: state::site::digest(&state.view)?,
+                fence,
+            };
+            status.token = token.to_string();
+            status.set_role(SiteRole::Fenced);
+        }
+        Ok(status)
+    })
+    .await
+}
+
+/// Like [`describe`], with the digest of the same state.
+///
+/// # Errors
+/// The engine fails.
+pub async fn describe_with_digest(
+    config: &Config,
+    cluster_id: String,
+    state: Arc<State>,
+) -> anyhow::Result<(SiteStatus, u32)> {
+    let status = describe(config, cluster_id, Arc::clone(&state)).await?;
+    let digest = run_blocking(move || Ok(state::site::digest(&state.view)?)).await?;
+    Ok((status, digest))
+}
+
+impl Standby {
+    /// The member's status.
+    ///
+    /// # Errors
+    /// The engine fails.
+    pub async fn status(&self) -> anyhow::Result<SiteStatus> {
+        let state = self.host.state();
+        let has_copy = state.applied.index > 0;
+        let source = if has_copy {
+            self.source()
+        } else {
+            String::new()
+        };
+        Ok(self.add_progress(describe(&self.config, source, state).await?))
+    }
+
+    fn add_progress(&self, status: SiteStatus) -> SiteStatus {
+        let is_promoting = self.is_held();
+        let received = self.log.extent().last_index();
+        let progress = self.progress.lock();
+        let current_at = progress.times.current_at(status.index);
+        let since_start = self.started_at.elapsed().as_millis() as i64;
+        SiteStatus {
+            role: SiteRole::Standby.into(),
+            feed: progress.feed.to_owned(),
+            lag_entries: progress
+                .primary_index
+                .max(received)
+                .saturating_sub(status.index),
+            current_at: current_at.unwrap_or_default(),
+            lag_millis: current_at.map_or(since_start, |time| now().saturating_sub(time).max(0)),
+            delay_millis: self.delay_millis(),
+            compared_revision: progress.compared_revision,
+            differs: progress.differs,
+            is_loading: progress.is_loading,
+            is_promoting,
+            problem: progress.problem.clone(),
+            promotion_failure: progress.promotion_failure.clone(),
+            ..status
+        }
+    }
+
+    /// Appends the metrics of a standby.
+    pub fn write_metrics(&self, text: &mut Text) {
+        let status = self.add_progress(SiteStatus {
+            index: self.applied(),
+            ..SiteStatus::default()
+        });
+        let seconds = |millis: i64| millis as f64 / 1000.0;
+        text.gauge(
+            "cairn_standby_lag_seconds",
+            "The age of the newest moment up to which the copy has all writes. It includes the delay.",
+            seconds(status.lag_millis),
+        );
+        text.gauge(
+            "cairn_standby_lag_entries",
+            "The number of the primary's entries that are known and not applied.",
+            status.lag_entries as f64,
+        );
+        text.gauge(
+            "cairn_standby_delay_seconds",
+            "The configured delay.",
+            seconds(status.delay_millis),
+        );
+        text.gauge(
+            "cairn_standby_follows_journal",
+            "Whether the entries come from the primary's journal.",
+            f64::from(status.feed == crate::feed::JOURNAL),
+        );
+        text.gauge(
+            "cairn_standby_has_problem",
+            "Whether a feed fails; 'cairn standby status' shows why.",
+            f64::from(!status.problem.is_empty()),
+        );
+        text.gauge(
+            "cairn_standby_differs",
+            "Whether the hashes of the copy and the primary have differed.",
+            f64::from(status.differs),
+        );
+        text.counter(
+            "cairn_standby_bases_total",
+            "The number of whole copies that were loaded.",
+            self.progress.lock().bases as f64,
+        );
+    }
+}

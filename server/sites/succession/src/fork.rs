@@ -1,0 +1,180 @@
+//! Where a fork's log begins, and what the members of the old cluster and its standbys do about it.
+
+use prost::Message;
+use proto::{
+    cairnpb::{Fork, SiteStatus},
+    etcdserverpb::{AlarmRequest, InternalRaftRequest, RequestHeader},
+    raftpb::{Entry, EntryType},
+};
+
+/// A forced promotion skips this many revisions, which the old primary may have issued or still issue.
+pub const SKIPPED_REVISIONS: i64 = 1_000_000_000;
+/// The new log begins this far after the fork. A fenced cluster still logs elections and logins, and indexes must not
+/// go back on its members. A simple token holds an index too, and a member waits for one that it has not reached.
+const SKIPPED_ENTRIES: u64 = 1_000_000_000;
+/// A cluster remembers this many of the forks that led to it.
+pub const MAX_FORKS: usize = 16;
+
+/// The index and term after which the new cluster's log begins.
+pub fn log_start(fork: &Fork) -> (u64, u64) {
+    (
+        fork.index.saturating_add(SKIPPED_ENTRIES),
+        fork.term.saturating_add(1),
+    )
+}
+
+/// The first entry of the new log. It changes nothing, and has the new cluster's ID. A reader of the journal names the
+/// last entry that it has, and the old primary names this one.
+pub fn first_entry(fork: &Fork) -> Entry {
+    let (index, term) = log_start(fork);
+    let list_alarms = InternalRaftRequest {
+        header: Some(RequestHeader {
+            id: u64::from_str_radix(&fork.cluster_id, 16).unwrap_or_default(),
+            ..RequestHeader::default()
+        }),
+        alarm: Some(AlarmRequest::default()),
+        ..InternalRaftRequest::default()
+    };
+    Entry {
+        r#type: Some(EntryType::EntryNormal as i32),
+        term: Some(term),
+        index: Some(index.saturating_add(1)),
+        data: Some(list_alarms.encode_to_vec().into()),
+    }
+}
+
+/// What the IDs of the new cluster and its members are derived from. Forks at different states get different IDs, so
+/// their members can never form one cluster.
+pub fn cluster_token(fork: &Fork) -> String {
+    let Fork {
+        site,
+        source,
+        index,
+        is_forced,
+        ..
+    } = fork;
+    format!("{site}/{source}/{index}/{is_forced}")
+}
+
+/// The new cluster's first revision.
+pub fn first_revision(fork: &Fork) -> i64 {
+    fork.revision
+        .saturating_add(if fork.is_forced { SKIPPED_REVISIONS } else { 0 })
+}
+
+/// The one of `forks` that has replaced the cluster of `own`. A cluster that was restored from a backup can have the ID
+/// of its own ancestor. It has that fork in its data, and is not replaced by it.
+pub fn find_successor<'a>(own: &SiteStatus, forks: &'a [Fork]) -> Option<&'a Fork> {
+    forks
+        .iter()
+        .find(|fork| fork.source == own.cluster_id && !own.forks.contains(fork))
+}
+
+/// Whether two forks are attempts of the same standby. Sites may have the same name by mistake, but no peer URL.
+pub fn is_same_standby(first: &Fork, second: &Fork) -> bool {
+    let urls = |fork: &Fork| -> Vec<String> {
+        let members = fork.members.iter();
+        members
+            .flat_map(|member| member.peer_urls.clone())
+            .collect()
+    };
+    let second_urls = urls(second);
+    first.site == second.site && urls(first).iter().any(|url| second_urls.contains(url))
+}
+
+/// How a member's data relates to a fork of its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Relation {
+    /// It is the state at the fork.
+    Equal,
+    /// The new cluster has all of it, and more.
+    Behind,
+    /// It has writes that the new cluster lacks.
+    Ahead,
+}
+
+/// Compares a member's data with a fork. Both come from one log, so equal revisions mean equal keys.
+pub fn relate(own: &SiteStatus, digest: u32, fork: &Fork) -> Relation {
+    if (own.revision, digest) == (fork.revision, fork.digest) {
+        Relation::Equal
+    } else if own.index < fork.index && own.revision <= fork.revision {
+        Relation::Behind
+    } else {
+        Relation::Ahead
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::cairnpb::FirstMember;
+
+    use super::*;
+
+    fn fork() -> Fork {
+        Fork {
+            source: "a".into(),
+            cluster_id: "b".into(),
+            site: "west".into(),
+            index: 70,
+            term: 3,
+            revision: 40,
+            digest: 5,
+            ..Fork::default()
+        }
+    }
+
+    #[test]
+    fn first_entry_never_changes() {
+        // Two sites compute it, which may run different releases.
+        let entry = first_entry(&fork());
+        assert_eq!((entry.index(), entry.term()), (1_000_000_071, 4));
+        assert_eq!(entry.data(), b"\x52\x00\xa2\x06\x02\x08\x0b");
+        assert_eq!(cluster_token(&fork()), "west/a/70/false");
+    }
+
+    #[test]
+    fn data_is_equal_behind_or_ahead() {
+        for (index, revision, digest, expected) in [
+            // Entries after the fence change nothing.
+            (75, 40, 5, Relation::Equal),
+            (68, 40, 5, Relation::Equal),
+            (60, 39, 5, Relation::Behind),
+            // A lease was granted before the fork, or after it.
+            (69, 40, 6, Relation::Behind),
+            (71, 40, 6, Relation::Ahead),
+            (71, 41, 5, Relation::Ahead),
+        ] {
+            let own = SiteStatus {
+                index,
+                revision,
+                ..SiteStatus::default()
+            };
+            assert_eq!(relate(&own, digest, &fork()), expected, "{index}");
+        }
+    }
+
+    #[test]
+    fn descendant_with_the_id_of_its_ancestor_is_not_replaced() {
+        let forks = [fork()];
+        let mut own = SiteStatus {
+            cluster_id: "a".into(),
+            ..SiteStatus::default()
+        };
+        assert_eq!(find_successor(&own, &forks), Some(&forks[0]));
+        own.forks = forks.to_vec();
+        assert_eq!(find_successor(&own, &forks), None);
+    }
+
+    #[test]
+    fn standbys_with_one_name_differ_by_their_members() {
+        let with_url = |url: &str| Fork {
+            members: vec![FirstMember {
+                name: "m1".into(),
+                peer_urls: vec![url.into()],
+            }],
+            ..fork()
+        };
+        assert!(is_same_standby(&with_url("x"), &with_url("x")));
+        assert!(!is_same_standby(&with_url("x"), &with_url("y")));
+    }
+}

@@ -1,0 +1,22 @@
+//! The rules by which the cluster at one site, the *standby*, succeeds that at another, the *primary*.
+//!
+//! A promotion makes a *fork*: a new cluster whose log continues one state of the old cluster. Every member that has
+//! this state computes the same fork from it. So the standby's members form a cluster without a transfer, and the old
+//! primary follows them without a copy.
+//!
+//! Owns: the fence that freezes a primary ([`Fence`]), the token that describes its last state ([`Token`]), where the
+//! log of a fork begins, and what a member does when it learns of a fork.
+//!
+//! Must never know: sockets, files, clocks, or how a state is stored.
+//!
+//! Start reading in `fork.rs`.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod fence;
+pub mod fork;
+pub mod text;
+mod token;
+
+pub use fence::Fence;
+pub use token::Token;

@@ -1,0 +1,94 @@
+//! The words in which the command line, the console and the operator describe a site.
+
+use jiff::Timestamp;
+use proto::cairnpb::{SiteRole, SiteStatus};
+
+/// A standby is late if it lags this much more than its delay. The archive alone is about ten seconds behind.
+const MAX_LAG_MILLIS: i64 = 60_000;
+
+/// The member's role, as one lowercase word.
+pub fn role_name(status: &SiteStatus) -> String {
+    status.role().as_str_name().to_lowercase()
+}
+
+/// A standby's lag in seconds and entries; empty for other members.
+pub fn describe_lag(status: &SiteStatus) -> String {
+    if status.role() != SiteRole::Standby || status.index == 0 {
+        return String::new();
+    }
+    let seconds = status.lag_millis as f64 / 1000.0;
+    let at_least = if status.current_at == 0 { "over " } else { "" };
+    format!("{at_least}{seconds:.1} s, {} entries", status.lag_entries)
+}
+
+/// Formats milliseconds since 1970, where 0 is unknown.
+pub fn format_time(millis: i64) -> String {
+    match Timestamp::from_millisecond(millis) {
+        Ok(time) if millis != 0 => format!("{time:.3}"),
+        _ => "an unknown time".to_owned(),
+    }
+}
+
+/// Why a member does not do what its role promises. The text changes only with the cause.
+pub fn find_problem(status: &SiteStatus) -> Option<String> {
+    if let Some(fork) = &status.successor {
+        return Some(format!(
+            "site {} has replaced this cluster at revision {}, and this member has revision {}. List the lost writes \
+             with \"cairn history --prefix '' --from {}\", and then let the site rejoin",
+            fork.site, fork.revision, status.revision, fork.revision
+        ));
+    }
+    let problem = match status.role() {
+        SiteRole::Primary if !status.has_leader => "it has no leader",
+        SiteRole::Primary | SiteRole::Superseded => return None,
+        SiteRole::Fenced => {
+            return Some(format!(
+                "it is fenced, and waits for its successor. The token is {}",
+                status.token
+            ));
+        }
+        SiteRole::Standby if status.differs => "its hash differs from the primary's",
+        SiteRole::Standby if status.is_loading => "it is loading a copy",
+        SiteRole::Standby if !status.problem.is_empty() => &status.problem,
+        SiteRole::Standby if status.index == 0 => "it has no copy yet",
+        SiteRole::Standby if status.feed.is_empty() => "it has no feed yet",
+        SiteRole::Standby
+            if status.lag_millis.saturating_sub(status.delay_millis) > MAX_LAG_MILLIS =>
+        {
+            "it is more than a minute behind"
+        }
+        SiteRole::Standby => return None,
+    };
+    Some(problem.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_current_standby_has_no_problem() {
+        let current = SiteStatus {
+            role: SiteRole::Standby.into(),
+            index: 7,
+            feed: "archive".into(),
+            lag_millis: 3_610_000,
+            delay_millis: 3_600_000,
+            ..SiteStatus::default()
+        };
+        assert_eq!(find_problem(&current), None);
+        let changes: [fn(&mut SiteStatus); 6] = [
+            |status| status.differs = true,
+            |status| status.is_loading = true,
+            |status| status.index = 0,
+            |status| status.feed.clear(),
+            |status| status.delay_millis = 0,
+            |status| status.problem = "the primary does not answer".into(),
+        ];
+        for change in changes {
+            let mut status = current.clone();
+            change(&mut status);
+            assert!(find_problem(&status).is_some(), "{status:?}");
+        }
+    }
+}

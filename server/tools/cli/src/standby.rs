@@ -1,0 +1,288 @@
+//! `cairn standby`: shows and changes the roles of two sites. The members do the work, so an interrupted command leaves
+//! no change halfway.
+
+use std::{process::ExitCode, time::Duration};
+
+use anyhow::{Context, anyhow, bail, ensure};
+use client::{Member, Members, describe_status, is_unanswered};
+use config::{PromotionWay, Standby, StandbyTask};
+use process::{
+    command::{self, BAD_CONNECTION, CommandError, FAILED},
+    format_error,
+};
+use proto::cairnpb::{
+    FirstMember, Fork, Promote, Rejoin, SiteChanged, SiteRole, SiteStatus, Unfence, promote::Way,
+    site_change::Change,
+};
+use serde_json::json;
+use succession::{
+    fork::first_revision,
+    text::{describe_lag, find_problem, format_time, role_name},
+};
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    migrate::{print, printable},
+    table,
+};
+
+/// The timeout of a change. A promotion waits twice for up to a minute for the last entries.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(180);
+/// How long the command waits for the new role, and how often it looks.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The timeout of each look. A member accepts connections before it serves.
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The members that answer, and the errors of the others.
+struct Answers {
+    statuses: Vec<(Member, SiteStatus)>,
+    errors: Vec<String>,
+}
+
+/// Runs the command, and returns its exit code.
+pub fn start(command: &Standby) -> ExitCode {
+    command::run_to_end(async {
+        let members = Members::new(&command.client)?;
+        let answers = ask(&members).await;
+        if answers.statuses.is_empty() {
+            let problem = format!("no member answers: {}", answers.errors.join("; "));
+            return Err(CommandError::new(BAD_CONNECTION, printable(&problem)));
+        }
+        let result = run(&members, &answers, &command.task).await;
+        result.map_err(|error| CommandError::new(FAILED, printable(&format_error(&error))))
+    })
+}
+
+async fn ask(members: &Members) -> Answers {
+    let (mut statuses, mut errors) = (Vec::new(), Vec::new());
+    for (member, status) in members.site_statuses().await {
+        match status {
+            Ok(status) => statuses.push((member, status)),
+            Err(error) => errors.push(describe_status(&member, &error)),
+        }
+    }
+    Answers { statuses, errors }
+}
+
+async fn run(members: &Members, answers: &Answers, task: &StandbyTask) -> anyhow::Result<()> {
+    if let StandbyTask::Status { json } = task {
+        return show(answers, *json);
+    }
+    let (_, first) = &answers.statuses[0];
+    ensure!(
+        answers
+            .statuses
+            .iter()
+            .all(|(_, status)| status.site == first.site),
+        "the endpoints are of more than one site: give only those of the site that is to change"
+    );
+
+    match task {
+        StandbyTask::Status { .. } => {}
+        StandbyTask::Demote(successor) => {
+            let changed = change(members, answers, Change::Fence(successor.clone())).await?;
+            eprintln!(
+                "Writes have stopped. Give this token to 'cairn standby promote' at site {successor}, or run 'cairn standby cancel' here."
+            );
+            print(&changed.status.unwrap_or_default().token);
+        }
+        StandbyTask::Cancel { force } => {
+            change(members, answers, Change::Unfence(Unfence { force: *force })).await?;
+            print("The cluster accepts writes.");
+        }
+        StandbyTask::Promote {
+            way,
+            members: listed,
+            without_claim,
+        } => {
+            let listed = listed.iter().map(|(name, urls)| FirstMember {
+                name: name.clone(),
+                peer_urls: urls.iter().cloned().collect(),
+            });
+            let request = Promote {
+                way: Some(match way.clone() {
+                    PromotionWay::Switchover => Way::Switchover(true),
+                    PromotionWay::Token(token) => Way::Token(token),
+                    PromotionWay::Abandon(cluster_id) => Way::Abandon(cluster_id),
+                }),
+                members: listed.collect(),
+                without_claim: *without_claim,
+            };
+            promote(members, answers, request).await?;
+        }
+        StandbyTask::Rejoin { keep_data } => rejoin(members, answers, *keep_data).await?,
+    }
+    Ok(())
+}
+
+/// Sends a change to the member that is most likely to make it.
+async fn change(
+    members: &Members,
+    answers: &Answers,
+    change: Change,
+) -> anyhow::Result<SiteChanged> {
+    let best = answers
+        .statuses
+        .iter()
+        .max_by_key(|(_, status)| (status.index, status.has_leader));
+    let (member, _) = best.context("no member answers")?;
+    let changed = members
+        .with_call_timeout(CHANGE_TIMEOUT)
+        .change_site(member, change)
+        .await;
+    changed.map_err(|error| match describe_status(member, &error) {
+        text if is_unanswered(&error) => {
+            anyhow!("{text}. The change may have been made: run 'cairn standby status'")
+        }
+        text => anyhow!(text),
+    })
+}
+
+/// Succeeds only when the new primary serves.
+async fn promote(members: &Members, answers: &Answers, request: Promote) -> anyhow::Result<()> {
+    let changed = change(members, answers, Change::Promote(request)).await?;
+    let fork = changed.fork.context("the member names no new cluster")?;
+    for warning in &changed.warnings {
+        eprintln!("Warning: {}", printable(warning));
+    }
+
+    let deadline = Instant::now() + START_TIMEOUT;
+    let impatient = members.with_call_timeout(POLL_TIMEOUT);
+    let serves = |(_, status): &(Member, SiteStatus)| {
+        status.cluster_id == fork.cluster_id && status.has_leader
+    };
+    // A login can take longer than a look, so every second look gets the whole timeout.
+    for client in [&impatient, members].into_iter().cycle() {
+        if ask(client).await.statuses.iter().any(serves) {
+            break;
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "the standby is promoted, and does not serve yet. It needs a majority of its members: look at their logs"
+        );
+        sleep(POLL_INTERVAL).await;
+    }
+    print(&describe_promotion(&fork));
+    Ok(())
+}
+
+fn describe_promotion(fork: &Fork) -> String {
+    let Fork {
+        site,
+        cluster_id,
+        revision,
+        ..
+    } = fork;
+    let outcome = if fork.is_forced {
+        format!(
+            "It has all writes up to revision {revision}, and all that were acknowledged before {}. Later ones are lost.\n\
+             Its revisions begin at {}, so clients read everything again.\n\
+             When the old primary is back, list its lost writes there: cairn history --prefix '' --from {revision}",
+            format_time(fork.current_at),
+            first_revision(fork)
+        )
+    } else {
+        format!("It continues at revision {revision}. No write was lost.")
+    };
+    format!(
+        "Site {site} is the primary, as cluster {cluster_id}. Send the clients there.\n{outcome}"
+    )
+}
+
+async fn rejoin(members: &Members, answers: &Answers, keep_data: bool) -> anyhow::Result<()> {
+    ensure!(
+        answers.errors.is_empty(),
+        "{}. Leave that endpoint out, and repeat the command for it later",
+        answers.errors.join("; ")
+    );
+    for (member, status) in &answers.statuses {
+        ensure!(
+            matches!(status.role(), SiteRole::Superseded | SiteRole::Standby),
+            "{} belongs to a primary that no site has replaced, so it keeps its data",
+            member.endpoint
+        );
+    }
+    for (member, _) in answers
+        .statuses
+        .iter()
+        .filter(|(_, status)| status.index > 0)
+    {
+        let changed = members
+            .change_site(member, Change::Rejoin(Rejoin { keep_data }))
+            .await;
+        changed.map_err(|error| anyhow!(describe_status(member, &error)))?;
+        print(&format!(
+            "{} restarts as a standby, and loads a new copy.",
+            member.endpoint
+        ));
+    }
+    Ok(())
+}
+
+/// Fails if an endpoint does not answer, or has a problem.
+fn show(answers: &Answers, as_json: bool) -> anyhow::Result<()> {
+    if as_json {
+        let to_json = |(member, status): &(Member, SiteStatus)| {
+            let mut object = json!(status);
+            object["endpoint"] = json!(member.endpoint);
+            object["role"] = json!(role_name(status));
+            object
+        };
+        print(
+            &answers
+                .statuses
+                .iter()
+                .map(to_json)
+                .collect::<serde_json::Value>()
+                .to_string(),
+        );
+    } else {
+        let or_dash = |text: &str| {
+            if text.is_empty() {
+                "-".to_owned()
+            } else {
+                text.to_owned()
+            }
+        };
+        let rows = answers.statuses.iter().map(|(member, status)| {
+            let compared = Some(status.compared_revision).filter(|revision| *revision > 0);
+            [
+                member.endpoint.clone(),
+                or_dash(&status.site),
+                role_name(status),
+                or_dash(&status.cluster_id),
+                status.revision.to_string(),
+                or_dash(&status.feed),
+                or_dash(&describe_lag(status)),
+                or_dash(
+                    &compared
+                        .map(|revision| revision.to_string())
+                        .unwrap_or_default(),
+                ),
+            ]
+        });
+        print(&table::format(
+            [
+                "ENDPOINT",
+                "SITE",
+                "ROLE",
+                "CLUSTER",
+                "REVISION",
+                "FEED",
+                "LAG",
+                "HASH EQUAL AT",
+            ],
+            rows,
+        ));
+    }
+
+    let problems = answers.statuses.iter().filter_map(|(member, status)| {
+        Some(format!("{}: {}", member.endpoint, find_problem(status)?))
+    });
+    let problems: Vec<String> = answers.errors.iter().cloned().chain(problems).collect();
+    if !problems.is_empty() {
+        bail!(problems.join("\n"));
+    }
+    Ok(())
+}
