@@ -23,6 +23,7 @@ use crate::{
     duration,
     limits::{Audit, ClientLimits},
     migration::Migrate,
+    replication::Replication,
     status::EtcdClusterStatus,
     users::SecretKeyRef,
 };
@@ -178,6 +179,10 @@ pub struct EtcdClusterSpec {
     /// The data that a new cluster starts with. It has no effect on a cluster that has data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bootstrap: Option<Bootstrap>,
+
+    /// Makes this cluster one of two sites: the primary, or its standby.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication: Option<Box<Replication>>,
 
     /// When failed members are replaced.
     #[serde(default)]
@@ -1123,6 +1128,7 @@ impl Default for EtcdClusterSpec {
             defrag: None,
             backup: None,
             bootstrap: None,
+            replication: None,
             repair: Repair::default(),
             update: Update::default(),
             maintenance_windows: Vec::new(),

@@ -19,6 +19,7 @@ pub mod manifests;
 pub mod migration;
 pub mod quantity;
 pub mod reference;
+pub mod replication;
 pub mod requests;
 pub mod status;
 pub mod users;

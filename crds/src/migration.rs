@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// The pattern of a client URL with its port.
-const ENDPOINT_PATTERN: &str = r"^https?://[-A-Za-z0-9.:\[\]]+:[0-9]{1,5}$";
+pub(crate) const ENDPOINT_PATTERN: &str = r"^https?://[-A-Za-z0-9.:\[\]]+:[0-9]{1,5}$";
 
 /// A running etcd in this namespace, the source. The first member copies it until the annotation cairn.dev/cutover asks to replace it. It logs in with auth.rootPasswordSecretRef, if that is set.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]

@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{backup::BackupStatus, migration::MigrationStatus};
+use crate::{backup::BackupStatus, migration::MigrationStatus, replication::ReplicationStatus};
 
 /// Names of the conditions, in the order in which they are shown. The first three are what helm
 /// and GitOps tools wait for.
@@ -80,7 +80,7 @@ pub struct EtcdClusterStatus {
     /// Resource requests of the server's container if spec.pod.resources is unset. Set at creation; absent in clusters that are older than this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests: Option<BTreeMap<String, Quantity>>,
-    /// etcd's cluster ID in hexadecimal. Only a restore changes it. A member that reports another ID does not belong to this cluster.
+    /// etcd's cluster ID in hexadecimal. Only a restore and the promotion of a standby change it. A member that reports another ID does not belong to this cluster.
     #[serde(default, skip_serializing_if = "Option::is_none", rename = "clusterID")]
     pub cluster_id: Option<String>,
     /// Name of the leader.
@@ -107,6 +107,9 @@ pub struct EtcdClusterStatus {
     /// State of the migration from a running etcd.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<Box<MigrationStatus>>,
+    /// The role of this site, and the lag of a standby.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication: Option<Box<ReplicationStatus>>,
     /// When the cluster was created from a backup. EtcdUsers and EtcdRoles that are created until an hour later take over the users and roles with their names.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created_from_backup_at: Option<Time>,
@@ -291,6 +294,8 @@ pub enum Phase {
     Restoring,
     /// The first member copies a running etcd, and does not serve yet.
     Migrating,
+    /// The cluster copies the primary at another site, or hands over to it. It accepts no writes.
+    Standby,
     /// Members are being added.
     Growing,
     /// Members are being removed.

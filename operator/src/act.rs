@@ -123,7 +123,8 @@ impl<E: Etcd> Executor<'_, E> {
             | Step::Compact(_)
             | Step::Defragment { .. }
             | Step::Disarm(_)
-            | Step::Downgrade(_) => self.change_etcd(observed, step).await,
+            | Step::Downgrade(_)
+            | Step::Site(_) => self.change_etcd(observed, step).await,
             Step::Wal(member, step) => {
                 Box::pin(self.change_wal_volume(observed, &desired, *member, step)).await
             }

@@ -21,6 +21,9 @@ use planner::{
     pki::PresentedCertificates,
     versions,
 };
+use proto::cairnpb::{
+    SiteChange, SiteStatus, SiteStatusRequest, site_change::Change, site_client::SiteClient,
+};
 use proto::etcdserverpb::{
     AlarmRequest, AlarmType, AuthStatusRequest, CompactionRequest, DefragmentRequest,
     DowngradeRequest, HashKvRequest, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
@@ -29,7 +32,8 @@ use proto::etcdserverpb::{
     downgrade_request::DowngradeAction, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
 use spans::{Within, attribute};
-use tonic::{body::Body, transport};
+use succession::Fence;
+use tonic::{Code, body::Body, transport};
 use tower::Service;
 
 use crate::slow::SlowCalls;
@@ -82,6 +86,18 @@ pub trait Etcd: Send + Sync + Sized + 'static {
         address: &str,
         request: Option<cutover::Request>,
     ) -> impl Future<Output = Result<cutover::Status, String>> + Send;
+    /// Fetches the role of a member's site, within `timeout`.
+    fn site_status(
+        &self,
+        address: &str,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<SiteStatus, String>> + Send;
+    /// Asks a member for a change of that role. `NotYet` means that the member is still at it.
+    fn change_site(
+        &self,
+        address: &str,
+        change: Change,
+    ) -> impl Future<Output = Result<CallOutcome, String>> + Send;
     /// Fetches one member's status, within `timeout`.
     fn status(
         &self,
@@ -327,6 +343,39 @@ impl Etcd for Grpc {
             .await
     }
 
+    async fn site_status(&self, address: &str, timeout: Duration) -> Result<SiteStatus, String> {
+        let addresses = [address.to_owned()];
+        let response = self.try_members(&addresses, timeout, |channel| async {
+            SiteClient::new(channel).status(SiteStatusRequest {}).await
+        });
+        Ok(response.await?.into_inner())
+    }
+
+    async fn change_site(&self, address: &str, change: Change) -> Result<CallOutcome, String> {
+        let addresses = [address.to_owned()];
+        let request = SiteChange {
+            change: Some(change),
+        };
+        let changed = self.try_members(&addresses, CHANGE_TIMEOUT, |channel| async {
+            match SiteClient::new(channel).change(request.clone()).await {
+                Ok(_) => Ok(CallOutcome::Done),
+                Err(status)
+                    if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) =>
+                {
+                    Ok(CallOutcome::NotYet)
+                }
+                Err(status) => Err(status),
+            }
+        });
+        match changed.await {
+            // The member goes on without the caller, and its status has the outcome.
+            Err(error) if error == format!("{address}: no answer in time") => {
+                Ok(CallOutcome::NotYet)
+            }
+            changed => changed,
+        }
+    }
+
     async fn status(&self, address: &str, timeout: Duration) -> Result<StatusReport, String> {
         let addresses = [address.to_owned()];
         let response = self
@@ -487,6 +536,8 @@ impl Etcd for Grpc {
                 .await
         });
         let active = response.await?.into_inner().alarms.into_iter();
+        // The fence between two sites is no corruption.
+        let active = active.filter(|alarm| Fence::of_alarm(alarm.alarm, alarm.member_id).is_none());
         let alarms = active.filter_map(|alarm| {
             let kind = match AlarmType::try_from(alarm.alarm) {
                 Ok(AlarmType::Nospace) => AlarmKind::NoSpace,

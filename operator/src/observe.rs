@@ -145,6 +145,7 @@ fn observe_cluster_object(
         template: TemplateId::default(),
         members: BTreeMap::new(),
         migration: Box::default(),
+        sites: BTreeMap::new(),
         root_password: None,
         foreign: Vec::new(),
         relabel: None,

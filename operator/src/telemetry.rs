@@ -210,14 +210,20 @@ impl Telemetry {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
         };
+        // The members of a standby do not vote, and must not look like a cluster without a quorum.
+        let is_standby = status
+            .replication
+            .as_ref()
+            .is_some_and(|site| site.role == crds::replication::SiteRole::Standby);
+        let voting = |count: i32| if is_standby { 0 } else { count.into() };
         self.0
             .members
             .get_or_create(&label)
-            .set(status.replicas.into());
+            .set(voting(status.replicas));
         self.0
             .ready_members
             .get_or_create(&label)
-            .set(status.ready_replicas.into());
+            .set(voting(status.ready_replicas));
 
         for reported in &status.conditions {
             if let Some(label) = label.with_condition(&reported.type_) {

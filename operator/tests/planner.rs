@@ -10,6 +10,7 @@ mod invariants;
 mod migration;
 mod recover;
 mod rules;
+mod sites;
 mod tls;
 
 use std::collections::BTreeMap;
@@ -221,7 +222,8 @@ fn update_skips_pods_on_unreachable_nodes() {
 fn every_condition_reason_is_documented() {
     let conditions_page = include_str!("../../docs/troubleshooting/conditions.md");
     let sources = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("planner/src");
-    let folders = ["plan", "plan/certificates", "plan/report"].map(|folder| sources.join(folder));
+    let folders = ["plan", "plan/certificates", "plan/report", "plan/site"]
+        .map(|folder| sources.join(folder));
     let files = folders
         .iter()
         .flat_map(|folder| std::fs::read_dir(folder).unwrap())

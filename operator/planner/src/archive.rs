@@ -62,6 +62,12 @@ impl Location {
         )
     }
 
+    /// The archive of the other site, without its keys.
+    pub fn of_other_site(names: &Names, spec: &EtcdClusterSpec) -> Option<Self> {
+        let bucket = Some(Bucket::of_other_site(spec)?);
+        Some(Self::new(names, &names.cluster, bucket, None, None, &[]))
+    }
+
     /// The archive of `cluster`: in `bucket` if there is one, otherwise on a PVC, by default the archiver's own.
     fn new(
         names: &Names,

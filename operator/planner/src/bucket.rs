@@ -1,6 +1,9 @@
 //! A bucket of any provider, as the pods that use it need it.
 
-use crds::backup::{self, AzureContainer, Backup, BootstrapRestore, GcsBucket, Proxy, SecretRef};
+use crds::{
+    EtcdClusterSpec,
+    backup::{self, AzureContainer, Backup, BootstrapRestore, GcsBucket, Proxy, SecretRef},
+};
 
 /// The label with which AKS gives a pod the identity of its service account.
 const AZURE_IDENTITY_LABEL: &str = "azure.workload.identity/use";
@@ -82,6 +85,16 @@ impl Bucket {
             source.s3.as_ref(),
             source.gcs.as_deref(),
             source.azure.as_deref(),
+        )
+    }
+
+    /// The bucket of `spec.replication.source.archive`.
+    pub fn of_other_site(spec: &EtcdClusterSpec) -> Option<Self> {
+        let archive = spec.replication.as_ref()?.source.archive.as_ref()?;
+        Self::of(
+            archive.s3.as_ref(),
+            archive.gcs.as_deref(),
+            archive.azure.as_deref(),
         )
     }
 

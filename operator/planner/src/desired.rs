@@ -6,6 +6,7 @@ pub mod certificates;
 pub mod migration;
 mod network;
 mod placement;
+mod site;
 mod wal;
 
 use std::collections::BTreeMap;
@@ -244,7 +245,9 @@ impl Desired<'_> {
             annotations: self.configured_pod_annotations(),
             ..self.spec.pod.clone()
         };
+        let site = self.site_parts();
         let spec_hash = hash(&json!({
+            "site": self.spec.replication.as_ref().map(|_| json!([site.args, site.env, site.volumes, site.spec])),
             "etcd": to_json(&self.spec.etcd),
             "pod": to_json(&pod),
             // An empty `spec.image` must hash like an absent one, or unsetting its last field would restart the pods.
@@ -457,6 +460,7 @@ impl Desired<'_> {
         let mut labels = self.configured_pod_labels();
         // Only the operator decides which pods the client Service selects.
         labels.remove(SERVING_LABEL);
+        labels.extend(self.site_parts().labels);
         labels.extend(self.names.member_labels(number));
         labels
     }
@@ -513,6 +517,7 @@ impl Desired<'_> {
     /// The pod spec of the member with this number.
     fn pod(&self, number: i64) -> Value {
         let member = self.names.member(number);
+        let site = self.site_parts();
         let mut spec = self.pod_with(json!({
             "terminationGracePeriodSeconds": self.spec.pod.termination_grace_period_seconds,
             "topologySpreadConstraints": self.topology_spread(),
@@ -535,6 +540,10 @@ impl Desired<'_> {
         if let Some(volumes) = spec["volumes"].as_array_mut() {
             volumes.extend(self.access_volume());
             volumes.extend(self.secret_volumes());
+            volumes.extend(site.volumes);
+        }
+        if let Some(account) = site.spec.get("serviceAccountName") {
+            spec["serviceAccountName"] = account.clone();
         }
         spec
     }
@@ -601,7 +610,7 @@ impl Desired<'_> {
                 "failureThreshold": 6,
             },
             "readinessProbe": {
-                "httpGet": probe("/readyz"),
+                "httpGet": probe(self.readiness_path()),
                 "periodSeconds": 3,
                 "timeoutSeconds": 3,
                 "failureThreshold": 3,
@@ -625,7 +634,12 @@ impl Desired<'_> {
         {
             mounts.push(self.certificates_mount());
         }
+        let site = self.site_parts();
+        if let Some(env) = container["env"].as_array_mut() {
+            env.extend(site.env);
+        }
         if let Some(mounts) = container["volumeMounts"].as_array_mut() {
+            mounts.extend(site.mounts);
             mounts.extend(self.access_mount());
             mounts.extend(self.secret_volumes().map(|volume| {
                 let name = volume["name"].as_str().unwrap_or_default();
@@ -675,6 +689,7 @@ impl Desired<'_> {
         }
         arguments.extend(self.access_flags());
         arguments.extend(self.follow_flags());
+        arguments.extend(self.site_parts().args);
 
         let etcd = &self.spec.etcd;
         let level = match etcd.log_level {

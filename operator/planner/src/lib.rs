@@ -28,6 +28,7 @@ pub mod observed;
 pub mod pki;
 pub mod plan;
 pub mod schedule;
+pub mod site;
 pub mod time;
 pub mod versions;
 

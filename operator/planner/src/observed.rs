@@ -15,6 +15,7 @@ use crds::{EtcdCluster, EtcdClusterSpec, EtcdClusterStatus, status::LogEntry};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::Resource;
+use proto::cairnpb::SiteStatus;
 
 use crate::{
     Settings,
@@ -104,6 +105,8 @@ pub struct Observed {
     pub backups: Backups,
     /// The etcd that it replaces.
     pub migration: Box<ObservedMigration>,
+    /// The roles that members report, if the cluster may be one of two sites.
+    pub sites: BTreeMap<i64, SiteStatus>,
     /// The password in `spec.auth.rootPasswordSecretRef`, if that entry exists.
     pub root_password: Option<Password>,
     /// The last step that failed in this operator process.

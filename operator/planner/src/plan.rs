@@ -43,6 +43,7 @@ mod retention;
 mod roll;
 mod scale_in;
 mod shared_objects;
+mod site;
 mod step;
 mod stopped;
 mod storage;
@@ -175,12 +176,19 @@ pub const RULES: &[Rule] = &[
         "SwitchToRestoredMember",
         WithStatus(switch_to_restored_member),
     ),
+    // A promoted standby has a new cluster ID, which its PVCs must get before the next rule compares them.
+    Rule::new(
+        "AdoptPromotedCluster",
+        ReadOnly(site::adopt_promoted_cluster),
+    ),
     // Members with another cluster ID are removed from the client Service, and nothing else is changed.
     Rule::new("IsolateForeignMembers", ReadOnly(isolate_foreign_members)),
     // Clients wait for each step of a cut-over, and for a Service that Helm has reverted.
     Rule::new("CutOver", WithStatus(migration::cut_over)),
     // Services, NetworkPolicy and PodDisruptionBudget. The budget is raised before the change that needs it.
     Rule::new("MaintainSharedObjects", ReadOnly(maintain_shared_objects)),
+    // A site that is not the primary has no raft or accepts no changes, so no later rule may decide for it.
+    Rule::new("KeepSiteRole", WithStatus(site::keep_role)),
     Rule::new("MaintainMemberObjects", WithStatus(maintain_member_objects)),
     Rule::new("SetVolumeOwners", ReadOnly(set_volume_owners)),
     // These three rules come early, so that backups continue while a later rule waits. They block later rules only in a
@@ -262,6 +270,7 @@ pub fn plan(observed: &Observed) -> Plan {
         // Report problems that need a user, whichever rule decided: they block any step that waits for a new pod or
         // volume. The first one wins.
         verdict.stalled = migration::find_problem(&facts, &status)
+            .or_else(|| site::find_problem(&facts))
             .or(refusal)
             .or_else(|| sizes_too_small(&facts))
             .or_else(|| deferred::certificate_refusal(&facts))
@@ -352,6 +361,7 @@ fn record_known_state(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
     }
     record_recovery_state(facts, status);
     record_halt(facts, status);
+    site::record_role(facts, status);
 
     // Member numbers are never reused, so the next one is above every number that is in use or retired.
     let staged_member = observed

@@ -68,6 +68,17 @@ pub enum Command {
     Migrate(MigrateArgs),
     /// Replace the copied etcd: pause its writes, stop its pods, and move its Services.
     Cutover(CutoverArgs),
+    /// Stop the writes of a primary, and print the token with which its standby takes over.
+    Demote(DemoteArgs),
+    /// Make a standby the primary: with the token of the demoted primary, or by force.
+    Promote(PromoteArgs),
+    /// Delete the data of a primary that another site has replaced, and make it a standby.
+    Rejoin {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        wait: WaitFlags,
+    },
     /// Restart all members, one by one.
     Restart {
         #[command(flatten)]
@@ -277,6 +288,37 @@ pub struct CutoverArgs {
     /// Withdraw the request. This works until the old pods are being stopped.
     #[arg(long)]
     pub abort: bool,
+    #[command(flatten)]
+    pub wait: WaitFlags,
+}
+
+#[derive(Args)]
+pub struct DemoteArgs {
+    #[command(flatten)]
+    pub target: Target,
+    /// The spec.replication.site of the only standby that may take over.
+    #[arg(long, value_name = "SITE", required_unless_present = "cancel")]
+    pub successor: Option<String>,
+    /// Accept writes again. This works while the successor is still a standby.
+    #[arg(long, conflicts_with = "successor")]
+    pub cancel: bool,
+    #[command(flatten)]
+    pub wait: WaitFlags,
+}
+
+#[derive(Args)]
+pub struct PromoteArgs {
+    #[command(flatten)]
+    pub target: Target,
+    /// The token that 'demote --wait' has printed. No write is lost.
+    #[arg(long, value_name = "TOKEN", required_unless_present = "abandon")]
+    pub promotion_token: Option<String>,
+    /// Give up the primary with this cluster ID and its last writes. It must be stopped, or cut off from its clients.
+    #[arg(long, value_name = "CLUSTER-ID", conflicts_with = "promotion_token")]
+    pub abandon: Option<String>,
+    /// Do not claim the succession in the primary's archive. Give it if that is out of reach.
+    #[arg(long)]
+    pub without_claim: bool,
     #[command(flatten)]
     pub wait: WaitFlags,
 }

@@ -11,14 +11,14 @@ use serde::de::DeserializeOwned;
 use crate::{
     apply::{change_cluster, submit_and_wait},
     backups, changes,
-    cli::{Cli, Command, DryRun, RecoverArgs, RestoreArgs, RotateArgs, Target},
+    cli::{Cli, Command, DryRun, RecoverArgs, RestoreArgs, RotateArgs, Target, WaitFlags},
     complete, etcdctl, explain, inspect, leader,
     members::{self, LiveStatuses, find_leader},
     migrate,
     recovery::{self, Recovery},
     report,
     session::{Session, api_error},
-    status,
+    site, status,
     terminal::{confirm, print, print_note},
 };
 
@@ -42,22 +42,16 @@ pub async fn run(cli: Cli) -> Result<ExitCode> {
             no_connect,
         } => show_status(&pending_session.await?, cluster.as_deref(), no_connect).await,
         Command::Backup { target, name, wait } => {
-            let session = pending_session.await?;
-            let cluster = session.get_cluster(&target.cluster).await?;
-            let backup = backups::plan_backup(&cluster, name, now)?;
-            warn_if_request_must_wait(&cluster);
-            submit_and_wait(
-                &session,
-                &backup,
-                target.dry_run,
-                &wait,
-                backups::backup_progress,
-            )
-            .await
+            back_up(&pending_session.await?, &target, name, &wait).await
         }
         Command::Restore(args) => restore(&pending_session.await?, &args).await,
         Command::Migrate(args) => migrate::migrate(&pending_session.await?, &args).await,
         Command::Cutover(args) => migrate::cut_over(&pending_session.await?, &args, now).await,
+        Command::Demote(args) => site::demote(&pending_session.await?, &args).await,
+        Command::Promote(args) => site::promote(&pending_session.await?, &args).await,
+        Command::Rejoin { target, wait } => {
+            site::rejoin(&pending_session.await?, &target, &wait).await
+        }
         Command::Restart { target, wait } => {
             let plan = |cluster: &_| Ok(changes::restart(cluster, now));
             change_cluster(&pending_session.await?, &target, Some(&wait), plan).await
@@ -122,6 +116,25 @@ pub async fn run(cli: Cli) -> Result<ExitCode> {
         Command::Ui(args) => return inspect::run(&pending_session.await?, "ui", &args).await,
     }?;
     Ok(ExitCode::SUCCESS)
+}
+
+async fn back_up(
+    session: &Session,
+    target: &Target,
+    name: Option<String>,
+    wait: &WaitFlags,
+) -> Result<()> {
+    let cluster = session.get_cluster(&target.cluster).await?;
+    let backup = backups::plan_backup(&cluster, name, Timestamp::now())?;
+    warn_if_request_must_wait(&cluster);
+    submit_and_wait(
+        session,
+        &backup,
+        target.dry_run,
+        wait,
+        backups::backup_progress,
+    )
+    .await
 }
 
 async fn show_status(session: &Session, name: Option<&str>, no_connect: bool) -> Result<()> {

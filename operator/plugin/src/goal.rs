@@ -3,6 +3,7 @@
 use crds::{
     EtcdCluster,
     migration::MigrationPhase,
+    replication::SiteRole,
     status::{
         MemberPhase, OperationType, Phase,
         condition::{AVAILABLE, READY, RECONCILING, STALLED},
@@ -36,6 +37,8 @@ pub enum Goal {
     Following,
     /// The cut-over for this value of the annotation has ended.
     CutOver(String),
+    /// The site has this role, or the operator says why it cannot get it.
+    Site(SiteRole),
 }
 
 /// The state of an operation that is waited for.
@@ -120,6 +123,18 @@ impl Goal {
                     cutover.request == *request && cutover.failure.is_some()
                 }),
             }),
+            Self::Site(role) => {
+                let has_role = match (role, crate::site::role(cluster)) {
+                    (SiteRole::Primary, Some(SiteRole::Primary)) => is_available,
+                    (SiteRole::Standby, Some(SiteRole::Standby)) => {
+                        cluster.true_condition(READY).is_some()
+                    }
+                    // The successor may have been quick.
+                    (SiteRole::Fenced, Some(SiteRole::Fenced | SiteRole::Standby)) => true,
+                    _ => false,
+                };
+                has_role || crate::site::refusal(cluster).is_some()
+            }
             Self::Recovered => {
                 let operation = status.operation.as_ref();
                 is_available
@@ -140,6 +155,7 @@ impl Goal {
                 let defrag = cluster.status.as_ref()?.defrag.as_ref()?;
                 defrag.history.first()?.message.clone()
             }
+            Self::Site(_) => crate::site::refusal(cluster),
             Self::Following if is_completed() => Some("the cut-over is completed".to_owned()),
             Self::CutOver(_) if !is_completed() => {
                 cluster.migration()?.cutover.as_ref()?.failure.clone()

@@ -32,6 +32,7 @@ mod recovery;
 mod redact;
 mod report;
 mod session;
+mod site;
 mod status;
 mod terminal;
 pub mod text;

@@ -106,6 +106,7 @@ fn activity_node(cluster: &EtcdCluster, status: &EtcdClusterStatus, now: Timesta
         lines.push("spec.paused is true: the operator only renews certificates.".to_owned());
     }
 
+    lines.extend(crate::site::describe(cluster));
     if let Some(migration) = &status.migration {
         let progress = migration
             .progress

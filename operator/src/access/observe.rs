@@ -338,6 +338,11 @@ pub(super) async fn connect_and_read_auth_store<C: Connect>(
     if observed.spec.hibernated {
         return Err(unavailable("it is hibernated"));
     }
+    if observed.site_role() != crds::replication::SiteRole::Primary {
+        return Err(unavailable(
+            "it has the users of the primary at the other site",
+        ));
+    }
     let Some(cluster_id) = &observed.status.cluster_id else {
         return Err(unavailable("it is not created yet"));
     };

@@ -64,6 +64,10 @@ impl<E: Etcd> Executor<'_, E> {
                 let call = self.etcd.downgrade(&voters, version.as_deref());
                 self.call_etcd("enable or cancel the downgrade", call).await
             }
+            Step::Site(step) => {
+                let call = Box::pin(self.etcd.change_site(&step.address, step.change.clone()));
+                self.call_etcd("change the role of the site", call).await
+            }
             // Not reached: `execute_step` passes no other step to this function.
             _ => Ok(Outcome::NotYet),
         }

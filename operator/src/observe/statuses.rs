@@ -35,6 +35,10 @@ pub(super) async fn query_cluster<E: Etcd>(
         }
     }
 
+    if observed.may_have_site() {
+        Box::pin(fetch_sites(etcd, observed)).await;
+    }
+
     let excluded_member = None;
     let addresses = observed.voter_addresses(excluded_member);
     if addresses.is_empty() {
@@ -64,6 +68,43 @@ pub(super) async fn query_cluster<E: Etcd>(
         observed.compacted = with_timeout(etcd.is_compacted(&addresses, revision))
             .await
             .ok();
+    }
+}
+
+/// Asks the members that have responded for the role of their site.
+async fn fetch_sites<E: Etcd>(etcd: &E, observed: &mut Observed) {
+    let has_responded = |number: &i64| {
+        observed
+            .members
+            .get(number)
+            .is_some_and(|member| matches!(member.response, Some(Ok(_))))
+    };
+    let requests = observed
+        .callable_members()
+        .filter(|(number, ..)| has_responded(number))
+        .map(|(number, address, timeout)| async move {
+            (
+                number,
+                with_timeout(etcd.site_status(address, timeout)).await,
+            )
+        });
+    let answers = join_all(requests).await;
+    for (number, answer) in answers {
+        match (answer, observed.members.get_mut(&number)) {
+            (Ok(site), _) => _ = observed.sites.insert(number, site),
+            // A standby has no cluster ID. It must not pass for a member of the primary.
+            (Err(error), Some(member))
+                if observed.status.replication.is_some()
+                    && member
+                        .response
+                        .iter()
+                        .flatten()
+                        .any(|status| status.cluster_id == 0) =>
+            {
+                member.response = Some(Err(error));
+            }
+            (Err(_), _) => {}
+        }
     }
 }
 

@@ -460,6 +460,7 @@ fn unbiased_state(random: &mut RandomBytes) -> Observed {
     Observed {
         backups: Default::default(),
         migration: Box::default(),
+        sites: BTreeMap::new(),
         root_password: None,
         names: cluster_names(),
         spec: random_spec(random),

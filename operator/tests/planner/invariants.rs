@@ -520,6 +520,7 @@ fn check_record(
     assert_eq!(record.cluster_uid, "own");
 
     match record.action {
+        Action::Standby => assert!(observed.may_have_site(), "a standby without another site"),
         Action::New => {
             assert_eq!(
                 observed.status.cluster_id, None,

@@ -32,7 +32,7 @@ use crate::planner::{
         minutes_ago, template_of,
     },
     migration::{request_cutover, start_following},
-    plan_until_stable, with_stable_status,
+    plan_until_stable, sites, with_stable_status,
 };
 
 /// A change to the healthy cluster, and the rule's expected decision.
@@ -543,6 +543,17 @@ const TABLES: &[TruthTable] = &[
         ],
     },
     TruthTable {
+        rule: "AdoptPromotedCluster",
+        rows: &[
+            (no_change, NO_DECISION),
+            (sites::make_standby, NO_DECISION),
+            (
+                sites::complete_promotion,
+                step("NoteCluster").reconciling("Promoting"),
+            ),
+        ],
+    },
+    TruthTable {
         rule: "IsolateForeignMembers",
         rows: &[
             (no_change, NO_DECISION),
@@ -612,6 +623,23 @@ const TABLES: &[TruthTable] = &[
                 },
                 NO_DECISION,
             ),
+        ],
+    },
+    TruthTable {
+        rule: "KeepSiteRole",
+        rows: &[
+            (no_change, NO_DECISION),
+            (sites::make_primary, NO_DECISION),
+            (
+                sites::request_demotion,
+                step("DemoteSite").reconciling("Demoting"),
+            ),
+            (sites::make_standby, step("Rest")),
+            (
+                sites::request_promotion,
+                step("PromoteSite").reconciling("Promoting"),
+            ),
+            (sites::make_superseded, step("Rest").stalled("Superseded")),
         ],
     },
     TruthTable {

@@ -32,14 +32,14 @@ const DEFAULT_KEEP: &str = "336h";
 
 /// A pod under construction.
 #[derive(Default)]
-struct PodBuilder {
-    args: Vec<String>,
-    env: Vec<Value>,
-    mounts: Vec<Value>,
-    volumes: Vec<Value>,
-    labels: BTreeMap<String, String>,
+pub(super) struct PodBuilder {
+    pub args: Vec<String>,
+    pub env: Vec<Value>,
+    pub mounts: Vec<Value>,
+    pub volumes: Vec<Value>,
+    pub labels: BTreeMap<String, String>,
     /// Further fields of the pod's spec.
-    spec: Value,
+    pub spec: Value,
 }
 
 impl PodBuilder {
@@ -87,7 +87,7 @@ impl PodBuilder {
     }
 
     /// Sets the environment variables and the service account for a bucket.
-    fn use_bucket(&mut self, bucket: &Bucket, cluster_domain: &str) {
+    pub fn use_bucket(&mut self, bucket: &Bucket, cluster_domain: &str) {
         let ca_file = bucket
             .ca_secret
             .as_ref()
@@ -141,7 +141,7 @@ impl PodBuilder {
         self.labels.extend(identity_label);
     }
 
-    fn add_flag(&mut self, name: &str, setting: impl std::fmt::Display) {
+    pub fn add_flag(&mut self, name: &str, setting: impl std::fmt::Display) {
         self.args.push(format!("--{name}={setting}"));
     }
 
@@ -152,7 +152,7 @@ impl PodBuilder {
     }
 
     /// Mounts one entry of a Secret, and returns its path.
-    fn mount_secret(&mut self, name: &str, secret: &str, key: &str) -> String {
+    pub fn mount_secret(&mut self, name: &str, secret: &str, key: &str) -> String {
         let items = json!([{ "key": key, "path": key }]);
         let source = json!({ "secretName": secret, "items": items, "defaultMode": SECRET_MODE });
         self.add_mount(name, &format!("/{name}"), json!({ "secret": source }));

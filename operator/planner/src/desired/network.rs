@@ -41,6 +41,26 @@ fn dns_rule() -> Value {
     json!({ "ports": dns.collect::<Vec<Value>>() })
 }
 
+/// The egress rules for a bucket, its proxy and its credentials.
+fn bucket_rules(bucket: &Bucket) -> Vec<Value> {
+    let mut egress = Vec::new();
+    let url: Option<Uri> = bucket.endpoint.as_ref().and_then(|url| url.parse().ok());
+    let port = url.map(|url| url.port_u16().map_or(HTTP_PORT, i32::from));
+    // HTTPS is also needed for the token service of a web identity.
+    let mut ports: Vec<i32> = port.into_iter().chain([HTTPS_PORT]).collect();
+    let proxy: Option<Uri> = bucket
+        .proxy
+        .as_ref()
+        .and_then(|proxy| proxy.url.parse().ok());
+    ports.extend(proxy.map(|url| url.port_u16().map_or(HTTP_PORT, i32::from)));
+    egress.push(json!({ "ports": tcp_ports(&ports) }));
+    if bucket.may_ask_node() {
+        let networks = CREDENTIAL_NETWORKS.map(|network| json!({ "ipBlock": { "cidr": network } }));
+        egress.push(json!({ "to": networks, "ports": tcp_ports(&CREDENTIAL_PORTS) }));
+    }
+    egress
+}
+
 impl Desired<'_> {
     /// Selects the operator's pods.
     fn operator_peer(&self) -> Value {
@@ -78,23 +98,12 @@ impl Desired<'_> {
             json!({ "to": [members], "ports": tcp_ports(&[CLIENT_PORT]) }),
             dns_rule(),
         ];
-        for bucket in backup_bucket.into_iter().chain(source_bucket) {
-            let url: Option<Uri> = bucket.endpoint.as_ref().and_then(|url| url.parse().ok());
-            let port = url.map(|url| url.port_u16().map_or(HTTP_PORT, i32::from));
-            // HTTPS is also needed for the token service of a web identity.
-            let mut ports: Vec<i32> = port.into_iter().chain([HTTPS_PORT]).collect();
-            let proxy: Option<Uri> = bucket
-                .proxy
-                .as_ref()
-                .and_then(|proxy| proxy.url.parse().ok());
-            ports.extend(proxy.map(|url| url.port_u16().map_or(HTTP_PORT, i32::from)));
-            egress.push(json!({ "ports": tcp_ports(&ports) }));
-            if bucket.may_ask_node() {
-                let networks =
-                    CREDENTIAL_NETWORKS.map(|network| json!({ "ipBlock": { "cidr": network } }));
-                egress.push(json!({ "to": networks, "ports": tcp_ports(&CREDENTIAL_PORTS) }));
-            }
-        }
+        egress.extend(
+            backup_bucket
+                .iter()
+                .chain(&source_bucket)
+                .flat_map(bucket_rules),
+        );
         if !spec.network_policy.egress_to.is_empty() {
             egress.push(json!({ "to": to_json(&spec.network_policy.egress_to) }));
         }
@@ -123,7 +132,7 @@ impl Desired<'_> {
     }
 
     /// The ports that members connect to outside the cluster: those of the OIDC issuers whose keys they fetch, that of
-    /// the audit collector, and those of the etcd that they replace.
+    /// the audit collector, and those of the etcd that they replace and of the other site.
     fn external_ports(&self) -> Vec<i32> {
         let issuers = self.spec.auth.iter().flat_map(|auth| &auth.issuers);
         let ports = issuers
@@ -150,7 +159,13 @@ impl Desired<'_> {
             .spec
             .migrate()
             .into_iter()
-            .flat_map(|migrate| &migrate.endpoints);
+            .flat_map(|migrate| &migrate.endpoints)
+            .chain(
+                self.spec
+                    .replication
+                    .iter()
+                    .flat_map(|replication| &replication.source.endpoints),
+            );
         let source =
             source_urls.filter_map(|url| url.parse::<Uri>().ok()?.port_u16().map(i32::from));
         Vec::from_iter(
@@ -204,6 +219,11 @@ impl Desired<'_> {
         if !external_ports.is_empty() {
             egress.push(json!({ "ports": tcp_ports(&external_ports) }));
         }
+        egress.extend(
+            Bucket::of_other_site(self.spec)
+                .iter()
+                .flat_map(bucket_rules),
+        );
         if !settings.egress_to.is_empty() {
             egress.push(json!({ "to": to_json(&settings.egress_to) }));
         }

@@ -114,10 +114,9 @@ impl Observed {
     /// Addresses of the voters that responded as members of this cluster. `excluded_member` excludes the member that a
     /// request is about, which may be gone before it responds.
     pub fn voter_addresses(&self, excluded_member: Option<i64>) -> Vec<String> {
-        let others = self
-            .members
-            .iter()
-            .filter(|(number, _)| Some(**number) != excluded_member);
+        let others = self.members.iter().filter(|(number, _)| {
+            Some(**number) != excluded_member && !self.is_standby_member(**number)
+        });
         let responding = others.filter(|(_, member)| match &member.response {
             Some(Ok(response)) => self.can_query(response),
             _ => false,

@@ -157,7 +157,13 @@ pub(super) fn can_write_archive(facts: &Facts<'_>) -> bool {
 /// Creates, updates or deletes the archiver's Deployment.
 fn maintain_archiver(facts: &Facts<'_>) -> Option<BackupStep> {
     let observed = facts.observed;
-    match (&observed.spec.backup, &observed.backups.archiver) {
+    // A standby has no journal.
+    let backup = observed
+        .spec
+        .backup
+        .as_ref()
+        .filter(|_| !super::site::is_standby(facts));
+    match (backup, &observed.backups.archiver) {
         (None, archiver) => {
             let (deployment, _) = archiver.clone()?;
             Some(BackupStep::DeleteArchiver(deployment))

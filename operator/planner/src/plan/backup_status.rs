@@ -144,6 +144,10 @@ pub fn has_window_shrunk(before: &BackupStatus, after: &BackupStatus) -> bool {
 pub fn backup_condition(facts: &Facts<'_>) -> Option<(bool, ConditionReason)> {
     facts.observed.spec.backup.as_ref()?;
     Some(match find_problem(facts) {
+        _ if super::site::is_standby(facts) => (
+            true,
+            ConditionReason::new("Standby", "a standby is backed up after its promotion"),
+        ),
         _ if facts.observed.spec.hibernated => (
             true,
             ConditionReason::new(

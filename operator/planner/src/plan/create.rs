@@ -145,6 +145,7 @@ pub fn new_record(facts: &Facts<'_>, number: i64, action: Action, pod_uid: Optio
         Action::Run => "run",
         Action::Restore => "restore",
         Action::ForceNew => "force-new",
+        Action::Standby => "standby",
     };
     let suffix = pod_uid.map(|uid| format!("-{uid}")).unwrap_or_default();
     Record {

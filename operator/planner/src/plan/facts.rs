@@ -45,10 +45,11 @@ impl<'a> Facts<'a> {
     pub fn of(observed: &'a Observed) -> Self {
         let list = observed.member_list.as_deref().unwrap_or_default();
         let (learners, voters) = list.iter().partition(|member| member.learner);
-        // At the end of a restore, the restored cluster's ID replaces the one in the status.
+        // At the end of a restore, the restored cluster's ID replaces the one in the status. So does that of a promotion.
         let known_cluster_id = observed
             .backups
             .restored_cluster_id()
+            .or(observed.promoted_cluster_id())
             .or(observed.status.cluster_id.as_ref());
         Self {
             cluster_id: known_cluster_id
@@ -116,7 +117,7 @@ impl<'a> Facts<'a> {
             .filter(|_| set.is_none_or(|set| !set.stopped));
         response.is_some_and(|response| {
             let is_alarm = |error: &String| error.contains(ALARM_ERROR_MARKER);
-            let has_leader = response.leader != 0;
+            let has_leader = response.leader != 0 && !self.observed.is_standby_member(number);
             has_leader && response.errors.iter().all(is_alarm) && !self.is_corrupt(number)
         })
     }

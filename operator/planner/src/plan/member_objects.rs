@@ -113,7 +113,7 @@ fn has_cluster_id(member: &ObservedMember) -> bool {
 }
 
 /// Annotates a pod with the ID of its bootstrap record, so that the kubelet refreshes the mounted record at once.
-fn refresh_mounted_record(number: i64, member: &ObservedMember) -> Option<Step> {
+pub(super) fn refresh_mounted_record(number: i64, member: &ObservedMember) -> Option<Step> {
     let record = member.bootstrap_record()?;
     let pod = member.pod.as_ref().filter(|pod| !pod.deleting)?;
     let is_for_pod = record
@@ -145,10 +145,15 @@ fn add_to_service(
     let has_run_record = observed_member
         .bootstrap_record()
         .is_some_and(|record| record.action == Action::Run);
+    label_as_serving(number, observed_member).filter(|_| is_voter && has_run_record)
+}
+
+/// The next step that lets the client Service select a member.
+pub(super) fn label_as_serving(number: i64, observed_member: &ObservedMember) -> Option<Step> {
     let set = observed_member
         .stateful_set
         .as_ref()
-        .filter(|set| is_voter && has_run_record && !set.deleting)?;
+        .filter(|set| !set.deleting)?;
     if !set.serving {
         return Some(Step::ServeSet {
             member: number,

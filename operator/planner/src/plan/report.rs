@@ -1,6 +1,7 @@
 //! Builds the status from the observed state and the planner's verdict.
 
 mod conditions;
+mod passive_site;
 
 use std::collections::BTreeSet;
 
@@ -153,6 +154,7 @@ pub fn write(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClusterStatu
     status.conditions = build_conditions(facts, verdict, status);
     write_backups(facts, verdict, status);
     status.phase = Some(phase(facts, verdict, status));
+    passive_site::correct(facts, verdict, status);
 }
 
 /// Writes `status.backup` and the condition BackupHealthy.

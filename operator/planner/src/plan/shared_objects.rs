@@ -65,13 +65,17 @@ fn network_policy_step(facts: &Facts<'_>) -> Option<Step> {
     }
 }
 
-/// The client Service is created once the cluster has an ID and a member serves.
+/// The client Service is created once the cluster has an ID or is a standby, and a member serves.
 fn client_service_step(facts: &Facts<'_>) -> Option<Step> {
     let mut members = facts.observed.members.values();
     let is_any_serving =
         members.any(|member| member.stateful_set.as_ref().is_some_and(|set| set.serving));
     match facts.observed.client_service {
-        None if is_any_serving && facts.cluster_id.is_some() => Some(Step::CreateClientService),
+        None if is_any_serving
+            && (facts.cluster_id.is_some() || super::site::is_standby(facts)) =>
+        {
+            Some(Step::CreateClientService)
+        }
         Some(is_up_to_date) if !is_up_to_date => Some(Step::ApplyClientService),
         _ => None,
     }

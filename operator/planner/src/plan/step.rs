@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use contract::Record;
 
-use crate::{backup, common::Relabel, etcd::Alarm, metadata::ObjectVersion, migration, pki};
+use crate::{backup, common::Relabel, etcd::Alarm, metadata::ObjectVersion, migration, pki, site};
 
 /// One change in Kubernetes or etcd, or none. Members are identified by their number. An `ObjectVersion` is the
 /// observed UID and resourceVersion of the object to change.
@@ -235,6 +235,8 @@ pub enum Step {
     Backup(Box<backup::Step>),
     /// A step of a migration.
     Migration(migration::Step),
+    /// A request about the role of the site.
+    Site(Box<site::Step>),
     /// Do nothing: something is in progress.
     Wait,
     /// Do nothing: the cluster is in the desired state, or a user has to act.
@@ -294,6 +296,7 @@ impl Step {
                 | Self::Certificates(_)
                 | Self::Relabel(_)
                 | Self::Backup(_)
+                | Self::Site(_)
         )
     }
 
@@ -359,6 +362,7 @@ impl Step {
             Self::Relabel(_) => "Relabel",
             Self::Backup(step) => step.name(),
             Self::Migration(step) => step.name(),
+            Self::Site(step) => step.name(),
             Self::Wait => "Wait",
             Self::Rest => "Rest",
         }

@@ -173,6 +173,22 @@ impl Etcd for ModelEtcd {
         Err("no member of the model follows an etcd".to_owned())
     }
 
+    async fn site_status(
+        &self,
+        _: &str,
+        _: Duration,
+    ) -> Result<proto::cairnpb::SiteStatus, String> {
+        Err("the model has only one site".to_owned())
+    }
+
+    async fn change_site(
+        &self,
+        _: &str,
+        _: proto::cairnpb::site_change::Change,
+    ) -> Result<CallOutcome, String> {
+        Err("the model has only one site".to_owned())
+    }
+
     async fn fetch_certificates(
         &self,
         address: &str,

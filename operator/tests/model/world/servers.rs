@@ -101,6 +101,7 @@ impl World {
                     self.initialize_member(bootstrap_record, &starting_pod, pvc_uid);
                 }
             }
+            Decision::Standby => self.record_violation("the model has no standby".to_owned()),
             Decision::Wait(_) => {}
             Decision::Refuse(refusal) => {
                 let message = serde_json::to_string(&refusal.termination()).unwrap_or_default();

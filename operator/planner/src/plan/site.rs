@@ -1,0 +1,426 @@
+//! Two sites: the operator passes on what the spec asks for, and the members change their roles themselves.
+//!
+//! | The site's role | `role: Primary` | `role: Standby` |
+//! |---|---|---|
+//! | Primary | The usual rules decide. | Fence it for the successor. |
+//! | Fenced | Lift the fence, if it is the operator's. | Wait until the members see the successor. |
+//! | Standby | Promote it, if the spec names its source. | Keep its members running. |
+//! | Superseded | Report it. | Give up its data, if an annotation names it. |
+//!
+//! Each request can be repeated, so the operator may die at any step. It never calls the other site.
+
+mod members;
+
+use contract::Action;
+use crds::{
+    EtcdClusterStatus,
+    replication::{DesiredRole, LastPromotion, Replication, SiteRole, StandbyProgress},
+};
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use proto::cairnpb::{
+    FirstMember, Promote, Rejoin, SiteStatus, Unfence, promote::Way, site_change::Change,
+};
+use succession::{Fence, Token};
+
+use super::{
+    Facts, Step, Verdict, backup::maintain_backups, create::new_record, deferred, storage,
+};
+use crate::{
+    backup,
+    message::{ConditionReason, normalize_message},
+    names::REJOIN,
+    site,
+};
+
+/// How often the progress in the status changes. Each write of the status causes another reconciliation.
+const PROGRESS_INTERVAL: SignedDuration = SignedDuration::from_secs(20);
+
+pub(super) fn is_standby(facts: &Facts<'_>) -> bool {
+    facts.observed.site_role() == SiteRole::Standby
+}
+
+/// The member with the newest copy.
+fn newest_standby<'a>(facts: &Facts<'a>) -> Option<(i64, &'a SiteStatus)> {
+    let observed = facts.observed;
+    let copies = observed
+        .sites
+        .iter()
+        .filter(|(number, site)| observed.is_standby_member(**number) && site.index > 0);
+    copies
+        .max_by_key(|(_, site)| site.index)
+        .map(|(number, site)| (*number, site))
+}
+
+/// Writes `status.replication`.
+pub(super) fn record_role(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
+    let observed = facts.observed;
+    let role = observed.site_role();
+    if observed.spec.replication.is_none() && role == SiteRole::Primary {
+        status.replication = None;
+        return;
+    }
+    let replication = status.replication.get_or_insert_default();
+    replication.role = role;
+    let active = observed.active_site().map(|(_, site)| site);
+    let token = active
+        .map(|site| site.token.clone())
+        .or(replication.token.take());
+    replication.token = token.filter(|_| role == SiteRole::Fenced);
+    let is_demoting = observed
+        .spec
+        .replication
+        .as_ref()
+        .is_some_and(|spec| spec.role == DesiredRole::Standby);
+    if !(role == SiteRole::Fenced || (role == SiteRole::Primary && is_demoting)) {
+        replication.demoted_for = None;
+    }
+
+    let forks = observed
+        .sites
+        .values()
+        .filter_map(|site| site.successor.as_ref().or(site.forks.last()));
+    if let Some(fork) = forks.max_by_key(|fork| fork.index) {
+        replication.last_promotion = Some(LastPromotion {
+            site: fork.site.clone(),
+            revision: fork.revision,
+            forced: fork.is_forced,
+            // The API server stores whole seconds.
+            complete_until: Timestamp::from_second(fork.current_at / 1000)
+                .ok()
+                .filter(|_| fork.current_at > 0)
+                .map(Time),
+        });
+    }
+
+    if role != SiteRole::Standby {
+        (replication.followed_cluster_id, replication.progress) = (None, None);
+    } else if let Some((_, site)) = newest_standby(facts) {
+        replication.followed_cluster_id = Some(site.cluster_id.clone());
+        let is_recent = replication.progress.as_ref().is_some_and(|progress| {
+            observed.now.duration_since(progress.observed_at.0).abs() < PROGRESS_INTERVAL
+        });
+        if !is_recent {
+            replication.progress = Some(StandbyProgress {
+                feed: site.feed.clone(),
+                revision: site.revision,
+                lag_seconds: site.lag_millis.saturating_add(999) / 1000,
+                lag_entries: site.lag_entries.try_into().unwrap_or(i64::MAX),
+                compared_revision: Some(site.compared_revision).filter(|revision| *revision > 0),
+                observed_at: Time(observed.now),
+            });
+        }
+    }
+}
+
+/// Gives the PVCs and the bootstrap records of a promoted standby its new cluster.
+pub(super) fn adopt_promoted_cluster(facts: &Facts<'_>) -> Option<Verdict> {
+    let observed = facts.observed;
+    let (_, site) = observed.active_site()?;
+    let cluster_id = facts
+        .cluster_id
+        .as_ref()
+        .filter(|id| **id == site.cluster_id)?;
+    let is_ancestor =
+        |id: &String| id != cluster_id && site.forks.iter().any(|fork| fork.source == *id);
+
+    let mut steps = observed.members.iter().filter_map(|(number, member)| {
+        let is_standby_record = member
+            .bootstrap_record()
+            .is_some_and(|record| record.action == Action::Standby);
+        let volume = member
+            .volume
+            .as_ref()
+            .filter(|volume| match &volume.cluster_id {
+                Some(id) => is_ancestor(id) || (is_standby_record && id != cluster_id),
+                None => is_standby_record,
+            });
+        if let Some(volume) = volume {
+            return Some(Step::NoteCluster {
+                member: *number,
+                cluster_id: cluster_id.clone(),
+                volume: volume.preconditions.clone(),
+            });
+        }
+        is_standby_record.then(|| Step::WriteRecord {
+            member: *number,
+            record: new_record(facts, *number, Action::Run, None),
+            volume_uid: None,
+            replaces: member
+                .record
+                .as_ref()
+                .map(|record| record.preconditions.clone()),
+        })
+    });
+    // A lost status is rebuilt from the IDs on all PVCs, which must agree.
+    let mut retired = observed
+        .retired
+        .iter()
+        .filter(|(_, volume)| volume.cluster_id.as_ref().is_some_and(is_ancestor));
+    let step = steps.next().or_else(|| {
+        let (number, volume) = retired.next()?;
+        let step = Step::from(backup::Step::ForgetClusterId(
+            *number,
+            volume.preconditions.clone(),
+        ));
+        (!deferred::is_deferred(facts, step.name())).then_some(step)
+    })?;
+    Some(Verdict::working(
+        step,
+        "Promoting",
+        "recording the promotion on the members' objects",
+    ))
+}
+
+/// Decides for a site that is not the primary, or is to be demoted.
+pub(super) fn keep_role(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
+    let spec = facts.observed.spec.replication.as_deref();
+    let role = facts.observed.site_role();
+    let verdict = match (role, spec) {
+        (SiteRole::Primary, _) => return demote(facts, spec?, status),
+        (SiteRole::Fenced, _) => await_successor(facts, spec, status),
+        (SiteRole::Superseded, _) => rejoin(facts, spec),
+        (SiteRole::Standby, Some(spec)) if spec.role == DesiredRole::Primary => {
+            promote(facts, spec)
+        }
+        (SiteRole::Standby, Some(_)) => members::report(facts),
+        (SiteRole::Standby, None) => {
+            let message = "the members are a standby, and spec.replication is gone. Put it back";
+            return Some(Verdict::stalled("ReplicationRemoved", message));
+        }
+    };
+    status.operation = None;
+    let is_promoting = facts.observed.sites.values().any(|site| site.is_promoting);
+    if verdict.changes_anything() || is_promoting {
+        return Some(verdict);
+    }
+
+    let upkeep = members::stop_or_start(facts)
+        .or_else(|| {
+            (role == SiteRole::Standby)
+                .then(|| members::maintain(facts, status))
+                .flatten()
+        })
+        .or_else(|| storage::set_volume_owners(facts))
+        .or_else(|| storage::grow_volumes(facts))
+        .or_else(|| maintain_backups(facts));
+    Some(match upkeep {
+        Some(upkeep) => Verdict {
+            step: upkeep.step,
+            stalled: verdict.stalled.or(upkeep.stalled),
+            working: upkeep.working.or(verdict.working),
+        },
+        None => verdict,
+    })
+}
+
+/// The problem of a primary whose demotion cannot begin. It does not keep the usual rules from deciding.
+pub(super) fn find_problem(facts: &Facts<'_>) -> Option<ConditionReason> {
+    let spec = facts.observed.spec.replication.as_ref()?;
+    if spec.role != DesiredRole::Standby || facts.observed.site_role() != SiteRole::Primary {
+        return None;
+    }
+    let message = "this cluster is a primary. To hand over to the other site, name it in spec.replication.successor. \
+                   To make a new standby, create a new EtcdCluster";
+    match spec.successor {
+        None => Some(ConditionReason::new("SuccessorRequired", message)),
+        Some(_) => refusal(facts, site::Step::DEMOTE, "DemotionRefused"),
+    }
+}
+
+/// Why a step has failed the last time.
+fn refusal(facts: &Facts<'_>, step: &str, reason: &'static str) -> Option<ConditionReason> {
+    let failure = facts.observed.deferred.get(step)?;
+    Some(ConditionReason::new(
+        reason,
+        normalize_message(&failure.message),
+    ))
+}
+
+/// The step that sends a request to a member. `None` while that request waits after a failure.
+fn ask(facts: &Facts<'_>, number: i64, change: Change) -> Option<Step> {
+    let address = facts
+        .observed
+        .members
+        .get(&number)?
+        .pod
+        .as_ref()?
+        .ip
+        .clone()?;
+    let step = site::Step { address, change };
+    (!deferred::is_deferred(facts, step.name())).then(|| Step::Site(Box::new(step)))
+}
+
+/// Fences the primary once all its members can become a standby, and no operation would be cut short.
+fn demote(
+    facts: &Facts<'_>,
+    spec: &Replication,
+    status: &mut EtcdClusterStatus,
+) -> Option<Verdict> {
+    let observed = facts.observed;
+    let successor = spec
+        .successor
+        .as_ref()
+        .filter(|_| spec.role == DesiredRole::Standby)?;
+    let (number, _) = observed.active_site().filter(|_| observed.has_quorum())?;
+    if status.operation.is_some() || observed.sites.values().any(|site| site.site != spec.site) {
+        return None;
+    }
+    let step = ask(facts, number, Change::Fence(successor.clone()))?;
+    status.replication.get_or_insert_default().demoted_for = Some(successor.clone());
+    Some(Verdict::working(
+        step,
+        "Demoting",
+        format!("stopping writes for site {successor}"),
+    ))
+}
+
+fn await_successor(
+    facts: &Facts<'_>,
+    spec: Option<&Replication>,
+    status: &EtcdClusterStatus,
+) -> Verdict {
+    let replication = status.replication.clone().unwrap_or_default();
+    let token = replication
+        .token
+        .and_then(|token| token.parse::<Token>().ok());
+    let is_fenced_for = |site: &&String| {
+        token
+            .as_ref()
+            .is_some_and(|token| token.fence == Fence::for_site(site))
+    };
+    let desired_successor = spec
+        .filter(|spec| spec.role == DesiredRole::Standby)
+        .and_then(|spec| spec.successor.as_ref());
+    if let Some(successor) = desired_successor.filter(is_fenced_for) {
+        let message =
+            format!("writes are stopped: promote site {successor} with status.replication.token");
+        return Verdict::working(Step::Wait, "Demoted", message);
+    }
+    if replication
+        .demoted_for
+        .as_ref()
+        .filter(is_fenced_for)
+        .is_none()
+    {
+        let message = "another site has fenced this cluster to take over. If it was not promoted, run 'cairn standby cancel'";
+        return Verdict {
+            step: Step::Wait,
+            ..Verdict::stalled("Fenced", message)
+        };
+    }
+
+    let member = facts.observed.active_site();
+    let step = member
+        .and_then(|(number, _)| ask(facts, number, Change::Unfence(Unfence { force: false })));
+    Verdict {
+        stalled: refusal(facts, site::Step::CANCEL, "Fenced"),
+        ..Verdict::working(
+            step.unwrap_or(Step::Wait),
+            "Demoted",
+            "cancelling the demotion",
+        )
+    }
+}
+
+fn rejoin(facts: &Facts<'_>, spec: Option<&Replication>) -> Verdict {
+    let observed = facts.observed;
+    let mut sites = observed.sites.iter();
+    let Some((number, site, fork)) =
+        sites.find_map(|(number, site)| Some((*number, site, site.successor.as_ref()?)))
+    else {
+        return Verdict::working(
+            Step::Wait,
+            "MembersNotReady",
+            "waiting for the members of a cluster that another site has replaced",
+        );
+    };
+    let mut unaware = observed.sites.iter().filter(|(number, other)| {
+        other.cluster_id == site.cluster_id
+            && other.successor.is_none()
+            && !observed.is_standby_member(**number)
+    });
+    let is_requested = spec.is_some_and(|spec| spec.role == DesiredRole::Standby)
+        && observed.annotations.get(REJOIN) == Some(&site.cluster_id);
+    let step = match unaware.next() {
+        Some((number, _)) => ask(facts, *number, Change::Supersede(fork.clone())),
+        None if is_requested => ask(facts, number, Change::Rejoin(Rejoin { keep_data: false })),
+        None => None,
+    };
+    if is_requested {
+        return Verdict {
+            stalled: refusal(facts, site::Step::REJOIN, "Superseded"),
+            ..Verdict::working(
+                step.unwrap_or(Step::Wait),
+                "Rejoining",
+                "the members give up their data, and copy the new primary",
+            )
+        };
+    }
+    let message = format!(
+        "site {} has replaced this cluster at revision {}, and lacks its later writes. Save them, and then run 'kubectl \
+         cairn rejoin', which deletes this site's data",
+        fork.site, fork.revision
+    );
+    Verdict {
+        step: step.unwrap_or(Step::Rest),
+        ..Verdict::stalled("Superseded", message)
+    }
+}
+
+/// Asks the member with the newest copy to lead the promotion.
+fn promote(facts: &Facts<'_>, spec: &Replication) -> Verdict {
+    let observed = facts.observed;
+    let working = |step| Verdict::working(step, "Promoting", "promoting the standby");
+    let Some((number, site)) =
+        newest_standby(facts).filter(|_| !observed.sites.values().any(|site| site.is_promoting))
+    else {
+        return working(Step::Wait);
+    };
+
+    // A spec keeps the promotion of an earlier change of roles, which names another cluster.
+    let promotion = spec.promotion.clone().unwrap_or_default();
+    let is_earlier = |token: &String| {
+        token
+            .parse::<Token>()
+            .is_ok_and(|token| token.cluster_id != site.cluster_id)
+    };
+    let way = match (promotion.token, promotion.abandon_cluster) {
+        (Some(token), None) if !is_earlier(&token) => Way::Token(token),
+        (None, Some(cluster_id)) if cluster_id == site.cluster_id => Way::Abandon(cluster_id),
+        _ => {
+            let message = format!(
+                "this is a standby of cluster {id}. To promote it, set spec.replication.promotion: the token of the \
+                 demoted primary, or abandonCluster: \"{id}\". Otherwise set the role Standby",
+                id = site.cluster_id
+            );
+            return Verdict::stalled("PromotionRequired", message);
+        }
+    };
+
+    // The list does not depend on which members answer, so two attempts cannot both find a majority.
+    let members = observed
+        .members
+        .keys()
+        .filter(|number| facts.has_objects(**number));
+    let members = members.map(|number| FirstMember {
+        name: observed.names.member(*number),
+        peer_urls: vec![observed.names.peer_url(*number)],
+    });
+    let request = Promote {
+        way: Some(way),
+        members: members.collect(),
+        without_claim: promotion.without_claim == Some(true),
+    };
+    let failure = observed
+        .sites
+        .values()
+        .map(|site| &site.promotion_failure)
+        .find(|failure| !failure.is_empty());
+    let failure =
+        failure.map(|failure| ConditionReason::new("PromotionRefused", normalize_message(failure)));
+    Verdict {
+        stalled: refusal(facts, site::Step::PROMOTE, "PromotionRefused").or(failure),
+        ..working(ask(facts, number, Change::Promote(request)).unwrap_or(Step::Wait))
+    }
+}

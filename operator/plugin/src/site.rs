@@ -1,0 +1,206 @@
+//! `demote`, `promote` and `rejoin`: change the role of one of two sites. Each talks to one Kubernetes cluster.
+
+use anyhow::{Context as _, Result, ensure};
+use crds::{
+    EtcdCluster,
+    replication::{ReplicationStatus, SiteRole},
+    status::condition::STALLED,
+};
+use planner::names::REJOIN;
+use serde_json::{Value, json};
+
+use crate::{
+    apply::change_cluster,
+    changes::Change,
+    cli::{DemoteArgs, DryRun, PromoteArgs, Target, WaitFlags},
+    cluster::ClusterExt,
+    goal::Goal,
+    session::Session,
+    terminal::print,
+};
+
+/// The reasons of `Stalled` with which the operator refuses a change of the role.
+const REFUSALS: [&str; 5] = [
+    "PromotionRequired",
+    "PromotionRefused",
+    "SuccessorRequired",
+    "DemotionRefused",
+    "Fenced",
+];
+
+fn status(cluster: &EtcdCluster) -> Option<&ReplicationStatus> {
+    cluster.status.as_ref()?.replication.as_deref()
+}
+
+pub fn role(cluster: &EtcdCluster) -> Option<SiteRole> {
+    status(cluster).map(|status| status.role)
+}
+
+/// Why the operator does not change the role as the spec asks.
+pub fn refusal(cluster: &EtcdCluster) -> Option<String> {
+    let stalled = cluster.true_condition(STALLED)?;
+    REFUSALS
+        .contains(&stalled.reason.as_str())
+        .then(|| stalled.message.clone())
+}
+
+/// The line about the site in the output of `status`.
+pub fn describe(cluster: &EtcdCluster) -> Option<String> {
+    let status = status(cluster)?;
+    let followed = status
+        .followed_cluster_id
+        .as_ref()
+        .map(|id| format!(" of cluster {id}"));
+    let token = status
+        .token
+        .as_ref()
+        .map(|token| format!(", token {token}"));
+    let progress = status.progress.as_ref().map(|progress| {
+        let feed = if progress.feed.is_empty() {
+            "none"
+        } else {
+            &progress.feed
+        };
+        format!(
+            ", revision {}, {} s and {} entries behind, feed: {feed}",
+            progress.revision, progress.lag_seconds, progress.lag_entries
+        )
+    });
+    let details: String = [followed, token, progress].into_iter().flatten().collect();
+    Some(format!("Site: {:?}{details}", status.role))
+}
+
+/// The site's role, which must be one of `allowed` for the command to make sense.
+fn require_role(cluster: &EtcdCluster, allowed: &[SiteRole], advice: &str) -> Result<SiteRole> {
+    ensure!(
+        cluster.spec.replication.is_some(),
+        "the cluster has no spec.replication: add it first"
+    );
+    let role = role(cluster).context("the operator has not reported the role yet")?;
+    ensure!(
+        allowed.contains(&role),
+        "the site has the role {role:?}. {advice}"
+    );
+    Ok(role)
+}
+
+fn change(replication: &Value, summary: String, goal: SiteRole) -> Change {
+    Change {
+        patch: Some(json!({ "spec": { "replication": replication } })),
+        summary,
+        goal: Some(Goal::Site(goal)),
+    }
+}
+
+fn plan_demotion(cluster: &EtcdCluster, successor: Option<&str>) -> Result<Change> {
+    require_role(
+        cluster,
+        &[SiteRole::Primary, SiteRole::Fenced],
+        "Run this against the primary",
+    )?;
+    Ok(match successor {
+        Some(successor) => change(
+            &json!({ "role": "Standby", "successor": successor, "promotion": null }),
+            format!("demotion for site {successor} requested"),
+            SiteRole::Fenced,
+        ),
+        None => change(
+            &json!({ "role": "Primary" }),
+            "demotion cancelled".to_owned(),
+            SiteRole::Primary,
+        ),
+    })
+}
+
+pub async fn demote(session: &Session, args: &DemoteArgs) -> Result<()> {
+    let plan = |cluster: &_| plan_demotion(cluster, args.successor.as_deref());
+    change_cluster(session, &args.target, Some(&args.wait), plan).await?;
+    if args.cancel || !args.wait.wait || args.target.dry_run != DryRun::None {
+        return Ok(());
+    }
+    let cluster = session.get_cluster(&args.target.cluster).await?;
+    match status(&cluster).and_then(|status| status.token.as_ref()) {
+        Some(token) => print(&format!(
+            "Writes have stopped. Promote the standby with --promotion-token {token}"
+        )),
+        None => Ok(()),
+    }
+}
+
+fn plan_promotion(cluster: &EtcdCluster, args: &PromoteArgs) -> Result<Change> {
+    require_role(
+        cluster,
+        &[SiteRole::Standby],
+        "Run this against the standby",
+    )?;
+    let followed = status(cluster).and_then(|status| status.followed_cluster_id.as_ref());
+    let followed = followed.context("the standby has no copy yet")?;
+    let named = args
+        .promotion_token
+        .as_ref()
+        .map(|token| token.split('.').nth(1).unwrap_or_default());
+    ensure!(
+        named.or(args.abandon.as_deref()) == Some(followed),
+        "this is a standby of cluster {followed}, and the token or --abandon names another one"
+    );
+    // A merge patch removes the fields that are null.
+    let promotion = json!({
+        "token": args.promotion_token,
+        "abandonCluster": args.abandon,
+        "withoutClaim": args.without_claim.then_some(true),
+    });
+    Ok(change(
+        &json!({ "role": "Primary", "promotion": promotion }),
+        "promotion requested".to_owned(),
+        SiteRole::Primary,
+    ))
+}
+
+pub async fn promote(session: &Session, args: &PromoteArgs) -> Result<()> {
+    change_cluster(session, &args.target, Some(&args.wait), |cluster| {
+        plan_promotion(cluster, args)
+    })
+    .await?;
+    if !args.wait.wait || args.target.dry_run != DryRun::None {
+        return Ok(());
+    }
+    let cluster = session.get_cluster(&args.target.cluster).await?;
+    let promotion = status(&cluster).and_then(|status| status.last_promotion.clone());
+    let promotion = promotion.context("the status names no promotion")?;
+    let revision = promotion.revision;
+    print(&if promotion.forced {
+        let time = promotion
+            .complete_until
+            .map_or("an unknown time".to_owned(), |time| time.0.to_string());
+        format!(
+            "It has all writes up to revision {revision}, and all that were acknowledged before {time}. Later ones are lost."
+        )
+    } else {
+        format!("It continues at revision {revision}. No write was lost.")
+    })
+}
+
+pub async fn rejoin(session: &Session, target: &Target, wait: &WaitFlags) -> Result<()> {
+    change_cluster(session, target, Some(wait), plan_rejoin).await
+}
+
+fn plan_rejoin(cluster: &EtcdCluster) -> Result<Change> {
+    require_role(
+        cluster,
+        &[SiteRole::Superseded],
+        "Only a primary that another site has replaced gives up its data",
+    )?;
+    let cluster_id = cluster
+        .status
+        .as_ref()
+        .and_then(|status| status.cluster_id.as_ref());
+    let mut change = change(
+        &json!({ "role": "Standby", "promotion": null }),
+        "rejoin requested".to_owned(),
+        SiteRole::Standby,
+    );
+    if let Some(patch) = &mut change.patch {
+        patch["metadata"] = json!({ "annotations": { REJOIN: cluster_id } });
+    }
+    Ok(change)
+}
