@@ -258,8 +258,8 @@ scale: release-server bench-client ## Measure how Cairn grows up to 10 million k
 # Runs of the simulator. Each simulates one minute.
 SEEDS ?= 1000
 .PHONY: sim
-sim: build ## Simulate a cluster with faults for SEEDS=1000 seeds, or repeat SEED=n.
-	$(PROGRAMS)/sim $(if $(SEED),--seed $(SEED),--seeds $(SEEDS))
+sim: build ## Simulate a cluster with faults for SEEDS=1000 seeds, or repeat SEED=n. SITES=2 adds a standby.
+	$(PROGRAMS)/sim $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) --sites $(or $(SITES),1)
 
 # As in: make etcd-suite SUITE='TestKVPut TestWatch', or SUITE=--etcd for real etcd.
 SUITE :=

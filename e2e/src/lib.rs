@@ -4,6 +4,7 @@
 //! - [`load::Load`] runs clients and checks their responses.
 //! - [`failpoints`] crashes a member at a chosen step, and [`powerfs::PowerFs`] simulates power cuts.
 //! - [`migration::Migration`] moves a running etcd to Cairn.
+//! - [`sites::Site`] is a primary or its standby, and a [`Link`] the long way between them.
 //! - [`k8s`] runs a Kubernetes, and [`Helm`] renders charts.
 //! - [`suite::Suite`] runs etcd's own tests, and [`etcd_metrics`] lists its metrics.
 //! - [`Collector`] receives traces, and [`pages`] extracts commands from the docs.
@@ -29,6 +30,7 @@ pub mod forge;
 mod helm;
 mod http_proxy;
 pub mod k8s;
+mod link;
 pub mod load;
 pub mod migration;
 pub mod pages;
@@ -36,6 +38,7 @@ pub mod powerfs;
 pub mod previous;
 pub mod process;
 mod server;
+pub mod sites;
 pub mod suite;
 mod tools;
 mod volume;
@@ -47,6 +50,7 @@ pub use dns::NameServer;
 pub use etcdctl::Etcdctl;
 pub use helm::{Helm, HelmOutput, root};
 pub use http_proxy::HttpProxy;
+pub use link::Link;
 pub use process::Process;
 pub use server::{Kind, Member, Server, free_port, program, programs_folder, target_folder};
 pub use tools::{etcd_file, tool};

@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 use crate::root;
 
 /// The documentation pages whose commands and cluster manifests are checked by the chart tests.
-pub const PAGES: [&str; 26] = [
+pub const PAGES: [&str; 28] = [
     "README.md",
     "SECURITY.md",
     "docs/reference/security.md",
@@ -27,6 +27,8 @@ pub const PAGES: [&str; 26] = [
     "docs/kubernetes/annotations.md",
     "docs/kubernetes/kubectl.md",
     "docs/kubernetes/migration.md",
+    "docs/kubernetes/standby.md",
+    "docs/troubleshooting/lost-site.md",
     "docs/start/migration.md",
     "docs/reference/performance.md",
     "docs/start/comparison.md",

@@ -66,7 +66,7 @@ groups:
           summary: Etcd member {{ $labels.pod }} in {{ $labels.namespace }} does not answer.
           description: Its pod runs, and its metrics port does not answer. If another member fails, a cluster of three loses its quorum.
       - alert: EtcdNoLeader
-        expr: etcd_server_has_leader == 0
+        expr: etcd_server_has_leader == 0 unless on (namespace, pod) cairn_site_role{role="standby"} == 1
         for: 1m
         labels:
           severity: critical
@@ -116,7 +116,10 @@ groups:
           summary: The volume of etcd member {{ $labels.pod }} in {{ $labels.namespace }} has too little free space for a snapshot.
           description: After a long outage the member could not catch up. Raise spec.storage.size.
       - alert: EtcdAlarmRaised
-        expr: max by (namespace, job, alarm_type) (etcd_debugging_server_alarms) == 1
+        expr: |
+          max by (namespace, job, alarm_type) (
+            etcd_debugging_server_alarms unless on (namespace, pod) cairn_site_role{role="primary"} == 0
+          ) == 1
         for: 1m
         labels:
           severity: critical
@@ -223,3 +226,37 @@ groups:
         annotations:
           summary: The volume with the archive of {{ $labels.job }} is nearly full.
           description: On a full volume new writes are not backed up.
+  - name: etcd-standby
+    rules:
+      - alert: EtcdStandbyLagging
+        expr: min by (namespace, job) (cairn_standby_lag_seconds - cairn_standby_delay_seconds) > 60
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: The standby {{ $labels.job }} is {{ $value | humanizeDuration }} behind.
+          description: The primary is down or out of reach. A promotion would lose the writes of that time.
+      - alert: EtcdStandbyFeedFails
+        expr: cairn_standby_has_problem == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: A feed of standby member {{ $labels.pod }} in {{ $labels.namespace }} fails.
+          description: It cannot read the journal or the archive of the primary. The condition Ready says why.
+      - alert: EtcdStandbyDiffers
+        expr: cairn_standby_differs == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: The keys of standby member {{ $labels.pod }} in {{ $labels.namespace }} differ from the primary's.
+          description: The copy or a member of the primary is damaged.
+      - alert: EtcdSiteFenced
+        expr: max by (namespace, job, role) (cairn_site_role{role=~"fenced|superseded"}) == 1
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: The former primary {{ $labels.job }} is {{ $labels.role }}.
+          description: It refuses clients, and is no standby. A switchover is incomplete, or another site was promoted by force.

@@ -101,6 +101,14 @@ pub fn outcome_of_error(status: &Status) -> Outcome {
         | Code::NotFound
         | Code::FailedPrecondition
         | Code::ResourceExhausted => Outcome::Refused(Refusal::Other),
+        // Cairn promises that these have had no effect.
+        Code::Unavailable
+            if ["is a standby", "is fenced"]
+                .iter()
+                .any(|text| status.message().contains(text)) =>
+        {
+            Outcome::Refused(Refusal::Other)
+        }
         _ => Outcome::Unknown,
     }
 }

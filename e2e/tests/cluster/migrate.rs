@@ -263,7 +263,7 @@ fn with_tls(member: Member, certificates: Option<&Certificates>) -> Member {
     }
 }
 
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+pub(super) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let began = Instant::now();
     while !condition() {
         assert!(began.elapsed() < LIMIT, "still waiting for {what}");
@@ -272,7 +272,7 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 }
 
 #[track_caller]
-fn assert_fails(outcome: &Outcome, text: &str) {
+pub(super) fn assert_fails(outcome: &Outcome, text: &str) {
     let has_text = outcome.errors.contains(text) || outcome.output.contains(text);
     assert!(outcome.code != 0 && has_text, "{text:?}: {outcome:#?}");
 }

@@ -12,6 +12,7 @@ mod nodes;
 mod plugin;
 mod quorum;
 mod settings;
+mod standby;
 mod story;
 mod typed;
 mod upgrade;

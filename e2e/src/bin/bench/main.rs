@@ -11,6 +11,7 @@
 //! - `shapes.rs` measures reads on unfavorable data, such as many deleted keys: `bench --shapes`.
 //! - `backups.rs` measures backups and restores, here of 1000 MB: `bench --backups 1000`.
 //! - `migration.rs` migrates an etcd, here of 2000 MB: `bench --migration 2000`.
+//! - `standby.rs` measures a standby beside `etcdctl make-mirror`, here of 2000 MB: `bench --standby 2000`.
 //! - `inspect.rs` measures `cairn du` and `top`, here on a million keys: `bench --inspect 1000000`.
 //! - `timelines.rs` records latencies during a failover and a rolling restart: `bench --timelines FOLDER`.
 //! - `neighbours.rs` measures noisy neighbours, and the cost of client rate limits and of the audit log.
@@ -28,6 +29,7 @@ mod neighbours;
 mod report;
 mod scale;
 mod shapes;
+mod standby;
 mod threads;
 mod timelines;
 mod train;
@@ -68,7 +70,7 @@ struct Arguments {
     /// Use short turns, and measure only one small member with our load generator unless --only names other lines
     #[arg(long)]
     quick: bool,
-    /// The lines to measure, or the parts of --scale, --shapes, --kubernetes or --migration, separated by commas [default: all]
+    /// The lines to measure, or the parts of --scale, --shapes, --kubernetes, --migration or --standby, separated by commas [default: all]
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
     /// Length of one turn, in seconds [default: 2, quick: 1, kubernetes: 10]
@@ -104,6 +106,9 @@ struct Arguments {
     /// Measure the migration of a running etcd instead, with a store of this many megabytes
     #[arg(long, value_name = "MB", conflicts_with_all = ["before", "foreign", "scale", "shapes", "kubernetes", "backups"], value_parser = clap::value_parser!(u64).range(1..=10_000))]
     migration: Option<u64>,
+    /// Measure a standby at a distant site instead, with a store of this many megabytes
+    #[arg(long, value_name = "MB", conflicts_with_all = ["before", "foreign", "scale", "shapes", "kubernetes", "backups", "migration", "inspect"], value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    standby: Option<u64>,
     /// Measure cairn du, ls and top instead, on a store with this many keys
     #[arg(long, value_name = "KEYS", conflicts_with_all = ["before", "foreign", "scale", "shapes", "kubernetes", "backups", "migration"], value_parser = clap::value_parser!(u64).range(1000..))]
     inspect: Option<u64>,
@@ -127,7 +132,7 @@ impl Arguments {
             return shapes::names();
         } else if self.kubernetes {
             return kubernetes::names();
-        } else if self.migration.is_some() {
+        } else if self.migration.is_some() || self.standby.is_some() {
             return migration::PARTS.map(|(name, _)| name.to_owned()).into();
         }
         let other_names = [RESTART_CASE, neighbours::FLOOD, neighbours::AUDIT];
@@ -519,6 +524,8 @@ async fn main() -> ExitCode {
         kubernetes::run(&mut bench.report, &bench.arguments).await
     } else if let Some(megabytes) = bench.arguments.migration {
         migration::run(&mut bench.report, &bench.arguments, megabytes).await
+    } else if let Some(megabytes) = bench.arguments.standby {
+        standby::run(&mut bench.report, &bench.arguments, megabytes).await
     } else if let Some(keys) = bench.arguments.inspect {
         inspect::run(&mut bench.report, keys, rounds, round_duration).await
     } else if let Some(megabytes) = bench.arguments.backups {

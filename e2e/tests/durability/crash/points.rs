@@ -496,6 +496,7 @@ fn every_failpoint_has_test() {
         TAKEOVER_FAILPOINTS,
         crate::cluster::takeover::FAILPOINTS,
         crate::cluster::migrate::kills::FAILPOINTS,
+        crate::cluster::standby::kills::FAILPOINTS,
         EXPORT_FAILPOINTS,
         RESTORE_FAILPOINTS,
         GUARD_FAILPOINTS,

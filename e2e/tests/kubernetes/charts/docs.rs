@@ -19,7 +19,7 @@ use super::{
 };
 
 /// Parts of field paths that examples need not cover: Kubernetes documents them, or examples show them elsewhere.
-const EXEMPT_FIELDS: [&str; 8] = [
+const EXEMPT_FIELDS: [&str; 11] = [
     "/*",
     "/resources/",
     "/restore/s3/",
@@ -28,6 +28,9 @@ const EXEMPT_FIELDS: [&str; 8] = [
     "/azure/",
     "/restore/gcs",
     "/restore/azure",
+    "/archive/s3/",
+    "/archive/gcs",
+    "/archive/azure",
 ];
 
 /// Documented commands that no test runs from their page, as (command, the reason why that is acceptable).

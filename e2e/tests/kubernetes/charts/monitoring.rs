@@ -62,7 +62,12 @@ fn known_series() -> BTreeSet<String> {
     let other = [
         "up",
         "cairn_disk_free_bytes",
+        "cairn_site_role",
         "cairn_snapshot_needed_bytes",
+        "cairn_standby_delay_seconds",
+        "cairn_standby_differs",
+        "cairn_standby_has_problem",
+        "cairn_standby_lag_seconds",
         "cairn_tls_certificate_not_after_seconds",
     ];
     names.extend(other.map(str::to_owned));
@@ -398,6 +403,66 @@ const CASES: &[Case] = &[
         )],
         fires_at_minute: 10,
         text: "nearly full",
+    },
+    Case {
+        alert: "EtcdStandbyLagging",
+        series: &[
+            (
+                r#"cairn_standby_lag_seconds{job="etcd/a/b",pod="b-0-0",namespace="a"}"#,
+                "3720x60",
+            ),
+            (
+                r#"cairn_standby_delay_seconds{job="etcd/a/b",pod="b-0-0",namespace="a"}"#,
+                "3600x60",
+            ),
+            (
+                r#"etcd_server_has_leader{job="etcd/a/b",pod="b-0-0",namespace="a"}"#,
+                "0x60",
+            ),
+            (
+                r#"cairn_site_role{role="standby",job="etcd/a/b",pod="b-0-0",namespace="a"}"#,
+                "1x60",
+            ),
+        ],
+        fires_at_minute: 5,
+        text: "is 2m 0s behind",
+    },
+    Case {
+        alert: "EtcdStandbyFeedFails",
+        series: &[(
+            r#"cairn_standby_has_problem{job="etcd/a/b",pod="b-0-0",namespace="a"}"#,
+            "1x60",
+        )],
+        fires_at_minute: 15,
+        text: "b-0-0 in a fails",
+    },
+    Case {
+        alert: "EtcdStandbyDiffers",
+        series: &[(
+            r#"cairn_standby_differs{job="etcd/a/b",pod="b-0-0",namespace="a"}"#,
+            "1x60",
+        )],
+        fires_at_minute: 1,
+        text: "b-0-0 in a differ",
+    },
+    Case {
+        alert: "EtcdSiteFenced",
+        series: &[
+            (
+                r#"cairn_site_role{role="fenced",job="etcd/a/b",pod="b-0-0",namespace="a"}"#,
+                "1x60",
+            ),
+            (
+                r#"cairn_site_role{role="primary",job="etcd/a/b",pod="b-0-0",namespace="a"}"#,
+                "0x60",
+            ),
+            (
+                r#"etcd_debugging_server_alarms{alarm_type="CORRUPT",job="etcd/a/b",pod="b-0-0",namespace="a"}"#,
+                "1x60",
+            ),
+        ],
+        fires_at_minute: 5,
+        text: "etcd/a/b is fenced",
     },
 ];
 

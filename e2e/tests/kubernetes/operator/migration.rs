@@ -115,7 +115,7 @@ impl Fixture {
         fixture
     }
 
-    fn run_ok(&self, script: &str) -> String {
+    pub(super) fn run_ok(&self, script: &str) -> String {
         let output = self.run_script(script);
         assert!(output.success, "{script}: {output:?}");
         output.stdout

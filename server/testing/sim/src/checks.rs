@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use checker::Event;
+use checker::{Base, Event};
 use consensus::{Role, Status};
 use mvcc::RevisionEvents;
 use prost::Message as _;
@@ -33,8 +33,12 @@ struct MemberProgress {
 pub(crate) struct Checks {
     /// The leader of each term.
     pub leaders: BTreeMap<u64, u64>,
-    /// For each applied index, the (term, checksum) of its entry.
-    pub entries: BTreeMap<u64, (u64, u32)>,
+    /// The applied entries, by their indexes.
+    pub entries: BTreeMap<u64, Entry>,
+    /// The state before the first entry.
+    pub base: Base,
+    /// The index of the entry that has fenced the cluster for a standby, until that is promoted.
+    pub fenced_at: Option<u64>,
     /// The highest commit index of any member.
     highest_commit: u64,
     progress_by_member: BTreeMap<u64, MemberProgress>,
@@ -61,11 +65,11 @@ impl Checks {
         self.entries.last_key_value().map_or(0, |(index, _)| *index)
     }
 
-    /// The last revision that any member applied; 1 for an empty store.
+    /// The last revision that any member applied.
     pub fn revision(&self) -> i64 {
         self.events_by_revision
             .last_key_value()
-            .map_or(1, |(revision, _)| *revision)
+            .map_or(self.base.revision, |(revision, _)| *revision)
     }
 
     /// All events in order.
@@ -212,13 +216,9 @@ impl Checks {
 
     /// All members must apply the same entry at an index. The first member to apply it sets the expectation.
     fn check_entry(&mut self, id: u64, entry: &Entry) {
-        let actual = (entry.term(), crc32c::crc32c(&entry.encode_to_vec()));
-        let expected = *self.entries.entry(entry.index()).or_insert(actual);
         let index = entry.index();
-        assert_eq!(
-            expected, actual,
-            "member {id} applied another entry {index}"
-        );
+        let expected = self.entries.entry(index).or_insert_with(|| entry.clone());
+        assert_eq!(expected, entry, "member {id} applied another entry {index}");
     }
 
     /// A lease must not expire before the deadline of its last renewal. As in etcd, there is one exception: a
@@ -229,6 +229,13 @@ impl Checks {
             return;
         }
         let request = InternalRaftRequest::decode(data).unwrap();
+        if request.alarm.is_some_and(|alarm| alarm.member_id != 0) {
+            self.fenced_at.get_or_insert(entry.index());
+        }
+        // A fence refuses grants and revocations.
+        if self.fenced_at.is_some() {
+            return;
+        }
         let request_id = request.header.unwrap().id;
         let is_expiry = request_id & EXPIRY_FLAG != 0;
         if let Some(grant) = &request.lease_grant {

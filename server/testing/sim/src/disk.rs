@@ -5,9 +5,13 @@ use std::{collections::BTreeMap, convert::Infallible, path::Path, sync::Arc};
 use bytes::Bytes;
 use mvcc::MemEngine;
 use prost::Message as _;
-use proto::raftpb::{Entry, EntryType, HardState};
-use state::{BucketRow, BucketSink, BucketSource, Member, members};
-use wal::{MemVfs, Metadata, Vfs, VfsFile, Wal};
+use proto::{
+    cairnpb::Fork,
+    raftpb::{Entry, EntryType, HardState},
+};
+use state::{BucketRow, BucketSink, BucketSource, Member, Members, members};
+use succession::fork::{first_entry, log_start};
+use wal::{MemVfs, Metadata, SnapshotMark, Vfs, VfsFile, Wal};
 
 /// The size of a log segment. It is small, so that segments are often rotated and deleted.
 const SEGMENT_BYTES: u64 = 4 << 10;
@@ -64,6 +68,28 @@ impl Disk {
     pub fn empty(id: u64) -> Self {
         let (disk, _wal) = Self::create(id);
         disk
+    }
+
+    /// The disk of a promoted standby. Its log has only the first entry of the fork.
+    pub fn promoted(id: u64, engine: Arc<MemEngine>, fork: &Fork, members: &Members) -> Self {
+        let (disk, mut wal) = Self::create(id);
+        let (index, term) = log_start(fork);
+        let hard_state = |commit| HardState {
+            term: Some(term),
+            vote: Some(0),
+            commit: Some(commit),
+        };
+        wal.restart_at(
+            SnapshotMark { index, term },
+            members.conf_state(),
+            &hard_state(index),
+        )
+        .unwrap();
+        wal.release(index).unwrap();
+        let sync = true;
+        wal.append(&[first_entry(fork)], Some(&hard_state(index + 1)), sync)
+            .unwrap();
+        Self { engine, ..disk }
     }
 
     fn create(id: u64) -> (Self, Wal<MemVfs>) {

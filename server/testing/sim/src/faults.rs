@@ -52,6 +52,12 @@ impl Admin {
         }
     }
 
+    /// The ID for a new member.
+    pub fn take_member_id(&mut self) -> u64 {
+        self.next_member_id += 1;
+        self.next_member_id - 1
+    }
+
     /// Whether to flip a bit on the disk of a member that just crashed.
     pub fn should_flip_bit(&self, rng: &mut StdRng) -> bool {
         self.flips_bits && rng.random_bool(0.05)
@@ -411,9 +417,8 @@ impl World {
             let new_learner = Member {
                 is_learner: true,
                 name: String::new(),
-                ..member(self.admin.next_member_id)
+                ..member(self.admin.take_member_id())
             };
-            self.admin.next_member_id += 1;
             self.propose_member_change(leader, |request_id| members::add(request_id, &new_learner));
             return Some("new learner");
         }

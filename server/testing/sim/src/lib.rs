@@ -9,8 +9,8 @@
 //! a crash may happen between any two. The crate `checker` checks what clients and watchers saw.
 //!
 //! No crate uses `sim`. Start reading in `world.rs`: `World::handle_event` runs one event. `world/` has the members'
-//! hosts, the clients and the final recovery. Then read `node.rs` (a member), `faults.rs` (fault injection) and
-//! `checks.rs` (invariants).
+//! hosts, the clients, the final recovery, and a standby at a second site. Then read `node.rs` (a member),
+//! `faults.rs` (fault injection) and `checks.rs` (invariants).
 
 // Only tests use this crate, so a panic on an unexpected error is the right way to fail.
 #![allow(clippy::unwrap_used)]

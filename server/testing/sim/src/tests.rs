@@ -79,6 +79,28 @@ fn invariants_hold_under_random_faults() {
 }
 
 #[test]
+fn history_holds_through_switchovers_and_a_forced_promotion() {
+    let settings = Settings {
+        changes_sites: true,
+        ..Settings::default()
+    };
+    let runs = RUNS / 10;
+    let mut total = Report::default();
+    for seed in FIRST_SEED..FIRST_SEED + runs {
+        println!("make sim SEED={seed} SITES=2");
+        total.add(&World::new(seed, settings).run());
+    }
+    assert_eq!(
+        (total.faults["switchover"], total.faults["forced promotion"]),
+        (2 * runs, runs)
+    );
+    assert!(
+        total.answered > total.operations / 2 && total.crashes > 3 * runs,
+        "{total}"
+    );
+}
+
+#[test]
 fn regression_seeds_pass() {
     for (name, seed) in REGRESSION_SEEDS {
         println!("{name}");

@@ -69,6 +69,13 @@ impl WatchClient {
         }
     }
 
+    /// Makes the watchers begin at the current revision, as after a new list.
+    pub fn skip_history(&mut self) {
+        for watcher in &mut self.watchers {
+            watcher.next_revision = 0;
+        }
+    }
+
     /// The (ID, incarnation) of the member that the stream is connected to.
     pub fn member(&self) -> Option<(u64, u64)> {
         self.connection

@@ -2,6 +2,7 @@
 
 mod hosts;
 mod recovery;
+mod sites;
 mod workload;
 
 use std::{
@@ -172,6 +173,8 @@ pub struct Settings {
     pub faults: bool,
     /// Whether disks only pretend to sync. A test sets this to prove that the invariant checks notice lost writes.
     pub disks_skip_sync: bool,
+    /// Whether the cluster hands over to a standby and back, and is then replaced by force.
+    pub changes_sites: bool,
 }
 
 impl Default for Settings {
@@ -180,6 +183,7 @@ impl Default for Settings {
             seconds: 60,
             faults: true,
             disks_skip_sync: false,
+            changes_sites: false,
         }
     }
 }
@@ -272,9 +276,16 @@ impl World {
     }
 
     /// Runs the simulation: faults, then the final recovery, then the history check.
-    pub fn run(mut self) -> Report {
+    pub fn run(self) -> Report {
+        if self.settings.changes_sites {
+            return self.run_with_standby();
+        }
+        self.run_to_end()
+    }
+
+    fn run_to_end(mut self) -> Report {
         let end = self.settings.seconds * SECOND;
-        self.run_until(end);
+        self.run_until(end.max(self.now));
         self.recover();
         self.check_final_state()
     }

@@ -41,6 +41,8 @@ pub(super) fn command_line_seeds() -> Vec<Vec<u8>> {
          --cairn-cluster-uid=c\n--cairn-wal-segment-bytes=65536\n--heartbeat-interval=100\n\
          --election-timeout=1000\n--host-whitelist=a,b\n--log-outputs=stderr,/x",
         "mcp\n--listen-addr=[::1]:1\n--prefix=a/\n--allowed-origins=https://a,http://b:1\n--allowed-hosts=c",
+        "--cairn-site=west\n--cairn-standby\n--cairn-remote=http://a:1,b:2\n--cairn-standby-delay=1h",
+        "standby\npromote\n--abandon=1f\n--members=a=http://a:1",
         "--version",
     ];
     seeds.map(|seed| seed.as_bytes().to_vec()).into()
@@ -123,6 +125,9 @@ pub(super) fn texts(input: &[u8]) {
     if let Ok(version) = text.parse::<Version>() {
         assert_eq!(version.to_string().parse(), Ok(version));
     }
+    if let Ok(token) = text.parse::<succession::Token>() {
+        assert_eq!(token.to_string(), text.trim());
+    }
     if let Ok(member) = serde_json::from_slice::<state::Member>(input) {
         let encoded = serde_json::to_vec(&member).unwrap();
         assert_eq!(
@@ -139,6 +144,8 @@ pub(super) fn text_seeds() -> Vec<Vec<u8>> {
         "3.7.3",
         "3.6.0-rc.1+git",
         "3.6",
+        // The token of a fenced primary.
+        "v1.cdf818194e3a8c32.41.0000beef.e3069283",
         // Parameters of the MCP server, and an authorization header.
         "claims:1f2e3d:42:jobs/1",
         "42:YQA",

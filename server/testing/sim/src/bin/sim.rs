@@ -15,7 +15,8 @@ use std::{
 
 use sim::{Report, Settings, World};
 
-const USAGE: &str = "usage: sim [--seed FIRST] [--seeds COUNT] [--seconds OF-EACH-WORLD]";
+const USAGE: &str =
+    "usage: sim [--seed FIRST] [--seeds COUNT] [--seconds OF-EACH-WORLD] [--sites 1|2]";
 /// A progress line is printed after this many worlds.
 const REPORT_EVERY: u64 = 100;
 
@@ -94,6 +95,7 @@ fn parse_arguments(mut args: impl Iterator<Item = String>) -> Result<Runs, Strin
             "--seed" => runs.first_seed = number,
             "--seeds" => runs.seed_count = number,
             "--seconds" => runs.settings.seconds = number,
+            "--sites" => runs.settings.changes_sites = number > 1,
             _ => return Err(format!("there is no flag {flag}")),
         }
     }
@@ -114,7 +116,12 @@ impl Runs {
             let run_world = || World::new(seed, self.settings).run();
             let Ok(report) = catch_unwind(AssertUnwindSafe(run_world)) else {
                 self.failed.store(true, Ordering::Relaxed);
-                println!("seed {seed} failed; to see it again: make sim SEED={seed}");
+                let sites = if self.settings.changes_sites {
+                    " SITES=2"
+                } else {
+                    ""
+                };
+                println!("seed {seed} failed; to see it again: make sim SEED={seed}{sites}");
                 break;
             };
 

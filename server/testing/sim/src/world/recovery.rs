@@ -150,13 +150,13 @@ impl World {
                 .flat_map(|watch_client| watch_client.into_records(last_revision))
                 .collect(),
             log: self.checks.all_events(),
-            ..History::default()
+            base: self.checks.base.clone(),
         };
         let summary = checker::check(&history).unwrap_or_else(|violation| panic!("{violation}"));
 
         self.report.operations = history.operations.len() as u64;
         self.report.terms_with_leader = self.checks.leaders.len() as u64;
-        self.report.entries = self.checks.last_applied();
+        self.report.entries = self.checks.entries.len() as u64;
         self.report.copy_from_summary(&summary);
         self.report
     }

@@ -1,0 +1,137 @@
+//! A member of each site is killed in each step of a switchover. It completes the change after its restart.
+
+use e2e::{Server, failpoints::died_at, sites::Site};
+
+use super::{LoadOnBoth, read, start_pair, wait_until};
+
+/// The first is a step of a new standby. The second and the third are steps of the member that leads a promotion.
+pub const FAILPOINTS: &[&str] = &[
+    "standbyBeforeBase=panic",
+    "siteAfterFence=panic",
+    "siteAfterClaim=panic",
+    "siteAfterRecord=panic",
+    "siteAfterState=panic",
+    "siteAfterLog=panic",
+];
+
+/// Restarts the members that a failpoint has killed, and returns their number.
+fn restart_the_dead(site: &mut Site, failpoint: &str) -> usize {
+    let mut count = 0;
+    for server in &mut site.servers {
+        if server.exit_status().is_some() {
+            assert_eq!(
+                died_at(&server.log()),
+                failpoint.split('=').next(),
+                "{}",
+                server.log()
+            );
+            server.failpoints().at_start("");
+            server.relaunch();
+            count += 1;
+        }
+    }
+    count
+}
+
+fn restart_with(server: &mut Server, failpoints: &str) {
+    server.kill();
+    server.failpoints().at_start(failpoints);
+    server.relaunch();
+}
+
+/// Makes `standby` the primary, while a failpoint kills each member that reaches it once.
+fn switch_over_with_crashes(primary: &mut Site, standby: &mut Site, failpoint: &str) {
+    for site in [&mut *primary, &mut *standby] {
+        site.servers
+            .iter_mut()
+            .for_each(|server| restart_with(server, failpoint));
+    }
+    standby.wait_until_following(primary, "journal");
+
+    // The command waits for members that the failpoint kills, so their restarts need a thread of their own.
+    let mut crashes = 0;
+    let client = standby.client_of(0..standby.urls.len());
+    let has_role = |site: &Site, role: &str| {
+        let statuses = site.statuses();
+        statuses.len() == site.urls.len() && statuses.iter().all(|status| status["role"] == role)
+    };
+    std::thread::scope(|scope| {
+        let mut command = scope.spawn(|| client.run("standby switchover"));
+        wait_until("the new roles", || {
+            crashes += restart_the_dead(primary, failpoint) + restart_the_dead(standby, failpoint);
+            if command.is_finished() && has_role(standby, "standby") {
+                let failed = std::mem::replace(
+                    &mut command,
+                    scope.spawn(|| client.run("standby switchover")),
+                );
+                println!("{:?}", failed.join().unwrap());
+            }
+            has_role(standby, "primary") && has_role(primary, "standby")
+        });
+    });
+    assert!(crashes > 0, "{failpoint} was not reached");
+}
+
+#[test]
+fn single_members_survive_each_crash() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut primary, mut standby) =
+        start_pair(folder.path(), 1, &[], |member| member.with_failpoints(""));
+    for failpoint in &FAILPOINTS[1..] {
+        primary.run_ok(&format!("put key {failpoint}"));
+        switch_over_with_crashes(&mut primary, &mut standby, failpoint);
+        (primary, standby) = (standby, primary);
+        standby.wait_until_following(&primary, "journal");
+        assert_eq!(
+            [read(&primary, "key"), read(&standby, "key")],
+            [*failpoint; 2]
+        );
+    }
+
+    restart_with(&mut standby.servers[0], FAILPOINTS[0]);
+    standby.wait_until_following(&primary, "journal");
+    standby.run_ok("standby rejoin");
+    wait_until("the crash", || {
+        restart_the_dead(&mut standby, FAILPOINTS[0]) > 0
+    });
+    standby.wait_until_following(&primary, "journal");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "two minutes: make full SHARD=standby"]
+async fn history_holds_with_a_crash_in_each_step() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut primary, mut standby) =
+        start_pair(folder.path(), 3, &[], |member| member.with_failpoints(""));
+    let both = LoadOnBoth::start(&primary, &standby).await;
+    for failpoint in &FAILPOINTS[1..] {
+        println!("{failpoint}");
+        switch_over_with_crashes(&mut primary, &mut standby, failpoint);
+        (primary, standby) = (standby, primary);
+        both.continue_on(&primary, &standby).await;
+    }
+    both.load.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute: make full SHARD=standby"]
+async fn members_that_miss_a_switchover_find_their_roles() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut east, mut west) = start_pair(folder.path(), 3, &[], |member| member);
+    let both = LoadOnBoth::start(&east, &west).await;
+    for site in [&mut east, &mut west] {
+        both.targets.remove(&site.urls[0]);
+        site.servers[0].kill();
+    }
+    tokio::time::sleep(super::LOAD_PERIOD).await;
+    wait_until("the switchover", || {
+        west.run("standby switchover").code == 0
+    });
+
+    for site in [&mut east, &mut west] {
+        site.servers[0].relaunch();
+    }
+    east.wait_until_following(&west, "journal");
+    both.continue_on(&west, &east).await;
+    both.load.finish().await;
+}
