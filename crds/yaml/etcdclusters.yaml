@@ -3,7 +3,7 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
-    cairn.dev/schema: "13"
+    cairn.dev/schema: "14"
   name: etcdclusters.cairn.dev
 spec:
   group: cairn.dev
@@ -3175,6 +3175,470 @@ spec:
                 x-kubernetes-validations:
                 - message: "replicas is odd: an even member adds cost and no tolerance of failures"
                   rule: self % 2 == 1
+              replication:
+                description: "Makes this cluster one of two sites: the primary, or its standby."
+                nullable: true
+                properties:
+                  delay:
+                    description: As a standby, apply each write only this long after the primary did.
+                    maxLength: 21
+                    minLength: 2
+                    nullable: true
+                    pattern: ^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$
+                    type: string
+                  promotion:
+                    description: >-
+                      How this standby becomes the primary when it gets the role Primary. It names
+                      one cluster, so it has no effect in a later change of roles.
+                    nullable: true
+                    properties:
+                      abandonCluster:
+                        description: >-
+                          Forces the promotion, and gives up the last writes of the cluster with this ID,
+                          which is in status.replication.followedClusterID. That cluster must be stopped,
+                          or cut off from its clients.
+                        maxLength: 16
+                        nullable: true
+                        pattern: ^[0-9a-f]+$
+                        type: string
+                      token:
+                        description: The status.replication.token of the demoted primary. No write is lost.
+                        maxLength: 128
+                        minLength: 1
+                        nullable: true
+                        type: string
+                      withoutClaim:
+                        description: >-
+                          Promotes without claiming the succession in source.archive. Set it if that is
+                          out of reach.
+                        nullable: true
+                        type: boolean
+                    type: object
+                    x-kubernetes-validations:
+                    - message: set either token or abandonCluster
+                      rule: has(self.token) != has(self.abandonCluster)
+                  reads:
+                    description: The reads that a standby answers.
+                    enum:
+                    - Serializable
+                    - Stale
+                    nullable: true
+                    type: string
+                  role:
+                    description: >-
+                      The desired role. A new cluster with Standby copies the source. A primary
+                      becomes a standby only with successor, and a standby the primary only with promotion.
+                    enum:
+                    - Primary
+                    - Standby
+                    type: string
+                  site:
+                    description: The name of this site, such as east. The other site needs another one.
+                    maxLength: 63
+                    pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                    type: string
+                  source:
+                    description: The other site.
+                    properties:
+                      archive:
+                        description: >-
+                          The archive that its spec.backup writes. A promotion writes one small object
+                          there.
+                        nullable: true
+                        properties:
+                          azure:
+                            description: The container of Azure Blob Storage with the archive.
+                            nullable: true
+                            properties:
+                              account:
+                                description: Name of the storage account.
+                                maxLength: 24
+                                type: string
+                                x-kubernetes-validations:
+                                - message: "account is only the name of the storage account: lower-case letters and digits"
+                                  rule: self.matches('^[a-z0-9]+$')
+                              ambientCredentials:
+                                description: Uses the managed identity of the node, in place of a workload identity.
+                                nullable: true
+                                type: boolean
+                              caSecretRef:
+                                description: Secret whose ca.crt verifies the store, if it has a private CA.
+                                nullable: true
+                                properties:
+                                  name:
+                                    description: Name of the Secret.
+                                    maxLength: 253
+                                    pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                                    type: string
+                                required:
+                                - name
+                                type: object
+                              clientID:
+                                description: >-
+                                  Client ID of the managed identity for ambientCredentials, if the node has
+                                  several.
+                                nullable: true
+                                pattern: ^[-0-9A-Fa-f]{36}$
+                                type: string
+                              container:
+                                description: Name of the container. It must exist.
+                                maxLength: 63
+                                type: string
+                                x-kubernetes-validations:
+                                - message: "container is only the name, without a URL and without a path: put the path into prefix"
+                                  rule: self.matches('^[a-z0-9][-a-z0-9]*$')
+                              credentialsSecretRef:
+                                description: Secret with AZURE_STORAGE_KEY or AZURE_STORAGE_SAS_TOKEN.
+                                nullable: true
+                                properties:
+                                  name:
+                                    description: Name of the Secret.
+                                    maxLength: 253
+                                    pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                                    type: string
+                                required:
+                                - name
+                                type: object
+                              endpoint:
+                                description: >-
+                                  URL of the account, such as that in another Azure cloud.
+                                  https://ACCOUNT.blob.core.windows.net if unset.
+                                maxLength: 512
+                                nullable: true
+                                type: string
+                                x-kubernetes-validations:
+                                - message: endpoint is a URL without a query, such as https://storage.example.com
+                                  rule: self.matches('^https?://[^/?][^?]*$')
+                              prefix:
+                                description: >-
+                                  Path of the archive in it. NAMESPACE/CLUSTER if unset. Each cluster needs its
+                                  own.
+                                maxLength: 512
+                                minLength: 1
+                                nullable: true
+                                type: string
+                              proxy:
+                                description: An HTTP proxy through which the store is reached.
+                                nullable: true
+                                properties:
+                                  noProxy:
+                                    description: >-
+                                      Hosts, domains and networks that are reached without the proxy, for example
+                                      .example.com or 10.0.0.0/8. Services of this Kubernetes always are.
+                                    items:
+                                      maxLength: 253
+                                      pattern: ^[-A-Za-z0-9.:/*_]+$
+                                      type: string
+                                    maxItems: 64
+                                    type: array
+                                  url:
+                                    description: URL of the proxy, for example http://proxy.example.com:3128.
+                                    maxLength: 512
+                                    type: string
+                                    x-kubernetes-validations:
+                                    - message: url has a scheme, a host and no path, such as http://proxy.example.com:3128
+                                      rule: self.matches('^https?://[^/$ ]+/?$')
+                                required:
+                                - url
+                                type: object
+                              serviceAccountName:
+                                description: >-
+                                  Service account of the pods that use the container, for Microsoft Entra
+                                  Workload ID.
+                                maxLength: 253
+                                nullable: true
+                                pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                                type: string
+                            required:
+                            - account
+                            - container
+                            type: object
+                            x-kubernetes-validations:
+                            - message: >-
+                                set credentialsSecretRef, or serviceAccountName for the identity of the pod, or
+                                ambientCredentials for that of the node
+                              rule: >-
+                                has(self.credentialsSecretRef) || has(self.serviceAccountName) ||
+                                (has(self.ambientCredentials) && self.ambientCredentials)
+                          encryptionKeySecretRefs:
+                            description: >-
+                              Secrets whose entry "key" decrypts the archive. List both keys while the other
+                              site changes its key.
+                            items:
+                              description: A Secret in the namespace of the cluster.
+                              properties:
+                                name:
+                                  description: Name of the Secret.
+                                  maxLength: 253
+                                  pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                                  type: string
+                              required:
+                              - name
+                              type: object
+                            maxItems: 16
+                            type: array
+                          gcs:
+                            description: The bucket of Google Cloud Storage with the archive.
+                            nullable: true
+                            properties:
+                              ambientCredentials:
+                                description: Uses the Google service account of the node if there are no other credentials.
+                                nullable: true
+                                type: boolean
+                              bucket:
+                                description: Name of the bucket. It must exist.
+                                maxLength: 222
+                                type: string
+                                x-kubernetes-validations:
+                                - message: "bucket is only the name, without gs:// and without a path: put the path into prefix"
+                                  rule: self.matches('^[a-z0-9][-a-z0-9._]*$')
+                              caSecretRef:
+                                description: Secret whose ca.crt verifies the store, if it has a private CA.
+                                nullable: true
+                                properties:
+                                  name:
+                                    description: Name of the Secret.
+                                    maxLength: 253
+                                    pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                                    type: string
+                                required:
+                                - name
+                                type: object
+                              credentialsSecretRef:
+                                description: Secret whose entry "key.json" is the key of a Google service account.
+                                nullable: true
+                                properties:
+                                  name:
+                                    description: Name of the Secret.
+                                    maxLength: 253
+                                    pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                                    type: string
+                                required:
+                                - name
+                                type: object
+                              endpoint:
+                                description: >-
+                                  URL of the store, such as that of a private endpoint.
+                                  https://storage.googleapis.com if unset.
+                                maxLength: 512
+                                nullable: true
+                                type: string
+                                x-kubernetes-validations:
+                                - message: endpoint is a URL without a query, such as https://storage.example.com
+                                  rule: self.matches('^https?://[^/?][^?]*$')
+                              prefix:
+                                description: >-
+                                  Path of the archive in it. NAMESPACE/CLUSTER if unset. Each cluster needs its
+                                  own.
+                                maxLength: 512
+                                minLength: 1
+                                nullable: true
+                                type: string
+                              proxy:
+                                description: An HTTP proxy through which the store is reached.
+                                nullable: true
+                                properties:
+                                  noProxy:
+                                    description: >-
+                                      Hosts, domains and networks that are reached without the proxy, for example
+                                      .example.com or 10.0.0.0/8. Services of this Kubernetes always are.
+                                    items:
+                                      maxLength: 253
+                                      pattern: ^[-A-Za-z0-9.:/*_]+$
+                                      type: string
+                                    maxItems: 64
+                                    type: array
+                                  url:
+                                    description: URL of the proxy, for example http://proxy.example.com:3128.
+                                    maxLength: 512
+                                    type: string
+                                    x-kubernetes-validations:
+                                    - message: url has a scheme, a host and no path, such as http://proxy.example.com:3128
+                                      rule: self.matches('^https?://[^/$ ]+/?$')
+                                required:
+                                - url
+                                type: object
+                              serviceAccountName:
+                                description: >-
+                                  Service account of the pods that use the bucket, for Workload Identity
+                                  Federation for GKE.
+                                maxLength: 253
+                                nullable: true
+                                pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                                type: string
+                            required:
+                            - bucket
+                            type: object
+                            x-kubernetes-validations:
+                            - message: >-
+                                set credentialsSecretRef, or serviceAccountName for the identity of the pod, or
+                                ambientCredentials for that of the node
+                              rule: >-
+                                has(self.credentialsSecretRef) || has(self.serviceAccountName) ||
+                                (has(self.ambientCredentials) && self.ambientCredentials)
+                          s3:
+                            description: The S3 bucket with the archive.
+                            nullable: true
+                            properties:
+                              ambientCredentials:
+                                description: Uses the instance role of the node if there are no other credentials.
+                                nullable: true
+                                type: boolean
+                              bucket:
+                                description: Name of the bucket. It must exist.
+                                maxLength: 255
+                                type: string
+                                x-kubernetes-validations:
+                                - message: "bucket is only the name, without s3:// and without a path: put the path into prefix"
+                                  rule: self.matches('^[A-Za-z0-9][-A-Za-z0-9._]*$')
+                              caSecretRef:
+                                description: Secret whose ca.crt verifies the store, if it has a private CA.
+                                nullable: true
+                                properties:
+                                  name:
+                                    description: Name of the Secret.
+                                    maxLength: 253
+                                    pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                                    type: string
+                                required:
+                                - name
+                                type: object
+                              credentialsSecretRef:
+                                description: >-
+                                  Secret with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and optionally
+                                  AWS_SESSION_TOKEN.
+                                nullable: true
+                                properties:
+                                  name:
+                                    description: Name of the Secret.
+                                    maxLength: 253
+                                    pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                                    type: string
+                                required:
+                                - name
+                                type: object
+                              endpoint:
+                                description: URL of a store that is not Amazon's, without the bucket.
+                                maxLength: 512
+                                nullable: true
+                                type: string
+                                x-kubernetes-validations:
+                                - message: endpoint is a URL, such as https://s3.example.com
+                                  rule: self.matches('^https?://[^/]')
+                              kmsKeyID:
+                                description: KMS key with which the store encrypts new objects (SSE-KMS).
+                                maxLength: 2048
+                                minLength: 1
+                                nullable: true
+                                type: string
+                              prefix:
+                                description: >-
+                                  Path of the archive in the bucket. NAMESPACE/CLUSTER if unset. Each cluster
+                                  needs its own.
+                                maxLength: 512
+                                minLength: 1
+                                nullable: true
+                                type: string
+                              proxy:
+                                description: An HTTP proxy through which the store is reached.
+                                nullable: true
+                                properties:
+                                  noProxy:
+                                    description: >-
+                                      Hosts, domains and networks that are reached without the proxy, for example
+                                      .example.com or 10.0.0.0/8. Services of this Kubernetes always are.
+                                    items:
+                                      maxLength: 253
+                                      pattern: ^[-A-Za-z0-9.:/*_]+$
+                                      type: string
+                                    maxItems: 64
+                                    type: array
+                                  url:
+                                    description: URL of the proxy, for example http://proxy.example.com:3128.
+                                    maxLength: 512
+                                    type: string
+                                    x-kubernetes-validations:
+                                    - message: url has a scheme, a host and no path, such as http://proxy.example.com:3128
+                                      rule: self.matches('^https?://[^/$ ]+/?$')
+                                required:
+                                - url
+                                type: object
+                              region:
+                                description: >-
+                                  Region of the bucket. If unset, us-east-1 is asked first, and names the right
+                                  one.
+                                maxLength: 64
+                                minLength: 1
+                                nullable: true
+                                type: string
+                              serviceAccountName:
+                                description: >-
+                                  Service account of the pods that use the bucket, for EKS Pod Identity or IAM
+                                  roles for service accounts.
+                                maxLength: 253
+                                nullable: true
+                                pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                                type: string
+                              virtualHosted:
+                                default: false
+                                description: Puts the bucket into the host name of requests, and not into their path.
+                                type: boolean
+                            required:
+                            - bucket
+                            type: object
+                            x-kubernetes-validations:
+                            - message: >-
+                                set credentialsSecretRef, or serviceAccountName for the identity of the pod, or
+                                ambientCredentials for that of the node
+                              rule: >-
+                                has(self.credentialsSecretRef) || has(self.serviceAccountName) ||
+                                (has(self.ambientCredentials) && self.ambientCredentials)
+                        type: object
+                        x-kubernetes-validations:
+                        - message: set exactly one of s3, gcs and azure
+                          rule: "[has(self.s3), has(self.gcs), has(self.azure)].exists_one(isSet, isSet)"
+                      endpoints:
+                        description: >-
+                          Its client URLs, such as https://db.east.example.com:2379. With
+                          auth.rootPasswordSecretRef the members log in as root.
+                        items:
+                          maxLength: 512
+                          pattern: ^https?://[-A-Za-z0-9.:\[\]]+:[0-9]{1,5}$
+                          type: string
+                        maxItems: 16
+                        type: array
+                      tlsSecretRef:
+                        description: >-
+                          Secret with ca.crt, tls.crt and tls.key for these endpoints, such as a copy of
+                          the other site's client Secret. With authentication, its user needs the role root.
+                        nullable: true
+                        properties:
+                          name:
+                            description: Name of the Secret.
+                            maxLength: 253
+                            pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                            type: string
+                        required:
+                        - name
+                        type: object
+                    type: object
+                    x-kubernetes-validations:
+                    - message: set endpoints, archive or both
+                      rule: (has(self.endpoints) && size(self.endpoints) > 0) || has(self.archive)
+                  successor:
+                    description: The only site that may take over when this primary gets the role Standby.
+                    maxLength: 63
+                    nullable: true
+                    pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                    type: string
+                required:
+                - role
+                - site
+                - source
+                type: object
+                x-kubernetes-validations:
+                - message: successor is the name of the other site
+                  rule: "!has(self.successor) || self.successor != self.site"
               services:
                 default:
                   client:
@@ -3666,8 +4130,8 @@ spec:
                 type: object
               clusterID:
                 description: >-
-                  etcd's cluster ID in hexadecimal. Only a restore changes it. A member that
-                  reports another ID does not belong to this cluster.
+                  etcd's cluster ID in hexadecimal. Only a restore and the promotion of a standby
+                  change it. A member that reports another ID does not belong to this cluster.
                 nullable: true
                 type: string
               conditions:
@@ -4110,6 +4574,7 @@ spec:
                 - Creating
                 - Restoring
                 - Migrating
+                - Standby
                 - Growing
                 - Shrinking
                 - Repairing
@@ -4230,6 +4695,96 @@ spec:
                 description: Number of voting members.
                 format: int32
                 type: integer
+              replication:
+                description: The role of this site, and the lag of a standby.
+                nullable: true
+                properties:
+                  demotedFor:
+                    description: >-
+                      The successor for which the operator has fenced it. The operator lifts only
+                      such a fence.
+                    nullable: true
+                    type: string
+                  followedClusterID:
+                    description: "For a standby: etcd's ID of the cluster that it follows, in hexadecimal."
+                    nullable: true
+                    type: string
+                  lastPromotion:
+                    description: The last promotion of either site that this one knows.
+                    nullable: true
+                    properties:
+                      completeUntil:
+                        description: It had all writes that were acknowledged before this time.
+                        format: date-time
+                        nullable: true
+                        type: string
+                      forced:
+                        description: Whether it was forced. Later writes of the old primary are then lost.
+                        type: boolean
+                      revision:
+                        description: The last revision of the old primary that it had.
+                        format: int64
+                        type: integer
+                      site:
+                        description: The site that was promoted.
+                        type: string
+                    required:
+                    - forced
+                    - revision
+                    - site
+                    type: object
+                  progress:
+                    description: "For a standby: its member with the newest copy. It is updated about twice a minute."
+                    nullable: true
+                    properties:
+                      comparedRevision:
+                        description: The last revision at which the hashes of the copy and the primary were equal.
+                        format: int64
+                        nullable: true
+                        type: integer
+                      feed:
+                        description: "Where its entries come from: journal or archive. Empty without a feed."
+                        type: string
+                      lagEntries:
+                        description: The primary's entries that are known and not applied.
+                        format: int64
+                        type: integer
+                      lagSeconds:
+                        description: >-
+                          The age of the newest moment up to which the copy has all writes, rounded up.
+                          It includes the delay.
+                        format: int64
+                        type: integer
+                      observedAt:
+                        description: When this was observed.
+                        format: date-time
+                        type: string
+                      revision:
+                        description: The revision of the copy.
+                        format: int64
+                        type: integer
+                    required:
+                    - feed
+                    - lagEntries
+                    - lagSeconds
+                    - observedAt
+                    - revision
+                    type: object
+                  role:
+                    description: Its role.
+                    enum:
+                    - Primary
+                    - Fenced
+                    - Superseded
+                    - Standby
+                    type: string
+                  token:
+                    description: "While it is fenced: the value for spec.replication.promotion.token of the successor."
+                    nullable: true
+                    type: string
+                required:
+                - role
+                type: object
               requests:
                 additionalProperties:
                   description: |-

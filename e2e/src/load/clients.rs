@@ -107,7 +107,7 @@ async fn send_to_service(
 /// slowest reference watcher, so that those miss no event.
 pub(super) async fn run_maintenance(shared: Arc<Shared>, client_id: u64) {
     let mut rng = shared.rng(client_id);
-    let mut compacted_revision = 0;
+    let mut compacted_revision = shared.initial_revision;
     while !shared.is_stopping() {
         // A random pause of up to twice the interval has the interval as its mean.
         pause_randomly(&mut rng, COMPACTION_INTERVAL * 2).await;

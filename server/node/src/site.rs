@@ -171,7 +171,7 @@ pub(crate) async fn change(shared: Arc<Shared>, change: Change) -> anyhow::Resul
     let mut changed = SiteChanged::default();
     match (change, shared.site.standby.get()) {
         (Change::Promote(request), Some(standby)) => {
-            // The process must not restart before the other members are told.
+            // The process must not restart before the other members are notified.
             let _no_restart = shared.restart_lock.read().await;
             changed = Arc::clone(standby).promote(request).await?;
         }
@@ -200,7 +200,7 @@ pub(crate) async fn change(shared: Arc<Shared>, change: Change) -> anyhow::Resul
                 find_successor(&own, std::slice::from_ref(&fork)).is_some(),
                 "the promotion is not one of this cluster"
             );
-            // Anyone who can write to the archive can cause this, so it never deletes data.
+            // Any writer of the archive can cause this, so it never replaces data.
             let may_clear = false;
             give_way(&shared, fork, may_clear).await?;
         }
@@ -278,6 +278,9 @@ async fn check_successor_is_standby(shared: &Shared, fence: Fence) -> anyhow::Re
             () if Fence::for_site(&status.site) != fence => "is not the successor",
             () if status.role() != SiteRole::Standby => "is no standby",
             () if status.is_promoting => "is being promoted",
+            () if status.promotion_failure == standby::UNFINISHED_PROMOTION => {
+                "has an unfinished promotion"
+            }
             () => return None,
         };
         Some(format!("{} {obstacle}", member.endpoint))
@@ -364,7 +367,8 @@ async fn give_way(shared: &Arc<Shared>, fork: Fork, may_clear: bool) -> anyhow::
                 site = fork.site,
                 "this member has missed a switchover; restarting as a standby with a new copy"
             );
-            let keep_data = false;
+            // A cluster that was restored with the ID of the old primary looks the same.
+            let keep_data = true;
             restart_as(shared, &Record::Clearing { keep_data, members })
         }
         _ if site.successor.set(fork.clone()).is_ok() => {
@@ -430,7 +434,7 @@ pub(crate) async fn watch(shared: Arc<Shared>) {
 }
 
 /// Tells the members that have missed this cluster's promotion about it, until all have started. One that has started
-/// is not told: after the loss of its disk it would come back without its votes.
+/// is left out: after the loss of its disk it would come back without its votes.
 pub(crate) async fn announce_promotion(shared: Arc<Shared>) {
     let fork = state::site::forks(&shared.published.load().view)
         .ok()

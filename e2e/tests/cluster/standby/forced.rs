@@ -83,6 +83,8 @@ fn one_standby_wins_and_the_old_site_fences_itself_by_the_archive() {
     );
 
     east.run_ok("put also-lost yes");
+    let status = run("cairn standby status --endpoints $EAST,$WEST".to_owned());
+    assert_fails(&status, "more than one cluster accepts writes");
     let _archiver = east.start_archiver();
     east.wait_for_all(|status| status["role"] == "superseded");
     assert_fails(&east.run("put key value"), "use site west");
@@ -143,6 +145,7 @@ async fn site_that_died_under_load_never_serves_again() {
         (0..3).all(|number| read_at(&west, number) == "yes")
     });
     run_load(&west).await;
+    west.run_ok("put new yes");
 
     // Each member asks the other site before it serves.
     east.servers.iter_mut().for_each(Server::relaunch);
@@ -153,7 +156,7 @@ async fn site_that_died_under_load_never_serves_again() {
     east.run_ok("standby rejoin --discard");
     east.wait_until_following(&west, "journal");
     east.run_ok("standby switchover");
-    assert_eq!(east.run_ok("get last"), "last\nyes\n");
+    assert_eq!(east.run_ok("get new"), "new\nyes\n");
 }
 
 /// The value of the key `last` at one member; empty while that does not answer.

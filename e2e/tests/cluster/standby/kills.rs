@@ -135,3 +135,34 @@ async fn members_that_miss_a_switchover_find_their_roles() {
     both.continue_on(&west, &east).await;
     both.load.finish().await;
 }
+
+#[test]
+fn switchover_continues_after_the_old_primary_has_seen_its_claim() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
+    east.start_primary(&[west.remote_flag()]);
+    east.run_ok("put key value");
+    let _archiver = east.start_archiver();
+    let flags = [
+        east.remote_flag(),
+        east.archive_flag(),
+        "--cairn-standby".to_owned(),
+    ];
+    wait_until("the archive", || {
+        std::path::Path::new(&east.archive())
+            .join("v1/sites")
+            .is_dir()
+    });
+    west.launch_with(&flags, |member| {
+        member.with_failpoints("siteAfterClaim=panic")
+    });
+    west.wait_until_following(&east, "journal");
+
+    assert_ne!(west.run("standby switchover").code, 0);
+    east.wait_for_all(|status| status["role"] == "standby");
+    assert_eq!(restart_the_dead(&mut west, "siteAfterClaim"), 1);
+    west.wait_for_all(|status| status["token"] != "");
+    west.run_ok("standby switchover");
+    east.wait_until_following(&west, "journal");
+    assert_eq!(read(&east, "key"), "value");
+}

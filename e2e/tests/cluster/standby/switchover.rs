@@ -131,6 +131,7 @@ fn token_serves_one_successor_and_only_while_the_fence_stands() {
     assert_fails(&east.run("get key"), "is fenced");
     assert_success(run("standby cancel"));
     east.run_ok("put key value");
+    wait_until("the write", || read(&west, "key") == "value");
     assert_fails(&promote(&token), "its token is void");
 
     assert_success(run("standby demote"));

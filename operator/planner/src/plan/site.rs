@@ -412,15 +412,8 @@ fn promote(facts: &Facts<'_>, spec: &Replication) -> Verdict {
         members: members.collect(),
         without_claim: promotion.without_claim == Some(true),
     };
-    let failure = observed
-        .sites
-        .values()
-        .map(|site| &site.promotion_failure)
-        .find(|failure| !failure.is_empty());
-    let failure =
-        failure.map(|failure| ConditionReason::new("PromotionRefused", normalize_message(failure)));
     Verdict {
-        stalled: refusal(facts, site::Step::PROMOTE, "PromotionRefused").or(failure),
+        stalled: refusal(facts, site::Step::PROMOTE, "PromotionRefused"),
         ..working(ask(facts, number, Change::Promote(request)).unwrap_or(Step::Wait))
     }
 }

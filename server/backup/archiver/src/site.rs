@@ -27,6 +27,8 @@ pub(super) async fn run(archive: Archive, members: Members) {
     let mut hashed: Option<(String, Instant)> = None;
     let mut last_error = String::new();
     loop {
+        // The heartbeat promises all writes before this time, so it is taken before the indexes.
+        let time = now();
         let mut answers = Vec::new();
         for (member, status) in members.site_statuses().await {
             let status = status
@@ -34,7 +36,6 @@ pub(super) async fn run(archive: Archive, members: Members) {
                 .filter(|status| status.role() != SiteRole::Standby);
             answers.extend(status.map(|status| (member, status)));
         }
-        let time = now();
         let mut result = fence_if_replaced(&archive, &members, &answers).await;
 
         // Only a cluster with a site name pays for heartbeats.

@@ -29,7 +29,7 @@ impl<B: MaintenanceBackend> Site for SiteService<B> {
     }
 
     async fn change(&self, request: Request<SiteChange>) -> Result<Response<SiteChanged>, Status> {
-        // A standby without a copy has no users, and so cannot tell who may change it.
+        // A standby without a copy has no users, and so cannot check the caller.
         if self.backend.member_state().lacks_copy {
             return Err(Status::failed_precondition(state::Error::NoCopy.text()));
         }

@@ -25,6 +25,9 @@ use crate::{Record, Standby, describe_with_digest, role::new_cluster, standby::C
 const PATH: &str = "/cairn/standby";
 /// An attempt ends after this time without a request, because the member that led it has stopped.
 pub(crate) const HOLD_TIMEOUT: Duration = Duration::from_secs(15);
+/// The failure of an attempt that may have reached its first durable step. The primary's fence must stay then.
+pub const UNFINISHED_PROMOTION: &str =
+    "a promotion was interrupted, and a member may have been promoted";
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A request to a member of a standby. Numbers name the attempt.
@@ -180,6 +183,12 @@ impl Standby {
         while let Ok(last_request) = self.with_hold(attempt, |hold| hold.last_request) {
             if last_request.elapsed() >= HOLD_TIMEOUT {
                 warn!("a promotion was not completed; following the primary again");
+                if self
+                    .with_hold(attempt, |hold| hold.drained.is_some())
+                    .unwrap_or(false)
+                {
+                    UNFINISHED_PROMOTION.clone_into(&mut self.progress.lock().promotion_failure);
+                }
                 let _ = self.release(attempt).await;
             }
             tokio::time::sleep_until(last_request + HOLD_TIMEOUT).await;
@@ -311,7 +320,10 @@ impl Standby {
         };
         self.restart_as(&match relate(&status, digest, &fork) {
             Relation::Equal if !status.differs && status.index > 0 => Record::Promoting(fork),
-            _ => Record::Joining(fork),
+            relation => Record::Joining {
+                fork,
+                keep_data: relation == Relation::Ahead,
+            },
         })
     }
 

@@ -41,6 +41,8 @@ const SWITCHOVER_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a planned promotion waits for the other members once a majority has the last entry.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
+const VOID_TOKEN: &str =
+    "the primary has accepted writes again, so its token is void. Demote it again";
 const WITHOUT_CLAIM_HINT: &str =
     "If the archive is gone, and you know that no other standby is promoted, add --without-claim";
 
@@ -58,6 +60,8 @@ struct Attempt<'a> {
     claims: bool,
     /// Whether a failure must lift the primary's fence.
     owns_fence: bool,
+    /// Whether it has reached the claim. A failure then neither lifts the fence nor releases the members.
+    is_committing: bool,
     warnings: Vec<String>,
 }
 
@@ -86,6 +90,7 @@ impl Standby {
             absences: Vec::new(),
             claims: self.remote.has_archive() && !request.without_claim,
             owns_fence: false,
+            is_committing: false,
             warnings: Vec::new(),
         };
         ensure!(
@@ -152,11 +157,18 @@ impl Attempt<'_> {
                 self.check_still_fenced().await?;
             }
             Way::Switchover(_) => {
-                self.check_switchover()?;
-                let token = self.fence().await??;
+                let token = match self.find_claimed_token(earlier_claim.as_ref()) {
+                    Some(token) => token,
+                    None => {
+                        self.check_switchover()?;
+                        self.fence().await??
+                    }
+                };
                 failpoint::SITE_AFTER_FENCE.hit();
+                ensure!(!token.is_empty(), "the fence was lifted at once: try again");
                 self.drain_to_token(&token, SWITCHOVER_DRAIN_TIMEOUT)
                     .await?;
+                self.check_still_fenced().await?;
             }
             Way::Abandon(_) => self.drain_rest().await?,
         }
@@ -169,7 +181,7 @@ impl Attempt<'_> {
         {
             fork = earlier;
         }
-        self.owns_fence = false;
+        self.is_committing = true;
         self.claim(&fork).await?;
         failpoint::SITE_AFTER_CLAIM.hit();
 
@@ -287,6 +299,15 @@ impl Attempt<'_> {
             .await
     }
 
+    /// The token of a switchover that was interrupted after its claim. The old primary may be a standby by now.
+    fn find_claimed_token(&self, claim: Option<&Fork>) -> Option<String> {
+        let claim = claim.filter(|claim| !claim.is_forced)?;
+        let mut statuses = self.reserved.iter().map(|(_, report)| &report.status);
+        let fenced =
+            statuses.find(|status| status.revision == claim.revision && !status.token.is_empty());
+        fenced.map(|status| status.token.clone())
+    }
+
     /// Refuses a switchover that would pause writes for long, or has no proof that the copies are right.
     fn check_switchover(&self) -> anyhow::Result<()> {
         let find_obstacle = |(member, Report { status, .. }): &(FirstMember, Report)| {
@@ -352,6 +373,13 @@ impl Attempt<'_> {
 
     /// Waits until a majority has stopped at the state of a token.
     async fn drain_to_token(&mut self, token: &str, limit: Duration) -> anyhow::Result<()> {
+        let revision = token.parse::<Token>().map_err(anyhow::Error::msg)?.revision;
+        ensure!(
+            self.reserved
+                .iter()
+                .all(|(_, report)| report.status.revision <= revision),
+            VOID_TOKEN
+        );
         self.send_to_all(&Request::Drain(self.number, Goal::Token(token.to_owned())))
             .await?;
         let is_there = |report: &Report| {
@@ -421,7 +449,7 @@ impl Attempt<'_> {
             !primary
                 .iter()
                 .any(|(_, status)| status.role() == SiteRole::Primary && status.index > fenced_at),
-            "the primary accepts writes again, so its token is void. Demote it again"
+            VOID_TOKEN
         );
         Ok(())
     }
@@ -571,6 +599,13 @@ impl Attempt<'_> {
 
     /// Lifts the fence of this attempt, and lets the members follow again. Returns `error` with the outcome.
     async fn give_up(&mut self, error: anyhow::Error) -> anyhow::Error {
+        if self.is_committing {
+            // The members wait for their timeout, and then report that the outcome is unknown.
+            return anyhow!(
+                "{}. A fenced primary stays fenced. Wait {HOLD_TIMEOUT:?} before the next try",
+                format_error(&error)
+            );
+        }
         let mut error = error;
         if let Some(members) = self
             .standby

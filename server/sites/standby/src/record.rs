@@ -25,8 +25,13 @@ pub enum Record {
 
     /// Its data becomes that of a member of this fork.
     Promoting(Fork),
-    /// Its data is deleted, and it joins this fork.
-    Joining(Fork),
+    /// Its data is removed, and it joins a fork.
+    Joining {
+        /// That fork.
+        fork: Fork,
+        /// Whether the data is only renamed, because it has writes that the fork lacks.
+        keep_data: bool,
+    },
     /// Its data becomes that of a standby of this fork. The members are those of its own site.
     Demoting(Fork, Vec<FirstMember>),
     /// Its data is removed, and it becomes an empty standby.

@@ -77,7 +77,7 @@ pub fn prepare(config: &Config) -> anyhow::Result<Role> {
         // A member that is added to a promoted standby may have the flags of the first ones.
         None if config.site.begins_as_standby && !config.join => begin_standby(config, &paths)?,
         Some(Record::Promoting(fork)) => promote(config, &paths, &fork)?,
-        Some(Record::Joining(fork)) => join(config, &paths, fork)?,
+        Some(Record::Joining { fork, keep_data }) => join(config, &paths, fork, keep_data)?,
         Some(Record::Demoting(fork, members)) => demote(&paths, &fork, members)?,
         Some(Record::Clearing { keep_data, members }) => clear(&paths, keep_data, members)?,
         record => {
@@ -147,9 +147,9 @@ fn promote(config: &Config, paths: &DataPaths, fork: &Fork) -> anyhow::Result<Re
     Ok(Record::Promoted)
 }
 
-fn join(config: &Config, paths: &DataPaths, fork: Fork) -> anyhow::Result<Record> {
+fn join(config: &Config, paths: &DataPaths, fork: Fork, keep_data: bool) -> anyhow::Result<Record> {
     let (metadata, _) = new_cluster(&fork, &config.name)?;
-    remove_folder(&paths.folder)?;
+    remove_data(paths, keep_data)?;
     create_private_folder(&paths.folder)?;
     // The hard state keeps the start from bootstrapping. The member has never voted in the new cluster.
     replace_folder(&paths.log, |folder| {
@@ -202,20 +202,30 @@ fn demote(paths: &DataPaths, fork: &Fork, members: Vec<FirstMember>) -> anyhow::
 }
 
 fn clear(paths: &DataPaths, keep_data: bool, members: Vec<FirstMember>) -> anyhow::Result<Record> {
-    // With --wal-dir, the logs are outside of the folder. Otherwise they have gone with it.
-    for folder in [&paths.folder, &paths.log, &log::folder(paths)] {
-        if keep_data && folder.exists() {
-            let kept = log::with_suffix(folder, KEPT_SUFFIX);
-            remove_folder(&kept)?;
-            rename(folder, &kept)?;
-            info!(to = %kept.display(), "kept the old data; delete it when it is not needed any more");
-        }
-        remove_folder(folder)?;
-    }
+    remove_data(paths, keep_data)?;
     Ok(Record::Standby(Following {
         members,
         ..Following::default()
     }))
+}
+
+/// With `keep_data` the folders are only renamed, and never to the name of one that was kept before.
+fn remove_data(paths: &DataPaths, keep_data: bool) -> anyhow::Result<()> {
+    // With --wal-dir, the logs are outside of the folder. Otherwise they have gone with it.
+    for folder in [&paths.folder, &paths.log, &log::folder(paths)] {
+        if keep_data && folder.exists() {
+            let mut kept = log::with_suffix(folder, KEPT_SUFFIX);
+            let mut number = 1;
+            while kept.exists() {
+                number += 1;
+                kept = log::with_suffix(folder, &format!("{KEPT_SUFFIX}-{number}"));
+            }
+            rename(folder, &kept)?;
+            warn!(to = %kept.display(), "kept the old data; delete it when it is not needed any more");
+        }
+        remove_folder(folder)?;
+    }
+    Ok(())
 }
 
 /// Whether a state is that at a fork, before or after it has become the new cluster's.

@@ -1,7 +1,7 @@
 //! `cairn standby`: shows and changes the roles of two sites. The members do the work, so an interrupted command leaves
 //! no change halfway.
 
-use std::{process::ExitCode, time::Duration};
+use std::{collections::BTreeSet, process::ExitCode, time::Duration};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use client::{Member, Members, describe_status, is_unanswered};
@@ -280,7 +280,15 @@ fn show(answers: &Answers, as_json: bool) -> anyhow::Result<()> {
     let problems = answers.statuses.iter().filter_map(|(member, status)| {
         Some(format!("{}: {}", member.endpoint, find_problem(status)?))
     });
-    let problems: Vec<String> = answers.errors.iter().cloned().chain(problems).collect();
+    let mut problems: Vec<String> = answers.errors.iter().cloned().chain(problems).collect();
+    let primaries = answers
+        .statuses
+        .iter()
+        .filter(|(_, status)| status.role() == SiteRole::Primary);
+    let clusters: BTreeSet<&String> = primaries.map(|(_, status)| &status.cluster_id).collect();
+    if clusters.len() > 1 {
+        problems.push("more than one cluster accepts writes: stop the old primary".to_owned());
+    }
     if !problems.is_empty() {
         bail!(problems.join("\n"));
     }

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use checker::{Base, EventKind, KeyRange, wire};
+use checker::{Base, EventKind, KeyRange, Operation, Outcome, Request, wire};
 use mvcc::{CompactionProgress, Engine, MemEngine};
 use proto::{
     cairnpb::Fork,
@@ -19,6 +19,7 @@ use succession::{Fence, fork::first_revision};
 use super::{MILLI, SECOND, Settings, World, member};
 use crate::{
     checks::Checks,
+    clients::LEASE_COUNT,
     disk::{Buckets, Crash, Disk, engine_with},
     node::Waiter,
     report::Report,
@@ -181,8 +182,6 @@ impl World {
     /// Replaces the first members of a new world. Its history begins with `base`.
     fn promote_by_force(&mut self, copies: Copies, fork: &Fork, base: Base) {
         self.checks = Checks::default();
-        // The history lacks the grants of the leases that the copies have.
-        self.clients.min_lease_lifetime = 0;
         for watch_client in &mut self.watch_clients {
             watch_client.skip_history();
         }
@@ -198,6 +197,17 @@ impl World {
             read_at(fork.revision).is_err(),
             "clients must read everything again"
         );
+        // The history needs the compaction that the promotion has made, and the leases that the copies may have.
+        let grants = (1..=LEASE_COUNT).map(|id| Request::LeaseGrant { id, ttl: 0 });
+        let earlier = grants.chain([Request::Compact { revision: base.revision }]);
+        self.clients.operations.extend(earlier.map(|request| Operation {
+            client: u64::MAX,
+            member: first,
+            request,
+            start: 0,
+            end: Some(0),
+            outcome: Outcome::Unknown,
+        }));
         self.checks.base = base;
         *self.report.faults.entry("forced promotion").or_default() += 1;
     }
