@@ -39,9 +39,12 @@ pub fn role(cluster: &EtcdCluster) -> Option<SiteRole> {
 /// Why the operator does not change the role as the spec asks.
 pub fn refusal(cluster: &EtcdCluster) -> Option<String> {
     let stalled = cluster.true_condition(STALLED)?;
-    REFUSALS
-        .contains(&stalled.reason.as_str())
-        .then(|| stalled.message.clone())
+    REFUSALS.contains(&stalled.reason.as_str()).then(|| {
+        format!(
+            "{}. The request stays in the spec, and is retried",
+            stalled.message
+        )
+    })
 }
 
 /// The line about the site in the output of `status`.

@@ -138,6 +138,20 @@ impl Fixture {
         self.patch("db", &localize(pages::yaml(PAGE, "name: west-client")));
         self.wait_ready_members("db", 3);
         self.wait_for_role(WEST, "Standby");
+
+        // A standby renews its certificates, although it has no quorum.
+        let certificate =
+            || self.run_ok("kubectl -n west get secrets -l cairn.dev/member -o jsonpath={..data}");
+        let before = certificate();
+        let patch = r#"{"spec":{"tls":{"client":{"extraSANs":["db.west.example.com"]}}}}"#;
+        self.run_ok(&format!(
+            "kubectl -n west patch etcd db --type=merge --patch '{patch}'"
+        ));
+        self.k8s
+            .wait_for("a new certificate", TIMEOUT, || {
+                Ok((certificate() != before).then_some(()))
+            })
+            .unwrap();
     }
 
     fn switch_there_and_back(&self) {
@@ -207,11 +221,12 @@ impl Fixture {
         self.wait_status("db", "the pause", TIMEOUT, |status| {
             status["phase"] == "Paused"
         });
-        self.run_ok("kubectl -n prod scale deployment db-backup --replicas=0; kubectl -n prod wait --for=delete pod -l app.kubernetes.io/component=backup --timeout=2m");
+        self.run_ok("kubectl -n prod scale deployment db-backup --replicas=0; kubectl -n prod wait --for=delete pod -l app.kubernetes.io/component=archiver --timeout=2m");
         self.etcdctl("db", &["put", "lost-key", "yes"]);
         self.run_ok("kubectl -n prod scale statefulset --all --replicas=0");
         self.wait_no_pods("db");
         hibernate(WEST, false);
+        self.run_ok("kubectl -n west wait statefulset --all --for=jsonpath=.status.readyReplicas=1 --timeout=4m");
 
         let old_id = text(&self.status("db")["clusterID"]);
         let status = self.try_doc_command(
@@ -233,7 +248,7 @@ impl Fixture {
         self.wait_for_role(WEST, "Primary");
         self.wait_for_output(WEST, "put fourth from-west", "OK");
 
-        self.run_ok("kubectl -n prod scale statefulset --all --replicas=1");
+        self.run_ok("kubectl -n prod scale statefulset,deployment --all --replicas=1");
         self.patch("db", r#"{"spec":{"paused":false}}"#);
         self.wait_for_role(NS, "Superseded");
         self.wait_for_output(NS, "put fourth no --command-timeout=2s", "is fenced");

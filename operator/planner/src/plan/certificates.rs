@@ -24,7 +24,11 @@ use crate::{
     time::saturating_add,
 };
 
-use super::{Facts, deferred::is_deferred};
+use super::{
+    Facts,
+    deferred::is_deferred,
+    site::{is_standby, is_whole_standby},
+};
 
 use self::rotation::{is_kept_for_old_clients, rotate};
 
@@ -230,7 +234,8 @@ enum Urgency {
 /// is renewed at a time, so that a bad certificate affects only one.
 fn issue_certificates(facts: &Facts<'_>) -> Option<Step> {
     let (urgency, step) = most_urgent_renewal(facts)?;
-    let is_cluster_settled = facts.all_voters_healthy() && member_awaiting_reload(facts).is_none();
+    let are_members_up = facts.all_voters_healthy() || is_whole_standby(facts);
+    let is_cluster_settled = are_members_up && member_awaiting_reload(facts).is_none();
     if urgency == Urgency::Soon && !is_cluster_settled {
         return None;
     }
@@ -412,7 +417,9 @@ fn track_reload(facts: &Facts<'_>) -> Option<Step> {
 /// existing one still gets the current CA bundle.
 fn write_client_secret(facts: &Facts<'_>) -> Option<Step> {
     let observed = facts.observed;
-    observed.status.cluster_id.as_ref()?;
+    if observed.status.cluster_id.is_none() && !is_standby(facts) {
+        return None;
+    }
     let is_external = observed.pki.external.contains_key(&Side::Client);
     let signer = observed.pki.client.as_ref().and_then(signer);
     let desired_bundle = observed.pki.trusted_by_clients()?;
@@ -539,7 +546,7 @@ fn holds_for_all_members(facts: &Facts<'_>, test: impl Fn(i64) -> bool) -> bool 
         .iter()
         .chain(&facts.learners)
         .map(|member| facts.member_number(member));
-    facts.observed.has_quorum()
+    (facts.observed.has_quorum() || is_whole_standby(facts))
         && numbers_in_member_list.all(|number| number.is_some_and(&test))
         && members_with_running_pod(facts).all(&test)
 }

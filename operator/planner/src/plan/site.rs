@@ -40,6 +40,17 @@ pub(super) fn is_standby(facts: &Facts<'_>) -> bool {
     facts.observed.site_role() == SiteRole::Standby
 }
 
+/// Whether this is a standby whose members all answer. It has no member list or quorum that would show that.
+pub(super) fn is_whole_standby(facts: &Facts<'_>) -> bool {
+    let mut members = facts
+        .observed
+        .members
+        .keys()
+        .filter(|number| facts.has_objects(**number))
+        .peekable();
+    members.peek().is_some() && members.all(|number| facts.observed.is_standby_member(*number))
+}
+
 /// The member with the newest copy.
 fn newest_standby<'a>(facts: &Facts<'a>) -> Option<(i64, &'a SiteStatus)> {
     let observed = facts.observed;

@@ -199,15 +199,19 @@ impl World {
         );
         // The history needs the compaction that the promotion has made, and the leases that the copies may have.
         let grants = (1..=LEASE_COUNT).map(|id| Request::LeaseGrant { id, ttl: 0 });
-        let earlier = grants.chain([Request::Compact { revision: base.revision }]);
-        self.clients.operations.extend(earlier.map(|request| Operation {
-            client: u64::MAX,
-            member: first,
-            request,
-            start: 0,
-            end: Some(0),
-            outcome: Outcome::Unknown,
-        }));
+        let earlier = grants.chain([Request::Compact {
+            revision: base.revision,
+        }]);
+        self.clients
+            .operations
+            .extend(earlier.map(|request| Operation {
+                client: u64::MAX,
+                member: first,
+                request,
+                start: 0,
+                end: Some(0),
+                outcome: Outcome::Unknown,
+            }));
         self.checks.base = base;
         *self.report.faults.entry("forced promotion").or_default() += 1;
     }
