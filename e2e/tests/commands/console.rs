@@ -149,6 +149,30 @@ async fn only_its_own_pages_with_the_secret_are_served() {
 }
 
 #[test]
+fn overview_shows_a_standby_and_its_lost_primary() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, mut west] =
+        ["east", "west"].map(|name| e2e::sites::Site::new(folder.path(), name, 1));
+    east.start_primary(&[]);
+    west.launch_standby(&[east.remote_flag()]);
+    west.wait_until_following(&east, "journal");
+
+    let (_console, link) = start_console(folder.path(), "console", &west.endpoints(), &[]);
+    let (address, query) = link.trim_start_matches("http://").split_once('/').unwrap();
+    let host = format!("Host: {address}");
+    let login = request(address, &format!("GET /{query}"), &[&host]);
+    let cookie = login
+        .lines()
+        .find_map(|line| line.strip_prefix("set-cookie: "))
+        .unwrap();
+    let cookie = format!("Cookie: {}", cookie.split(';').next().unwrap());
+    let shows = |text: &str| request(address, "GET /", &[&host, &cookie]).contains(text);
+    wait_until("the feed", || shows("<td>journal</td>") && shows("Standby"));
+    east.servers[0].kill();
+    wait_until("the problem", || shows("the primary does not answer"));
+}
+
+#[test]
 fn scripts_pass_the_type_checker_and_the_linter() {
     let folder = tempfile::tempdir().unwrap();
     let scripts = [

@@ -8,11 +8,18 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, anyhow, bail, ensure};
-use axum::{Router, body::Bytes, extract::State, http::StatusCode, routing::post};
+use axum::{
+    Router,
+    body::Bytes,
+    extract::State,
+    http::StatusCode,
+    routing::{get, post},
+};
 use process::format_error;
 use prost::Message;
 use proto::cairnpb::{FirstMember, FollowResponse, Fork, SiteStatus};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use succession::fork::{Relation, relate};
 use tokio::{
     task::AbortHandle,
@@ -105,7 +112,7 @@ pub async fn announce(
 }
 
 impl Standby {
-    /// The route of the peer port.
+    /// The routes of the peer port.
     pub fn peer_router(self: &Arc<Self>) -> Router {
         let serve = async |State(standby): State<Arc<Self>>, body: Bytes| {
             // A task of its own, so that a caller that hangs up cannot stop it halfway.
@@ -114,7 +121,10 @@ impl Standby {
             let served = served.await.unwrap_or_else(|panic| Err(panic.into()));
             served.map_err(|error| (StatusCode::CONFLICT, format_error(&error)))
         };
+        // The operator asks each port for this, to see which certificates it accepts.
+        let version = json!({ "etcdserver": state::version::SERVER.to_string(), "etcdcluster": "not_decided" });
         Router::new()
+            .route("/version", get(version.to_string()))
             .route(PATH, post(serve))
             .with_state(Arc::clone(self))
     }
