@@ -140,8 +140,7 @@ impl Fixture {
         self.wait_for_role(WEST, "Standby");
 
         // A standby renews its certificates, although it has no quorum.
-        let certificate =
-            || self.run_ok("kubectl -n west get secrets -l cairn.dev/member -o jsonpath={..data}");
+        let certificate = || self.run_ok("kubectl -n west get secret db-0-tls -o jsonpath={.data}");
         let before = certificate();
         let patch = r#"{"spec":{"tls":{"client":{"extraSANs":["db.west.example.com"]}}}}"#;
         self.run_ok(&format!(
