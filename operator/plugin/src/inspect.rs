@@ -56,9 +56,17 @@ struct Place {
 /// Runs `cairn COMMAND`, and returns its exit code.
 pub async fn run(session: &Session, command: &str, args: &InspectArgs) -> Result<ExitCode> {
     let cluster = session.get_cluster(&args.cluster).await?;
+    // The archiver uses the client Service, which has no members of a superseded site.
+    let is_superseded =
+        crate::site::role(&cluster) == Some(crds::replication::SiteRole::Superseded);
+    let needs_member = is_superseded
+        && !args
+            .arguments
+            .iter()
+            .any(|argument| argument == OWN_ARCHIVE);
     let place = match find_archiver(session, &cluster).await? {
-        Some(place) => place,
-        None => in_member(&cluster)?,
+        Some(place) if !needs_member => place,
+        _ => in_member(&cluster)?,
     };
     let arguments = place.arguments(command, &args.arguments)?;
 
