@@ -73,6 +73,18 @@ fn page_lists_each_cairn_metric() {
     }
 
     let (_status, served) = process::page(metrics_port, "/metrics").unwrap();
+
+    // Others exist only at a standby. Its primary need not respond either.
+    let standby_port = free_port();
+    let standby_flags = [
+        format!("--listen-metrics-urls=http://127.0.0.1:{standby_port}"),
+        format!("--cairn-remote=http://{issuer_address}"),
+    ];
+    let mut standby = e2e::sites::Site::new(folder.path(), "west", 1);
+    standby.launch_standby(&standby_flags);
+    process::wait_for_page(standby_port, "/metrics", 200, "\ncairn_standby_differs ");
+    let served = served + &process::page(standby_port, "/metrics").unwrap().1;
+
     let page = pages::page("docs/reference/server-metrics.md");
     assert_eq!(documented_metrics(&page), served_metrics(&served));
 }
