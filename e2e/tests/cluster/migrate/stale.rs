@@ -87,28 +87,39 @@ async fn empty_source_is_migrated() {
 /// The source accepts larger requests than the follower would, and sends their revisions in fragments.
 #[tokio::test]
 async fn revisions_beyond_request_limits_are_copied() {
-    const KEYS: usize = 20_000;
+    copy_large_revisions(2_000, 720).await;
+}
+
+/// etcd computes for longer than a watch may first be silent before it sends a fragment with that many events.
+#[tokio::test]
+#[ignore = "minutes of etcd's CPU: make full SHARD=migration"]
+async fn revision_that_etcd_is_slow_to_send_is_copied() {
+    copy_large_revisions(20_000, 50).await;
+}
+
+/// Writes four revisions of `keys` keys, and deletes three of them in one.
+async fn copy_large_revisions(keys: usize, key_bytes: usize) {
     let source = Source::start(Kind::Etcd35, 1, &["--max-txn-ops=20000"]);
     let mut migration = source.follow(&["--max-request-bytes=1000"]);
     let mut kv = KvClient::new(channel(source.servers[0].url()));
     for prefix in ["gone/a", "gone/b", "gone/c", "kept"] {
         let put = |number| RequestOp {
             request: Some(Request::RequestPut(PutRequest {
-                key: format!("{prefix}/{number:050}").into(),
+                key: format!("{prefix}/{number:0key_bytes$}").into(),
                 ..PutRequest::default()
             })),
         };
         let txn = TxnRequest {
-            success: (0..KEYS).map(put).collect(),
+            success: (0..keys).map(put).collect(),
             ..TxnRequest::default()
         };
         kv.txn(txn).await.unwrap();
     }
-    assert_success(source.etcdctl("del gone --prefix"));
+    assert_success(source.etcdctl("del gone --prefix --command-timeout=60s"));
 
     let output = migration.cut_over(&source.servers);
     assert!(
-        output.contains(&format!("revision 6. Keys: {KEYS},")),
+        output.contains(&format!("revision 6. Keys: {keys},")),
         "{output}"
     );
     assert_eq!(

@@ -22,12 +22,36 @@ const WATCH_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// each one is work for the source.
 const MIN_LOAD_DELAY: Duration = Duration::from_millis(500);
 const MAX_LOAD_DELAY: Duration = Duration::from_secs(600);
-/// A watch that is behind and sends nothing for this long is opened again.
-const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// A watch that is behind and sends nothing for this long is opened again. See [`IdleTimeout`].
+const MIN_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How often the copy is checked for a compaction to finish.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The engine is flushed after this many bytes of events. A follower has no log, and fetches the rest again after a crash.
 const FLUSH_AT_BYTES: usize = 16 << 20;
+
+/// How long a watch may be silent. It doubles with each stall at the same revision: etcd's time to cut a revision into
+/// fragments grows with the square of its events, so a watch that starts over too soon would never get a large one.
+#[derive(Default)]
+struct IdleTimeout {
+    revision: i64,
+    stalls: u32,
+}
+
+impl IdleTimeout {
+    /// The timeout for a copy that is at `revision`.
+    fn at(&mut self, revision: i64) -> Duration {
+        if revision != self.revision {
+            *self = Self {
+                revision,
+                stalls: 0,
+            };
+        }
+        MIN_IDLE_TIMEOUT
+            .saturating_mul(2_u32.saturating_pow(self.stalls))
+            .min(MAX_IDLE_TIMEOUT)
+    }
+}
 
 impl Follower {
     /// Keeps a copy of the source. Returns only a fatal error.
@@ -90,8 +114,9 @@ impl Follower {
 
     /// Applies events, from `events` first and then from further watches.
     async fn follow(&self, mut events: Option<Events>) -> Result<Infallible, Interruption> {
+        let mut idle_timeout = IdleTimeout::default();
         loop {
-            match self.apply_watch(events.take()).await {
+            match self.apply_watch(events.take(), &mut idle_timeout).await {
                 // During a cut-over, the source is expected to stop.
                 Err(Interruption::Retry(_)) if self.vote().is_holding() => {}
                 Err(Interruption::Retry(error)) => self.report(Task::Feed, Some(&error)),
@@ -101,7 +126,11 @@ impl Follower {
         }
     }
 
-    async fn apply_watch(&self, events: Option<Events>) -> Result<Infallible, Interruption> {
+    async fn apply_watch(
+        &self,
+        events: Option<Events>,
+        idle_timeout: &mut IdleTimeout,
+    ) -> Result<Infallible, Interruption> {
         let mut events = match events {
             Some(events) => events,
             None => self.resume_watch().await?,
@@ -109,9 +138,11 @@ impl Follower {
         self.report(Task::Feed, None);
         loop {
             let is_behind = self.status().lag() > 0;
-            match timeout(WATCH_IDLE_TIMEOUT, events.next_batch()).await {
+            let limit = idle_timeout.at(*self.revision.borrow());
+            match timeout(limit, events.next_batch()).await {
                 Ok(batch) => self.apply(batch?).await?,
                 Err(_) if is_behind => {
+                    idle_timeout.stalls += 1;
                     return Err(anyhow!("the watch of the source has stalled").into());
                 }
                 Err(_) => {}
@@ -165,5 +196,24 @@ impl Follower {
             {}
             sleep(SWEEP_INTERVAL).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn idle_timeout_grows_until_the_copy_advances() {
+        let mut idle_timeout = IdleTimeout::default();
+        for seconds in [20, 40, 80] {
+            // A new watch first repeats the copy's own revision, which is no progress.
+            assert_eq!(idle_timeout.at(5).as_secs(), seconds);
+            assert_eq!(idle_timeout.at(5).as_secs(), seconds);
+            idle_timeout.stalls += 1;
+        }
+        idle_timeout.stalls = 100;
+        assert_eq!(idle_timeout.at(5), MAX_IDLE_TIMEOUT);
+        assert_eq!(idle_timeout.at(6), MIN_IDLE_TIMEOUT);
     }
 }
