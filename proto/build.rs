@@ -80,6 +80,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     for message in JSON_MESSAGES {
         config.type_attribute(message, JSON_ATTRIBUTES);
     }
+    config.field_attribute(".cairnpb.SiteStatus.failed_promotion", "#[serde(skip)]");
     if env::var_os("CARGO_FEATURE_GRPC").is_some() {
         let clients = tonic_prost_build::configure().build_server(false);
         let servers = tonic_prost_build::configure().build_client(false);

@@ -49,6 +49,17 @@ pub struct Outcome {
     pub errors: String,
 }
 
+impl From<std::process::Output> for Outcome {
+    /// For programs other than etcdctl, whose output is all text.
+    fn from(output: std::process::Output) -> Self {
+        Self {
+            code: output.status.code().unwrap_or(-1),
+            output: String::from_utf8(output.stdout).unwrap(),
+            errors: String::from_utf8(output.stderr).unwrap(),
+        }
+    }
+}
+
 /// Asserts that a command succeeded, and returns its standard output.
 ///
 /// # Panics

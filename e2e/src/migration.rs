@@ -51,11 +51,7 @@ pub fn migrate<A: AsRef<str>>(arguments: &[A]) -> Outcome {
         .arg("migrate")
         .args(arguments.iter().map(AsRef::as_ref));
     let output = command.env_clear().output().unwrap();
-    Outcome {
-        code: output.status.code().unwrap_or(-1),
-        output: String::from_utf8(output.stdout).unwrap(),
-        errors: String::from_utf8(output.stderr).unwrap(),
-    }
+    output.into()
 }
 
 /// One Cairn member for each old server, which takes over its client URL.

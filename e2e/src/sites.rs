@@ -133,11 +133,7 @@ impl Site {
             .env("ETCDCTL_ENDPOINTS", self.endpoints())
             .output()
             .unwrap();
-        Outcome {
-            code: output.status.code().unwrap_or(-1),
-            output: String::from_utf8(output.stdout).unwrap(),
-            errors: String::from_utf8(output.stderr).unwrap(),
-        }
+        output.into()
     }
 
     /// Like [`Site::run`], for a command that must succeed. Returns its output.

@@ -352,27 +352,21 @@ impl Etcd for Grpc {
     }
 
     async fn change_site(&self, address: &str, change: Change) -> Result<CallOutcome, String> {
-        let addresses = [address.to_owned()];
-        let request = SiteChange {
-            change: Some(change),
-        };
-        let changed = self.try_members(&addresses, CHANGE_TIMEOUT, |channel| async {
-            match SiteClient::new(channel).change(request.clone()).await {
-                Ok(_) => Ok(CallOutcome::Done),
-                Err(status)
-                    if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) =>
-                {
-                    Ok(CallOutcome::NotYet)
-                }
-                Err(status) => Err(status),
-            }
+        let channel = self.dialer.root_channel(address, CHANGE_TIMEOUT).await?;
+        let mut client = SiteClient::new(Traced {
+            channel,
+            address: address.to_owned(),
         });
-        match changed.await {
-            // The member goes on without the caller, and its status has the outcome.
-            Err(error) if error == format!("{address}: no answer in time") => {
-                Ok(CallOutcome::NotYet)
+        let change = Some(change);
+        // After a timeout the member goes on without the caller, and its status gets the outcome.
+        match tokio::time::timeout(CHANGE_TIMEOUT, client.change(SiteChange { change })).await {
+            Ok(Ok(_)) => Ok(CallOutcome::Done),
+            Ok(Err(status))
+                if !matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) =>
+            {
+                Err(format!("{address}: {}", status.message()))
             }
-            changed => changed,
+            _ => Ok(CallOutcome::NotYet),
         }
     }
 

@@ -70,11 +70,7 @@ fn run_documented(command: &str, east: &Site, west: &Site) -> Outcome {
         .env("WEST", west.endpoints())
         .output()
         .unwrap();
-    Outcome {
-        code: output.status.code().unwrap_or(-1),
-        output: String::from_utf8(output.stdout).unwrap(),
-        errors: String::from_utf8(output.stderr).unwrap(),
-    }
+    output.into()
 }
 
 /// A load whose clients have the endpoints of both sites.
@@ -86,9 +82,8 @@ struct LoadOnBoth {
 impl LoadOnBoth {
     async fn start(primary: &Site, standby: &Site) -> Self {
         let targets = Arc::new(Targets::default());
-        targets.set("first", &primary.servers[0]);
+        targets.set(primary.servers[0].url(), &primary.servers[0]);
         let load = Load::start(Arc::clone(&targets), Options::default()).await;
-        targets.remove("first");
         let both = Self { load, targets };
         both.continue_on(primary, standby).await;
         both

@@ -195,6 +195,31 @@ fn standby_is_promoted_only_for_the_cluster_that_it_follows() {
 }
 
 #[test]
+fn late_failure_of_a_promotion_is_reported_until_the_request_changes() {
+    let mut observed = cluster(request_promotion);
+    let Some(Change::Promote(request)) = next_change(&mut observed) else {
+        panic!("{:?}", observed.status);
+    };
+    let leading = observed.sites.get_mut(&0).unwrap();
+    leading.failed_promotion = Some(request);
+    leading.promotion_failure = "no majority has reached the state of the token".into();
+    assert!(next_change(&mut observed).is_some());
+    assert_eq!(condition(&observed, "Stalled"), "True PromotionRefused");
+
+    change_sites(&mut observed, |site| site.is_promoting = true);
+    assert_eq!(next_change(&mut observed), None);
+    assert_eq!(condition(&observed, "Stalled"), "True PromotionRefused");
+
+    spec(&mut observed)
+        .promotion
+        .as_mut()
+        .unwrap()
+        .without_claim = Some(true);
+    next_change(&mut observed);
+    assert!(condition(&observed, "Stalled").starts_with("False"));
+}
+
+#[test]
 fn primary_is_fenced_only_for_a_named_successor() {
     let mut observed = cluster(request_demotion);
     spec(&mut observed).successor = None;

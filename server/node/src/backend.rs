@@ -342,9 +342,7 @@ impl Backend for NodeBackend {
 
     async fn wait_linearizable(&self) -> Result<(), Error> {
         let shared = &self.shared;
-        if shared.site.is_standby {
-            return Err(Error::Standby);
-        }
+        self.refuse_on_standby()?;
         let committed = || shared.raft.committed.load(Ordering::Acquire);
         // The only voter of a cluster needs no ReadIndex round.
         if shared.raft.skips_read_index.load(Ordering::Acquire)

@@ -50,6 +50,8 @@ pub(crate) struct Site {
     pub is_fenced: AtomicBool,
     /// The fork that has replaced this cluster.
     successor: OnceLock<Fork>,
+    /// Held while this member checks whether it may lift the fence, and lifts it.
+    cancellation: tokio::sync::RwLock<()>,
     /// Whether the record names the next role.
     is_restarting: Mutex<bool>,
 }
@@ -67,6 +69,7 @@ impl Site {
                 .cloned()
                 .map(OnceLock::from)
                 .unwrap_or_default(),
+            cancellation: tokio::sync::RwLock::default(),
             is_restarting: Mutex::new(false),
         })
     }
@@ -141,12 +144,19 @@ impl Site {
     }
 }
 
+/// The refusal of a fence because the cluster has another successor.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct OtherSuccessor(String);
+
 fn cluster_id(shared: &Shared) -> String {
     format!("{:x}", shared.settings.cluster_id)
 }
 
 pub(crate) async fn status(shared: &Shared) -> anyhow::Result<SiteStatus> {
     let site = &shared.site;
+    // Read before the state: a cancellation that has ended by then shows in the role.
+    let is_cancelling = site.cancellation.try_read().is_err();
     let mut status = match site.standby.get() {
         Some(standby) => standby.status().await?,
         None => {
@@ -159,6 +169,7 @@ pub(crate) async fn status(shared: &Shared) -> anyhow::Result<SiteStatus> {
         }
     };
     status.has_leader = shared.leader() != 0;
+    status.is_cancelling = is_cancelling;
     if let Some(fork) = site.successor.get() {
         status.set_role(SiteRole::Superseded);
         status.successor = Some(fork.clone());
@@ -173,7 +184,7 @@ pub(crate) async fn change(shared: Arc<Shared>, change: Change) -> anyhow::Resul
         (Change::Promote(request), Some(standby)) => {
             // The process must not restart before the other members are notified.
             let _no_restart = shared.restart_lock.read().await;
-            changed = Arc::clone(standby).promote(request).await?;
+            changed = standby.promote(request).await?;
         }
         (Change::Rejoin(request), Some(standby)) => standby.rejoin(request.keep_data)?,
         (_, Some(_)) => bail!("this is a standby: give the endpoints of the primary"),
@@ -236,14 +247,16 @@ async fn fence(shared: &Arc<Shared>, successor: &str) -> anyhow::Result<()> {
     if let Some(fork) = shared.site.successor.get() {
         ensure!(
             fork.site == successor,
-            "another site, {}, has replaced this cluster",
-            fork.site
+            OtherSuccessor(format!(
+                "another site, {}, has replaced this cluster",
+                fork.site
+            ))
         );
     }
     match propose_alarm(shared, AlarmAction::Activate, Fence::for_site(successor)).await {
-        Err(Error::Fenced) => bail!(
+        Err(Error::Fenced) => bail!(OtherSuccessor(format!(
             "the primary is fenced for another site than {successor}. 'cairn standby cancel' there lifts that fence"
-        ),
+        ))),
         result => result.context("the fence may or may not be raised")?,
     }
     info!(successor, "this cluster is fenced for a successor");
@@ -257,6 +270,7 @@ async fn unfence(shared: &Arc<Shared>, force: bool) -> anyhow::Result<()> {
             fork.site
         );
     }
+    let _cancelling = shared.site.cancellation.write().await;
     api::Backend::wait_linearizable(&NodeBackend::new(Arc::clone(shared))).await?;
     let Some(fence) = shared.published.load().alarms.fence() else {
         return Ok(());
@@ -278,9 +292,7 @@ async fn check_successor_is_standby(shared: &Shared, fence: Fence) -> anyhow::Re
             () if Fence::for_site(&status.site) != fence => "is not the successor",
             () if status.role() != SiteRole::Standby => "is no standby",
             () if status.is_promoting => "is being promoted",
-            () if status.promotion_failure == standby::UNFINISHED_PROMOTION => {
-                "has an unfinished promotion"
-            }
+            () if status.has_unfinished_promotion => "has an unfinished promotion",
             () => return None,
         };
         Some(format!("{} {obstacle}", member.endpoint))

@@ -1,8 +1,10 @@
 //! A member of each site is killed in each step of a switchover. It completes the change after its restart.
 
-use e2e::{Server, failpoints::died_at, sites::Site};
+use std::time::Duration;
 
-use super::{LoadOnBoth, read, start_pair, wait_until};
+use e2e::{Link, Server, failpoints::died_at, sites::Site};
+
+use super::{LoadOnBoth, assert_fails, read, start_pair, wait_until};
 
 /// The first is a step of a new standby. The second and the third are steps of the member that leads a promotion.
 pub const FAILPOINTS: &[&str] = &[
@@ -165,4 +167,51 @@ fn switchover_continues_after_the_old_primary_has_seen_its_claim() {
     west.run_ok("standby switchover");
     east.wait_until_following(&west, "journal");
     assert_eq!(read(&east, "key"), "value");
+}
+
+/// Behind a load balancer, the member that answers `cancel` may not be the one that was promoted.
+#[test]
+fn restarted_member_objects_to_cancelling_an_interrupted_promotion() {
+    let folder = tempfile::tempdir().unwrap();
+    let (east, mut west) = start_pair(folder.path(), 1, &[], |member| member.with_failpoints(""));
+    restart_with(&mut west.servers[0], "siteAfterClaim=panic");
+    west.wait_until_following(&east, "journal");
+    assert_ne!(west.run("standby switchover").code, 0);
+    wait_until("the crash", || {
+        restart_the_dead(&mut west, "siteAfterClaim") > 0
+    });
+    west.wait_for_all(|status| status["token"] != "");
+    assert_fails(&east.run("standby cancel"), "has an unfinished promotion");
+
+    // The objection is only to that fence.
+    east.run_ok("standby cancel --force");
+    east.run_ok("put key value");
+    east.run_ok("standby demote --successor=west");
+    west.wait_for_all(|status| status["token"] != "" && status["revision"] == 2);
+    east.run_ok("standby cancel");
+}
+
+#[test]
+fn promotion_and_cancellation_at_once_never_both_succeed() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
+    // The answer that the standby is idle arrives late, and the promotion needs no time to ask.
+    let to_west = Link::to(&west.urls, Duration::from_millis(600));
+    east.start_primary(&[format!("--cairn-remote={}", to_west.endpoints())]);
+    west.launch_standby(&[east.remote_flag()]);
+    west.wait_until_following(&east, "journal");
+    let token = east.run_ok("standby demote --successor=west");
+    let promote = format!("standby promote --promotion-token={}", token.trim());
+
+    let client = east.client_of(0..1);
+    let (cancelled, promoted) = std::thread::scope(|scope| {
+        let cancel = scope.spawn(|| client.run("standby cancel"));
+        std::thread::sleep(Duration::from_millis(400));
+        let promoted = west.run(&promote);
+        (cancel.join().unwrap(), promoted)
+    });
+    assert!(
+        cancelled.code != 0 || promoted.code != 0,
+        "{cancelled:?} {promoted:?}"
+    );
 }

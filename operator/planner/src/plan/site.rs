@@ -383,11 +383,10 @@ fn rejoin(facts: &Facts<'_>, spec: Option<&Replication>) -> Verdict {
 fn promote(facts: &Facts<'_>, spec: &Replication) -> Verdict {
     let observed = facts.observed;
     let working = |step| Verdict::working(step, "Promoting", "promoting the standby");
-    let Some((number, site)) =
-        newest_standby(facts).filter(|_| !observed.sites.values().any(|site| site.is_promoting))
-    else {
+    let Some((number, site)) = newest_standby(facts) else {
         return working(Step::Wait);
     };
+    let is_promoting = observed.sites.values().any(|site| site.is_promoting);
 
     // A spec keeps the promotion of an earlier change of roles, which names another cluster.
     let promotion = spec.promotion.clone().unwrap_or_default();
@@ -399,6 +398,7 @@ fn promote(facts: &Facts<'_>, spec: &Replication) -> Verdict {
     let way = match (promotion.token, promotion.abandon_cluster) {
         (Some(token), None) if !is_earlier(&token) => Way::Token(token),
         (None, Some(cluster_id)) if cluster_id == site.cluster_id => Way::Abandon(cluster_id),
+        _ if is_promoting => return working(Step::Wait),
         _ => {
             let message = format!(
                 "this is a standby of cluster {id}. To promote it, set spec.replication.promotion: the token of the \
@@ -423,8 +423,20 @@ fn promote(facts: &Facts<'_>, spec: &Replication) -> Verdict {
         members: members.collect(),
         without_claim: promotion.without_claim == Some(true),
     };
+
+    // A promotion can fail after the operator has stopped waiting for it. Only the member knows why then.
+    let mut sites = observed.sites.values();
+    let late_failure = sites
+        .find(|site| site.failed_promotion.as_ref() == Some(&request))
+        .map(|site| {
+            ConditionReason::new(
+                "PromotionRefused",
+                normalize_message(&site.promotion_failure),
+            )
+        });
+    let step = ask(facts, number, Change::Promote(request)).filter(|_| !is_promoting);
     Verdict {
-        stalled: refusal(facts, site::Step::PROMOTE, "PromotionRefused"),
-        ..working(ask(facts, number, Change::Promote(request)).unwrap_or(Step::Wait))
+        stalled: refusal(facts, site::Step::PROMOTE, "PromotionRefused").or(late_failure),
+        ..working(step.unwrap_or(Step::Wait))
     }
 }

@@ -145,8 +145,8 @@ pub(super) async fn find(archive: &Archive, members: &Members) -> Result<Resumed
 /// The journal of a promoted standby from its first entry on, if a member still has that. The old primary can then
 /// follow this archive without a base.
 async fn open_at_fork(members: &Members, cluster_id: &str) -> Option<(Fork, JournalStream)> {
-    for (member, status) in members.site_statuses().await {
-        let fork = status.ok().and_then(|mut status| status.forks.pop());
+    for (member, mut status) in members.site_statuses().await.statuses {
+        let fork = status.forks.pop();
         if let Some(fork) = fork.filter(|fork| fork.cluster_id == cluster_id) {
             let first = position(&succession::fork::first_entry(&fork));
             if let Ok(journal) = members.open_journal_at(&member, Some(first)).await {

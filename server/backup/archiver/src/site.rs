@@ -29,13 +29,8 @@ pub(super) async fn run(archive: Archive, members: Members) {
     loop {
         // The heartbeat promises all writes before this time, so it is taken before the indexes.
         let time = now();
-        let mut answers = Vec::new();
-        for (member, status) in members.site_statuses().await {
-            let status = status
-                .ok()
-                .filter(|status| status.role() != SiteRole::Standby);
-            answers.extend(status.map(|status| (member, status)));
-        }
+        let mut answers = members.site_statuses().await.statuses;
+        answers.retain(|(_, status)| status.role() != SiteRole::Standby);
         let mut result = fence_if_replaced(&archive, &members, &answers).await;
 
         // Only a cluster with a site name pays for heartbeats.

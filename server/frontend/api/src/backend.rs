@@ -386,11 +386,11 @@ pub trait MaintenanceBackend: AuthBackend {
     > + Send;
     /// The role of this member's site.
     fn site_status(&self) -> impl Future<Output = Result<SiteStatus, Error>> + Send;
-    /// Changes that role. The error is a message for the user.
+    /// Changes that role. The error has a message for the user.
     fn change_site(
         &self,
         change: Change,
-    ) -> impl Future<Output = Result<SiteChanged, String>> + Send;
+    ) -> impl Future<Output = Result<SiteChanged, tonic::Status>> + Send;
     /// Rewrites the local files to reclaim space.
     fn defragment(&self) -> impl Future<Output = Result<(), Error>> + Send;
     /// Validates, enables or cancels a downgrade to the previous release. Returns the cluster version, such as "3.7".

@@ -38,9 +38,6 @@ impl<B: MaintenanceBackend> Site for SiteService<B> {
         let change = change.ok_or_else(|| {
             Status::invalid_argument("cairn: this release does not know the change")
         })?;
-        let changed = self.backend.change_site(change).await;
-        changed
-            .map(Response::new)
-            .map_err(Status::failed_precondition)
+        self.backend.change_site(change).await.map(Response::new)
     }
 }

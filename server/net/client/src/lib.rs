@@ -21,4 +21,5 @@ pub use members::{
     AUTH_NOT_ENABLED, MAX_MESSAGE_BYTES, Member, Members, describe_status, is_unanswered,
 };
 pub use page::Page;
+pub use site::SiteStatuses;
 pub use snapshot::{CurrentSnapshot, receive};

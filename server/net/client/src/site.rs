@@ -12,10 +12,19 @@ use proto::{
 };
 use tonic::{Code, Status};
 
-use crate::{Member, Members};
+use crate::{Member, Members, describe_status};
 
 /// The timeout of a hash, for which the member reads all keys.
 const HASH_TIMEOUT: Duration = Duration::from_secs(1800);
+
+/// What the members of a site have said about their roles.
+#[derive(Default)]
+pub struct SiteStatuses {
+    /// The members that have answered, in the order of their endpoints.
+    pub statuses: Vec<(Member, SiteStatus)>,
+    /// Why the others have not.
+    pub errors: Vec<String>,
+}
 
 impl Members {
     /// The hash of a member's keys at its newest revision.
@@ -32,7 +41,7 @@ impl Members {
     }
 
     /// Asks all members for their roles at once.
-    pub async fn site_statuses(&self) -> Vec<(Member, Result<SiteStatus, Status>)> {
+    pub async fn site_statuses(&self) -> SiteStatuses {
         let ask = async |member: Member| {
             let response = self.send(&member, &SiteStatusRequest {}, async |channel, request| {
                 SiteClient::new(channel).status(request).await
@@ -40,13 +49,20 @@ impl Members {
             let status = response.await.map(tonic::Response::into_inner);
             (member, status.map_err(explain_unimplemented))
         };
-        join_all(self.current().await.into_iter().map(ask)).await
+        let mut answers = SiteStatuses::default();
+        for (member, status) in join_all(self.current().await.into_iter().map(ask)).await {
+            match status {
+                Ok(status) => answers.statuses.push((member, status)),
+                Err(error) => answers.errors.push(describe_status(&member, &error)),
+            }
+        }
+        answers
     }
 
     /// Asks one member for a change of roles.
     ///
     /// # Errors
-    /// The call fails, or has the code `FailedPrecondition` if the member refuses.
+    /// The call fails, or the member refuses. `site.proto` has the codes.
     pub async fn change_site(
         &self,
         member: &Member,

@@ -26,6 +26,7 @@ use tokio::{
     sync::{mpsc, oneshot},
     time::{sleep, timeout},
 };
+use tonic::Status;
 use tracing::info;
 
 use super::{NodeBackend, POLL_INTERVAL, expect_reply};
@@ -210,11 +211,17 @@ impl api::MaintenanceBackend for NodeBackend {
         })
     }
 
-    async fn change_site(&self, change: Change) -> Result<SiteChanged, String> {
+    async fn change_site(&self, change: Change) -> Result<SiteChanged, Status> {
         // A task of its own, so that a client that disconnects cannot leave a switchover halfway.
         let changed = tokio::spawn(site::change(Arc::clone(&self.shared), change)).await;
         let changed = changed.unwrap_or_else(|panic| Err(panic.into()));
-        changed.map_err(|error| format_error(&error))
+        changed.map_err(|error| {
+            if error.is::<site::OtherSuccessor>() {
+                Status::already_exists(format_error(&error))
+            } else {
+                Status::failed_precondition(format_error(&error))
+            }
+        })
     }
 
     async fn defragment(&self) -> Result<(), Error> {

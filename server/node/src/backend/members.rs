@@ -8,7 +8,7 @@ use super::NodeBackend;
 use crate::membership;
 
 impl NodeBackend {
-    fn refuse_on_standby(&self) -> Result<(), Error> {
+    pub(super) fn refuse_on_standby(&self) -> Result<(), Error> {
         if self.shared.site.is_standby {
             Err(Error::Standby)
         } else {

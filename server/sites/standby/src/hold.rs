@@ -1,7 +1,8 @@
 //! Each member's part in a promotion. The member that leads it sends these requests to the peer ports, also to its own.
 //!
-//! A member takes part in one attempt at a time, and that is only in its memory. The first durable step is the record
-//! of a member that has the state at the fork. Only after it may a member give up its data.
+//! A member takes part in one attempt at a time, and that is in its memory. It records only that it was stopped at a
+//! fence, which the primary must then keep. The first step that cannot be undone is the record of a member that has the
+//! state at the fork. Only after it may a member give up its data.
 //!
 //! The peer port needs no further authorization. A caller that reaches it could as well send raft's messages later.
 
@@ -27,14 +28,16 @@ use tokio::{
 };
 use tracing::warn;
 
-use crate::{Record, Standby, describe_with_digest, role::new_cluster, standby::Control};
+use crate::{
+    Record, Standby, describe_with_digest,
+    record::Following,
+    role::new_cluster,
+    standby::{Control, Interruption},
+};
 
 const PATH: &str = "/cairn/standby";
 /// An attempt ends after this time without a request, because the member that led it has stopped.
 pub(crate) const HOLD_TIMEOUT: Duration = Duration::from_secs(15);
-/// The failure of an attempt that may have reached its first durable step. The primary's fence must stay then.
-pub const UNFINISHED_PROMOTION: &str =
-    "a promotion was interrupted, and a member may have been promoted";
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A request to a member of a standby. Numbers name the attempt.
@@ -137,7 +140,12 @@ impl Standby {
         match request {
             Request::Reserve(attempt, members) => self.reserve(attempt, &members)?,
             Request::Drain(attempt, goal) => self.begin_drain(attempt, goal)?,
-            Request::Release(attempt) => self.release(attempt).await?,
+            Request::Release(attempt) => {
+                self.release(attempt).await?;
+                self.update_stop(|following| {
+                    _ = following.stopped_by.take_if(|(by, _)| *by == attempt)
+                })?;
+            }
             Request::Begin(attempt, fork) => self.begin_fork(attempt, fork)?,
             Request::Join(fork) => self.join_fork(fork).await?,
             Request::Entries(after) => {
@@ -193,12 +201,6 @@ impl Standby {
         while let Ok(last_request) = self.with_hold(attempt, |hold| hold.last_request) {
             if last_request.elapsed() >= HOLD_TIMEOUT {
                 warn!("a promotion was not completed; following the primary again");
-                if self
-                    .with_hold(attempt, |hold| hold.drained.is_some())
-                    .unwrap_or(false)
-                {
-                    UNFINISHED_PROMOTION.clone_into(&mut self.progress.lock().promotion_failure);
-                }
                 let _ = self.release(attempt).await;
             }
             tokio::time::sleep_until(last_request + HOLD_TIMEOUT).await;
@@ -228,7 +230,7 @@ impl Standby {
             let earlier = hold.drained.take().unwrap_or_default();
             let standby = Arc::clone(self);
             let drain = tokio::spawn(async move {
-                match standby.drain(goal, earlier.warnings).await {
+                match standby.drain(attempt, goal, earlier.warnings).await {
                     Ok(report) => {
                         _ = standby.with_hold(attempt, |hold| hold.drained = Some(report))
                     }
@@ -242,7 +244,12 @@ impl Standby {
         })
     }
 
-    async fn drain(&self, goal: Goal, mut warnings: Vec<String>) -> anyhow::Result<Report> {
+    async fn drain(
+        &self,
+        attempt: u64,
+        goal: Goal,
+        mut warnings: Vec<String>,
+    ) -> anyhow::Result<Report> {
         self.control.send_replace(Control {
             stops_feeds: !matches!(goal, Goal::Token(_)),
             skips_delay: true,
@@ -261,11 +268,23 @@ impl Standby {
             Goal::Peer(index, urls) => _ = self.catch_up(index, &urls).await,
         }
         let (status, digest) = self.stop_following().await?;
+
+        // The report lets another member be promoted. After a crash, this one must still object to `cancel`.
+        self.update_stop(|following| {
+            if !status.token.is_empty() && !following.is_stopped_at(&status.token) {
+                following.stopped_by = Some((attempt, status.token.clone()));
+            }
+        })?;
         Ok(Report {
             status,
             digest: Some(digest),
             warnings,
         })
+    }
+
+    fn update_stop(&self, change: impl FnOnce(&mut Following)) -> anyhow::Result<()> {
+        self.update_record(change)
+            .map_err(|(Interruption::Retry(error) | Interruption::Fatal(error))| error)
     }
 
     async fn catch_up(&self, index: u64, urls: &[String]) -> anyhow::Result<()> {

@@ -30,7 +30,7 @@ mod standby;
 mod status;
 mod times;
 
-pub use hold::{UNFINISHED_PROMOTION, announce};
+pub use hold::announce;
 pub use log::Log;
 pub use record::Record;
 pub use remote::Remote;

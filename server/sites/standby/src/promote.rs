@@ -8,7 +8,7 @@
 //!
 //! If it stops before step 5, the promotion can be repeated. Afterwards the first member tells the others itself.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use client::describe_status;
@@ -46,6 +46,16 @@ const VOID_TOKEN: &str =
 const WITHOUT_CLAIM_HINT: &str =
     "If the archive is gone, and you know that no other standby is promoted, add --without-claim";
 
+/// The outcome of a request for the primary's fence.
+enum Fencing {
+    /// It is raised, and this is the token.
+    Raised(String),
+    /// A member answers, but the fence may not be raised.
+    Failed(String),
+    /// No member answers.
+    Unreachable(String),
+}
+
 /// One attempt to promote.
 struct Attempt<'a> {
     standby: &'a Standby,
@@ -70,7 +80,18 @@ impl Standby {
     ///
     /// # Errors
     /// What has prevented it, and what to do.
-    pub async fn promote(self: Arc<Self>, request: Promote) -> anyhow::Result<SiteChanged> {
+    pub async fn promote(&self, request: Promote) -> anyhow::Result<SiteChanged> {
+        let promoted = self.try_to_promote(request.clone()).await;
+        if let Err(error) = &promoted {
+            warn!(error = format_error(error), "the promotion has failed");
+            let mut progress = self.progress.lock();
+            progress.failed_promotion = Some(request);
+            progress.promotion_failure = format_error(error);
+        }
+        promoted
+    }
+
+    async fn try_to_promote(&self, request: Promote) -> anyhow::Result<SiteChanged> {
         let way = request
             .way
             .context("the promotion has no token, and is not forced")?;
@@ -78,7 +99,7 @@ impl Standby {
         self.check_way(&way, &source)?;
         let is_own_list = request.members.is_empty();
         let mut attempt = Attempt {
-            standby: &self,
+            standby: self,
             number: rand::random(),
             source,
             members: if is_own_list {
@@ -105,12 +126,7 @@ impl Standby {
                 fork: Some(fork),
                 warnings: attempt.warnings,
             }),
-            Err(error) => {
-                let error = attempt.give_up(error).await;
-                warn!(error = format_error(&error), "the promotion has failed");
-                self.progress.lock().promotion_failure = format_error(&error);
-                Err(error)
-            }
+            Err(error) => Err(attempt.give_up(error).await),
         }
     }
 
@@ -161,7 +177,10 @@ impl Attempt<'_> {
                     Some(token) => token,
                     None => {
                         self.check_switchover()?;
-                        self.fence().await??
+                        match self.fence().await? {
+                            Fencing::Raised(token) => token,
+                            Fencing::Failed(reason) | Fencing::Unreachable(reason) => bail!(reason),
+                        }
                     }
                 };
                 failpoint::SITE_AFTER_FENCE.hit();
@@ -287,10 +306,7 @@ impl Attempt<'_> {
         } else {
             Vec::new()
         };
-        self.send_to_all(&Request::Reserve(self.number, list))
-            .await?;
-        self.standby.progress.lock().promotion_failure.clear();
-        Ok(())
+        self.send_to_all(&Request::Reserve(self.number, list)).await
     }
 
     /// Asks all members for new reports, which also keeps them reserved.
@@ -334,21 +350,20 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Fences the primary, and returns its token. The inner error says why it could not be reached. The outer one is
-    /// its refusal.
-    async fn fence(&mut self) -> anyhow::Result<anyhow::Result<String>> {
+    /// Fences the primary. It is an error if that has another successor.
+    async fn fence(&mut self) -> anyhow::Result<Fencing> {
         let standby = self.standby;
         let answers = standby.remote.ask().await;
         let primary = standby.members_of_source(answers.statuses);
         let (Some(members), Some((member, status))) = (&standby.remote.members, primary.first())
         else {
-            return Ok(Err(anyhow!(
+            return Ok(Fencing::Unreachable(format!(
                 "no member of the primary answers: {}",
                 answers.errors.join("; ")
             )));
         };
         if !status.has_leader {
-            return Ok(Err(anyhow!("the primary has no leader")));
+            return Ok(Fencing::Failed("the primary has no leader".to_owned()));
         }
 
         // A call that times out may still take effect.
@@ -359,15 +374,12 @@ impl Attempt<'_> {
             .change_site(member, change)
             .await
         {
-            Ok(changed) => Ok(Ok(changed.status.unwrap_or_default().token)),
-            Err(error)
-                if error.code() == Code::FailedPrecondition
-                    && error.message().contains("another site") =>
-            {
+            Ok(changed) => Ok(Fencing::Raised(changed.status.unwrap_or_default().token)),
+            Err(error) if error.code() == Code::AlreadyExists => {
                 self.owns_fence = false;
                 bail!("{}", describe_status(member, &error))
             }
-            Err(error) => Ok(Err(anyhow!(describe_status(member, &error)))),
+            Err(error) => Ok(Fencing::Failed(describe_status(member, &error))),
         }
     }
 
@@ -432,7 +444,8 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Refuses the token of a demotion that was cancelled, as far as the primary can be asked.
+    /// Refuses the token of a demotion that was cancelled, as far as the primary can be asked. Each of promotion and
+    /// cancellation shows in a status before it asks the other site, so at least one sees the other.
     async fn check_still_fenced(&self) -> anyhow::Result<()> {
         let indexes = self
             .reserved
@@ -451,6 +464,10 @@ impl Attempt<'_> {
                 .any(|(_, status)| status.role() == SiteRole::Primary && status.index > fenced_at),
             VOID_TOKEN
         );
+        ensure!(
+            !primary.iter().any(|(_, status)| status.is_cancelling),
+            "the demotion of the primary is being cancelled. Look at its status, and try again"
+        );
         Ok(())
     }
 
@@ -461,10 +478,8 @@ impl Attempt<'_> {
             let fenced = self.fence().await?;
             failpoint::SITE_AFTER_FENCE.hit();
             // A primary that was not fenced may still have a member that answers.
-            is_reachable = !fenced
-                .as_ref()
-                .is_err_and(|error| error.to_string().starts_with("no member"));
-            if let Err(error) = fenced {
+            is_reachable = !matches!(fenced, Fencing::Unreachable(_));
+            if let Fencing::Failed(error) | Fencing::Unreachable(error) = fenced {
                 self.warnings
                     .push(format!("the old primary is not fenced yet: {error}"));
             }

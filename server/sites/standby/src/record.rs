@@ -55,6 +55,16 @@ pub struct Following {
     pub(crate) log_start: Option<(u64, u64, u32)>,
     /// The members of its site when it was demoted. If empty, `--initial-cluster` names them.
     pub(crate) members: Vec<FirstMember>,
+    /// The first attempt to promote that has stopped it at a token and was not given up, with that token.
+    pub(crate) stopped_by: Option<(u64, String)>,
+}
+
+impl Following {
+    pub(crate) fn is_stopped_at(&self, token: &str) -> bool {
+        self.stopped_by
+            .as_ref()
+            .is_some_and(|(_, own)| own == token)
+    }
 }
 
 impl Record {

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use archive::{Archive, Key, Keys, Location, Variables};
-use client::{Member, Members, describe_status};
+use client::{Members, SiteStatuses};
 use config::Site;
-use proto::cairnpb::SiteStatus;
 use tokio::{sync::OnceCell, time::timeout};
 
 /// The timeout of a question to the other site. A forced promotion waits for it when that site is gone.
@@ -20,15 +19,6 @@ pub struct Remote {
     location: Option<Location>,
     keys: Keys,
     archive: OnceCell<Archive>,
-}
-
-/// What the members of the other site have answered.
-#[derive(Default)]
-pub struct Answers {
-    /// The statuses, the one with the newest entry first.
-    pub statuses: Vec<(Member, SiteStatus)>,
-    /// Why the others have not answered.
-    pub errors: Vec<String>,
 }
 
 impl Remote {
@@ -65,18 +55,12 @@ impl Remote {
         )
     }
 
-    /// Asks all members of the other site for their roles.
-    pub async fn ask(&self) -> Answers {
-        let mut answers = Answers::default();
+    /// Asks all members of the other site for their roles. The one with the newest entry is the first.
+    pub async fn ask(&self) -> SiteStatuses {
         let Some(members) = &self.members else {
-            return answers;
+            return SiteStatuses::default();
         };
-        for (member, status) in members.with_call_timeout(ASK_TIMEOUT).site_statuses().await {
-            match status {
-                Ok(status) => answers.statuses.push((member, status)),
-                Err(error) => answers.errors.push(describe_status(&member, &error)),
-            }
-        }
+        let mut answers = members.with_call_timeout(ASK_TIMEOUT).site_statuses().await;
         answers
             .statuses
             .sort_by_key(|(_, status)| std::cmp::Reverse(status.index));

@@ -13,7 +13,10 @@ use datadir::{DataPaths, create_private_folder, received};
 use engine::RocksEngine;
 use parking_lot::Mutex;
 use process::format_error;
-use proto::{cairnpb::FirstMember, raftpb::Entry};
+use proto::{
+    cairnpb::{FirstMember, Promote},
+    raftpb::Entry,
+};
 use tokio::sync::watch;
 use tonic::async_trait;
 use tracing::{info, warn};
@@ -72,6 +75,7 @@ pub(crate) struct Progress {
     pub compared_revision: i64,
     pub differs: bool,
     pub problem: String,
+    pub failed_promotion: Option<Promote>,
     pub promotion_failure: String,
 }
 
@@ -217,6 +221,14 @@ impl Standby {
             .as_ref()
             .map(|following| following.members.clone())
             .unwrap_or_default()
+    }
+
+    /// Whether an attempt to promote has stopped this member at a token, and was not given up.
+    pub(crate) fn was_stopped_at(&self, token: &str) -> bool {
+        let following = self.following.lock();
+        following
+            .as_ref()
+            .is_some_and(|following| following.is_stopped_at(token))
     }
 
     /// The members of this site.

@@ -71,7 +71,10 @@ impl Standby {
         } else {
             String::new()
         };
-        Ok(self.add_progress(describe(&self.config, source, state).await?))
+        let mut status = self.add_progress(describe(&self.config, source, state).await?);
+        status.has_unfinished_promotion =
+            !status.token.is_empty() && self.was_stopped_at(&status.token);
+        Ok(status)
     }
 
     fn add_progress(&self, status: SiteStatus) -> SiteStatus {
@@ -95,6 +98,7 @@ impl Standby {
             is_loading: progress.is_loading,
             is_promoting,
             problem: progress.problem.clone(),
+            failed_promotion: progress.failed_promotion.clone(),
             promotion_failure: progress.promotion_failure.clone(),
             ..status
         }

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, process::ExitCode, time::Duration};
 
 use anyhow::{Context, anyhow, bail, ensure};
-use client::{Member, Members, describe_status, is_unanswered};
+use client::{Member, Members, SiteStatuses, describe_status, is_unanswered};
 use config::{PromotionWay, Standby, StandbyTask};
 use process::{
     command::{self, BAD_CONNECTION, CommandError, FAILED},
@@ -34,17 +34,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The timeout of each look. A member accepts connections before it serves.
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The members that answer, and the errors of the others.
-struct Answers {
-    statuses: Vec<(Member, SiteStatus)>,
-    errors: Vec<String>,
-}
-
 /// Runs the command, and returns its exit code.
 pub fn start(command: &Standby) -> ExitCode {
     command::run_to_end(async {
         let members = Members::new(&command.client)?;
-        let answers = ask(&members).await;
+        let answers = members.site_statuses().await;
         if answers.statuses.is_empty() {
             let problem = format!("no member answers: {}", answers.errors.join("; "));
             return Err(CommandError::new(BAD_CONNECTION, printable(&problem)));
@@ -54,18 +48,7 @@ pub fn start(command: &Standby) -> ExitCode {
     })
 }
 
-async fn ask(members: &Members) -> Answers {
-    let (mut statuses, mut errors) = (Vec::new(), Vec::new());
-    for (member, status) in members.site_statuses().await {
-        match status {
-            Ok(status) => statuses.push((member, status)),
-            Err(error) => errors.push(describe_status(&member, &error)),
-        }
-    }
-    Answers { statuses, errors }
-}
-
-async fn run(members: &Members, answers: &Answers, task: &StandbyTask) -> anyhow::Result<()> {
+async fn run(members: &Members, answers: &SiteStatuses, task: &StandbyTask) -> anyhow::Result<()> {
     if let StandbyTask::Status { json } = task {
         return show(answers, *json);
     }
@@ -119,7 +102,7 @@ async fn run(members: &Members, answers: &Answers, task: &StandbyTask) -> anyhow
 /// Sends a change to the member that is most likely to make it.
 async fn change(
     members: &Members,
-    answers: &Answers,
+    answers: &SiteStatuses,
     change: Change,
 ) -> anyhow::Result<SiteChanged> {
     let best = answers
@@ -140,7 +123,11 @@ async fn change(
 }
 
 /// Succeeds only when the new primary serves.
-async fn promote(members: &Members, answers: &Answers, request: Promote) -> anyhow::Result<()> {
+async fn promote(
+    members: &Members,
+    answers: &SiteStatuses,
+    request: Promote,
+) -> anyhow::Result<()> {
     let changed = change(members, answers, Change::Promote(request)).await?;
     let fork = changed.fork.context("the member names no new cluster")?;
     for warning in &changed.warnings {
@@ -154,7 +141,7 @@ async fn promote(members: &Members, answers: &Answers, request: Promote) -> anyh
     };
     // A login can take longer than a look, so every second look gets the whole timeout.
     for client in [&impatient, members].into_iter().cycle() {
-        if ask(client).await.statuses.iter().any(serves) {
+        if client.site_statuses().await.statuses.iter().any(serves) {
             break;
         }
         ensure!(
@@ -190,7 +177,7 @@ fn describe_promotion(fork: &Fork) -> String {
     )
 }
 
-async fn rejoin(members: &Members, answers: &Answers, keep_data: bool) -> anyhow::Result<()> {
+async fn rejoin(members: &Members, answers: &SiteStatuses, keep_data: bool) -> anyhow::Result<()> {
     ensure!(
         answers.errors.is_empty(),
         "{}. Leave that endpoint out, and repeat the command for it later",
@@ -221,7 +208,7 @@ async fn rejoin(members: &Members, answers: &Answers, keep_data: bool) -> anyhow
 }
 
 /// Fails if an endpoint does not answer, or has a problem.
-fn show(answers: &Answers, as_json: bool) -> anyhow::Result<()> {
+fn show(answers: &SiteStatuses, as_json: bool) -> anyhow::Result<()> {
     if as_json {
         let to_json = |(member, status): &(Member, SiteStatus)| {
             let mut object = json!(status);

@@ -134,8 +134,9 @@ async fn sample(cluster: &Cluster, members: &Members, previous: &Picture) -> Pic
     let (endpoints, list, read, sites) =
         tokio::join!(endpoints, list, time_read(cluster), members.site_statuses());
     let sites = sites
+        .statuses
         .into_iter()
-        .filter_map(|(member, status)| Some((member.endpoint, status.ok()?)));
+        .map(|(member, status)| (member.endpoint, status));
     let mut picture = Picture {
         sites: sites
             .filter(|(_, status)| !status.site.is_empty() || status.role() != SiteRole::Primary)
