@@ -79,7 +79,7 @@ async fn render(request: Request) -> Result<Markup> {
     let mut alarms: Vec<_> = picture
         .statuses()
         .flat_map(|status| &status.errors)
-        // The card of the site explains a fence, and a standby without its primary.
+        // The notices of the site explain a fence, and a standby without its primary.
         .filter(|error| picture.passive_site().is_none() || error.contains("NOSPACE"))
         .collect();
     alarms.sort();
@@ -90,11 +90,14 @@ async fn render(request: Request) -> Result<Markup> {
             p.notice.danger { strong { "Reads fail. " } (escape(problem.as_bytes())) }
         }
         @for alarm in &alarms { (alarm_notice(alarm)) }
+        @for (endpoint, status) in &picture.sites {
+            @if let Some(problem) = find_problem(status) {
+                p.notice.warning { strong { (escape(endpoint.as_bytes())) ": " } (escape(problem.as_bytes())) }
+            }
+        }
         div.tiles {
             (health_tile(&picture, !alarms.is_empty()))
-            (tile("Leader", &leader_name(&picture), html! {
-                @if let Some(term) = picture.statuses().map(|status| status.raft_term).max() { "term " (term) }
-            }))
+            (lag_tile(&picture).unwrap_or_else(|| leader_tile(&picture)))
             (size_tile(&picture))
             (tile("Revision", &picture.revision().map_or("–".to_owned(), |revision| number(revision.unsigned_abs())), html! {
                 a href="/history" { "Recent changes" }
@@ -113,6 +116,32 @@ async fn render(request: Request) -> Result<Markup> {
 
 fn tile(title: &str, figure: &str, detail: Markup) -> Markup {
     widgets::card(title, html! { p.figure { (figure) } p.note { (detail) } })
+}
+
+fn leader_tile(picture: &Picture) -> Markup {
+    let term = picture.statuses().map(|status| status.raft_term).max();
+    tile(
+        "Leader",
+        &leader_name(picture),
+        html! { @if let Some(term) = term { "term " (term) } },
+    )
+}
+
+/// A standby has no leader. Its lag is what a promotion would lose.
+fn lag_tile(picture: &Picture) -> Option<Markup> {
+    picture
+        .passive_site()
+        .filter(|status| status.role() == SiteRole::Standby)?;
+    let known = picture
+        .sites
+        .iter()
+        .filter(|(_, status)| status.current_at > 0);
+    let seconds = known
+        .map(|(_, status)| status.lag_millis)
+        .min()
+        .map(|millis| millis as f64 / 1000.0);
+    let figure = seconds.map_or("–".to_owned(), |seconds| format!("{seconds:.1} s"));
+    Some(tile("Lag", &figure, html! { "of the newest copy" }))
 }
 
 fn alarm_notice(alarm: &str) -> Markup {
@@ -174,14 +203,10 @@ fn site_table(picture: &Picture) -> Markup {
             }
         }
     };
-    let problems = picture
-        .sites
-        .iter()
-        .filter_map(|(endpoint, status)| Some(format!("{endpoint}: {}", find_problem(status)?)));
-    html! {
-        (widgets::table(&["Endpoint", "Site", "Role", "Feed", "Lag", "#Hash equal at"], rows))
-        (widgets::notes(&problems.collect::<Vec<_>>()))
-    }
+    widgets::table(
+        &["Endpoint", "Site", "Role", "Feed", "Lag", "#Hash equal at"],
+        rows,
+    )
 }
 
 fn member_id(status: &StatusResponse) -> u64 {
