@@ -213,7 +213,8 @@ impl<S: Read> View<S> {
     /// The event of a row of family `key`.
     fn read_event(&self, row: RowKey, value: Bytes, selection: Selection) -> Result<Event, Error> {
         let mut event = to_event(row, value)?;
-        if selection == Selection::EventWithPrevious {
+        let is_creation = event.kind == EventKind::Put { create: true };
+        if selection == Selection::EventWithPrevious && !is_creation {
             event.prev = self.version_before(&event.key, row.revision)?;
         }
         Ok(event)
