@@ -20,7 +20,7 @@ const PAGE_CHANGES: usize = 30;
 const CHANGES_PER_REVISION: usize = 3;
 const MAX_PATCH_LINES: usize = 200;
 /// The cluster is searched from its newest revision backward, in a window that begins with this many revisions.
-const FIRST_WINDOW: i64 = 2000;
+const FIRST_WINDOW: i64 = 128;
 const WINDOW_GROWTH: i64 = 16;
 /// The window stops growing after this time.
 const SEARCH_TIME: Duration = Duration::from_millis(500);
