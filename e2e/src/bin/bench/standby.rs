@@ -9,7 +9,10 @@ use std::{
 use e2e::{
     Etcdctl, Kind, Link, Process, client::channel, etcdctl::assert_success, sites::Site, tool,
 };
-use proto::etcdserverpb::{RangeRequest, kv_client::KvClient};
+use proto::{
+    cairnpb::{FollowRequest, journal_client::JournalClient},
+    etcdserverpb::{RangeRequest, kv_client::KvClient},
+};
 use tokio::{
     sync::watch,
     task::{JoinSet, block_in_place},
@@ -90,11 +93,13 @@ async fn measure_standby(
     primary.wait_until_idle().await;
 
     // The turns without a standby are those in which it is stopped. It catches up before its own.
-    let (mut alone, mut followed, mut lags) = (Vec::new(), Vec::new(), Vec::new());
+    let [mut alone, mut read, mut followed] = [const { Vec::new() }; 3];
+    let mut lags = Vec::new();
     for _ in 0..arguments.rounds() {
         west.servers.iter().for_each(|server| server.signal("STOP"));
         to_east.set_cut(true);
         alone.push(write_at_fixed_rate(&primary, arguments.round_duration()).await);
+        read.push(write_beside_readers(&primary, arguments.round_duration()).await);
         to_east.set_cut(false);
         west.servers.iter().for_each(|server| server.signal("CONT"));
         block_in_place(|| west.wait_until_following(&east, "journal"));
@@ -105,7 +110,8 @@ async fn measure_standby(
     }
     for (name, turns) in [
         ("without a standby", &alone),
-        ("with the standby", &followed),
+        ("with readers of the journal that keep nothing", &read),
+        ("with the standby on the same cores and disk", &followed),
     ] {
         let p99s: Vec<f64> = turns.iter().map(|turn| turn.p99_millis).collect();
         report.print(&format!(
@@ -119,15 +125,17 @@ async fn measure_standby(
         "  median lag: {:.2} s",
         median(lags.iter().copied())
     ));
-    report.check_limit(
-        "the longest lag, in seconds",
+    report_seconds(
+        report,
+        "the longest lag",
         lags.into_iter().fold(0.0, f64::max),
         MAX_LAG,
     );
 
     let pause = measure_pause(&east, &west, || drop(west.run_ok("standby switchover"))).await;
-    report.check_limit(
-        "the pause of writes in a switchover, in seconds",
+    report_seconds(
+        report,
+        "the pause of writes in a switchover",
         pause,
         MAX_SWITCHOVER_PAUSE,
     );
@@ -137,15 +145,22 @@ async fn measure_standby(
         "standby promote --abandon={}",
         west.statuses()[0]["clusterId"].as_str().unwrap()
     );
-    to_west.set_cut(true);
-    west.servers.iter_mut().for_each(e2e::Server::kill);
+    // A lost site refuses no connection, so each question to it must time out.
+    west.servers.iter().for_each(|server| server.signal("STOP"));
     let time = measure_pause(&west, &east, || drop(east.run_ok(&abandon))).await;
-    report.check_limit(
-        "the time until a forced promotion serves, in seconds",
+    report_seconds(
+        report,
+        "the time until a forced promotion serves",
         time,
         MAX_PROMOTION_TIME,
     );
+    west.servers.iter_mut().for_each(e2e::Server::kill);
     primary.stop();
+}
+
+fn report_seconds(report: &mut Report, what: &str, seconds: f64, limit: f64) {
+    report.print(&format!("  {what}: {seconds:.2} s"));
+    report.check_limit(&format!("{what}, in seconds"), seconds, limit);
 }
 
 /// A large store needs longer than tests wait.
@@ -241,6 +256,23 @@ async fn write_at_fixed_rate(cluster: &Cluster, duration: Duration) -> Measureme
         began.elapsed(),
         cluster.cpu_seconds() - cpu_before,
     )
+}
+
+/// Writes for one turn, while each member sends its journal to a reader. That is the primary's share of a standby.
+async fn write_beside_readers(cluster: &Cluster, duration: Duration) -> Measurement {
+    let mut readers = JoinSet::new();
+    for server in cluster.servers() {
+        let mut journal = JournalClient::new(channel(server.url()));
+        let mut responses = journal
+            .follow(FollowRequest::default())
+            .await
+            .unwrap()
+            .into_inner();
+        readers.spawn(async move { while let Ok(Some(_)) = responses.message().await {} });
+    }
+    let measurement = write_at_fixed_rate(cluster, duration).await;
+    assert!(readers.try_join_next().is_none(), "a journal has ended");
+    measurement
 }
 
 /// Writes for one turn. Also returns the seconds from the acknowledgement of some writes until the copy shows them.
