@@ -165,7 +165,10 @@ async fn nearly_full_disk_refuses_writes_until_freed() {
     wait_writes_refused(&url).await;
     assert_can_read_delete_and_compact(&url, "gone later").await;
 
-    // With enough free space, the member disarms its alarm itself.
+    // With enough free space, the member disarms its alarm itself, even while it has a part of a snapshot.
+    let snapshots = volume.path().join("data/member/snap");
+    std::fs::create_dir_all(&snapshots).unwrap();
+    std::fs::write(snapshots.join("1.part"), "part").unwrap();
     volume.clear();
     wait_writes_accepted(&url).await;
     assert!(alarms(&url).await.is_empty());

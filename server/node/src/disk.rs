@@ -314,7 +314,9 @@ fn check_disk(policy: &Policy, shared: &Shared, was_just_disarmed: bool) -> io::
     let device_of = |folder: &Path| fs::metadata(folder).map(|metadata| metadata.dev());
     let is_on_same_disk =
         temporary_bytes > 0 && device_of(folder)? == device_of(&policy.member_folder)?;
-    if is_on_same_disk && free + temporary_bytes >= policy.low_water_bytes {
+    let has_low_space_marker = policy.low_space_marker_path().exists();
+    let has_recovered = has_low_space_marker && free >= policy.resume_writes_bytes();
+    if is_on_same_disk && !has_recovered && free + temporary_bytes >= policy.low_water_bytes {
         // The space is low only until a snapshot is installed, which must not block writes in the whole cluster.
         return Ok(Step::LeaveAlarm);
     }
@@ -324,7 +326,7 @@ fn check_disk(policy: &Policy, shared: &Shared, was_just_disarmed: bool) -> io::
     let disk_state = DiskState {
         free,
         is_alarm_raised: alarms.iter().any(|alarm| alarm.member_id == own_id),
-        has_low_space_marker: policy.low_space_marker_path().exists(),
+        has_low_space_marker,
         beyond_quota: published.view.size() >= quota(shared),
         was_just_disarmed,
     };
