@@ -168,7 +168,7 @@ fn overview_shows_a_standby_and_its_lost_primary() {
     let cookie = format!("Cookie: {}", cookie.split(';').next().unwrap());
     let shows = |text: &str| request(address, "GET /", &[&host, &cookie]).contains(text);
     wait_until("the feed", || {
-        shows("<td>journal</td>") && shows("of the newest copy")
+        shows("<td>journal</td>") && shows("Standby") && shows("of the newest copy")
     });
     east.servers[0].kill();
     wait_until("the problem", || shows("the primary does not answer"));
