@@ -159,6 +159,8 @@ fn allocate_file(path: &Path, bytes: u64) -> io::Result<()> {
 #[derive(Clone, Copy, Debug)]
 struct DiskState {
     free: u64,
+    /// The bytes on that disk that are free again once a received snapshot is installed.
+    temporary_bytes: u64,
     /// This member's alarm is raised.
     is_alarm_raised: bool,
     /// Whether the marker file exists, which records across restarts that low space raised the alarm.
@@ -184,7 +186,9 @@ enum Step {
 
 fn next_step(policy: &Policy, disk_state: DiskState) -> Step {
     if disk_state.free < policy.low_water_bytes {
-        return if disk_state.is_alarm_raised {
+        // Space that is low only until a snapshot is installed must not block writes in the whole cluster.
+        let is_temporary = disk_state.free + disk_state.temporary_bytes >= policy.low_water_bytes;
+        return if disk_state.is_alarm_raised || is_temporary {
             Step::LeaveAlarm
         } else {
             Step::RaiseAlarm
@@ -314,19 +318,14 @@ fn check_disk(policy: &Policy, shared: &Shared, was_just_disarmed: bool) -> io::
     let device_of = |folder: &Path| fs::metadata(folder).map(|metadata| metadata.dev());
     let is_on_same_disk =
         temporary_bytes > 0 && device_of(folder)? == device_of(&policy.member_folder)?;
-    let has_low_space_marker = policy.low_space_marker_path().exists();
-    let has_recovered = has_low_space_marker && free >= policy.resume_writes_bytes();
-    if is_on_same_disk && !has_recovered && free + temporary_bytes >= policy.low_water_bytes {
-        // The space is low only until a snapshot is installed, which must not block writes in the whole cluster.
-        return Ok(Step::LeaveAlarm);
-    }
 
     let alarms = published.alarms.of(AlarmType::Nospace);
     let own_id = shared.settings.member_id;
     let disk_state = DiskState {
         free,
+        temporary_bytes: if is_on_same_disk { temporary_bytes } else { 0 },
         is_alarm_raised: alarms.iter().any(|alarm| alarm.member_id == own_id),
-        has_low_space_marker,
+        has_low_space_marker: policy.low_space_marker_path().exists(),
         beyond_quota: published.view.size() >= quota(shared),
         was_just_disarmed,
     };
@@ -409,6 +408,7 @@ mod tests {
         ] {
             let disk_state = DiskState {
                 free,
+                temporary_bytes: 0,
                 is_alarm_raised,
                 has_low_space_marker,
                 beyond_quota,
@@ -429,6 +429,27 @@ mod tests {
                 expected_next,
                 "{after_disarming:?}"
             );
+        }
+    }
+
+    #[test]
+    fn pending_snapshot_raises_no_alarm_and_keeps_none() {
+        let policy = policy(Path::new("member"));
+        for (free, temporary_bytes, is_alarm_raised, expected) in [
+            (60, 39, false, Step::RaiseAlarm),
+            (60, 40, false, Step::LeaveAlarm),
+            (149, 1000, true, Step::LeaveAlarm),
+            (150, 1000, true, Step::DisarmAlarm),
+        ] {
+            let disk_state = DiskState {
+                free,
+                temporary_bytes,
+                is_alarm_raised,
+                has_low_space_marker: is_alarm_raised,
+                beyond_quota: false,
+                was_just_disarmed: false,
+            };
+            assert_eq!(next_step(&policy, disk_state), expected, "{disk_state:?}");
         }
     }
 
