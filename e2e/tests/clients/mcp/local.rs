@@ -111,12 +111,15 @@ fn agents_share_a_store_that_outlives_them() {
 fn unusable_data_dir_is_an_error() {
     let folder = tempfile::tempdir().unwrap();
     let _server = Server::start(Kind::Cairn, folder.path(), &[]);
-    for (name, expected) in [
-        ("data", "use --endpoints"),
-        (&"x".repeat(100), "shorter --data-dir"),
-    ] {
+    let assert_refused = |name: &str, expected| {
         let line = format!("mcp --data-dir {}", folder.path().join(name).display());
         Ended::of(&mut cairn("127.0.0.1:1", &line)).assert(1, &[expected]);
+    };
+
+    assert_refused(&"x".repeat(100), "shorter --data-dir");
+    // The store listens for a moment before it finds its data in use. Only some agents look at that moment.
+    for _ in 0..20 {
+        assert_refused("data", "use --endpoints");
     }
 }
 

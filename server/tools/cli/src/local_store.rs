@@ -6,6 +6,7 @@
 use std::{
     env,
     fs::{self, DirBuilder, File, Metadata},
+    io::{self, Read, Write},
     os::unix::{
         fs::{DirBuilderExt, MetadataExt},
         net::UnixStream,
@@ -99,7 +100,9 @@ impl LocalStore {
     pub fn keep_running(self) -> anyhow::Error {
         let mut pid = None;
         while self.is_own_folder(&self.folder) {
-            if let Err(error) = self.ensure_running() {
+            if self.connect().is_err()
+                && let Err(error) = self.ensure_running()
+            {
                 warn!(error = format_error(&error), "could not restart the store");
                 sleep(RESTART_BACKOFF);
             }
@@ -125,26 +128,31 @@ impl LocalStore {
         path.metadata().map(identity).ok() == self.opened_folder.metadata().map(identity).ok()
     }
 
-    fn is_running(&self) -> bool {
-        UnixStream::connect(self.folder.join(SOCKET_FILE)).is_ok()
+    fn connect(&self) -> io::Result<UnixStream> {
+        UnixStream::connect(self.folder.join(SOCKET_FILE))
+    }
+
+    /// Waits for the first byte of a response. A connection proves nothing: the store listens before it opens its data.
+    fn probe(&self) -> io::Result<()> {
+        let mut stream = self.connect()?;
+        stream.set_read_timeout(Some(START_TIMEOUT))?;
+        stream.write_all(b"GET /version HTTP/1.1\r\nHost: store\r\n\r\n")?;
+        stream.read_exact(&mut [0])
     }
 
     fn ensure_running(&self) -> anyhow::Result<()> {
-        if self.is_running() {
-            return Ok(());
-        }
         let path = self.folder.join(LOCK_FILE);
         let lock =
             File::create(&path).with_context(|| format!("could not create {}", path.display()))?;
         lock.lock()?;
-        // Another agent may have started it while this one waited for the lock.
-        if self.is_running() {
+        // An agent that starts the store holds the lock until the store has answered or failed.
+        if self.connect().is_ok() {
             return Ok(());
         }
 
         let pid = self.spawn().context("could not start the store")?;
         let deadline = Instant::now() + START_TIMEOUT;
-        while !self.is_running() {
+        while self.probe().is_err() {
             if !is_alive(&pid) || Instant::now() > deadline {
                 let log = fs::read_to_string(self.folder.join(LOG_FILE)).unwrap_or_default();
                 bail!(
