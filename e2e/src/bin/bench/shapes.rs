@@ -48,6 +48,8 @@ fn known_shapes() -> Vec<Shape> {
         shape("hot-key", &[Fill(100), overwrite(1, 50_000)], &[]),
         // Like the leases of Kubernetes' nodes.
         shape("renewed", &[Fill(5000); 9], &[overwrite(4000, 4000)]),
+        // The same, read from before the changes that Cairn has in memory.
+        shape("long-renewed", &[Fill(5000); 20], &[Fill(5000); 20]),
         shape("queue", &[Fill(57_000), DeleteHead(56_000), Compact], &[]),
         shape("emptied", &[Fill(100_000), DeleteAll, Compact], &[]),
         shape(

@@ -48,6 +48,7 @@ const ROWS_PER_IMPORT_BATCH: usize = 60;
 pub fn check<B: EngineFactory>(factory: &mut B) {
     check_batches_apply_in_order(&factory.open());
     check_scan_bounds(&factory.open());
+    check_skips(&factory.open());
     check_random_batches(&factory.open());
     check_snapshots_are_immutable(&factory.open());
     check_flush_frees_memory(&factory.open());
@@ -153,6 +154,41 @@ fn check_scan_bounds<E: Engine>(engine: &E) {
         ("", Some("d"), "a b bb c"),
     ] {
         assert_eq!(keys(engine, lower, upper), expected);
+    }
+}
+
+/// Skips over rows, over runs of deleted rows and beyond the end, while the last batch is new and after a flush.
+fn check_skips<E: Engine>(engine: &E) {
+    let key = |number: usize| format!("{number:04}");
+    let is_deleted = |number: &usize| (100..400).contains(number) || number.is_multiple_of(7);
+    let mut batch = WriteBatch::default();
+    (0..600).for_each(|number| batch.put(Family::Current, key(number), "v"));
+    engine.write(batch).unwrap();
+    engine.flush_all(true).unwrap();
+    let mut batch = WriteBatch::default();
+    for number in 0..600 {
+        if is_deleted(&number) {
+            batch.delete(Family::Current, key(number));
+        } else if number.is_multiple_of(3) {
+            batch.put(Family::Current, key(number), "w");
+        }
+    }
+    engine.write(batch).unwrap();
+
+    for _ in 0..2 {
+        let snapshot = engine.snapshot().unwrap();
+        for stride in [1, 2, 5, 50, 299, 550] {
+            let mut cursor = snapshot.scan(Family::Current, b"", Some(b"0550")).unwrap();
+            let mut position = 0;
+            for target in (0..700).step_by(stride) {
+                cursor.skip_to(key(target).as_bytes()).unwrap();
+                let found = (position.max(target)..550).find(|number| !is_deleted(number));
+                assert_eq!(cursor.key(), found.map(key).unwrap_or_default().as_bytes());
+                cursor.next().unwrap();
+                position = found.map_or(550, |number| number + 1);
+            }
+        }
+        engine.flush_all(true).unwrap();
     }
 }
 

@@ -160,6 +160,17 @@ pub trait Cursor {
     fn value(&self) -> &[u8];
     /// Moves to the next row.
     fn next(&mut self) -> Result<(), EngineError>;
+    /// Moves to the first row at or after `key`, and never back. An engine on a disk seeks instead of stepping.
+    fn skip_to(&mut self, key: &[u8]) -> Result<(), EngineError> {
+        while self.is_before(key) {
+            self.next()?;
+        }
+        Ok(())
+    }
+    /// Whether the cursor is on a row below `key`.
+    fn is_before(&self, key: &[u8]) -> bool {
+        self.is_valid() && self.key() < key
+    }
 }
 
 /// A storage engine. It has no log of its own: a written batch is visible at once and durable

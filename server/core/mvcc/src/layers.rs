@@ -167,4 +167,16 @@ impl<'a, C: Iterator<Item = RowChange<'a>>> Cursor for Merged<'a, C> {
         }
         self.find_next()
     }
+
+    fn skip_to(&mut self, key: &[u8]) -> Result<(), EngineError> {
+        if !self.is_before(key) {
+            return Ok(());
+        }
+        self.changed_row = None;
+        self.base.skip_to(key)?;
+        while self.change.is_some_and(|(changed, _)| changed < key) {
+            self.change = self.changes.next();
+        }
+        self.find_next()
+    }
 }

@@ -9,21 +9,26 @@ use crate::{
     engine::{Cursor, Family, Read},
     error::Error,
     reader::{KeyRange, Reader},
-    recent::{ChangeWindow, FEW_CHANGES},
+    recent::{ChangeWindow, FEW_CHANGES, RecentChanges},
     revision::Revision,
     rows,
 };
 
 /// Reading one key's rows of family `hist` costs about as much as checking this many recent changes in memory.
 const HISTORY_READ_COST_PER_KEY: u64 = 32;
-/// A cursor steps over at most this many versions of one key. Beyond that, opening a new cursor costs less.
-const MAX_CURSOR_STEPS: usize = if cfg!(test) { 2 } else { 32 };
+/// A cursor steps over at most this many versions of one key. Beyond that, a seek costs less.
+const MAX_CURSOR_STEPS: usize = if cfg!(test) { 2 } else { 8 };
 
 impl<R: Read> Reader<'_, R> {
-    /// The recent changes after `revision`. Returns `None` if some are no longer in memory, or if it is cheaper to read
-    /// family `hist` for `keys`.
-    pub fn changes_after(&self, keys: KeyRange<'_>, revision: i64) -> Option<ChangeWindow> {
-        let window = self.recent?.all_after(revision, self.revision)?;
+    /// The changes of `recent` after `revision`. Returns `None` if some are no longer in memory, or if it is cheaper to
+    /// read family `hist` for `keys`.
+    pub fn changes_after(
+        &self,
+        recent: Option<&RecentChanges>,
+        keys: KeyRange<'_>,
+        revision: i64,
+    ) -> Option<ChangeWindow> {
+        let window = recent?.all_after(revision, self.revision)?;
         let live_keys = self.counts.count_at_most(keys.lower, keys.upper);
         // Even a range without keys may have the history of many deleted ones, as the prefix of a lock does.
         let history_cost = FEW_CHANGES as u64 + live_keys * HISTORY_READ_COST_PER_KEY;
@@ -35,7 +40,7 @@ impl<R: Read> Reader<'_, R> {
         if keys.upper.is_some_and(|upper| upper <= keys.lower) {
             return Ok(0);
         }
-        if let Some(window) = self.changes_after(keys, revision) {
+        if let Some(window) = self.changes_after(self.creations_and_deletions, keys, revision) {
             return self.count_before_growth(keys, growth_in(&window, keys));
         }
 
@@ -84,28 +89,25 @@ impl<R: Read> Reader<'_, R> {
     }
 }
 
-/// The keys that the changes of `window` have created in a range, minus those that they have deleted.
-fn growth_in(window: &ChangeWindow, keys: KeyRange<'_>) -> i64 {
-    let mut growth = 0;
-    window.iter().for_each(|(change, key)| {
-        let is_creation = change.superseded == Revision::NONE;
-        if (is_creation || change.is_deletion) && keys.contains(key) {
-            growth += if is_creation { 1 } else { -1 };
-        }
-    });
-    growth
+/// The keys that were created in a range, minus those that were deleted.
+fn growth_in(creations_and_deletions: &ChangeWindow, keys: KeyRange<'_>) -> i64 {
+    let changes = creations_and_deletions.iter();
+    changes
+        .filter(|(_, key)| keys.contains(key))
+        .map(|(change, _)| if change.is_deletion { -1 } else { 1 })
+        .sum()
 }
 
 /// The versions that a range had at a past revision and that were superseded since, in the order of their keys.
-pub(crate) enum SupersededVersions<'a, R> {
+pub(crate) enum SupersededVersions<'a> {
     /// Taken from the recent changes: each key with the revision of its version.
     Listed(Peekable<vec::IntoIter<(&'a [u8], Revision)>>),
     /// Read from family `hist` while the caller advances.
-    Scanned(ChangedKeys<'a, R>),
+    Scanned(ChangedKeys<'a>),
 }
 
-impl<'a, R: Read> SupersededVersions<'a, R> {
-    /// Finds the superseded versions of the lowest `limit` keys in `window`, which has the changes after `revision`.
+impl<'a> SupersededVersions<'a> {
+    /// Finds the superseded versions of at least the lowest `limit` keys. `window` has the changes after `revision`.
     pub fn from_recent(
         window: &'a ChangeWindow,
         keys: KeyRange<'_>,
@@ -115,17 +117,19 @@ impl<'a, R: Read> SupersededVersions<'a, R> {
         // A key's later changes supersede versions newer than `revision`. So only its first change matches, and no key
         // is listed twice.
         let mut versions = Vec::new();
+        let mut wanted = keys;
         window.iter().for_each(|(change, key)| {
             let superseded = change.superseded;
-            if superseded.main <= revision && superseded != Revision::NONE && keys.contains(key) {
+            if superseded.main <= revision && superseded != Revision::NONE && wanted.contains(key) {
                 versions.push((key, superseded));
+                if versions.len() / 2 > limit {
+                    // Keep the lowest keys, and end the range after them. Most later changes then need no place.
+                    let (_, (end, _), _) = versions.select_nth_unstable(limit);
+                    wanted.upper = Some(*end);
+                    versions.truncate(limit);
+                }
             }
         });
-        if versions.len() > limit {
-            // Keep the lowest keys without sorting the others.
-            versions.select_nth_unstable(limit);
-            versions.truncate(limit);
-        }
         versions.sort_unstable();
         Self::Listed(versions.into_iter().peekable())
     }
@@ -151,23 +155,18 @@ impl<'a, R: Read> SupersededVersions<'a, R> {
 }
 
 /// Reads from family `hist` which keys of a range have changed after a revision.
-pub(crate) struct ChangedKeys<'a, R> {
-    rows: &'a R,
+pub(crate) struct ChangedKeys<'a> {
     cursor: Box<dyn Cursor + 'a>,
-    /// The end of the range, as a row key of family `hist`.
-    upper: Option<Vec<u8>>,
     /// Only changes after this revision count.
     revision: i64,
 }
 
-impl<'a, R: Read> ChangedKeys<'a, R> {
-    pub fn open(rows: &'a R, keys: KeyRange<'_>, revision: i64) -> Result<Self, Error> {
+impl<'a> ChangedKeys<'a> {
+    pub fn open(rows: &'a impl Read, keys: KeyRange<'_>, revision: i64) -> Result<Self, Error> {
         let lower = rows::history_prefix(keys.lower);
         let upper = keys.upper.map(rows::history_prefix);
         Ok(Self {
-            rows,
             cursor: rows.scan(Family::History, &lower, upper.as_deref())?,
-            upper,
             revision,
         })
     }
@@ -198,13 +197,11 @@ impl<'a, R: Read> ChangedKeys<'a, R> {
     fn skip_to(&mut self, target: &[u8]) -> Result<(), Error> {
         for _ in 0..MAX_CURSOR_STEPS {
             self.cursor.next()?;
-            if !self.cursor.is_valid() || self.cursor.key() >= target {
+            if !self.cursor.is_before(target) {
                 return Ok(());
             }
         }
-        self.cursor = self
-            .rows
-            .scan(Family::History, target, self.upper.as_deref())?;
+        self.cursor.skip_to(target)?;
         Ok(())
     }
 }

@@ -136,6 +136,8 @@ pub(crate) struct Reader<'a, R> {
     pub version_cache: Option<&'a VersionCache>,
     /// The recent changes in memory. The writer has none, because they lack the changes of its uncommitted batch.
     pub recent: Option<&'a RecentChanges>,
+    /// Like `recent`, but only the changes that affect a count.
+    pub creations_and_deletions: Option<&'a RecentChanges>,
     /// The counts of earlier reads. The writer has none, because its batch may still be dropped.
     pub past_counts: Option<&'a PastCounts>,
     /// The newest revision in the state.
@@ -384,7 +386,7 @@ impl<R: Read> Reader<'_, R> {
         sink: &mut impl Sink,
     ) -> Result<bool, Error> {
         let mut cursor = self.rows.scan(Family::Current, keys.lower, keys.upper)?;
-        let changes_in_memory = self.changes_after(keys, revision);
+        let changes_in_memory = self.changes_after(self.recent, keys, revision);
         let mut superseded = match &changes_in_memory {
             // One more than the limit shows whether there are more.
             Some(window) => {

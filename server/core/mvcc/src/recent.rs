@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::revision::Revision;
 
-/// Maximum memory of all changes: 70,000 changes of keys of 20 bytes, or 30,000 of 100 bytes.
+/// Maximum memory of one list: 70,000 changes of keys of 20 bytes, or 30,000 of 100 bytes.
 const MAX_BYTES: usize = if cfg!(test) { 2000 } else { 4 << 20 };
 /// A chunk of this size takes no more changes. Chunks are small, because the writer copies the last one if a reader
 /// holds it.
@@ -58,7 +58,7 @@ impl Chunk {
     }
 }
 
-/// The changes of a store, shared by all its views. A view ignores those after its own revision.
+/// The changes of a store, or those of one kind. All views share the list, and ignore what follows their own revision.
 #[derive(Clone, Debug)]
 pub(crate) struct RecentChanges(Arc<Mutex<Chunks>>);
 

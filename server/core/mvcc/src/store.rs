@@ -55,6 +55,8 @@ pub struct View<S> {
     pub(crate) counters: Counters,
     pub(crate) compacted: i64,
     pub(crate) recent: RecentChanges,
+    /// A count at a past revision needs only these changes. Most changes are updates, so they reach further back.
+    pub(crate) creations_and_deletions: RecentChanges,
     past_counts: PastCounts,
     /// Hashes of compactions, the oldest revision first; all views share them.
     hashes: Arc<Mutex<Vec<KeyValueHash>>>,
@@ -89,6 +91,7 @@ impl<E: Engine> Store<E> {
             counters,
             compacted: scheduled.max(finished),
             recent: RecentChanges::after(counters.revision),
+            creations_and_deletions: RecentChanges::after(counters.revision),
             past_counts: PastCounts::default(),
             hashes: Arc::default(),
         };
@@ -346,6 +349,7 @@ impl<S: Read> View<S> {
             counts: &self.counts,
             version_cache: None,
             recent: Some(&self.recent),
+            creations_and_deletions: Some(&self.creations_and_deletions),
             past_counts: Some(&self.past_counts),
             revision: self.counters.revision,
             compacted: self.compacted,

@@ -156,6 +156,7 @@ impl<'a, E: Engine> Writer<'a, E> {
             counts: &self.counts,
             version_cache: Some(&self.version_cache),
             recent: None,
+            creations_and_deletions: None,
             past_counts: None,
             revision: self.visible_revision(),
             compacted: self.compacted,
@@ -392,10 +393,13 @@ impl<'a, E: Engine> Writer<'a, E> {
         }
 
         let changes = Changes::new(batch, self.changes);
-        self.store
-            .view_ref()
-            .recent
-            .append(changes.without_values(), self.compacted);
+        let view = self.store.view_ref();
+        view.recent.append(changes.without_values(), self.compacted);
+        let creations_and_deletions = changes
+            .without_values()
+            .filter(|(change, _)| change.is_deletion || change.superseded == Revision::NONE);
+        view.creations_and_deletions
+            .append(creations_and_deletions, self.compacted);
         let compaction_hash = self.store.publish(
             self.counts,
             self.counters,

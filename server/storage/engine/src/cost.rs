@@ -103,6 +103,38 @@ fn merge_frees_scans_from_scattered_tombstones() {
     assert!(is_merged, "{} entries", visited_entries());
 }
 
+/// Like a list of Kubernetes' leases: each key was renewed so often that the recent changes do not reach the revision.
+#[test]
+fn first_page_of_an_old_list_reads_only_its_own_history() {
+    const KEYS: usize = 5000;
+    const RENEWALS: usize = 20;
+    const PAGE_KEYS: usize = 10;
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let folder = tempfile::tempdir().unwrap();
+    let mut run = Run::new(folder.path(), 1);
+    let key = |number| format!("a/{number:07}");
+    let put_all = || (0..KEYS).map(|number| Write::put(key(number), 0)).collect();
+    run.write(put_all());
+    let past = run.store.view().revision();
+    run.write(vec![Write::Delete(key(1)), Write::Delete(key(2))]);
+    (0..RENEWALS).for_each(|_| run.write(put_all()));
+    run.write(vec![Write::put(key(KEYS), 0)]);
+
+    let page = RangeRequest {
+        key: "a/".into(),
+        range_end: "a0".into(),
+        revision: past,
+        limit: PAGE_KEYS as i64,
+        ..RangeRequest::default()
+    };
+    let view = run.drained_view();
+    let (response, cost) = measure(|| view.range(&page).unwrap());
+    assert_eq!(response.count as usize, KEYS);
+    // The rows of the page in two families, and a bucket at each end. Each may have all its versions.
+    let max_entries = 2 * (PAGE_KEYS + law::BUCKET_KEYS) * RENEWALS;
+    assert!(cost.entries <= max_entries, "{cost:?}");
+}
+
 /// After a restart the recent changes are gone, and the count of the first page needs the history of the whole range.
 #[test]
 fn later_pages_of_an_old_list_read_only_their_own_history() {

@@ -122,6 +122,13 @@ impl Cursor for RocksCursor<'_> {
         self.iterator.next();
         self.update_row()
     }
+
+    fn skip_to(&mut self, key: &[u8]) -> Result<(), EngineError> {
+        if !self.is_before(key) {
+            return Ok(());
+        }
+        self.seek(key)
+    }
 }
 
 /// A cursor that jumps over the known gaps of deleted rows, and records new ones. See `gaps.rs`.
@@ -276,6 +283,22 @@ impl Cursor for GapCursor<'_> {
         }
         if self.skip_limited.hit_skip_limit {
             self.cross_gaps()?;
+        }
+        Ok(())
+    }
+
+    fn skip_to(&mut self, key: &[u8]) -> Result<(), EngineError> {
+        if !self.is_before(key) {
+            return Ok(());
+        }
+        self.no_skip_limit = None;
+        self.follows_gap = false;
+        self.skip_limited.row = None;
+        if self.advance_to(End::Before(key.to_vec())) {
+            self.skip_limited.seek(key)?;
+            if self.skip_limited.hit_skip_limit {
+                self.cross_gaps()?;
+            }
         }
         Ok(())
     }

@@ -60,6 +60,8 @@ pub enum Request {
     PastPage {
         limit: i64,
     },
+    /// A page of 10 keys at any revision from the past on, so that no request profits from the count of an earlier one.
+    FirstPastPage,
     Count,
     /// The key of the prefix that was created first.
     OldestKey,
@@ -85,6 +87,7 @@ impl Request {
         ("page-500", Self::Page { limit: 500 }),
         ("past-10", Self::PastPage { limit: 10 }),
         ("past-500", Self::PastPage { limit: 500 }),
+        ("past-first", Self::FirstPastPage),
         ("count", Self::Count),
         ("oldest", Self::OldestKey),
         ("watch", Self::WatchFromPast),
@@ -133,7 +136,7 @@ impl Request {
         reader
     }
 
-    /// Sends the request. Returns a summary of the response to compare between servers, or `None` for a write workload.
+    /// Sends the request. Returns a summary of the response to compare between servers, or `None` if it is random.
     pub async fn send(self, channel: Channel, revisions: Revisions) -> Option<Answer> {
         let mut kv = KvClient::new(channel.clone());
         let random_put = || put(PREFIX, rand::random_range(0..PLAIN_KEYS), VALUE_BYTES);
@@ -147,6 +150,15 @@ impl Request {
                 revision: revisions.past,
                 ..whole_prefix()
             },
+            Self::FirstPastPage => {
+                let page = RangeRequest {
+                    limit: 10,
+                    revision: rand::random_range(revisions.past..revisions.last),
+                    ..whole_prefix()
+                };
+                send_range(channel, page).await.unwrap();
+                return None;
+            }
             Self::Count => RangeRequest {
                 count_only: true,
                 ..whole_prefix()

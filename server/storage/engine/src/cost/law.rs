@@ -100,6 +100,8 @@ impl KeyChanges {
 pub struct Model {
     keys: BTreeMap<String, KeyChanges>,
     revision: i64,
+    /// The revisions of the creations and deletions of keys.
+    creations_and_deletions: Vec<i64>,
     pub compacted: i64,
     /// The revision at which the store was last opened.
     pub opened_at: i64,
@@ -112,7 +114,11 @@ impl Model {
             revision,
             value_bytes,
         };
-        self.keys.entry(key).or_default().changes.push(change);
+        let history = self.keys.entry(key).or_default();
+        if history.exists_now() != value_bytes.is_some() {
+            self.creations_and_deletions.push(revision);
+        }
+        history.changes.push(change);
         self.revision = revision;
     }
 
@@ -173,30 +179,35 @@ impl Model {
             found += usize::from(key.exists_at(request.revision));
             needs_more
         });
-        let mut entries = scan_entries(walked, KeyChanges::exists_now);
+        let walked: Vec<_> = walked.collect();
+        let mut entries = scan_entries(walked.iter().copied(), KeyChanges::exists_now);
 
         // The count needs the bucket at each end of the range.
         entries += self.entries_from_bucket_start(text(&request.key))
             + self.entries_from_bucket_start(text(&request.range_end));
 
-        // Without the recent changes, listing and counting the keys each read the history of the range. They step over
-        // a limited number of versions for each key.
-        if self.reads_history_family(request) {
-            let has_history = |key: &KeyChanges| key.count_after(self.compacted) > 0;
-            entries += 2 * scan_entries(self.range(request), has_history);
+        // Without the recent changes, the page reads the history of its keys. Without the recent creations and deletions,
+        // the count reads that of the whole range. Both step over a limited number of versions for each key.
+        let has_history = |key: &KeyChanges| key.count_after(self.compacted) > 0;
+        let changes = (self.revision - request.revision).max(0) as usize;
+        if self.reads_history_family(request, changes) {
+            entries += scan_entries(walked.into_iter(), has_history);
+        }
+        let counted = self.creations_and_deletions.iter().rev();
+        let counted = counted.take_while(|revision| **revision > request.revision);
+        if self.reads_history_family(request, counted.count()) {
+            entries += scan_entries(self.range(request), has_history);
         }
         entries
     }
 
-    /// Whether a range may read family `hist`: the changes since its revision are not in memory, or cost more to check.
-    fn reads_history_family(&self, request: &RangeRequest) -> bool {
-        let changes_since = (self.revision - request.revision).max(0) as usize;
+    /// Whether a range that needs this many `changes` may read family `hist`: they are not in memory, or cost more to
+    /// check.
+    fn reads_history_family(&self, request: &RangeRequest, changes: usize) -> bool {
         let live_keys = self.range(request).filter(|key| key.exists_now()).count();
-        let is_recent = request.revision + 1 >= self.first_recent_revision();
-        changes_since > 0
-            && (!is_recent
-                || changes_since + CHUNK_CHANGES
-                    > MIN_HISTORY_READ_COST + live_keys * HISTORY_READ_COST_PER_KEY)
+        let history_cost = MIN_HISTORY_READ_COST + live_keys * HISTORY_READ_COST_PER_KEY;
+        request.revision < self.opened_at
+            || changes + CHUNK_CHANGES > history_cost.min(RECENT_CHANGES as usize)
     }
 
     fn range(&self, request: &RangeRequest) -> impl Iterator<Item = &KeyChanges> {
