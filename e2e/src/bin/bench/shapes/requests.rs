@@ -60,7 +60,7 @@ pub enum Request {
     PastPage {
         limit: i64,
     },
-    /// A page of 10 keys at any revision from the past on, so that no request profits from the count of an earlier one.
+    /// A page of 10 keys at any revision from the past on. If there are many, a cached count rarely serves it.
     FirstPastPage,
     Count,
     /// The key of the prefix that was created first.
@@ -136,7 +136,7 @@ impl Request {
         reader
     }
 
-    /// Sends the request. Returns a summary of the response to compare between servers, or `None` if it is random.
+    /// Sends the request. Returns a summary to compare between servers, or `None` if it writes or is random.
     pub async fn send(self, channel: Channel, revisions: Revisions) -> Option<Answer> {
         let mut kv = KvClient::new(channel.clone());
         let random_put = || put(PREFIX, rand::random_range(0..PLAIN_KEYS), VALUE_BYTES);

@@ -207,7 +207,8 @@ impl Model {
         let live_keys = self.range(request).filter(|key| key.exists_now()).count();
         let history_cost = MIN_HISTORY_READ_COST + live_keys * HISTORY_READ_COST_PER_KEY;
         request.revision < self.opened_at
-            || changes + CHUNK_CHANGES > history_cost.min(RECENT_CHANGES as usize)
+            || changes > RECENT_CHANGES as usize
+            || changes + CHUNK_CHANGES > history_cost
     }
 
     fn range(&self, request: &RangeRequest) -> impl Iterator<Item = &KeyChanges> {
