@@ -1,6 +1,6 @@
 # For machines with a container engine; `make images` makes the same without one.
-#   docker build --target cairn -t cairn.test/cairn:0.2.2 .
-#   docker build --target cairn-operator -t cairn.test/cairn-operator:0.2.2 .
+#   docker build --target cairn -t cairn.test/cairn:0.2.3 .
+#   docker build --target cairn-operator -t cairn.test/cairn-operator:0.2.3 .
 FROM docker.io/library/rust:1.95-bookworm AS build
 RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends g++ libclang-dev && rm -rf /var/lib/apt/lists/*
 WORKDIR /src

@@ -158,7 +158,7 @@ async fn put_all(url: &str, keys: impl Iterator<Item = usize>) {
     KvClient::new(client::channel(url)).txn(txn).await.unwrap();
 }
 
-/// Asserts that both servers have the same keys at each of the revisions, and the same hash.
+/// Asserts that both servers have the same keys and count at each of the revisions, and the same hash.
 async fn assert_same_history(servers: [&Server; 2], revisions: [i64; 3]) {
     for revision in revisions {
         let read = async |server: &Server| {
@@ -168,8 +168,13 @@ async fn assert_same_history(servers: [&Server; 2], revisions: [i64; 3]) {
                 revision,
                 ..RangeRequest::default()
             };
+            let only_count = RangeRequest {
+                count_only: true,
+                ..all.clone()
+            };
             let mut kv = KvClient::new(client::channel(server.url()));
-            kv.range(all).await.unwrap().into_inner().kvs
+            let count = kv.range(only_count).await.unwrap().into_inner().count;
+            (count, kv.range(all).await.unwrap().into_inner().kvs)
         };
         assert!(
             read(servers[0]).await == read(servers[1]).await,
@@ -224,4 +229,43 @@ async fn long_compaction_keeps_concurrent_writes() {
     }
     let previous_release = Server::start(Kind::CairnRelease(release), cairn_folder.path(), &[]);
     assert_same_history([&etcd, &previous_release], revisions).await;
+}
+
+/// Releases up to 0.2.2 do not extend the index of changes, so after a rollback it has a gap.
+#[tokio::test(flavor = "multi_thread")]
+async fn history_survives_upgrades_and_rollbacks() {
+    const TXN_KEYS: usize = 100;
+    let release = previous::oldest();
+    if release.program("cairn").is_none() {
+        return println!("{} is not in this clone: not tried", release.commit());
+    }
+    let [etcd_folder, cairn_folder] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let etcd = Server::start(Kind::Etcd, etcd_folder.path(), &[]);
+    let old = Kind::CairnRelease(release);
+
+    // One transaction is less than a chunk of the index, which the next start can make up for. Ten are more.
+    let turns = [
+        (old, 10),
+        (Kind::Cairn, 10),
+        (old, 1),
+        (Kind::Cairn, 10),
+        (old, 10),
+    ];
+    let mut revision = 1;
+    for (kind, transactions) in turns.into_iter().chain([(Kind::Cairn, 10); 2]) {
+        let mut cairn = Server::start(kind, cairn_folder.path(), &[]);
+        for _ in 0..transactions {
+            // Each transaction changes half of the previous one's keys, and creates as many.
+            let first = revision as usize * TXN_KEYS / 2;
+            for url in [etcd.url(), cairn.url()] {
+                put_all(url, (first..).take(TXN_KEYS)).await;
+            }
+            revision += 1;
+        }
+        for age in [0, 5, 10, 15] {
+            let revisions = [1, 2, 3].map(|older| (revision - age - older).max(1));
+            assert_same_history([&etcd, &cairn], revisions).await;
+        }
+        assert!(cairn.stop().success());
+    }
 }

@@ -34,7 +34,9 @@ struct Shape {
 
 /// The shapes that people's programs are known to leave.
 fn known_shapes() -> Vec<Shape> {
-    use Step::{Compact, DeleteAll, DeleteHead, Fill, PutObjectsElsewhere, TakeLocks};
+    use Step::{
+        Compact, DeleteAll, DeleteHead, Fill, PutObjectsElsewhere, Renew, Restart, TakeLocks,
+    };
     let overwrite = |keys, puts| Step::Overwrite { keys, puts };
     let thin = |keys, kept_one_in| Step::Thin { keys, kept_one_in };
     let shape = |name: &str, before_past: &[Step], after_past: &[Step]| Shape {
@@ -48,8 +50,15 @@ fn known_shapes() -> Vec<Shape> {
         shape("hot-key", &[Fill(100), overwrite(1, 50_000)], &[]),
         // Like the leases of Kubernetes' nodes.
         shape("renewed", &[Fill(5000); 9], &[overwrite(4000, 4000)]),
-        // The same, read from before the changes that Cairn has in memory.
+        // The same in no order of keys, so that the versions of a page are not adjacent.
+        shape("shuffled", &[Renew(5000); 3], &[Renew(5000); 3]),
+        // Read from far back, and from before the server's start.
         shape("long-renewed", &[Fill(5000); 20], &[Fill(5000); 20]),
+        shape(
+            "restarted",
+            &[Fill(5000); 20],
+            &[&[Fill(5000); 60][..], &[Restart]].concat(),
+        ),
         shape("queue", &[Fill(57_000), DeleteHead(56_000), Compact], &[]),
         shape("emptied", &[Fill(100_000), DeleteAll, Compact], &[]),
         shape(
@@ -97,10 +106,8 @@ pub async fn run(report: &mut Report, arguments: &Arguments) -> bool {
 
     let mut results = Vec::new();
     for shape in shapes {
-        report.print(&format!(
-            "{}: {:?}, the past, {:?}",
-            shape.name, shape.before_past, shape.after_past
-        ));
+        let [before, after] = [&shape.before_past, &shape.after_past].map(|steps| describe(steps));
+        report.print(&format!("{}: {before}, the past, {after}", shape.name));
         let cairn_store = ShapedStore::start(Kind::Cairn, &shape).await;
         let baseline_store = ShapedStore::start(arguments.baseline().kind(), &shape).await;
         for &(request_name, request) in shape.requests {
@@ -133,6 +140,15 @@ pub async fn run(report: &mut Report, arguments: &Arguments) -> bool {
         }
     }
     report.conclude("no line uses more CPU or is slower, beyond the spread")
+}
+
+/// The steps as text, with a repeated step named once.
+fn describe(steps: &[Step]) -> String {
+    let runs = steps.chunk_by(|a, b| a == b).map(|run| match run.len() {
+        1 => format!("{:?}", run[0]),
+        count => format!("{count} x {:?}", run[0]),
+    });
+    format!("[{}]", runs.collect::<Vec<_>>().join(", "))
 }
 
 /// One member with a store of some shape.

@@ -9,7 +9,6 @@ use crate::{
     engine::{Family, Read},
     error::Error,
     event::{Event, EventKind, RevisionEvents},
-    recent::RecentChange,
     revision::Revision,
     store::View,
 };
@@ -25,13 +24,11 @@ pub struct Changes {
 #[derive(Clone, Debug)]
 pub(crate) struct Change {
     pub revision: Revision,
-    /// The version that the change replaced or deleted; [`Revision::NONE`] if it created the key.
-    pub superseded: Revision,
     pub kind: EventKind,
     /// The key and the encoded KeyValue, as spans of the batch's buffer.
     pub key: Span,
     pub kv: Span,
-    /// The event's `prev_kv`: the version from before the whole request, which may be older than `superseded`.
+    /// The event's `prev_kv`: the version from before the whole request.
     pub previous: Option<Previous>,
     /// The bytes that the change adds to the size of all current KeyValues; negative if it frees some.
     pub growth: i64,
@@ -127,20 +124,6 @@ impl Changes {
                 self.batch.bytes_at(change.key),
                 change.growth,
             )
-        })
-    }
-
-    /// Each change as a [`RecentChange`], paired with its key.
-    pub(crate) fn without_values(&self) -> impl Iterator<Item = (RecentChange, &[u8])> {
-        self.changes.iter().map(|change| {
-            let recent = RecentChange {
-                revision: change.revision,
-                superseded: change.superseded,
-                is_deletion: change.kind == EventKind::Delete,
-                // A key is part of a log entry, which is shorter than 4 GiB.
-                key_length: change.key.len() as u32,
-            };
-            (recent, self.batch.bytes_at(change.key))
         })
     }
 

@@ -38,7 +38,7 @@ pub struct CheckSummary {
 
 impl<S: Read> View<S> {
     /// Reads all rows, several times, in bounded memory. Checks each key's newest version against its history and its
-    /// lease, the version that each change superseded, the counts of keys, and the counters.
+    /// lease, the version that each change superseded, the index of changes, the counts of keys, and the counters.
     ///
     /// # Errors
     /// [`Error::Damaged`] with the first inconsistent row, or an engine error.
@@ -68,6 +68,7 @@ impl<S: Read> View<S> {
             attachment_count,
         )?;
         self.check_bytes()?;
+        self.change_index.check(&self.snapshot, self.compacted)?;
 
         Ok(CheckSummary {
             keys: key_count,
@@ -495,12 +496,14 @@ mod tests {
             Family::Key,
             Family::Current,
             Family::History,
+            Family::ChangeIndex,
             Family::Count,
             Family::LeaseKey,
         ] {
             let rows = view(&filled_engine());
             let mut cursor = rows.snapshot().scan(family, b"", None).unwrap();
-            while cursor.is_valid() {
+            // Without its last row, the extent, the index of changes is a valid one that begins later.
+            while cursor.is_valid() && cursor.key() != b"extent" {
                 let key = Bytes::copy_from_slice(cursor.key());
                 let value = cursor.value().to_vec();
                 // Each row is damaged in two ways, each in a new store: deleted (`None`), and changed.

@@ -403,8 +403,10 @@ fn check_import_equals_its_source<B: EngineFactory>(factory: &mut B) {
     let imported = Store::open(Arc::new(engine)).unwrap().view();
 
     let comparable_rows = |mut model: Model| {
-        // The boundaries of the count buckets depend on the order in which keys were written.
-        model.retain(|(family, key), _| *family != Family::Count && !is_internal_row(*family, key));
+        // The boundaries of count buckets and of chunks of changes depend on the order of writes and compactions.
+        model.retain(|(family, key), _| {
+            ![Family::Count, Family::ChangeIndex].contains(family) && !is_internal_row(*family, key)
+        });
         model
     };
     assert_eq!(

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::{
     bucket_keys::{BucketKeys, KeyList},
-    engine::{Family, Read},
+    engine::{Family, Read, is_empty_range},
     error::Error,
     overlay::{Overlaid, Overlay},
 };
@@ -99,7 +99,7 @@ impl Counts {
         lower: &[u8],
         upper: Option<&[u8]>,
     ) -> Result<u64, Error> {
-        if upper.is_some_and(|upper| upper <= lower) {
+        if is_empty_range(lower, upper) {
             return Ok(0);
         }
         let first_bucket = self.find_bucket(lower);

@@ -18,6 +18,9 @@ pub enum Family {
     Current,
     /// User key + revision of a change → the revision that it superseded. Named `hist` on disk and in messages.
     History,
+    /// Revision → the keys that changed up to it, without values. See `change_index.rs`. Named `default` on disk: every
+    /// RocksDB has a family of that name, so releases from before the index still open the files.
+    ChangeIndex,
     /// First key of a group of adjacent keys → how many keys the group has. See `counts.rs`.
     Count,
     /// Lease ID + user key → nothing: the keys attached to a lease.
@@ -44,14 +47,20 @@ pub enum Family {
 
 impl Family {
     /// The families that are derived from others and that etcd does not have.
-    pub(crate) const DERIVED: [Self; 4] =
-        [Self::Current, Self::History, Self::Count, Self::LeaseKey];
+    pub(crate) const DERIVED: [Self; 5] = [
+        Self::Current,
+        Self::History,
+        Self::ChangeIndex,
+        Self::Count,
+        Self::LeaseKey,
+    ];
 
     /// Every family, in the order of declaration, so that `family as usize` is its index.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::Key,
         Self::Current,
         Self::History,
+        Self::ChangeIndex,
         Self::Count,
         Self::LeaseKey,
         Self::Meta,
@@ -71,6 +80,7 @@ impl Family {
             Self::Key => "key",
             Self::Current => "cur",
             Self::History => "hist",
+            Self::ChangeIndex => "default",
             Self::Count => "count",
             Self::LeaseKey => "leasekey",
             Self::Meta => "meta",
@@ -148,6 +158,11 @@ pub trait Read {
         lower: &[u8],
         upper: Option<&[u8]>,
     ) -> Result<Box<dyn Cursor + 'a>, EngineError>;
+}
+
+/// Whether the bounds of a scan meet or cross, so that no key is between them.
+pub fn is_empty_range(lower: &[u8], upper: Option<&[u8]>) -> bool {
+    upper.is_some_and(|upper| upper <= lower)
 }
 
 /// A position in a scan.

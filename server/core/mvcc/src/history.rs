@@ -1,7 +1,7 @@
-//! Past events for watchers, in revision order. For recent changes, the keys are in memory, so only the wanted rows of
-//! family `key` are read. For older changes, all rows of that family are scanned.
+//! Past events for watchers, in revision order. The index of changes has their keys, so only the wanted rows of family
+//! `key` are read. Where that index does not reach, all rows of the family are scanned.
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 use prost::Message;
@@ -12,7 +12,6 @@ use crate::{
     event::{Event, EventKind},
     key_value::leading_key,
     reader::{decode_kv, decode_row_key, decode_shared_kv, missing_row_error},
-    recent::ChangeWindow,
     revision::{Revision, RowKey},
     rows,
     store::View,
@@ -21,7 +20,7 @@ use crate::{
 /// The bytes that each event adds to the size of a piece besides its own. This bounds the number of small events.
 const EVENT_OVERHEAD: usize = size_of::<(Revision, Event)>();
 
-/// The bytes that a skipped recent change adds to the size of a piece. This bounds the time that one piece takes.
+/// The bytes that a skipped change of the index adds to the size of a piece. This bounds the time that one piece takes.
 const SKIPPED_CHANGE_BYTES: usize = 32;
 
 /// What a reader of the history wants of one change.
@@ -105,14 +104,13 @@ impl<S: Read> View<S> {
             revision_bytes: 0,
         };
 
-        // The recent changes are used only after the compacted revision. They still list that revision's changes, but a
-        // compaction may have deleted some of its rows. Everything before the window is scanned.
-        let first_uncompacted = from.max(Revision::start(self.compacted + 1));
-        let window = self.recent.between(first_uncompacted, self.revision());
-        let mut next_piece_start =
-            self.scan_changes(from..window.start, &mut select, &mut piece)?;
+        // The index is used only after the compacted revision. It may still list that revision's changes, but a
+        // compaction may have deleted some of its rows.
+        let first_indexed = self.change_index.first_revision().max(self.compacted + 1);
+        let indexed = from.max(Revision::start(first_indexed));
+        let mut next_piece_start = self.scan_changes(from..indexed, &mut select, &mut piece)?;
         if next_piece_start.is_none() {
-            next_piece_start = self.look_up_changes(&window, &mut select, &mut piece)?;
+            next_piece_start = self.look_up_changes(indexed, &mut select, &mut piece)?;
         }
         Ok(HistoryPiece {
             events: piece.events,
@@ -157,11 +155,11 @@ impl<S: Read> View<S> {
         Ok(None)
     }
 
-    /// Adds the selected changes of `window` to `piece`, and reads only their rows. If the piece becomes full, returns
-    /// where the next piece starts.
+    /// Adds the selected changes from `from` on to `piece`, and reads only their rows. If the piece becomes full,
+    /// returns where the next piece starts.
     fn look_up_changes(
         &self,
-        window: &ChangeWindow,
+        from: Revision,
         select: &mut impl FnMut(Revision, &[u8]) -> Selection,
         piece: &mut PieceBuilder,
     ) -> Result<Option<Revision>, Error> {
@@ -171,16 +169,17 @@ impl<S: Read> View<S> {
         let mut run_length = 0;
         let mut run_cursor: Option<Box<dyn Cursor + '_>> = None;
 
-        for (change, key) in window.iter() {
+        let index = &self.change_index;
+        index.visit_from(&self.snapshot, from, |change| {
             if let Some(next) = piece.begin_change(change.revision) {
-                return Ok(Some(next));
+                return Ok(ControlFlow::Break(next));
             }
-            let selection = select(change.revision, key);
+            let selection = select(change.revision, change.key);
             if selection == Selection::Skip {
                 piece.add_bytes(SKIPPED_CHANGE_BYTES);
                 run_length = 0;
                 run_cursor = None;
-                continue;
+                return Ok(ControlFlow::Continue(()));
             }
 
             let row_key = RowKey {
@@ -206,8 +205,8 @@ impl<S: Read> View<S> {
                 row_key.revision,
                 self.read_event(row_key, value, selection)?,
             );
-        }
-        Ok(None)
+            Ok(ControlFlow::Continue(()))
+        })
     }
 
     /// The event of a row of family `key`.

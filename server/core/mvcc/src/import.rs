@@ -1,5 +1,5 @@
 //! Fills an empty engine from the rows of etcd's buckets: a snapshot of another member, or the database of an etcd. The
-//! rest is derived: families `cur`, `hist`, `count` and `leasekey`, and the counters.
+//! rest is derived: families `cur`, `hist`, `count` and `leasekey`, the index of changes, and the counters.
 //!
 //! The rows of `key` arrive in revision order, so user keys arrive in any order. The newest version of each is looked
 //! up in the engine itself, a batch at a time. Memory is bounded by one batch, and by the row keys of family `count`.
@@ -13,6 +13,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::{
     batch::WriteBatch,
+    change_index::{ChangeIndex, IndexedChange},
     counts::{self, KEYS_PER_IMPORTED_BUCKET},
     engine::{Engine, Family, Read},
     error::Error,
@@ -38,6 +39,7 @@ pub struct Import<'a, E: Engine> {
     /// The revision of the last scheduled compaction: nothing older can be read. -1 if there is none.
     scheduled_compaction: i64,
     counters: Counters,
+    change_index: ChangeIndex,
     /// The last row key added to a family other than `key`. Keys must ascend within a family.
     last_row_key: Option<(Family, Bytes)>,
     last_revision: Option<Revision>,
@@ -78,6 +80,7 @@ impl<'a, E: Engine> Import<'a, E> {
             finished_compaction: -1,
             scheduled_compaction: -1,
             counters: Counters::EMPTY,
+            change_index: ChangeIndex::default(),
             last_row_key: None,
             last_revision: None,
             other_rows: WriteBatch::default(),
@@ -190,6 +193,7 @@ impl<'a, E: Engine> Import<'a, E> {
         self.write_pending()?;
         self.write_counts()?;
         let mut batch = WriteBatch::default();
+        self.change_index.save_tail(&mut batch);
         for (key, value) in self.meta {
             batch.put(Family::Meta, key, value);
         }
@@ -219,11 +223,11 @@ impl<'a, E: Engine> Import<'a, E> {
             leases: existing_leases(self.engine, &versions)?,
             ..DerivedRows::default()
         };
+        let mut batch = WriteBatch::default();
         for version in &versions {
-            self.derive(&mut derived, version)?;
+            self.derive(&mut derived, &mut batch, version)?;
         }
 
-        let mut batch = WriteBatch::default();
         for version in versions {
             batch.put(Family::Key, version.encoded_key, version.value);
         }
@@ -233,8 +237,14 @@ impl<'a, E: Engine> Import<'a, E> {
         Ok(())
     }
 
-    /// Checks a version, and adds its rows of the families `hist`, `leasekey` and `cur` to `derived`.
-    fn derive(&self, derived: &mut DerivedRows, version: &Version) -> Result<(), Error> {
+    /// Checks a version, and adds its rows of the families `hist`, `leasekey` and `cur` to `derived`. Those of the
+    /// index of changes go to `batch`.
+    fn derive(
+        &mut self,
+        derived: &mut DerivedRows,
+        batch: &mut WriteBatch,
+        version: &Version,
+    ) -> Result<(), Error> {
         let Version {
             row_key,
             encoded_key,
@@ -271,6 +281,13 @@ impl<'a, E: Engine> Import<'a, E> {
                 rows::history_key(&kv.key, row_key.revision),
                 rows::encode_superseded(superseded),
             ));
+            let change = IndexedChange {
+                revision: row_key.revision,
+                superseded: superseded.revision,
+                is_deletion: row_key.tombstone,
+                key: &kv.key,
+            };
+            self.change_index.add(change, value.len(), batch);
         }
 
         if let Some(previous) = &previous {

@@ -14,6 +14,7 @@
 
 mod batch;
 mod bucket_keys;
+mod change_index;
 mod changes;
 mod check;
 mod compaction;
@@ -35,7 +36,6 @@ mod overlay;
 mod past;
 mod past_counts;
 mod reader;
-mod recent;
 mod revision;
 mod rows;
 mod shortlist;
@@ -53,7 +53,7 @@ pub use batch::{RowChange, WriteBatch};
 pub use changes::Changes;
 pub use check::CheckSummary;
 pub use compaction::{CompactionHash, CompactionProgress};
-pub use engine::{Cursor, Engine, EngineError, Family, Fault, Read};
+pub use engine::{Cursor, Engine, EngineError, Family, Fault, Read, is_empty_range};
 pub use error::Error;
 pub use event::{Event, EventKind, RevisionEvents};
 pub use hash::KeyValueHash;

@@ -8,7 +8,7 @@ use parking_lot::RwLock;
 
 use crate::{
     batch::WriteBatch,
-    engine::{Cursor, Engine, EngineError, Family, Read},
+    engine::{Cursor, Engine, EngineError, Family, Read, is_empty_range},
 };
 
 type Rows = BTreeMap<Bytes, Bytes>;
@@ -33,7 +33,7 @@ impl MemSnapshot {
         upper: Option<&[u8]>,
     ) -> Box<dyn Iterator<Item = Row> + 'a> {
         // BTreeMap panics on crossed bounds, so those are replaced by the empty range `lower < key <= lower`.
-        let crossed = upper.is_some_and(|upper| upper <= lower);
+        let crossed = is_empty_range(lower, upper);
         let bounds = if crossed {
             (Bound::Excluded(lower), Bound::Included(lower))
         } else {

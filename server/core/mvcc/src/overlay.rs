@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::{
     batch::WriteBatch,
-    engine::{Cursor, EngineError, Family, Read},
+    engine::{Cursor, EngineError, Family, Read, is_empty_range},
     layers::merge,
 };
 
@@ -66,7 +66,7 @@ impl<R: Read> Read for Overlaid<'_, R> {
     ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
         let base = self.base.scan(family, lower, upper)?;
         // BTreeMap panics on bounds that cross; they are an empty range.
-        if upper.is_some_and(|upper| upper <= lower) {
+        if is_empty_range(lower, upper) {
             return Ok(base);
         }
 

@@ -1,47 +1,94 @@
 //! How a range at a past revision differs from the current one.
 //!
 //! The range had two kinds of versions at that revision: rows of family `cur` that have not changed since, and versions
-//! that later changes have superseded. This module finds the second kind, in the recent changes or in family `hist`.
+//! that later changes have superseded. This module finds the second kind, in the index of changes or in family `hist`.
 
 use std::{iter::Peekable, vec};
 
 use crate::{
-    engine::{Cursor, Family, Read},
+    change_index::{FEW_BYTES, RowKind, Search},
+    engine::{Cursor, Family, Read, is_empty_range},
     error::Error,
     reader::{KeyRange, Reader},
-    recent::{ChangeWindow, FEW_CHANGES, RecentChanges},
     revision::Revision,
     rows,
 };
 
-/// Reading one key's rows of family `hist` costs about as much as checking this many recent changes in memory.
-const HISTORY_READ_COST_PER_KEY: u64 = 32;
+/// Reading one key's rows of family `hist` costs about as much as looking through this many bytes of the index.
+const HISTORY_COST_BYTES_PER_KEY: usize = if cfg!(test) { 100 } else { 2048 };
+/// A range looks through at most this many bytes of the index for its versions, because it may keep all their keys.
+const MAX_LISTED_BYTES: usize = 4 << 20;
 /// A cursor steps over at most this many versions of one key. Beyond that, a seek costs less.
 const MAX_CURSOR_STEPS: usize = if cfg!(test) { 2 } else { 8 };
 
 impl<R: Read> Reader<'_, R> {
-    /// The changes of `recent` after `revision`. Returns `None` if some are no longer in memory, or if it is cheaper to
-    /// read family `hist` for `keys`.
-    pub fn changes_after(
+    /// Looking through more bytes of the index than this costs more than reading family `hist` for `keys`.
+    fn history_cost_bytes(&self, keys: KeyRange<'_>) -> usize {
+        let live_keys = self.counts.count_at_most(keys.lower, keys.upper) as usize;
+        // Even a range without keys may have the history of many deleted ones, as the prefix of a lock does.
+        FEW_BYTES + live_keys * HISTORY_COST_BYTES_PER_KEY
+    }
+
+    /// Finds the superseded versions of at least the lowest `limit` keys that a range had at a past revision.
+    pub fn superseded_versions(
         &self,
-        recent: Option<&RecentChanges>,
         keys: KeyRange<'_>,
         revision: i64,
-    ) -> Option<ChangeWindow> {
-        let window = recent?.all_after(revision, self.revision)?;
-        let live_keys = self.counts.count_at_most(keys.lower, keys.upper);
-        // Even a range without keys may have the history of many deleted ones, as the prefix of a lock does.
-        let history_cost = FEW_CHANGES as u64 + live_keys * HISTORY_READ_COST_PER_KEY;
-        (window.max_len() as u64 <= history_cost).then_some(window)
+        limit: usize,
+    ) -> Result<SupersededVersions<'_>, Error> {
+        let search = Search {
+            kind: RowKind::Changes,
+            keys,
+            revision,
+            max_bytes: self.history_cost_bytes(keys).min(MAX_LISTED_BYTES),
+        };
+        let mut versions: Vec<(Vec<u8>, Revision)> = Vec::new();
+        let mut first_unwanted: Option<Vec<u8>> = None;
+        let is_found = self.change_index.search(self.rows, &search, |change| {
+            // A key's later changes supersede versions newer than `revision`. So only its first change matches, and no
+            // key is listed twice.
+            let wanted = KeyRange {
+                upper: first_unwanted.as_deref().or(keys.upper),
+                ..keys
+            };
+            let version = change.superseded;
+            if version.main <= revision && version != Revision::NONE && wanted.contains(change.key)
+            {
+                versions.push((change.key.to_vec(), version));
+                if versions.len() / 2 > limit {
+                    // Keep the lowest keys, and end the range after them. Most later changes then need no place.
+                    versions.select_nth_unstable(limit);
+                    first_unwanted = versions.drain(limit..).next().map(|(key, _)| key);
+                }
+            }
+        })?;
+
+        if !is_found {
+            return ChangedKeys::open(self.rows, keys, revision).map(SupersededVersions::Scanned);
+        }
+        versions.sort_unstable();
+        Ok(SupersededVersions::Listed(versions.into_iter().peekable()))
     }
 
     /// How many keys a range had at a past revision.
     pub fn count_past(&self, keys: KeyRange<'_>, revision: i64) -> Result<u64, Error> {
-        if keys.upper.is_some_and(|upper| upper <= keys.lower) {
+        if is_empty_range(keys.lower, keys.upper) {
             return Ok(0);
         }
-        if let Some(window) = self.changes_after(self.creations_and_deletions, keys, revision) {
-            return self.count_before_growth(keys, growth_in(&window, keys));
+        let search = Search {
+            kind: RowKind::CreationsAndDeletions,
+            keys,
+            revision,
+            max_bytes: self.history_cost_bytes(keys),
+        };
+        let mut growth = 0;
+        let is_found = self.change_index.search(self.rows, &search, |change| {
+            if change.growth() != 0 && keys.contains(change.key) {
+                growth += change.growth();
+            }
+        })?;
+        if is_found {
+            return self.count_before_growth(keys, growth);
         }
 
         let known = self
@@ -68,7 +115,7 @@ impl<R: Read> Reader<'_, R> {
         Ok(count)
     }
 
-    /// Counts without the recent changes, by comparing the past and the present of each key that has changed.
+    /// Counts without the index, by comparing the past and the present of each key that has changed.
     fn count_from_history(&self, keys: KeyRange<'_>, revision: i64) -> Result<u64, Error> {
         let mut growth = 0;
         let mut changed_keys = ChangedKeys::open(self.rows, keys, revision)?;
@@ -89,56 +136,21 @@ impl<R: Read> Reader<'_, R> {
     }
 }
 
-/// The keys that were created in a range, minus those that were deleted.
-fn growth_in(creations_and_deletions: &ChangeWindow, keys: KeyRange<'_>) -> i64 {
-    let changes = creations_and_deletions.iter();
-    changes
-        .filter(|(_, key)| keys.contains(key))
-        .map(|(change, _)| if change.is_deletion { -1 } else { 1 })
-        .sum()
-}
-
 /// The versions that a range had at a past revision and that were superseded since, in the order of their keys.
 pub(crate) enum SupersededVersions<'a> {
-    /// Taken from the recent changes: each key with the revision of its version.
-    Listed(Peekable<vec::IntoIter<(&'a [u8], Revision)>>),
+    /// Taken from the index of changes: each key with the revision of its version.
+    Listed(Peekable<vec::IntoIter<(Vec<u8>, Revision)>>),
     /// Read from family `hist` while the caller advances.
     Scanned(ChangedKeys<'a>),
 }
 
-impl<'a> SupersededVersions<'a> {
-    /// Finds the superseded versions of at least the lowest `limit` keys. `window` has the changes after `revision`.
-    pub fn from_recent(
-        window: &'a ChangeWindow,
-        keys: KeyRange<'_>,
-        revision: i64,
-        limit: usize,
-    ) -> Self {
-        // A key's later changes supersede versions newer than `revision`. So only its first change matches, and no key
-        // is listed twice.
-        let mut versions = Vec::new();
-        let mut wanted = keys;
-        window.iter().for_each(|(change, key)| {
-            let superseded = change.superseded;
-            if superseded.main <= revision && superseded != Revision::NONE && wanted.contains(key) {
-                versions.push((key, superseded));
-                if versions.len() / 2 > limit {
-                    // Keep the lowest keys, and end the range after them. Most later changes then need no place.
-                    let (_, (end, _), _) = versions.select_nth_unstable(limit);
-                    wanted.upper = Some(*end);
-                    versions.truncate(limit);
-                }
-            }
-        });
-        versions.sort_unstable();
-        Self::Listed(versions.into_iter().peekable())
-    }
-
+impl SupersededVersions<'_> {
     /// Returns the revision of the next version, unless there is a `last_key` and the version's key is above it.
     pub fn next_until(&mut self, last_key: Option<&[u8]>) -> Result<Option<Revision>, Error> {
         match self {
             Self::Listed(versions) => {
-                let next = versions.next_if(|(key, _)| last_key.is_none_or(|last| *key <= last));
+                let next =
+                    versions.next_if(|(key, _)| last_key.is_none_or(|last| &key[..] <= last));
                 Ok(next.map(|(_, version)| version))
             }
             Self::Scanned(changed_keys) => {
@@ -162,7 +174,7 @@ pub(crate) struct ChangedKeys<'a> {
 }
 
 impl<'a> ChangedKeys<'a> {
-    pub fn open(rows: &'a impl Read, keys: KeyRange<'_>, revision: i64) -> Result<Self, Error> {
+    fn open(rows: &'a impl Read, keys: KeyRange<'_>, revision: i64) -> Result<Self, Error> {
         let lower = rows::history_prefix(keys.lower);
         let upper = keys.upper.map(rows::history_prefix);
         Ok(Self {

@@ -20,13 +20,12 @@ use proto::{
 };
 
 use crate::{
+    change_index::ChangeIndex,
     counts::Counts,
     engine::{Cursor, Family, Read},
     error::Error,
     newest::VersionCache,
-    past::{ChangedKeys, SupersededVersions},
     past_counts::PastCounts,
-    recent::RecentChanges,
     revision::{Revision, RowKey},
     rows::{self, Current},
     shortlist::Shortlist,
@@ -134,10 +133,7 @@ pub(crate) struct Reader<'a, R> {
     pub counts: &'a Counts,
     /// The writer's cache of the newest versions. Views have none.
     pub version_cache: Option<&'a VersionCache>,
-    /// The recent changes in memory. The writer has none, because they lack the changes of its uncommitted batch.
-    pub recent: Option<&'a RecentChanges>,
-    /// Like `recent`, but only the changes that affect a count.
-    pub creations_and_deletions: Option<&'a RecentChanges>,
+    pub change_index: &'a ChangeIndex,
     /// The counts of earlier reads. The writer has none, because its batch may still be dropped.
     pub past_counts: Option<&'a PastCounts>,
     /// The newest revision in the state.
@@ -386,14 +382,8 @@ impl<R: Read> Reader<'_, R> {
         sink: &mut impl Sink,
     ) -> Result<bool, Error> {
         let mut cursor = self.rows.scan(Family::Current, keys.lower, keys.upper)?;
-        let changes_in_memory = self.changes_after(self.recent, keys, revision);
-        let mut superseded = match &changes_in_memory {
-            // One more than the limit shows whether there are more.
-            Some(window) => {
-                SupersededVersions::from_recent(window, keys, revision, limit.saturating_add(1))
-            }
-            None => SupersededVersions::Scanned(ChangedKeys::open(self.rows, keys, revision)?),
-        };
+        // One more than the limit shows whether there are more.
+        let mut superseded = self.superseded_versions(keys, revision, limit.saturating_add(1))?;
 
         let mut found = 0;
         loop {

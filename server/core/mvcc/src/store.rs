@@ -12,6 +12,7 @@ use proto::{
 use crate::{
     batch::WriteBatch,
     bucket_keys::BucketKeys,
+    change_index::ChangeIndex,
     compaction::{CompactionHash, Compactions},
     counts::Counts,
     engine::{Engine, Family, Read},
@@ -20,7 +21,6 @@ use crate::{
     newest::VersionCache,
     past_counts::PastCounts,
     reader::{KeyRange, ReadBudget, Reader, decode_row_key, max_keys_to_read},
-    recent::{FEW_CHANGES, RecentChanges},
     rows::{self, Counters},
     txn::BranchPath,
     write::{Writer, first_lease_keys, lease_keys},
@@ -54,16 +54,14 @@ pub struct View<S> {
     /// The revision and the size of the store.
     pub(crate) counters: Counters,
     pub(crate) compacted: i64,
-    pub(crate) recent: RecentChanges,
-    /// A count at a past revision needs only these changes. Most changes are updates, so they reach further back.
-    pub(crate) creations_and_deletions: RecentChanges,
+    pub(crate) change_index: Arc<ChangeIndex>,
     past_counts: PastCounts,
     /// Hashes of compactions, the oldest revision first; all views share them.
     hashes: Arc<Mutex<Vec<KeyValueHash>>>,
 }
 
 impl<E: Engine> Store<E> {
-    /// Opens the store in an engine. It reads only the families `meta` and `count`, and no user keys.
+    /// Opens the store in an engine. It reads the families `meta` and `count`, and only the newest changes of keys.
     ///
     /// # Errors
     /// An engine error, or damage.
@@ -85,13 +83,13 @@ impl<E: Engine> Store<E> {
 
         let scheduled = read_compact_revision(&snapshot, rows::SCHEDULED_COMPACT)?;
         let finished = read_compact_revision(&snapshot, rows::FINISHED_COMPACT_KEY)?;
+        let compacted = scheduled.max(finished);
         let view = View {
             counts: Counts::load(&snapshot)?,
+            change_index: ChangeIndex::load(&snapshot, counters.revision, compacted)?.into(),
             snapshot,
             counters,
-            compacted: scheduled.max(finished),
-            recent: RecentChanges::after(counters.revision),
-            creations_and_deletions: RecentChanges::after(counters.revision),
+            compacted,
             past_counts: PastCounts::default(),
             hashes: Arc::default(),
         };
@@ -181,11 +179,13 @@ impl<E: Engine> Store<E> {
     pub(crate) fn publish(
         &mut self,
         counts: Counts,
+        change_index: Arc<ChangeIndex>,
         counters: Counters,
         compacted: i64,
         compact_revisions: &[i64],
     ) -> Result<Option<CompactionHash<E::Snapshot>>, Error> {
         self.view.counts = counts;
+        self.view.change_index = change_index;
         self.view.compacted = compacted;
         self.refresh_view(counters)?;
         let mut hash_job = None;
@@ -269,13 +269,10 @@ impl<S: Read> View<S> {
     pub fn visits_few_rows(&self, request: &RangeRequest) -> bool {
         let visits_all_keys = !request.count_only && max_keys_to_read(request).is_none();
         let is_current = request.revision <= 0 || request.revision >= self.revision();
-        let has_few_changes = || {
-            let window = self.recent.all_after(request.revision, self.revision());
-            window.is_some_and(|window| window.max_len() <= FEW_CHANGES)
-        };
+        let has_few_changes = self.change_index.has_few_after(request.revision);
         let is_single_key = request.range_end.is_empty();
         is_single_key
-            || (!visits_all_keys && (is_current || has_few_changes()))
+            || (!visits_all_keys && (is_current || has_few_changes))
             || self.key_count_at_most(&request.key, &request.range_end) <= FEW_KEYS
     }
 
@@ -348,8 +345,7 @@ impl<S: Read> View<S> {
             rows: &self.snapshot,
             counts: &self.counts,
             version_cache: None,
-            recent: Some(&self.recent),
-            creations_and_deletions: Some(&self.creations_and_deletions),
+            change_index: &self.change_index,
             past_counts: Some(&self.past_counts),
             revision: self.counters.revision,
             compacted: self.compacted,

@@ -3,7 +3,7 @@
 //! Both of its passes are sequential, because random reads cost ten times as much. The first reads family `hist` in key
 //! order: each change up to the compacted revision names the version that it superseded. The second reads family `key`
 //! since the last compaction, to find tombstones. It skips the revisions that the first pass has shown to have none
-//! (`tombstone_windows.rs`).
+//! (`tombstone_windows.rs`). It ends with the compacted chunks of the index of changes.
 //!
 //! The store is valid after every step, so a crash or an export may come between any two. A key's versions are deleted
 //! oldest first, each with the `hist` row that names it. Its tombstone is deleted last, so no key comes back.
@@ -15,6 +15,7 @@ use itertools::Either;
 
 use crate::{
     batch::WriteBatch,
+    change_index::RowKind,
     engine::{Family, Read},
     error::Error,
     reader::decode_row_key,
@@ -110,7 +111,7 @@ impl Sweep {
         {
             match self.read_scan(rows, &scan, &mut step)? {
                 Some(next) => self.scans.push_front(Scan { next, ..scan }),
-                None if scan.family == Family::History => self.plan_tombstone_scans(),
+                None if scan.family == Family::History => self.plan_second_pass(),
                 None => {}
             }
         }
@@ -137,6 +138,7 @@ impl Sweep {
             step.read_bytes += key.len() + value.len();
             match scan.family {
                 Family::History => self.sweep_change(key, value, step)?,
+                Family::ChangeIndex => step.batch.delete(scan.family, key),
                 _ => sweep_tombstone(key, value, step)?,
             }
             cursor.next()?;
@@ -146,7 +148,7 @@ impl Sweep {
     }
 
     /// Plans the second pass. Tombstones at the compacted revision itself stay until the next compaction.
-    fn plan_tombstone_scans(&mut self) {
+    fn plan_second_pass(&mut self) {
         // `from` is -1 before the first compaction.
         let from = self.from.max(0);
         let to = self.to;
@@ -163,7 +165,12 @@ impl Sweep {
                 next: Revision::start(range.start).encode(),
                 end: Some(Revision::start(range.end).encode()),
             });
-        self.scans = scans.collect();
+        let index_scans = RowKind::ALL.map(|kind| Scan {
+            family: Family::ChangeIndex,
+            next: kind.row_key(Revision::NONE).into(),
+            end: Some(kind.row_key(Revision::start(to + 1)).into()),
+        });
+        self.scans = scans.chain(index_scans).collect();
     }
 
     /// If a change is compacted, deletes its row of family `hist` and the version that the change superseded.

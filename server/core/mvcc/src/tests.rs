@@ -498,7 +498,11 @@ impl Harness {
 
     /// Reads the history from a random revision, in pieces of random size, and compares it with the published events.
     fn check_history(&mut self, view: &View<MemSnapshot>) {
-        let from = self.rng.random_range(0..self.model.revision + 2);
+        let mut from = self.rng.random_range(0..self.model.revision + 2);
+        // As in etcd, an unfinished compaction still shows events of its own revision that it will delete.
+        if from == self.model.compacted && self.store.compaction_pending() {
+            from += 1;
+        }
         if from < self.model.compacted {
             let read = view.history(Revision::start(from), 1, |_, _| {
                 crate::Selection::EventWithPrevious
@@ -889,6 +893,12 @@ impl Harness {
             assert!(superseding.main > self.model.compacted);
         }
 
+        // Nor is a chunk of the index that ends with one.
+        for (key, _) in all_rows(snapshot, Family::ChangeIndex) {
+            let last = Revision::from_packed_bytes(&key[1..]);
+            assert!(last.is_none_or(|last| last.main > self.model.compacted));
+        }
+
         // The counted size equals the pages of an empty etcd database plus the sum over all rows.
         let mut bytes = rows::Counters::EMPTY.used_bytes;
         for family in [Family::Key, Family::Lease, Family::Meta] {
@@ -916,8 +926,8 @@ impl Harness {
         let new = store.view();
         for family in Family::ALL {
             let filter = |(key, value): (Vec<u8>, Vec<u8>)| match family {
-                // Bucket boundaries depend on the order in which keys were written.
-                Family::Count => None,
+                // The boundaries of buckets and chunks depend on the order of writes and compactions.
+                Family::Count | Family::ChangeIndex => None,
                 // An unfinished compaction has deleted some of these rows, and the import derives them again.
                 Family::History if store.compaction_pending() => {
                     let (_, superseding) = rows::decode_history_key(&key).unwrap();
@@ -978,6 +988,33 @@ impl Harness {
         self.check_history(&view);
     }
 
+    /// Applies batches as a release that does not know the index of changes, and then starts this one again.
+    fn roll_back_and_upgrade(&mut self) {
+        let index_rows = |store: &Store<_>| all_rows(store.view().snapshot(), Family::ChangeIndex);
+        let rows_before = index_rows(&self.store);
+        for _ in 0..self.rng.random_range(1..4) {
+            self.apply_random_batch();
+        }
+
+        let mut batch = WriteBatch::default();
+        for (key, _) in index_rows(&self.store) {
+            batch.delete(Family::ChangeIndex, key);
+        }
+        for (key, value) in rows_before {
+            batch.put(Family::ChangeIndex, key, value);
+        }
+        self.engine.write(batch).unwrap();
+        self.restart();
+    }
+
+    /// Restarts the store, whose index of changes must reach as far back as before.
+    fn restart_with_index(&mut self) {
+        let first_indexed = |store: &Store<_>| store.view().change_index.first_revision();
+        let was_complete = first_indexed(&self.store) == 0;
+        self.restart();
+        assert!(!was_complete || first_indexed(&self.store) == 0);
+    }
+
     fn restart(&mut self) {
         self.store = Store::open(self.engine.clone()).unwrap();
         // Compaction hashes are kept only in memory.
@@ -987,6 +1024,7 @@ impl Harness {
         view.check().unwrap();
         assert_eq!(view.compact_revision(), self.model.compacted);
         self.check_view(&view);
+        self.check_history(&view);
     }
 }
 
@@ -1330,8 +1368,8 @@ fn sweep_skips_versions_unless_repeated() {
         steps
     });
 
-    // Without a restart most values are skipped. With one, each value takes a step.
-    assert!(steps_without_restart < KEYS / 4, "{steps_without_restart}");
+    // Without a restart most values are skipped. With one, each value takes a step. Both delete the index of changes.
+    assert!(steps_without_restart < KEYS / 3, "{steps_without_restart}");
     assert!(steps_with_restart > KEYS, "{steps_with_restart}");
 }
 
@@ -1348,8 +1386,9 @@ fn store_matches_the_model() {
                     harness.store.compaction_step().unwrap();
                 }
                 17 | 18 => harness.finish_compaction(),
-                19 => harness.restart(),
+                19 => harness.restart_with_index(),
                 20 => harness.import_interrupted(),
+                21 => harness.roll_back_and_upgrade(),
                 _ => harness.import(),
             }
         }

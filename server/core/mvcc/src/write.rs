@@ -15,6 +15,7 @@ use proto::{
 use crate::{
     batch::Span,
     bucket_keys::BucketKeys,
+    change_index::{ChangeIndex, IndexedChange},
     changes::{Change, Changes, Previous},
     compaction::CompactionHash,
     counts::Counts,
@@ -44,6 +45,7 @@ pub struct Writer<'a, E: Engine> {
     store: &'a mut Store<E>,
     overlay: Overlay,
     counts: Counts,
+    change_index: Arc<ChangeIndex>,
     counters: Counters,
     compacted: i64,
     /// Compactions of this batch, in order.
@@ -80,6 +82,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         let view = store.view_ref();
         Self {
             counts: view.counts.clone(),
+            change_index: Arc::clone(&view.change_index),
             counters: view.counters,
             compacted: view.compacted,
             overlay: Overlay::default(),
@@ -155,8 +158,7 @@ impl<'a, E: Engine> Writer<'a, E> {
             rows,
             counts: &self.counts,
             version_cache: Some(&self.version_cache),
-            recent: None,
-            creations_and_deletions: None,
+            change_index: &self.change_index,
             past_counts: None,
             revision: self.visible_revision(),
             compacted: self.compacted,
@@ -282,6 +284,8 @@ impl<'a, E: Engine> Writer<'a, E> {
         }
         self.compacted = revision;
         self.compact_revisions.push(revision);
+        // A start could not read a tail again whose rows the compaction has deleted.
+        Arc::make_mut(&mut self.change_index).save_tail(&mut self.overlay.batch);
         let scheduled = Revision::start(revision).to_bytes();
         self.put_row(Family::Meta, rows::SCHEDULED_COMPACT, &scheduled)
     }
@@ -393,15 +397,9 @@ impl<'a, E: Engine> Writer<'a, E> {
         }
 
         let changes = Changes::new(batch, self.changes);
-        let view = self.store.view_ref();
-        view.recent.append(changes.without_values(), self.compacted);
-        let creations_and_deletions = changes
-            .without_values()
-            .filter(|(change, _)| change.is_deletion || change.superseded == Revision::NONE);
-        view.creations_and_deletions
-            .append(creations_and_deletions, self.compacted);
         let compaction_hash = self.store.publish(
             self.counts,
+            self.change_index,
             self.counters,
             self.compacted,
             &self.compact_revisions,
@@ -642,7 +640,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         Ok(())
     }
 
-    /// Writes the row of a change to family `key`, and the revision that it superseded to family `hist`.
+    /// Writes the row of a change to family `key`, and the revision that it superseded to `hist` and the index.
     fn write_change(
         &mut self,
         revision: Revision,
@@ -675,8 +673,15 @@ impl<'a, E: Engine> Writer<'a, E> {
         let row_key = batch.store_with(|out| row_key.write(out));
         batch.add_change(Family::Key, row_key, Some(encoded));
         let history_key = batch.store_with(|out| rows::write_history_key(out, key, revision));
-        let superseded = batch.store_bytes(&rows::encode_superseded(superseded));
-        batch.add_change(Family::History, history_key, Some(superseded));
+        let history_row = batch.store_bytes(&rows::encode_superseded(superseded));
+        batch.add_change(Family::History, history_key, Some(history_row));
+        let change = IndexedChange {
+            revision,
+            superseded: superseded.revision,
+            is_deletion: tombstone,
+            key,
+        };
+        Arc::make_mut(&mut self.change_index).add(change, encoded.len(), batch);
         self.counters
             .add_to_size(rows::row_bytes(row_key.len(), encoded.len()));
         Ok(())
@@ -704,7 +709,6 @@ impl<'a, E: Engine> Writer<'a, E> {
         };
         let growth = length as i64 - old.as_ref().map_or(0, |old| old.info.length as i64);
 
-        let superseded = old.as_ref().map_or(Revision::NONE, |old| old.info.revision);
         let previous = old.and_then(|OldVersion { info, encoded }| {
             if info.revision.main <= self.counters.revision {
                 // The old version is from an earlier request. Keep its KeyValue until `MAX_PREVIOUS_BYTES` is reached.
@@ -725,7 +729,6 @@ impl<'a, E: Engine> Writer<'a, E> {
 
         self.changes.push(Change {
             revision: self.next_revision(),
-            superseded,
             kind,
             key,
             kv,

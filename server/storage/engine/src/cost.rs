@@ -13,7 +13,7 @@ mod shapes;
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use mvcc::{Family, Read, Revision, Selection, Store, View};
+use mvcc::{Engine, Family, Read, Revision, Selection, Store, View, WriteBatch};
 use proto::etcdserverpb::{
     RangeRequest,
     range_request::{SortOrder, SortTarget},
@@ -26,7 +26,7 @@ use rand::{
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
 use self::{
-    law::{Cost, Model},
+    law::{Allowance, Cost, Model},
     shapes::{LEASES, PREFIXES, SHAPES, Write},
 };
 use crate::{Options, RocksEngine, RocksSnapshot};
@@ -103,9 +103,9 @@ fn merge_frees_scans_from_scattered_tombstones() {
     assert!(is_merged, "{} entries", visited_entries());
 }
 
-/// Like a list of Kubernetes' leases: each key was renewed so often that the recent changes do not reach the revision.
+/// Like a list of Kubernetes' leases: each key was renewed often since the revision, and the member has restarted.
 #[test]
-fn first_page_of_an_old_list_reads_only_its_own_history() {
+fn first_page_of_an_old_list_reads_only_the_first_renewals() {
     const KEYS: usize = 5000;
     const RENEWALS: usize = 20;
     const PAGE_KEYS: usize = 10;
@@ -127,15 +127,15 @@ fn first_page_of_an_old_list_reads_only_its_own_history() {
         limit: PAGE_KEYS as i64,
         ..RangeRequest::default()
     };
-    let view = run.drained_view();
+    let view = run.add_shape(shapes::Shape::Restarted).drained_view();
     let (response, cost) = measure(|| view.range(&page).unwrap());
     assert_eq!(response.count as usize, KEYS);
-    // The rows of the page in two families, and a bucket at each end. Each may have all its versions.
-    let max_entries = 2 * (PAGE_KEYS + law::BUCKET_KEYS) * RENEWALS;
-    assert!(cost.entries <= max_entries, "{cost:?}");
+    // Of the index of changes it reads the summaries, and the chunks of one renewal.
+    assert!(cost.bytes <= KEYS * law::SHORT_ROW_BYTES, "{cost:?}");
+    assert!(cost.entries < KEYS / 2, "{cost:?}");
 }
 
-/// After a restart the recent changes are gone, and the count of the first page needs the history of the whole range.
+/// An older release leaves no index of changes, so the count of the first page needs the history of the whole range.
 #[test]
 fn later_pages_of_an_old_list_read_only_their_own_history() {
     const KEYS: usize = 5000;
@@ -150,6 +150,20 @@ fn later_pages_of_an_old_list_read_only_their_own_history() {
     run.write(put_all());
     let past = run.store.view().revision();
     run.write(put_all());
+    let mut batch = WriteBatch::default();
+    let view = run.drained_view();
+    let mut index = view
+        .snapshot()
+        .scan(Family::ChangeIndex, b"", None)
+        .unwrap();
+    while index.is_valid() {
+        batch.delete(Family::ChangeIndex, index.key());
+        index.next().unwrap();
+    }
+    run.store.engine().write(batch).unwrap();
+    // The restart needs the only reference to the database.
+    drop(index);
+    drop(view);
     let view = run.add_shape(shapes::Shape::Restarted).drained_view();
 
     for first in (0..KEYS).step_by(PAGE_KEYS) {
@@ -230,10 +244,9 @@ impl Run {
         }
     }
 
-    /// Fails if a request has visited more than `max_entries`, or has read or held more than `value_bytes` of long
-    /// values allow.
-    fn assert_within(&self, request: &str, cost: Cost, max_entries: usize, value_bytes: usize) {
-        let limit = law::limit(cost, max_entries, value_bytes);
+    /// Fails if a request has visited, read or held more than it is allowed to.
+    fn assert_within(&self, request: &str, cost: Cost, allowance: Allowance) {
+        let limit = law::limit(cost, allowance);
         assert!(
             cost.entries <= limit.entries
                 && cost.bytes <= limit.bytes
@@ -249,7 +262,7 @@ impl Run {
         (format!("{prefix}/"), format!("{prefix}0"))
     }
 
-    /// A readable revision. Mostly it is current or recent, and sometimes too old for the changes in memory.
+    /// A readable revision. Mostly it is current or recent, and sometimes very old.
     fn random_revision(&mut self, view: &View<RocksSnapshot>) -> i64 {
         let max_age = *[0, 0, 1, 100, 5000, 100_000].choose(&mut self.rng).unwrap();
         let age = self.rng.random_range(max_age / 2..=max_age);
@@ -267,17 +280,15 @@ impl Run {
             Write::Delete(key.clone())
         };
         // The limits depend on the state before the write. A write may read the old value to learn its size.
-        let max_entries = self.model.max_write_entries(&key);
-        let old_value_bytes = self.model.value_bytes(&key);
+        let allowance = Allowance {
+            entries: self.model.max_write_entries(&key),
+            value_bytes: self.model.value_bytes(&key),
+            passed_bytes: 0,
+        };
         // Drain the queue, so that RocksDB's counters see all reads of the write.
         self.drained_view();
         let ((), cost) = measure(|| self.write(vec![write]));
-        self.assert_within(
-            &format!("a write of {key}"),
-            cost,
-            max_entries,
-            old_value_bytes,
-        );
+        self.assert_within(&format!("a write of {key}"), cost, allowance);
     }
 
     /// Checks the cost of one random read: 10 % list a lease's keys, 20 % read history as a watch does, 70 % are
@@ -294,15 +305,15 @@ impl Run {
     fn check_lease_keys(&mut self, view: &View<RocksSnapshot>) {
         let lease = self.rng.random_range(LEASES);
         let (keys, cost) = measure(|| view.lease_keys(lease).unwrap());
-        let max_entries = keys.len() * law::ENTRIES_PER_RUN;
-        self.assert_within(&format!("the keys of lease {lease}"), cost, max_entries, 0);
+        let allowance = Allowance {
+            entries: keys.len() * law::ENTRIES_PER_RUN,
+            ..Allowance::default()
+        };
+        self.assert_within(&format!("the keys of lease {lease}"), cost, allowance);
     }
 
     fn check_history(&mut self, view: &View<RocksSnapshot>) {
-        // The limit holds only for changes that the store still has in memory.
-        let from = self
-            .random_revision(view)
-            .max(self.model.first_recent_revision());
+        let from = self.random_revision(view);
         if from <= view.compact_revision() {
             return;
         }
@@ -321,12 +332,10 @@ impl Run {
             .iter()
             .map(|(_, event)| event.bytes() + law::SHORT_ROW_BYTES)
             .sum();
-        self.assert_within(
-            &format!("a watch of {prefix} from {from}"),
-            cost,
-            events.len(),
-            event_bytes,
-        );
+        let mut allowance = self.model.index_pass(from - 1);
+        allowance.entries += events.len();
+        allowance.value_bytes = event_bytes;
+        self.assert_within(&format!("a watch of {prefix} from {from}"), cost, allowance);
     }
 
     fn check_range(&mut self, view: &View<RocksSnapshot>) {
@@ -358,12 +367,9 @@ impl Run {
             "{request:?}\nafter {}",
             self.description
         );
-        let max_entries = self.model.max_range_entries(&request);
-        self.assert_within(
-            &format!("{request:?}"),
-            cost,
-            max_entries,
-            response.kvs.byte_len(),
-        );
+        let allowance = self
+            .model
+            .range_allowance(&request, response.kvs.byte_len());
+        self.assert_within(&format!("{request:?}"), cost, allowance);
     }
 }

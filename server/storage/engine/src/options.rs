@@ -19,6 +19,9 @@ const FILES_PER_MERGE: i32 = 4;
 /// Family `hist` is merged less often, at this many new files. Its merges are expensive, because each file spans all
 /// keys. Its extra files cost little, because few requests read it.
 const HISTORY_FILES_PER_MERGE: i32 = 12;
+/// The size of the first level below 0 in the index of changes. Its three kinds of rows grow at three places, so each
+/// merge rewrites most of that level. RocksDB's default is 256 MiB.
+const CHANGE_INDEX_LEVEL_BYTES: u64 = 8 << 20;
 /// The size of the Bloom filters. More bits would cost more than the reads that they save.
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 /// The size of a memtable's filter, as a part of [`MEMTABLE_BYTES`]. With small rows, that is ten bits for each key.
@@ -98,15 +101,10 @@ pub(crate) fn database_options(
     db_options.set_keep_log_file_num(KEPT_INFO_LOG_COUNT);
     db_options.set_max_log_file_size(INFO_LOG_BYTES);
     let cache = Cache::new_lru_cache(options.cache_bytes);
-    let mut families: Vec<_> = Family::ALL
+    let families = Family::ALL
         .into_iter()
         .map(|family| ColumnFamilyDescriptor::new(family.name(), family_options(family, &cache)))
         .collect();
-    // RocksDB insists on a family of this name; it stays empty.
-    families.push(ColumnFamilyDescriptor::new(
-        rocksdb::DEFAULT_COLUMN_FAMILY_NAME,
-        rocksdb::Options::default(),
-    ));
     (db_options, families)
 }
 
@@ -147,6 +145,10 @@ fn family_options(family: Family, cache: &Cache) -> rocksdb::Options {
         // step.
         options.set_memtable_whole_key_filtering(true);
         options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
+    }
+
+    if family == Family::ChangeIndex {
+        options.set_max_bytes_for_level_base(CHANGE_INDEX_LEVEL_BYTES);
     }
 
     let merge_trigger = files_per_merge(family);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mvcc::{Cursor, EngineError, Family, Layered, Read};
+use mvcc::{Cursor, EngineError, Family, Layered, Read, is_empty_range};
 use rocksdb::{DB, ReadOptions, Snapshot};
 use self_cell::self_cell;
 
@@ -177,15 +177,11 @@ pub(crate) fn scan<'a>(
     lower: &[u8],
     upper: Option<&[u8]>,
 ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
+    // RocksDB's behaviour for crossed bounds is undefined.
     if is_empty_range(lower, upper) {
         return Ok(Box::new(NoRows));
     }
     Ok(Box::new(RocksCursor::open(
         db, options, family, lower, upper,
     )?))
-}
-
-/// RocksDB's behaviour for crossed bounds is undefined, so it must not get them.
-fn is_empty_range(lower: &[u8], upper: Option<&[u8]>) -> bool {
-    upper.is_some_and(|upper| upper <= lower)
 }

@@ -7,7 +7,7 @@ use proto::{
     etcdserverpb::{DeleteRangeRequest, PutRequest},
     keys::range_end,
 };
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
 use crate::cluster::{Cluster, VALUE_BYTES, half_compressible_put, put};
 
@@ -19,7 +19,7 @@ const CONCURRENCY: usize = 128;
 const GENERATED_STEPS: usize = 4;
 
 /// Something that happens to a store. Keys are numbered from 0, and are under [`PREFIX`] unless a step says otherwise.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Puts this many keys, a hundred in each revision.
     Fill(u64),
@@ -28,6 +28,8 @@ pub enum Step {
         keys: u64,
         puts: u64,
     },
+    /// Puts this many keys in a random order, each in a revision of its own.
+    Renew(u64),
     /// Puts this many keys with values of 2 to 20 KB.
     PutObjects(u64),
     /// The same under another prefix.
@@ -102,6 +104,12 @@ impl Step {
             Self::Fill(keys) => cluster.fill(PREFIX, keys).await,
             Self::Overwrite { keys, puts } => {
                 let puts = (0..puts).map(|number| put(PREFIX, number % keys, VALUE_BYTES));
+                put_each(cluster, puts).await;
+            }
+            Self::Renew(keys) => {
+                let mut order: Vec<u64> = (0..keys).collect();
+                order.shuffle(&mut StdRng::seed_from_u64(keys));
+                let puts = order.into_iter().map(|key| put(PREFIX, key, VALUE_BYTES));
                 put_each(cluster, puts).await;
             }
             Self::PutObjects(keys) => {

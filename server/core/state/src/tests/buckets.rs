@@ -107,11 +107,11 @@ pub(super) fn snapshot(machine: &Machine<MemEngine>) -> MemSnapshot {
 }
 
 /// All rows of a state, except for those that depend on how entries were batched. `all_rows` omits the store's peak
-/// size, and this omits the family `Count`.
+/// size, and this omits the families whose rows are cut differently by an import.
 fn comparable_rows(machine: &Machine<MemEngine>) -> Vec<(Family, Bytes, Bytes)> {
     all_rows(machine.engine())
         .into_iter()
-        .filter(|(family, ..)| *family != Family::Count)
+        .filter(|(family, ..)| ![Family::Count, Family::ChangeIndex].contains(family))
         .collect()
 }
 

@@ -18,15 +18,17 @@ const BASE_ROW_ALLOWANCE: usize = 8;
 /// The keys of a count bucket when it splits: the maximum of 128, plus one. A count scans up to one bucket before each
 /// of its bounds, and a put scans the bucket that it splits.
 pub const BUCKET_KEYS: usize = 129;
-/// At least this many of the newest changes are in memory, with the short keys of this test.
-const RECENT_CHANGES: i64 = 50_000;
-/// A read at a past revision uses family `hist` if there are more than this many later changes for each key of its
-/// range.
-const HISTORY_READ_COST_PER_KEY: usize = 32;
-/// It never does so for fewer later changes than this.
-const MIN_HISTORY_READ_COST: usize = 8192;
-/// The store counts its recent changes in whole chunks, so its count may be too high by up to this many.
-const CHUNK_CHANGES: usize = 1000;
+/// The bytes of a change in the index of changes, with the keys of this test.
+const INDEXED_CHANGE_BYTES: usize = 46;
+/// The changes in a chunk of that index: at most, and at least unless a compaction ends it.
+const MAX_CHUNK_CHANGES: usize = 360;
+const MIN_CHUNK_CHANGES: usize = 200;
+/// A read of the past uses family `hist` rather than look through more of the index than a base and a part for each
+/// key of its range. A summary counts as a part too. A page has a further limit.
+const INDEX_BASE_BYTES: usize = 512 << 10;
+const INDEX_BYTES_PER_KEY: usize = 2048;
+const SUMMARY_BYTES: usize = 512;
+const MAX_PAGE_INDEX_BYTES: usize = 4 << 20;
 
 /// Any request may hold this much: a list reserves up to 4 MiB by the size of its first rows.
 const BASE_HELD_BYTES: usize = (4 << 20) + (256 << 10);
@@ -46,13 +48,25 @@ pub struct Cost {
     pub held_bytes: usize,
 }
 
-/// The limit for a request that may visit `max_entries`, and may read `value_bytes` of long values. The allowance for
-/// short rows grows with the entries that the request was `measured` to visit.
-pub fn limit(measured: Cost, max_entries: usize, value_bytes: usize) -> Cost {
+/// What a request may do besides the work that every request has.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Allowance {
+    pub entries: usize,
+    /// Bytes of long values, which it may read and hold.
+    pub value_bytes: usize,
+    /// Bytes that it may look through, but not hold.
+    pub passed_bytes: usize,
+}
+
+/// The limit for a request. That for short rows grows with the entries that the request was `measured` to visit.
+pub fn limit(measured: Cost, allowance: Allowance) -> Cost {
+    let value_bytes = allowance.value_bytes;
     Cost {
-        entries: BASE_ENTRY_ALLOWANCE + max_entries,
+        entries: BASE_ENTRY_ALLOWANCE + allowance.entries,
         // Each entry may be a short row, and may lead to the lookup of another.
-        bytes: value_bytes + (BASE_ROW_ALLOWANCE + 2 * measured.entries) * SHORT_ROW_BYTES,
+        bytes: value_bytes
+            + allowance.passed_bytes
+            + (BASE_ROW_ALLOWANCE + 2 * measured.entries) * SHORT_ROW_BYTES,
         held_bytes: BASE_HELD_BYTES
             + COPIES_PER_VALUE * value_bytes
             + measured.entries * HELD_BYTES_PER_ENTRY,
@@ -103,8 +117,6 @@ pub struct Model {
     /// The revisions of the creations and deletions of keys.
     creations_and_deletions: Vec<i64>,
     pub compacted: i64,
-    /// The revision at which the store was last opened.
-    pub opened_at: i64,
 }
 
 impl Model {
@@ -142,12 +154,14 @@ impl Model {
             .unwrap_or_default()
     }
 
-    /// From this revision on, the store has all changes in memory.
-    pub fn first_recent_revision(&self) -> i64 {
-        self.opened_at
-            .max(self.compacted)
-            .max(self.revision - RECENT_CHANGES)
-            + 1
+    /// One pass over all chunks of the index that have changes after `revision`.
+    pub fn index_pass(&self, revision: i64) -> Allowance {
+        let changes = (self.revision - revision).max(0) as usize + MAX_CHUNK_CHANGES;
+        Allowance {
+            entries: changes.div_ceil(MIN_CHUNK_CHANGES),
+            value_bytes: 0,
+            passed_bytes: changes * INDEXED_CHANGE_BYTES,
+        }
     }
 
     /// The field `count` of the response to a range.
@@ -165,8 +179,8 @@ impl Model {
         self.entries_from_bucket_start(key) + bucket_entries(following.map(|(_, changes)| changes))
     }
 
-    /// The entries that a range may visit.
-    pub fn max_range_entries(&self, request: &RangeRequest) -> usize {
+    /// What a range may do, whose response has `value_bytes`.
+    pub fn range_allowance(&self, request: &RangeRequest, value_bytes: usize) -> Allowance {
         // A range reads up to the first key beyond its limit. A sorted range reads all keys.
         let wanted_keys = match request.limit {
             _ if request.count_only => 0,
@@ -186,29 +200,36 @@ impl Model {
         entries += self.entries_from_bucket_start(text(&request.key))
             + self.entries_from_bucket_start(text(&request.range_end));
 
-        // Without the recent changes, the page reads the history of its keys. Without the recent creations and deletions,
-        // the count reads that of the whole range. Both step over a limited number of versions for each key.
-        let has_history = |key: &KeyChanges| key.count_after(self.compacted) > 0;
-        let changes = (self.revision - request.revision).max(0) as usize;
-        if self.reads_history_family(request, changes) {
-            entries += scan_entries(walked.into_iter(), has_history);
-        }
-        let counted = self.creations_and_deletions.iter().rev();
-        let counted = counted.take_while(|revision| **revision > request.revision);
-        if self.reads_history_family(request, counted.count()) {
-            entries += scan_entries(self.range(request), has_history);
-        }
-        entries
-    }
+        let mut passed_bytes = 0;
+        if request.revision < self.revision {
+            // Page and count each pass over the summaries and the chunks, and may load one chunk more than they need.
+            let pass = self.index_pass(request.revision);
+            let live_keys = self.range(request).filter(|key| key.exists_now()).count();
+            let max_bytes = INDEX_BASE_BYTES + live_keys * INDEX_BYTES_PER_KEY;
+            let max_bytes_by_buckets = max_bytes + 2 * BUCKET_KEYS * INDEX_BYTES_PER_KEY;
+            entries += 4 * pass.entries;
+            passed_bytes += 2 * pass.passed_bytes.min(2 * max_bytes_by_buckets);
 
-    /// Whether a range that needs this many `changes` may read family `hist`: they are not in memory, or cost more to
-    /// check.
-    fn reads_history_family(&self, request: &RangeRequest, changes: usize) -> bool {
-        let live_keys = self.range(request).filter(|key| key.exists_now()).count();
-        let history_cost = MIN_HISTORY_READ_COST + live_keys * HISTORY_READ_COST_PER_KEY;
-        request.revision < self.opened_at
-            || changes > RECENT_CHANGES as usize
-            || changes + CHUNK_CHANGES > history_cost
+            // If the index costs too much, the page reads the history of its keys, and the count that of the whole range.
+            // Both step over a limited number of versions for each key.
+            let has_history = |key: &KeyChanges| key.count_after(self.compacted) > 0;
+            let summary_bytes = pass.entries * SUMMARY_BYTES;
+            if summary_bytes + pass.passed_bytes > max_bytes.min(MAX_PAGE_INDEX_BYTES) {
+                entries += scan_entries(walked.into_iter(), has_history);
+            }
+            let counted = self.creations_and_deletions.iter().rev();
+            let counted = counted.take_while(|revision| **revision > request.revision);
+            if summary_bytes + (counted.count() + MAX_CHUNK_CHANGES) * INDEXED_CHANGE_BYTES
+                > max_bytes
+            {
+                entries += scan_entries(self.range(request), has_history);
+            }
+        }
+        Allowance {
+            entries,
+            value_bytes,
+            passed_bytes,
+        }
     }
 
     fn range(&self, request: &RangeRequest) -> impl Iterator<Item = &KeyChanges> {

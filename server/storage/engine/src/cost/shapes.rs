@@ -202,14 +202,13 @@ impl Run {
         self.model.compacted = revision;
     }
 
-    /// Opens the store again, which forgets the recent changes and the gaps.
+    /// Opens the store again, which forgets the gaps.
     fn restart(mut self) -> Self {
         let folder = self.store.engine().path().parent().unwrap().to_owned();
         self.store.engine().flush_all(true).unwrap();
         drop(self.store);
         let engine = RocksEngine::open(&folder, &Options::default()).unwrap();
         self.store = Store::open(Arc::new(engine)).unwrap();
-        self.model.opened_at = self.store.view().revision();
         self
     }
 }

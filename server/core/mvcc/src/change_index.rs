@@ -1,0 +1,461 @@
+//! The uncompacted changes in revision order, without their values.
+//!
+//! A read of the past needs the changes since its revision. Family `key` has them, but a scan of it reads every value
+//! that was written since, under any prefix. Family `hist` has them by key, at two seeks for each key.
+//!
+//! The newest changes are in memory, as the *tail*. A full tail becomes a *chunk*: three rows of
+//! [`Family::ChangeIndex`], one of each [`RowKind`]. Opening a store reads the tail again from `key` and `hist`.
+//!
+//! Older releases ignore the family, and do not extend it. If one of them has written more than a tail, the index begins
+//! again at the current revision, and readers use `key` and `hist` for earlier ones.
+
+use std::ops::ControlFlow;
+
+use bytes::{Buf, BufMut};
+
+use crate::{
+    batch::WriteBatch,
+    engine::{Cursor, Family, Read},
+    error::Error,
+    reader::{KeyRange, decode_kv, decode_row_key},
+    revision::Revision,
+    rows,
+};
+
+/// A tail of this size is full: 280 changes of keys of 20 bytes. Each batch copies the tail, because views share it.
+const CHUNK_BYTES: usize = if cfg!(test) { 200 } else { 16 << 10 };
+/// A tail is also full when its changes have this many bytes in family `key`, which a start would read.
+const CHUNK_VALUE_BYTES: usize = if cfg!(test) { 3000 } else { 4 << 20 };
+/// Looking through this many chunks takes about as long as a small read of the engine.
+const FEW_CHUNKS: usize = if cfg!(test) { 4 } else { 32 };
+/// The bytes of [`FEW_CHUNKS`].
+pub(crate) const FEW_BYTES: usize = FEW_CHUNKS * CHUNK_BYTES;
+/// Stepping to a summary costs as much as looking through this many bytes of changes.
+const SUMMARY_COST_BYTES: usize = CHUNK_BYTES / 32;
+/// A summary has at most this much of the prefix that its keys share.
+const MAX_PREFIX_BYTES: usize = 64;
+/// The row with [`ChangeIndex::first_revision`] and [`ChangeIndex::saved_until`]. It sorts after those of the chunks.
+const EXTENT_KEY: &[u8] = b"extent";
+
+/// The rows of a chunk. A row's key is its kind, and the revision of the chunk's last change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RowKind {
+    /// All changes.
+    Changes = 0,
+    /// Only those that affect a count. The row is left out if there are none.
+    CreationsAndDeletions = 1,
+    /// A [`Summary`].
+    Summary = 2,
+}
+
+impl RowKind {
+    pub const ALL: [Self; 3] = [Self::Changes, Self::CreationsAndDeletions, Self::Summary];
+
+    pub fn row_key(self, last: Revision) -> Vec<u8> {
+        [&[self as u8][..], &last.to_packed_bytes()].concat()
+    }
+
+    /// Scans the rows of the chunks that have a change at or after `from`.
+    fn scan(self, rows: &impl Read, from: Revision) -> Result<Box<dyn Cursor + '_>, Error> {
+        let end = [self as u8 + 1];
+        Ok(rows.scan(Family::ChangeIndex, &self.row_key(from), Some(&end))?)
+    }
+}
+
+/// One put or delete of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct IndexedChange<'a> {
+    pub revision: Revision,
+    /// The version that the change replaced or deleted; [`Revision::NONE`] if it created the key.
+    pub superseded: Revision,
+    pub is_deletion: bool,
+    pub key: &'a [u8],
+}
+
+impl<'a> IndexedChange<'a> {
+    /// Both revisions, the flag of a deletion, and the length of the key, which follows.
+    const HEAD_BYTES: usize = 16 + 16 + 1 + 4;
+
+    /// What the change adds to the number of keys.
+    pub fn growth(&self) -> i64 {
+        i64::from(self.superseded == Revision::NONE) - i64::from(self.is_deletion)
+    }
+
+    fn write(&self, out: &mut Vec<u8>) {
+        out.put_slice(&self.revision.to_packed_bytes());
+        out.put_slice(&self.superseded.to_packed_bytes());
+        out.put_u8(self.is_deletion.into());
+        // A key is part of a log entry, which is shorter than 4 GiB.
+        out.put_u32(self.key.len() as u32);
+        out.put_slice(self.key);
+    }
+
+    /// Reads the first change of `bytes`, and returns it with the rest.
+    fn read(bytes: &'a [u8]) -> Option<(Self, &'a [u8])> {
+        let (head, rest) = bytes.split_at_checked(Self::HEAD_BYTES)?;
+        let key_length = u32::from_be_bytes(*head.last_chunk()?);
+        let (key, rest) = rest.split_at_checked(key_length as usize)?;
+        let change = Self {
+            revision: Revision::from_packed_bytes(head)?,
+            superseded: Revision::from_packed_bytes(&head[16..])?,
+            is_deletion: head[32] != 0,
+            key,
+        };
+        Some((change, rest))
+    }
+}
+
+/// Passes `visit` the changes of a row or a tail from revision `from` on, until it breaks.
+fn visit_encoded<B>(
+    mut bytes: &[u8],
+    from: Revision,
+    visit: &mut impl FnMut(IndexedChange<'_>) -> Result<ControlFlow<B>, Error>,
+) -> Result<Option<B>, Error> {
+    while !bytes.is_empty() {
+        let (change, rest) = IndexedChange::read(bytes).ok_or_else(|| damaged("a change"))?;
+        bytes = rest;
+        if change.revision >= from
+            && let ControlFlow::Break(result) = visit(change)?
+        {
+            return Ok(Some(result));
+        }
+    }
+    Ok(None)
+}
+
+/// What tells a reader whether it needs a chunk. Summaries are adjacent rows, so a skipped chunk is never loaded.
+struct Summary<'a> {
+    /// The oldest main revision that a change superseded; `i64::MAX` if all are creations.
+    oldest_superseded: i64,
+    /// The lengths of the rows [`RowKind::Changes`] and [`RowKind::CreationsAndDeletions`].
+    row_bytes: [u32; 2],
+    /// All keys begin with this.
+    prefix: &'a [u8],
+}
+
+impl<'a> Summary<'a> {
+    fn encode(&self) -> Vec<u8> {
+        let mut row = Vec::new();
+        row.put_i64(self.oldest_superseded);
+        self.row_bytes.iter().for_each(|bytes| row.put_u32(*bytes));
+        row.put_slice(self.prefix);
+        row
+    }
+
+    fn decode(mut row: &'a [u8]) -> Option<Self> {
+        Some(Self {
+            oldest_superseded: row.try_get_i64().ok()?,
+            row_bytes: [row.try_get_u32().ok()?, row.try_get_u32().ok()?],
+            prefix: row,
+        })
+    }
+
+    fn may_have(&self, keys: KeyRange<'_>) -> bool {
+        let is_below = self.prefix < keys.lower && !keys.lower.starts_with(self.prefix);
+        let is_above = keys.upper.is_some_and(|upper| upper <= self.prefix);
+        !is_below && !is_above
+    }
+}
+
+/// The rows that follow from a chunk's `changes`: its creations and deletions, and its summary.
+fn derive_rows(mut changes: &[u8]) -> (Vec<u8>, Vec<u8>) {
+    let all_bytes = changes.len();
+    let mut creations_and_deletions = Vec::new();
+    let mut oldest_superseded = i64::MAX;
+    let mut prefix: Option<&[u8]> = None;
+    while let Some((change, rest)) = IndexedChange::read(changes) {
+        changes = rest;
+        if change.growth() != 0 {
+            change.write(&mut creations_and_deletions);
+        }
+        if change.superseded != Revision::NONE {
+            oldest_superseded = oldest_superseded.min(change.superseded.main);
+        }
+        let pairs = prefix.unwrap_or(change.key).iter().zip(change.key);
+        let shared = pairs.take(MAX_PREFIX_BYTES).take_while(|(a, b)| a == b);
+        prefix = Some(&change.key[..shared.count()]);
+    }
+
+    let summary = Summary {
+        oldest_superseded,
+        // A chunk exceeds `CHUNK_BYTES` by at most one key.
+        row_bytes: [all_bytes as u32, creations_and_deletions.len() as u32],
+        prefix: prefix.unwrap_or_default(),
+    };
+    (creations_and_deletions, summary.encode())
+}
+
+/// The index of one state of the store. Its chunks are in the rows of the same state.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ChangeIndex {
+    /// No uncompacted change of this revision or a later one is missing.
+    first_revision: i64,
+    /// The last change of the last chunk.
+    saved_until: Revision,
+    /// The encoded changes after `saved_until`.
+    tail: Vec<u8>,
+    /// The last change of the tail, and the bytes that its changes have in family `key`.
+    tail_until: Revision,
+    tail_value_bytes: usize,
+    /// The main revisions at which the newest chunks end, the oldest first.
+    chunk_ends: [i64; FEW_CHUNKS],
+}
+
+impl ChangeIndex {
+    /// Reads the tail of a store that is at `revision`.
+    pub fn load(rows: &impl Read, revision: i64, compacted: i64) -> Result<Self, Error> {
+        let mut index = match rows.get(Family::ChangeIndex, EXTENT_KEY)? {
+            Some(row) => Self::decode_extent(&row).ok_or_else(|| damaged("the extent"))?,
+            None => Self::default(),
+        };
+
+        let from = index.saved_until.max(Revision::start(compacted + 1));
+        let mut cursor = rows.scan(Family::Key, &from.to_bytes(), None)?;
+        while cursor.is_valid() {
+            with_stored_change(rows, &*cursor, |change| {
+                if change.revision > index.saved_until {
+                    index.push(change, cursor.value().len());
+                }
+            })?;
+            // This release would have saved a full tail.
+            if index.is_tail_full() {
+                return Ok(Self::without_tail(revision + 1, Revision::start(revision)));
+            }
+            cursor.next()?;
+        }
+        Ok(index)
+    }
+
+    fn without_tail(first_revision: i64, saved_until: Revision) -> Self {
+        Self {
+            first_revision,
+            saved_until,
+            chunk_ends: [saved_until.main; FEW_CHUNKS],
+            ..Self::default()
+        }
+    }
+
+    fn decode_extent(mut row: &[u8]) -> Option<Self> {
+        let first_revision = row.try_get_i64().ok()?;
+        let saved_until = Revision::from_packed_bytes(row)?;
+        Some(Self::without_tail(first_revision, saved_until))
+    }
+
+    /// The revision from which the index has all uncompacted changes.
+    pub fn first_revision(&self) -> i64 {
+        self.first_revision
+    }
+
+    /// Whether the changes after `revision` are known to fit into [`FEW_BYTES`]. It reads no rows.
+    pub fn has_few_after(&self, revision: i64) -> bool {
+        revision >= self.chunk_ends[0]
+    }
+
+    /// Adds the next change, whose row of family `key` has `value_bytes`. A full tail is saved in `batch`.
+    pub fn add(&mut self, change: IndexedChange<'_>, value_bytes: usize, batch: &mut WriteBatch) {
+        self.push(change, value_bytes);
+        if self.is_tail_full() {
+            self.save_tail(batch);
+        }
+    }
+
+    fn push(&mut self, change: IndexedChange<'_>, value_bytes: usize) {
+        change.write(&mut self.tail);
+        self.tail_until = change.revision;
+        self.tail_value_bytes += value_bytes;
+    }
+
+    fn is_tail_full(&self) -> bool {
+        self.tail.len() >= CHUNK_BYTES || self.tail_value_bytes >= CHUNK_VALUE_BYTES
+    }
+
+    /// Makes a chunk of the tail, unless that is empty.
+    pub fn save_tail(&mut self, batch: &mut WriteBatch) {
+        if self.tail.is_empty() {
+            return;
+        }
+        let last = self.tail_until;
+        let (creations_and_deletions, summary) = derive_rows(&self.tail);
+        let values = [&self.tail, &creations_and_deletions, &summary];
+        for (kind, value) in RowKind::ALL.into_iter().zip(values) {
+            if !value.is_empty() {
+                batch.put(Family::ChangeIndex, kind.row_key(last), value);
+            }
+        }
+        let first_revision = self.first_revision.to_be_bytes();
+        let extent = [&first_revision[..], &last.to_packed_bytes()].concat();
+        batch.put(Family::ChangeIndex, EXTENT_KEY, extent);
+
+        self.saved_until = last;
+        self.tail.clear();
+        self.tail_value_bytes = 0;
+        self.chunk_ends.rotate_left(1);
+        self.chunk_ends[FEW_CHUNKS - 1] = last.main;
+    }
+
+    /// Passes `visit` all changes from `from` on, until it breaks. The index must have them, and they must not be
+    /// compacted.
+    pub fn visit_from<B>(
+        &self,
+        rows: &impl Read,
+        from: Revision,
+        mut visit: impl FnMut(IndexedChange<'_>) -> Result<ControlFlow<B>, Error>,
+    ) -> Result<Option<B>, Error> {
+        if from <= self.saved_until {
+            let mut cursor = RowKind::Changes.scan(rows, from)?;
+            while cursor.is_valid() {
+                if let Some(result) = visit_encoded(cursor.value(), from, &mut visit)? {
+                    return Ok(Some(result));
+                }
+                cursor.next()?;
+            }
+        }
+        visit_encoded(&self.tail, from, &mut visit)
+    }
+
+    /// Passes `visit` the changes after a readable revision that `search` needs, and some others. Returns false without
+    /// a visit if the index lacks some, or if they cost more than the search allows.
+    pub fn search(
+        &self,
+        rows: &impl Read,
+        search: &Search<'_>,
+        mut visit: impl FnMut(IndexedChange<'_>),
+    ) -> Result<bool, Error> {
+        let from = Revision::start(search.revision + 1);
+        if from.main < self.first_revision {
+            return Ok(false);
+        }
+        let chunks = if from <= self.saved_until {
+            search.find_chunks(rows)?
+        } else {
+            Some(Vec::new())
+        };
+        let Some(chunks) = chunks else {
+            return Ok(false);
+        };
+
+        let mut visit = |change: IndexedChange<'_>| {
+            visit(change);
+            Ok(ControlFlow::<()>::Continue(()))
+        };
+        if let Some(first) = chunks.first() {
+            let mut cursor = search.kind.scan(rows, *first)?;
+            for last in &chunks {
+                // Most chunks follow the one before, and a step costs less than a seek.
+                let row_key = search.kind.row_key(*last);
+                if cursor.is_before(&row_key) {
+                    cursor.next()?;
+                    cursor.skip_to(&row_key)?;
+                }
+                if cursor.key() != row_key {
+                    return Err(damaged("a chunk"));
+                }
+                visit_encoded(cursor.value(), from, &mut visit)?;
+            }
+        }
+        visit_encoded(&self.tail, from, &mut visit)?;
+        Ok(true)
+    }
+
+    /// Checks the uncompacted changes against families `key` and `hist`, and the rows of each chunk against each other.
+    pub fn check(&self, rows: &impl Read, compacted: i64) -> Result<(), Error> {
+        let from = Revision::start(self.first_revision.max(compacted + 1));
+        let mut stored = rows.scan(Family::Key, &from.to_bytes(), None)?;
+        let differs = self.visit_from(rows, from, |change| {
+            if !stored.is_valid() || with_stored_change(rows, &*stored, |other| other != change)? {
+                return Ok(ControlFlow::Break(()));
+            }
+            stored.next()?;
+            Ok(ControlFlow::Continue(()))
+        })?;
+        if differs.is_some() || stored.is_valid() {
+            return Err(damaged("a change"));
+        }
+
+        let mut chunks = RowKind::Changes.scan(rows, from)?;
+        while chunks.is_valid() {
+            let last = last_of_chunk(chunks.key())?;
+            let (creations_and_deletions, summary) = derive_rows(chunks.value());
+            let row = |kind: RowKind| rows.get(Family::ChangeIndex, &kind.row_key(last));
+            if row(RowKind::CreationsAndDeletions)?.unwrap_or_default() != creations_and_deletions
+                || row(RowKind::Summary)?.unwrap_or_default() != summary
+            {
+                return Err(damaged("a chunk"));
+            }
+            chunks.next()?;
+        }
+        Ok(())
+    }
+}
+
+/// The changes that a range at a past revision needs.
+pub(crate) struct Search<'a> {
+    /// [`RowKind::Changes`] for those that superseded its versions, [`RowKind::CreationsAndDeletions`] for its count.
+    pub kind: RowKind,
+    pub keys: KeyRange<'a>,
+    pub revision: i64,
+    /// The search is given up if it would look through more than this.
+    pub max_bytes: usize,
+}
+
+impl Search<'_> {
+    /// The last revisions of the chunks that it must read, unless they cost too much.
+    fn find_chunks(&self, rows: &impl Read) -> Result<Option<Vec<Revision>>, Error> {
+        let mut chunks = Vec::new();
+        let mut bytes = 0;
+        let mut cursor = RowKind::Summary.scan(rows, Revision::start(self.revision + 1))?;
+        while cursor.is_valid() {
+            let summary = Summary::decode(cursor.value()).ok_or_else(|| damaged("a summary"))?;
+            let needed_bytes = match (self.kind, summary.row_bytes) {
+                // Such a chunk only changes again what has already changed since.
+                (RowKind::Changes, _) if summary.oldest_superseded > self.revision => 0,
+                (RowKind::Changes, [all, _]) => all,
+                (_, [_, creations_and_deletions]) => creations_and_deletions,
+            };
+            if needed_bytes > 0 && summary.may_have(self.keys) {
+                chunks.push(last_of_chunk(cursor.key())?);
+                bytes += needed_bytes as usize;
+            }
+            bytes += SUMMARY_COST_BYTES;
+            if bytes > self.max_bytes {
+                return Ok(None);
+            }
+            cursor.next()?;
+        }
+        Ok(Some(chunks))
+    }
+}
+
+/// The revision in the key of a chunk's row.
+fn last_of_chunk(row_key: &[u8]) -> Result<Revision, Error> {
+    let last = row_key.get(1..).and_then(Revision::from_packed_bytes);
+    last.ok_or_else(|| damaged("the key of a chunk"))
+}
+
+/// Calls `use_change` with the uncompacted change on whose row of family `key` the cursor is.
+fn with_stored_change<T>(
+    rows: &impl Read,
+    cursor: &dyn Cursor,
+    use_change: impl FnOnce(IndexedChange<'_>) -> T,
+) -> Result<T, Error> {
+    let row_key = decode_row_key(cursor.key())?;
+    let key = decode_kv(cursor.value())?.key;
+    let revision = row_key.revision;
+    let history_row = rows.get(Family::History, &rows::history_key(&key, revision))?;
+    let history_row = history_row.ok_or_else(|| {
+        let Revision { main, sub } = revision;
+        Error::Damaged(format!("family hist has no row for revision {main}/{sub}"))
+    })?;
+    Ok(use_change(IndexedChange {
+        revision,
+        superseded: rows::decode_superseded(&history_row)?.revision,
+        is_deletion: row_key.tombstone,
+        key: &key,
+    }))
+}
+
+fn damaged(what: &str) -> Error {
+    Error::Damaged(format!(
+        "{what} in the index of changes is wrong or missing"
+    ))
+}
