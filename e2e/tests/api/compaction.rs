@@ -231,11 +231,11 @@ async fn long_compaction_keeps_concurrent_writes() {
     assert_same_history([&etcd, &previous_release], revisions).await;
 }
 
-/// Releases up to 0.2.2 do not extend the index of changes, so after a rollback it has a gap.
+/// The two versions take turns on one data directory. Up to 0.2.2, a release leaves a gap in the index of changes.
 #[tokio::test(flavor = "multi_thread")]
 async fn history_survives_upgrades_and_rollbacks() {
     const TXN_KEYS: usize = 100;
-    let release = previous::oldest();
+    let release = previous::newest();
     if release.program("cairn").is_none() {
         return println!("{} is not in this clone: not tried", release.commit());
     }
