@@ -52,6 +52,10 @@ fn known_shapes() -> Vec<Shape> {
         shape("renewed", &[Fill(5000); 9], &[overwrite(4000, 4000)]),
         // The same in no order of keys, so that the versions of a page are not adjacent.
         shape("shuffled", &[Renew(5000); 3], &[Renew(5000); 3]),
+        // A page is the whole range, so etcd spends nothing on counting the rest.
+        shape("one-page", &[Renew(500); 3], &[Renew(500); 3]),
+        // Far more keys came and went since the past than the prefix has.
+        shape("churned", &[Fill(600)], &[TakeLocks(20_000)]),
         // Read from far back, and from before the server's start.
         shape("long-renewed", &[Fill(5000); 20], &[Fill(5000); 20]),
         shape(

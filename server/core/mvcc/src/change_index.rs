@@ -17,7 +17,7 @@ use crate::{
     batch::WriteBatch,
     engine::{Cursor, Family, Read},
     error::Error,
-    reader::{KeyRange, decode_kv, decode_row_key},
+    reader::{KeyRange, decode_key, decode_row_key},
     revision::Revision,
     rows,
 };
@@ -28,8 +28,6 @@ const CHUNK_BYTES: usize = if cfg!(test) { 200 } else { 16 << 10 };
 const CHUNK_VALUE_BYTES: usize = if cfg!(test) { 3000 } else { 4 << 20 };
 /// Looking through this many chunks takes about as long as a small read of the engine.
 const FEW_CHUNKS: usize = if cfg!(test) { 4 } else { 32 };
-/// The bytes of [`FEW_CHUNKS`].
-pub(crate) const FEW_BYTES: usize = FEW_CHUNKS * CHUNK_BYTES;
 /// Stepping to a summary costs as much as looking through this many bytes of changes.
 const SUMMARY_COST_BYTES: usize = CHUNK_BYTES / 32;
 /// A summary has at most this much of the prefix that its keys share.
@@ -241,12 +239,13 @@ impl ChangeIndex {
         Some(Self::without_tail(first_revision, saved_until))
     }
 
-    /// The revision from which the index has all uncompacted changes.
-    pub fn first_revision(&self) -> i64 {
-        self.first_revision
+    /// The first change that the index serves. It may still list the compacted revision, but a compaction may have
+    /// deleted some rows of that.
+    pub fn start(&self, compacted: i64) -> Revision {
+        Revision::start(self.first_revision.max(compacted + 1))
     }
 
-    /// Whether the changes after `revision` are known to fit into [`FEW_BYTES`]. It reads no rows.
+    /// Whether the changes after `revision` are known to fit into [`FEW_CHUNKS`]. It reads no rows.
     pub fn has_few_after(&self, revision: i64) -> bool {
         revision >= self.chunk_ends[0]
     }
@@ -359,7 +358,7 @@ impl ChangeIndex {
 
     /// Checks the uncompacted changes against families `key` and `hist`, and the rows of each chunk against each other.
     pub fn check(&self, rows: &impl Read, compacted: i64) -> Result<(), Error> {
-        let from = Revision::start(self.first_revision.max(compacted + 1));
+        let from = self.start(compacted);
         let mut stored = rows.scan(Family::Key, &from.to_bytes(), None)?;
         let differs = self.visit_from(rows, from, |change| {
             if !stored.is_valid() || with_stored_change(rows, &*stored, |other| other != change)? {
@@ -389,6 +388,7 @@ impl ChangeIndex {
 }
 
 /// The changes that a range at a past revision needs.
+#[derive(Clone, Copy)]
 pub(crate) struct Search<'a> {
     /// [`RowKind::Changes`] for those that superseded its versions, [`RowKind::CreationsAndDeletions`] for its count.
     pub kind: RowKind,
@@ -439,7 +439,7 @@ fn with_stored_change<T>(
     use_change: impl FnOnce(IndexedChange<'_>) -> T,
 ) -> Result<T, Error> {
     let row_key = decode_row_key(cursor.key())?;
-    let key = decode_kv(cursor.value())?.key;
+    let key = decode_key(cursor.value())?;
     let revision = row_key.revision;
     let history_row = rows.get(Family::History, &rows::history_key(&key, revision))?;
     let history_row = history_row.ok_or_else(|| {

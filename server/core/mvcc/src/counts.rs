@@ -116,8 +116,10 @@ impl Counts {
 
     /// An upper bound of the number of live keys in `lower..upper`, at most two buckets too high. Reads no rows.
     pub fn count_at_most(&self, lower: &[u8], upper: Option<&[u8]>) -> u64 {
+        if is_empty_range(lower, upper) {
+            return 0;
+        }
         let count_to_end = match upper {
-            Some(upper) if upper <= lower => return 0,
             Some(upper) => {
                 let last_bucket = self.find_bucket(upper);
                 let (_, last_count) = self.bucket(last_bucket);

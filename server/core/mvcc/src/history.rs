@@ -10,8 +10,7 @@ use crate::{
     engine::{Cursor, Family, Read},
     error::Error,
     event::{Event, EventKind},
-    key_value::leading_key,
-    reader::{decode_kv, decode_row_key, decode_shared_kv, missing_row_error},
+    reader::{decode_key, decode_row_key, decode_shared_kv, missing_row_error},
     revision::{Revision, RowKey},
     rows,
     store::View,
@@ -104,10 +103,7 @@ impl<S: Read> View<S> {
             revision_bytes: 0,
         };
 
-        // The index is used only after the compacted revision. It may still list that revision's changes, but a
-        // compaction may have deleted some of its rows.
-        let first_indexed = self.change_index.first_revision().max(self.compacted + 1);
-        let indexed = from.max(Revision::start(first_indexed));
+        let indexed = from.max(self.change_index.start(self.compacted));
         let mut next_piece_start = self.scan_changes(from..indexed, &mut select, &mut piece)?;
         if next_piece_start.is_none() {
             next_piece_start = self.look_up_changes(indexed, &mut select, &mut piece)?;
@@ -136,11 +132,7 @@ impl<S: Read> View<S> {
                 return Ok(Some(next));
             }
             let value = cursor.value();
-            // Decode the whole KeyValue only if its key is not the first field.
-            let selection = match leading_key(value) {
-                Some(key) => select(row_key.revision, key),
-                None => select(row_key.revision, &decode_kv(value)?.key),
-            };
+            let selection = select(row_key.revision, &decode_key(value)?);
             if selection == Selection::Skip {
                 piece.add_bytes(value.len());
             } else {

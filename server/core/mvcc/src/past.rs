@@ -2,11 +2,14 @@
 //!
 //! The range had two kinds of versions at that revision: rows of family `cur` that have not changed since, and versions
 //! that later changes have superseded. This module finds the second kind, in the index of changes or in family `hist`.
+//!
+//! Either of them can cost a thousand times as much as the other. The index has the changes of all ranges, and `hist`
+//! has the keys that this range ever had, whose number is not known. So a read takes turns: see [`Attempts`].
 
 use std::{iter::Peekable, vec};
 
 use crate::{
-    change_index::{FEW_BYTES, RowKind, Search},
+    change_index::{RowKind, Search},
     engine::{Cursor, Family, Read, is_empty_range},
     error::Error,
     reader::{KeyRange, Reader},
@@ -16,58 +19,113 @@ use crate::{
 
 /// Reading one key's rows of family `hist` costs about as much as looking through this many bytes of the index.
 const HISTORY_COST_BYTES_PER_KEY: usize = if cfg!(test) { 100 } else { 2048 };
-/// A range looks through at most this many bytes of the index for its versions, because it may keep all their keys.
-const MAX_LISTED_BYTES: usize = 4 << 20;
+/// The same for opening a cursor on that family, which has many files.
+const HISTORY_COST_BYTES_PER_SCAN: usize = if cfg!(test) { 100 } else { 128 << 10 };
+/// A range keeps at most this many bytes of keys from the index. With more, it reads family `hist`.
+const MAX_LISTED_BYTES: usize = if cfg!(test) { 400 } else { 4 << 20 };
 /// A cursor steps over at most this many versions of one key. Beyond that, a seek costs less.
 const MAX_CURSOR_STEPS: usize = if cfg!(test) { 2 } else { 8 };
 
+/// Keys in their order, each with the revision of a version.
+type VersionList = Vec<(Vec<u8>, Revision)>;
+
+/// The attempts of one read to use the index of changes. The first may cost what the range's live keys would in family
+/// `hist`. If that is too little, the reader scans `hist`, and doubles the limit whenever the scan has cost as much.
+/// So it pays at most three times the price of the cheaper way.
+struct Attempts<'a> {
+    search: Search<'a>,
+    /// What the scan of family `hist` has cost so far.
+    history_bytes: usize,
+}
+
+impl<'a> Attempts<'a> {
+    fn new(kind: RowKind, keys: KeyRange<'a>, revision: i64, live_keys: usize) -> Self {
+        Self {
+            search: Search {
+                kind,
+                keys,
+                revision,
+                max_bytes: HISTORY_COST_BYTES_PER_SCAN + live_keys * HISTORY_COST_BYTES_PER_KEY,
+            },
+            history_bytes: HISTORY_COST_BYTES_PER_SCAN,
+        }
+    }
+
+    /// Counts a key that was read from family `hist`. Returns the next attempt if it is due.
+    fn after_history_key(&mut self) -> Option<&Search<'a>> {
+        self.history_bytes += HISTORY_COST_BYTES_PER_KEY;
+        if self.history_bytes <= self.search.max_bytes {
+            return None;
+        }
+        self.search.max_bytes *= 2;
+        Some(&self.search)
+    }
+}
+
 impl<R: Read> Reader<'_, R> {
-    /// Looking through more bytes of the index than this costs more than reading family `hist` for `keys`.
-    fn history_cost_bytes(&self, keys: KeyRange<'_>) -> usize {
-        let live_keys = self.counts.count_at_most(keys.lower, keys.upper) as usize;
-        // Even a range without keys may have the history of many deleted ones, as the prefix of a lock does.
-        FEW_BYTES + live_keys * HISTORY_COST_BYTES_PER_KEY
+    fn live_keys_at_most(&self, keys: KeyRange<'_>) -> usize {
+        self.counts.count_at_most(keys.lower, keys.upper) as usize
     }
 
     /// Finds the superseded versions of at least the lowest `limit` keys that a range had at a past revision.
-    pub fn superseded_versions(
-        &self,
-        keys: KeyRange<'_>,
+    pub fn superseded_versions<'a>(
+        &'a self,
+        keys: KeyRange<'a>,
         revision: i64,
         limit: usize,
-    ) -> Result<SupersededVersions<'_>, Error> {
-        let search = Search {
-            kind: RowKind::Changes,
-            keys,
-            revision,
-            max_bytes: self.history_cost_bytes(keys).min(MAX_LISTED_BYTES),
+    ) -> Result<SupersededVersions<'a, R>, Error> {
+        let live_keys = self.live_keys_at_most(keys).min(limit);
+        let attempts = Attempts::new(RowKind::Changes, keys, revision, live_keys);
+        let source = match self.list_superseded(&attempts.search, limit)? {
+            Some(versions) => Source::Listed(versions.into_iter().peekable()),
+            None => Source::Scanned(HistoryKeys::open(self.rows, keys, revision)?),
         };
-        let mut versions: Vec<(Vec<u8>, Revision)> = Vec::new();
+        Ok(SupersededVersions {
+            reader: self,
+            limit,
+            attempts,
+            source,
+        })
+    }
+
+    /// The same from the index of changes, unless that costs too much time or memory.
+    fn list_superseded(
+        &self,
+        search: &Search<'_>,
+        limit: usize,
+    ) -> Result<Option<VersionList>, Error> {
+        let mut versions = VersionList::new();
+        let mut listed_bytes = 0;
         let mut first_unwanted: Option<Vec<u8>> = None;
-        let is_found = self.change_index.search(self.rows, &search, |change| {
-            // A key's later changes supersede versions newer than `revision`. So only its first change matches, and no
-            // key is listed twice.
-            let wanted = KeyRange {
-                upper: first_unwanted.as_deref().or(keys.upper),
-                ..keys
-            };
+        let is_found = self.change_index.search(self.rows, search, |change| {
+            // A key's later changes supersede versions newer than the revision. So only its first change matches, and
+            // no key is listed twice.
             let version = change.superseded;
-            if version.main <= revision && version != Revision::NONE && wanted.contains(change.key)
+            let wanted = KeyRange {
+                upper: first_unwanted.as_deref().or(search.keys.upper),
+                ..search.keys
+            };
+            if version.main > search.revision
+                || version == Revision::NONE
+                || listed_bytes > MAX_LISTED_BYTES
+                || !wanted.contains(change.key)
             {
-                versions.push((change.key.to_vec(), version));
-                if versions.len() / 2 > limit {
-                    // Keep the lowest keys, and end the range after them. Most later changes then need no place.
-                    versions.select_nth_unstable(limit);
-                    first_unwanted = versions.drain(limit..).next().map(|(key, _)| key);
-                }
+                return;
+            }
+            listed_bytes += change.key.len() + size_of::<(Vec<u8>, Revision)>();
+            versions.push((change.key.to_vec(), version));
+            if versions.len() / 2 > limit {
+                // Keep the lowest keys, and end the range after them. Most later changes then need no place.
+                versions.select_nth_unstable(limit);
+                first_unwanted = versions.drain(limit..).next().map(|(key, _)| key);
             }
         })?;
 
-        if !is_found {
-            return ChangedKeys::open(self.rows, keys, revision).map(SupersededVersions::Scanned);
+        if !is_found || listed_bytes > MAX_LISTED_BYTES {
+            return Ok(None);
         }
         versions.sort_unstable();
-        Ok(SupersededVersions::Listed(versions.into_iter().peekable()))
+        Ok(Some(versions))
     }
 
     /// How many keys a range had at a past revision.
@@ -75,22 +133,6 @@ impl<R: Read> Reader<'_, R> {
         if is_empty_range(keys.lower, keys.upper) {
             return Ok(0);
         }
-        let search = Search {
-            kind: RowKind::CreationsAndDeletions,
-            keys,
-            revision,
-            max_bytes: self.history_cost_bytes(keys),
-        };
-        let mut growth = 0;
-        let is_found = self.change_index.search(self.rows, &search, |change| {
-            if change.growth() != 0 && keys.contains(change.key) {
-                growth += change.growth();
-            }
-        })?;
-        if is_found {
-            return self.count_before_growth(keys, growth);
-        }
-
         let known = self
             .past_counts
             .and_then(|counts| counts.smallest_around(keys, revision));
@@ -102,12 +144,15 @@ impl<R: Read> Reader<'_, R> {
                     upper: Some(keys.lower),
                     single: false,
                 };
-                let earlier_keys = self.count_from_history(earlier_pages, revision)?;
+                let (earlier_keys, _) = self.count_by_growth(earlier_pages, revision)?;
                 known.count.checked_sub(earlier_keys).ok_or_else(|| {
                     Error::Damaged("a range has fewer keys than a part of it".to_owned())
                 })?
             }
-            None => self.count_from_history(keys, revision)?,
+            None => match self.count_by_growth(keys, revision)? {
+                (count, Effort::FirstAttempt) => return Ok(count),
+                (count, Effort::History) => count,
+            },
         };
         if let Some(counts) = self.past_counts {
             counts.record(keys, revision, count);
@@ -115,65 +160,124 @@ impl<R: Read> Reader<'_, R> {
         Ok(count)
     }
 
-    /// Counts without the index, by comparing the past and the present of each key that has changed.
-    fn count_from_history(&self, keys: KeyRange<'_>, revision: i64) -> Result<u64, Error> {
-        let mut growth = 0;
-        let mut changed_keys = ChangedKeys::open(self.rows, keys, revision)?;
-        while let Some((key, superseded)) = changed_keys.next_until(None)? {
-            // `superseded` belongs to the key's first change after `revision`, so it is the version at `revision`.
-            let existed = superseded != Revision::NONE;
-            let exists = self.rows.get(Family::Current, &key)?.is_some();
-            growth += i64::from(exists) - i64::from(existed);
-        }
-        self.count_before_growth(keys, growth)
+    /// Counts the keys that a range has now, less those that it has gained since a past revision.
+    fn count_by_growth(&self, keys: KeyRange<'_>, revision: i64) -> Result<(u64, Effort), Error> {
+        let live_keys = self.live_keys_at_most(keys);
+        let attempts = Attempts::new(RowKind::CreationsAndDeletions, keys, revision, live_keys);
+        let (growth, effort) = match self.growth_from_index(&attempts.search)? {
+            Some(growth) => (growth, Effort::FirstAttempt),
+            None => (self.growth_from_history(attempts)?, Effort::History),
+        };
+        let current = self.counts.count(self.rows, keys.lower, keys.upper)?;
+        let count = u64::try_from(current as i64 - growth)
+            .map_err(|_| Error::Damaged("history has more creations than keys".to_owned()))?;
+        Ok((count, effort))
     }
 
-    /// How many keys a range had before it gained `growth` keys.
-    fn count_before_growth(&self, keys: KeyRange<'_>, growth: i64) -> Result<u64, Error> {
-        let current = self.counts.count(self.rows, keys.lower, keys.upper)?;
-        u64::try_from(current as i64 - growth)
-            .map_err(|_| Error::Damaged("history has more creations than keys".to_owned()))
+    fn growth_from_index(&self, search: &Search<'_>) -> Result<Option<i64>, Error> {
+        let mut growth = 0;
+        let is_found = self.change_index.search(self.rows, search, |change| {
+            if change.growth() != 0 && search.keys.contains(change.key) {
+                growth += change.growth();
+            }
+        })?;
+        Ok(is_found.then_some(growth))
     }
+
+    /// Compares the past and the present of each key that has changed, until the index turns out to be cheaper.
+    fn growth_from_history(&self, mut attempts: Attempts<'_>) -> Result<i64, Error> {
+        let Search { keys, revision, .. } = attempts.search;
+        let mut history = HistoryKeys::open(self.rows, keys, revision)?;
+        let mut growth = 0;
+        while let Some(HistoryKey { key, superseded }) = history.next_until(None)? {
+            if let Some(search) = attempts.after_history_key()
+                && let Some(whole_growth) = self.growth_from_index(search)?
+            {
+                return Ok(whole_growth);
+            }
+            if let Some(superseded) = superseded {
+                let existed = superseded != Revision::NONE;
+                let exists = self.rows.get(Family::Current, &key)?.is_some();
+                growth += i64::from(exists) - i64::from(existed);
+            }
+        }
+        Ok(growth)
+    }
+}
+
+/// What a count took. Only one that needed family `hist` is worth keeping.
+enum Effort {
+    FirstAttempt,
+    History,
 }
 
 /// The versions that a range had at a past revision and that were superseded since, in the order of their keys.
-pub(crate) enum SupersededVersions<'a> {
-    /// Taken from the index of changes: each key with the revision of its version.
-    Listed(Peekable<vec::IntoIter<(Vec<u8>, Revision)>>),
-    /// Read from family `hist` while the caller advances.
-    Scanned(ChangedKeys<'a>),
+pub(crate) struct SupersededVersions<'a, R> {
+    reader: &'a Reader<'a, R>,
+    /// The caller takes at most this many versions.
+    limit: usize,
+    attempts: Attempts<'a>,
+    source: Source<'a>,
 }
 
-impl SupersededVersions<'_> {
+enum Source<'a> {
+    /// Taken from the index of changes.
+    Listed(Peekable<vec::IntoIter<(Vec<u8>, Revision)>>),
+    /// Read from family `hist` while the caller advances.
+    Scanned(HistoryKeys<'a>),
+}
+
+impl<R: Read> SupersededVersions<'_, R> {
     /// Returns the revision of the next version, unless there is a `last_key` and the version's key is above it.
     pub fn next_until(&mut self, last_key: Option<&[u8]>) -> Result<Option<Revision>, Error> {
-        match self {
-            Self::Listed(versions) => {
-                let next =
-                    versions.next_if(|(key, _)| last_key.is_none_or(|last| &key[..] <= last));
-                Ok(next.map(|(_, version)| version))
-            }
-            Self::Scanned(changed_keys) => {
-                while let Some((_, superseded)) = changed_keys.next_until(last_key)? {
-                    // If the change superseded nothing, the key did not exist at the past revision, so it is skipped.
-                    if superseded != Revision::NONE {
-                        return Ok(Some(superseded));
-                    }
+        loop {
+            let history = match &mut self.source {
+                Source::Listed(versions) => {
+                    let next =
+                        versions.next_if(|(key, _)| last_key.is_none_or(|last| &key[..] <= last));
+                    return Ok(next.map(|(_, version)| version));
                 }
-                Ok(None)
+                Source::Scanned(history) => history,
+            };
+            let Some(HistoryKey { key, superseded }) = history.next_until(last_key)? else {
+                return Ok(None);
+            };
+
+            if let Some(search) = self.attempts.after_history_key() {
+                // The earlier keys are done. The list begins with this one.
+                let keys = KeyRange {
+                    lower: &key,
+                    ..search.keys
+                };
+                let rest = Search { keys, ..*search };
+                if let Some(versions) = self.reader.list_superseded(&rest, self.limit)? {
+                    self.source = Source::Listed(versions.into_iter().peekable());
+                    continue;
+                }
+            }
+            // If the change superseded nothing, the key did not exist at the past revision, so it is skipped.
+            if let Some(version) = superseded.filter(|version| *version != Revision::NONE) {
+                return Ok(Some(version));
             }
         }
     }
 }
 
-/// Reads from family `hist` which keys of a range have changed after a revision.
-pub(crate) struct ChangedKeys<'a> {
+/// A key with changes in family `hist`.
+struct HistoryKey {
+    key: Vec<u8>,
+    /// What its first change after the past revision superseded, and so its version then. `None` without such a change.
+    superseded: Option<Revision>,
+}
+
+/// Reads the keys of a range from family `hist`.
+struct HistoryKeys<'a> {
     cursor: Box<dyn Cursor + 'a>,
-    /// Only changes after this revision count.
+    /// The past revision.
     revision: i64,
 }
 
-impl<'a> ChangedKeys<'a> {
+impl<'a> HistoryKeys<'a> {
     fn open(rows: &'a impl Read, keys: KeyRange<'_>, revision: i64) -> Result<Self, Error> {
         let lower = rows::history_prefix(keys.lower);
         let upper = keys.upper.map(rows::history_prefix);
@@ -183,25 +287,26 @@ impl<'a> ChangedKeys<'a> {
         })
     }
 
-    /// Returns the next changed key, and the version that its first change after `self.revision` superseded. It reads
-    /// no further than `last_key`, so that a short page of a list does not pay for the history of later keys.
-    fn next_until(
-        &mut self,
-        last_key: Option<&[u8]>,
-    ) -> Result<Option<(Vec<u8>, Revision)>, Error> {
-        let end = last_key.map(rows::history_end);
-        while self.cursor.is_valid() && end.as_deref().is_none_or(|end| self.cursor.key() < end) {
-            let (key, change) = rows::decode_history_key(self.cursor.key())?;
-            if change.main <= self.revision {
-                // This change is too old. Go to the key's first later change, or to the next key if there is none.
-                self.skip_to(&rows::history_key(&key, Revision::start(self.revision + 1)))?;
-                continue;
-            }
-            let superseded = rows::decode_superseded(self.cursor.value())?.revision;
-            self.skip_to(&rows::history_end(&key))?;
-            return Ok(Some((key, superseded)));
+    /// Returns the next key. It reads no further than `last_key`, so that a short page of a list does not pay for the
+    /// history of later keys.
+    fn next_until(&mut self, last_key: Option<&[u8]>) -> Result<Option<HistoryKey>, Error> {
+        let is_beyond = |last_key| !self.cursor.is_before(&rows::history_end(last_key));
+        if !self.cursor.is_valid() || last_key.is_some_and(is_beyond) {
+            return Ok(None);
         }
-        Ok(None)
+        let (key, change) = rows::decode_history_key(self.cursor.key())?;
+        if change.main <= self.revision {
+            // This change is too old. Go to the key's first later change, or to the next key if there is none.
+            self.skip_to(&rows::history_key(&key, Revision::start(self.revision + 1)))?;
+        }
+
+        let mut superseded = None;
+        let end = rows::history_end(&key);
+        if self.cursor.is_before(&end) {
+            superseded = Some(rows::decode_superseded(self.cursor.value())?.revision);
+            self.skip_to(&end)?;
+        }
+        Ok(Some(HistoryKey { key, superseded }))
     }
 
     /// Moves the cursor to the first row at or after `target`. It tries a few steps and then seeks, because one key may

@@ -6,7 +6,7 @@
 //! [`Reader::walk`] finds the versions and passes them to a [`Sink`]: [`DecodedSink`] when the caller inspects them,
 //! [`EncodedSink`] when the stored bytes are sent as they are.
 
-use std::cell::Cell;
+use std::{borrow::Cow, cell::Cell};
 
 use bytes::{Buf, Bytes};
 use prost::Message;
@@ -24,6 +24,7 @@ use crate::{
     counts::Counts,
     engine::{Cursor, Family, Read},
     error::Error,
+    key_value::leading_key,
     newest::VersionCache,
     past_counts::PastCounts,
     revision::{Revision, RowKey},
@@ -33,6 +34,8 @@ use crate::{
 
 /// Maximum number of rows of family `key` that one `multi_get` fetches.
 const MAX_ROWS_PER_FETCH: usize = 256;
+/// Maximum number of versions that a list gathers before it fetches them. That is a whole page of Kubernetes.
+const MAX_PENDING_VERSIONS: usize = 512;
 /// The rows that a read fetches at first. The number then grows while fetches stay within [`FETCH_BYTES`].
 const INITIAL_ROWS_PER_FETCH: usize = 16;
 /// The approximate number of bytes that one `multi_get` should fetch.
@@ -66,7 +69,7 @@ impl<'a> KeyRange<'a> {
         if self.single {
             return key == self.lower;
         }
-        key >= self.lower && self.upper.is_none_or(|upper| key < upper)
+        self.upper.is_none_or(|upper| key < upper) && key >= self.lower
     }
 }
 
@@ -447,7 +450,7 @@ impl<R: Read> Reader<'_, R> {
                 _ => None,
             })
             .collect();
-        for batch in incomplete.chunks_mut(MAX_ROWS_PER_FETCH) {
+        for batch in incomplete.chunks_mut(MAX_PENDING_VERSIONS) {
             let rows = self.versions(batch.iter().map(|(revision, _)| *revision))?;
             for ((_, version), row) in batch.iter_mut().zip(rows) {
                 version.kv = decode_shared_kv(&row)?;
@@ -459,18 +462,20 @@ impl<R: Read> Reader<'_, R> {
 
     /// Reads the rows of family `key` at `revisions`, several at a time. A missing row is reported as damage.
     pub fn versions(&self, revisions: impl Iterator<Item = Revision>) -> Result<Vec<Bytes>, Error> {
-        let revisions: Vec<Revision> = revisions.collect();
-        let mut versions = Vec::with_capacity(revisions.len());
-        let mut rest = &revisions[..];
+        // In the order of revisions, the rows of one fetch lie close together.
+        let mut sorted: Vec<(Revision, usize)> = revisions.zip(0..).collect();
+        sorted.sort_unstable();
+        let mut versions = vec![Bytes::new(); sorted.len()];
+        let mut rest = &sorted[..];
         while !rest.is_empty() {
             let (chunk, later) = rest.split_at(self.budget.rows_per_fetch.get().min(rest.len()));
             rest = later;
-            let keys: Vec<Bytes> = chunk.iter().map(|revision| revision.encode()).collect();
+            let keys: Vec<_> = chunk.iter().map(|(at, _)| at.to_bytes()).collect();
             let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
             let rows = self.rows.multi_get(Family::Key, &keys)?;
             self.budget.spend_and_adapt_fetch_size(&rows)?;
-            for (revision, row) in chunk.iter().zip(rows) {
-                versions.push(row.ok_or_else(|| missing_row_error(*revision))?);
+            for (&(revision, position), row) in chunk.iter().zip(rows) {
+                versions[position] = row.ok_or_else(|| missing_row_error(revision))?;
             }
         }
         Ok(versions)
@@ -579,7 +584,7 @@ impl<'a, R: Read> EncodedSink<'a, R> {
 
     fn defer(&mut self, version: PendingVersion) -> Result<(), Error> {
         self.pending.push(version);
-        if self.pending.len() >= MAX_ROWS_PER_FETCH {
+        if self.pending.len() >= MAX_PENDING_VERSIONS {
             self.fetch()?;
         }
         Ok(())
@@ -732,6 +737,14 @@ pub(crate) fn decode_row_key(encoded_key: &[u8]) -> Result<RowKey, Error> {
 /// Reads the value of a row of family `key`.
 pub(crate) fn decode_kv(row: &[u8]) -> Result<KeyValue, Error> {
     decode_kv_from(row)
+}
+
+/// Like [`decode_kv`], but reads only the key. The value is copied only if the key is not the first field.
+pub(crate) fn decode_key(row: &[u8]) -> Result<Cow<'_, [u8]>, Error> {
+    match leading_key(row) {
+        Some(key) => Ok(key.into()),
+        None => Ok(Vec::from(decode_kv(row)?.key).into()),
+    }
 }
 
 /// Like [`decode_kv`], but key and value share the memory of the row.

@@ -498,11 +498,7 @@ impl Harness {
 
     /// Reads the history from a random revision, in pieces of random size, and compares it with the published events.
     fn check_history(&mut self, view: &View<MemSnapshot>) {
-        let mut from = self.rng.random_range(0..self.model.revision + 2);
-        // As in etcd, an unfinished compaction still shows events of its own revision that it will delete.
-        if from == self.model.compacted && self.store.compaction_pending() {
-            from += 1;
-        }
+        let from = self.rng.random_range(0..self.model.revision + 2);
         if from < self.model.compacted {
             let read = view.history(Revision::start(from), 1, |_, _| {
                 crate::Selection::EventWithPrevious
@@ -520,6 +516,17 @@ impl Harness {
                 .unwrap();
             next = piece.next;
             for (change, event) in piece.events {
+                // An unfinished compaction still shows the events of its own revision that it will delete.
+                let row = RowKey {
+                    revision: change,
+                    tombstone: event.kind == EventKind::Delete,
+                };
+                if change.main == self.model.compacted
+                    && self.store.compaction_pending()
+                    && !self.model.rows.contains_key(&row.encode()[..])
+                {
+                    continue;
+                }
                 match found.last_mut() {
                     Some(last) if last.revision == change.main => last.events.push(event),
                     _ => found.push(RevisionEvents {
@@ -944,6 +951,8 @@ impl Harness {
             });
             assert_eq!(after, before, "family {}", family.name());
         }
+        // The check of the store then compares all of it with the other families.
+        assert!(has_complete_index(&new));
         assert_eq!(new.revision(), old.revision());
         assert_eq!(new.size_in_use(), old.size_in_use());
         assert_eq!(new.size(), new.size_in_use());
@@ -1009,10 +1018,9 @@ impl Harness {
 
     /// Restarts the store, whose index of changes must reach as far back as before.
     fn restart_with_index(&mut self) {
-        let first_indexed = |store: &Store<_>| store.view().change_index.first_revision();
-        let was_complete = first_indexed(&self.store) == 0;
+        let was_complete = has_complete_index(&self.store.view());
         self.restart();
-        assert!(!was_complete || first_indexed(&self.store) == 0);
+        assert!(!was_complete || has_complete_index(&self.store.view()));
     }
 
     fn restart(&mut self) {
@@ -1324,6 +1332,11 @@ fn sweep_may_read_its_starting_snapshot() {
     }
 }
 
+/// Whether the index of changes reaches back to the compacted revision.
+fn has_complete_index(view: &View<MemSnapshot>) -> bool {
+    view.change_index.start(view.compacted).main == view.compacted + 1
+}
+
 /// A sweep reads only the versions near a tombstone. After a restart the tombstones' positions are lost, so the
 /// repeated sweep reads all versions.
 #[test]
@@ -1352,6 +1365,16 @@ fn sweep_skips_versions_unless_repeated() {
 
         writer.compact(KEYS as i64).unwrap();
         writer.commit().unwrap();
+        // Only the steps that read versions are to be counted, so the chunks of the index go first.
+        let mut batch = WriteBatch::default();
+        for (key, _) in all_rows(store.view().snapshot(), Family::ChangeIndex) {
+            if Revision::from_packed_bytes(&key[1..]).is_some() {
+                batch.delete(Family::ChangeIndex, key);
+            }
+        }
+        engine.write(batch).unwrap();
+        store.renew_snapshot().unwrap();
+
         // This step deletes the history of key "0", which is the only hint at its tombstone.
         store.compaction_step().unwrap();
         if is_restarted {
@@ -1368,8 +1391,8 @@ fn sweep_skips_versions_unless_repeated() {
         steps
     });
 
-    // Without a restart most values are skipped. With one, each value takes a step. Both delete the index of changes.
-    assert!(steps_without_restart < KEYS / 3, "{steps_without_restart}");
+    // Without a restart most values are skipped. With one, each value takes a step.
+    assert!(steps_without_restart < KEYS / 4, "{steps_without_restart}");
     assert!(steps_with_restart > KEYS, "{steps_with_restart}");
 }
 

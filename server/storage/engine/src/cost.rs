@@ -135,6 +135,44 @@ fn first_page_of_an_old_list_reads_only_the_first_renewals() {
     assert!(cost.entries < KEYS / 2, "{cost:?}");
 }
 
+/// Like the prefix of a lock: its history has far more keys than it has itself, and costs more than the index.
+#[test]
+fn old_list_does_not_visit_the_keys_that_came_and_went() {
+    const HOLDERS: usize = 40_000;
+    const KEYS: usize = 200;
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let folder = tempfile::tempdir().unwrap();
+    let mut run = Run::new(folder.path(), 1);
+    let put = |number: usize| Write::put(format!("a/{number:07}"), 0);
+    let lasting_keys = || (0..HOLDERS).step_by(HOLDERS / KEYS);
+    run.write(lasting_keys().map(put).collect());
+    let past = run.store.view().revision();
+
+    // Each chunk of the index gets a first change of a lasting key, so that the page needs them all.
+    for lasting in lasting_keys() {
+        let holders = lasting + 1..lasting + HOLDERS / KEYS;
+        let turns = holders.flat_map(|key| [put(key), Write::Delete(format!("a/{key:07}"))]);
+        run.write(turns.chain([put(lasting)]).collect());
+    }
+    run.visit_tombstones_once();
+
+    let view = run.drained_view();
+    for count_only in [false, true] {
+        let request = RangeRequest {
+            key: "a/".into(),
+            range_end: "a0".into(),
+            revision: past,
+            count_only,
+            ..RangeRequest::default()
+        };
+        let (response, cost) = measure(|| view.range(&request).unwrap());
+        assert_eq!(response.count as usize, KEYS);
+        assert!(response.kvs.iter().all(|kv| kv.mod_revision <= past));
+        // Family `hist` has two entries for each holder.
+        assert!(cost.entries < HOLDERS / 4, "{cost:?}");
+    }
+}
+
 /// An older release leaves no index of changes, so the count of the first page needs the history of the whole range.
 #[test]
 fn later_pages_of_an_old_list_read_only_their_own_history() {

@@ -23,12 +23,13 @@ const INDEXED_CHANGE_BYTES: usize = 46;
 /// The changes in a chunk of that index: at most, and at least unless a compaction ends it.
 const MAX_CHUNK_CHANGES: usize = 360;
 const MIN_CHUNK_CHANGES: usize = 200;
-/// A read of the past uses family `hist` rather than look through more of the index than a base and a part for each
-/// key of its range. A summary counts as a part too. A page has a further limit.
-const INDEX_BASE_BYTES: usize = 512 << 10;
-const INDEX_BYTES_PER_KEY: usize = 2048;
+/// A read may load a chunk more than it needs at each end of its search.
+const MAX_CHUNK_BYTES: usize = MAX_CHUNK_CHANGES * INDEXED_CHANGE_BYTES;
+/// What a scan of family `hist`, each key in it, and a summary of the index cost, in bytes of the index. A read of the
+/// past may use both ways, and pays on each only about as much as the other would cost.
+const HISTORY_SCAN_BYTES: usize = 128 << 10;
+const HISTORY_KEY_BYTES: usize = 2048;
 const SUMMARY_BYTES: usize = 512;
-const MAX_PAGE_INDEX_BYTES: usize = 4 << 20;
 
 /// Any request may hold this much: a list reserves up to 4 MiB by the size of its first rows.
 const BASE_HELD_BYTES: usize = (4 << 20) + (256 << 10);
@@ -202,27 +203,36 @@ impl Model {
 
         let mut passed_bytes = 0;
         if request.revision < self.revision {
-            // Page and count each pass over the summaries and the chunks, and may load one chunk more than they need.
+            // Page and count each pass over the summaries, also in attempts that they give up, and over the chunks.
             let pass = self.index_pass(request.revision);
-            let live_keys = self.range(request).filter(|key| key.exists_now()).count();
-            let max_bytes = INDEX_BASE_BYTES + live_keys * INDEX_BYTES_PER_KEY;
-            let max_bytes_by_buckets = max_bytes + 2 * BUCKET_KEYS * INDEX_BYTES_PER_KEY;
             entries += 4 * pass.entries;
-            passed_bytes += 2 * pass.passed_bytes.min(2 * max_bytes_by_buckets);
-
-            // If the index costs too much, the page reads the history of its keys, and the count that of the whole range.
-            // Both step over a limited number of versions for each key.
-            let has_history = |key: &KeyChanges| key.count_after(self.compacted) > 0;
-            let summary_bytes = pass.entries * SUMMARY_BYTES;
-            if summary_bytes + pass.passed_bytes > max_bytes.min(MAX_PAGE_INDEX_BYTES) {
-                entries += scan_entries(walked.into_iter(), has_history);
-            }
             let counted = self.creations_and_deletions.iter().rev();
             let counted = counted.take_while(|revision| **revision > request.revision);
-            if summary_bytes + (counted.count() + MAX_CHUNK_CHANGES) * INDEXED_CHANGE_BYTES
-                > max_bytes
-            {
-                entries += scan_entries(self.range(request), has_history);
+            let counted_bytes = (counted.count() + MAX_CHUNK_CHANGES) * INDEXED_CHANGE_BYTES;
+            let live_keys = self.range(request).filter(|key| key.exists_now()).count();
+            let whole_range: Vec<_> = self.range(request).collect();
+
+            // The page reads the history of its own keys, and the count that of the whole range.
+            for (keys, live_keys, chunk_bytes) in [
+                (walked, live_keys.min(wanted_keys), pass.passed_bytes),
+                (whole_range, live_keys, counted_bytes),
+            ] {
+                let has_history = |key: &KeyChanges| key.count_after(self.compacted) > 0;
+                let history_keys = keys.iter().filter(|key| has_history(key)).count();
+                let history_bytes = |keys: usize| HISTORY_SCAN_BYTES + keys * HISTORY_KEY_BYTES;
+                let max_bytes = history_bytes(history_keys.max(live_keys + 2 * BUCKET_KEYS));
+                passed_bytes += chunk_bytes.min(2 * max_bytes) + 2 * MAX_CHUNK_BYTES;
+
+                let index_bytes = pass.entries * SUMMARY_BYTES + chunk_bytes;
+                if index_bytes > history_bytes(live_keys) {
+                    let mut found = 0;
+                    let scanned = keys.into_iter().take_while(|key| {
+                        let needs_more = history_bytes(found) <= index_bytes;
+                        found += usize::from(has_history(key));
+                        needs_more
+                    });
+                    entries += scan_entries(scanned, has_history);
+                }
             }
         }
         Allowance {
