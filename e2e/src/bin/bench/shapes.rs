@@ -92,21 +92,31 @@ fn generated_shape(seed: u64) -> Shape {
     }
 }
 
-/// The names that `--only` accepts.
+/// The names that `--only` accepts: shapes, and requests to measure on them.
 pub fn names() -> Vec<String> {
     let known = known_shapes().into_iter().map(|shape| shape.name);
-    known.chain([GENERATED.to_owned()]).collect()
+    let requests = Request::ON_EACH_SHAPE.iter().map(|(name, _)| *name);
+    let others = requests.chain([GENERATED]).map(str::to_owned);
+    known.chain(others).collect()
 }
 
-/// Measures the shapes that `--only` names, or all of them. Returns whether all results are within their limits.
+/// Measures the shapes and requests that `--only` names, or all of them. Returns whether all results are within their limits.
 pub async fn run(report: &mut Report, arguments: &Arguments) -> bool {
     let (rounds, round_duration) = (arguments.rounds(), arguments.round_duration());
+    let first_seed = u64::from(arguments.seed);
+    let generated = (first_seed..first_seed + GENERATED_COUNT).map(generated_shape);
     let mut shapes = known_shapes();
-    shapes.retain(|shape| arguments.selects(&shape.name));
-    if arguments.selects(GENERATED) {
-        let first_seed = u64::from(arguments.seed);
-        shapes.extend((first_seed..first_seed + GENERATED_COUNT).map(generated_shape));
+    let names_shape =
+        arguments.names(GENERATED) || shapes.iter().any(|shape| arguments.names(&shape.name));
+    shapes.retain(|shape| !names_shape || arguments.names(&shape.name));
+    if !names_shape || arguments.names(GENERATED) {
+        shapes.extend(generated);
     }
+    let names_request = Request::ON_EACH_SHAPE
+        .iter()
+        .any(|(name, _)| arguments.names(name));
+    let is_selected = |request_name: &str| !names_request || arguments.names(request_name);
+    shapes.retain(|shape| shape.requests.iter().any(|(name, _)| is_selected(name)));
 
     let mut results = Vec::new();
     for shape in shapes {
@@ -114,7 +124,8 @@ pub async fn run(report: &mut Report, arguments: &Arguments) -> bool {
         report.print(&format!("{}: {before}, the past, {after}", shape.name));
         let cairn_store = ShapedStore::start(Kind::Cairn, &shape).await;
         let baseline_store = ShapedStore::start(arguments.baseline().kind(), &shape).await;
-        for &(request_name, request) in shape.requests {
+        for &(request_name, request) in shape.requests.iter().filter(|(name, _)| is_selected(name))
+        {
             let name = format!("{}/{request_name}", shape.name);
             // A quick answer proves nothing if it is wrong.
             assert_eq!(
