@@ -24,7 +24,7 @@ mod counts;
 mod engine;
 mod error;
 mod event;
-
+mod fetch;
 mod hash;
 mod history;
 mod import;

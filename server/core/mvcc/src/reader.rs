@@ -6,7 +6,7 @@
 //! [`Reader::walk`] finds the versions and passes them to a [`Sink`]: [`DecodedSink`] when the caller inspects them,
 //! [`EncodedSink`] when the stored bytes are sent as they are.
 
-use std::{borrow::Cow, cell::Cell};
+use std::borrow::Cow;
 
 use bytes::{Buf, Bytes};
 use prost::Message;
@@ -24,6 +24,7 @@ use crate::{
     counts::Counts,
     engine::{Cursor, Family, Read},
     error::Error,
+    fetch::ReadBudget,
     key_value::leading_key,
     newest::VersionCache,
     past_counts::PastCounts,
@@ -32,14 +33,8 @@ use crate::{
     shortlist::Shortlist,
 };
 
-/// Maximum number of rows of family `key` that one `multi_get` fetches.
-const MAX_ROWS_PER_FETCH: usize = 256;
 /// Maximum number of versions that a list gathers before it fetches them. That is a whole page of Kubernetes.
 const MAX_PENDING_VERSIONS: usize = 512;
-/// The rows that a read fetches at first. The number then grows while fetches stay within [`FETCH_BYTES`].
-const INITIAL_ROWS_PER_FETCH: usize = 16;
-/// The approximate number of bytes that one `multi_get` should fetch.
-const FETCH_BYTES: usize = 1 << 20;
 /// The size of a range response is estimated from this many of its rows.
 const SAMPLE_ROWS: usize = 16;
 /// Maximum number of bytes reserved for a range response before its rows are read.
@@ -80,54 +75,6 @@ pub(crate) enum ScanOutput {
     Values,
     /// The key, its revisions and its version. The value may be missing if it is long.
     Metadata,
-}
-
-/// How many bytes one read may return, and how many rows it fetches at once.
-#[derive(Debug)]
-pub(crate) struct ReadBudget {
-    remaining: Cell<usize>,
-    rows_per_fetch: Cell<usize>,
-}
-
-impl ReadBudget {
-    /// A budget of `bytes` bytes of rows.
-    pub fn new(bytes: usize) -> Self {
-        Self {
-            remaining: Cell::new(bytes),
-            rows_per_fetch: Cell::new(INITIAL_ROWS_PER_FETCH),
-        }
-    }
-
-    /// The bytes that are not spent yet.
-    pub fn remaining(&self) -> usize {
-        self.remaining.get()
-    }
-
-    pub fn spend(&self, bytes: usize) -> Result<(), Error> {
-        let remaining = self.remaining.get().checked_sub(bytes);
-        self.remaining.set(remaining.ok_or(Error::TooLong)?);
-        Ok(())
-    }
-
-    /// Spends the bytes of fetched rows. Doubles the rows per fetch if that should stay within [`FETCH_BYTES`], and
-    /// halves them otherwise.
-    fn spend_and_adapt_fetch_size(&self, rows: &[Option<Bytes>]) -> Result<(), Error> {
-        let bytes = rows.iter().flatten().map(Bytes::len).sum();
-        let count = self.rows_per_fetch.get();
-        self.rows_per_fetch.set(if bytes < FETCH_BYTES / 2 {
-            (count * 2).min(MAX_ROWS_PER_FETCH)
-        } else {
-            (count / 2).max(1)
-        });
-        self.spend(bytes)
-    }
-}
-
-impl Default for ReadBudget {
-    /// No limit.
-    fn default() -> Self {
-        Self::new(usize::MAX)
-    }
 }
 
 /// A consistent state at a revision.
@@ -458,27 +405,6 @@ impl<R: Read> Reader<'_, R> {
             }
         }
         Ok(())
-    }
-
-    /// Reads the rows of family `key` at `revisions`, several at a time. A missing row is reported as damage.
-    pub fn versions(&self, revisions: impl Iterator<Item = Revision>) -> Result<Vec<Bytes>, Error> {
-        // In the order of revisions, the rows of one fetch lie close together.
-        let mut sorted: Vec<(Revision, usize)> = revisions.zip(0..).collect();
-        sorted.sort_unstable();
-        let mut versions = vec![Bytes::new(); sorted.len()];
-        let mut rest = &sorted[..];
-        while !rest.is_empty() {
-            let (chunk, later) = rest.split_at(self.budget.rows_per_fetch.get().min(rest.len()));
-            rest = later;
-            let keys: Vec<_> = chunk.iter().map(|(at, _)| at.to_bytes()).collect();
-            let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
-            let rows = self.rows.multi_get(Family::Key, &keys)?;
-            self.budget.spend_and_adapt_fetch_size(&rows)?;
-            for (&(revision, position), row) in chunk.iter().zip(rows) {
-                versions[position] = row.ok_or_else(|| missing_row_error(revision))?;
-            }
-        }
-        Ok(versions)
     }
 }
 

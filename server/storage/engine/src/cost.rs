@@ -173,6 +173,32 @@ fn old_list_does_not_visit_the_keys_that_came_and_went() {
     }
 }
 
+/// The versions of the page lie close together, but each is followed by a large value of another prefix.
+#[test]
+fn old_page_does_not_read_the_values_between_its_versions() {
+    const KEYS: usize = 100;
+    const LARGE_BYTES: usize = 100_000;
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let folder = tempfile::tempdir().unwrap();
+    let mut run = Run::new(folder.path(), 1);
+    let put = |number| Write::put(format!("a/{number:07}"), 0);
+    let neighbour = || Write::put("b/large".to_owned(), LARGE_BYTES);
+    run.write((0..KEYS).flat_map(|key| [put(key), neighbour()]).collect());
+    let past = run.store.view().revision();
+    run.write((0..KEYS).map(put).collect());
+
+    let page = RangeRequest {
+        key: "a/".into(),
+        range_end: "a0".into(),
+        revision: past,
+        ..RangeRequest::default()
+    };
+    let view = run.drained_view();
+    let (response, cost) = measure(|| view.range(&page).unwrap());
+    assert_eq!(response.kvs.len(), KEYS);
+    assert!(cost.bytes < 2 * LARGE_BYTES, "{cost:?}");
+}
+
 /// An older release leaves no index of changes, so the count of the first page needs the history of the whole range.
 #[test]
 fn later_pages_of_an_old_list_read_only_their_own_history() {

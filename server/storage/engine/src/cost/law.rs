@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, ops::Bound};
 
 use proto::etcdserverpb::{RangeRequest, range_request::SortOrder};
 
+use super::shapes::LONG_VALUE_BYTES;
 use crate::cursor::MAX_SKIPPED_ENTRIES;
 
 /// A run of tombstones and old versions between two rows costs at most this many entries, however long it is. A cursor
@@ -30,6 +31,10 @@ const MAX_CHUNK_BYTES: usize = MAX_CHUNK_CHANGES * INDEXED_CHANGE_BYTES;
 const HISTORY_SCAN_BYTES: usize = 128 << 10;
 const HISTORY_KEY_BYTES: usize = 2048;
 const SUMMARY_BYTES: usize = 512;
+
+/// A range fetches up to this many versions at once, and steps over a few rows of family `key` to reach each.
+const VERSIONS_PER_FETCH: usize = 512;
+const STEPS_PER_VERSION: usize = 6;
 
 /// Any request may hold this much: a list reserves up to 4 MiB by the size of its first rows.
 const BASE_HELD_BYTES: usize = (4 << 20) + (256 << 10);
@@ -201,7 +206,18 @@ impl Model {
         entries += self.entries_from_bucket_start(text(&request.key))
             + self.entries_from_bucket_start(text(&request.range_end));
 
-        let mut passed_bytes = 0;
+        // Between two versions that lie close together in family `key` it may step, past one long value in each fetch.
+        let is_fetched = |key: &KeyChanges| {
+            let last = key.up_to(request.revision).last();
+            let value_bytes = last.and_then(|change| change.value_bytes);
+            value_bytes.is_some_and(|bytes| {
+                bytes > SHORT_ROW_BYTES || key.count_after(request.revision) > 0
+            })
+        };
+        let fetched = walked.iter().filter(|key| is_fetched(key)).count();
+        entries += fetched * STEPS_PER_VERSION;
+        let mut passed_bytes = fetched.div_ceil(VERSIONS_PER_FETCH) * LONG_VALUE_BYTES.end();
+
         if request.revision < self.revision {
             // Page and count each pass over the summaries, also in attempts that they give up, and over the chunks.
             let pass = self.index_pass(request.revision);

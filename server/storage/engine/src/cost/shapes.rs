@@ -13,7 +13,7 @@ pub const PREFIXES: [&str; 5] = ["a", "b", "c", "d", "e"];
 pub const LEASES: RangeInclusive<i64> = 1..=3;
 pub const SHORT_VALUE_BYTES: usize = 20;
 /// The size of Kubernetes' objects.
-const LONG_VALUE_BYTES: RangeInclusive<usize> = 2000..=20_000;
+pub const LONG_VALUE_BYTES: RangeInclusive<usize> = 2000..=20_000;
 /// The number of different keys under a prefix.
 const KEYS: usize = 1_000_000;
 const WRITES_PER_BATCH: usize = 200;

@@ -1,0 +1,154 @@
+//! Reads many versions from family `key`, within the bytes that a request may hold.
+
+use std::cell::Cell;
+
+use bytes::Bytes;
+
+use crate::{
+    engine::{Family, Read},
+    error::Error,
+    reader::{Reader, missing_row_error},
+    revision::Revision,
+    rows::MAX_INLINE_BYTES,
+};
+
+/// Maximum number of rows of family `key` that one `multi_get` fetches.
+const MAX_ROWS_PER_FETCH: usize = 256;
+/// The rows that a read fetches at first. The number then grows while fetches stay within [`FETCH_BYTES`].
+const INITIAL_ROWS_PER_FETCH: usize = 16;
+/// The approximate number of bytes that one `multi_get` should fetch.
+const FETCH_BYTES: usize = 1 << 20;
+/// Opening a cursor pays off from this many versions on.
+const MIN_SCANNED_VERSIONS: usize = if cfg!(test) { 3 } else { 32 };
+/// Versions are scanned if most of them are at most this many changes apart. Otherwise they are looked up.
+const MAX_SCANNED_DISTANCE: i64 = if cfg!(test) { 8 } else { 16 };
+/// A scan steps to a version that is at most this many changes away, and seeks to others.
+const MAX_STEPS: i64 = 6;
+
+/// How many bytes one read may return, and how many rows it fetches at once.
+#[derive(Debug)]
+pub(crate) struct ReadBudget {
+    remaining: Cell<usize>,
+    rows_per_fetch: Cell<usize>,
+}
+
+impl ReadBudget {
+    /// A budget of `bytes` bytes of rows.
+    pub fn new(bytes: usize) -> Self {
+        Self {
+            remaining: Cell::new(bytes),
+            rows_per_fetch: Cell::new(INITIAL_ROWS_PER_FETCH),
+        }
+    }
+
+    /// The bytes that are not spent yet.
+    pub fn remaining(&self) -> usize {
+        self.remaining.get()
+    }
+
+    pub fn spend(&self, bytes: usize) -> Result<(), Error> {
+        let remaining = self.remaining.get().checked_sub(bytes);
+        self.remaining.set(remaining.ok_or(Error::TooLong)?);
+        Ok(())
+    }
+
+    /// Spends the bytes of fetched rows. Doubles the rows per fetch if that should stay within [`FETCH_BYTES`], and
+    /// halves them otherwise.
+    fn spend_and_adapt_fetch_size(&self, rows: &[Option<Bytes>]) -> Result<(), Error> {
+        let bytes = rows.iter().flatten().map(Bytes::len).sum();
+        let count = self.rows_per_fetch.get();
+        self.rows_per_fetch.set(if bytes < FETCH_BYTES / 2 {
+            (count * 2).min(MAX_ROWS_PER_FETCH)
+        } else {
+            (count / 2).max(1)
+        });
+        self.spend(bytes)
+    }
+}
+
+impl Default for ReadBudget {
+    /// No limit.
+    fn default() -> Self {
+        Self::new(usize::MAX)
+    }
+}
+
+/// The revision of a version, and its position in the result.
+type Wanted = (Revision, usize);
+
+impl<R: Read> Reader<'_, R> {
+    /// Reads the rows of family `key` at `revisions`. A missing row is reported as damage.
+    pub fn versions(&self, revisions: impl Iterator<Item = Revision>) -> Result<Vec<Bytes>, Error> {
+        let mut wanted: Vec<Wanted> = revisions.zip(0..).collect();
+        wanted.sort_unstable();
+        let mut versions = vec![Bytes::new(); wanted.len()];
+
+        // Keys that are renewed in turn, as Kubernetes' leases are, have their versions close together.
+        let is_close = |pair: &&[Wanted]| distance(pair[0].0, pair[1].0) <= MAX_SCANNED_DISTANCE;
+        if wanted.len() >= MIN_SCANNED_VERSIONS
+            && wanted.windows(2).filter(is_close).count() >= wanted.len() * 2 / 3
+        {
+            self.scan_versions(&wanted, &mut versions)?;
+        } else {
+            self.look_up_versions(&wanted, &mut versions)?;
+        }
+        Ok(versions)
+    }
+
+    fn look_up_versions(&self, mut wanted: &[Wanted], versions: &mut [Bytes]) -> Result<(), Error> {
+        while !wanted.is_empty() {
+            let (chunk, later) =
+                wanted.split_at(self.budget.rows_per_fetch.get().min(wanted.len()));
+            wanted = later;
+            let keys: Vec<_> = chunk.iter().map(|(at, _)| at.to_bytes()).collect();
+            let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
+            let rows = self.rows.multi_get(Family::Key, &keys)?;
+            self.budget.spend_and_adapt_fetch_size(&rows)?;
+            for (&(revision, position), row) in chunk.iter().zip(rows) {
+                versions[position] = row.ok_or_else(|| missing_row_error(revision))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn scan_versions(&self, wanted: &[Wanted], versions: &mut [Bytes]) -> Result<(), Error> {
+        let (Some(&(first, _)), Some(&(last, _))) = (wanted.first(), wanted.last()) else {
+            return Ok(());
+        };
+        let end = Revision::start(last.main + 1).to_bytes();
+        let mut cursor = self.rows.scan(Family::Key, &first.to_bytes(), Some(&end))?;
+        let mut previous = first;
+        // A step reads the row that it passes. Other keys' values may be huge, so the first long one ends all stepping.
+        let mut has_passed_long_value = false;
+
+        for &(revision, position) in wanted {
+            let key = revision.to_bytes();
+            let steps = Some(distance(previous, revision)).filter(|steps| *steps <= MAX_STEPS);
+            for _ in 0..steps.unwrap_or(0) {
+                if has_passed_long_value || !cursor.is_before(&key) {
+                    break;
+                }
+                cursor.next()?;
+                has_passed_long_value =
+                    cursor.value().len() > MAX_INLINE_BYTES && cursor.key() != key;
+            }
+            cursor.skip_to(&key)?;
+            if cursor.key() != key {
+                return Err(missing_row_error(revision));
+            }
+            self.budget.spend(cursor.value().len())?;
+            versions[position] = Bytes::copy_from_slice(cursor.value());
+            previous = revision;
+        }
+        Ok(())
+    }
+}
+
+/// How many changes lead from one to a later one, if the transactions between them have one change each.
+fn distance(from: Revision, to: Revision) -> i64 {
+    if from.main == to.main {
+        to.sub - from.sub
+    } else {
+        to.main - from.main + to.sub
+    }
+}
