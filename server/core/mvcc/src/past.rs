@@ -31,7 +31,7 @@ type VersionList = Vec<(Vec<u8>, Revision)>;
 
 /// The attempts of one read to use the index of changes. The first may cost what the range's live keys would in family
 /// `hist`. If that is too little, the reader scans `hist`, and doubles the limit whenever the scan has cost as much.
-/// So it pays at most three times the price of the cheaper way.
+/// So beyond the first attempt it pays at most three times the price of the cheaper way.
 struct Attempts<'a> {
     search: Search<'a>,
     /// What the scan of family `hist` has cost so far.
