@@ -157,6 +157,11 @@ impl Arguments {
         self.only.is_empty() || self.names(line)
     }
 
+    /// Whether a member of a group runs. All do, unless `--only` names some of that group.
+    fn selects_among(&self, group: &[String], member: &str) -> bool {
+        self.names(member) || !group.iter().any(|name| self.names(name))
+    }
+
     /// The number of turns and the seconds of each, unless flags set them.
     fn default_turns(&self) -> (u64, f64) {
         if self.kubernetes {

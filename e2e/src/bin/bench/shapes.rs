@@ -5,7 +5,7 @@
 mod requests;
 mod steps;
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use e2e::Kind;
 
@@ -35,7 +35,8 @@ struct Shape {
 /// The shapes that people's programs are known to leave.
 fn known_shapes() -> Vec<Shape> {
     use Step::{
-        Compact, DeleteAll, DeleteHead, Fill, PutObjectsElsewhere, Renew, Restart, TakeLocks,
+        Compact, CreateAround, DeleteAll, DeleteHead, Fill, FillElsewhere, PutObjects,
+        PutObjectsElsewhere, Renew, Restart, TakeLocks,
     };
     let overwrite = |keys, puts| Step::Overwrite { keys, puts };
     let thin = |keys, kept_one_in| Step::Thin { keys, kept_one_in };
@@ -47,6 +48,8 @@ fn known_shapes() -> Vec<Shape> {
     };
     vec![
         shape("neighbours", &[Fill(2000)], &[PutObjectsElsewhere(4200)]),
+        // Like the pods of Kubernetes: a page has 5 MB.
+        shape("objects", &[PutObjects(2000)], &[PutObjects(1000)]),
         shape("hot-key", &[Fill(100), overwrite(1, 50_000)], &[]),
         // Like the leases of Kubernetes' nodes.
         shape("renewed", &[Fill(5000); 9], &[overwrite(4000, 4000)]),
@@ -63,6 +66,10 @@ fn known_shapes() -> Vec<Shape> {
             &[Fill(5000); 20],
             &[&[Fill(5000); 60][..], &[Restart]].concat(),
         ),
+        // A small prefix that never changes, in a store that does.
+        shape("quiet", &[Fill(100)], &[FillElsewhere(5000); 60]),
+        // The same between two prefixes that gain keys in turn.
+        shape("surrounded", &[Fill(2000)], &[CreateAround(100_000)]),
         shape("queue", &[Fill(57_000), DeleteHead(56_000), Compact], &[]),
         shape("emptied", &[Fill(100_000), DeleteAll, Compact], &[]),
         shape(
@@ -74,6 +81,10 @@ fn known_shapes() -> Vec<Shape> {
         Shape {
             requests: Request::ON_PLAIN_STORE,
             ..shape("plain", &[Fill(requests::PLAIN_KEYS)], &[])
+        },
+        Shape {
+            requests: Request::ON_MANY_OBJECTS,
+            ..shape("many-objects", &[PutObjects(requests::MANY_OBJECTS)], &[])
         },
         Shape {
             requests: Request::ON_LARGE_STORE,
@@ -92,40 +103,45 @@ fn generated_shape(seed: u64) -> Shape {
     }
 }
 
+/// The names of shapes that `--only` accepts.
+fn shape_names() -> Vec<String> {
+    let known = known_shapes().into_iter().map(|shape| shape.name);
+    known.chain([GENERATED.to_owned()]).collect()
+}
+
+fn request_names() -> Vec<String> {
+    let requests = known_shapes().into_iter().flat_map(|shape| shape.requests);
+    let names: BTreeSet<_> = requests.map(|(name, _)| *name).collect();
+    names.into_iter().map(str::to_owned).collect()
+}
+
 /// The names that `--only` accepts: shapes, and requests to measure on them.
 pub fn names() -> Vec<String> {
-    let known = known_shapes().into_iter().map(|shape| shape.name);
-    let requests = Request::ON_EACH_SHAPE.iter().map(|(name, _)| *name);
-    let others = requests.chain([GENERATED]).map(str::to_owned);
-    known.chain(others).collect()
+    [shape_names(), request_names()].concat()
 }
 
 /// Measures the shapes and requests that `--only` names, or all of them. Returns whether all results are within their limits.
 pub async fn run(report: &mut Report, arguments: &Arguments) -> bool {
     let (rounds, round_duration) = (arguments.rounds(), arguments.round_duration());
-    let first_seed = u64::from(arguments.seed);
-    let generated = (first_seed..first_seed + GENERATED_COUNT).map(generated_shape);
     let mut shapes = known_shapes();
-    let names_shape =
-        arguments.names(GENERATED) || shapes.iter().any(|shape| arguments.names(&shape.name));
-    shapes.retain(|shape| !names_shape || arguments.names(&shape.name));
-    if !names_shape || arguments.names(GENERATED) {
-        shapes.extend(generated);
+    shapes.retain(|shape| arguments.selects_among(&shape_names(), &shape.name));
+    if arguments.selects_among(&shape_names(), GENERATED) {
+        let first_seed = u64::from(arguments.seed);
+        shapes.extend((first_seed..first_seed + GENERATED_COUNT).map(generated_shape));
     }
-    let names_request = Request::ON_EACH_SHAPE
-        .iter()
-        .any(|(name, _)| arguments.names(name));
-    let is_selected = |request_name: &str| !names_request || arguments.names(request_name);
-    shapes.retain(|shape| shape.requests.iter().any(|(name, _)| is_selected(name)));
 
     let mut results = Vec::new();
     for shape in shapes {
+        let mut requests = shape.requests.to_vec();
+        requests.retain(|(name, _)| arguments.selects_among(&request_names(), name));
+        if requests.is_empty() {
+            continue;
+        }
         let [before, after] = [&shape.before_past, &shape.after_past].map(|steps| describe(steps));
         report.print(&format!("{}: {before}, the past, {after}", shape.name));
         let cairn_store = ShapedStore::start(Kind::Cairn, &shape).await;
         let baseline_store = ShapedStore::start(arguments.baseline().kind(), &shape).await;
-        for &(request_name, request) in shape.requests.iter().filter(|(name, _)| is_selected(name))
-        {
+        for (request_name, request) in requests {
             let name = format!("{}/{request_name}", shape.name);
             // A quick answer proves nothing if it is wrong.
             assert_eq!(

@@ -23,6 +23,10 @@ const GENERATED_STEPS: usize = 4;
 pub enum Step {
     /// Puts this many keys, a hundred in each revision.
     Fill(u64),
+    /// The same under another prefix.
+    FillElsewhere(u64),
+    /// Creates this many keys, in turn below and above the prefix, each in a revision of its own.
+    CreateAround(u64),
     /// Puts the first `keys` keys in turn, each in a revision of its own.
     Overwrite {
         keys: u64,
@@ -102,6 +106,12 @@ impl Step {
         };
         match self {
             Self::Fill(keys) => cluster.fill(PREFIX, keys).await,
+            Self::FillElsewhere(keys) => cluster.fill("q/", keys).await,
+            Self::CreateAround(keys) => {
+                let puts =
+                    (0..keys).map(|key| put(["o/", "q/"][key as usize % 2], key, VALUE_BYTES));
+                put_each(cluster, puts).await;
+            }
             Self::Overwrite { keys, puts } => {
                 let puts = (0..puts).map(|number| put(PREFIX, number % keys, VALUE_BYTES));
                 put_each(cluster, puts).await;
